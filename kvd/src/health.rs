@@ -19,6 +19,7 @@ const CLIENT_SERVICES: [&str; 2] = ["", kv_server::SERVICE_NAME];
 pub fn check_ready(node: &Node) -> Result<(), Failure> {
     node.cluster()?;
     node.admission.check_accepting()?;
+    node.fence().check()?;
     node.rejoin.check()
 }
 

@@ -13,6 +13,7 @@ mod dev;
 mod exit;
 mod fork;
 pub mod health;
+mod quarantine;
 mod server;
 pub mod simulation;
 mod token;

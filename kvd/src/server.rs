@@ -7,6 +7,7 @@ use crate::api::{
 use crate::config::{Config, ConfigError};
 use crate::exit::DuplicateNode;
 use crate::health::HealthPublisher;
+use crate::quarantine::QuarantineFiles;
 use anyhow::{Context, anyhow};
 use kvd_cluster::link::{self, inbound};
 use kvd_cluster::membership::addresses::MemberAddresses;
@@ -21,10 +22,12 @@ use kvd_maintenance::admin::usage::UsageTracker;
 use kvd_maintenance::admin::{certs, compact, disk, status};
 use kvd_maintenance::change::Planner;
 use kvd_maintenance::rebalance::{self, Rebalancer};
-use kvd_maintenance::repair::gc::TombstoneCollector;
+use kvd_maintenance::repair::gc::{DEFAULT_GRACE_PERIOD, TombstoneCollector};
 use kvd_maintenance::repair::hints::HintedHandoff;
+use kvd_maintenance::repair::horizon::CollectionHorizon;
 use kvd_maintenance::repair::merkle_tree::MerkleTree;
 use kvd_maintenance::repair::scheduler::RepairScheduler;
+use kvd_maintenance::repair::screening::Screener;
 use kvd_maintenance::repair::scrub::Scrubber;
 use kvd_maintenance::repair::{lease_expiry, partitions, ttl_purge};
 use kvd_net::access::audit::Caller;
@@ -302,6 +305,7 @@ pub(crate) async fn start_services(
     source: ConnectionSource,
     client_threads: &Handle,
 ) -> anyhow::Result<Services> {
+    witness::fence_until_checked_in(node);
     rejoin::start(node, config.rejoin_timeout);
     let daemon = start_subsystems(node, config);
     let (health, health_service) = HealthPublisher::new(Arc::clone(node)).await;
@@ -335,9 +339,11 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     let detector = FailureDetector::new(node);
     let hints = HintedHandoff::new(node);
     let scrub = Scrubber::new(node, &tree, config.scrub);
-    let gc = TombstoneCollector::new(node, &tree, config.gc_after);
-    let repair = RepairScheduler::new(node, &tree, config.repair_every);
-    let moves = Rebalancer::new(node, (&tree, &scrub, &hints), config.transfer_bytes_per_second);
+    let horizon = CollectionHorizon::load(node, config.gc_after.unwrap_or(DEFAULT_GRACE_PERIOD));
+    let gc = TombstoneCollector::new(node, &tree, &horizon, config.gc_after);
+    let repair = RepairScheduler::new(node, &tree, &horizon, config.repair_every);
+    let moves =
+        Rebalancer::new(node, (&tree, &scrub, &hints), &horizon, config.transfer_bytes_per_second);
     {
         // Both refer to the node, so strong references would keep a stopped node in memory.
         let (moves, repair) = (Arc::downgrade(&moves), Arc::downgrade(&repair));
@@ -357,6 +363,10 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     node.spawn(Arc::clone(&repair).run());
     node.spawn(Arc::clone(&scrub).run());
     node.spawn(Arc::clone(&gc).run());
+    let quarantine = Arc::new(QuarantineFiles::new(&config.data_dir));
+    node.spawn(
+        Screener { node: Arc::clone(node), tree: Arc::clone(&tree), horizon, quarantine }.run(),
+    );
     node.spawn(ttl_purge::run_ttl_purge(Arc::clone(node), Arc::clone(&tree)));
     node.spawn(lease_expiry::run_lease_expiry(Arc::clone(node), Arc::clone(&tree)));
     node.spawn(rebalance::run_rebalancer(Arc::clone(&moves)));

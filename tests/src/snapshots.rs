@@ -1,6 +1,8 @@
 //! Takes and restores snapshots of data directories, as a volume manager does.
 
-use crate::process::{Cluster, Node};
+use crate::eventually;
+use crate::process::{Cluster, Node, run};
+use crate::topology::fetch_record_counts;
 use rustix::process::Signal;
 use std::fs;
 use std::path::Path;
@@ -22,6 +24,15 @@ pub fn roll_back(node: &mut Node, snapshot: &Node) {
     node.kill();
     fs::remove_dir_all(&node.data_dir).expect("failed to remove the data directory");
     fs::rename(&snapshot.data_dir, &node.data_dir).expect("failed to restore the snapshot");
+}
+
+/// Collects tombstones until every node stores exactly `remaining` records.
+pub fn collect_tombstones(cluster: &Cluster, remaining: u64) {
+    let client = cluster.client(0);
+    eventually("the tombstones to be collected", || {
+        run(cluster.kvctl(&["gc", "run"]));
+        fetch_record_counts(cluster, &client)?.values().all(|it| *it == remaining).then_some(())
+    });
 }
 
 /// Copies a directory recursively.

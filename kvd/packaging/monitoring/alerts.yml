@@ -23,6 +23,13 @@ groups:
         annotations:
           summary: "A process at another address claims the identity of a member"
           description: "kvctl events"
+      - alert: KvdQuarantinedValues
+        expr: kvd_quarantine_bytes > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has quarantined values that may have been deleted"
+          description: "Review the files in DATA_DIR/quarantine, load any values that you need, and delete the files."
       - alert: KvdNodeNotReady
         expr: kvd_ready == 0
         for: 15m

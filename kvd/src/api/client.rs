@@ -286,7 +286,8 @@ async fn admit_request<'a>(
     keyspace: &str,
 ) -> Result<RequestPermits<'a>, Failure> {
     check_right(node, extensions, right, keyspace)?;
-    let admitted = node.admission.admit().map_err(|failure| {
+    let unfenced = node.fence().admit_client().await;
+    let admitted = unfenced.and_then(|()| node.admission.admit()).map_err(|failure| {
         node.stats.count_failure(&failure);
         if right == Permission::Read { errors::into_read_failure(failure) } else { failure }
     })?;

@@ -14,6 +14,7 @@ mod readiness;
 mod rebalancing;
 mod regions;
 mod replication;
+mod rollback;
 mod settings;
 mod sparse_rebalancing;
 mod sparse_status;

@@ -61,6 +61,8 @@ const IDENTITY_FILE: &str = "identity.toml";
 const LOST_AND_FOUND: &str = "lost+found";
 /// The subdirectory that contains the log and the database.
 pub const STORE_DIR: &str = "store";
+/// The subdirectory that contains the values that were removed after a rollback.
+pub const QUARANTINE_DIR: &str = "quarantine";
 
 /// An error that prevents a data directory from being used.
 #[derive(Debug, thiserror::Error)]
@@ -425,7 +427,7 @@ fn is_node_file(name: &str) -> bool {
     let is_audit_log = name.starts_with("audit.") && name.ends_with(".jsonl");
     is_audit_log
         || name.starts_with(IDENTITY_FILE)
-        || [LOCK_FILE, STORE_DIR, LOST_AND_FOUND].contains(&name)
+        || [LOCK_FILE, STORE_DIR, QUARANTINE_DIR, LOST_AND_FOUND].contains(&name)
 }
 
 /// Formats a boot ID for the identity file. A new database has no boot ID, which is written as

@@ -259,6 +259,11 @@ impl MetricsCollector {
             "Processes that this node recently rejected because they may be copies of a member",
             stats.duplicates.len() as f64,
         )?;
+        writer.write_gauge(
+            "kvd_quarantine_bytes",
+            "Size of the files with the values that this node quarantined after a rollback",
+            stats.quarantine_bytes as f64,
+        )?;
         let votes = f64::from(u8::from(!stats.lost_data));
         writer.write_gauge(
             "kvd_has_vote",

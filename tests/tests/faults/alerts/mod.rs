@@ -58,6 +58,21 @@ fn copy_of_a_running_node_raises_an_alert() {
 }
 
 #[test(needs(PROMETHEUS))]
+fn quarantined_values_raise_an_alert_until_they_are_deleted() {
+    let mut cluster = Cluster::start_with(2, |node| node.env.push(("KVD_GC_AFTER", "2s".into())));
+    let prometheus = Prometheus::watch(&cluster);
+    run_ok(cluster.kvctl(&["put", "k", "v"]));
+    let snapshot = tests::snapshots::copy_node(&cluster, 1);
+    run_ok(cluster.kvctl(&["delete", "k"]));
+    tests::snapshots::collect_tombstones(&cluster, 0);
+    tests::snapshots::roll_back(&mut cluster.nodes[1], &snapshot);
+    cluster.nodes[1].start();
+    prometheus.expect(&[("KvdQuarantinedValues", &cluster.nodes[1].address)]);
+    fs::remove_dir_all(cluster.nodes[1].data_dir.join("quarantine")).unwrap();
+    prometheus.wait_until_quiet();
+}
+
+#[test(needs(PROMETHEUS))]
 fn lost_quorum_raises_alerts() {
     let mut cluster = Cluster::start(2);
     let prometheus = Prometheus::watch(&cluster);

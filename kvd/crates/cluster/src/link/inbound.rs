@@ -4,7 +4,7 @@
 use super::messages::{self, LinkReceiver, LinkSender};
 use crate::membership::{claims, levels, unknown_layouts, witness};
 use crate::node::wire::{is_same_start, start_from_wire};
-use crate::node::{Cluster, Node};
+use crate::node::{Cluster, Node, fence};
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::membership::start::StartCheck;
 use kvd_net::errors::{self, Failure};
@@ -293,7 +293,7 @@ impl InboundConnection {
             peer.notify_reachable();
             self.node.rejoin.record_inbound_link(self.from);
         }
-        while let Some(request) = next {
+        while let Some(mut request) = next {
             let cluster = self.node.cluster().ok()?;
             let stamp = request.stamp.unwrap_or_default();
             if let Err(rejection) = validate_stamp(&self.node, &cluster, self.from, &stamp) {
@@ -314,11 +314,27 @@ impl InboundConnection {
             if let Err(failure) = recorded.await {
                 return Some(failure);
             }
+            if !self.node.fence().is_open() {
+                Box::pin(self.reject_fenced_calls(&mut request.calls)).await;
+            }
             answers.handle_calls(self, &cluster, &stamp, request.calls).await;
             drop(cluster); // an idle link must not keep an old history in memory
             next = calls.next().await;
         }
         None
+    }
+
+    /// Rejects the calls that the fence does not admit, and removes them from `calls`.
+    async fn reject_fenced_calls(&self, calls: &mut Vec<Call>) {
+        for call in std::mem::take(calls) {
+            if call.body.as_ref().is_some_and(fence::exposes_receiver)
+                && let Err(rejection) = self.node.fence().admit_call().await
+            {
+                self.respond(call.id, Err(rejection)).await;
+            } else {
+                calls.push(call);
+            }
+        }
     }
 
     /// Sends the response to a call.

@@ -11,6 +11,7 @@ use kvd_core::id::{Incarnation, Uid};
 use kvd_core::membership::start::{RecordedStart, StartAnnouncement, StartCheck, check_start};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
+use kvd_storage::identity::DataDirectory;
 use proto::v1::Level;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +33,9 @@ const WITNESSES_ENTRY: &str = "witnesses";
 
 /// The interval at which a link that waits for this node's neighbors checks their progress.
 const CHECK_IN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Maximum time for which a restarted node delays requests until its neighbors have responded.
+const CHECK_IN_MAX: Duration = Duration::from_secs(1);
 
 fn start_entry_name(member: Uid) -> String {
     format!("start/{member}")
@@ -58,7 +62,7 @@ async fn persist_start(node: &Node, member: Uid, it: RecordedStart) -> Result<()
 }
 
 /// Persists the last WAL position that `peer` reported. Called only when the link to the peer
-/// fails, to avoid an fsync on every heartbeat.
+/// fails and before tombstones are collected, to avoid an fsync on every heartbeat.
 pub async fn persist_wal_position(node: &Node, peer: &Peer) {
     let mut newest = peer.start.lock().await;
     let Some(before) = *newest else { return };
@@ -164,6 +168,23 @@ pub fn connect_to_witnesses(node: &Node) {
     }
 }
 
+/// Raises the fence at startup. One neighbor's confirmation does not open it, because that neighbor
+/// may have been restored from a snapshot too.
+pub fn fence_until_checked_in(node: &Arc<Node>) {
+    let Some(cluster) = node.layouts.cluster().filter(|it| !it.peers.is_empty()) else { return };
+    if !node.read_eligibility.is_eligible() {
+        return node.fence().require_screening();
+    }
+    node.fence().begin_check_in();
+    let (this, until) = (Arc::clone(node), clock::now() + CHECK_IN_MAX);
+    node.spawn(async move {
+        while clock::now() < until && cluster.neighbor_peers().any(|it| it.is_check_in_pending()) {
+            tokio::time::sleep(CHECK_IN_POLL_INTERVAL).await;
+        }
+        this.fence().end_check_in();
+    });
+}
+
 /// Delays a link from the peer `from` until this node has reported its restart to every reachable
 /// neighbor. Only neighbors keep track of a node's starts and WAL position, so any other peer would
 /// accept responses from a data directory that was rolled back.
@@ -220,9 +241,8 @@ pub async fn on_rollback_detected(node: &Arc<Node>, peer_name: &str, later: u64)
         let mut directory = this.identity.lock_directory();
         let begun = directory.handle_later_start(later);
         begun.map(|incarnation| {
-            this.identity.refresh_start(&directory);
             this.store.set_incarnation(incarnation);
-            this.read_eligibility.revoke();
+            announce_data_loss(&this, &directory);
         })
     });
     match begun.await {
@@ -250,8 +270,7 @@ pub async fn on_data_loss_detected(node: &Arc<Node>, peer_name: &str) {
         let mut directory = this.identity.lock_directory();
         let noted = directory.handle_later_log_position();
         if matches!(noted, Ok(true)) {
-            this.identity.refresh_start(&directory);
-            this.read_eligibility.revoke();
+            announce_data_loss(&this, &directory);
         }
         noted
     });
@@ -267,4 +286,12 @@ pub async fn on_data_loss_detected(node: &Arc<Node>, peer_name: &str) {
         Ok(Ok(false)) | Err(_) => {} // already recorded, or the node is shutting down
         Ok(Err(error)) => tracing::error!(%error, "failed to persist the data-loss flag"),
     }
+}
+
+/// Fences this node's records and then admits the loss, after which peers accept its messages again.
+fn announce_data_loss(node: &Node, directory: &DataDirectory) {
+    node.fence().require_screening();
+    node.read_eligibility.revoke();
+    node.identity.refresh_start(directory);
+    node.admission.changed.notify_one();
 }

@@ -4,6 +4,7 @@
 //! permanent. In a sparse cluster, the first call to any other peer opens an *on-demand* link, which
 //! is closed when it is idle. A peer without a link has no queues, tasks or timers.
 
+use super::fence::Fence;
 use super::lane::{CallQueue, CallReceiver, Lane};
 use super::peer::Peer;
 use kvd_core::id::Uid;
@@ -56,6 +57,8 @@ pub(super) struct LaneQueues {
 
 /// The outbound links of a node.
 pub struct LinkPool {
+    /// The fence that calls on these links must pass.
+    pub(super) fence: Fence,
     open: Mutex<BTreeMap<Uid, Arc<Peer>>>,
     /// The links whose tasks have not been spawned yet.
     pending: Mutex<Vec<(Arc<Peer>, LaneReceivers)>>,
@@ -75,6 +78,7 @@ impl Default for LinkPool {
                 .map(|it| Arc::new(Semaphore::new(it)));
         let (open, pending, has_pending, sent_bytes, longest_round_trip_us) = Default::default();
         Self {
+            fence: Fence::default(),
             open,
             pending,
             has_pending,
@@ -151,7 +155,7 @@ impl LinkPool {
 
 /// The link state of one peer.
 pub(super) struct LinkSlot {
-    pool: Arc<LinkPool>,
+    pub(super) pool: Arc<LinkPool>,
     peer: Weak<Peer>,
     is_permanent: AtomicBool,
     /// This lock must be acquired before the locks of the pool.

@@ -6,6 +6,7 @@ pub mod delta_bases;
 mod duplicates;
 pub mod events;
 pub mod features;
+pub mod fence;
 pub mod heartbeat;
 mod identity;
 pub mod key_locks;
@@ -31,6 +32,7 @@ pub use security::Security;
 use crate::node::events::EventLog;
 use duplicates::Duplicates;
 use features::Features;
+use fence::Fence;
 use futures_util::future::{BoxFuture, FutureExt};
 use key_locks::KeyLocks;
 use kvd_core::id::{KeyspaceId, Uid};
@@ -50,7 +52,7 @@ use predecessor::Predecessor;
 use proto::v1::{NodeStats, Stamp};
 use rejoin::Rejoin;
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -116,6 +118,8 @@ pub struct Node {
     /// Whether the node stores any keys for which it is not a replica. Such keys must eventually be
     /// removed from this node.
     pub has_stray: AtomicBool,
+    /// The size of the files that hold the values that screening removed.
+    pub quarantine_bytes: AtomicU64,
     /// The time at which the node's process started, in Unix milliseconds.
     pub started_at_ms: u64,
     pub started: Instant,
@@ -171,6 +175,7 @@ impl Node {
             key_locks: KeyLocks::default(),
             floored_keyspaces: Mutex::default(),
             has_stray: AtomicBool::new(false),
+            quarantine_bytes: AtomicU64::new(0),
             started_at_ms: clock::now_ms(),
             started: clock::now(),
             stop: CancellationToken::new(),
@@ -187,6 +192,11 @@ impl Node {
     pub fn cluster(&self) -> Result<Arc<Cluster>, Failure> {
         let blank = || self.predecessor.error().unwrap_or_else(errors::node_not_initialized);
         self.layouts.cluster().ok_or_else(blank)
+    }
+
+    /// Returns the fence around this node's records.
+    pub fn fence(&self) -> &Fence {
+        &self.links.fence
     }
 
     /// Returns an error if the node is blank although a cluster expects a member at its address,

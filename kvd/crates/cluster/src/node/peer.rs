@@ -5,6 +5,7 @@
 //! In a sparse cluster, a peer may also be *dormant*: this node has neither a working link nor a
 //! failed one. An RPC to a dormant peer waits for a link, unless other nodes report the peer as down.
 
+use super::fence;
 use super::lane::{CallError, Lane};
 use super::latency::LatencyTracker;
 use super::links::{BACKGROUND_IDLE_TIMEOUT, LinkPool, LinkSlot, REQUEST_IDLE_TIMEOUT};
@@ -89,6 +90,8 @@ pub struct Peer {
     /// Whether the peer has confirmed that this node's data directory has not been rolled back to
     /// an older state.
     confirmed: AtomicBool,
+    /// Whether a link to the peer has failed since this node started.
+    ever_failed: AtomicBool,
     pub(super) link: LinkSlot,
     /// Whether the peer responds on a request link.
     responsive: AtomicBool,
@@ -149,6 +152,7 @@ impl Peer {
             latest_start: Mutex::new(start),
             start: tokio::sync::Mutex::new(start),
             confirmed: AtomicBool::new(false),
+            ever_failed: AtomicBool::new(false),
             link: LinkSlot::new(pool, this),
             responsive: AtomicBool::new(false),
             dormant: AtomicBool::new(false),
@@ -363,6 +367,11 @@ impl Peer {
         self.confirmed.load(Ordering::Acquire)
     }
 
+    /// Returns whether this node's first attempt to report its start to the peer is still in flight.
+    pub(crate) fn is_check_in_pending(&self) -> bool {
+        !self.has_confirmed() && !self.ever_failed.load(Ordering::Acquire)
+    }
+
     /// Records the peer's confirmation that this node's data directory has not been rolled back.
     /// Returns `true` if the peer had already confirmed it.
     pub fn mark_confirmed(&self) -> bool {
@@ -483,6 +492,11 @@ impl Peer {
         if !self.is_usable() {
             return Err(CallError::NotSent(self.unavailable_reason()));
         }
+        if fence::exposes_sender(&body) && self.link.pool.fence.admit_call().await.is_err() {
+            return Err(CallError::NotSent(
+                "was not contacted, because this node is checking its records".into(),
+            ));
+        }
         use call::Body::{Coordinate, Hint, Merge, Read};
         // Other call types are either instantaneous or long-running, so they do not reflect the
         // peer's request latency. Neither does a call that has to wait for a connection.
@@ -571,6 +585,7 @@ impl Peer {
     /// Records that the latency-sensitive connection failed or could not be opened. Returns whether
     /// the peer was connected before the failure.
     pub fn mark_disconnected(&self, reason: &str) -> bool {
+        self.ever_failed.store(true, Ordering::Release);
         let was_dormant = self.is_dormant();
         self.mark_unusable();
         self.disconnected.notify_waiters();

@@ -58,6 +58,7 @@ impl Watcher {
     pub fn open(hub: &Arc<WatchHub>, request: WatchRequest) -> Result<Self, Failure> {
         let node = &hub.resources.node;
         node.admission.check_accepting()?;
+        node.fence().check()?;
         let cluster = node.cluster()?;
         let source = resolve_source(&cluster, &request)?;
         let (permit, progress) =
@@ -100,6 +101,7 @@ impl Watcher {
         let (mut retries, mut first_failure) = (0, None);
         loop {
             self.hub.resources.node.admission.check_accepting()?;
+            self.hub.resources.node.fence().check()?;
             self.follow_truncation()?;
             match self.step().await {
                 Ok(None) if self.has_next_step => (retries, first_failure) = (0, None),

@@ -6,8 +6,10 @@
 //! | [`anti_entropy`] | One anti-entropy round between two replicas |
 //! | [`heal`] | Rebuilding corrupt copies |
 //! | [`reap`] | Tombstone collection |
+//! | [`screening`] | Checking a restored node's records for deleted values |
 
 pub mod anti_entropy;
 pub mod heal;
 pub mod merkle;
 pub mod reap;
+pub mod screening;

@@ -17,6 +17,7 @@ pub(crate) mod metadata;
 mod outline;
 mod retire;
 mod retries;
+mod stale;
 #[cfg(test)]
 mod tests;
 mod touch;

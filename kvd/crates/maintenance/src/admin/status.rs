@@ -6,6 +6,7 @@ use crate::repair::partitions::hint_totals_to_wire;
 use crate::repair::scheduler::RepairScheduler;
 use proto::histogram;
 use proto::v1::NodeStats;
+use std::sync::atomic::Ordering;
 
 /// Collects this node's current statistics.
 pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> NodeStats {
@@ -39,6 +40,8 @@ pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> 
         draining: node.admission.is_closed(),
         stopping: node.admission.is_stopping(),
         duplicates: node.duplicates.list(),
+        collection_horizon_ms: Some(repair.horizon.get_ms()),
+        quarantine_bytes: node.quarantine_bytes.load(Ordering::Relaxed),
         fetched: rebalancer.fetch_progress(),
         region_traffic: cluster.as_deref().map(super::regions::collect_traffic).unwrap_or_default(),
         stuck: rebalancer.prolonged_stall(),

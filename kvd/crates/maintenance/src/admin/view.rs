@@ -88,7 +88,7 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     let ops = ops::summarize_operations(node, cluster, stuck.min_by_key(|stuck| stuck.since_ms));
     let regions = build_region_views(cluster, &nodes, &present, detail);
     let verdict = health_summary_to_wire(summary::summarize_health(&members, &keyspaces));
-    let verdict = add_duplicate_warning(verdict, &nodes);
+    let verdict = add_quarantine_notice(add_duplicate_warning(verdict, &nodes), &nodes);
     let verdict = add_unreachable_regions(verdict, &regions);
     ClusterView {
         name: layout.cluster_name().to_owned(),
@@ -405,6 +405,17 @@ fn add_duplicate_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
         verdict.headline += &format!("; {text}");
         verdict.set_level(verdict.level().max(v1::Level::Degraded));
         verdict.next = "kvctl events".into();
+    }
+    verdict
+}
+
+/// Lists the nodes with quarantined values. The severity is unchanged, because those nodes are healthy.
+fn add_quarantine_notice(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+    let affected = nodes.iter().filter(|node| node.stats.iter().any(|it| it.quarantine_bytes > 0));
+    let names = Vec::from_iter(affected.map(|node| node.name.clone()));
+    if let Some(subject) = summary::format_names(&names, " has", " have") {
+        verdict.headline +=
+            &format!("; {subject} quarantined values to review in DATA_DIR/quarantine");
     }
     verdict
 }

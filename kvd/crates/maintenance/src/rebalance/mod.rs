@@ -17,6 +17,7 @@ mod verify;
 pub use synchronize::check_sync_allowed;
 
 use crate::repair::hints::HintedHandoff;
+use crate::repair::horizon::CollectionHorizon;
 use crate::repair::merkle_tree::MerkleTree;
 use crate::repair::scrub::Scrubber;
 use bytes::Bytes;
@@ -91,6 +92,7 @@ pub struct Rebalancer {
     tree: Arc<MerkleTree>,
     scrub: Arc<Scrubber>,
     hints: Arc<HintedHandoff>,
+    horizon: Arc<CollectionHorizon>,
     wakeup: Notify,
     /// Whether a task is currently fetching partitions.
     fetching: AtomicBool,
@@ -141,6 +143,7 @@ impl Rebalancer {
     pub fn new(
         node: &Arc<Node>,
         (tree, scrub, hints): (&Arc<MerkleTree>, &Arc<Scrubber>, &Arc<HintedHandoff>),
+        horizon: &Arc<CollectionHorizon>,
         bytes_per_second: u64,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -148,6 +151,7 @@ impl Rebalancer {
             tree: Arc::clone(tree),
             scrub: Arc::clone(scrub),
             hints: Arc::clone(hints),
+            horizon: Arc::clone(horizon),
             wakeup: Notify::new(),
             fetching: AtomicBool::new(false),
             departed: Notify::new(),
@@ -439,6 +443,7 @@ async fn fetch_and_sync_partitions(
         return Ok(());
     }
     for task in done.iter().filter(|task| task.is_new) {
+        rebalancer.horizon.advance().await?;
         let id = (task.keyspace, bits, task.partition, task.origin);
         rebalancer.with_transfer(id, |copy| (copy.synced, copy.is_fetched) = (true, true));
     }

@@ -8,6 +8,7 @@
 
 mod retire;
 
+use super::horizon::CollectionHorizon;
 use super::merkle_tree::MerkleTree;
 use super::ttl_purge;
 use bytes::Bytes;
@@ -72,6 +73,7 @@ const BATCH_PAUSE: Duration = Duration::from_millis(20);
 pub struct TombstoneCollector {
     node: Arc<Node>,
     tree: Arc<MerkleTree>,
+    horizon: Arc<CollectionHorizon>,
     /// The tombstone grace period, or `None` if automatic collection is disabled. In that case, a
     /// manually requested pass uses the default grace period.
     grace_period: Option<Duration>,
@@ -81,10 +83,16 @@ pub struct TombstoneCollector {
 
 impl TombstoneCollector {
     /// Creates the tombstone collector for a node.
-    pub fn new(node: &Arc<Node>, tree: &Arc<MerkleTree>, after: Option<Duration>) -> Arc<Self> {
+    pub fn new(
+        node: &Arc<Node>,
+        tree: &Arc<MerkleTree>,
+        horizon: &Arc<CollectionHorizon>,
+        after: Option<Duration>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             node: Arc::clone(node),
             tree: Arc::clone(tree),
+            horizon: Arc::clone(horizon),
             grace_period: after,
             lock_view: Mutex::default(),
             wakeup: Notify::new(),
@@ -214,6 +222,9 @@ impl TombstoneCollector {
         };
         let tombstones: Vec<(Key, Digest)> =
             params.tombstones.into_iter().map(parse).collect::<Result<_, Failure>>()?;
+        if params.remove || params.retire {
+            self.horizon.advance().await?;
+        }
         if params.remove && !params.retire {
             let removing = tombstones
                 .iter()

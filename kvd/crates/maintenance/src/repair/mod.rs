@@ -8,6 +8,8 @@
 //! | `merkle_tree` | This node's Merkle hashes and digests |
 //! | `scrub` | Verifies every record and repairs corrupt ones |
 //! | `gc` | Removes tombstones that every replica holds |
+//! | `horizon` | Records how recently tombstones were collected |
+//! | `screening` | Quarantines the deleted values on a restored node |
 //! | `ttl_purge` | Removes expired records in keyspaces with a maximum TTL |
 //! | `lease_expiry` | Deletes expired values in linearizable keyspaces |
 //! | `partitions` | Replica lag by partition |
@@ -15,9 +17,11 @@
 pub mod anti_entropy;
 pub mod gc;
 pub mod hints;
+pub mod horizon;
 pub mod lease_expiry;
 pub mod merkle_tree;
 pub mod partitions;
 pub mod scheduler;
+pub mod screening;
 pub mod scrub;
 pub mod ttl_purge;

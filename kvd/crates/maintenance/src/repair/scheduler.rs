@@ -7,6 +7,7 @@
 //! concurrently, it is merged twice, which is harmless.
 
 use super::anti_entropy::AntiEntropyRound;
+use super::horizon::CollectionHorizon;
 use super::merkle_tree::MerkleTree;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, survey};
@@ -30,6 +31,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying an anti-entropy round that was aborted or that failed to repair some keys.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
+/// The same delay during recovery from data loss, when the peer may still be screening its records.
+const RECOVERY_RETRY_DELAY: Duration = Duration::from_secs(3);
+
 /// The maximum age of a checkpoint that an automatic round reuses in a large cluster. Otherwise each
 /// of a node's many rounds would force a checkpoint and a merge of its sorted runs.
 const TREE_AGE_MAX: Duration = Duration::from_secs(60);
@@ -45,6 +49,7 @@ const REMOTE_ROUND_SPACING_MAX: Duration = Duration::from_secs(5);
 pub struct RepairScheduler {
     node: Arc<Node>,
     tree: Arc<MerkleTree>,
+    pub(crate) horizon: Arc<CollectionHorizon>,
     /// The target interval between automatic anti-entropy rounds, or `None` if they are disabled.
     interval: Option<Duration>,
     pairs: Mutex<BTreeMap<Uid, PeerRepairState>>,
@@ -106,10 +111,16 @@ impl PeerRepairState {
 
 impl RepairScheduler {
     /// Creates the anti-entropy scheduler for a node.
-    pub fn new(node: &Arc<Node>, tree: &Arc<MerkleTree>, interval: Option<Duration>) -> Arc<Self> {
+    pub fn new(
+        node: &Arc<Node>,
+        tree: &Arc<MerkleTree>,
+        horizon: &Arc<CollectionHorizon>,
+        interval: Option<Duration>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             node: Arc::clone(node),
             tree: Arc::clone(tree),
+            horizon: Arc::clone(horizon),
             interval,
             pairs: Mutex::default(),
             wakeup: Notify::new(),
@@ -131,6 +142,9 @@ impl RepairScheduler {
                 () = clock::sleep_until_tick(POLL_INTERVAL) => {}
             }
             let Ok(cluster) = node.cluster() else { continue };
+            if !node.fence().is_open() {
+                continue;
+            }
             let revoked_at = read_revoked_at();
             if let Some(at) = revoked_at {
                 let matched = self.peers_in_sync_since(at, cluster.layout.id());
@@ -138,6 +152,7 @@ impl RepairScheduler {
                     cluster.neighbor_peers().filter(|it| it.has_lost_data()).map(|it| it.uid),
                 );
                 if read_eligibility::is_caught_up(&cluster.history, node.uid, &matched, &also_lost)
+                    && self.horizon.advance().await.is_ok()
                 {
                     restore_read_eligibility(node, &cluster, at, &matched).await;
                 }
@@ -231,6 +246,7 @@ impl RepairScheduler {
             AntiEntropyRound::new((node, &self.tree), cluster, peer, Some(&on_repaired));
         round.horizon = (!slack.is_zero()).then(|| began - slack);
         let outcome = round.compare_and_repair().await;
+        let is_recovery_aborted = outcome.is_err() && !node.read_eligibility.is_eligible();
         let error = match outcome {
             Err(why) => why,
             Ok(()) if round.unrepaired > 0 => {
@@ -243,6 +259,7 @@ impl RepairScheduler {
         };
         let (rebuilt, left, name) = (round.rebuilt, round.unrepaired, cluster.name_of(peer.uid));
         let delay = match self.interval {
+            _ if is_recovery_aborted => RECOVERY_RETRY_DELAY,
             Some(interval) if !error.is_empty() => interval.min(RETRY_DELAY),
             // Add jitter so that the rounds are spread out, while staying within the target
             // interval.

@@ -53,6 +53,18 @@ pub fn node_recovering() -> Failure {
     recovering
 }
 
+/// Returns the error for a node that may store deleted values and has not removed them yet.
+pub fn node_screening() -> Failure {
+    let mut screening = new_failure(
+        ErrorCode::Draining,
+        "this node is checking its records against the other replicas",
+        "it lost data, so it may store values that have since been deleted",
+    );
+    screening.advice =
+        "retry on another node, and start any nodes that are down\nkvctl events".into();
+    mark_not_applied(screening)
+}
+
 /// Returns the error for a node that is shutting down.
 pub fn node_shutting_down() -> Failure {
     let mut draining = new_failure(ErrorCode::Draining, "this node is shutting down", "");

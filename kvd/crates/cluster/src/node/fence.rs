@@ -1,0 +1,140 @@
+//! Keeps a node from serving or replicating records that may come from an old snapshot.
+//!
+//! The fence is raised briefly after a restart, until the neighbors have had a chance to report a
+//! rollback. After a data loss, it stays raised until the node has screened its records (see
+//! [`kvd_core::repair::screening`]).
+
+use kvd_net::errors::{self, Failure};
+use kvd_runtime::clock;
+use proto::v1::call;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// The time after the start of screening during which client requests wait instead of failing.
+const CLIENT_WAIT: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum State {
+    #[default]
+    Open,
+    CheckingIn,
+    Screening {
+        since: Instant,
+    },
+}
+
+/// The fence around a node's records.
+#[derive(Default)]
+pub struct Fence {
+    /// Lets the request path skip the lock around `state`.
+    is_raised: AtomicBool,
+    state: watch::Sender<State>,
+}
+
+impl Fence {
+    /// Returns whether the node may serve and replicate its records.
+    pub fn is_open(&self) -> bool {
+        !self.is_raised.load(Ordering::Acquire)
+    }
+
+    /// Returns an error while the node is screening its records.
+    pub fn check(&self) -> Result<(), Failure> {
+        if self.is_open() || self.screening_since().is_none() {
+            Ok(())
+        } else {
+            Err(errors::node_screening())
+        }
+    }
+
+    /// Admits a client request, which has not read any record yet and can therefore wait.
+    pub async fn admit_client(&self) -> Result<(), Failure> {
+        if self.admit_call().await.is_err()
+            && let Some(since) = self.screening_since()
+        {
+            let opened = self.wait_until(|state| *state == State::Open);
+            let _ = Box::pin(tokio::time::timeout_at(since + CLIENT_WAIT, opened)).await;
+        }
+        self.check()
+    }
+
+    /// Admits a call to or from a peer.
+    pub(crate) async fn admit_call(&self) -> Result<(), Failure> {
+        if !self.is_open() {
+            Box::pin(self.wait_until(|state| *state != State::CheckingIn)).await;
+        }
+        self.check()
+    }
+
+    pub(crate) fn begin_check_in(&self) {
+        self.transition(Some(State::Open), State::CheckingIn);
+    }
+
+    pub(crate) fn end_check_in(&self) {
+        self.transition(Some(State::CheckingIn), State::Open);
+    }
+
+    pub(crate) fn require_screening(&self) {
+        self.transition(None, State::Screening { since: clock::now() });
+    }
+
+    /// Waits until screening is required, and returns the time at which it became necessary.
+    pub async fn wait_for_screening(&self) -> Instant {
+        self.wait_until(|state| matches!(state, State::Screening { .. })).await;
+        self.screening_since().unwrap_or_else(clock::now)
+    }
+
+    /// Opens the fence, unless another data loss was detected after `since`.
+    pub fn end_screening(&self, since: Instant) {
+        self.transition(Some(State::Screening { since }), State::Open);
+    }
+
+    fn screening_since(&self) -> Option<Instant> {
+        match *self.state.borrow() {
+            State::Screening { since } => Some(since),
+            State::Open | State::CheckingIn => None,
+        }
+    }
+
+    async fn wait_until(&self, is_reached: fn(&State) -> bool) {
+        let _ = self.state.subscribe().wait_for(is_reached).await; // `self` owns the sender
+    }
+
+    fn transition(&self, from: Option<State>, to: State) {
+        self.state.send_modify(|state| {
+            if from.is_none_or(|from| from == *state) {
+                *state = to;
+                self.is_raised.store(to != State::Open, Ordering::Release);
+            }
+        });
+    }
+}
+
+/// Returns whether a call can reveal the records of its sender.
+pub(crate) fn exposes_sender(body: &call::Body) -> bool {
+    use call::Body::{Decide, Hint, Merge, MergeMany, Reap, Relay, Tree};
+    matches!(body, Decide(_) | Hint(_) | Merge(_) | MergeMany(_) | Reap(_) | Relay(_) | Tree(_))
+}
+
+/// Returns whether a call depends on the records of its receiver. A replicated write does not, so a
+/// fenced node still counts toward write quorums.
+pub(crate) fn exposes_receiver(body: &call::Body) -> bool {
+    use call::Body::{
+        Coordinate, CoordinateMany, Decide, Digests, Prove, Read, ReadMany, Reap, Relay, Scan, Tree,
+    };
+    matches!(
+        body,
+        Coordinate(_)
+            | CoordinateMany(_)
+            | Decide(_)
+            | Digests(_)
+            | Prove(_)
+            | Read(_)
+            | ReadMany(_)
+            | Reap(_)
+            | Relay(_)
+            | Scan(_)
+            | Tree(_)
+    )
+}

@@ -1,0 +1,107 @@
+//! Finds and removes the versions in a restored copy that may have been deleted since the copy was
+//! taken. See [`crate::repair::screening`].
+
+use super::Object;
+use super::metadata::Retirement;
+use crate::version::vector::{Actor, Clock, Dot};
+use std::collections::BTreeSet;
+
+impl Object {
+    /// Returns the actors whose values or counter shards in this copy were all written by
+    /// `horizon_ms`, and would be added to `reference` by a merge. The reference has either missed
+    /// those versions, or deleted them and then discarded the record of the deletion.
+    pub fn find_stale_actors(&self, reference: &Self, horizon_ms: u64) -> BTreeSet<Actor> {
+        let mut merged = reference.clone();
+        merged.merge(self);
+        let mut stale = BTreeSet::from_iter(merged.value_dots().map(|dot| dot.actor));
+        // An actor is never reused after its key was collected or its entries were retired.
+        let recent = self.value_dots().filter(|dot| dot.counter.ms() > horizon_ms);
+        for dot in reference.value_dots().chain(recent) {
+            stale.remove(&dot.actor);
+        }
+        stale
+    }
+
+    /// Returns whether this copy has a value or counter shard from one of `actors`.
+    pub fn has_versions_of(&self, actors: &BTreeSet<Actor>) -> bool {
+        self.value_dots().any(|dot| actors.contains(&dot.actor))
+    }
+
+    /// Returns this copy without the versions from `actors`, or `None` if no version remains. The
+    /// result does not cover the removed versions, so other replicas keep and can restore them.
+    pub fn without_actors(mut self, actors: &BTreeSet<Actor>) -> Option<Self> {
+        let (mut upto, mut dots) = (self.clock.upto().clone(), self.clock.dots().clone());
+        upto.retain(|actor, _| !actors.contains(actor));
+        dots.retain(|dot| !actors.contains(&dot.actor));
+        self.clock = Clock::from_parts(upto, dots);
+        self.siblings.retain(|dot, _| !actors.contains(&dot.actor));
+        if self.metadata.has_counter() {
+            let shards_before = self.metadata.shard_count();
+            self.metadata.counter_mut().shards.retain(|actor, _| !actors.contains(actor));
+            // A completed retirement without its folded shard would erase increments elsewhere.
+            if self.metadata.shard_count() < shards_before {
+                self.metadata.fields_mut().retirement = Retirement::default();
+            }
+        }
+        self.prune_metadata();
+        self.local_actor = None;
+        (self.siblings.len() + self.metadata.shard_count() > 0).then_some(self)
+    }
+
+    /// Returns the dots of the values, and of the latest increment in each counter shard.
+    fn value_dots(&self) -> impl Iterator<Item = Dot> {
+        let values = self.siblings.iter().filter(|(_, record)| record.value.is_some());
+        let shards = self.metadata.counter().into_iter().flat_map(|it| it.unreset_shards());
+        values.map(|(dot, _)| *dot).chain(shards.map(|shard| shard.dot()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Record;
+    use super::*;
+    use crate::id::RequestId;
+    use crate::value::Value;
+    use crate::version::hlc::Counter;
+
+    /// Returns an object with one value for each time. The time also serves as the actor.
+    fn written_at(times_ms: &[u64]) -> Object {
+        let dots =
+            times_ms.iter().map(|ms| Dot { actor: Actor(*ms), counter: Counter::at_ms(*ms) });
+        let record = Record {
+            value: Some(Value::Plain("v".into())),
+            request: RequestId(0),
+            checksum: 0,
+            rank: None,
+            expires_at_ms: None,
+            forwarding_id: None,
+        };
+        Object::from_parts(Clock::from_dots(dots.clone()), dots.map(|dot| (dot, record.clone())))
+    }
+
+    #[test]
+    fn only_old_values_that_the_reference_has_not_seen_are_stale() {
+        let ours = written_at(&[1, 2, 3, 20]);
+        let mut reference = written_at(&[2, 3, 4]);
+        reference.siblings.retain(|dot, _| dot.actor != Actor(3));
+        let stale = ours.find_stale_actors(&reference, 10);
+        assert_eq!(stale, [Actor(1)].into());
+        assert_eq!(ours.without_actors(&stale), Some(written_at(&[2, 3, 20])));
+        assert_eq!(written_at(&[1]).without_actors(&stale), None);
+    }
+
+    #[test]
+    fn shards_that_the_reference_has_folded_are_stale() {
+        let with_shards = |times_ms: &[u64]| {
+            let mut object = Object::default();
+            for ms in times_ms {
+                let shard = object.metadata.counter_mut().shards.entry(Actor(*ms)).or_default();
+                shard.head.latest.version = Counter::at_ms(*ms);
+            }
+            object
+        };
+        let ours = with_shards(&[1, 2, 20]);
+        let stale = ours.find_stale_actors(&with_shards(&[2, 3]), 10);
+        assert_eq!(ours.without_actors(&stale), Some(with_shards(&[2, 20])));
+    }
+}

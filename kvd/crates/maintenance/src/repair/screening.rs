@@ -1,0 +1,345 @@
+//! Screens the records and hints of a node that lost data, and quarantines the values that may have
+//! been deleted. This module performs the I/O for [`kvd_core::repair::screening`].
+
+use super::horizon::CollectionHorizon;
+use super::merkle_tree::MerkleTree;
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use kvd_cluster::node::lane::Lane;
+use kvd_cluster::node::{Cluster, Node};
+use kvd_cluster::replica::corrupt::read_with_repair;
+use kvd_core::id::{LayoutId, Uid};
+use kvd_core::key::Key;
+use kvd_core::placement::partners::DEAD_AFTER_MS;
+use kvd_core::repair::merkle::Digest;
+use kvd_core::repair::screening::{Reference, ReplicaState, choose_reference};
+use kvd_core::version::object::Object;
+use kvd_core::version::vector::Actor;
+use kvd_runtime::{blocking, clock};
+use kvd_storage::{Completion, Store, StoreError, record};
+use proto::token::Token;
+use proto::v1::{Level, StatsCall, answer, call};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Maximum number of records or hints that are compared concurrently.
+const PAGE_RECORDS: usize = 256;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Interval between checks for the removal of the quarantine files.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Durable storage for the values that screening removes. Its methods may block.
+pub trait Quarantine: Send + Sync {
+    /// Stores the values of the given copies, and returns the number of copies that had any.
+    fn append(&self, cluster: &Cluster, copies: &[StaleCopy]) -> io::Result<u64>;
+    /// Returns the size of the stored values, which an operator may delete at any time.
+    fn size_bytes(&self) -> u64;
+    /// Returns the directory in which the values are stored.
+    fn path(&self) -> &Path;
+}
+
+/// A local record or hint that has stale versions.
+#[derive(Clone)]
+pub struct StaleCopy {
+    /// The copy's key.
+    pub key: Key,
+    /// The whole copy.
+    pub object: Object,
+    stale: BTreeSet<Actor>,
+}
+
+/// The part of the store that holds a copy.
+#[derive(Clone, Copy)]
+enum Origin {
+    Records,
+    HintsFor(Uid),
+}
+
+/// The screening task of a node.
+pub struct Screener {
+    /// The local node.
+    pub node: Arc<Node>,
+    /// The pool for blocking reads.
+    pub tree: Arc<MerkleTree>,
+    /// The local collection horizon.
+    pub horizon: Arc<CollectionHorizon>,
+    /// The destination of stale values.
+    pub quarantine: Arc<dyn Quarantine>,
+}
+
+impl Screener {
+    /// Screens the store whenever the fence requires it, until the node stops.
+    pub async fn run(self) {
+        let node = &self.node;
+        loop {
+            let quarantine = Arc::clone(&self.quarantine);
+            let bytes = blocking::spawn(move || quarantine.size_bytes()).await.unwrap_or(0);
+            node.quarantine_bytes.store(bytes, Ordering::Relaxed);
+            let since = tokio::select! {
+                since = node.fence().wait_for_screening() => since,
+                () = clock::sleep_until_tick(FILE_CHECK_INTERVAL), if bytes > 0 => continue,
+            };
+            let mut pass =
+                Pass { screener: &self, since, replicas: BTreeMap::new(), quarantined: 0 };
+            let outcome = pass.run().await;
+            if pass.quarantined > 0 {
+                let message = format!(
+                    "quarantined {} records and hints that may have been deleted; review the files \
+                     in {}, recover any values that you need with kvctl load, and delete the files",
+                    pass.quarantined,
+                    self.quarantine.path().display()
+                );
+                node.events.add(Level::Degraded, message);
+            }
+            match outcome {
+                Ok(()) => node.fence().end_screening(since),
+                Err(reason) => {
+                    tracing::error!(why = reason, "failed to screen the records; retrying")
+                }
+            }
+            node.admission.changed.notify_one();
+        }
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, String> {
+        self.tree.run_blocking_read(work).await.map_err(|failure| failure.what)
+    }
+
+    /// Removes the stale versions from a copy, and keeps any others.
+    async fn remove_stale(&self, origin: Origin, copy: StaleCopy) -> Result<(), String> {
+        let (store, key) = (&self.node.store, &copy.key);
+        let mut current = Some(copy.object);
+        // A replicated write can change the copy, which makes its removal fail.
+        while let Some(object) = current.filter(|it| it.has_versions_of(&copy.stale)) {
+            let digest = Digest::from_object(&record::build_stored_key(key), &object);
+            let rest = object.without_actors(&copy.stale);
+            let (dropped, stored) = match origin {
+                Origin::Records => (
+                    store.drop_copy(key.clone(), digest),
+                    rest.map(|rest| store.merge(key.clone(), rest)),
+                ),
+                Origin::HintsFor(target) => (
+                    store.drop_hint(target, key.clone(), Some(digest)),
+                    rest.map(|rest| store.store_hint(target, key.clone(), rest, clock::now_ms())),
+                ),
+            };
+            for completion in std::iter::once(dropped).chain(stored) {
+                complete(completion).await?;
+            }
+            let key = key.clone();
+            current = self
+                .read(move |store| match origin {
+                    Origin::Records => store.read(&key),
+                    Origin::HintsFor(target) => store.read_hint(target, &key),
+                })
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+/// One pass over the store.
+struct Pass<'a> {
+    screener: &'a Screener,
+    since: Instant,
+    /// The states of the replicas that have been queried since the last failure.
+    replicas: BTreeMap<Uid, ReplicaState>,
+    quarantined: u64,
+}
+
+impl Pass<'_> {
+    async fn run(&mut self) -> Result<(), String> {
+        let node = &self.screener.node;
+        // Let the links reopen. Requests that are in flight can still copy a record into a hint.
+        tokio::time::sleep(RETRY_DELAY).await;
+        while node.admission.in_flight() > 0 {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        complete(node.store.merge_all(Vec::new())).await?;
+        // Hints are screened twice, because they can be merged into local records, and vice versa.
+        self.screen_hints().await?;
+        self.screen_records().await?;
+        self.screen_hints().await
+    }
+
+    async fn screen_records(&mut self) -> Result<(), String> {
+        let cluster = self.screener.node.cluster().map_err(|failure| failure.what)?;
+        for keyspace in cluster.history.keyspaces() {
+            let mut next = Some((Token(0), Bytes::new()));
+            while let Some(from) = next {
+                let scan = move |store: &Store| {
+                    store.scan(keyspace, &from, Token(u128::MAX), &[], PAGE_RECORDS)
+                };
+                let page = self.screener.read(scan).await?;
+                let to_copy = |(key, object)| Some((Key::new(keyspace, key).ok()?, object));
+                let copies = Vec::from_iter(page.entries.into_iter().filter_map(to_copy));
+                self.screen_page(Origin::Records, &copies).await?;
+                next = page.through;
+            }
+        }
+        Ok(())
+    }
+
+    async fn screen_hints(&mut self) -> Result<(), String> {
+        for target in self.screener.read(Store::hint_targets).await? {
+            let mut after = None;
+            loop {
+                let list =
+                    move |store: &Store| store.list_hints(target, after.as_ref(), PAGE_RECORDS);
+                let copies = self.screener.read(list).await?;
+                let Some((last, _)) = copies.last() else { break };
+                after = Some(last.clone());
+                self.screen_page(Origin::HintsFor(target), &copies).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn screen_page(
+        &mut self,
+        origin: Origin,
+        copies: &[(Key, Object)],
+    ) -> Result<(), String> {
+        let (screener, mut report_at) = (self.screener, Some(clock::now() + 2 * CALL_TIMEOUT));
+        let stale = loop {
+            let reason = match self.quarantine_stale(copies).await {
+                Ok(stale) => break stale,
+                Err(reason) => reason,
+            };
+            if report_at.take_if(|at| *at < clock::now()).is_some() {
+                let message = format!(
+                    "cannot check this node's records for deleted values: {reason}; the node \
+                     rejects client requests until the check completes"
+                );
+                screener.node.events.add(Level::Critical, message);
+            }
+            self.replicas.clear();
+            tokio::time::sleep(RETRY_DELAY).await;
+        };
+        let removals =
+            Vec::from_iter(stale.into_iter().map(|it| screener.remove_stale(origin, it)));
+        stream::iter(removals).buffer_unordered(PAGE_RECORDS).try_collect().await
+    }
+
+    /// Finds the copies that have stale versions, and adds them to the quarantine.
+    async fn quarantine_stale(
+        &mut self,
+        copies: &[(Key, Object)],
+    ) -> Result<Vec<StaleCopy>, String> {
+        let Screener { node, horizon, quarantine, .. } = self.screener;
+        let cluster = node.cluster().map_err(|failure| failure.what)?;
+        let mut comparisons = Vec::new();
+        for (key, object) in copies {
+            let Some((reference, under)) = self.find_reference(&cluster, key).await else {
+                continue;
+            };
+            let is_old = |at_ms| !object.find_stale_actors(&Object::default(), at_ms).is_empty();
+            match reference {
+                Reference::Replica { uid, horizon_ms } if is_old(horizon_ms) => {
+                    let theirs = read_reference(node, &cluster, uid, key, under);
+                    comparisons.push(async move {
+                        let stale = object.find_stale_actors(&theirs.await?, horizon_ms);
+                        Ok::<_, String>(StaleCopy {
+                            key: key.clone(),
+                            object: object.clone(),
+                            stale,
+                        })
+                    });
+                }
+                Reference::WaitFor(uid) if is_old(horizon.latest_possible_ms()) => {
+                    let name = cluster.name_of(uid);
+                    return Err(format!("{name} is unreachable; start it, or remove it as dead"));
+                }
+                _ => {}
+            }
+        }
+        let mut stale: Vec<StaleCopy> =
+            stream::iter(comparisons).buffer_unordered(PAGE_RECORDS).try_collect().await?;
+        stale.retain(|copy| !copy.stale.is_empty());
+        if !stale.is_empty() {
+            let (files, copies) = (Arc::clone(quarantine), stale.clone());
+            let appended = blocking::spawn(move || files.append(&cluster, &copies)).await;
+            let appended = appended.map_err(|error| error.to_string())?;
+            self.quarantined += appended.map_err(|error| {
+                format!("failed to write to {}: {error}", quarantine.path().display())
+            })?;
+        }
+        Ok(stale)
+    }
+
+    /// Returns the reference for a key and the layout to read it under, or `None` if the key's
+    /// keyspace has been dropped.
+    async fn find_reference(
+        &mut self,
+        cluster: &Cluster,
+        key: &Key,
+    ) -> Option<(Reference, LayoutId)> {
+        cluster.layout.keyspace_by_id(key.keyspace())?;
+        let configs = cluster.history.configs(key.keyspace(), key.token());
+        let config = configs.iter().rfind(|config| config.is_readable)?;
+        let mut replicas = Vec::new();
+        for &uid in &config.members {
+            if uid != self.screener.node.uid
+                && config.has_complete_copy(uid)
+                && !config.lost.contains(&uid)
+            {
+                if !self.replicas.contains_key(&uid) {
+                    let is_down = self.since.elapsed() > Duration::from_millis(DEAD_AFTER_MS);
+                    let silent =
+                        if is_down { ReplicaState::Down } else { ReplicaState::Connecting };
+                    let state = self.query_state(cluster, uid).await.unwrap_or(silent);
+                    self.replicas.insert(uid, state);
+                }
+                replicas.push((uid, self.replicas[&uid]));
+            }
+        }
+        Some((choose_reference(&replicas, self.screener.horizon.grace_period_ms), config.origin))
+    }
+
+    async fn query_state(&self, cluster: &Cluster, uid: Uid) -> Option<ReplicaState> {
+        let peer = cluster.peers.get(&uid)?;
+        let answer = peer.call(call::Body::Stats(StatsCall {}), 0, clock::now() + CALL_TIMEOUT);
+        let stats = match answer.await {
+            Ok(answer::Body::Stats(beat)) => beat.stats?,
+            // The first release reports its statistics only in heartbeats.
+            _ => peer.stats().filter(|_| peer.is_connected())?.0,
+        };
+        let horizon_ms = stats
+            .collection_horizon_ms
+            .unwrap_or_else(|| self.screener.horizon.latest_possible_ms());
+        let intact = ReplicaState::Intact { horizon_ms, is_local: peer.remote_region.is_none() };
+        Some(if stats.lost_data { ReplicaState::LostData } else { intact })
+    }
+}
+
+/// Reads a key from its reference. A corrupt copy proves nothing, and so is treated as empty.
+async fn read_reference(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    uid: Uid,
+    key: &Key,
+    under: LayoutId,
+) -> Result<Object, String> {
+    let deadline = clock::now() + CALL_TIMEOUT;
+    match read_with_repair(node, cluster, (Lane::Bulk, uid), key, Some(under), deadline).await {
+        Ok(copy) if copy.counts_for_quorum || copy.object.is_partial() => Ok(copy.object),
+        Ok(_) => Err(format!("{} has lost data", cluster.name_of(uid))),
+        Err(error) if error.is_corrupt_copy() => Ok(Object::default()),
+        Err(error) => Err(format!("{}: {}", cluster.name_of(uid), error.describe())),
+    }
+}
+
+async fn complete(write: Completion<()>) -> Result<(), String> {
+    write.await.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())
+}

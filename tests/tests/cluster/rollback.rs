@@ -1,0 +1,149 @@
+//! Tests that nodes that are restored from old snapshots do not revive deleted keys.
+
+use std::fs;
+use tests::eventually;
+use tests::process::{Cluster, Node, run, run_ok, to_string_lossy};
+use tests::snapshots::{collect_tombstones, copy_node, roll_back};
+use tests::topology::{assert_all_present, get, put_all, wait_until_all_up, wait_until_healed};
+
+const KEYSPACES: [&str; 3] = ["default", "newest", "locks"];
+
+fn start_cluster() -> Cluster {
+    Cluster::start_with(3, |node| node.env.push(("KVD_GC_AFTER", "4s".into())))
+}
+
+fn read(cluster: &Cluster, keyspace: &str, key: &str) -> Vec<String> {
+    let r = Some(3).filter(|_| keyspace != "locks");
+    let values = eventually("a get", || get(cluster, &cluster.client(1), keyspace, key, r).ok());
+    values.iter().map(|value| to_string_lossy(value)).collect()
+}
+
+fn wait_until_recovered(node: &Node) {
+    eventually("the node to recover", || node.log().contains("read quorums again").then_some(()));
+}
+
+fn wait_for_notice(cluster: &Cluster, is_expected: bool) {
+    eventually("the status to reflect the quarantine", || {
+        let status = to_string_lossy(&run_ok(cluster.kvctl_via(0, &["status"])));
+        (status.contains("n2 has quarantined values") == is_expected).then_some(())
+    });
+}
+
+#[test(long)]
+fn deleted_values_are_quarantined_and_can_be_recovered() {
+    let mut cluster = start_cluster();
+    let create =
+        ["keyspaces", "create", "newest", "--conflicts", "newest", "--compression", "zstd"];
+    run_ok(cluster.kvctl(&create));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    // With n3 down, n2 stores every write both as a record and as a hint.
+    cluster.nodes[2].kill();
+    cluster.wait_until_up(1, &["n1", "n2"]);
+    let old = "old".repeat(200);
+    for keyspace in KEYSPACES {
+        for key in ["kept", "deleted", "recreated"] {
+            run_ok(cluster.kvctl_via(1, &["put", "-k", keyspace, key, &old, "--ttl", "1h"]));
+        }
+    }
+    run_ok(cluster.kvctl_via(1, &["incr", "counter"]));
+    let snapshot = copy_node(&cluster, 1);
+    cluster.nodes[2].start();
+    wait_until_all_up(&cluster);
+    wait_until_healed(&cluster);
+    for keyspace in KEYSPACES {
+        for key in ["deleted", "recreated"] {
+            run_ok(cluster.kvctl(&["delete", "-k", keyspace, key]));
+        }
+    }
+    run_ok(cluster.kvctl(&["delete", "counter"]));
+    collect_tombstones(&cluster, 3);
+    for keyspace in KEYSPACES {
+        run_ok(cluster.kvctl(&["put", "-k", keyspace, "recreated", "new"]));
+    }
+    run_ok(cluster.kvctl(&["incr", "counter"]));
+
+    roll_back(&mut cluster.nodes[1], &snapshot);
+    cluster.nodes[1].start();
+    assert_eq!(read(&cluster, "default", "deleted"), [""; 0]);
+    wait_until_recovered(&cluster.nodes[1]);
+    wait_until_healed(&cluster);
+    assert_eq!(read(&cluster, "default", "counter"), ["1"]);
+    wait_for_notice(&cluster, true);
+    let quarantine = cluster.nodes[1].data_dir.join("quarantine");
+    for keyspace in KEYSPACES {
+        assert_eq!(read(&cluster, keyspace, "deleted"), [""; 0], "{keyspace}");
+        let file = quarantine.join(format!("{keyspace}.jsonl")).display().to_string();
+        run_ok(cluster.kvctl(&["load", "-k", keyspace, &file, "--on-conflict", "skip"]));
+        for (key, value) in [("kept", &old[..]), ("deleted", &old), ("recreated", "new")] {
+            assert_eq!(read(&cluster, keyspace, key), [value], "{keyspace}/{key}");
+        }
+    }
+    fs::remove_dir_all(quarantine).unwrap();
+    wait_for_notice(&cluster, false);
+}
+
+/// The restored nodes confirm each other's starts and serve requests until n1 returns.
+#[test(long)]
+fn writes_survive_when_a_rollback_of_two_nodes_is_detected_late() {
+    let mut cluster = start_cluster();
+    for key in ["deleted", "rewritten"] {
+        run_ok(cluster.kvctl(&["put", key, "old", "--w", "3"]));
+    }
+    run_ok(cluster.kvctl(&["incr", "counter", "--w", "3"]));
+    let snapshots = [1, 2].map(|position| copy_node(&cluster, position));
+    for key in ["deleted", "rewritten", "counter"] {
+        run_ok(cluster.kvctl(&["delete", key]));
+    }
+    collect_tombstones(&cluster, 0);
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    for (node, snapshot) in cluster.nodes[1..].iter_mut().zip(&snapshots) {
+        roll_back(node, snapshot);
+        node.start();
+    }
+    cluster.wait_until_up(1, &["n2", "n3"]);
+    run_ok(cluster.kvctl_via(1, &["put", "rewritten", "new", "--blind"]));
+    run_ok(cluster.kvctl_via(1, &["incr", "counter"]));
+    cluster.nodes[0].start();
+    cluster.nodes[1..].iter().for_each(wait_until_recovered);
+    wait_until_healed(&cluster);
+    assert_eq!(read(&cluster, "default", "deleted"), [""; 0]);
+    assert_eq!(read(&cluster, "default", "rewritten"), ["new"]);
+    assert_eq!(read(&cluster, "default", "counter"), ["1"]);
+}
+
+#[test(long)]
+fn cluster_restored_from_snapshots_of_different_ages_keeps_every_key() {
+    let mut cluster = start_cluster();
+    let oldest = copy_node(&cluster, 2);
+    put_all(&cluster, &cluster.client(0), "default", 20, "v");
+    run_ok(cluster.kvctl(&["put", "deleted", "v", "--w", "3"]));
+    let middle = copy_node(&cluster, 1);
+    run_ok(cluster.kvctl(&["delete", "deleted"]));
+    collect_tombstones(&cluster, 20);
+    run_ok(cluster.kvctl(&["put", "latest", "v", "--w", "3"]));
+    let newest = copy_node(&cluster, 0);
+    for (node, snapshot) in cluster.nodes.iter_mut().zip([newest, middle, oldest]) {
+        roll_back(node, &snapshot);
+    }
+    cluster.nodes.iter_mut().for_each(Node::start);
+    cluster.nodes[1..].iter().for_each(wait_until_recovered);
+    assert_eq!(read(&cluster, "default", "latest"), ["v"]);
+    assert_eq!(read(&cluster, "default", "deleted"), [""; 0]);
+    assert_all_present(&cluster, "default", 20, "v", 2);
+}
+
+#[test(long)]
+fn write_that_only_an_absent_node_holds_is_not_quarantined() {
+    let mut cluster = Cluster::start_with(3, |node| node.env.push(("KVD_GC_AFTER", "1s".into())));
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    eventually("n1 to accept a write alone", || {
+        let put = run(cluster.kvctl_via(0, &["put", "k", "v", "--blind", "--w", "1"]));
+        put.status.success().then_some(())
+    });
+    cluster.nodes[0].kill();
+    cluster.nodes[1..].iter_mut().for_each(Node::start);
+    cluster.wait_until_up(1, &["n2", "n3"]);
+    cluster.nodes[0].start();
+    assert_eq!(read(&cluster, "default", "k"), ["v"]);
+    assert!(!cluster.nodes[0].data_dir.join("quarantine").exists());
+}
