@@ -50,7 +50,7 @@ spec:
               labelSelector: { matchLabels: { app: kvd } }
       containers:
         - name: kvd
-          image: kvd:0.8.0
+          image: kvd:0.9.0
           imagePullPolicy: IfNotPresent
           env:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
@@ -81,7 +81,7 @@ spec:
       restartPolicy: OnFailure
       containers:
         - name: kvctl
-          image: kvd:0.8.0
+          image: kvd:0.9.0
           imagePullPolicy: IfNotPresent
           env: [{ name: KVCTL_ENDPOINTS, value: "kvd-0.kvd:7400" }]
           command: ["sh", "-c"]

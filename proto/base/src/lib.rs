@@ -10,7 +10,7 @@ pub mod token;
 pub mod ttl;
 
 /// The highest protocol level that this build supports. See `docs/operations/upgrades.md`.
-pub const PROTOCOL_LEVEL: u32 = 9;
+pub const PROTOCOL_LEVEL: u32 = 10;
 
 /// The maximum size of a key, in bytes.
 pub const KEY_BYTES_MAX: usize = 4 * 1024;
