@@ -463,7 +463,12 @@ async fn read_copy_from_node(
     let key = Key::new(keyspace.id(), request.key).map_err(|error| errors::invalid_key(&error))?;
     let target = match request.node.as_str() {
         "" => node.uid,
-        name => cluster.layout.member_named(name).ok_or_else(|| errors::node_not_found(name))?.uid,
+        name => {
+            // A leaving node still stores copies, although the newest layout omits it.
+            let member =
+                cluster.history.layouts().iter().rev().find_map(|it| it.member_named(name));
+            member.ok_or_else(|| errors::node_not_found(name))?.uid
+        }
     };
     let name = cluster.name_of(target);
     let lane = (Lane::Requests, target);
