@@ -12,7 +12,7 @@ use anyhow::{Context, anyhow};
 use kvd_cluster::link::{self, inbound};
 use kvd_cluster::membership::addresses::MemberAddresses;
 use kvd_cluster::membership::detector::FailureDetector;
-use kvd_cluster::membership::{exchange, levels, own_address, propagation, witness};
+use kvd_cluster::membership::{exchange, levels, own_address, position, propagation, witness};
 use kvd_cluster::node::links::OUTBOUND_CONNECTIONS_MAX;
 use kvd_cluster::node::{Node, Security, rejoin};
 use kvd_coordinator::batch::BatchExecutor;
@@ -267,6 +267,9 @@ pub(crate) fn restore_node(
     log_security_status(config, node.security.tls.as_deref());
     warn_if_over_memory_limit(config);
     exchange::restore_cluster_state(&node).map_err(|why| anyhow!(why))?;
+    if node.cluster().is_ok() {
+        position::pin(&node);
+    }
     levels::load_announcements(&node);
     match node.cluster() {
         Ok(cluster) => tracing::info!(

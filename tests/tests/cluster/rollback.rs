@@ -89,7 +89,7 @@ fn writes_survive_when_a_rollback_of_two_nodes_is_detected_late() {
     for key in ["deleted", "rewritten"] {
         run_ok(cluster.kvctl(&["put", key, "old", "--w", "3"]));
     }
-    run_ok(cluster.kvctl(&["incr", "counter", "--w", "3"]));
+    run_ok(cluster.kvctl_via(1, &["incr", "counter"]));
     let snapshots = [1, 2].map(|position| copy_node(&cluster, position));
     for key in ["deleted", "rewritten", "counter"] {
         run_ok(cluster.kvctl(&["delete", key]));
@@ -109,6 +109,40 @@ fn writes_survive_when_a_rollback_of_two_nodes_is_detected_late() {
     assert_eq!(read(&cluster, "default", "deleted"), [""; 0]);
     assert_eq!(read(&cluster, "default", "rewritten"), ["new"]);
     assert_eq!(read(&cluster, "default", "counter"), ["1"]);
+}
+
+/// Returns a stopped cluster in which n2 has been restored to before the deletion of the key `k`.
+fn stop_with_n2_rolled_back() -> Cluster {
+    let mut cluster = start_cluster();
+    run_ok(cluster.kvctl(&["put", "k", "v", "--w", "3"]));
+    let snapshot = copy_node(&cluster, 1);
+    run_ok(cluster.kvctl(&["delete", "k"]));
+    collect_tombstones(&cluster, 0);
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    roll_back(&mut cluster.nodes[1], &snapshot);
+    cluster
+}
+
+#[test(long)]
+fn restarts_in_isolation_do_not_hide_a_rollback() {
+    let mut cluster = stop_with_n2_rolled_back();
+    for _ in 0..8 {
+        cluster.nodes[1].start();
+        assert!(cluster.nodes[1].stop().success());
+    }
+    cluster.nodes.iter_mut().for_each(Node::start);
+    assert_eq!(read(&cluster, "default", "k"), [""; 0]);
+}
+
+#[test(long)]
+fn wiped_node_does_not_spread_values_from_an_undetected_rollback() {
+    let mut cluster = stop_with_n2_rolled_back();
+    fs::remove_dir_all(cluster.nodes[2].data_dir.join("store")).unwrap();
+    cluster.nodes[1..].iter_mut().for_each(Node::start);
+    eventually("n3 to fetch the value", || cluster.read_copy(1, "n3", b"k").present.then_some(()));
+    cluster.nodes[0].start();
+    cluster.nodes[1..].iter().for_each(wait_until_recovered);
+    assert_eq!(read(&cluster, "default", "k"), [""; 0]);
 }
 
 #[test(long)]

@@ -337,7 +337,7 @@ impl Link {
         }
         if !self.peer.mark_confirmed() {
             claims::on_accepted(&self.node);
-            witness::on_peer_confirmed(&self.node);
+            witness::on_peer_confirmed(&self.node, &self.peer);
         }
         Ok(())
     }

@@ -8,6 +8,7 @@
 //! | `propagation` | Scheduling layout exchanges |
 //! | `documents` | The wire and storage encoding of the layout history |
 //! | `witness` | Tracking peers' starts to detect data loss |
+//! | `position` | The WAL position that this node announces |
 //! | `levels` | Spreading and activating protocol levels |
 //! | `detector` | Gossip-based failure detection |
 //! | `directory` | Failure detection in a sparse cluster |
@@ -31,6 +32,7 @@ mod layout_rpc;
 pub mod levels;
 pub mod mark_encoding;
 pub mod own_address;
+pub mod position;
 mod probe;
 pub mod propagation;
 mod snapshot;

@@ -4,6 +4,7 @@
 //! later reports lower values has been rolled back. The decision logic is in
 //! `kvd_core::membership::start`.
 
+use super::position;
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use crate::store_errors::store_error_to_failure;
@@ -85,6 +86,9 @@ pub async fn check_peer_start(
     peer: &Peer,
     reported: StartAnnouncement,
 ) -> Result<StartCheck, Failure> {
+    if !peer.has_confirmed() {
+        screen_again_if_recovering(node, cluster, peer);
+    }
     let mut newest = peer.start.lock().await;
     let verdict = check_reported_start(cluster, peer, reported);
     match verdict {
@@ -178,7 +182,8 @@ pub fn fence_until_checked_in(node: &Arc<Node>) {
     node.fence().begin_check_in();
     let (this, until) = (Arc::clone(node), clock::now() + CHECK_IN_MAX);
     node.spawn(async move {
-        while clock::now() < until && cluster.neighbor_peers().any(|it| it.is_check_in_pending()) {
+        let is_pending = |peer: &Arc<Peer>| !peer.has_confirmed() && !peer.has_ever_failed();
+        while clock::now() < until && cluster.neighbor_peers().any(is_pending) {
             tokio::time::sleep(CHECK_IN_POLL_INTERVAL).await;
         }
         this.fence().end_check_in();
@@ -211,8 +216,12 @@ fn load_witnesses(node: &Node, incarnation: Incarnation) -> Vec<Uid> {
 /// Handles a peer's confirmation that this node's data directory has not been rolled back. If the
 /// last shutdown was clean, and either all peers or all witnesses have confirmed, the node switches
 /// back to the incarnation that it used before the restart.
-pub fn on_peer_confirmed(node: &Node) {
+pub fn on_peer_confirmed(node: &Arc<Node>, peer: &Peer) {
     let Ok(cluster) = node.cluster() else { return };
+    if cluster.neighbors.contains(&peer.uid) {
+        position::release(node);
+    }
+    screen_again_if_recovering(node, &cluster, peer);
     let resumable = node.identity.lock_directory().resumable_incarnation();
     let Some(resumable) = resumable.filter(|_| node.started.elapsed() < RESUME_WITHIN) else {
         return;
@@ -294,4 +303,17 @@ fn announce_data_loss(node: &Node, directory: &DataDirectory) {
     node.read_eligibility.revoke();
     node.identity.refresh_start(directory);
     node.admission.changed.notify_one();
+}
+
+/// Handles the first contact with a neighbor that was down. In its absence, this node may have
+/// recovered deleted values from a replica whose rollback only that neighbor can detect.
+fn screen_again_if_recovering(node: &Node, cluster: &Cluster, peer: &Peer) {
+    if !node.read_eligibility.is_eligible()
+        && node.fence().is_open()
+        && peer.has_ever_failed()
+        && cluster.neighbors.contains(&peer.uid)
+    {
+        node.fence().require_screening();
+        node.admission.changed.notify_one();
+    }
 }

@@ -11,6 +11,7 @@ use kvd_core::membership::feature::Feature;
 use kvd_core::membership::overlay;
 use kvd_runtime::clock;
 use proto::v1::{Beat, NodeStats, PairCheck};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -75,7 +76,10 @@ impl Node {
         self.has_feature(Feature::LargeClusters) || peer.accepts_compact_messages()
     }
 
-    fn heartbeat_with(&self, stats: NodeStats) -> Beat {
+    fn heartbeat_with(&self, mut stats: NodeStats) -> Beat {
+        if self.identity.is_position_pinned.load(Ordering::Acquire) {
+            stats.log_position = self.identity.start().recovered;
+        }
         Beat {
             stats: Some(stats),
             version: wire::kvd_version(),

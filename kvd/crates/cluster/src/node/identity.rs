@@ -3,6 +3,7 @@
 use arc_swap::ArcSwap;
 use kvd_core::membership::start::StartAnnouncement;
 use kvd_storage::identity::DataDirectory;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A node's data directory and its startup record (startup count and incarnation). The startup
@@ -10,12 +11,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub struct Identity {
     directory: Mutex<DataDirectory>,
     start: ArcSwap<StartAnnouncement>,
+    /// Whether no neighbor has checked the announced WAL position yet.
+    pub(crate) is_position_pinned: AtomicBool,
 }
 
 impl Identity {
     /// Creates the identity for an open data directory.
     pub fn new(directory: DataDirectory) -> Self {
-        Self { start: ArcSwap::from_pointee(directory.start()), directory: Mutex::new(directory) }
+        Self {
+            start: ArcSwap::from_pointee(directory.start()),
+            directory: Mutex::new(directory),
+            is_position_pinned: AtomicBool::new(false),
+        }
     }
 
     /// Returns the startup record (startup count and incarnation) that this node reports to its

@@ -367,9 +367,9 @@ impl Peer {
         self.confirmed.load(Ordering::Acquire)
     }
 
-    /// Returns whether this node's first attempt to report its start to the peer is still in flight.
-    pub(crate) fn is_check_in_pending(&self) -> bool {
-        !self.has_confirmed() && !self.ever_failed.load(Ordering::Acquire)
+    /// Returns whether a link to the peer has failed since this node started.
+    pub(crate) fn has_ever_failed(&self) -> bool {
+        self.ever_failed.load(Ordering::Acquire)
     }
 
     /// Records the peer's confirmation that this node's data directory has not been rolled back.
