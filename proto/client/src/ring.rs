@@ -135,9 +135,12 @@ impl Ring {
         self.keyspaces.get(if keyspace.is_empty() { "default" } else { keyspace })
     }
 
-    pub(crate) fn remote_addresses(&self) -> BTreeSet<&str> {
-        let remote = self.nodes.iter().filter(|node| *node.region != *self.region);
-        remote.map(|node| &*node.address).collect()
+    pub(crate) fn addresses_by_region(&self) -> BTreeMap<&str, Vec<&str>> {
+        let mut regions = BTreeMap::<&str, Vec<&str>>::new();
+        for node in self.nodes.iter() {
+            regions.entry(&node.region).or_default().push(&node.address);
+        }
+        regions
     }
 
     /// Returns whether `endpoint` leads to another region, or `None` if only the node can tell.

@@ -85,3 +85,12 @@ fn python_client_can_be_shared_by_forked_wsgi_workers() {
     wait_until_protocol_level_active(&cluster);
     assert_tests_pass(&mut system_test_command(&cluster, "wsgi_test.py"));
 }
+
+#[test(needs(PYTHON, PROCFS))]
+fn python_client_fails_over_to_a_region_without_seeds() {
+    let cluster = Cluster::start_in_regions(&["eu", "ap", "us"], |_| {});
+    run_ok(cluster.kvctl(&["keyspaces", "create", "plain", "--regions", "eu=1,us=1"]));
+    run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
+    wait_until_all_up(&cluster);
+    assert_tests_pass(&mut system_test_command(&cluster, "region_test.py"));
+}

@@ -36,8 +36,11 @@ use window::Windows;
 /// The default maximum number of connections to discovered nodes.
 pub const CONNECTIONS_DEFAULT: usize = 256;
 
-/// Maximum number of discovered nodes that are tried when all seeds are down.
+/// Maximum number of discovered nodes in the client's region that are tried when all seeds are down.
 const SUBSTITUTE_SEEDS_MAX: usize = 8;
+
+/// Maximum number of discovered nodes in each other region that are tried after the local ones.
+const REMOTE_SEEDS_MAX: usize = 2;
 
 /// The time limit for fetching the layout.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -262,17 +265,23 @@ impl std::fmt::Debug for Cluster {
 }
 
 impl SeedSource for Cluster {
-    /// Returns the seeds and some discovered nodes. Seeds in other regions come last.
+    /// Returns the seeds and some discovered nodes. Those in other regions come last.
     fn endpoints(&self) -> Vec<String> {
         let mut endpoints = self.config().seeds.endpoints();
         let Some(ring) = self.ring() else { return endpoints };
-        let mut nodes = Vec::from_iter(ring.local_nodes().map(|node| node.address.to_string()));
-        nodes.retain(|address| !endpoints.contains(address));
-        let first = crate::random::number() as usize % nodes.len().max(1);
-        nodes.rotate_left(first);
-        endpoints.extend(nodes.into_iter().take(SUBSTITUTE_SEEDS_MAX));
-        let remote = ring.remote_addresses();
-        endpoints.sort_by_key(|endpoint| remote.contains(endpoint.as_str()));
+        for (region, mut addresses) in ring.addresses_by_region() {
+            let count = match self.config().retry_mode {
+                _ if region == ring.region() => SUBSTITUTE_SEEDS_MAX,
+                RetryMode::UntilDeadline => REMOTE_SEEDS_MAX,
+                // An interactive tool stays in the regions that its user chose.
+                RetryMode::Failover => continue,
+            };
+            addresses.retain(|address| endpoints.iter().all(|it| it != address));
+            let first = crate::random::number() as usize % addresses.len().max(1);
+            addresses.rotate_left(first);
+            endpoints.extend(addresses.into_iter().take(count).map(str::to_owned));
+        }
+        endpoints.sort_by_cached_key(|endpoint| ring.is_remote_endpoint(endpoint) == Some(true));
         endpoints
     }
 

@@ -40,7 +40,10 @@ impl Cluster {
                 false => Err(DialError::from("is not a member in the client's region".to_owned())),
             }
         };
-        let candidates = self.sort_seeds(self.endpoints());
+        let mut candidates = self.sort_seeds(self.endpoints());
+        if let Some(ring) = self.ring() {
+            candidates.retain(|endpoint| ring.is_remote_endpoint(endpoint) != Some(true));
+        }
         let connecting = Box::pin(self.config().dialer.connect(&candidates, accept));
         if let Ok(Ok(client)) = timeout(DISCOVERY_TIMEOUT, connecting).await {
             self.0.seed.replace(client);

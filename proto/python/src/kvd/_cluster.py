@@ -96,10 +96,19 @@ class Cluster:
             return
 
         # No node in the client's region is up, so try other regions and nodes that were down.
-        for node in self._find_spares_to_probe():
-            self._start_probe(node)
+        # Only a region with replicas can serve the keyspace on its own. The order is fixed, so that
+        # reads go to the region that has received the client's writes.
+        regions = [region, *(ring.list_regions(route.keyspace) if ring else ())]
+        reached = {node.region for node in members.values() if node.is_up}
+        for candidate in dict.fromkeys(it for it in regions if it not in reached):
+            for node in self._find_spares_to_probe(candidate):
+                self._start_probe(node)
+
+        def rank(node: Node) -> int:
+            return regions.index(node.region) if node.region in regions else len(regions)
+
         others = [node for node in others if node.was_ever_up]
-        others.sort(key=lambda node: (not node.is_up, node.region != region, node.probe_at))
+        others.sort(key=lambda node: (not node.is_up, rank(node), node.probe_at))
         yield from sorted([*self._seeds, *others[:_SPARE_NODES]], key=lambda node: not node.is_up)
 
     def open_connection(
@@ -165,15 +174,15 @@ class Cluster:
             up = [node for node in self._list_nodes() if node.is_up]
             sources = [node for node in up if node.region == self._region] or up
             due[:0] = rng.sample(sources, min(1, len(sources)))
-            due += self._find_spares_to_probe()
+            due += self._find_spares_to_probe(self._region)
         for node in due:
             self._start_probe(node)
 
-    def _find_spares_to_probe(self) -> list[Node]:
-        """Returns a few nodes of the client's region, for failover if all seeds fail."""
+    def _find_spares_to_probe(self, region: str | None) -> list[Node]:
+        """Returns a few nodes of a region, for failover if all seeds fail."""
         now = time.monotonic()
-        local = [node for node in self._members.values() if node.region == self._region]
-        due = [node for node in local if not node.is_up and node.probe_at <= now]
+        nodes = [node for node in self._members.values() if node.region == region]
+        due = [node for node in nodes if not node.is_up and node.probe_at <= now]
         return rng.sample(due, min(_SPARE_NODES, len(due)))
 
     def _start_probe(self, node: Node) -> None:
@@ -181,7 +190,9 @@ class Cluster:
             return
         probing = self._probing.get()
         with self._mutex.get():
-            if node in probing or len(probing) >= _PROBES_MAX or self.is_closed:
+            # The limit is per region, so that probes of a silent region cannot prevent a failover.
+            running = sum(it.region == node.region for it in probing.copy())
+            if node in probing or running >= _PROBES_MAX or self.is_closed:
                 return
             probing.add(node)
 
@@ -239,7 +250,7 @@ class Cluster:
             if ring is None or (self.ring is not None and ring.version < self.ring.version):
                 return
             self._adopt(ring, region or "")
-        for spare in self._find_spares_to_probe():
+        for spare in self._find_spares_to_probe(self._region):
             self._start_probe(spare)
 
     def _adopt(self, ring: Ring, source_region: str) -> None:

@@ -72,6 +72,13 @@ class Ring:
         columns = table.columns.get(region) or next(iter(table.columns.values()))
         return [self.members[slot] for slot in row[columns]]
 
+    def list_regions(self, keyspace: str) -> list[str]:
+        """Returns the keyspace's regions in order, or all regions if it names none."""
+        placement = self._placements.get(keyspace)
+        if placement is not None and "" not in placement.table.columns:
+            return list(placement.table.columns)
+        return sorted({member.region for member in self.members})
+
     def is_linearizable(self, keyspace: str) -> bool:
         placement = self._placements.get(keyspace)
         return placement is not None and placement.is_linearizable

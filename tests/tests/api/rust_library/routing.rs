@@ -104,6 +104,25 @@ fn requests_are_sent_to_a_replica_in_the_region_of_the_seed() {
 }
 
 #[test]
+fn client_fails_over_to_a_region_without_seeds_and_returns() {
+    // The first candidate, ap, has no replicas and cannot serve the keyspace without eu.
+    let mut cluster = Cluster::start_in_regions(&["eu", "ap", "us"], |_| {});
+    create_keyspaces(&cluster, &["both --regions eu=1,us=1"]);
+    let keyspace = connect(&cluster, 0).keyspace("both");
+    cluster.nodes[0].kill();
+    cluster.block_on(keyspace.put("single", "v")).unwrap();
+    cluster.block_on(keyspace.write_many([Write::put("batch", "v")])).remove(0).unwrap();
+    for key in ["single", "batch"] {
+        assert_eq!(cluster.block_on(keyspace.get(key)).unwrap().values(), ["v"]);
+    }
+    cluster.nodes[0].start();
+    eventually("the client to return to its region", || {
+        cluster.block_on(keyspace.get("single")).unwrap();
+        (count_requests(&cluster, "both")[0] > 0).then_some(())
+    });
+}
+
+#[test]
 fn unusable_addresses_and_a_stale_ring_do_not_fail_requests() {
     let (mut cluster, stranger) = (Cluster::start(3), Cluster::start(3));
     let seed = cluster.nodes[0].address.clone();
