@@ -141,6 +141,10 @@ impl Keyspace {
             let write = match &value {
                 Some(value) => Write::put(&entry.key, value.clone()),
                 None if entry.exists() => Write::delete(&entry.key),
+                // Another replica may have a value that the read missed or considered expired.
+                None if self.is_known_to(Placement::is_last_write_wins) => {
+                    Write::delete(&entry.key)
+                }
                 None => return Ok(None),
             };
             let error = match self.with_timeout(remaining()).replace_entry(entry, write).await {

@@ -5,6 +5,7 @@ mod background_traffic;
 mod copied_disks;
 mod data_loss;
 mod empty_volume;
+mod expired_deletes;
 mod hinted_handoff;
 mod incarnation;
 mod large_cluster;

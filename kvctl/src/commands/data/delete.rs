@@ -16,9 +16,9 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::{key, output, region, value};
+use crate::{key, output, value};
 use bytes::Bytes;
-use proto::v1::{Conflicts, DeleteRequest, OnlyIf};
+use proto::v1::{DeleteRequest, Mode, OnlyIf};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -96,54 +96,49 @@ async fn try_delete(
     key: &Bytes,
     explicit_context: Option<Bytes>,
 ) -> Result<(), Failure> {
-    let read_first = explicit_context.is_none() || args.must_exist;
-    let mut context = explicit_context.clone().unwrap_or_default();
-    if read_first {
-        let found = read_current_values(settings, connection, key).await?;
-        if found.reply.siblings.is_empty() && args.must_exist {
-            return Err(not_found_error(settings, key));
-        }
-        if explicit_context.is_none() {
-            // An empty result from one replica is inconclusive, because other replicas may have a
-            // value.
-            if found.reply.siblings.is_empty() && found.by_quorum {
-                if is_regional_last_write_wins(settings, connection).await? {
-                    // The tombstone supersedes older writes that have not reached this region yet.
-                    let delete = DeleteRequest {
-                        key: key.clone(),
-                        w: args.quorum.w,
-                        strict: strict_override(&args.quorum),
-                        ..DeleteRequest::default()
-                    };
-                    send_delete(settings, connection, delete).await?;
-                }
-                return report_absent(settings, key);
-            }
-            check_replaceable(key, &found.reply, args.causality.resolve, "delete")?;
-            context = found.reply.context;
-        }
-    }
     let only_if = if args.if_context.is_some() { OnlyIf::Unchanged } else { OnlyIf::Unspecified };
-    let delete = DeleteRequest {
+    let mut delete = DeleteRequest {
         key: key.clone(),
-        context,
         w: args.quorum.w,
         strict: strict_override(&args.quorum),
         explain: args.explain,
         only_if: only_if.into(),
         ..DeleteRequest::default()
     };
+    if let Some(context) = explicit_context {
+        if args.must_exist
+            && read_current_values(settings, connection, key).await?.reply.siblings.is_empty()
+        {
+            return Err(not_found_error(settings, key));
+        }
+        delete.context = context;
+    } else {
+        // A read omits expired values, whose TTL another replica may have extended. Only `replace`
+        // deletes them. In a linearizable keyspace, the replicas agree on each expiry.
+        let found = read_current_values(settings, connection, key).await?;
+        let Some(value) = found.reply.siblings.first() else {
+            if !found.by_quorum || !is_linearizable(settings, connection).await? {
+                send_delete(settings, connection, DeleteRequest { replace: true, ..delete })
+                    .await?;
+            }
+            if args.must_exist {
+                return Err(not_found_error(settings, key));
+            }
+            return report_absent(settings, key);
+        };
+        check_replaceable(key, &found.reply, args.causality.resolve, "delete")?;
+        // Only linearizable values have a revision. `replace` can require a read quorum.
+        delete.replace = value.revision == 0 && found.by_quorum;
+        delete.context = found.reply.context;
+    }
     let reply = send_delete(settings, connection, delete).await?;
     print_write_result(settings, "kvctl.delete/v1", key, reply)
 }
 
-async fn is_regional_last_write_wins(
-    settings: &Settings,
-    connection: &Connection,
-) -> Result<bool, Failure> {
+async fn is_linearizable(settings: &Settings, connection: &Connection) -> Result<bool, Failure> {
     let view = connection.fetch_metadata().await?;
-    Ok(region::find_regional(&view, &settings.keyspace)
-        .is_some_and(|it| it.conflicts() == Conflicts::Newest))
+    let mut keyspaces = view.keyspaces.iter().filter_map(|it| it.keyspace.as_ref());
+    Ok(keyspaces.any(|it| it.name == settings.keyspace && it.mode() == Mode::Linearizable))
 }
 
 fn report_absent(settings: &Settings, key: &[u8]) -> Result<(), Failure> {

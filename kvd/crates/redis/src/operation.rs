@@ -162,7 +162,6 @@ impl Operation {
                 slot.delete();
                 exists.into()
             }
-            Self::GetAndDelete | Self::GetAndExpire(_) if !exists => Reply::Null,
             Self::GetAndDelete => slot.delete().into(),
             Self::GetAndExpire(deadline) => {
                 let value = slot.value.clone();
@@ -172,7 +171,7 @@ impl Operation {
             Self::Expire(deadline, flags) => {
                 let at_ms = deadline.at_ms(slot.now_ms);
                 let is_allowed = exists && flags.allow(slot.expires_at_ms, at_ms);
-                if is_allowed {
+                if is_allowed || *flags == ExpireFlags::default() {
                     slot.set_expiry(Some(*deadline));
                 }
                 is_allowed.into()
@@ -353,6 +352,8 @@ impl Slot {
         self.change = Change::Value;
     }
 
+    /// Deletes the value. This is a change even if the key appears to be missing, because another
+    /// replica may have a value or a later expiry time.
     fn delete(&mut self) -> Option<Bytes> {
         (self.expires_at_ms, self.keeps_ttl, self.change) = (None, false, Change::Value);
         self.value.take()
@@ -364,7 +365,7 @@ impl Slot {
         self.is_expiry_relative = matches!(deadline, Some(Deadline::AfterMs(_)));
         if at_ms.is_some_and(|at_ms| at_ms <= self.now_ms) {
             self.delete();
-        } else if at_ms.is_some() || self.expires_at_ms.is_some() {
+        } else if self.exists() && (at_ms.is_some() || self.expires_at_ms.is_some()) {
             (self.expires_at_ms, self.change) = (at_ms, self.change.max(Change::Expiry));
         }
     }

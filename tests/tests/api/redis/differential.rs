@@ -246,7 +246,12 @@ impl Generator {
             commands.push(self.expand("WATCH KEY"));
             let template =
                 self.pick(&["SET KEY VALUE", "GET KEY", "EXPIRE KEY SECONDS", "GETDEL KEY"]);
-            commands.push(self.expand(template));
+            let command = self.expand(template);
+            // With last-write-wins, deleting a missing key is a write, which aborts the transaction.
+            if !self.is_linearizable && command[0] == "GETDEL" {
+                commands.insert(0, vec!["SET".into(), command[1].clone(), "v".into()]);
+            }
+            commands.push(command);
         }
         commands.push(self.expand("MULTI"));
         commands.extend((0..self.rng.below(5)).map(|_| self.generate_command()));

@@ -67,13 +67,8 @@ pub(super) async fn run(
         // The listing can take long, so fail first if its result could not be confirmed.
         require_confirmable(settings, &action)?;
     }
-    if settings.locality.consistency == Consistency::Unspecified
-        && region::find_regional(&connection.fetch_metadata().await?, &settings.keyspace).is_some()
-    {
-        let warning = "warning: keys that have not reached this region are not deleted; to include them, add --consistency each";
-        output::print_note(settings, warning);
-    }
-    let scan = FullScan::new(connection);
+    let all_regions = connect_to_all_regions(settings, connection).await?;
+    let scan = FullScan::new(all_regions.as_ref().unwrap_or(connection));
     let list = list_keys(settings, &scan, &prefix).await?;
     let (matched, examples) = (list.key_count(), list.examples().to_vec());
     let incomplete = scan.incomplete_error("listing");
@@ -87,6 +82,7 @@ pub(super) async fn run(
         details.extend(incomplete.iter().map(|it| format!("warning: {}", it.summary())));
         let prompt = format!("Delete {keys}?");
         confirm(settings, ConfirmationPrompt { action, details, prompt }).await?;
+        connection.enable_routing().await?;
         delete_listed_keys(settings, connection, &args.quorum, list).await?
     };
     let result = PrefixDeleteOutput {
@@ -119,6 +115,22 @@ pub(super) async fn run(
         output::print_note(settings, &result.summarize(&selection));
     }
     Ok(Exit::from_outcomes(result.deleted, &exits))
+}
+
+/// Returns a connection that reads at `each`, if the keyspace is regional and the user chose no level.
+/// A local listing omits keys that another region has written or extended.
+async fn connect_to_all_regions(
+    settings: &Settings,
+    connection: &Connection,
+) -> Result<Option<Connection>, Failure> {
+    if settings.locality.consistency != Consistency::Unspecified
+        || region::find_regional(&connection.fetch_metadata().await?, &settings.keyspace).is_none()
+    {
+        return Ok(None);
+    }
+    let mut settings = settings.clone();
+    settings.locality.consistency = Consistency::Each;
+    Ok(Some(Connection::new(&settings)))
 }
 
 fn empty_prefix_error(keyspace: &str) -> Failure {

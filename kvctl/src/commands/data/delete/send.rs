@@ -27,6 +27,9 @@ pub(crate) struct Deletion {
 }
 
 /// Sends a delete request. Retries reuse the same request ID.
+///
+/// If `replace` is set, the context applies only to retries, so that they do not remove a value that
+/// was written after the first attempt.
 pub(crate) async fn send_delete(
     settings: &Settings,
     connection: &Connection,
@@ -168,7 +171,13 @@ async fn send_single(
     let route = Route::Key { keyspace: &delete.keyspace, key: &delete.key };
     connection
         .call_with_attempt(&action, connection.write_policy(&delete.keyspace), route, |attempt| {
+            let context = match &attempt.context {
+                Some(used) if delete.replace && !used.is_empty() => used.clone(),
+                _ if delete.replace && !attempt.is_retry => Bytes::new(),
+                _ => delete.context.clone(),
+            };
             DeleteRequest {
+                context,
                 timeout_ms: server_timeout_ms(attempt.budget),
                 retry: delete.retry || attempt.is_retry,
                 ..delete.clone()
