@@ -123,6 +123,13 @@ impl Node {
         })
     }
 
+    /// Starts a node that is expected to exit, such as a removed one, and returns its exit status.
+    /// Unlike [`Self::start`], this does not require that the node is ever seen listening.
+    pub fn run_until_exit(&mut self) -> ExitStatus {
+        self.spawn();
+        self.wait_for_exit()
+    }
+
     fn spawn(&mut self) {
         assert!(
             self.child.is_none() || self.exit_status().is_some(),

@@ -68,8 +68,7 @@ fn dead_node_can_be_replaced_under_load() {
     // If the replaced node restarts with its old directory, it learns that it was removed and
     // exits.
     let mut returned = scenario.cluster.take_node("n3");
-    returned.start();
-    assert_eq!(returned.wait_for_exit().code(), Some(0), "{}", returned.log());
+    assert_eq!(returned.run_until_exit().code(), Some(0), "{}", returned.log());
     assert!(returned.log().contains("was removed from cluster"), "{}", returned.log());
     scenario.run_operations(200);
     assert_no_failed_requests(&scenario.finish());

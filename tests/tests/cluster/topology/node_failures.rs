@@ -35,8 +35,7 @@ fn permanently_failed_joining_node_can_be_removed() {
         wait_until_op_done(&scenario.cluster, &client, &op.id);
     }
     wait_until_settled(&scenario.cluster, "three nodes", |layout| layout.members.len() == 3);
-    dead.try_start(); // the node may exit during startup
-    assert_eq!(dead.wait_for_exit().code(), Some(0), "{}", dead.log());
+    assert_eq!(dead.run_until_exit().code(), Some(0), "{}", dead.log());
     scenario.run_operations(50);
     assert_no_failed_requests(&scenario.finish());
 }
