@@ -2,6 +2,7 @@
 //! the code.
 
 use prost::Message;
+use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind};
 use std::{env, error::Error, fs, path::Path, path::PathBuf, process::Command};
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -10,11 +11,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("cargo:rerun-if-changed={file}");
     }
     println!("cargo:rustc-env=KVD_BUILD_COMMIT={}", find_commit_hash().unwrap_or_default());
-    let descriptors = protox::Compiler::new(["."])?
-        .include_imports(true)
-        .include_source_info(true)
-        .open_files(FILES)?
-        .file_descriptor_set();
+    let mut compiler = protox::Compiler::new(["."])?;
+    compiler.include_imports(true).include_source_info(true).open_files(FILES)?;
+    let descriptors = compiler.file_descriptor_set();
     let out = PathBuf::from(env::var("OUT_DIR")?).join("kvd_descriptor.bin");
     fs::write(out, descriptors.encode_to_vec())?; // served by gRPC reflection
     // Generate `bytes` fields as `Bytes`, so that values are not copied between the socket and
@@ -30,21 +29,59 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
     }
     code = code.boxed(".kvd.v1.Call.trace"); // few calls carry a trace
+    // prost stops deriving `Eq` and `Hash` when a type gains a repeated message field, which would
+    // turn a schema addition into an API break. These derives replace prost's. Without a leading
+    // dot, a path does not match the nested types.
+    for name in list_hashable_types(&compiler.descriptor_pool()) {
+        code = code.type_attribute(name, "#[derive(Eq, Hash)]");
+    }
     code.compile_fds(descriptors)?;
-    add_default_write_many(&PathBuf::from(env::var("OUT_DIR")?).join("kvd.v1.rs"))
+    let generated = PathBuf::from(env::var("OUT_DIR")?).join("kvd.v1.rs");
+    let code = fs::read_to_string(&generated)?.replace("Eq, Hash, ::prost::", "::prost::");
+    Ok(fs::write(generated, add_default_methods(&code))?)
 }
 
-/// Gives `Kv::write_many` a default body, so that implementations of the trait that predate the
-/// method still compile. tonic's option for default bodies applies to every service, and would
-/// remove the associated stream types of the other traits.
-fn add_default_write_many(generated: &Path) -> Result<(), Box<dyn Error>> {
-    const DECLARATION_END: &str = "tonic::Response<super::WriteManyReply>, tonic::Status>;";
-    let code = fs::read_to_string(generated)?;
-    if code.matches(DECLARATION_END).count() != 1 {
-        return Err("expected one declaration of Kv::write_many in the generated code".into());
+/// Returns the full names of the messages and oneofs that can implement `Eq` and `Hash`.
+fn list_hashable_types(pool: &DescriptorPool) -> Vec<String> {
+    let mut names = Vec::new();
+    for message in pool.all_messages() {
+        if are_hashable(message.fields().collect()) {
+            names.push(message.full_name().to_owned());
+        }
+        let oneofs = message.oneofs().filter(|it| are_hashable(it.fields().collect()));
+        names.extend(oneofs.map(|it| it.full_name().to_owned()));
     }
-    let body = r#" { drop(request); Err(tonic::Status::unimplemented("WriteMany")) }"#;
-    Ok(fs::write(generated, code.replace(DECLARATION_END, &DECLARATION_END.replace(';', body)))?)
+    names
+}
+
+/// Returns whether `fields` contain no float and no map, at any depth.
+fn are_hashable(mut fields: Vec<FieldDescriptor>) -> bool {
+    let mut visited = Vec::new();
+    while let Some(field) = fields.pop() {
+        match field.kind() {
+            Kind::Float | Kind::Double => return false,
+            Kind::Message(_) if field.is_map() => return false,
+            Kind::Message(message) if !visited.contains(&message) => {
+                fields.extend(message.fields());
+                visited.push(message);
+            }
+            _ => {}
+        }
+    }
+    true
+}
+
+/// Gives the unary methods of the server traits a default body, so that an implementation still
+/// compiles after its service has gained a method. tonic's option for default bodies would remove
+/// the associated stream types.
+fn add_default_methods(code: &str) -> String {
+    const BODY: &str =
+        r#" { drop(request); Err(tonic::Status::unimplemented("not implemented")) }"#;
+    let complete = |statement: &str| match statement.split_once("\n        async fn ") {
+        Some((_, signature)) if !signature.contains("Self::") => statement.replace(';', BODY),
+        _ => statement.to_owned(),
+    };
+    code.split_inclusive(';').map(complete).collect()
 }
 
 /// Returns the commit hash that `--version` prints. The hash comes from `KVD_COMMIT` if that
