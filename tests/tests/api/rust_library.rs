@@ -1,5 +1,6 @@
 //! Tests of the Rust client library on real clusters. The conformance tests check its results.
 
+mod auto_traits;
 mod delays;
 mod locks;
 mod routing;
