@@ -4,8 +4,9 @@
 //! compressed. The node in `stopped` was shut down cleanly, and the node in `killed` was killed.
 //! Both hold hints for a third node. Never modify a sample.
 //!
-//! `keyspaces` is a one-node cluster written by commit `6581be9`; `tests/tests/upgrade.rs` starts a
-//! node on it.
+//! `keyspaces` is a one-node cluster written by commit `6581be9`. `level-9` holds a one-node cluster,
+//! a backup, a dump and a kvtop recording written by commit `d7f99761`.
+//! `tests/tests/cluster/upgrade.rs` reads both samples.
 
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, RequestId};

@@ -11,7 +11,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::net::TcpStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use tests::http::send_request;
 use tests::load::{Load, LoadOptions, Summary};
@@ -206,7 +206,9 @@ fn batch_deletes_are_applied_or_rejected_in_a_mixed_version_cluster() {
     let count_keys = || kvctl(1, &["ls", "-o", "name"]).lines().count();
 
     assert_eq!(send_batch(1, r#""value":"v""#), 200);
-    assert_eq!((send_batch(0, r#""delete":true"#), count_keys()), (400, 60));
+    let expected = if old_release_protocol_level() > 2 { (200, 0) } else { (400, 60) };
+    assert_eq!((send_batch(0, r#""delete":true"#), count_keys()), expected);
+    assert_eq!(send_batch(1, r#""value":"v""#), 200);
     assert_eq!((send_batch(1, r#""delete":true"#), count_keys()), (200, 0));
     for via in [0, 1] {
         assert_eq!(send_batch(via, r#""value":"v""#), 200);
@@ -479,6 +481,7 @@ fn every_program_reports_its_protocol_level() {
 /// that all of them keep working at every stage of a rolling upgrade.
 fn check_data_types_survive_upgrade(older: Build<'_>) {
     let mut cluster = Cluster::start_with(3, |node| older.install(node));
+    let is_below_level_4 = older.level() < 4;
     let request = |cluster: &Cluster, via: usize, method, path: &str, headers: &[(&str, &str)]| {
         let body: &[u8] = if method == "PUT" { b"v" } else { b"" };
         let path = format!("/v1/kv/{path}");
@@ -523,7 +526,8 @@ fn check_data_types_survive_upgrade(older: Build<'_>) {
         };
         let first = request(&cluster, 0, "PUT", &path, &[]).header("kvd-context").to_owned();
         let context = (0..200).fold(first, put);
-        assert!(matches!(older, Build::Capped(_)) || context.len() > 4000, "{}", context.len());
+        let has_grown = is_below_level_4 && matches!(older, Build::Released(_));
+        assert!(!has_grown || context.len() > 4000, "{}", context.len());
         (path, context)
     });
 
@@ -536,7 +540,7 @@ fn check_data_types_survive_upgrade(older: Build<'_>) {
         let with_ttl = [("kvd-ttl", "1h")];
         if stage == 3 {
             (0..3).for_each(|via| wait_for_newest_protocol_level(&cluster, via));
-        } else if stage > 0 {
+        } else if stage > 0 && is_below_level_4 {
             for keyspace in ["default", "counts"] {
                 let incr = ["incr", "gated", "--ttl", "1h", "-k", keyspace];
                 assert_kvctl_refused(cluster.kvctl_via(2, &incr), "requires protocol level 4");
@@ -568,8 +572,10 @@ fn check_data_types_survive_upgrade(older: Build<'_>) {
     }
 
     // The shards of a counter look like a conflict until an increment converts them.
-    assert_exit_code(&run(cluster.kvctl(&["get", "idle"])), 4);
-    assert_exit_code(&run(cluster.kvctl(&["resolve", "idle", "--pick", "newest"])), 4);
+    if is_below_level_4 {
+        assert_exit_code(&run(cluster.kvctl(&["get", "idle"])), 4);
+        assert_exit_code(&run(cluster.kvctl(&["resolve", "idle", "--pick", "newest"])), 4);
+    }
     converges(&cluster, "idle", 30);
     assert_eq!(
         ["idle", "busy"].map(|key| to_string_lossy(&run_ok(cluster.kvctl(&["get", key])))),
@@ -609,15 +615,76 @@ fn unpack_sample_data_dir(from: &Path, to: &Path) {
     }
 }
 
-/// The fixture is the data directory of a killed node that ran at protocol level 2. Keys with the
-/// `flushed` prefix are in the database, and keys with the `logged` prefix are only in the WAL.
+fn sample_path(name: &str) -> PathBuf {
+    tests::sources::workspace_root().join("kvd/tests/released").join(name)
+}
+
 #[test]
 fn every_kind_of_key_written_at_level_2_can_be_read_and_updated() {
-    let sample = tests::sources::workspace_root().join("kvd/tests/released/keyspaces");
+    check_sample_keys(&start_on_sample("keyspaces"), &["flushed", "logged"]);
+}
+
+#[test]
+fn keys_and_settings_written_at_level_9_are_preserved() {
+    let cluster = start_on_sample("level-9/data");
+    check_sample_keys(&cluster, &["flushed", "logged"]);
+    check_level_9_keyspaces(&cluster);
+    let settings = run_kvctl_json(&cluster, 0, &["cluster", "settings"]);
+    assert!(settings["fallbacks_max"] == 4 && settings["full_mesh_max"] == 9, "{settings}");
+    // The sample has already counted these increments.
+    let retry = [("kvd-request-id", "0123456789abcdef0123456789abcdef"), ("kvd-retry", "true")];
+    for part in ["flushed", "logged"] {
+        let path = format!("/v1/kv/registers/{part}-retried?add=5");
+        let response = send_request(&cluster.nodes[0].address, ("POST", &path), &retry, b"");
+        assert_eq!(to_string_lossy(&response.body), "5");
+    }
+}
+
+#[test]
+fn backup_dump_and_recording_written_at_level_9_can_be_read() {
+    let cluster = Cluster::start_in_regions(&["eu"], |_| {});
+    let [backup, dump, recording] = ["backup", "dump.jsonl", "session.kvtop.zst"]
+        .map(|name| sample_path("level-9").join(name).display().to_string());
+    run_ok(cluster.kvctl(&["backup", "verify", &backup]));
+    run_ok(cluster.kvctl(&["backup", "restore", &backup, "--yes"]));
+    check_sample_keys(&cluster, &["flushed"]);
+    check_level_9_keyspaces(&cluster);
+
+    run_ok(cluster.kvctl(&["delete", "--prefix", "flushed", "--yes"]));
+    run_ok(cluster.kvctl(&["load", &dump]));
+    assert_eq!(run_ok(cluster.kvctl(&["get", "flushed-value"])), b"new");
+    assert_eq!(run_ok(cluster.kvctl(&["incr", "flushed-counter"])), b"4\n");
+
+    let unpacked = cluster.dir().join("session.kvtop");
+    fs::write(&unpacked, zstd::decode_all(File::open(recording).unwrap()).unwrap()).unwrap();
+    let mut kvtop = Command::new(binary_path("kvtop"));
+    let replay = kvtop.args(["--once", "--replay"]).arg(unpacked).output().unwrap();
+    assert_exit_code(&replay, 0);
+    assert!(to_string_lossy(&replay.stdout).contains("sample"), "{replay:?}");
+}
+
+fn check_level_9_keyspaces(cluster: &Cluster) {
+    let mapping = &run_kvctl_json(cluster, 0, &["redis", "list"])[0];
+    assert!(mapping["database"] == 3 && mapping["weak_conditions"] == true, "{mapping}");
+    let keyspaces = run_kvctl_json(cluster, 0, &["keyspaces", "list"]);
+    let mapped = keyspaces.as_array().unwrap().iter().find(|it| it["name"] == mapping["keyspace"]);
+    assert_eq!(mapped.unwrap()["regions"][0]["region"], "eu");
+    assert_exit_code(&run(cluster.kvctl(&["get", "-k", "groups", "truncated/a"])), 3);
+}
+
+/// Starts a one-node cluster on the data directory of a killed node. Keys with the `flushed` prefix
+/// are in the database, and keys with the `logged` prefix are only in the WAL.
+fn start_on_sample(name: &str) -> Cluster {
+    let sample = sample_path(name);
     let cluster =
         Cluster::start_blank_with(1, |node| unpack_sample_data_dir(&sample, &node.data_dir));
     wait_for_newest_protocol_level(&cluster, 0);
-    for part in ["flushed", "logged"] {
+    cluster
+}
+
+/// Reads and updates the sample keys that start with each of `prefixes`.
+fn check_sample_keys(cluster: &Cluster, prefixes: &[&str]) {
+    for part in prefixes {
         let kvctl = |keyspace, verb, name: &str, rest: &[&str]| {
             let key = format!("{part}-{name}");
             cluster.kvctl(&[&[verb, "-k", keyspace, &key], rest].concat())
