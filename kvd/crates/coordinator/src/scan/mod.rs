@@ -1,6 +1,7 @@
 //! Paginated scans, either over a keyspace in token order or over a key group in key order.
 
 mod budget;
+mod cursor;
 mod divergent;
 mod group;
 mod page;
@@ -112,7 +113,7 @@ async fn scan_page(
         bytes: 0,
         is_full: false,
     };
-    let cursor = parse_cursor(&request.cursor)?;
+    let cursor = cursor::parse(&request.cursor, keyspace.generation)?;
     let (selection, from, end) = match resolve_group_range(&keyspace, &request, cursor.as_ref())? {
         Some((token, range)) => (KeySelection::Group(range), (token, Bytes::new()), token),
         None => {
@@ -198,17 +199,4 @@ fn resolve_group_range(
         None => range,
     };
     Ok(Some((group_key.token(), range)))
-}
-
-fn parse_cursor(cursor: &Bytes) -> Result<Option<ScanPosition>, Failure> {
-    if cursor.is_empty() {
-        return Ok(None);
-    }
-    match cursor.first_chunk::<16>() {
-        Some(token) => Ok(Some((Token(u128::from_be_bytes(*token)), cursor.slice(16..)))),
-        None => Err(errors::invalid_argument(
-            "invalid scan cursor",
-            "the cursor is malformed; use the cursor returned with the previous page",
-        )),
-    }
 }

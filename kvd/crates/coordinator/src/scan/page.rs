@@ -1,7 +1,7 @@
 //! Collects the keys of a scan page and builds the reply.
 
 use super::super::{register, response, value};
-use super::LIMIT_MAX;
+use super::{LIMIT_MAX, cursor};
 use bytes::Bytes;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::{KeyspaceId, Uid};
@@ -136,7 +136,7 @@ impl PageBuilder {
         };
         let items = keys.into_iter().filter_map(item).collect::<Result<_, _>>()?;
         let (items, cut) = self.truncate_to_fit(items);
-        let cursor = |(token, key): ScanPosition| [&token.to_bytes()[..], &key[..]].concat().into();
+        let cursor = |position| cursor::encode(node, position, keyspace.generation);
         let mut missing = cluster.names_of(responses.missing.keys());
         missing.sort(); // UID order is random, so sort by name
         Ok(ScanReply {

@@ -61,9 +61,9 @@ impl Scanner {
         let read = reads.next().await.expect("the window contains the current partition")?;
         let mut following = Vec::new();
         if read.reaches_end() {
-            for (_, sets) in &partitions {
+            for _ in &partitions {
                 let Ok(Some(Ok(next))) = timeout_at(until, reads.next()).await else { break };
-                if !next.reaches_end() || next.intact_pages() < usize::from(sets.r) {
+                if !next.reaches_end() || !next.is_complete {
                     break;
                 }
                 following.push(next);

@@ -82,6 +82,8 @@ pub(super) struct QuorumRead {
     pub(super) pages: Vec<Page>,
     /// The total size of the responses.
     pub(super) bytes: usize,
+    /// Whether every region that the scan reads has reached its quorum.
+    pub(super) is_complete: bool,
     /// The replicas that failed, with their errors.
     missing: BTreeMap<Uid, String>,
     empty_ranges: Vec<(Uid, (LayoutId, EmptyRange))>,
@@ -95,7 +97,7 @@ impl QuorumRead {
 
     /// Returns the number of pages that count toward the quorum. A page with corrupt copies does
     /// not prove that a key is absent.
-    pub(super) fn intact_pages(&self) -> usize {
+    fn intact_pages(&self) -> usize {
         let is_intact = |page: &&Page| page.entries.iter().all(|(_, copy)| !copy.is_partial());
         self.pages.iter().filter(is_intact).count()
     }
@@ -206,10 +208,9 @@ impl Scanner {
             Err(replica) => return Ok((RoundResult::Stale(replica), ResponseSummary::default())),
         };
         let intact = read.intact_pages();
-        let QuorumRead { pages, missing, empty_ranges, .. } = read;
+        let QuorumRead { pages, missing, empty_ranges, is_complete, .. } = read;
         self.empty_ranges.extend(empty_ranges);
-        let responses =
-            ResponseSummary { missing, complete: intact >= usize::from(replica_sets.r) };
+        let responses = ResponseSummary { missing, complete: is_complete };
         let is_strict = self.is_group_scan() && self.keyspace.mode == Mode::Strict;
         if !responses.complete && (is_strict || self.require_complete) {
             let partition = self.cluster.layout.partition_of(token);
@@ -298,7 +299,22 @@ impl Scanner {
                 requests.extend(pages.fill_values().into_iter().map(|uid| request(uid, false)));
             }
         }
-        Ok(QuorumRead { from, pages: pages.into_full_pages(), bytes, missing, empty_ranges })
+        let has_responded = |uid: &Uid| asked.contains(uid) && !missing.contains_key(uid);
+        let is_complete =
+            regions.iter().all(|it| has_quorum(it, &replica_sets.unsynced, has_responded));
+        if !is_complete && missing.is_empty() {
+            // HTTP clients recognize an incomplete page only by its missing nodes.
+            let skipped = replica_sets.primaries.iter().filter(|it| !asked.contains(it));
+            missing.extend(skipped.map(|it| (*it, "is unavailable for reads".to_owned())));
+        }
+        Ok(QuorumRead {
+            from,
+            pages: pages.into_full_pages(),
+            bytes,
+            is_complete,
+            missing,
+            empty_ranges,
+        })
     }
 
     fn request_page(
@@ -329,4 +345,12 @@ impl Scanner {
             (replica, read_page(&scans, &cluster, (replica, layout), request, until).await)
         }
     }
+}
+
+/// Returns whether enough replicas of one region have responded. Replicas that are still receiving
+/// the partition do not suffice if another replica has all of it.
+fn has_quorum(region: &WriteSet, unsynced: &[Uid], has_responded: impl Fn(&Uid) -> bool) -> bool {
+    let mut synced = region.members.iter().filter(|it| !unsynced.contains(it)).peekable();
+    region.members.iter().filter(|it| has_responded(it)).count() >= usize::from(region.needed)
+        && (synced.peek().is_none() || synced.any(has_responded))
 }
