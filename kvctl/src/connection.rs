@@ -8,6 +8,7 @@ pub(crate) mod views;
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::region::Locality;
 use crate::seeds::Seeds;
 use crate::time::now_ms;
 use futures_util::FutureExt;
@@ -24,7 +25,7 @@ use proto::rpc::Rpc;
 use proto::shell;
 use proto::v1::{AddReply, AddRequest, ClusterView, ErrorCode, ErrorDetail};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 use tonic::Status;
@@ -44,6 +45,7 @@ pub(crate) struct Connection {
     /// Whether the last view came from a full mesh.
     is_full_mesh: AtomicBool,
     routing: OnceCell<()>,
+    locality: Mutex<Locality>,
 }
 
 /// The configured endpoints and the cached addresses of their cluster.
@@ -74,6 +76,7 @@ impl Connection {
             timeout: connect_timeout(&settings),
         };
         let region = Some(settings.locality.region.clone()).filter(|it| !it.is_empty());
+        let locality = Mutex::new(settings.locality.clone());
         let endpoints = Arc::new(Endpoints { settings, cached: Mutex::new(cached) });
         let cluster = Cluster::new(Config {
             seeds: endpoints.clone(),
@@ -83,11 +86,20 @@ impl Connection {
             connections_max: CONNECTIONS_DEFAULT,
         });
         let (seen, is_full_mesh) = (AtomicBool::new(false), AtomicBool::new(false));
-        Self { cluster, endpoints, seen, is_full_mesh, routing: OnceCell::new() }
+        Self { cluster, endpoints, seen, is_full_mesh, routing: OnceCell::new(), locality }
     }
 
     pub(crate) fn settings(&self) -> &Settings {
         &self.endpoints.settings
+    }
+
+    /// Replaces the consistency options of later requests.
+    pub(crate) fn set_locality(&self, locality: Locality) {
+        *self.locality.lock().unwrap_or_else(PoisonError::into_inner) = locality;
+    }
+
+    fn locality(&self) -> Locality {
+        self.locality.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub(crate) fn cluster(&self) -> &Cluster {
@@ -157,7 +169,8 @@ impl Connection {
         route: Route<'_>,
         request: impl Fn(&Attempt) -> R + Send + Sync,
     ) -> Result<R::Reply, Failure> {
-        let Settings { locality, timeout, .. } = self.settings();
+        let locality = self.locality();
+        let timeout = &self.settings().timeout;
         let request = |attempt: &Attempt| locality.apply(request(attempt));
         let started = Instant::now();
         if policy == RetryPolicy::OrderedWrite && !self.routing.initialized() {
@@ -195,8 +208,7 @@ impl Connection {
                 ..request.clone()
             };
             let timeout = timeout.saturating_sub(started.elapsed());
-            let request =
-                move |attempt: &Attempt| self.settings().locality.apply(request(attempt.budget));
+            let request = move |attempt: &Attempt| self.locality().apply(request(attempt.budget));
             self.cluster.call(Call { route: Route::Any, policy, timeout }, request)
         };
         let first = match send(RetryPolicy::Once, false).await {

@@ -24,16 +24,37 @@ impl Locality {
         request
     }
 
-    /// Checks that `keyspace` accepts the consistency level, so that a command that covers several
-    /// keyspaces fails before it changes any of them.
+    /// Returns these options with `each` as the default level. Naming a region implies `local`.
+    pub(crate) fn or_each(&self) -> Self {
+        let consistency = match self.consistency {
+            Consistency::Unspecified if self.region.is_empty() => Consistency::Each,
+            Consistency::Unspecified => Consistency::Local,
+            level => level,
+        };
+        Self { consistency, ..self.clone() }
+    }
+
+    /// Returns the options for one keyspace of a backup. Requests to a global keyspace take no
+    /// level, because its quorums always span all regions.
+    pub(crate) fn for_keyspace(&self, keyspace: &v1::Keyspace) -> Self {
+        match keyspace.scope() {
+            Scope::Global => Self { consistency: Consistency::Unspecified, ..self.clone() },
+            _ => self.clone(),
+        }
+    }
+
+    /// Checks that the consistency level can be honored in an explicitly selected keyspace.
     pub(crate) fn check_keyspace(&self, keyspace: &v1::Keyspace) -> Result<(), Failure> {
-        if self.consistency == Consistency::Unspecified || keyspace.scope() != Scope::Global {
+        if self.consistency != Consistency::Local || keyspace.scope() != Scope::Global {
             return Ok(());
         }
-        Err(Failure::usage(format!("--consistency does not apply to keyspace {}", keyspace.name))
-            .why("its quorums always span all of its regions")
-            .state("nothing was changed")
-            .advice("omit --consistency, or select a regional keyspace with --keyspace"))
+        Err(Failure::usage(format!(
+            "--consistency local does not apply to keyspace {}",
+            keyspace.name
+        ))
+        .why("its quorums always span all of its regions")
+        .state("nothing was changed")
+        .advice("omit --consistency, or select a regional keyspace with --keyspace"))
     }
 
     fn apply_to_any(&self, request: &mut dyn Any) {

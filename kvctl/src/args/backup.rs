@@ -14,6 +14,7 @@ pub(crate) enum BackupCommand {
     #[command(after_help = "\
 Backs up all keyspaces unless --keyspace is given. If DIR contains an earlier backup of the cluster,
 only the changes since that backup are read from the cluster. Each backup is self-contained.
+Every region is read unless --consistency local or --local-region is given.
 
 If DIR is s3://BUCKET/PREFIX, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Also set AWS_REGION
 for Amazon S3, or AWS_ENDPOINT_URL for another S3-compatible service.
@@ -142,6 +143,8 @@ pub(crate) struct BackupSelector {
 pub(crate) enum BackupCheck {
     /// Accept a backup that is marked as incomplete because some data could not be read
     Incomplete,
+    /// Let --exact delete keys although the backup may lack the writes of other regions
+    Local,
 }
 
 /// Parses a timestamp or an age into Unix milliseconds.

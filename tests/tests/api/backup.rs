@@ -1,5 +1,6 @@
 //! Tests for backup, restore, dump and load on real clusters.
 
+mod coverage;
 mod proxy;
 mod prune;
 mod redis;

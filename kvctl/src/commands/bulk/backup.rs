@@ -20,7 +20,7 @@ use crate::output::table::{Cell, Table, Tone};
 use crate::output::{ClusterName, CommandResult, Envelope};
 use crate::time::format_rfc3339;
 use catalog::{Catalog, Entry, StoredBackup, warn_about_unfinished};
-use manifest::Manifest;
+use manifest::{Coverage, Manifest};
 use proto::format::size;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -40,7 +40,7 @@ pub(crate) struct BackupJson {
     #[serde(skip_serializing_if = "Option::is_none")]
     finished_at: Option<String>,
     cluster: ClusterName,
-    /// Whether all data was read from enough replicas, and all files are present.
+    /// Whether all data was read from enough replicas in every region, and all files are present.
     complete: bool,
     /// Number of data files that are missing or have the wrong size.
     absent_files: usize,
@@ -57,6 +57,11 @@ struct KeyspaceJson {
     keyspace: String,
     keys: String,
     value_bytes: String,
+    /// `complete`, `local`, `unknown-regions` or `incomplete`.
+    coverage: &'static str,
+    /// The region that a local backup was read from.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    local_region: Option<String>,
 }
 
 /// A row in a list of backups.
@@ -73,6 +78,8 @@ impl BackupJson {
             keyspace: keyspace_backup.policy.name.clone(),
             keys: keyspace_backup.key_count().to_string(),
             value_bytes: keyspace_backup.value_bytes().to_string(),
+            coverage: manifest.coverage_of(keyspace_backup).name(),
+            local_region: manifest.coverage_of(keyspace_backup).local_region().map(str::to_owned),
         };
         Self {
             backup: id.clone(),
@@ -82,7 +89,7 @@ impl BackupJson {
                 name: manifest.cluster.clone(),
                 id: manifest.cluster_id.clone(),
             },
-            complete: manifest.complete && *absent_files == 0,
+            complete: manifest.coverage() == Coverage::Complete && *absent_files == 0,
             absent_files: *absent_files,
             missing: manifest.missing.clone(),
             keyspaces: manifest.keyspaces.iter().map(keyspace).collect(),
@@ -157,7 +164,7 @@ fn build_backup_table(listed: &[ListedBackup]) -> Table {
         Table::new(&["BACKUP", "CLUSTER", "KEYSPACES", "KEYS", "VALUES", "FILES", "STATE"])
             .with_optional_columns(&["CLUSTER", "FILES"]);
     for ListedBackup { stored: StoredBackup { id, manifest, .. }, absent_files } in listed {
-        let Manifest { keyspaces, complete, .. } = manifest;
+        let Manifest { keyspaces, .. } = manifest;
         let names: Vec<&str> =
             keyspaces.iter().map(|keyspace_backup| keyspace_backup.policy.name.as_str()).collect();
         table.add_row(vec![
@@ -172,10 +179,13 @@ fn build_backup_table(listed: &[ListedBackup]) -> Table {
                 .into(),
             size(keyspaces.iter().map(manifest::KeyspaceBackup::value_bytes).sum()).into(),
             size(manifest.file_bytes()).into(),
-            match complete {
+            match manifest.coverage() {
                 _ if *absent_files > 0 => Cell::with_tone("files missing", Tone::Warning),
-                true => "complete".into(),
-                false => Cell::with_tone("incomplete", Tone::Warning),
+                Coverage::Complete => "complete".into(),
+                Coverage::Local(region) => {
+                    Cell::with_tone(format!("local ({region})"), Tone::Warning)
+                }
+                other => Cell::with_tone(other.name(), Tone::Warning),
             },
         ]);
     }

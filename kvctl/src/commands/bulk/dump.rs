@@ -2,8 +2,11 @@
 
 use crate::args::DumpArgs;
 use crate::args::format::Format;
+use crate::commands::bulk::gaps::describe_gaps;
+use crate::commands::bulk::sources;
 use crate::commands::bulk::tree;
-use crate::commands::data::scan::{FullScan, ScanFilter};
+use crate::commands::cluster::ring::fetch_layout;
+use crate::commands::data::scan::{FullScan, ScanFilter, incomplete_error};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -11,7 +14,7 @@ use crate::exit::Exit;
 use crate::output::progress::{Progress, ProgressTotals};
 use crate::{context, key, output, value};
 use bytes::Bytes;
-use proto::v1::ScanItem;
+use proto::v1::{ScanItem, Scope};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -42,6 +45,7 @@ pub(crate) async fn run(
     connection: &Connection,
     args: DumpArgs,
 ) -> Result<Exit, Failure> {
+    let gaps = prepare_scan(settings, connection).await?;
     let mut progress = Progress::new(settings, "dump", None);
     let mut dumper = Dumper {
         settings,
@@ -73,7 +77,31 @@ pub(crate) async fn run(
         }
         cursor = page.next;
     }
-    Ok(dumper.finish(&progress, pages.incomplete_error("dump")))
+    Ok(dumper.finish(&progress, pages.incomplete_error("dump").or(gaps)))
+}
+
+/// Extends the scan to every region unless the user asked for a local dump. Returns the error to
+/// report after the dump if it may miss writes despite reaching its quorums.
+async fn prepare_scan(
+    settings: &Settings,
+    connection: &Connection,
+) -> Result<Option<Failure>, Failure> {
+    let view = connection.fetch_metadata().await?;
+    let layout = fetch_layout(connection).await?;
+    let mut keyspaces = view.keyspaces.clone();
+    keyspaces.retain(|it| it.keyspace.as_ref().is_some_and(|it| it.name == settings.keyspace));
+    let mut sources = sources::plan(settings, connection, &view, &layout, keyspaces).await?;
+    // The scan reports an unknown keyspace, and a level that a global keyspace does not accept.
+    let Some(source) = sources.pop() else { return Ok(None) };
+    if source.keyspace.scope() != Scope::Global {
+        connection.set_locality(source.locality);
+    }
+    if let Some(region) = source.local_region {
+        let warning = format!("warning: the dump omits writes that have not reached {region}");
+        output::print_note(settings, &warning);
+    }
+    let why = describe_gaps(&source.gaps);
+    Ok((!source.gaps.is_empty()).then(|| incomplete_error("dump", source.gaps).why(why)))
 }
 
 impl Dumper<'_> {

@@ -3,5 +3,7 @@
 pub(super) mod backup;
 pub(super) mod bench;
 pub(super) mod dump;
+mod gaps;
 pub(super) mod load;
+mod sources;
 mod tree;

@@ -6,6 +6,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::print_note;
 use crate::poller::Poller;
+use crate::region::{Locality, find_regional};
 use bytes::Bytes;
 use kvd_client::cluster::PageSizer;
 use proto::v1::{ScanItem, ScanReply, ScanRequest};
@@ -94,9 +95,27 @@ pub(crate) async fn collect_keys(
         found.is_truncated = found.items.len() > limit;
         if found.is_truncated || page.next.is_empty() {
             found.items.truncate(limit);
+            warn_about_unreachable_regions(settings, connection).await;
             return Ok(found);
         }
         cursor = page.next;
+    }
+}
+
+/// Warns if a listing that is local only by default cannot have seen another region's writes.
+pub(crate) async fn warn_about_unreachable_regions(settings: &Settings, connection: &Connection) {
+    if settings.locality == Locality::default()
+        && !settings.quiet
+        && let Ok(view) = connection.fetch_metadata().await
+        && find_regional(&view, &settings.keyspace).is_some()
+    {
+        let regions = view.regions.iter().filter(|it| it.keyspaces.contains(&settings.keyspace));
+        for name in regions.filter(|it| it.nodes_up == 0).map(|it| &it.name) {
+            let warning = format!(
+                "warning: region {name} is unreachable, so its recent writes are not listed"
+            );
+            print_note(settings, &warning);
+        }
     }
 }
 

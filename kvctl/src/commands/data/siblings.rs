@@ -87,6 +87,7 @@ pub(crate) async fn list(
         table,
     };
     answer.print(settings)?;
+    scan::warn_about_unreachable_regions(settings, connection).await;
     if is_truncated {
         print_note(
             settings,

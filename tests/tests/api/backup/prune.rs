@@ -13,7 +13,7 @@ fn list_existing(backups: &[PathBuf]) -> Vec<usize> {
 }
 
 /// Edits both copies of a backup's manifest.
-fn edit_manifest(backup: &Path, field: &str, value: serde_json::Value) {
+pub(super) fn edit_manifest(backup: &Path, field: &str, value: serde_json::Value) {
     let mut manifest = parse_json_output(&fs::read(backup.join("manifest.json")).unwrap());
     manifest[field] = value;
     for name in ["manifest.json", "manifest.copy.json"] {

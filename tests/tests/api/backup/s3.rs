@@ -281,6 +281,22 @@ fn storage_errors_are_not_reported_as_corruption_and_hide_secrets() {
     verify(&[], 6, "failed to download");
 }
 
+/// The proxy holds the backup at its first data file.
+#[test(needs(SEAWEEDFS))]
+fn backup_that_spans_a_truncation_is_incomplete() {
+    let s3 = Fixture::start();
+    let mut truncate =
+        Some(s3.cluster.kvctl(&["keyspaces", "truncate", "default", "--yes", "--force=data-loss"]));
+    s3.proxy.set_rule(move |head| {
+        if let Some(truncate) = truncate.take_if(|_| head.contains(".zst")) {
+            run_ok(truncate);
+        }
+        Action::Forward
+    });
+    assert_contains(&s3.run(&format!("create {URL}"), 12).stderr, "truncated");
+    s3.run(&format!("restore {URL} --yes"), 8);
+}
+
 /// The proxy holds the restore between its comparison and its writes.
 #[test(needs(SEAWEEDFS))]
 fn exact_restore_handles_writes_and_expiry_after_the_comparison() {

@@ -222,6 +222,7 @@ impl ExecutedItem<'_> {
         let is_whole = !op.is_batch() || is_http || self.index == 0;
         let accepts = |option: &_| spec.accepts(op, *option, request.transport, keyspace.kind);
         let rejects_consistency = match (keyspace.placement, request.consistency) {
+            (Placement::Global, Consistency::Each) => !matches!(op, Op::Backup | Op::Restore),
             (Placement::Global, consistency) => consistency != Consistency::Unspecified,
             (Placement::Regional, Consistency::Local) => {
                 op == Op::Touch && keyspace.ttl == TtlPolicy::Max

@@ -1,7 +1,7 @@
 //! Lists the backups in a storage location, and selects the one that a command uses.
 
 use super::files::BackupFiles;
-use super::manifest::{self, CorruptFile, Manifest};
+use super::manifest::{self, CorruptFile, Coverage, Manifest};
 use super::storage::{
     Storage, StoredFile, UNFINISHED_PREFIX, describe_damage, format_backup_id, is_backup_id,
 };
@@ -56,6 +56,13 @@ impl StoredBackup {
         }
     }
 
+    pub(super) fn warn_about_omitted_regions(&self, settings: &Settings) {
+        let keyspaces = self.manifest.keyspaces.iter();
+        for warning in keyspaces.filter_map(|it| self.manifest.describe_omitted_regions(it)) {
+            print_note(settings, &format!("warning: {warning}"));
+        }
+    }
+
     /// Restricts the backup to one keyspace, or returns it unchanged if `keyspace` is `None`.
     /// Returns `None` if the backup does not contain the keyspace.
     pub(super) fn filter_by_keyspace(mut self, keyspace: Option<&str>) -> Option<Self> {
@@ -71,8 +78,8 @@ impl StoredBackup {
     /// Fails if the backup is incomplete. `can_force` is true if the error should suggest
     /// `--force=incomplete`.
     pub(super) fn check_complete(&self, exit: Exit, can_force: bool) -> Result<(), Failure> {
-        let Manifest { complete, missing, cluster, .. } = &self.manifest;
-        if *complete {
+        let Manifest { missing, cluster, .. } = &self.manifest;
+        if self.manifest.coverage() != Coverage::Incomplete {
             return Ok(());
         }
         let mut reason =
@@ -117,7 +124,9 @@ impl BackupQuery {
     fn apply(&self, stored: StoredBackup) -> Option<StoredBackup> {
         let stored = stored.filter_by_keyspace(self.keyspace.as_deref())?;
         let is_early_enough = self.finished_by_ms.is_none_or(|by| stored.manifest.end_ms() <= by);
-        (is_early_enough && (stored.manifest.complete || !self.skips_incomplete)).then_some(stored)
+        let is_skipped =
+            self.skips_incomplete && stored.manifest.coverage() == Coverage::Incomplete;
+        (is_early_enough && !is_skipped).then_some(stored)
     }
 
     /// Returns whether the name alone shows that a backup started too late.
@@ -309,6 +318,7 @@ mod tests {
             keyspaces: vec![KeyspaceBackup {
                 policy,
                 complete: None,
+                coverage: None,
                 partitions: Vec::new(),
                 redis_databases: Vec::new(),
             }],

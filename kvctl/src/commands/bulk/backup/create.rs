@@ -4,10 +4,14 @@
 use super::ListedBackup;
 use super::catalog::StoredBackup;
 use super::files::BackupFiles;
-use super::manifest::{KeyspaceBackup, KeyspaceSettings, Manifest, PartitionBackup, RedisMapping};
+use super::manifest::{
+    Coverage, KeyspaceBackup, KeyspaceSettings, Manifest, PartitionBackup, RedisMapping,
+};
 use super::records::{self, DataFileWriter, Fingerprint};
 use super::storage::{Draft, format_backup_id, run_blocking};
 use super::throttle::Throttle;
+use crate::commands::bulk::gaps::describe_gaps;
+use crate::commands::bulk::sources::{self, Generations, Source};
 use crate::commands::cluster::ring::fetch_layout;
 use crate::commands::data::scan::{FullScan, ScanFilter};
 use crate::config::Settings;
@@ -27,7 +31,7 @@ use proto::natural;
 use proto::v1::{
     ClusterView, GetManyRequest, GetOutcome, GetReply, KeyspaceView, ScanItem, get_outcome,
 };
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -52,7 +56,8 @@ pub(super) async fn run(
     let catalog = super::open_catalog(settings, dir)?;
     let view = connection.fetch_overview().await?;
     let keyspaces = select_keyspaces(settings, &view)?;
-    let databases = fetch_layout(connection).await?.redis_databases;
+    let layout = fetch_layout(connection).await?;
+    let sources = sources::plan(settings, connection, &view, &layout, keyspaces).await?;
     let (storage, cluster_id) = (Arc::clone(&catalog.storage), hex(&view.id));
     let begin = run_blocking(move || {
         let writer = catalog.storage.open_writer()?;
@@ -66,9 +71,14 @@ pub(super) async fn run(
     let (pages, throttle) = (FullScan::new(connection), Throttle::new(&view));
     let (mut progress, mut tally) =
         (Progress::new(settings, "backup", None), ProgressTotals::default());
-    for keyspace in keyspaces {
-        let policy =
-            KeyspaceSettings::from_keyspace(&keyspace.keyspace.clone().unwrap_or_default());
+    let mut generations = Generations::default();
+    let mut failures = Vec::new();
+    let mut missing = BTreeSet::new();
+    for Source { keyspace, partitions, locality, local_region, gaps } in sources {
+        let policy = KeyspaceSettings::from_keyspace(&keyspace);
+        connection.set_locality(locality);
+        let generation =
+            generations.fetch(connection, &policy.name).await.map_err(mark_not_created)?;
         let copy = KeyspaceCopier {
             settings: &Settings { keyspace: policy.name.clone(), ..settings.clone() },
             connection,
@@ -80,24 +90,46 @@ pub(super) async fn run(
                 .and_then(|previous| find_previous_keyspace_backup(previous, &policy)),
             is_complete: AtomicBool::new(true),
         };
-        let partitions = tokio::select! {
-            partitions = copy.copy_partitions(keyspace.partitions, &mut progress, &mut tally) => partitions,
+        let mut partitions = tokio::select! {
+            partitions = copy.copy_partitions(partitions, &mut progress, &mut tally) => partitions,
             never = throttle.run_control_loop(connection) => never,
         };
+        let mut problem = (!gaps.is_empty()).then(|| describe_gaps(&gaps));
+        match generations.fetch(connection, &policy.name).await {
+            Ok(current) if current == generation => {}
+            Ok(_) => {
+                partitions = Ok(Vec::new());
+                problem = Some("it was truncated or deleted during the backup".to_owned());
+            }
+            Err(failure) => partitions = partitions.and(Err(failure)),
+        }
         if partitions.is_err() {
             progress.finish();
         }
-        let complete = Some(copy.is_complete.into_inner());
+        let is_covered = copy.is_complete.into_inner() && problem.is_none();
+        let coverage = if is_covered {
+            local_region.map_or(Coverage::Complete, Coverage::Local)
+        } else {
+            Coverage::Incomplete
+        };
+        failures.extend(problem.map(|why| incomplete_keyspace_error(&policy.name, why)));
+        missing.extend(gaps);
         let partitions = partitions.map_err(mark_not_created)?;
-        let mapped = databases.iter().filter(|database| database.keyspace == policy.name);
+        let mapped =
+            layout.redis_databases.iter().filter(|database| database.keyspace == policy.name);
         let redis_databases = mapped.map(RedisMapping::from_wire).collect();
-        manifest.keyspaces.push(KeyspaceBackup { policy, complete, partitions, redis_databases });
+        manifest.keyspaces.push(KeyspaceBackup {
+            policy,
+            complete: Some(coverage == Coverage::Complete),
+            coverage: Some(coverage),
+            partitions,
+            redis_databases,
+        });
     }
     let seconds = progress.finish().as_secs_f64();
-    if let Some(missing) = pages.unavailable_nodes() {
-        manifest.complete = false;
-        manifest.missing = missing;
-    }
+    missing.extend(pages.unavailable_nodes().unwrap_or_default());
+    manifest.missing = missing.into_iter().collect();
+    manifest.complete = manifest.coverage() == Coverage::Complete;
     manifest.finished_at_ms = Some(now_ms().max(manifest.made_at_ms));
     let manifest = run_blocking(move || new.commit(&manifest).map(|()| manifest)).await?;
     let id = format_backup_id(manifest.made_at_ms);
@@ -117,10 +149,19 @@ pub(super) async fn run(
             size(tally.source_bytes)
         ),
     );
-    Ok(match pages.incomplete_error("backup") {
-        Some(failure) => failure.report(settings.error_format()),
-        None => Exit::Ok,
-    })
+    failures.extend(pages.incomplete_error("backup"));
+    Ok(failures.iter().map(|it| it.report(settings.error_format())).max().unwrap_or(Exit::Ok))
+}
+
+fn incomplete_keyspace_error(keyspace: &str, why: String) -> Failure {
+    Failure::new(
+        Exit::Partial,
+        "INCOMPLETE",
+        format!("the backup of keyspace {keyspace} may be missing keys or values"),
+    )
+    .why(why)
+    .state("the backup was kept, and is marked as incomplete")
+    .advice("run the command again when the cluster is healthy\nkvctl status")
 }
 
 fn mark_not_created(failure: Failure) -> Failure {
@@ -328,12 +369,23 @@ impl KeyspaceCopier<'_> {
         let (new, id, files) = (Arc::clone(self.new), backup.id.clone(), earlier.files.clone());
         run_blocking(move || files.iter().try_for_each(|file| new.reuse_file(&id, file))).await?;
         let (mut part, mut file, mut read) = (same, None, 0);
-        match is_complete {
-            true => gone.keys().try_for_each(|key| {
-                self.get_or_create_writer(&mut file, &part)?.write_deletion(key)
-            })?,
+        if !is_complete {
             // Keys absent from an incomplete page may still exist, so keep them.
-            false => part.keys += gone.len() as u64,
+            part.keys += gone.len() as u64;
+            // A get would fail without a quorum, whereas a scan returns the available copies.
+            let changed: HashSet<Bytes> = changed.into_iter().collect();
+            self.for_each_page(earlier.partition, false, |_, items| {
+                read += items.iter().flat_map(|it| &it.siblings).map(|it| it.size).sum::<u64>();
+                items.iter().filter(|it| changed.contains(&it.key)).try_for_each(|it| {
+                    self.write_key(&mut file, &mut part, (&it.key, &it.siblings, &it.context))
+                })
+            })
+            .await?;
+            self.finish_file(file, &mut part).await?;
+            return Ok(Some((part, read)));
+        }
+        for key in gone.keys() {
+            self.get_or_create_writer(&mut file, &part)?.write_deletion(key)?;
         }
         for keys in changed.chunks(GET_KEYS) {
             let mut keys = keys.to_vec();

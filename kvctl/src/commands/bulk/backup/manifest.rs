@@ -7,7 +7,7 @@ use crate::exit::Exit;
 use crate::region::{
     RegionReplicas, regions_from_wire, regions_to_wire, scope_from_wire, scope_to_wire,
 };
-use proto::v1::{Compression, Conflicts, Keyspace, Mode, RedisDatabase};
+use proto::v1::{Compression, Conflicts, Keyspace, Mode, RedisDatabase, Scope};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -46,12 +46,48 @@ pub(super) struct KeyspaceBackup {
     /// Whether the whole keyspace was read. If this field is absent, the `complete` flag of the
     /// whole backup applies.
     pub complete: Option<bool>,
+    /// The writes that the backup contains. Backups from earlier releases lack this field. Those
+    /// releases read only `complete`, which is therefore false for a local backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coverage: Option<Coverage>,
     /// Manifest entries for the keyspace's non-empty partitions.
     pub partitions: Vec<PartitionBackup>,
     /// The Redis databases that were mapped to the keyspace. Backups from earlier releases lack this
     /// field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub redis_databases: Vec<RedisMapping>,
+}
+
+/// The acknowledged writes that a backup contains, from the most to the least trustworthy.
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Coverage {
+    /// The writes of every region.
+    Complete,
+    /// The writes of at least one region. The backup does not record which regions were read.
+    UnknownRegions,
+    /// The writes of this region.
+    Local(String),
+    /// Some of the requested data could not be read.
+    Incomplete,
+}
+
+impl Coverage {
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Complete => "complete",
+            Self::UnknownRegions => "unknown-regions",
+            Self::Local(_) => "local",
+            Self::Incomplete => "incomplete",
+        }
+    }
+
+    pub(super) fn local_region(&self) -> Option<&str> {
+        match self {
+            Self::Local(region) => Some(region),
+            _ => None,
+        }
+    }
 }
 
 /// The number and the flags of a Redis database.
@@ -153,6 +189,34 @@ impl Manifest {
         self.finished_at_ms.unwrap_or(self.made_at_ms)
     }
 
+    /// Returns the lowest coverage of any keyspace.
+    pub(super) fn coverage(&self) -> Coverage {
+        self.keyspaces.iter().map(|it| self.coverage_of(it)).max().unwrap_or(Coverage::Complete)
+    }
+
+    pub(super) fn coverage_of(&self, keyspace: &KeyspaceBackup) -> Coverage {
+        match &keyspace.coverage {
+            Some(local @ Coverage::Local(_)) => local.clone(),
+            _ if !keyspace.complete.unwrap_or(self.complete) => Coverage::Incomplete,
+            Some(coverage) => coverage.clone(),
+            None if keyspace.policy.can_miss_region() => Coverage::UnknownRegions,
+            None => Coverage::Complete,
+        }
+    }
+
+    /// Explains why the backup of a keyspace may lack the writes of some regions, if it may.
+    pub(super) fn describe_omitted_regions(&self, keyspace: &KeyspaceBackup) -> Option<String> {
+        let cause = match self.coverage_of(keyspace) {
+            Coverage::Local(region) => format!("is local to region {region}"),
+            Coverage::UnknownRegions => "may be local to one region".to_owned(),
+            Coverage::Complete | Coverage::Incomplete => return None,
+        };
+        let name = &keyspace.policy.name;
+        Some(format!(
+            "the backup of keyspace {name} {cause}, and can lack writes that other regions had acknowledged"
+        ))
+    }
+
     pub(super) fn files(&self) -> impl Iterator<Item = &DataFile> {
         self.keyspaces
             .iter()
@@ -211,6 +275,15 @@ impl KeyspaceSettings {
             regions: regions_from_wire(&keyspace.regions),
             scope: scope_from_wire(keyspace.scope()),
         }
+    }
+
+    /// Returns whether a read at the default consistency can miss the writes of another region.
+    fn can_miss_region(&self) -> bool {
+        let n: u32 = self.regions.iter().map(|it| it.n).sum();
+        let quorums_overlap = self.scope == scope_from_wire(Scope::Global)
+            && self.mode != Mode::Sloppy.as_str_name()
+            && self.r + self.w > n;
+        self.regions.len() > 1 && !quorums_overlap
     }
 
     /// Returns a keyspace definition with these settings, named `name`, for a cluster of `nodes`
@@ -292,6 +365,7 @@ mod tests {
             let keyspace_backup = KeyspaceBackup {
                 policy: KeyspaceSettings::from_keyspace(&Keyspace::default()),
                 complete: None,
+                coverage: None,
                 partitions: vec![part],
                 redis_databases: Vec::new(),
             };

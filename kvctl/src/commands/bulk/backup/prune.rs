@@ -138,9 +138,9 @@ fn build_plan(
         let (cluster, reason) = match catalog.inspect(&backup)? {
             Entry::Committed(stored) => {
                 let manifest = stored.manifest;
-                let keyspaces = manifest.keyspaces.into_iter();
+                let keyspaces = manifest.keyspaces.iter();
                 let keyspaces =
-                    keyspaces.map(|it| (it.policy.name, it.complete.unwrap_or(manifest.complete)));
+                    keyspaces.map(|it| (it.policy.name.clone(), manifest.coverage_of(it)));
                 let candidate =
                     Candidate { made_at_ms: manifest.made_at_ms, keyspaces: keyspaces.collect() };
                 let is_renamed = !is_backup_id(&backup);

@@ -12,11 +12,12 @@ mod selection;
 mod spool;
 
 use super::catalog::{BackupQuery, StoredBackup};
-use super::manifest::KeyspaceBackup;
+use super::manifest::{Coverage, KeyspaceBackup};
 use super::records::BackupItems;
 use super::storage::run_blocking;
 use super::verify;
-use crate::args::{OnConflict, RestoreArgs};
+use crate::advice;
+use crate::args::{BackupCheck, OnConflict, RestoreArgs};
 use crate::commands::bulk::load::{self, Items, LoadOptions, Source, TargetKeyspace};
 use crate::commands::cluster::ring::fetch_layout;
 use crate::commands::topology::keyspaces;
@@ -102,6 +103,10 @@ pub(super) async fn run(
     // the log of an unattended restore must show which one was used.
     let unmuted = Settings { quiet: false, ..settings.clone() };
     print_note(&unmuted, &describe_source(&restore.stored, &view));
+    if exact && args.which.force != Some(BackupCheck::Local) {
+        restore.require_all_regions(&targets)?;
+    }
+    restore.stored.warn_about_omitted_regions(&unmuted);
     let notes = if settings.yes || dry_run { settings } else { &unmuted };
     for target in &mut targets {
         // An ordinary restore of a whole keyspace needs the comparison only for its warnings.
@@ -161,7 +166,7 @@ fn validate_args(settings: &Settings, args: &RestoreArgs) -> Result<(), Failure>
                 ))
                 .advice("add --keyspace, or unset KVCTL_KEYSPACE and the profile's keyspace")
         }
-        _ if args.exact && args.which.force.is_some() => {
+        _ if args.exact && args.which.force == Some(BackupCheck::Incomplete) => {
             Failure::usage("--exact cannot be combined with --force=incomplete")
                 .why("keys that are missing from an incomplete backup would be deleted")
         }
@@ -181,7 +186,7 @@ async fn select_backup(
     args: &RestoreArgs,
 ) -> Result<StoredBackup, Failure> {
     let catalog = super::open_catalog(settings, &args.which.dir)?;
-    let is_forced = args.which.force.is_some();
+    let is_forced = args.which.force == Some(BackupCheck::Incomplete);
     let mut query = BackupQuery::new(settings, args.which.backup.clone());
     query.finished_by_ms = args.at;
     query.skips_incomplete = args.at.is_some() && !is_forced;
@@ -272,7 +277,9 @@ impl Restore<'_> {
                 check_regions(&keyspace, view)?;
             }
             self.options.validate_quorum(&keyspace)?;
-            self.settings.locality.check_keyspace(&keyspace)?;
+            if self.settings.has_keyspace_flag {
+                self.settings.locality.check_keyspace(&keyspace)?;
+            }
             targets.push(RestoreTarget {
                 backup: backup.clone(),
                 destination: TargetKeyspace::new(keyspace, view.observed_at_ms, requested_ms),
@@ -284,7 +291,30 @@ impl Restore<'_> {
         Ok(targets)
     }
 
-    fn settings_for(&self, target: &RestoreTarget) -> Settings {
+    /// Checks that a key's absence from the backup proves that the key did not exist.
+    fn require_all_regions(&self, targets: &[RestoreTarget]) -> Result<(), Failure> {
+        let StoredBackup { id, manifest, .. } = &self.stored;
+        let mut existing = targets.iter().filter(|it| it.exists);
+        let Some(reason) = existing.find_map(|it| manifest.describe_omitted_regions(&it.backup))
+        else {
+            return Ok(());
+        };
+        let message = format!("--exact could delete keys that are older than backup {id}");
+        let rerun = advice::format_rerun_command("--force=local");
+        Err(Failure::new(Exit::Refused, "BACKUP_INCOMPLETE", message)
+            .why(reason)
+            .state("nothing was changed")
+            .advice(format!(
+                "choose a complete backup with --backup, omit --exact, or accept the loss\n{rerun}"
+            )))
+    }
+
+    /// Applies the consistency level of `target` to later requests, and returns their settings.
+    fn switch_to(&self, target: &RestoreTarget) -> Settings {
+        // A key that only another region has would survive a local exact restore.
+        let requested = &self.settings.locality;
+        let locality = if self.is_exact { &requested.or_each() } else { requested };
+        self.connection.set_locality(locality.for_keyspace(&target.destination.keyspace));
         Settings { keyspace: target.name().to_owned(), ..self.settings.clone() }
     }
 
@@ -299,7 +329,7 @@ impl Restore<'_> {
 
     async fn compare(&self, target: &RestoreTarget) -> Result<Comparison, Failure> {
         let comparer = Comparer {
-            settings: &self.settings_for(target),
+            settings: &self.switch_to(target),
             connection: self.connection,
             options: &self.options,
             target: &target.destination,
@@ -366,7 +396,7 @@ impl Restore<'_> {
     /// Formats a summary, for the user, of the changes that the restore will make to the cluster.
     fn describe_changes(&self, targets: &[RestoreTarget]) -> Vec<String> {
         let mut details = Vec::new();
-        if !self.stored.manifest.complete {
+        if self.stored.manifest.coverage() == Coverage::Incomplete {
             details.push("  the backup is incomplete: keys may be missing or stale".to_owned());
         }
         for target in targets {
@@ -409,7 +439,7 @@ impl Restore<'_> {
             print_note(self.settings, &format!("keyspace {}", target.name()));
             let total = (self.selection == KeySelection::All).then(|| target.backup.value_bytes());
             let source = Source { items: self.read_selected_items(target), total };
-            let settings = self.settings_for(target);
+            let settings = self.switch_to(target);
             let exit = load::load_source(&settings, self.connection, &self.options, source).await?;
             exits.push(exit);
             // Mapping the databases last prevents Redis clients from using the keyspace during the load.
@@ -423,7 +453,7 @@ impl Restore<'_> {
     async fn delete_surplus(&self, targets: Vec<RestoreTarget>) -> Result<Exit, Failure> {
         let mut exit = Exit::Ok;
         for target in targets.into_iter().filter(|target| target.exists) {
-            let (settings, now_ms) = (self.settings_for(&target), target.destination.now_ms());
+            let (settings, now_ms) = (self.switch_to(&target), target.destination.now_ms());
             let Some(Comparison { deletions, .. }) = target.comparison else { continue };
             let quorum = &self.options.quorum;
             let deleted =

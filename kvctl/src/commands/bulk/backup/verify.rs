@@ -1,7 +1,7 @@
 //! `backup verify`: checks the integrity of backup files.
 
 use super::catalog::{BackupQuery, StoredBackup, warn_about_unfinished};
-use super::manifest::{CorruptFile, DataFile};
+use super::manifest::{CorruptFile, Coverage, DataFile};
 use super::records::corrupt_file_error;
 use super::storage::{describe_damage, run_blocking};
 use crate::args::{BackupCheck, BackupSelector};
@@ -29,7 +29,7 @@ pub(crate) struct VerifyReport {
     files: usize,
     file_bytes: String,
     damaged: Vec<CorruptFile>,
-    /// Whether all data could be read when the backup was created.
+    /// Whether the data of all regions was read when the backup was created.
     complete: bool,
 }
 
@@ -39,10 +39,11 @@ pub(super) async fn run(settings: &Settings, selector: BackupSelector) -> Result
     let stored = run_blocking(move || catalog.find(&query)).await?;
     stored.skipped.iter().for_each(|id| warn_about_unfinished(settings, id));
     let mut damaged = find_corrupt_files(&stored).await?;
-    let complete = stored.manifest.complete;
+    let complete = stored.manifest.coverage() == Coverage::Complete;
+    stored.warn_about_omitted_regions(settings);
     let accepted = match selector.force {
         Some(BackupCheck::Incomplete) => Ok(()),
-        None => stored.check_complete(Exit::NegativeResult, true),
+        Some(BackupCheck::Local) | None => stored.check_complete(Exit::NegativeResult, true),
     };
     let files = stored.manifest.files().count();
     let bytes = stored.manifest.file_bytes();

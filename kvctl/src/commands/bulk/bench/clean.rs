@@ -4,7 +4,7 @@
 use super::live::LiveProgress;
 use super::records::PREFIX;
 use crate::commands::data::delete::send_delete;
-use crate::commands::data::scan::{self, ScanFilter};
+use crate::commands::data::scan::{FullScan, ScanFilter};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -24,8 +24,9 @@ pub(super) async fn run(settings: &Settings, connection: &Connection) -> Result<
         ScanFilter { prefix: PREFIX.into(), limit: PAGE, keys_only: true, ..ScanFilter::default() };
     let (mut cursor, mut deleted) = (Bytes::new(), 0);
     let mut live = LiveProgress::new(settings, "deleting");
+    let scan = FullScan::new(connection);
     loop {
-        let page = scan::fetch_page(settings, connection, &filter, &cursor).await?;
+        let page = scan.fetch_page(settings, &filter, &cursor).await?;
         let live_items = page.items.into_iter().filter(|item| !item.siblings.is_empty());
         let keys: Vec<Bytes> = live_items.map(|item| item.key).collect();
         deleted += keys.len() as u64;
@@ -39,7 +40,9 @@ pub(super) async fn run(settings: &Settings, connection: &Connection) -> Result<
     }
     drop(live);
     print_note(settings, &format!("deleted {} under {PREFIX}", counted(deleted, "key")));
-    Ok(Exit::Ok)
+    let incomplete = scan.incomplete_error("listing");
+    incomplete
+        .map_or(Ok(Exit::Ok), |it| Err(it.state("keys that the listing missed were not deleted")))
 }
 
 async fn delete_key(

@@ -63,7 +63,8 @@ fn build_arguments(dir: &Path, request: &Request) -> Vec<String> {
         Op::Load => &["load", "-"],
         Op::Backup => &["backup", "create", backups],
         Op::Restore if request.items.iter().any(|it| matches!(it.action, Action::DeleteListed)) => {
-            &["backup", "restore", backups, "--exact", "--prefix", &prefix]
+            // The backup may be local, but every write has reached all regions.
+            &["backup", "restore", backups, "--exact", "--force=local", "--prefix", &prefix]
         }
         Op::Restore => &["backup", "restore", backups],
         Op::Batch | Op::BatchDelete | Op::Resend | Op::Collect | Op::Truncate | Op::Recompress => {

@@ -1,5 +1,6 @@
 //! Decides which backups of one cluster to keep. This module performs no I/O.
 
+use crate::commands::bulk::backup::manifest::Coverage;
 use crate::commands::bulk::backup::storage::{StoredFile, UNFINISHED_PREFIX, parse_backup_id};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +20,8 @@ pub(super) struct Retention {
 #[derive(Clone)]
 pub(super) struct Candidate {
     pub made_at_ms: u64,
-    /// The name of each keyspace, and whether it was backed up completely.
-    pub keyspaces: Vec<(String, bool)>,
+    /// The name and the coverage of each keyspace.
+    pub keyspaces: Vec<(String, Coverage)>,
 }
 
 /// The reason for keeping a backup, in order of precedence.
@@ -38,35 +39,44 @@ pub(super) enum KeepReason {
 /// sorted from oldest to newest.
 ///
 /// The rules apply to each keyspace separately, so that frequent backups of one keyspace cannot
-/// displace the only backups of another.
+/// displace the only backups of another. Likewise, a backup that may omit regions displaces only
+/// backups with the same coverage.
 pub(super) fn apply(retention: Retention, backups: &[Candidate]) -> Vec<Option<KeepReason>> {
-    let mut histories: BTreeMap<&str, Vec<(usize, bool)>> = BTreeMap::new();
+    let mut histories: BTreeMap<&str, Vec<(usize, &Coverage)>> = BTreeMap::new();
     for (index, backup) in backups.iter().enumerate().rev() {
-        for (name, is_complete) in &backup.keyspaces {
-            histories.entry(name).or_default().push((index, *is_complete));
+        for (name, coverage) in &backup.keyspaces {
+            histories.entry(name).or_default().push((index, coverage));
         }
     }
     let mut reasons = vec![None; backups.len()];
     let mut keep = |index: usize, reason: KeepReason| {
         reasons[index] = Some(reasons[index].map_or(reason, |other| reason.min(other)));
     };
-    let is_complete = |backup: &Candidate| backup.keyspaces.iter().all(|(_, complete)| *complete);
+    let is_complete =
+        |backup: &Candidate| backup.keyspaces.iter().all(|(_, it)| *it == Coverage::Complete);
     if let Some(newest) = backups.iter().rposition(is_complete) {
         keep(newest, KeepReason::Newest);
     }
     for history in histories.values() {
-        for (index, _) in history.iter().take_while(|(_, is_complete)| !is_complete) {
-            keep(*index, KeepReason::NotSuperseded);
-        }
-        let mut days = BTreeSet::new();
-        for (rank, &(index, _)) in history.iter().filter(|(_, complete)| *complete).enumerate() {
-            if rank == 0 {
-                keep(index, KeepReason::Newest);
-            } else if rank < retention.last {
-                keep(index, KeepReason::Last);
+        for (index, coverage) in history.iter().take_while(|(_, it)| **it != Coverage::Complete) {
+            if **coverage == Coverage::Incomplete {
+                keep(*index, KeepReason::NotSuperseded);
             }
-            if days.len() < retention.daily && days.insert(backups[index].made_at_ms / DAY_MS) {
-                keep(index, KeepReason::Daily);
+        }
+        let usable = history.iter().map(|(_, it)| *it).filter(|it| **it != Coverage::Incomplete);
+        for coverage in BTreeSet::from_iter(usable) {
+            let ranked =
+                history.iter().filter(|(_, it)| [coverage, &Coverage::Complete].contains(it));
+            let mut days = BTreeSet::new();
+            for (rank, &(index, _)) in ranked.enumerate() {
+                if rank == 0 {
+                    keep(index, KeepReason::Newest);
+                } else if rank < retention.last {
+                    keep(index, KeepReason::Last);
+                }
+                if days.len() < retention.daily && days.insert(backups[index].made_at_ms / DAY_MS) {
+                    keep(index, KeepReason::Daily);
+                }
             }
         }
     }
@@ -91,7 +101,7 @@ pub(super) fn is_abandoned(
     // A data file is named KEYSPACE.PARTITION.NUMBER.jsonl.zst.
     let names = files.iter().filter_map(|it| it.name.strip_suffix(".jsonl.zst"));
     let names = BTreeSet::from_iter(names.filter_map(|it| it.rsplitn(3, '.').nth(2)));
-    let keyspaces = names.into_iter().map(|name| (name.to_owned(), true)).collect();
+    let keyspaces = names.into_iter().map(|name| (name.to_owned(), Coverage::Complete)).collect();
     let index = backups.partition_point(|it| it.made_at_ms < made_at_ms);
     let mut backups = backups.to_vec();
     backups.insert(index, Candidate { made_at_ms, keyspaces });
@@ -103,9 +113,14 @@ mod tests {
     use super::*;
 
     /// Returns the indexes of the kept backups. Each backup is given as its hour and one letter per
-    /// keyspace, where an uppercase letter marks an incomplete keyspace.
+    /// keyspace, where an uppercase letter marks an incomplete keyspace. A digit is the region of
+    /// a local backup of keyspace `a`.
     fn list_kept(last: usize, daily: usize, backups: &[(u64, &str)]) -> Vec<usize> {
-        let keyspace = |name: char| (name.to_lowercase().to_string(), name.is_lowercase());
+        let keyspace = |name: char| match name {
+            'a'..='z' => (name.to_string(), Coverage::Complete),
+            'A'..='Z' => (name.to_lowercase().to_string(), Coverage::Incomplete),
+            region => ("a".to_owned(), Coverage::Local(region.to_string())),
+        };
         let backups = Vec::from_iter(backups.iter().map(|(hour, names)| Candidate {
             made_at_ms: hour * 3_600_000,
             keyspaces: names.chars().map(keyspace).collect(),
@@ -128,6 +143,12 @@ mod tests {
         assert_eq!(list_kept(2, 0, &[(0, "a"), (1, "A"), (2, "a"), (3, "A")]), [0, 2, 3]);
         assert_eq!(list_kept(1, 0, &[(0, "A"), (1, "A")]), [0, 1]);
         assert_eq!(list_kept(1, 0, &[(0, "ab"), (1, "aB"), (2, "Ab")]), [0, 1, 2]);
+    }
+
+    #[test]
+    fn local_backups_displace_only_those_of_their_region() {
+        assert_eq!(list_kept(1, 0, &[(0, "a"), (1, "1"), (2, "2"), (3, "2")]), [0, 1, 3]);
+        assert_eq!(list_kept(2, 0, &[(0, "1"), (1, "1"), (2, "a")]), [1, 2]);
     }
 
     #[test]

@@ -1,0 +1,105 @@
+//! Decides which regions a backup or dump reads, and detects problems that no scan page reveals.
+
+use crate::commands::bulk::gaps::{Backlog, survey};
+use crate::config::Settings;
+use crate::connection::Connection;
+use crate::error::Failure;
+use crate::poller::Poller;
+use crate::region::Locality;
+use proto::v1::{
+    ClusterView, Consistency, GetKeyspaceUsageRequest, Keyspace, KeyspaceView, LayoutRef,
+    LayoutView, Scope,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A keyspace to export.
+pub(super) struct Source {
+    pub keyspace: Keyspace,
+    pub partitions: u32,
+    pub locality: Locality,
+    /// The region to read, if the keyspace has others that are not read.
+    pub local_region: Option<String>,
+    /// The nodes that may hold acknowledged writes that a read quorum lacks.
+    pub gaps: BTreeSet<String>,
+}
+
+impl Source {
+    fn new(view: KeyspaceView, requested: &Locality) -> Self {
+        let keyspace = view.keyspace.unwrap_or_default();
+        let is_local =
+            requested.consistency == Consistency::Local && keyspace.scope() == Scope::Regional;
+        // A region without replicas forwards its requests to the first region.
+        let own = keyspace.regions.iter().find(|it| it.region == requested.region);
+        let local_region =
+            own.or(keyspace.regions.first()).filter(|_| is_local).map(|it| it.region.clone());
+        let locality = requested.for_keyspace(&keyspace);
+        Self {
+            keyspace,
+            partitions: view.partitions,
+            locality,
+            local_region,
+            gaps: BTreeSet::new(),
+        }
+    }
+}
+
+/// Plans the export of `keyspaces`, and waits up to the timeout for their gaps to close.
+pub(super) async fn plan(
+    settings: &Settings,
+    connection: &Connection,
+    view: &ClusterView,
+    layout: &LayoutView,
+    keyspaces: Vec<KeyspaceView>,
+) -> Result<Vec<Source>, Failure> {
+    let mut requested = settings.locality.or_each();
+    if requested.consistency == Consistency::Local && requested.region.is_empty() {
+        // Naming the region keeps a failover from switching to another one.
+        let connected = layout.members.iter().find(|it| it.name == view.viewpoint);
+        requested.region =
+            connected.or(layout.members.first()).map(|it| it.region.clone()).unwrap_or_default();
+    }
+    let mut sources = Vec::from_iter(keyspaces.into_iter().map(|it| Source::new(it, &requested)));
+    if settings.has_keyspace_flag {
+        sources.iter().try_for_each(|it| settings.locality.check_keyspace(&it.keyspace))?;
+    }
+    let mut poller = Poller::new(Some(settings.timeout));
+    loop {
+        let backlog = Backlog::fetch(connection, view.observed_at_ms).await?;
+        for source in &mut sources {
+            source.gaps =
+                backlog.find_gaps(layout, &source.keyspace, source.local_region.as_deref());
+        }
+        if sources.iter().all(|it| it.gaps.is_empty()) || !poller.sleep_until_next_poll().await {
+            return Ok(sources);
+        }
+    }
+}
+
+/// Detects truncations. A backup scans each partition separately, so no cursor spans a keyspace.
+#[derive(Default)]
+pub(super) struct Generations {
+    layout: Option<LayoutRef>,
+    by_keyspace: BTreeMap<String, u32>,
+}
+
+impl Generations {
+    /// Returns the current generation of a keyspace, if it exists and the server reports it.
+    pub(super) async fn fetch(
+        &mut self,
+        connection: &Connection,
+        keyspace: &str,
+    ) -> Result<Option<u32>, Failure> {
+        let layout = connection.fetch_metadata().await?.layout;
+        if layout != self.layout {
+            let usage =
+                survey::<GetKeyspaceUsageRequest>(connection, "fetching the keyspace generations")
+                    .await?;
+            let keyspaces = usage.unwrap_or_default().keyspaces.into_iter();
+            *self = Self {
+                layout,
+                by_keyspace: keyspaces.map(|it| (it.name, it.generation)).collect(),
+            };
+        }
+        Ok(self.by_keyspace.get(keyspace).copied())
+    }
+}
