@@ -131,7 +131,7 @@ fn print_catalog(settings: &Settings, catalog: &Catalog) -> Result<Exit, Failure
                 stored.print_warnings(settings);
                 let Some(stored) = stored.filter_by_keyspace(keyspace) else { continue };
                 let files = catalog.storage.list_files(&id)?;
-                let absent_files = stored.manifest.list_absent_files(&files).len();
+                let absent_files = storage::list_absent_files(&stored.manifest, &files).len();
                 listed.push(ListedBackup { stored, absent_files });
             }
             Entry::Unfinished(_) => warn_about_unfinished(settings, &id),

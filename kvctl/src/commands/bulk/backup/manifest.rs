@@ -1,7 +1,6 @@
 //! The backup manifest (`manifest.json`), which lists a backup's keyspaces and data files. The
 //! manifest is written after all data files.
 
-use super::storage::StoredFile;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::region::{
@@ -10,7 +9,6 @@ use crate::region::{
 use proto::v1::{Compression, Conflicts, Keyspace, Mode, RedisDatabase, Scope};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::path::Path;
 
 pub(super) const NAME: &str = "manifest.json";
@@ -222,12 +220,6 @@ impl Manifest {
             .iter()
             .flat_map(|keyspace_backup| &keyspace_backup.partitions)
             .flat_map(|part| &part.files)
-    }
-
-    /// Returns the data files that are not in `stored`, or that have another size there.
-    pub(super) fn list_absent_files(&self, stored: &[StoredFile]) -> Vec<&DataFile> {
-        let sizes = BTreeMap::from_iter(stored.iter().map(|it| (&it.name, it.bytes)));
-        self.files().filter(|it| sizes.get(&it.name) != Some(&it.bytes)).collect()
     }
 
     pub(super) fn file_bytes(&self) -> u64 {

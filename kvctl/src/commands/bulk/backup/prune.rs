@@ -3,7 +3,7 @@
 mod retention;
 
 use super::catalog::{Catalog, Entry};
-use super::storage::{StorageWriter, is_backup_id, run_blocking};
+use super::storage::{StorageWriter, is_backup_id, list_absent_files, run_blocking};
 use super::verify;
 use crate::args::PruneArgs;
 use crate::config::Settings;
@@ -238,7 +238,7 @@ async fn require_retained(catalog: &Catalog, plan: &Plan) -> Result<(), Failure>
         for id in ids {
             let manifest = catalog.read(&id)?.manifest;
             if let Some(file) =
-                manifest.list_absent_files(&catalog.storage.list_files(&id)?).first()
+                list_absent_files(&manifest, &catalog.storage.list_files(&id)?).first()
             {
                 let message = format!("retained backup {id} cannot be restored");
                 return Err(Failure::new(Exit::NegativeResult, "BACKUP_DAMAGED", message)

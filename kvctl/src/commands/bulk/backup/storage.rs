@@ -9,6 +9,7 @@ mod s3;
 use super::manifest::{DataFile, Manifest};
 use crate::error::Failure;
 use crate::time::{format_rfc3339, parse_rfc3339};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
@@ -99,6 +100,15 @@ fn parse_scheme(location: &str) -> Option<&str> {
     let is_scheme = scheme.starts_with(|c: char| c.is_ascii_alphabetic())
         && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
     (is_scheme && (rest.starts_with("//") || scheme.eq_ignore_ascii_case("s3"))).then_some(scheme)
+}
+
+/// Returns the data files of a manifest that are not in `stored`, or that have another size there.
+pub(super) fn list_absent_files<'a>(
+    manifest: &'a Manifest,
+    stored: &[StoredFile],
+) -> Vec<&'a DataFile> {
+    let sizes = BTreeMap::from_iter(stored.iter().map(|it| (&it.name, it.bytes)));
+    manifest.files().filter(|it| sizes.get(&it.name) != Some(&it.bytes)).collect()
 }
 
 /// Formats a creation timestamp as a backup name. The name omits colons because some file systems

@@ -14,7 +14,7 @@ mod transport;
 
 use super::{
     Draft, FileReader, Storage, StorageWriter, StoredFile, UNFINISHED_PREFIX, format_backup_id,
-    is_backup_id,
+    is_backup_id, list_absent_files,
 };
 use crate::commands::bulk::backup::manifest::{self, DataFile, Manifest};
 use crate::error::Failure;
@@ -224,7 +224,7 @@ impl Draft for S3Draft {
     fn commit(&self, manifest: &Manifest) -> Result<(), Failure> {
         let Self { storage, id, .. } = self;
         // If this process was suspended for long enough, another one has deleted its files.
-        if let Some(lost) = manifest.list_absent_files(&storage.list_files(id)?).first() {
+        if let Some(lost) = list_absent_files(manifest, &storage.list_files(id)?).first() {
             let path = storage.location.join(id).join(&lost.name);
             let message = format!("{} is missing or truncated after its upload", path.display());
             return Err(Failure::new(Exit::NegativeResult, "BACKUP_DAMAGED", message)
