@@ -78,6 +78,15 @@ impl Ca {
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        Self::sign_root(params)
+    }
+
+    /// Creates a self-signed root CA with the name and validity period of `spec`.
+    pub fn create_root(spec: &CertSpec) -> Self {
+        Self::sign_root(CertSpec { is_ca: true, ..spec.clone() }.to_params())
+    }
+
+    fn sign_root(params: CertificateParams) -> Self {
         let key = KeyPair::generate().expect("failed to generate a key");
         let pem = params.self_signed(&key).expect("failed to sign the certificate").pem();
         Self { issuer: Issuer::new(params, key), pem, chain_pem: String::new() }

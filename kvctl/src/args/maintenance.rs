@@ -68,7 +68,7 @@ pub(crate) enum HintsCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertsCommand {
-    /// List each node's certificate and its expiry date
+    /// List each node's certificate and expiry, and differences in CAs or access rules
     #[command(
         after_help = "Examples:\n  kvctl certs list\n  kvctl certs list -o json | jq -r '.data[].not_after'"
     )]
@@ -78,7 +78,7 @@ pub(crate) enum CertsCommand {
         node: Option<String>,
     },
     /// Make the nodes reload their certificates and access files. Exits with code 12 if only some
-    /// nodes succeed
+    /// nodes succeed, or if their CAs or access rules differ afterwards
     #[command(after_help = "Examples:\n  kvctl certs reload\n  kvctl certs reload --node n2")]
     Reload {
         /// Reload the files only on this node

@@ -122,5 +122,12 @@ groups:
         expr: kvd_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }
         annotations:
-          summary: "The TLS certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          summary: "The TLS certificate chain of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: "kvctl certs list"
+      - alert: KvdTrustDiffers
+        expr: max by (file) (kvd_trust_differing_nodes) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Nodes have loaded different {{ $labels.file }} files, so a revoked credential may still work"
           description: "kvctl certs list"

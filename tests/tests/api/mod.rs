@@ -32,4 +32,5 @@ mod rust_library;
 mod sets;
 mod tls;
 mod tokens;
+mod trust;
 mod watches;

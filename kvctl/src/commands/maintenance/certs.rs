@@ -6,7 +6,7 @@ use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, print_note};
 use crate::time::now_ms;
 use proto::natural;
 use proto::tls::span;
@@ -30,6 +30,21 @@ pub(crate) struct CertJson {
     read_at: Option<String>,
     access: bool,
     error: Option<String>,
+    /// The CA that expires at `not_after`, or null if the node's own certificate expires first.
+    expiring_ca: Option<String>,
+    /// Null if the node did not report its CAs and access rules.
+    trust: Option<TrustJson>,
+}
+
+/// A node's CAs and access rules, compared with the majority of the listed nodes.
+#[derive(Debug, JsonSchema, Serialize)]
+struct TrustJson {
+    cas: Vec<String>,
+    ca_digest: String,
+    cas_differ: bool,
+    tokens: u32,
+    access_digest: String,
+    access_differs: bool,
 }
 
 pub(crate) async fn list(
@@ -51,6 +66,7 @@ pub(crate) async fn reload(
     print_certs(settings, "kvctl.certs.reload/v1", &reply)?;
     let failed = reply.nodes.iter().filter(|view| !view.error.is_empty()).count();
     Ok(match failed {
+        0 if reply.nodes.iter().any(differs) => Exit::Partial,
         0 => Exit::Ok,
         all if all == reply.nodes.len() => Exit::Refused,
         _ => Exit::Partial,
@@ -84,7 +100,31 @@ fn print_certs(
         heading: String::new(),
         table,
     };
-    answer.print(settings)
+    answer.print(settings)?;
+    if reply.nodes.iter().any(differs) {
+        print_note(
+            settings,
+            "warning: the nodes have different CAs or access rules, so a revoked credential may \
+             still work; copy the same files to every node, then run: kvctl certs reload",
+        );
+    }
+    let is_uncompared = |it: &&CertsView| (it.tls || it.access) && it.trust.is_none();
+    if let count @ 1.. = reply.nodes.iter().filter(is_uncompared).count() {
+        let note =
+            format!("cannot compare the files of {count} of the nodes until all are upgraded");
+        print_note(settings, &note);
+    }
+    Ok(())
+}
+
+fn differs(view: &CertsView) -> bool {
+    view.cas_differ || view.access_differs
+}
+
+/// Formats the number of entries in a file and the start of its digest.
+fn describe_file(entries: usize, digest: Option<u64>, differs: bool) -> String {
+    let Some(digest) = digest else { return "?".into() };
+    format!("{entries} ({:06x}){}", digest >> 40, if differs { " differs" } else { "" })
 }
 
 fn build_cert_table(nodes: &[CertsView], now: i64) -> Table {
@@ -121,6 +161,24 @@ fn build_cert_table(nodes: &[CertsView], now: i64) -> Table {
             Cell::with_tone(view.error.clone(), Tone::Alarm),
         ]);
     }
+    let expiring = nodes.iter().map(|it| it.expiring_ca.clone());
+    table.append_column_unless_empty("EXPIRES FIRST", expiring.collect());
+    if nodes.iter().any(|it| it.cas_differ) {
+        let describe = |it: &CertsView| {
+            describe_file(it.trusted_cas.len(), it.trust.map(|it| it.ca_digest), it.cas_differ)
+        };
+        table.append_column_unless_empty("TRUSTED CAS", nodes.iter().map(describe).collect());
+    }
+    if nodes.iter().any(|it| it.access_differs) {
+        let describe = |it: &CertsView| {
+            describe_file(
+                it.tokens as usize,
+                it.trust.map(|it| it.access_digest),
+                it.access_differs,
+            )
+        };
+        table.append_column_unless_empty("TOKENS", nodes.iter().map(describe).collect());
+    }
     table
 }
 
@@ -137,6 +195,15 @@ fn cert_to_json(view: &CertsView) -> CertJson {
         read_at: format_optional_time(view.read_at_ms),
         access: view.access,
         error: none_if_empty(&view.error),
+        expiring_ca: none_if_empty(&view.expiring_ca),
+        trust: view.trust.map(|trust| TrustJson {
+            cas: view.trusted_cas.clone(),
+            ca_digest: format!("{:016x}", trust.ca_digest),
+            cas_differ: view.cas_differ,
+            tokens: view.tokens,
+            access_digest: format!("{:016x}", trust.access_digest),
+            access_differs: view.access_differs,
+        }),
     }
 }
 

@@ -10,6 +10,7 @@
 //! | [`spans`] | OpenTelemetry spans |
 
 pub mod access;
+mod digest;
 pub mod errors;
 pub mod listener;
 pub mod spans;

@@ -3,11 +3,12 @@
 //! certificate is no longer trusted. kvd manages TLS connections directly because tonic cannot
 //! reload certificates.
 
+use crate::digest::digest_set;
 use arc_swap::ArcSwap;
 use kvd_runtime::clock;
 use proto::tls::{
     ALPN, ClientTls, Facts, NODE_NAME, TlsError, certificates, client_config, key_for, mismatch,
-    provider, roots, span,
+    provider, span,
 };
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
@@ -47,8 +48,14 @@ pub struct TlsSnapshot {
     pub server: Arc<ServerConfig>,
     /// The configuration for connections to other nodes.
     pub client: ClientTls,
-    /// The parsed fields of this node's certificate.
+    /// The parsed fields of this node's certificate. `not_after` is the earliest expiry in its chain.
     pub facts: Facts,
+    /// The name of the CA that expires first, if it expires before this node's certificate.
+    pub expiring_ca: Option<String>,
+    /// The names of the CAs that are trusted for nodes or clients.
+    pub ca_names: Vec<String>,
+    /// A digest of the trusted CAs and their roles.
+    pub ca_digest: u64,
     clients: Arc<dyn ClientCertVerifier>,
     nodes: Arc<dyn ClientCertVerifier>,
 }
@@ -91,10 +98,13 @@ impl TlsSnapshot {
         let cert_error = |reason: String| TlsError::Content(files.cert.clone(), reason);
         let chain = certificates(&files.cert)?;
         let key = key_for(&files.key, &files.cert)?;
-        let nodes = roots(&files.ca)?;
-        let mut signers = nodes.clone();
+        let node_cas = certificates(&files.ca)?;
+        let nodes = build_root_store(&node_cas, &files.ca)?;
+        let (mut signers, mut client_cas) = (nodes.clone(), Vec::new());
         if let Some(client_ca) = &files.client_ca {
-            signers.extend(roots(client_ca)?.roots);
+            client_cas = certificates(client_ca)?;
+            client_cas.retain(|ca| !node_cas.contains(ca));
+            signers.extend(build_root_store(&client_cas, client_ca)?.roots);
         }
         let verifier = |signers: RootCertStore| {
             WebPkiClientVerifier::builder_with_provider(Arc::new(signers), provider())
@@ -106,7 +116,15 @@ impl TlsSnapshot {
         };
         let (verifies_nodes, clients) = (verifier(nodes.clone())?, verifier(signers)?);
         let facts = verify_own_certificate(&chain, nodes.clone(), &*verifies_nodes, &files.ca);
-        let facts = facts.map_err(cert_error)?;
+        let mut facts = facts.map_err(cert_error)?;
+        // A renewed or cross-signed CA provides several paths, and the last one to expire counts.
+        let paths = node_cas.iter().filter_map(|ca| {
+            let root = build_root_store(std::slice::from_ref(ca), &files.ca);
+            find_first_to_expire(&chain, ca, &*root.and_then(verifier).ok()?)
+        });
+        let expiring_ca =
+            paths.max_by_key(|it| it.not_after).filter(|it| it.not_after < facts.not_after);
+        facts.not_after = expiring_ca.as_ref().map_or(facts.not_after, |ca| ca.not_after);
         let server = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| cert_error(error.to_string()))?
@@ -116,7 +134,19 @@ impl TlsSnapshot {
         server.alpn_protocols = vec![ALPN.to_vec(), b"http/1.1".to_vec()];
         let client = client_config(nodes, Some((chain, key))).map_err(cert_error)?;
         let client = ClientTls::new(client, Some(node_server_name()));
-        Ok(Self { server: Arc::new(server), client, facts, clients, nodes: verifies_nodes })
+        let cas = node_cas.iter().chain(&client_cas);
+        Ok(Self {
+            server: Arc::new(server),
+            client,
+            facts,
+            expiring_ca: expiring_ca.map(name_ca),
+            ca_names: cas.clone().filter_map(|ca| Facts::of(ca).ok()).map(name_ca).collect(),
+            ca_digest: digest_set(
+                cas.map(|ca| [&[u8::from(node_cas.contains(ca))], &ca[..]].concat()),
+            ),
+            clients,
+            nodes: verifies_nodes,
+        })
     }
 
     /// Returns whether a previously presented certificate chain would still be accepted now.
@@ -133,6 +163,19 @@ impl TlsSnapshot {
         Facts::of(own).is_ok_and(|facts| facts.is_node())
             && self.nodes.verify_client_cert(own, intermediates, current_unix_time()).is_ok()
     }
+}
+
+fn build_root_store(cas: &[CertificateDer<'_>], file: &Path) -> Result<RootCertStore, TlsError> {
+    let mut roots = RootCertStore::empty();
+    cas.iter().try_for_each(|ca| roots.add(ca.clone())).map_err(|error| {
+        TlsError::Content(file.to_owned(), format!("contains an invalid CA certificate: {error}"))
+    })?;
+    Ok(roots)
+}
+
+/// Returns a CA's common name, or the name of its issuer if it has none.
+fn name_ca(ca: Facts) -> String {
+    if ca.name.is_empty() { ca.issuer } else { ca.name }
 }
 
 fn node_server_name() -> ServerName<'static> {
@@ -152,7 +195,7 @@ fn verify_own_certificate(
     clients: &dyn ClientCertVerifier,
     ca: &Path,
 ) -> Result<Facts, String> {
-    let mut own = Facts::of(&chain[0])?;
+    let own = Facts::of(&chain[0])?;
     let servers = WebPkiServerVerifier::builder_with_provider(Arc::new(nodes), provider())
         .build()
         .map_err(|error| error.to_string())?;
@@ -167,23 +210,26 @@ fn verify_own_certificate(
     if !own.is_node() {
         return Err(describe_missing_node_name(&own));
     }
-    own.not_after = compute_chain_expiry(chain, clients).unwrap_or(own.not_after);
     Ok(own)
 }
 
-/// Returns the expiry time of a certificate chain, in Unix seconds. Intermediate certificates are
-/// taken into account, because they may expire before the leaf certificate.
-fn compute_chain_expiry(
+/// Returns the first certificate to expire on the path from `chain` to `root`, or `None` if there
+/// is no such path. `verifier` must trust only `root`. rustls ignores the validity period of a root,
+/// but other TLS libraries enforce it.
+fn find_first_to_expire(
     chain: &[CertificateDer<'_>],
+    root: &CertificateDer<'_>,
     verifier: &dyn ClientCertVerifier,
-) -> Option<i64> {
-    let ends = chain.iter().filter_map(|certificate| Some(Facts::of(certificate).ok()?.not_after));
-    let is_expired_after = |end: &i64| {
-        let after = UnixTime::since_unix_epoch(Duration::from_secs(end.unsigned_abs() + 1));
-        after > current_unix_time()
-            && verifier.verify_client_cert(&chain[0], &chain[1..], after).is_err()
+) -> Option<Facts> {
+    let verify_at = |time| verifier.verify_client_cert(&chain[0], &chain[1..], time);
+    verify_at(current_unix_time()).ok()?;
+    let ends_path = |it: &Facts| {
+        let after =
+            UnixTime::since_unix_epoch(Duration::from_secs(it.not_after.unsigned_abs() + 1));
+        after > current_unix_time() && verify_at(after).is_err()
     };
-    ends.filter(is_expired_after).min()
+    let path = chain.iter().filter_map(|it| Facts::of(it).ok()).filter(ends_path);
+    path.chain(Facts::of(root).ok()).min_by_key(|it| it.not_after)
 }
 
 /// Formats a certificate verification error. The text is worded to follow the certificate's file

@@ -8,6 +8,7 @@ mod regions;
 use crate::api::daemon::Daemon;
 use crate::health;
 use kvd_core::id::Uid;
+use kvd_maintenance::admin::trust::Differences;
 use kvd_maintenance::admin::view::build_local_view;
 use kvd_net::stats::requests::{OutcomeStats, RequestKind};
 use kvd_runtime::metrics::LatencyHistogram;
@@ -288,9 +289,16 @@ impl MetricsCollector {
                 lag.keys as f64,
             )?;
         }
+        let Differences { cas, access } = Differences::in_view(&view.nodes);
+        writer.write_gauges(
+            "kvd_trust_differing_nodes",
+            "Nodes whose trusted CAs or access rules differ from the majority",
+            [("ca", cas), ("access", access)]
+                .map(|(file, nodes)| ([("file", file)], nodes.len() as f64)),
+        )?;
         if let Some(tls) = &node.security.tls {
             let expires_at = tls.current().facts.not_after as f64;
-            let help = "Expiry time of the node's TLS certificate, in Unix seconds";
+            let help = "Earliest expiry in the node's TLS certificate chain, in Unix seconds";
             writer.write_gauge("kvd_certificate_expiry_timestamp_seconds", help, expires_at)?;
         }
         Ok(())

@@ -200,6 +200,28 @@ fn expiring_certificate_raises_an_alert() {
 }
 
 #[test(needs(PROMETHEUS))]
+fn expiring_ca_that_only_one_node_has_loaded_raises_alerts() {
+    let mut metrics = Vec::new();
+    let cluster = Cluster::start_tls_with(2, |node| {
+        let address = reserve_address();
+        node.env.push(("KVD_METRICS_LISTEN", address.clone()));
+        metrics.push(address);
+    });
+    let prometheus = Prometheus::watch_targets(&metrics, Disk::Shared);
+    let (ca, certs) =
+        (Ca::create_root(&CertSpec::client("short-lived")), cluster.dir().join("certs"));
+    let bundle = fs::read_to_string(certs.join("ca.pem")).unwrap() + ca.pem();
+    fs::write(certs.join("ca.pem"), bundle).unwrap();
+    run_ok(cluster.kvctl(&["certs", "reload", "--node", "n2"]));
+    prometheus.expect(&[("KvdTrustDiffers", "different ca files")]);
+    let mut spec = CertSpec::node("n1");
+    spec.not_after += Duration::from_secs(365 * 86_400);
+    ca.issue_certificate(&certs, "n1", &spec);
+    cluster.nodes[0].signal(Signal::HUP);
+    prometheus.expect(&[("KvdCertificateEnds", &metrics[0])]);
+}
+
+#[test(needs(PROMETHEUS))]
 #[ignore = "a node reports a stall only after a minute; .ci/release runs this test"]
 fn stalled_rebalancing_raises_an_alert() {
     let mut cluster = Cluster::start(4);

@@ -1,6 +1,7 @@
 //! Admin commands that report the status of the TLS certificates, and reload the certificates and
 //! the access control file.
 
+use super::trust::{self, Differences};
 use kvd_cluster::node::{Node, survey};
 use kvd_net::access::Access;
 use kvd_net::errors::Failure;
@@ -42,7 +43,14 @@ pub async fn handle_certs_request(
     let view = |(node, outcome): (String, Result<CertsView, String>)| {
         outcome.unwrap_or_else(|error| CertsView { node, error, ..Default::default() })
     };
-    Ok(CertsReply { nodes: responses.into_iter().map(view).collect() })
+    let mut nodes: Vec<CertsView> = responses.into_iter().map(view).collect();
+    let differences =
+        Differences::find(nodes.iter().filter_map(|view| Some((view.node.as_str(), view.trust?))));
+    for view in &mut nodes {
+        view.cas_differ = differences.cas.contains(&view.node);
+        view.access_differs = differences.access.contains(&view.node);
+    }
+    Ok(CertsReply { nodes })
 }
 
 /// Reports this node's certificate status, after reloading the certificates if requested.
@@ -55,11 +63,16 @@ pub fn handle_local_certs_call(node: &Node, params: CertsCall) -> CertsView {
         node: node.name(),
         read_at_ms: node.security.loaded_at_ms(),
         access: node.security.access.load().is_enabled(),
+        tokens: node.security.access.load().token_count() as u32,
+        trust: Some(trust::report_local(node)),
         error,
         ..Default::default()
     };
     if let Some(tls) = &node.security.tls {
-        let facts = tls.current().facts.clone();
+        let tls = tls.current();
+        let facts = tls.facts.clone();
+        view.expiring_ca = tls.expiring_ca.clone().unwrap_or_default();
+        view.trusted_cas = tls.ca_names.clone();
         view.tls = true;
         view.subject = facts.name;
         view.names = facts.names;
@@ -116,7 +129,7 @@ fn try_reload(node: &Node) -> Result<String, String> {
     Ok(description.join(", "))
 }
 
-/// Warns when the node's certificate is about to expire. Runs until the node stops.
+/// Warns when the node's certificate chain is about to expire. Runs until the node stops.
 pub async fn watch_expiry(node: Arc<Node>) {
     let Some(tls) = node.security.tls.clone() else { return };
     let mut reloads = tls.subscribe_to_reloads();
@@ -124,12 +137,15 @@ pub async fn watch_expiry(node: Arc<Node>) {
         let left = tls.current().facts.not_after.saturating_sub((clock::now_ms() / 1000) as i64);
         let left = left.max(0) as u64;
         if left < WARN_BEFORE.as_secs() {
-            let name = &tls.current().facts.name;
-            let description = format!(
-                "the certificate for {name} expires in {}; replace it, then run: kvctl certs \
-                 reload",
-                span(left)
-            );
+            let current = tls.current();
+            let subject = match &current.expiring_ca {
+                Some(ca) => format!("the CA certificate {ca:?}"),
+                None => format!("the certificate for {}", current.facts.name),
+            };
+            let expiry =
+                if left == 0 { "has expired".into() } else { format!("expires in {}", span(left)) };
+            let description =
+                format!("{subject} {expiry}; replace it, then run: kvctl certs reload");
             node.events.add(Level::Degraded, description);
         }
         // Check again early if the certificate is reloaded.

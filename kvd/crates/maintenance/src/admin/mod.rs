@@ -17,6 +17,7 @@
 //! | `heavy_hitters` | The counting algorithm behind `hot` |
 //! | `usage` | The size and request rates of each keyspace |
 //! | `certs` | Certificate status and reloading |
+//! | `trust` | Differences between the CAs and access rules of nodes |
 
 pub mod certs;
 pub mod compact;
@@ -31,6 +32,7 @@ pub mod regions;
 pub mod rollcall;
 pub mod safety;
 pub mod status;
+pub mod trust;
 pub mod usage;
 pub mod view;
 mod zones;

@@ -22,6 +22,7 @@ pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> 
         failures: stats.failures.get(),
         read_repairs: stats.read_repairs.get(),
         siblings_seen: stats.siblings_seen.get(),
+        trust: Some(super::trust::report_local(node)),
         get_latency: Some(histogram::sparse(&stats.get_latency.bucket_counts())),
         put_latency: Some(histogram::sparse(&stats.put_latency.bucket_counts())),
         keys: facts.keys,

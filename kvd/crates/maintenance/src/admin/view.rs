@@ -3,6 +3,7 @@
 use super::observations::{add_observations, estimate_local_lag};
 use super::page::Selection;
 use super::regions::{add_unreachable_regions, build_region_views};
+use super::trust::Differences;
 use super::zones::build_zone_views;
 use crate::change::ops;
 use kvd_cluster::membership::{claims, levels};
@@ -90,6 +91,7 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     let verdict = health_summary_to_wire(summary::summarize_health(&members, &keyspaces));
     let verdict = add_quarantine_notice(add_duplicate_warning(verdict, &nodes), &nodes);
     let verdict = add_unreachable_regions(verdict, &regions);
+    let verdict = Differences::in_view(&nodes).add_warning(verdict);
     ClusterView {
         name: layout.cluster_name().to_owned(),
         id: cluster.id.to_bytes().to_vec().into(),

@@ -6,6 +6,7 @@ pub mod audit;
 pub mod file;
 pub mod token;
 
+use crate::digest::digest_set;
 use crate::errors::{self, Failure};
 use file::{AccessFile, Rights, TokenEntry};
 use serde::{Deserialize, Serialize};
@@ -49,6 +50,7 @@ pub struct Access {
     /// The lookup does not take constant time, but its timing can reveal only part of a hash, from
     /// which no token can be derived.
     tokens: BTreeMap<TokenHash, TokenEntry>,
+    digest: u64,
 }
 
 /// The credentials that a client presented, by any protocol.
@@ -155,14 +157,40 @@ impl Access {
                 return Err(AccessError::NoAdmin(path()));
             }
         }
-        let mut access = Self { is_enabled: true, certificates, tokens: BTreeMap::new() };
+        let mut access = Self { is_enabled: true, certificates, ..Self::default() };
         for token in tokens {
             let name = token.name.as_str().to_owned();
             if let Some(first) = access.tokens.insert(token.sha256, token) {
                 return Err(AccessError::DuplicateToken(path(), first.name.as_str().into(), name));
             }
         }
+        access.digest = access.compute_digest();
         Ok(access)
+    }
+
+    fn compute_digest(&self) -> u64 {
+        let encode = |name: &str, hash: String, rights: &Rights| {
+            let rights = Vec::from_iter(rights.iter().map(|(keyspace, it)| (keyspace, it.name())));
+            serde_json::json!([name, hash, rights]).to_string()
+        };
+        let certificates =
+            self.certificates.iter().map(|(name, rights)| encode(name, String::new(), rights));
+        let tokens = self
+            .tokens
+            .values()
+            .map(|it| encode(it.name.as_str(), it.sha256.to_string(), &it.rights));
+        digest_set(certificates.chain(tokens))
+    }
+
+    /// Returns a digest of the rules, or 0 if access control is disabled. Neither a token nor its
+    /// hash can be derived from it.
+    pub fn digest(&self) -> u64 {
+        self.digest
+    }
+
+    /// Returns the number of tokens that the node accepts.
+    pub fn token_count(&self) -> usize {
+        self.tokens.len()
     }
 
     /// Returns whether access control is enabled. If it is, clients must present a certificate or a
