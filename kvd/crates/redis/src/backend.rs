@@ -94,6 +94,9 @@ pub trait Backend: Send + Sync {
     /// Charges `bytes` to the client's memory until the pending replies have been sent.
     fn reserve_reply(&self, bytes: usize) -> Result<(), Error>;
 
+    /// Charges `bytes` to the client's memory until the returned guard is dropped.
+    fn reserve_value(&self, bytes: usize) -> Result<impl Send, Error>;
+
     /// Reads a key. Unless `with_value` is set, an existing value may be returned as empty.
     fn read(
         &self,

@@ -48,6 +48,9 @@ impl<B: Backend> Executor<'_, B> {
         };
         let unread = batch.iter().enumerate().filter(|(_, it)| is_read(it)).nth(entries.len());
         batch.truncate(unread.map_or(usize::MAX, |(index, _)| index));
+        // Unlike the entries, the replies are charged to the client while the writes run.
+        let reads = batch.iter().filter(is_read).zip(entries);
+        let read = Vec::from_iter(reads.map(|(it, entry)| self.reply_to_read(&entry?, it.1)));
 
         let (mut sets, mut others) = (Vec::new(), Vec::new());
         for (key, operation, route) in batch.iter().copied() {
@@ -58,12 +61,10 @@ impl<B: Backend> Executor<'_, B> {
             }
         }
         let (written, others) = join(self.set_all(&sets), join_all(others)).await;
-        let (mut entries, mut written, mut others) =
-            (entries.into_iter(), written.into_iter(), others.into_iter());
-        let results = batch.into_iter().filter_map(|(_, operation, route)| match route {
-            Route::BatchedRead => {
-                Some(entries.next()?.and_then(|entry| self.reply_to_read(&entry, operation)))
-            }
+        let (mut read, mut written, mut others) =
+            (read.into_iter(), written.into_iter(), others.into_iter());
+        let results = batch.into_iter().filter_map(|(_, _, route)| match route {
+            Route::BatchedRead => read.next(),
             Route::BatchedWrite => Some(written.next()?.map(|()| Reply::OK)),
             Route::Individual => others.next(),
         });

@@ -153,6 +153,8 @@ impl<B: Backend> Executor<'_, B> {
             if watched.is_some_and(|watched| *watched != Watched::new(&entry)) {
                 return Ok(None);
             }
+            // The value stays in memory while the steps wait for a script thread or for their write.
+            let _memory = backend.reserve_value(entry.value.as_ref().map_or(0, Bytes::len))?;
             let (mut slot, replies) = self.evaluate(&entry, steps).await?;
             slot.advance_to(clock::now_ms());
             let bytes: usize = replies.iter().map(Reply::size).sum();

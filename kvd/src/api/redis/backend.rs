@@ -113,6 +113,11 @@ impl Backend for NodeBackend {
         Ok(())
     }
 
+    fn reserve_value(&self, bytes: usize) -> Result<impl Send, Error> {
+        let (lease, _) = &*self.replies.lock().unwrap_or_else(PoisonError::into_inner);
+        lease.try_lease_more(bytes).ok_or_else(|| self.reject_for_memory())
+    }
+
     async fn read(
         &self,
         database: &Database,
@@ -256,7 +261,9 @@ impl Backend for NodeBackend {
         let page = traced::handle_scan(&self.daemon, &self.extensions, request)
             .await
             .map_err(read_error)?;
-        let keys = page.items.into_iter().map(|item| (compute_token(id, &item.key).0, item.key));
+        // A key shares its buffer with the values of its page, which a listing must not retain.
+        let keys = page.items.iter().map(|item| Bytes::copy_from_slice(&item.key));
+        let keys = keys.map(|key| (compute_token(id, &key).0, key));
         let next = page
             .next
             .first_chunk()

@@ -96,6 +96,12 @@ impl BufferLease {
         Self { memory: Arc::clone(memory), address, charged: 0 }
     }
 
+    /// Returns another lease of `bytes` for the same client, or `None` if it would exceed a limit.
+    pub fn try_lease_more(&self, bytes: usize) -> Option<Self> {
+        let mut lease = Self::new(&self.memory, self.address);
+        lease.resize(bytes, false).then_some(lease)
+    }
+
     /// Sets the size of the buffers. Returns `false` and keeps the previous size if the new size
     /// would exceed a limit. The limits are ignored if `overdraw` is set.
     pub fn resize(&mut self, bytes: usize, overdraw: bool) -> bool {
