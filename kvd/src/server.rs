@@ -253,6 +253,7 @@ pub(crate) fn restore_node(
         config.write_buffer_bytes,
     );
     node.admission.slow.set_threshold(config.log_slow_ms);
+    node.admission.reads.add_capacity(config.read_bytes());
     spans::start(&node.address);
     tracing::info!(
         address = node.address,

@@ -472,11 +472,14 @@ async fn read_copy_from_node(
     };
     let name = cluster.name_of(target);
     let lane = (Lane::Requests, target);
-    let copy = read_copy(node, &cluster, lane, &key, None, deadline_at).await;
-    let copy = copy.map_err(|error| errors::node_unreachable(&name, &error.describe()))?;
-    let records = copy.object.siblings().values().cloned().collect();
-    let values = value::decode_all(&key, records, deadline_at).await?;
-    Ok(build_copy_reply(name, &copy.object, values))
+    let read = || async {
+        let copy = read_copy(node, &cluster, lane, &key, None, deadline_at).await;
+        let copy = copy.map_err(|error| errors::node_unreachable(&name, &error.describe()))?;
+        let records = copy.object.siblings().values().cloned().collect();
+        let values = value::decode_all(&key, records, deadline_at).await?;
+        Ok(build_copy_reply(name.clone(), &copy.object, values))
+    };
+    node.admission.reads.lease().run(deadline_at, read).await
 }
 
 /// Builds a `ReadCopyReply` from one replica's copy of a key. `values` holds the decoded value of

@@ -26,9 +26,15 @@ impl ConfigFile {
 }
 
 impl Config {
+    /// Returns the memory budget for the objects that requests read, in bytes.
+    pub fn read_bytes(&self) -> usize {
+        self.client_bytes / 2
+    }
+
     /// Returns the estimated peak memory use of a node with this configuration, in bytes.
     pub fn estimate_peak_memory_bytes(&self) -> u64 {
-        (self.cache_bytes + 4 * self.write_buffer_bytes + self.client_bytes) as u64 + BASE_BYTES
+        let request_bytes = self.client_bytes + self.read_bytes();
+        (self.cache_bytes + 4 * self.write_buffer_bytes + request_bytes) as u64 + BASE_BYTES
     }
 }
 

@@ -25,6 +25,8 @@ mod otlp;
 mod prefix_deletes;
 mod python_client;
 pub(crate) mod python_library;
+#[cfg(target_os = "linux")]
+mod read_memory;
 mod redis;
 mod request_tracing;
 mod retries;

@@ -28,6 +28,7 @@ use kvd_core::quorum::value_source::{OutlineResponse, ValueSources};
 use kvd_core::small_map::SmallMap;
 use kvd_core::version::object::{ContextScope, Object, ReadCoverage, Record, ReplicaRead};
 use kvd_net::errors::{self, Failure, UnmetQuorum};
+use kvd_net::listener::read_memory::{self, ReadLease};
 use kvd_runtime::clock;
 use kvd_storage::record;
 use proto::v1::{self, GetReply, GetRequest, ReplicaAnswer, Sibling, replica_answer};
@@ -46,18 +47,29 @@ pub async fn get(
     request: GetRequest,
     started: Instant,
 ) -> Result<GetReply, Failure> {
-    get_with_purpose(ReadPurpose::ReturnValues, node, request, started).await
+    let lease = node.admission.reads.lease();
+    get_with_purpose(ReadPurpose::ReturnValues, node, &lease, request, started).await
 }
 
 /// Performs a get. `purpose` determines how the returned causal context is computed.
 pub(super) async fn get_with_purpose(
     purpose: ReadPurpose,
     node: &Arc<Node>,
-    request: GetRequest,
+    lease: &ReadLease,
+    mut request: GetRequest,
     started: Instant,
 ) -> Result<GetReply, Failure> {
-    let outcome =
-        execute_get(purpose, node, request, started).await.map_err(errors::into_read_failure);
+    if let Ok(cluster) = node.cluster() {
+        let locality = (request.consistency, &request.region[..]);
+        request.timeout_ms =
+            cluster.resolve_timeout_ms(&request.keyspace, locality, request.timeout_ms);
+    }
+    let until = compute_deadline(started, request.timeout_ms);
+    let outcome = lease.run(until, || execute_get(purpose, node, &request, started)).await;
+    let outcome = outcome.map_err(errors::into_read_failure);
+    if lease.is_deferred() {
+        return outcome;
+    }
     node.stats.gets.increment();
     match &outcome {
         Ok(reply) => {
@@ -74,16 +86,13 @@ pub(super) async fn get_with_purpose(
 async fn execute_get(
     purpose: ReadPurpose,
     node: &Arc<Node>,
-    mut request: GetRequest,
+    request: &GetRequest,
     started: Instant,
 ) -> Result<GetReply, Failure> {
-    let (cluster, locality) = (node.cluster()?, (request.consistency, &request.region[..]));
-    request.timeout_ms =
-        cluster.resolve_timeout_ms(&request.keyspace, locality, request.timeout_ms);
-    if cluster.keyspace(&request.keyspace)?.is_linearizable() {
+    if node.cluster()?.keyspace(&request.keyspace)?.is_linearizable() {
         return Box::pin(register::get(node, request, started)).await;
     }
-    let (get, is_met) = read_replicas(node, &request, started).await?;
+    let (get, is_met) = read_replicas(node, request, started).await?;
     if !is_met {
         return Err(get.quorum_error());
     }
@@ -138,9 +147,9 @@ pub(super) async fn read_before_write(
     request: &GetRequest,
     durable_on: Option<u8>,
     is_required: bool,
+    started: Instant,
 ) -> Result<ReplicaRead, Failure> {
-    let (get, is_met) =
-        read_replicas_with_durability(node, request, durable_on, clock::now()).await?;
+    let (get, is_met) = read_replicas_with_durability(node, request, durable_on, started).await?;
     if !is_met && is_required {
         return Err(get.quorum_error());
     }
@@ -354,7 +363,9 @@ impl GetAttempt {
         // One timer for both the hedge and the deadline.
         let deadline = self.deadline;
         let next = || (clock::now() + delay).min(deadline);
-        let timer = tokio::time::sleep_until(next());
+        // The time that the request has spent waiting for memory does not make a replica overdue.
+        let queried_at = clock::now();
+        let timer = tokio::time::sleep_until((queried_at + delay).min(deadline));
         tokio::pin!(timer);
         loop {
             match end {
@@ -377,7 +388,7 @@ impl GetAttempt {
                         timer.as_mut().reset(next());
                         kvd_cluster::replica::selection::mark_late(&self.cluster, self.read.waiting());
                         self.request_values(true);
-                        self.read.record_elapsed(self.started.elapsed(), deadline - self.started);
+                        self.read.record_elapsed(queried_at.elapsed(), deadline - queried_at);
                         self.read.hedge()
                     }
                 }
@@ -441,7 +452,7 @@ impl GetAttempt {
             return;
         }
         let node = Arc::clone(&self.node);
-        node.spawn_on_current(async move {
+        node.spawn_on_current(read_memory::continue_in_background(async move {
             let deadline = self.deadline;
             while let Ok(Some(event)) =
                 tokio::time::timeout_at(deadline, self.in_flight.next()).await
@@ -452,7 +463,7 @@ impl GetAttempt {
                     return;
                 }
             }
-        });
+        }));
     }
 
     /// Passes a replica's response to the read state machine and returns the resulting steps. If

@@ -11,6 +11,7 @@ use kvd_core::placement::preference::{ReplicaSets, compute_replica_sets};
 use kvd_core::placement::region::Consistency;
 use kvd_core::version::object::{EXPIRED_KEPT, Object, ReadCoverage, ReplicaRead, WriteAction};
 use kvd_net::errors::{self, Failure};
+use kvd_net::listener::read_memory::ReadLease;
 use kvd_runtime::clock;
 use proto::v1::{self, GetRequest};
 use std::sync::Arc;
@@ -38,13 +39,19 @@ impl ValidatedWrite {
             region: self.region.clone(),
             ..Default::default()
         };
-        let context = get::read_context(node, &get, self.mode, clock::now()).await;
+        let started = clock::now();
+        let read = || get::read_context(node, &get, self.mode, started);
+        let context = node.admission.reads.lease().run(started + time, read).await;
         context.map_err(errors::read_before_write_failed)
     }
 
     /// Reads the key from a read quorum before the write. If the quorum is not met, touch requests
     /// and strict-mode increments fail. All other writes proceed.
-    pub(super) async fn read_from_quorum(&mut self, node: &Arc<Node>) -> Result<(), Failure> {
+    pub(super) async fn read_from_quorum(
+        &mut self,
+        node: &Arc<Node>,
+        lease: &ReadLease,
+    ) -> Result<(), Failure> {
         let is_required = match self.intent.action {
             WriteAction::Write => false,
             WriteAction::Add(_) => self.mode == Mode::Strict,
@@ -56,7 +63,7 @@ impl ValidatedWrite {
         // An increment needs no other region, because it sees every earlier increment at `each`.
         let is_each =
             self.consistency == Consistency::Each && self.intent.action == WriteAction::Touch;
-        self.read_into_intent(node, (r, majority, is_each), is_required).await
+        self.read_into_intent(node, lease, (r, majority, is_each), is_required).await
     }
 
     /// Reads the key from every reachable replica. Used when a value has expired locally, to check
@@ -64,6 +71,7 @@ impl ValidatedWrite {
     pub(super) async fn read_from_reachable_replicas(
         &mut self,
         node: &Arc<Node>,
+        lease: &ReadLease,
         replica_sets: &ReplicaSets,
     ) -> Result<(), Failure> {
         let reachable = |replicas: &[Uid]| {
@@ -81,7 +89,7 @@ impl ValidatedWrite {
             incomplete.map(|it| reachable(&it.members)).min().unwrap_or(keyspace.quorum_n());
         let can_read_each = keyspace.is_regional() && each_r > 0;
         let r = reachable(&replica_sets.read).clamp(1, self.quorum.n);
-        self.read_into_intent(node, (Some(r), None, false), false).await?;
+        self.read_into_intent(node, lease, (Some(r), None, false), false).await?;
         // Only a read of all regions allows expired values to be removed. It is slow, so it waits
         // until several have accumulated.
         let expired = self
@@ -90,7 +98,7 @@ impl ValidatedWrite {
             .as_ref()
             .map_or(0, |it| it.merged.expired_siblings(clock::now_ms()).len());
         if can_read_each && expired > EXPIRED_KEPT {
-            self.read_into_intent(node, (Some(each_r), None, true), false).await?;
+            self.read_into_intent(node, lease, (Some(each_r), None, true), false).await?;
         }
         Ok(())
     }
@@ -101,6 +109,7 @@ impl ValidatedWrite {
     async fn read_into_intent(
         &mut self,
         node: &Arc<Node>,
+        lease: &ReadLease,
         (r, durable_on, is_each): (Option<u8>, Option<u8>, bool),
         is_required: bool,
     ) -> Result<(), Failure> {
@@ -120,7 +129,9 @@ impl ValidatedWrite {
             timeout_ms: timeout.as_millis().max(1) as u32,
             ..GetRequest::default()
         };
-        let read = match get::read_before_write(node, &request, durable_on, is_required).await {
+        let started = clock::now();
+        let read = || get::read_before_write(node, &request, durable_on, is_required, started);
+        let read = match lease.run(started + timeout, read).await {
             Ok(read) => read,
             Err(failure) if is_required => return Err(errors::read_before_write_failed(failure)),
             Err(_) => ReplicaRead { merged: Object::default(), coverage: ReadCoverage::Partial },

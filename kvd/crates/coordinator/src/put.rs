@@ -342,8 +342,10 @@ async fn coordinate_locally(
             value::encode_for_storage(write.compression, sent.clone(), write.deadline).await?;
         write.intent.record.value = Some(stored);
     }
+    // The write holds the object that it reads until it is replicated.
+    let lease = node.admission.reads.lease();
     if write.intent.needs_replica_read() {
-        Box::pin(write.read_from_quorum(node)).await?;
+        Box::pin(write.read_from_quorum(node, &lease)).await?;
     }
     let (prepared, synced) = loop {
         if is_forwarded && write.is_too_late_to_apply() {
@@ -357,7 +359,7 @@ async fn coordinate_locally(
             Ok(Ok(Ok(prepared))) => break (prepared, synced),
             // Only an intent without a read is rejected this way, so the loop repeats at most once.
             Ok(Ok(Err(StoreError::Refused(WriteRejection::NeedsRead)))) => {
-                Box::pin(write.read_from_reachable_replicas(node, &replica_sets)).await?;
+                Box::pin(write.read_from_reachable_replicas(node, &lease, &replica_sets)).await?;
             }
             Ok(Ok(Err(StoreError::Refused(WriteRejection::NotOneValue(values))))) => {
                 return Err(errors::touch_requires_one_value(write.key.bytes(), values));

@@ -7,6 +7,7 @@ use kvd_core::key::Key;
 use kvd_core::value::{Codec, Value};
 use kvd_core::version::object::Record;
 use kvd_net::errors::{self, Failure};
+use kvd_net::listener::read_memory;
 use kvd_storage::record::compute_value_checksum;
 use std::cell::RefCell;
 use tokio::time::Instant;
@@ -93,8 +94,10 @@ pub async fn decode_all(
     records: Vec<Record>,
     deadline: Instant,
 ) -> Result<Vec<Bytes>, Failure> {
-    let compressed = records.iter().filter_map(|record| record.value.as_ref());
-    let compressed = compressed.filter(|value| value.codec().is_some());
+    let values = || records.iter().filter_map(|record| record.value.as_ref());
+    let total_bytes = values().map(Value::length).sum();
+    read_memory::cover_object(total_bytes).await;
+    let compressed = values().filter(|value| value.codec().is_some());
     let bytes = compressed.map(Value::length).sum();
     let key = key.clone();
     run_or_offload(deadline, bytes, move || {

@@ -12,6 +12,7 @@
 mod apply;
 mod ballots;
 mod batch;
+mod bounded;
 mod changes;
 mod checkpoint;
 mod compaction;
@@ -35,6 +36,7 @@ mod usage;
 mod value_log_gc;
 mod writer;
 
+pub use bounded::Bounded;
 pub use changes::ChangeQueue;
 pub use compaction::CompactionProgress;
 pub use hint_totals::HintTotals;

@@ -1,6 +1,6 @@
 //! Handles peer RPCs that read or write the local replica of a key.
 
-use super::{corrupt, load_merged_hints, store_hint_local};
+use super::{corrupt, load_merged_hints, read_encoded_within, store_hint_local};
 use crate::membership::exchange;
 use crate::node::lane::Lane;
 use crate::node::wire::{key_from_peer, parse_layout_id};
@@ -11,7 +11,7 @@ use kvd_core::key::Key;
 use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::version::object::{Object, Outline};
 use kvd_net::errors::{self, Failure};
-use kvd_storage::{Completion, EncodedCopy, StoreError};
+use kvd_storage::{Bounded, Completion, EncodedCopy, StoreError};
 use proto::v1::{
     ErrorCode, HintAnswer, HintCall, MergeAnswer, MergeCall, ReadAnswer, ReadCall, answer,
 };
@@ -33,20 +33,29 @@ pub fn read_fast_path(
         Ok(key) => key,
         Err(failure) => return Some(Err(failure)),
     };
+    let bytes_max = if request.bytes_max == 0 { usize::MAX } else { request.bytes_max as usize };
+    let report_size = |bytes: usize| {
+        let answer = ReadAnswer { oversized_bytes: bytes as u64, ..ReadAnswer::default() };
+        Some(Ok(answer::Body::Read(answer)))
+    };
     if request.with_hints {
         if cluster.layout.has_newer_generation(key.keyspace()) {
             return Some(Err(errors::replica_closed_for_reads()));
         }
         let hints = load_merged_hints(node, cluster, &key);
+        if let Some(bytes) = hints.as_ref().map(Object::encoded_len).filter(|it| *it > bytes_max) {
+            return report_size(bytes);
+        }
         let object = hints.map(|object| object.encode().into()).unwrap_or_default();
         return Some(Ok(answer::Body::Read(ReadAnswer { object, ..ReadAnswer::default() })));
     }
     // Check before reading, because eligibility that is restored during the read does not apply to
     // this copy.
     let no_vote = !node.read_eligibility.is_eligible();
-    let copy = match request.outline {
-        true => node.store.read_outline_or_full(&key),
-        false => node.store.read_encoded(&key).map(|copy| copy.map(EncodedCopy::Full)),
+    let copy = match read_encoded_within(node, &key, request.outline, bytes_max) {
+        Ok(Bounded::Oversized(bytes)) => return report_size(bytes),
+        Ok(Bounded::Within(copy)) => Ok(copy),
+        Err(error) => Err(error),
     };
     let mut answer = ReadAnswer::default();
     match copy {

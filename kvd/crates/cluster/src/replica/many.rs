@@ -1,6 +1,7 @@
 //! Handles batched read and write RPCs from peers. A batched RPC fails if the sender's layout is
 //! out of date for any key, or if a local record is not intact. The peer then falls back to one RPC per key.
 
+use super::read_encoded_within;
 use crate::node::Node;
 use crate::node::wire::{key_from_peer, parse_layout_id};
 use crate::store_errors::store_error_to_failure;
@@ -11,14 +12,15 @@ use kvd_core::placement::history::{ConfigCoverage, History};
 use kvd_core::quorum::read_many::BatchCopy;
 use kvd_core::version::object::{Object, Outline};
 use kvd_net::errors::{self, Failure};
+use kvd_net::listener::read_memory::UNRESERVED_BYTES_MAX;
 use kvd_runtime::blocking;
-use kvd_storage::{EncodedCopy, StoreError};
+use kvd_storage::{Bounded, EncodedCopy, StoreError};
 use proto::v1::{MergeManyAnswer, MergeManyCall, ReadManyAnswer, ReadManyCall, answer};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Maximum total size, in bytes, of the objects in one response. The response may exceed this limit
-/// if it contains only one object.
+/// Maximum total size, in bytes, of the objects in a response to a peer that sets no limit. The
+/// response may exceed this limit if it contains only one object.
 const RESPONSE_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// The largest batch that is read on the calling thread, like a single key. Switching to a blocking
@@ -86,18 +88,20 @@ pub async fn read(node: &Arc<Node>, request: ReadManyCall) -> Result<answer::Bod
     let keys = request.keys.into_iter().map(|key| key_from_peer(request.keyspace, key));
     let keys = keys.collect::<Result<Vec<Key>, Failure>>()?;
     let layout = parse_layout_id(&request.layout_id);
-    let copies = read_copies(node, (keys, request.outline), layout, |node, key, as_outline| {
-        let copy = match as_outline {
-            true => node.store.read_outline_or_full(key)?,
-            false => node.store.read_encoded(key)?.map(EncodedCopy::Full),
-        };
-        let (bytes, is_outline) = match copy {
-            Some(EncodedCopy::Full(copy)) if copy.is_partial => return Err(StoreError::BadRecord),
+    // While the response queues are full, the peer gets few objects. It reads the others with
+    // single-key calls, which are subject to backpressure.
+    let memory = node.links.response_kib.try_acquire_many((request.bytes_max / 1024) as u32);
+    let bytes_max = match request.bytes_max {
+        0 => None,
+        _ if memory.is_err() => Some(UNRESERVED_BYTES_MAX),
+        bytes => Some(bytes as usize),
+    };
+    let copies = read_copies(node, (keys, request.outline), layout, bytes_max, |copy| {
+        Some(match copy {
             Some(EncodedCopy::Full(copy)) => (copy.object, false),
             Some(EncodedCopy::Outline(outline)) => (outline, true),
             None => (Bytes::new(), false),
-        };
-        Ok((bytes.len(), (bytes, is_outline)))
+        })
     });
     let (objects, is_outline) = copies.await?.into_iter().unzip();
     Ok(answer::Body::ReadMany(ReadManyAnswer { objects, is_outline }))
@@ -109,26 +113,12 @@ pub async fn read_local(
     node: &Arc<Node>,
     (keys, outline): (Vec<Key>, Vec<bool>),
     layout: LayoutId,
+    bytes_max: usize,
 ) -> Result<Vec<BatchCopy>, Failure> {
-    read_copies(node, (keys, outline), Some(layout), |node, key, as_outline| {
-        let object = match as_outline {
-            false => node.store.read(key)?.unwrap_or_default(),
-            true => match node.store.read_outline_or_full(key)? {
-                Some(EncodedCopy::Outline(bytes)) => {
-                    let length = bytes.len();
-                    let outline = Outline::decode(bytes).map_err(|_| StoreError::BadRecord)?;
-                    return Ok((length, BatchCopy::Outline(outline)));
-                }
-                Some(EncodedCopy::Full(copy)) => Object::decode(copy.object)
-                    .map_err(|_| StoreError::BadRecord)?
-                    .with_partial(copy.is_partial),
-                None => Object::default(),
-            },
-        };
-        match object.is_partial() {
-            true => Err(StoreError::BadRecord),
-            false => Ok((object.encoded_len(), BatchCopy::Full(object))),
-        }
+    read_copies(node, (keys, outline), Some(layout), Some(bytes_max), |copy| match copy {
+        Some(EncodedCopy::Full(copy)) => Object::decode(copy.object).ok().map(BatchCopy::Full),
+        Some(EncodedCopy::Outline(bytes)) => Outline::decode(bytes).ok().map(BatchCopy::Outline),
+        None => Some(BatchCopy::Full(Object::default())),
     })
     .await
 }
@@ -139,19 +129,31 @@ async fn read_copies<T: Send + 'static>(
     node: &Arc<Node>,
     (keys, outline): (Vec<Key>, Vec<bool>),
     layout: Option<LayoutId>,
-    read: impl Fn(&Node, &Key, bool) -> Result<(usize, T), StoreError> + Send + 'static,
+    bytes_max: Option<usize>,
+    decode: fn(Option<EncodedCopy>) -> Option<T>,
 ) -> Result<Vec<T>, Failure> {
     let was_eligible = node.read_eligibility.is_eligible(); // checked both before and after the reads
     let (this, is_inline) = (Arc::clone(node), keys.len() <= INLINE_KEYS_MAX);
     let read_all = move || {
         let (mut found, mut bytes) = (Vec::with_capacity(keys.len()), 0);
         for (index, key) in keys.iter().enumerate() {
-            let (length, copy) = read(&this, key, outline.get(index) == Some(&true))?;
-            bytes += length;
-            if bytes > RESPONSE_BYTES_MAX && !found.is_empty() {
+            let left = match bytes_max {
+                None if found.is_empty() => usize::MAX,
+                _ => bytes_max.unwrap_or(RESPONSE_BYTES_MAX).saturating_sub(bytes),
+            };
+            let as_outline = outline.get(index) == Some(&true);
+            let Bounded::Within(copy) = read_encoded_within(&this, key, as_outline, left)? else {
                 break;
-            }
-            found.push(copy);
+            };
+            bytes += match &copy {
+                Some(EncodedCopy::Full(copy)) if copy.is_partial => {
+                    return Err(StoreError::BadRecord);
+                }
+                Some(EncodedCopy::Full(copy)) => copy.object.len(),
+                Some(EncodedCopy::Outline(outline)) => outline.len(),
+                None => 0,
+            };
+            found.push(decode(copy).ok_or(StoreError::BadRecord)?);
         }
         Ok((found, keys))
     };

@@ -29,7 +29,9 @@ use kvd_core::placement::preference::WriteSet;
 use kvd_core::quorum::read_many::BatchCopy;
 use kvd_core::version::object::{DecodeError, Object, Outline, Rank};
 use kvd_net::errors::{self, Failure};
+use kvd_net::listener::read_memory;
 use kvd_runtime::clock;
+use kvd_storage::{Bounded, EncodedCopy, StoreError};
 use proto::v1::{
     ErrorCode, HintCall, MergeAnswer, MergeCall, MergeManyCall, ReadAnswer, ReadCall, ReadManyCall,
     answer, call,
@@ -68,6 +70,7 @@ pub async fn read_hints(
 ) -> Result<ReplicaCopy, CallError> {
     if target == node.uid {
         let object = load_merged_hints(node, cluster, key).unwrap_or_default();
+        read_memory::cover_object(object.encoded_len()).await;
         return Ok(ReplicaCopy { object, counts_for_quorum: true });
     }
     let request = ReadCall { with_hints: true, ..build_read_call(key, None) };
@@ -87,8 +90,14 @@ pub async fn read_copy(
 ) -> Result<ReplicaCopy, CallError> {
     if target == node.uid {
         let was_eligible = node.read_eligibility.is_eligible(); // checked both before and after the read
-        let object = node.store.read(key);
-        let object = object.map_err(|error| CallError::Refused(store_error_to_failure(&error)))?;
+        let object = loop {
+            match node.store.read_within(key, read_memory::object_bytes_max().unwrap_or(usize::MAX))
+            {
+                Ok(Bounded::Within(object)) => break object,
+                Ok(Bounded::Oversized(bytes)) => read_memory::cover_object(bytes).await,
+                Err(error) => return Err(CallError::Refused(store_error_to_failure(&error))),
+            }
+        };
         if read_layout.is_some_and(|read_layout| !may_read(node, key, read_layout)) {
             return Err(CallError::Refused(errors::replica_closed_for_reads()));
         }
@@ -98,6 +107,25 @@ pub async fn read_copy(
         return Ok(ReplicaCopy { object, counts_for_quorum });
     }
     read_remote(cluster, (lane, target), build_read_call(key, read_layout), deadline).await
+}
+
+/// Reads the local copy of a key in encoded form, unless it exceeds `bytes_max`. `as_outline`
+/// allows the values to be omitted.
+fn read_encoded_within(
+    node: &Node,
+    key: &Key,
+    as_outline: bool,
+    bytes_max: usize,
+) -> Result<Bounded<EncodedCopy>, StoreError> {
+    if !as_outline {
+        return Ok(node.store.read_encoded_within(key, bytes_max)?.map(EncodedCopy::Full));
+    }
+    Ok(match node.store.read_outline_or_full(key)? {
+        Some(EncodedCopy::Full(copy)) if copy.object.len() > bytes_max => {
+            Bounded::Oversized(copy.object.len())
+        }
+        copy => Bounded::Within(copy),
+    })
 }
 
 /// Returns whether this node may serve reads of `key` as a replica in `read_layout`.
@@ -133,9 +161,16 @@ async fn send_read(
         .get(&target)
         .ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
     let bytes = request.key.len();
-    match peer.call_on(lane, call::Body::Read(request), bytes, deadline).await? {
-        answer::Body::Read(answer) => Ok(answer),
-        _ => Err(CallError::Lost("sent an unexpected response type".into())),
+    loop {
+        let bytes_max = read_memory::object_bytes_max().unwrap_or(0) as u64;
+        let body = call::Body::Read(ReadCall { bytes_max, ..request.clone() });
+        match peer.call_on(lane, body, bytes, deadline).await? {
+            answer::Body::Read(answer) if answer.oversized_bytes == 0 => return Ok(answer),
+            answer::Body::Read(answer) => {
+                read_memory::cover_object(answer.oversized_bytes as usize).await
+            }
+            _ => return Err(CallError::Lost("sent an unexpected response type".into())),
+        }
     }
 }
 
@@ -258,12 +293,13 @@ pub fn build_merge_many_call(
 }
 
 /// Reads several keys from a remote replica in one RPC. Fails if a partition is in transition or
-/// the peer is excluded from read quorums. The response may cover only the first few entries of `keys`.
+/// the peer is excluded from read quorums. The response covers the first keys, up to `bytes_max`.
 /// `outline` specifies, for each key, whether the peer may omit the values.
 pub async fn read_many_remote(
     cluster: &Cluster,
     target: Uid,
     (keys, outline): (&[Key], Vec<bool>),
+    bytes_max: usize,
     deadline: Instant,
 ) -> Result<Vec<BatchCopy>, CallError> {
     let body = call::Body::ReadMany(ReadManyCall {
@@ -271,6 +307,7 @@ pub async fn read_many_remote(
         keys: keys.iter().map(|key| key.bytes().clone()).collect(),
         layout_id: layout_id_to_wire(Some(cluster.layout.id())),
         outline,
+        bytes_max: bytes_max as u64,
     });
     let bytes = keys.iter().map(|key| key.bytes().len()).sum();
     let peer = cluster

@@ -1,11 +1,11 @@
-//! Executes batched gets.
+//! Executes batched gets. Keys are read and decompressed only while the reply has space for them.
 
 use super::{CALL_KEYS_MAX, CONCURRENCY_MAX};
 use crate::response::{self, ReadPurpose};
 use crate::{get, value};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, compute_deadline};
 use kvd_cluster::replica::selection::{compute_hedge_delay, mark_late, rank_node};
@@ -18,8 +18,10 @@ use kvd_core::placement::region::Consistency;
 use kvd_core::quorum::read_many::{BatchCopy, KeyRequests, KeyResult, Needed, ReadMany};
 use kvd_core::quorum::route::{self, BatchReaders};
 use kvd_core::quorum::sizes::Quorum;
-use kvd_core::version::object::Object;
+use kvd_core::value::Value;
+use kvd_core::version::object::{Object, VisibleValue};
 use kvd_net::errors::{self, Failure};
+use kvd_net::listener::read_memory::{ReplySpace, UNRESERVED_BYTES_MAX};
 use kvd_runtime::clock;
 use prost::Message;
 use proto::v1::replica_answer::Verdict;
@@ -36,6 +38,16 @@ use tokio::time::Instant;
 /// larger. gRPC clients accept up to 4 MiB by default.
 const REPLY_BYTES_MAX: usize = 3 * 1024 * 1024;
 
+/// The maximum size of a replica's response. It exceeds a reply by one small object, so that a
+/// truncated response usually shows that the reply is full.
+const RESPONSE_BYTES_MAX: usize = REPLY_BYTES_MAX + UNRESERVED_BYTES_MAX;
+
+/// The maximum total size of the values that a batch requests from its first replicas.
+const FETCH_BYTES_MAX: usize = 4 * RESPONSE_BYTES_MAX;
+
+/// The same limit for a batch that cannot reserve memory, or has too few keys to need it.
+const UNRESERVED_FETCH_BYTES_MAX: usize = 1024 * 1024;
+
 /// The latency assumed for a peer that has no recent read samples. It is high enough to result in
 /// the maximum hedging delay.
 const UNKNOWN_LATENCY_US: u64 = 1_000_000;
@@ -43,8 +55,50 @@ const UNKNOWN_LATENCY_US: u64 = 1_000_000;
 /// A key and its index in the batch.
 type IndexedKey = (usize, Key);
 
-/// The index and outcome of one get.
-type IndexedOutcome = (usize, GetOutcome);
+/// The outcomes of a batch by index, which arrive in any order.
+struct Outcomes {
+    slots: Vec<Option<GetOutcome>>,
+    /// The number of leading outcomes that are in the reply, and their size.
+    accepted: usize,
+    accepted_bytes: usize,
+    /// The size of all outcomes.
+    bytes: usize,
+}
+
+impl Outcomes {
+    fn new(keys: usize) -> Self {
+        Self { slots: vec![None; keys], accepted: 0, accepted_bytes: 0, bytes: 0 }
+    }
+
+    fn insert(&mut self, at: usize, outcome: GetOutcome) {
+        let Some(slot) = self.slots.get_mut(at) else { return };
+        self.bytes += outcome.encoded_len();
+        *slot = Some(outcome);
+        while let Some(Some(next)) = self.slots.get(self.accepted) {
+            self.accepted_bytes += next.encoded_len() + 5;
+            self.accepted +=
+                usize::from(self.accepted == 0 || self.accepted_bytes <= REPLY_BYTES_MAX);
+            if self.accepted_bytes > REPLY_BYTES_MAX {
+                self.end_before(self.accepted);
+            }
+        }
+    }
+
+    /// Leaves the keys from index `at` on for the client to request again.
+    fn end_before(&mut self, at: usize) {
+        self.slots.truncate(at);
+    }
+
+    /// Returns whether to read the key at `at`. Besides the reply, the outcomes that wait for an
+    /// earlier key may occupy as much again.
+    fn should_read(&self, at: usize) -> bool {
+        at < self.slots.len() && (at == self.accepted || self.bytes <= 2 * REPLY_BYTES_MAX)
+    }
+
+    fn is_complete(&self) -> bool {
+        self.accepted == self.slots.len()
+    }
+}
 
 /// A replica's response to a batched read, as `(replica UID, batch indexes of the requested keys,
 /// objects)`. The objects are `None` if the RPC failed.
@@ -97,14 +151,14 @@ pub(super) async fn get_all(
 
 impl BatchReader {
     async fn run(&self, keys: Vec<Bytes>) -> GetManyReply {
-        let (mut outcomes_by_index, mut individual) = (Vec::with_capacity(keys.len()), Vec::new());
+        let (mut outcomes, mut individual) = (Outcomes::new(keys.len()), Vec::new());
         let (mut batched, mut reader_sets) = (Vec::with_capacity(keys.len()), Vec::new());
         for (at, bytes) in keys.into_iter().enumerate() {
             match Key::new(self.keyspace.id(), bytes) {
-                Err(error) => outcomes_by_index.push((
+                Err(error) => outcomes.insert(
                     at,
                     failure_to_outcome(*errors::into_read_failure(errors::invalid_key(&error))),
-                )),
+                ),
                 Ok(key) => match self.select_readers(&key) {
                     Some(readers) => {
                         batched.push((at, key));
@@ -114,24 +168,28 @@ impl BatchReader {
                 },
             }
         }
-        let (found, unresolved) = self.read_batched(batched, reader_sets).await;
-        outcomes_by_index.extend(found);
-        individual.extend(unresolved);
-        let individual =
-            stream::iter(individual).map(|requested| self.read_individually(requested));
+        individual.extend(self.read_batched(batched, reader_sets, &mut outcomes).await);
+        individual.sort_by_key(|(at, _)| *at);
         let is_each = self.consistency == Consistency::Each && self.keyspace.is_regional();
         let concurrency = if is_each { CALL_KEYS_MAX } else { CONCURRENCY_MAX };
-        outcomes_by_index.extend(
-            individual.buffer_unordered(concurrency).collect::<Vec<IndexedOutcome>>().await,
-        );
-        outcomes_by_index.sort_by_key(|(at, _)| *at);
-        let mut bytes = 0;
-        let fits = |(index, (at, outcome)): &(usize, IndexedOutcome)| {
-            bytes += outcome.encoded_len() + 5;
-            index == at && (bytes <= REPLY_BYTES_MAX || *at == 0)
-        };
-        let outcomes = outcomes_by_index.into_iter().enumerate().take_while(fits);
-        GetManyReply { outcomes: outcomes.map(|(_, (_, outcome))| outcome).collect() }
+        let space = ReplySpace::new(match self.purpose {
+            ReadPurpose::ReturnValues => REPLY_BYTES_MAX.saturating_sub(outcomes.accepted_bytes),
+            ReadPurpose::Replace => usize::MAX,
+        });
+        let (mut waiting, mut reads) = (individual.into_iter().peekable(), FuturesUnordered::new());
+        while !outcomes.is_complete() {
+            while reads.len() < concurrency
+                && let Some(key) = waiting.next_if(|(at, _)| outcomes.should_read(*at))
+            {
+                reads.push(self.read_individually(key, &space));
+            }
+            match reads.next().await {
+                Some((at, Some(outcome))) => outcomes.insert(at, outcome),
+                Some((at, None)) => outcomes.end_before(at),
+                None => break,
+            }
+        }
+        GetManyReply { outcomes: outcomes.slots.into_iter().map_while(|it| it).collect() }
     }
 
     /// Returns the replicas to read for a key, or `None` if the key cannot be read as part of a
@@ -156,14 +214,18 @@ impl BatchReader {
         route::select_batch_readers(&replica_sets, mode, needed, rank_of)
     }
 
-    /// Reads many keys using batched RPCs to each replica. Returns the completed gets and the keys
-    /// that must be retried individually. A key needs a retry if its replicas disagree or too few
-    /// of them responded.
+    /// Reads many keys using batched RPCs to each replica. Returns the keys that must be retried
+    /// individually, because their replicas disagree, too few of them responded, or they are large.
     async fn read_batched(
         &self,
         requested: Vec<IndexedKey>,
         reader_sets: Vec<BatchReaders>,
-    ) -> (Vec<IndexedOutcome>, Vec<IndexedKey>) {
+        outcomes: &mut Outcomes,
+    ) -> Vec<IndexedKey> {
+        let wanted_bytes = FETCH_BYTES_MAX.min(requested.len() * UNRESERVED_BYTES_MAX);
+        let reserve = || self.node.admission.reads.try_reserve(wanted_bytes);
+        let memory = (wanted_bytes > UNRESERVED_FETCH_BYTES_MAX).then(reserve).flatten();
+        let fetch_bytes = if memory.is_some() { wanted_bytes } else { UNRESERVED_FETCH_BYTES_MAX };
         let readers =
             BTreeSet::from_iter(reader_sets.iter().flat_map(|it| it.order.iter().copied()));
         let late_after = self.hedge_delay_for(requested.len(), &Vec::from_iter(readers));
@@ -178,7 +240,14 @@ impl BatchReader {
                     (requested[*index].1.clone(), read.accepts_outline(*target, *index))
                 };
                 let part = |indexes: &[usize]| {
-                    self.request_copies(*target, indexes.iter().map(key).unzip(), indexes)
+                    let bytes_max =
+                        RESPONSE_BYTES_MAX.min(fetch_bytes / requested.len() * indexes.len());
+                    self.request_copies(
+                        *target,
+                        indexes.iter().map(key).unzip(),
+                        indexes,
+                        bytes_max,
+                    )
                 };
                 indexes.chunks(CALL_KEYS_MAX).map(part).collect::<Vec<_>>()
             };
@@ -208,18 +277,24 @@ impl BatchReader {
             self.node.spawn_on_current(async move { while calls.next().await.is_some() {} });
         }
         let now_ms = clock::now_ms();
-        let (mut found, mut individual) = (Vec::with_capacity(requested.len()), Vec::new());
+        let mut individual = Vec::new();
         for ((at, key), one) in requested.into_iter().zip(read.into_results()) {
             let (reply, held_by) = match one {
                 KeyResult::Agreed(object, held_by) => {
-                    (self.build_reply(&key, &object, now_ms), held_by)
+                    let visible = response::collect_visible_values(&key, &object, now_ms);
+                    if outcomes.bytes + self.count_value_bytes(&visible) > REPLY_BYTES_MAX {
+                        // The first key is returned whatever its size, under a lease of its own.
+                        individual.extend((at == 0).then_some((at, key)));
+                        outcomes.end_before(at.max(1));
+                        break;
+                    }
+                    (self.build_reply(&key, &object, &visible, now_ms), held_by)
                 }
                 KeyResult::Context(context) => {
                     let context = self.cluster.sealer.seal_context(&key, &context);
                     (Ok(GetReply { context, ..GetReply::default() }), 0)
                 }
-                KeyResult::Deferred => continue, // the client will request this key again
-                KeyResult::NeedsSingleGet => {
+                KeyResult::Deferred | KeyResult::NeedsSingleGet => {
                     individual.push((at, key));
                     continue;
                 }
@@ -233,9 +308,9 @@ impl BatchReader {
                 }
                 Err(failure) => failure_to_outcome(*failure),
             };
-            found.push((at, outcome));
+            outcomes.insert(at, outcome);
         }
-        (found, individual)
+        individual
     }
 
     /// Returns the hedging delay for a batch, which is the delay for a single get scaled by the
@@ -257,32 +332,47 @@ impl BatchReader {
         target: Uid,
         (keys, outline): (Vec<Key>, Vec<bool>),
         indexes: &[usize],
+        bytes_max: usize,
     ) -> BoxFuture<'static, ReplicaResponse> {
         let (node, cluster, until) =
             (Arc::clone(&self.node), Arc::clone(&self.cluster), self.until);
         let indexes = indexes.to_vec();
         Box::pin(async move {
             let copies = match target == node.uid {
-                true => many::read_local(&node, (keys, outline), cluster.layout.id()).await.ok(),
-                false => read_many_remote(&cluster, target, (&keys, outline), until).await.ok(),
+                true => many::read_local(&node, (keys, outline), cluster.layout.id(), bytes_max)
+                    .await
+                    .ok(),
+                false => read_many_remote(&cluster, target, (&keys, outline), bytes_max, until)
+                    .await
+                    .ok(),
             };
             (target, indexes, copies)
         })
     }
 
-    fn build_reply(&self, key: &Key, object: &Object, now_ms: u64) -> Result<GetReply, Failure> {
+    /// Returns the uncompressed size of the values that the reply would contain.
+    fn count_value_bytes(&self, visible: &[VisibleValue]) -> usize {
+        let values = visible.iter().filter_map(|it| it.record.value.as_ref());
+        values.filter(|_| self.purpose == ReadPurpose::ReturnValues).map(Value::length).sum()
+    }
+
+    fn build_reply(
+        &self,
+        key: &Key,
+        object: &Object,
+        visible: &[VisibleValue],
+        now_ms: u64,
+    ) -> Result<GetReply, Failure> {
         if object.clock().is_empty() {
             return Ok(GetReply::default());
         }
         let sealer = &self.cluster.sealer;
-        let visible = response::collect_visible_values(key, object, now_ms);
-        let sibling = |it| {
-            Ok(response::build_sibling(
-                (&self.node, sealer),
-                key,
-                it,
-                value::decode_verified(key, &it.record)?,
-            ))
+        let sibling = |it: &VisibleValue| {
+            let value = match self.purpose {
+                ReadPurpose::ReturnValues => value::decode_verified(key, &it.record)?,
+                ReadPurpose::Replace => Bytes::new(),
+            };
+            Ok(response::build_sibling((&self.node, sealer), key, it, value))
         };
         let siblings = visible.iter().map(sibling).collect::<Result<_, Failure>>()?;
         let context = sealer.seal_context(key, &object.context(self.purpose.context_scope(now_ms)));
@@ -305,7 +395,13 @@ impl BatchReader {
         incomplete.min().unwrap_or(self.keyspace.quorum_n().into())
     }
 
-    async fn read_individually(&self, (at, key): IndexedKey) -> IndexedOutcome {
+    /// Returns the key's index and its outcome, or no outcome if its values exceed `space`.
+    async fn read_individually(
+        &self,
+        (at, key): IndexedKey,
+        space: &ReplySpace,
+    ) -> (usize, Option<GetOutcome>) {
+        let lease = self.node.admission.reads.lease_in_reply(space, at);
         let request = GetRequest {
             keyspace: self.keyspace.name.clone(),
             key: key.bytes().clone(),
@@ -314,25 +410,27 @@ impl BatchReader {
             region: self.request.region.clone(),
             timeout_ms: self.request.timeout_ms,
             explain: true,
+            without_values: self.purpose == ReadPurpose::Replace,
             ..GetRequest::default()
         };
-        let outcome =
-            match get::get_with_purpose(self.purpose, &self.node, request, self.started).await {
-                Ok(GetReply { siblings, context, replicas, .. }) => {
-                    let held_by = match self.keyspace.is_linearizable() {
-                        // A linearizable read lists no replicas, but only returns what a majority
-                        // holds.
-                        true => usize::from(self.keyspace.w),
-                        // A fallback's response does not prove that it stores the value.
-                        false => self.count_holders(&replicas),
-                    };
-                    let found = GetReply { siblings, context, ..GetReply::default() };
-                    let found = Some(get_outcome::Outcome::Found(found));
-                    GetOutcome { outcome: found, held_by: held_by as u32 }
-                }
-                Err(failure) => failure_to_outcome(*failure),
-            };
-        (at, outcome)
+        let get = get::get_with_purpose(self.purpose, &self.node, &lease, request, self.started);
+        let outcome = match get.await {
+            Err(_) if lease.is_deferred() => return (at, None),
+            Ok(GetReply { siblings, context, replicas, .. }) => {
+                let held_by = match self.keyspace.is_linearizable() {
+                    // A linearizable read lists no replicas, but only returns what a majority
+                    // holds.
+                    true => usize::from(self.keyspace.w),
+                    // A fallback's response does not prove that it stores the value.
+                    false => self.count_holders(&replicas),
+                };
+                let found = GetReply { siblings, context, ..GetReply::default() };
+                let found = Some(get_outcome::Outcome::Found(found));
+                GetOutcome { outcome: found, held_by: held_by as u32 }
+            }
+            Err(failure) => failure_to_outcome(*failure),
+        };
+        (at, Some(outcome))
     }
 }
 

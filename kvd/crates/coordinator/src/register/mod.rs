@@ -110,6 +110,9 @@ async fn forward_or_propose(
         change.attempt = change.attempt.max(Attempt::Failover);
     }
     let decided = async {
+        // Even for a small write, every acceptor returns the current value.
+        let _memory =
+            node.admission.reads.reserve_object(node.store.record_size(&key), until).await?;
         let mut guard = lock_key(node, &key, until).await?;
         decide(node, &mut guard, &key, change, required, (started, until)).await
     };
@@ -263,14 +266,15 @@ fn decode_current_value(
 /// request.
 pub async fn get(
     node: &Arc<Node>,
-    request: GetRequest,
+    request: &GetRequest,
     started: Instant,
 ) -> Result<GetReply, Failure> {
     let until = compute_deadline(started, request.timeout_ms);
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?;
     cluster.resolve_consistency(keyspace, (request.consistency, &request.region))?;
-    let key = Key::new(keyspace.id(), request.key).map_err(|error| errors::invalid_key(&error))?;
+    let key = Key::new(keyspace.id(), request.key.clone())
+        .map_err(|error| errors::invalid_key(&error))?;
     let required = change::resolve_quorum_requirement(keyspace, "R", request.r)?;
     let (register, holders) =
         read_register(node, &cluster, (&key, required), (started, until)).await?;
@@ -357,9 +361,7 @@ async fn read_if_quorum_agrees(
     until: Instant,
 ) -> Option<(Register, Vec<Uid>)> {
     let replica_sets = lookup_replica_sets(cluster, key, required).ok()?;
-    if !cluster.history.has_single_config(key.keyspace(), key.token()) {
-        return None;
-    }
+    let is_in_transition = !cluster.history.has_single_config(key.keyspace(), key.token());
     let rank = |uid: &Uid| {
         kvd_cluster::replica::selection::rank_node(node, cluster, *uid, Peer::read_latency_us)
     };
@@ -384,6 +386,9 @@ async fn read_if_quorum_agrees(
             response = responses.next() => {
                 let (from, copy) = response?;
                 if let Some(copy) = copy {
+                    if is_in_transition {
+                        return None; // this read only served to size the lease for the Paxos round
+                    }
                     let register = Register::from_object(copy.object);
                     let same = found.entry(register.accepted_ballot()).or_insert((register, Vec::new()));
                     same.1.push(from);

@@ -19,6 +19,7 @@ use kvd_core::quorum::scan::MergedPage;
 use kvd_core::version::object::{ContextScope, Object};
 use kvd_core::watch::{KeyState, StateHash, Target};
 use kvd_net::errors::{self, Failure};
+use kvd_net::listener::read_memory::{self, ReplySpace};
 use kvd_runtime::clock;
 use prost::Message;
 use proto::v1::{GetRequest, ScanItem};
@@ -104,6 +105,21 @@ pub(super) struct Reader<'a, S> {
 }
 
 impl<S> Reader<'_, S> {
+    /// Runs the read of the key at `index` in a reply within the node's memory budget. Returns `None`
+    /// if the key must be left for the next reply.
+    pub(super) async fn run_within<F: Future<Output = Result<Reading, Failure>>>(
+        &self,
+        space: &ReplySpace,
+        index: usize,
+        read: impl Fn() -> F,
+    ) -> Result<Option<Reading>, Failure> {
+        let lease = self.node.admission.reads.lease_in_reply(space, index);
+        match lease.run(self.deadline(&*self.node.cluster()?), read).await {
+            Err(_) if lease.is_deferred() => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
     /// Reads a key. The result is at least as new as the copies on `reporters`.
     pub(super) async fn read_key(
         &self,
@@ -153,19 +169,22 @@ impl<S> Reader<'_, S> {
         }
         let MergedPage { page, divergent } = merged;
         let mut through = page.through.map(|(_, key)| key);
+        let (cluster, space) = (&cluster, ReplySpace::new(REPLY_BYTES_MAX));
         let mut reads = Vec::with_capacity(page.entries.len());
-        for (key, merged) in page.entries {
-            let is_divergent = divergent.contains(&key);
-            reads.push(self.resolve_entry(&cluster, (key, merged), is_divergent));
+        for (index, entry) in page.entries.into_iter().enumerate() {
+            let is_divergent = divergent.contains(&entry.0);
+            let read = move || Box::pin(self.resolve_entry(cluster, entry.clone(), is_divergent));
+            reads.push(self.run_within(&space, index, read));
         }
         let mut resolved = stream::iter(reads).buffered(CONCURRENT_KEYS_MAX);
         let (mut readings, mut bytes) = (Vec::<Arc<Reading>>::new(), 0);
         while let Some(reading) = resolved.next().await.transpose()? {
-            bytes += reading.bytes;
-            if let Some(last) = readings.last().filter(|_| bytes > REPLY_BYTES_MAX) {
-                through = Some(last.state.key.clone());
+            let fits = |it: &Reading| bytes + it.bytes <= REPLY_BYTES_MAX || readings.is_empty();
+            let Some(reading) = reading.filter(fits) else {
+                through = readings.last().map(|last| last.state.key.clone());
                 break;
-            }
+            };
+            bytes += reading.bytes;
             readings.push(Arc::new(reading));
         }
         Ok(Listing { readings, through, covered })
@@ -261,6 +280,7 @@ impl<S> Reader<'_, S> {
         let (node, deadline, cluster) =
             (Arc::clone(self.node), self.deadline(cluster), Arc::clone(cluster));
         let bytes = object.uncompressed_len();
+        read_memory::cover_object(bytes).await;
         let build = move || match key.keyspace().is_linearizable() {
             true => describe_register(&cluster, &key, &Register::from_object(object)),
             false => describe_object((&node, &cluster), &key, &object),

@@ -18,6 +18,7 @@ use kvd_core::watch::cursor::Progress;
 use kvd_core::watch::group::GroupWatch;
 use kvd_core::watch::list::{Changes, ListMirror, Position};
 use kvd_net::errors::Failure;
+use kvd_net::listener::read_memory::ReplySpace;
 use kvd_runtime::clock;
 use proto::v1::SubscriptionState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -342,24 +343,28 @@ impl Topic {
         keys: &BTreeMap<Bytes, Vec<Uid>>,
     ) -> Result<Vec<Arc<Reading>>, Failure> {
         let (reader, cache) = (&self.reader(resources), &mut state.cache);
+        let space = &ReplySpace::new(REPLY_BYTES_MAX);
         let mut reads = Vec::with_capacity(keys.len());
-        for (key, reporters) in keys {
+        for (index, (key, reporters)) in keys.iter().enumerate() {
             let cached = cache.keys.get(key).filter(|(reading, covered, _)| {
                 is_current(reading) && reporters.iter().all(|uid| covered.contains(uid))
             });
             let cached = cached.map(|(reading, ..)| Arc::clone(reading));
             reads.push(async move {
                 if let Some(reading) = cached {
-                    return Ok::<_, Failure>((reading, None));
+                    return Ok::<_, Failure>(Some((reading, None)));
                 }
-                let _permit = resources.read_permits.acquire().await;
-                let reading = Box::pin(reader.read_key(key.clone(), reporters.clone())).await?;
-                Ok((Arc::new(reading), Some(reporters.clone())))
+                let read = || async {
+                    let _permit = resources.read_permits.acquire().await;
+                    Box::pin(reader.read_key(key.clone(), reporters.clone())).await
+                };
+                let reading = reader.run_within(space, index, read).await?;
+                Ok(reading.map(|reading| (Arc::new(reading), Some(reporters.clone()))))
             });
         }
         let mut reads = stream::iter(reads).buffered(CONCURRENT_KEYS_MAX);
         let (mut readings, mut bytes) = (Vec::new(), 0);
-        while let Some((reading, covered)) = reads.next().await.transpose()? {
+        while let Some((reading, covered)) = reads.next().await.transpose()?.flatten() {
             if let Some(covered) = covered {
                 let key = reading.state.key.clone();
                 cache.page = None;

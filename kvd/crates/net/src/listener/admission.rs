@@ -6,6 +6,7 @@
 //! a rejected request is never decoded. The second runs when the body is complete. Only the second
 //! check acquires a permit, because slow senders could otherwise hold all permits.
 
+use super::read_memory::ReadMemory;
 use super::slow::SlowRequestLog;
 use crate::errors::{self, Failure};
 use arc_swap::ArcSwapOption;
@@ -67,6 +68,8 @@ pub struct AdmissionControl {
     pub changed: Notify,
     /// The slow request log.
     pub slow: SlowRequestLog,
+    /// The memory budget for the objects that requests read.
+    pub reads: Arc<ReadMemory>,
 }
 
 /// A permit for one in-flight request, released on drop.
@@ -96,6 +99,7 @@ impl Default for AdmissionControl {
             disk_full: AtomicBool::new(false),
             changed: Notify::new(),
             slow: SlowRequestLog::default(),
+            reads: Arc::default(),
         }
     }
 }

@@ -16,6 +16,7 @@
 //! | `fair_share` | Fair scheduling of requests across connections |
 //! | `admission` | Admission control for client requests |
 //! | `memory` | Memory limits for request and response bodies |
+//! | `read_memory` | The memory limit for the objects that requests read |
 //! | `protocol` | Protocol detection and per-protocol error responses |
 //! | `timeout` | Client deadlines |
 //! | `trace` | W3C trace context propagation |
@@ -29,6 +30,7 @@ pub mod failures;
 pub mod fair_share;
 pub mod memory;
 pub mod protocol;
+pub mod read_memory;
 pub mod redis;
 pub mod request;
 pub mod serve;
