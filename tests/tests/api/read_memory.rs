@@ -141,6 +141,22 @@ fn concurrent_gets_of_a_large_value_share_a_budget() {
     });
 }
 
+#[test(needs(PROCFS))]
+fn small_writes_next_to_a_large_sibling_share_the_budget() {
+    let cluster = start_cluster(1);
+    put(&cluster, "default", "k", vec![b'x'; 4 * MIB]);
+    let client = cluster.client(0);
+    let request = PutRequest { key: "k".into(), timeout_ms: TIMEOUT_MS, ..Default::default() };
+    let put = async |_| {
+        client.kv().put(request.clone()).await.map(drop).map_err(|it| extract_error_code(&it))
+    };
+    run_with_memory_cap(&cluster, || {
+        let results = cluster.block_on(join_all((0..80).map(put)));
+        assert!(results.iter().all(|it| matches!(it, Ok(()) | Err(ErrorCode::Overloaded))));
+        assert!(results.contains(&Ok(())));
+    });
+}
+
 #[test]
 fn watch_delivers_the_keys_that_did_not_fit_in_earlier_replies() {
     let cluster = start_cluster(1);

@@ -4,6 +4,7 @@
 use super::get;
 use super::write::ValidatedWrite;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use kvd_cluster::node::Node;
 use kvd_core::id::Uid;
 use kvd_core::placement::layout::Mode;
@@ -11,7 +12,7 @@ use kvd_core::placement::preference::{ReplicaSets, compute_replica_sets};
 use kvd_core::placement::region::Consistency;
 use kvd_core::version::object::{EXPIRED_KEPT, Object, ReadCoverage, ReplicaRead, WriteAction};
 use kvd_net::errors::{self, Failure};
-use kvd_net::listener::read_memory::ReadLease;
+use kvd_net::listener::read_memory::{self, ReadLease, UNRESERVED_BYTES_MAX};
 use kvd_runtime::clock;
 use proto::v1::{self, GetRequest};
 use std::sync::Arc;
@@ -21,6 +22,23 @@ use std::time::Duration;
 const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl ValidatedWrite {
+    /// Returns the size of the key's stored values, if they are large and the write may keep them as
+    /// siblings. Even a small write then loads and replicates all of them.
+    pub(super) fn large_sibling_bytes(&self, node: &Node) -> Option<usize> {
+        let bytes = self.intent.record.rank.is_none().then(|| node.store.record_size(&self.key));
+        bytes.filter(|bytes| *bytes > UNRESERVED_BYTES_MAX)
+    }
+
+    /// Waits until `lease` covers the siblings that the write may load.
+    pub(super) async fn reserve_siblings(
+        &self,
+        node: &Node,
+        lease: &ReadLease,
+    ) -> Result<(), Failure> {
+        let Some(bytes) = self.large_sibling_bytes(node) else { return Ok(()) };
+        Box::pin(lease.run(self.deadline, || read_memory::cover_object(bytes).map(Ok))).await
+    }
+
     /// Reads the causal context of the key's current values. The read may use at most half of the
     /// time left until the request's deadline.
     pub(super) async fn read_current_context(

@@ -344,6 +344,7 @@ async fn coordinate_locally(
     }
     // The write holds the object that it reads until it is replicated.
     let lease = node.admission.reads.lease();
+    write.reserve_siblings(node, &lease).await?;
     if write.intent.needs_replica_read() {
         Box::pin(write.read_from_quorum(node, &lease)).await?;
     }

@@ -196,7 +196,7 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchItem]) {
 }
 
 /// Chooses the execution route for a write. A write can be batched only if it needs no
-/// read-before-write, needs no fallback node, and has only one replica config.
+/// read-before-write, no fallback node and no memory reservation, and has only one replica config.
 fn choose_route(node: &Node, item: &BatchItem) -> Result<WriteRoute, Failure> {
     let (fields, is_forwarded) = (item.request.fields(), item.forwarded.is_some());
     let precedence = item.precedence();
@@ -222,7 +222,7 @@ fn choose_route(node: &Node, item: &BatchItem) -> Result<WriteRoute, Failure> {
         return Ok(WriteRoute::Individual);
     }
     let replica_sets = write.replica_sets()?;
-    if replica_sets.configs > 1 {
+    if replica_sets.configs > 1 || write.large_sibling_bytes(node).is_some() {
         return Ok(WriteRoute::Individual);
     }
     match write
