@@ -27,8 +27,7 @@ fn wait_for_report(cluster: &Cluster, address: &str) {
 }
 
 fn assert_rejected(copy: &mut Node) {
-    copy.try_start();
-    assert_eq!(copy.wait_for_exit().code(), Some(2));
+    assert_eq!(copy.run_until_exit().code(), Some(2));
     assert!(copy.log().contains("this data directory is a copy of n"), "{}", copy.log());
 }
 

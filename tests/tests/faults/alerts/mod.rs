@@ -52,8 +52,7 @@ fn copy_of_a_running_node_raises_an_alert() {
     let cluster = Cluster::start(2);
     let prometheus = Prometheus::watch(&cluster);
     let mut copy = tests::snapshots::copy_node(&cluster, 1);
-    copy.try_start();
-    copy.wait_for_exit();
+    copy.run_until_exit();
     prometheus.expect(&[("KvdDuplicateNode", "identity of a member")]);
 }
 

@@ -14,7 +14,6 @@ use crate::{key, output, region, value};
 use bytes::Bytes;
 use proto::format::{counted, size};
 use proto::shell::quoted;
-use proto::v1::Consistency;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -67,9 +66,13 @@ pub(super) async fn run(
         // The listing can take long, so fail first if its result could not be confirmed.
         require_confirmable(settings, &action)?;
     }
-    let all_regions = connect_to_all_regions(settings, connection).await?;
-    let scan = FullScan::new(all_regions.as_ref().unwrap_or(connection));
+    // A local listing omits keys that another region has written or extended.
+    if region::find_regional(&connection.fetch_metadata().await?, &settings.keyspace).is_some() {
+        connection.set_locality(settings.locality.or_each());
+    }
+    let scan = FullScan::new(connection);
     let list = list_keys(settings, &scan, &prefix).await?;
+    connection.set_locality(settings.locality.clone());
     let (matched, examples) = (list.key_count(), list.examples().to_vec());
     let incomplete = scan.incomplete_error("listing");
     let keys = counted(matched, "key");
@@ -82,7 +85,6 @@ pub(super) async fn run(
         details.extend(incomplete.iter().map(|it| format!("warning: {}", it.summary())));
         let prompt = format!("Delete {keys}?");
         confirm(settings, ConfirmationPrompt { action, details, prompt }).await?;
-        connection.enable_routing().await?;
         delete_listed_keys(settings, connection, &args.quorum, list).await?
     };
     let result = PrefixDeleteOutput {
@@ -115,22 +117,6 @@ pub(super) async fn run(
         output::print_note(settings, &result.summarize(&selection));
     }
     Ok(Exit::from_outcomes(result.deleted, &exits))
-}
-
-/// Returns a connection that reads at `each`, if the keyspace is regional and the user chose no level.
-/// A local listing omits keys that another region has written or extended.
-async fn connect_to_all_regions(
-    settings: &Settings,
-    connection: &Connection,
-) -> Result<Option<Connection>, Failure> {
-    if settings.locality.consistency != Consistency::Unspecified
-        || region::find_regional(&connection.fetch_metadata().await?, &settings.keyspace).is_none()
-    {
-        return Ok(None);
-    }
-    let mut settings = settings.clone();
-    settings.locality.consistency = Consistency::Each;
-    Ok(Some(Connection::new(&settings)))
 }
 
 fn empty_prefix_error(keyspace: &str) -> Failure {

@@ -3,21 +3,18 @@
 
 use bytes::Bytes;
 use kvd_cluster::node::Node;
-use kvd_core::membership::feature::Level;
+use kvd_core::membership::feature::Feature;
 use kvd_core::quorum::scan::ScanPosition;
 use kvd_net::errors::{self, Failure};
 use proto::token::Token;
 use std::cmp::Ordering;
-
-/// Nodes below this level would read the trailer as part of the key.
-const TRAILER_LEVEL: Level = Level(10);
 
 /// Arbitrary bytes that end a trailer, and distinguish it from the end of a key.
 const TRAILER_MAGIC: &[u8] = b"\xff\x9c\x1e\xd7\x42\xa8\x05\xf3";
 
 pub(super) fn encode(node: &Node, (token, key): ScanPosition, generation: u32) -> Bytes {
     let mut cursor = [&token.to_bytes()[..], &key].concat();
-    if node.features.usable_level() >= TRAILER_LEVEL {
+    if node.has_feature(Feature::CursorGenerations) {
         cursor.extend(generation.to_be_bytes());
         cursor.extend(TRAILER_MAGIC);
     }

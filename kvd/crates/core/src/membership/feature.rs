@@ -99,6 +99,8 @@ pub enum Feature {
     KeepTtl,
     /// Cluster settings, sparse connections between nodes, and more than 4,096 members.
     LargeClusters,
+    /// The keyspace generation in scan cursors, which older nodes would read as part of the key.
+    CursorGenerations,
 }
 
 impl Feature {
@@ -113,6 +115,7 @@ impl Feature {
             Self::Truncation => Level(7),
             Self::RedisDatabases | Self::KeepTtl => Level(8),
             Self::LargeClusters => Level(9),
+            Self::CursorGenerations => Level(10),
         }
     }
 
@@ -134,6 +137,7 @@ impl Feature {
             Self::RedisDatabases => "mapping a Redis database",
             Self::KeepTtl => "a put that keeps the TTL",
             Self::LargeClusters => "changing a cluster setting or exceeding 4,096 nodes",
+            Self::CursorGenerations => "detecting a truncation during a listing",
             Self::SparseMarks => "the sparse encoding of rebalancing progress",
         }
     }
