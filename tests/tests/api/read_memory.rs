@@ -9,7 +9,7 @@ use tests::http::send_request;
 use tests::process::{Cluster, read_memory_usage_kib, run_ok};
 use tests::random_bytes;
 use tests::redis::{RedisClient, create_database, enable_redis};
-use tests::topology::extract_error_code;
+use tests::topology::{extract_error_code, wait_until_all_up};
 
 const MIB: usize = 1 << 20;
 const TIMEOUT_MS: u32 = 60_000;
@@ -117,15 +117,20 @@ fn batches_read_only_what_fits_in_their_reply() {
 
 #[test(needs(PROCFS))]
 fn concurrent_gets_of_a_large_value_share_a_budget() {
-    let cluster = start_cluster(3);
+    let mut cluster = start_cluster(3);
     create_database(&cluster, 0, "--mode linearizable --compression zstd", "");
-    // A read needs memory first for the stored value, and then more to decompress it.
+    // A compressed value needs memory first to be read, and then more to be decompressed.
     let value = [random_bytes(MIB), vec![0; 7 * MIB]].concat();
     put(&cluster, "db0", "k", value.clone());
+    put(&cluster, "default", "k", value.clone());
+    // Reads from the memtable would share one buffer.
+    assert!(cluster.nodes[0].stop().success());
+    cluster.nodes[0].start();
+    wait_until_all_up(&cluster);
     let client = cluster.client(0);
-    let get = async || {
+    let get = async |keyspace: &str| {
         let request = GetRequest {
-            keyspace: "db0".into(),
+            keyspace: keyspace.into(),
             key: "k".into(),
             timeout_ms: TIMEOUT_MS,
             ..Default::default()
@@ -134,10 +139,12 @@ fn concurrent_gets_of_a_large_value_share_a_budget() {
         reply.map(|it| assert!(it.get_ref().siblings[0].value == value))
     };
     run_with_memory_cap(&cluster, || {
-        let results = cluster.block_on(join_all((0..100).map(|_| get())));
-        assert!(results.iter().all(|it| matches!(it, Ok(()) | Err(ErrorCode::Overloaded))));
-        assert!(results.contains(&Ok(())));
-        assert_eq!(cluster.block_on(get()), Ok(()), "the memory must be released");
+        for (keyspace, count) in [("default", 120), ("db0", 20)] {
+            let results = cluster.block_on(join_all((0..count).map(|_| get(keyspace))));
+            assert!(results.iter().all(|it| matches!(it, Ok(()) | Err(ErrorCode::Overloaded))));
+            assert!(results.contains(&Ok(())));
+            assert_eq!(cluster.block_on(get(keyspace)), Ok(()), "the memory must be released");
+        }
     });
 }
 
