@@ -190,3 +190,19 @@ fn watch_delivers_the_keys_that_did_not_fit_in_earlier_replies() {
         }
     }
 }
+
+#[test]
+fn listing_without_values_does_not_accumulate_them() {
+    let cluster = start_cluster(1);
+    (0..8).for_each(|key| put(&cluster, "default", &key.to_string(), vec![b'x'; MIB]));
+    // A page holds its objects until it is complete, so their size must end it.
+    let request = proto::v1::ScanRequest {
+        without_values: true,
+        timeout_ms: TIMEOUT_MS,
+        ..Default::default()
+    };
+    let page = cluster.block_on(cluster.client(0).kv().scan(request)).unwrap().into_inner();
+    let listed = run_ok(cluster.kvctl(&["ls", "-o", "name"]));
+    assert_eq!(listed.iter().filter(|it| **it == b'\n').count(), 8);
+    assert_eq!(page.items.len(), 2);
+}
