@@ -87,7 +87,9 @@ impl PageBuilder {
                 self.skipped += 1;
                 continue;
             }
-            let value_bytes = if self.without_values { 0 } else { object.uncompressed_len() };
+            // The page retains the stored values even if the reply omits them.
+            let value_bytes =
+                if self.without_values { object.encoded_len() } else { object.uncompressed_len() };
             let bytes = self.bytes + key.len() + value_bytes;
             if self.keys.len() >= self.limit || (bytes > PAGE_BYTES_MAX && !self.keys.is_empty()) {
                 self.is_full = true;
