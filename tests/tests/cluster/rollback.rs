@@ -1,4 +1,4 @@
-//! Tests that nodes that are restored from old snapshots do not revive deleted keys.
+//! Tests that nodes that are restored from old snapshots do not resurrect deleted keys.
 
 use std::fs;
 use tests::eventually;
@@ -180,4 +180,36 @@ fn write_that_only_an_absent_node_holds_is_not_quarantined() {
     cluster.nodes[0].start();
     assert_eq!(read(&cluster, "default", "k"), ["v"]);
     assert!(!cluster.nodes[0].data_dir.join("quarantine").exists());
+}
+
+/// The nodes of a region in a sparse cluster form quorums only with each other.
+#[test(long)]
+fn whole_region_of_a_sparse_cluster_can_be_restored_or_moved() {
+    let init = ["--region", "eu,eu,eu,eu,eu,eu,us,us,us,ap", "--regions", "eu=3,us=3,ap=1"];
+    let blank = Cluster::start_blank_with(10, |node| node.env.push(("KVD_GC_AFTER", "4s".into())));
+    let mut cluster = blank.init_with(&init);
+    run_ok(cluster.kvctl(&["cluster", "set", "--full-mesh-max", "9", "--yes"]));
+    run_ok(cluster.kvctl(&["put", "k", "v", "--consistency", "each"]));
+    let snapshots = [6, 7, 8].map(|position| copy_node(&cluster, position));
+    let only_node = copy_node(&cluster, 9);
+    run_ok(cluster.kvctl(&["delete", "k", "--consistency", "each"]));
+    collect_tombstones(&cluster, 0);
+    for (positions, snapshots) in [(6..9, &snapshots[..]), (9..10, &[only_node][..])] {
+        let restored = &mut cluster.nodes[positions];
+        restored.iter_mut().zip(snapshots).for_each(|(node, snapshot)| roll_back(node, snapshot));
+        restored.iter_mut().for_each(Node::start);
+        restored.iter().for_each(wait_until_recovered);
+        wait_until_all_up(&cluster);
+        let dump = run_ok(cluster.kvctl(&["dump", "--consistency", "each"]));
+        assert!(!to_string_lossy(&dump).contains("key_b64"), "{}", to_string_lossy(&dump));
+    }
+
+    assert!(cluster.nodes[9].stop().success());
+    let mut moved = Node::new(cluster.dir(), "moved");
+    fs::rename(&cluster.nodes[9].data_dir, &moved.data_dir).unwrap();
+    moved.start();
+    eventually("the new address to be recorded", || {
+        let nodes = run_ok(cluster.kvctl_via(0, &["nodes", "list", "-o", "json"]));
+        to_string_lossy(&nodes).contains(&moved.address).then_some(())
+    });
 }

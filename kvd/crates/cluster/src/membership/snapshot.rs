@@ -51,10 +51,12 @@ pub(super) fn install(node: &Node, id: ClusterId, secret: [u8; 16], history: His
     let peers = Arc::new(BTreeMap::from_iter(others.map(find_or_create)));
     let mut regions = BTreeSet::from([region.clone()]);
     regions.extend(peers.values().filter_map(|peer| peer.remote_region.clone()));
-    let neighbors = match is_sparse {
+    let mut neighbors = match is_sparse {
         true => history.neighbors(node.uid),
         false => peers.keys().copied().collect(),
     };
+    let rollback_monitors = &history.remote_neighbors(node.uid) - &neighbors;
+    neighbors.extend(&rollback_monitors);
     let cluster = Arc::new(Cluster {
         id,
         sealer: ContextSealer::new(id, secret),
@@ -64,6 +66,7 @@ pub(super) fn install(node: &Node, id: ClusterId, secret: [u8; 16], history: His
         digest,
         peers,
         neighbors: Arc::new(neighbors),
+        rollback_monitors: Arc::new(rollback_monitors),
         is_sparse,
         links: Arc::clone(&node.links),
         region,

@@ -42,8 +42,11 @@ pub struct Cluster {
     /// All other nodes in any active layout, including those that are joining or leaving.
     pub peers: Arc<BTreeMap<Uid, Arc<Peer>>>,
     /// The peers that keep a permanent link to this node, as this node does to them. In a sparse
-    /// cluster these are [`History::neighbors`], and in a full mesh all peers.
+    /// cluster these are [`History::neighbors`] and [`History::remote_neighbors`], and in a full
+    /// mesh all peers.
     pub neighbors: Arc<BTreeSet<Uid>>,
+    /// The neighbors that serve only to detect rollbacks. Readiness does not depend on them.
+    pub rollback_monitors: Arc<BTreeSet<Uid>>,
     /// Whether the cluster is too large for a full mesh, so that most links are opened on demand.
     pub is_sparse: bool,
     /// The node's links.

@@ -73,7 +73,8 @@ async fn wait_until_rejoined(node: Arc<Node>, timeout: Option<Duration>) {
             timeout_ms: timeout.map(|timeout| timeout.as_millis() as u64),
             has_lost_data: !node.read_eligibility.is_eligible(),
         };
-        let contacts: Vec<_> = cluster.neighbor_peers().map(|peer| observe(&node, peer)).collect();
+        let contacts: Vec<_> =
+            list_required_peers(&cluster).map(|peer| observe(&node, peer)).collect();
         let obstacle = match evaluate(local, &contacts) {
             Progress::Connecting => errors::node_not_rejoined(&describe_links(&cluster, &contacts)),
             Progress::Recovering => errors::node_recovering(),
@@ -96,6 +97,10 @@ async fn wait_until_rejoined(node: Arc<Node>, timeout: Option<Duration>) {
     }
 }
 
+fn list_required_peers(cluster: &Cluster) -> impl Iterator<Item = &Arc<Peer>> {
+    cluster.neighbor_peers().filter(|peer| !cluster.rollback_monitors.contains(&peer.uid))
+}
+
 fn observe(node: &Node, peer: &Peer) -> PeerContact {
     PeerContact {
         state: node.liveness.get(peer.uid).state,
@@ -105,11 +110,11 @@ fn observe(node: &Node, peer: &Peer) -> PeerContact {
     }
 }
 
-/// Describes the missing connections. `contacts` has the same order as the neighbors.
+/// Describes the missing connections. `contacts` has the same order as the required peers.
 fn describe_links(cluster: &Cluster, contacts: &[PeerContact]) -> String {
     let names = |is_selected: fn(&PeerContact) -> bool| {
-        let selected = cluster.neighbors.iter().zip(contacts).filter(|(_, it)| is_selected(it));
-        let mut names: Vec<String> = selected.map(|(uid, _)| cluster.name_of(*uid)).collect();
+        let selected = list_required_peers(cluster).zip(contacts).filter(|(_, it)| is_selected(it));
+        let mut names: Vec<String> = selected.map(|(peer, _)| cluster.name_of(peer.uid)).collect();
         proto::natural::sort(&mut names);
         names
     };

@@ -11,6 +11,10 @@ const MAJORITY_SAMPLE_MAX: usize = 255;
 /// The number of members on each side of a node, in UID order, that are always its neighbors.
 const ADJACENT_MEMBERS: usize = 2;
 
+/// The maximum distance in UID order between a node and its remote neighbor. It bounds the number
+/// of links to a node whose region is much smaller than the rest of the cluster.
+const REMOTE_DISTANCE_MAX: usize = 32;
+
 impl History {
     /// Returns the partitions of `keyspace` that list `uid` as a replica in any active layout, in
     /// ascending order. The ring has 2^[`History::partition_bits`] partitions.
@@ -34,8 +38,8 @@ impl History {
         self.find_co_replicas(me, |_, _| true)
     }
 
-    /// Returns the nodes with which `me` keeps permanent links in a sparse cluster. The relation is
-    /// symmetric.
+    /// Returns the nodes with which `me` keeps permanent links in a sparse cluster, in addition to
+    /// [`History::remote_neighbors`]. The relation is symmetric.
     ///
     /// These are the co-replicas with which it forms quorums: those in its own region, and those in
     /// any region for a global keyspace. A few adjacent members of its region are added, so that even
@@ -52,6 +56,20 @@ impl History {
             found.extend(adjacent.map(|member| member.uid).filter(|uid| !self.is_lost(*uid)));
         }
         found
+    }
+
+    /// Returns the members of other regions that check `me` for a rollback, which its own region
+    /// cannot do if `me` is its only node, or if the whole region has been restored. Each member is
+    /// paired with the next member of another region in UID order. The relation is symmetric.
+    pub fn remote_neighbors(&self, me: Uid) -> BTreeSet<Uid> {
+        let Some(slot) = self.head().slot(me) else { return BTreeSet::new() };
+        let (before, after) = self.head().members().split_at(slot.into());
+        let ring = after[1..].iter().chain(before);
+        let is_remote = |it: &&Member| it.region != after[0].region;
+        let next = ring.clone().take(REMOTE_DISTANCE_MAX).find(is_remote);
+        let previous_region = ring.clone().next_back().filter(is_remote).map(|it| &it.region);
+        let previous = ring.rev().take_while(|it| Some(&it.region) == previous_region);
+        previous.take(REMOTE_DISTANCE_MAX).chain(next).map(|member| member.uid).collect()
     }
 
     fn find_co_replicas(&self, me: Uid, is_selected: impl Fn(bool, Uid) -> bool) -> BTreeSet<Uid> {
