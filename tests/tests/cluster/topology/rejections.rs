@@ -9,11 +9,10 @@ use tests::process::{Cluster, run, run_ok, to_string_lossy};
 use tests::scenario::configure_fast_repair;
 use tests::topology::{
     apply_changes, assert_all_present, assert_exit_code, extract_error_code, fetch_layout_view,
-    fetch_record_counts, format_test_key, get, get_node_weight, has_member, make_add_change,
-    make_cancel_change, make_drop_keyspace_change, make_quorum_change, make_remove_change,
-    make_weight_change, make_zone_spread_change, parse_json_output, put_all, request_plan,
-    try_apply_plan, try_apply_plan_with_op_id, try_request_plan, wait_until_op_done,
-    wait_until_settled,
+    format_test_key, get, get_node_weight, has_member, make_add_change, make_cancel_change,
+    make_drop_keyspace_change, make_quorum_change, make_remove_change, make_weight_change,
+    make_zone_spread_change, parse_json_output, put_all, request_plan, try_apply_plan,
+    try_apply_plan_with_op_id, try_request_plan, wait_until_op_done, wait_until_settled,
 };
 
 #[test(long)]
@@ -59,9 +58,7 @@ fn active_layout_limit_rejects_changes_but_allows_removals() {
     let removal = request_plan(&cluster, &client, vec![make_remove_change("n3", false)]);
     let removal = try_apply_plan(&cluster, &client, &removal, &[]).unwrap();
     assert_all_keys_readable_via_client(&cluster, &client, 30);
-    eventually("n3 to transfer all of its data", || {
-        (*fetch_record_counts(&cluster, &client)?.get("n3")? == 0).then_some(())
-    });
+    // n3 keeps the copies for which n4 is its successor, so the removal completes once n4 is back.
     cluster.nodes[3].start();
     ops.push(removal);
     for op in &ops {

@@ -292,6 +292,8 @@ pub(super) async fn has_handed_off_everything(
     cluster: &Arc<Cluster>,
 ) -> Result<bool, Failure> {
     let node = &rebalancer.node;
+    // Hints go first, because a partition may have to wait for a successor that is down.
+    rebalancer.hints.hand_off_all(cluster).await;
     let (history, me) = (Arc::clone(&cluster.history), node.uid);
     let part = blocking::spawn(move || {
         // Dropped keyspaces need no handoff; see `History::has_pending_transition`.
@@ -301,7 +303,6 @@ pub(super) async fn has_handed_off_everything(
     if part.await.unwrap_or(true) {
         return Ok(false);
     }
-    rebalancer.hints.hand_off_all(cluster).await;
     if !node.store.hint_totals().values().all(|totals| totals.keys == 0) {
         return Ok(false);
     }
