@@ -111,7 +111,7 @@ impl Backlog {
 pub(super) fn describe_gaps(nodes: &BTreeSet<String>) -> String {
     let nodes = Vec::from_iter(nodes.iter().map(String::as_str)).join(", ");
     format!(
-        "acknowledged writes may be only on nodes that are unreachable or have undelivered hints: {nodes}"
+        "acknowledged writes may exist only on nodes that are unreachable or have undelivered hints: {nodes}"
     )
 }
 

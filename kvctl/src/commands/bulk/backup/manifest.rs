@@ -211,7 +211,7 @@ impl Manifest {
         };
         let name = &keyspace.policy.name;
         Some(format!(
-            "the backup of keyspace {name} {cause}, and can lack writes that other regions had acknowledged"
+            "the backup of keyspace {name} {cause}, and may be missing writes that other regions had acknowledged"
         ))
     }
 

@@ -103,7 +103,7 @@ pub(super) async fn run(
     // the log of an unattended restore must show which one was used.
     let unmuted = Settings { quiet: false, ..settings.clone() };
     print_note(&unmuted, &describe_source(&restore.stored, &view));
-    if exact && args.which.force != Some(BackupCheck::Local) {
+    if exact && !dry_run && args.which.force != Some(BackupCheck::Local) {
         restore.require_all_regions(&targets)?;
     }
     restore.stored.warn_about_omitted_regions(&unmuted);
@@ -299,7 +299,7 @@ impl Restore<'_> {
         else {
             return Ok(());
         };
-        let message = format!("--exact could delete keys that are older than backup {id}");
+        let message = format!("--exact could delete keys that backup {id} omitted");
         let rerun = advice::format_rerun_command("--force=local");
         Err(Failure::new(Exit::Refused, "BACKUP_INCOMPLETE", message)
             .why(reason)
