@@ -42,7 +42,7 @@ pub enum Command {
     /// Press Ctrl-C to stop all nodes. The data is kept, and is reused when you run the command
     /// again with the same directory.
     Dev(DevFlags),
-    /// Move a copy of a node's data directory to a new, separate cluster.
+    /// Assign a copied data directory to a new, separate cluster.
     ///
     /// Run this command on a copy of each member, with the same name and addresses, before you start
     /// the copies. Never run it on an original data directory, because it cannot be undone.

@@ -206,6 +206,10 @@ fn restart_other_nodes(cluster: &mut Cluster) {
     cluster.nodes[0].start();
     cluster.nodes[2].start();
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
+    for via in 0..3 {
+        let read = || tests::topology::get(cluster, &cluster.client(via), "", "absent", Some(3));
+        eventually("n2 to screen its records", || read().ok());
+    }
 }
 
 fn start_without_anti_entropy() -> Cluster {

@@ -215,6 +215,7 @@ fn documented_kvd_flags_match_the_help() {
     let help: BTreeSet<String> = [
         &["--help"][..],
         &["dev", "--help"],
+        &["fork", "--help"],
         &["certs", "dev", "--help"],
         &["token", "create", "--help"],
     ]

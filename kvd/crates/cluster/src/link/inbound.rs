@@ -451,7 +451,7 @@ fn validate_stamp(node: &Node, cluster: &Cluster, from: Uid, stamp: &Stamp) -> R
             Err(errors::node_removed(&cluster.name_of(from)))
         }
         _ if stamp.uid[..] != from.to_bytes() || !cluster.peers.contains_key(&from) => {
-            Err(errors::sender_not_a_member("the sender is not a member of this cluster"))
+            Err(errors::sender_not_a_member("its node ID is not in any active layout"))
         }
         _ => Ok(()),
     }

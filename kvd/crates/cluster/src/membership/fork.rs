@@ -27,8 +27,8 @@ pub async fn fork_cluster(
         return if is_repeated { Ok(()) } else { Err(error) };
     }
     if !cluster.history.is_settled() {
-        return Err("it was copied while an operation was in progress; copy it again after the \
-                    operations in kvctl ops list have completed"
+        return Err("it was copied while an operation was in progress; copy it again after all \
+                    operations have completed"
             .into());
     }
     if let Some(unknown) = addresses.keys().find(|name| layout.member_named(name).is_none()) {

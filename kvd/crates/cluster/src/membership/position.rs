@@ -4,7 +4,6 @@
 //! rejected could overtake the WAL position that its neighbors have recorded. A node therefore keeps
 //! announcing the same recovered position until a neighbor has checked it.
 
-use super::exchange;
 use crate::node::Node;
 use bytes::Buf;
 use std::sync::Arc;
@@ -38,7 +37,7 @@ pub(super) fn release(node: &Arc<Node>) {
     if node.identity.is_position_pinned.load(Ordering::Acquire) {
         let this = Arc::clone(node);
         node.spawn(async move {
-            if exchange::put_metadata(&this, ENTRY, Vec::new()).await.is_ok() {
+            if matches!(this.store.put_node_metadata(ENTRY, Vec::new()).await, Ok(Ok(()))) {
                 this.identity.is_position_pinned.store(false, Ordering::Release);
             }
         });

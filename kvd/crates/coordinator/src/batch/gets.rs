@@ -411,7 +411,6 @@ impl BatchReader {
             timeout_ms: self.request.timeout_ms,
             explain: true,
             without_values: self.purpose == ReadPurpose::Replace,
-            ..GetRequest::default()
         };
         let get = get::get_with_purpose(self.purpose, &self.node, &lease, request, self.started);
         let outcome = match get.await {

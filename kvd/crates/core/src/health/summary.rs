@@ -125,7 +125,10 @@ fn format_headline(members: &MemberHealth) -> String {
         false => format!("{} not seen for {}", m.name, format_duration(m.for_ms)),
     };
     let missing: Vec<String> = missing.iter().map(one).collect();
-    let lost = "lost data and is excluded from read quorums until it is in sync";
+    let lost = match lost_data.len() {
+        1 => "lost data and is excluded from read quorums until it is in sync",
+        _ => "lost data and are excluded from read quorums until they are in sync",
+    };
     let parts = [
         format_names(&missing, "", ""),
         (!lost_data.is_empty()).then(|| format!("{} {lost}", lost_data.join(", "))),

@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn this_build_supports_its_newest_feature() {
-        assert_eq!(Feature::LargeClusters.level(), Level::NEWEST);
+        assert_eq!(Feature::CursorGenerations.level(), Level::NEWEST);
     }
 
     #[test]

@@ -93,7 +93,7 @@ impl Screener {
             if pass.quarantined > 0 {
                 let message = format!(
                     "quarantined {} records and hints that may have been deleted; review the files \
-                     in {}, recover any values that you need with kvctl load, and delete the files",
+                     in {}, load any values that you need, and then delete the files",
                     pass.quarantined,
                     self.quarantine.path().display()
                 );

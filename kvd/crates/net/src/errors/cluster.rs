@@ -233,7 +233,7 @@ pub fn duplicate_node(name: &str, recorded: &str) -> Failure {
     duplicate.state = "this process was rejected, and the recorded address was kept".into();
     duplicate.advice = format!(
         "to start copied disks as a separate cluster, see kvd fork --help; to replace {name} with \
-         this copy, stop the original and run kvctl nodes set {name} --address HOST:PORT"
+         this copy, stop the original and run kvctl nodes set {name} --address HOST:PORT --no-wait"
     );
     duplicate
 }
