@@ -111,6 +111,29 @@ fn writes_survive_when_a_rollback_of_two_nodes_is_detected_late() {
     assert_eq!(read(&cluster, "default", "counter"), ["1"]);
 }
 
+#[test(long)]
+fn status_reports_nodes_that_wait_for_an_intact_replica() {
+    let mut cluster = Cluster::start_with(4, |node| node.env.push(("KVD_GC_AFTER", "4s".into())));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    put_all(&cluster, &cluster.client(0), "default", 60, "v");
+    let snapshots = [1, 2].map(|position| copy_node(&cluster, position));
+    run_ok(cluster.kvctl(&["delete", "--prefix", "k", "--yes"]));
+    collect_tombstones(&cluster, 0);
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    for (node, snapshot) in cluster.nodes[1..].iter_mut().zip(&snapshots) {
+        roll_back(node, snapshot);
+        node.start();
+    }
+    eventually("the status to report the failing requests", || {
+        let status = to_string_lossy(&run(cluster.kvctl_via(0, &["status", "-o", "json"])).stdout);
+        let expected =
+            ["n2 and n3 reject client requests", "writes fail in 256/256 partitions of locks"];
+        expected.iter().all(|text| status.contains(text)).then_some(())
+    });
+    cluster.nodes[3].start();
+    cluster.nodes[1..3].iter().for_each(wait_until_recovered);
+}
+
 /// Returns a stopped cluster in which n2 has been restored to before the deletion of the key `k`.
 fn stop_with_n2_rolled_back() -> Cluster {
     let mut cluster = start_cluster();

@@ -10,7 +10,7 @@
 
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::history::History;
-use crate::placement::layout::{Keyspace, Layout, Mode};
+use crate::placement::layout::{ConflictPolicy, Keyspace, Layout, Mode};
 use crate::placement::preference::WriteSet;
 use crate::placement::preference::{self, FALLBACKS_MAX, ReplicaSets};
 use crate::placement::region::{Consistency, RegionId};
@@ -238,6 +238,7 @@ pub struct PartitionView<'a> {
     keyspace: KeyspaceId,
     token: Token,
     mode: Mode,
+    conflicts: ConflictPolicy,
     /// The number of responses that a get waits for.
     r: u8,
     replica_sets: ReplicaSets,
@@ -293,7 +294,17 @@ impl<'a> PartitionView<'a> {
         let replica_count = replica_sets.write[0].members.len() as u8;
         let r = if is_default_quorum { replica_sets.r } else { keyspace.r.min(replica_count) };
         let (mode, has_used_fallbacks) = (keyspace.mode, Cell::new(false));
-        Self { region, history, keyspace: id, token, mode, r, replica_sets, has_used_fallbacks }
+        Self {
+            region,
+            history,
+            keyspace: id,
+            token,
+            mode,
+            conflicts: keyspace.conflicts,
+            r,
+            replica_sets,
+            has_used_fallbacks,
+        }
     }
 
     /// Returns the primary replicas of all active replica sets.
@@ -352,7 +363,10 @@ impl<'a> PartitionView<'a> {
             .write
             .iter()
             .map(|set| compute_quorum_surplus(set, |uid| nodes.accepts_puts(uid)));
-        stored.chain([coordinators - 1]).min().unwrap_or(0)
+        // A linearizable write reads first, so nodes that lost data do not count toward its quorum.
+        let readers = (self.conflicts == ConflictPolicy::Linearizable)
+            .then(|| self.count_spare_readers(nodes));
+        stored.chain([coordinators - 1]).chain(readers).min().unwrap_or(0)
     }
 
     fn put_availability(&self, nodes: &NodeStatesView<'_>) -> RequestAvailability {

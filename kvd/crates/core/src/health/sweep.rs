@@ -67,10 +67,12 @@ pub fn map_keyspaces<T: Clone>(
     history: &History,
     evaluate: impl Fn(&Keyspace) -> T,
 ) -> Vec<(&Keyspace, T)> {
-    let mut settings: Vec<Option<(_, Mode)>> = Vec::new();
+    let mut settings: Vec<Option<(_, Mode, _)>> = Vec::new();
     let (mut known, mut results) = (Vec::<T>::new(), Vec::new());
     for (id, keyspace) in history.head().keyspaces() {
-        let own = history.stable_origin(*id).map(|_| (keyspace.replication(), keyspace.mode));
+        let own = history
+            .stable_origin(*id)
+            .map(|_| (keyspace.replication(), keyspace.mode, keyspace.conflicts));
         let same = settings.iter().position(|other| own.is_some() && own == *other);
         if same.is_none() {
             settings.push(own);

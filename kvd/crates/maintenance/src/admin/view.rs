@@ -89,7 +89,7 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     let ops = ops::summarize_operations(node, cluster, stuck.min_by_key(|stuck| stuck.since_ms));
     let regions = build_region_views(cluster, &nodes, &present, detail);
     let verdict = health_summary_to_wire(summary::summarize_health(&members, &keyspaces));
-    let verdict = add_quarantine_notice(add_duplicate_warning(verdict, &nodes), &nodes);
+    let verdict = add_screening_notices(add_duplicate_warning(verdict, &nodes), &nodes);
     let verdict = add_unreachable_regions(verdict, &regions);
     let verdict = Differences::in_view(&nodes).add_warning(verdict);
     ClusterView {
@@ -411,8 +411,18 @@ fn add_duplicate_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     verdict
 }
 
-/// Lists the nodes with quarantined values. The severity is unchanged, because those nodes are healthy.
-fn add_quarantine_notice(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+/// Lists the nodes that are screening their records or have quarantined values. The severity already
+/// reflects the data loss, and a quarantine does not make a node unhealthy.
+fn add_screening_notices(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+    let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
+    let screening = up.filter(|node| node.stats.iter().any(|it| it.screening));
+    let names = Vec::from_iter(screening.map(|node| node.name.clone()));
+    if let Some(subject) = summary::format_names(&names, " rejects", " reject") {
+        verdict.impact += &format!(
+            "; {subject} client requests until the check for deleted values completes, which \
+             requires an intact replica of each partition"
+        );
+    }
     let affected = nodes.iter().filter(|node| node.stats.iter().any(|it| it.quarantine_bytes > 0));
     let names = Vec::from_iter(affected.map(|node| node.name.clone()));
     if let Some(subject) = summary::format_names(&names, " has", " have") {
