@@ -33,11 +33,14 @@ fn sparse_cluster_with_tls_serves_clients_and_recovers_moved_and_wiped_nodes() {
     check_redis(&cluster, 1);
     write_with_library(&cluster, "old");
     assert_values(&cluster, "old");
-    // A node in `ap` has at most eight permanent links, so it cannot reach all nine peers on them.
-    for node in &cluster.nodes {
-        cluster.read_copy(AP, &node.name, b"absent");
-    }
-    assert!(count_on_demand_links(&cluster, AP) > 0);
+    // Permanent links depend on the random UIDs, so a single node may have one to every peer.
+    let uses_on_demand_link = |via| {
+        for node in &cluster.nodes {
+            cluster.read_copy(via, &node.name, b"absent");
+        }
+        count_on_demand_links(&cluster, via) > 0
+    };
+    assert!((0..REGIONS.len()).rev().any(uses_on_demand_link));
 
     restart_at_new_address(&mut cluster, AP);
     check_redis(&cluster, 2);
