@@ -323,7 +323,8 @@ impl Pass<'_> {
     }
 }
 
-/// Reads a key from its reference. A corrupt copy proves nothing, and so is treated as empty.
+/// Reads a key from its reference. A corrupt copy may be a tombstone, so it is treated as empty,
+/// which leaves the local values in the quarantine for an operator to review.
 async fn read_reference(
     node: &Arc<Node>,
     cluster: &Cluster,
