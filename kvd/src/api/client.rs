@@ -287,6 +287,7 @@ async fn admit_request<'a>(
 ) -> Result<RequestPermits<'a>, Failure> {
     check_right(node, extensions, right, keyspace)?;
     let unfenced = node.fence().admit_client().await;
+    let unfenced = unfenced.and_then(|()| node.duplicates.check_not_suspected());
     let admitted = unfenced.and_then(|()| node.admission.admit()).map_err(|failure| {
         node.stats.count_failure(&failure);
         if right == Permission::Read { errors::into_read_failure(failure) } else { failure }

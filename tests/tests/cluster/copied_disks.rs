@@ -94,6 +94,27 @@ fn old_copy_does_not_displace_a_stopped_node_but_the_node_itself_can_move() {
     assert_eq!(fetch_address_of_n2(&cluster), cluster.nodes[1].address);
 }
 
+#[test]
+fn suspected_copy_rejects_clients_until_it_is_accepted() {
+    let mut cluster = Cluster::start(3);
+    let mut copy = copy_node(&cluster, 1);
+    cluster.nodes[1].kill();
+    cluster.nodes[1].start();
+    wait_until_all_up(&cluster);
+    cluster.nodes[1].kill();
+    copy.start();
+    eventually("the rejection", || copy.log().contains("cannot confirm").then_some(()));
+    cluster.nodes[1] = copy;
+    let put = || run(cluster.kvctl_via(1, &["put", "k", "v", "--blind", "--w", "1"]));
+    let error = to_string_lossy(&put().stderr);
+    assert!(error.contains("this process may be a copy"), "{error}");
+    let address = &cluster.nodes[1].address;
+    run_ok(
+        cluster.kvctl_via(0, &["nodes", "set", "n2", "--address", address, "--yes", "--no-wait"]),
+    );
+    eventually("the copy to accept a write", || put().status.success().then_some(()));
+}
+
 fn fork(node: &Node, members: &[String]) -> Output {
     let mut command = Command::new(binary_path("kvd"));
     command.args(["fork", "--name", "staging", "--data-dir"]).arg(&node.data_dir).args(members);

@@ -298,6 +298,9 @@ impl Link {
                 Err(status) => {
                     match proto::error::detail(&status) {
                         Some(it) if it.code() == ErrorCode::Removed => self.record_removal_report(),
+                        Some(it) if it.code() == ErrorCode::NodeUnreachable => {
+                            claims::on_suspected(&self.node)
+                        }
                         Some(it) if it.code() == ErrorCode::ClusterExists => {
                             Box::pin(claims::stop_as_duplicate(&self.node, it.into())).await;
                         }

@@ -47,14 +47,21 @@ pub(crate) fn build_claim(node: &Node) -> IdentityClaim {
 
 /// Marks this node's data directory as a copy, and requests shutdown.
 pub(crate) async fn stop_as_duplicate(node: &Node, rejection: Failure) {
+    on_suspected(node);
     // A storage failure stops the node too.
     let _ = exchange::put_metadata(node, COPY_ENTRY, vec![1]).await;
     let _ = node.duplicates.own_rejection.set(rejection);
 }
 
+/// Handles a peer's rejection of this process as a possible copy.
+pub(crate) fn on_suspected(node: &Node) {
+    node.duplicates.was_suspected.store(true, Ordering::Relaxed);
+}
+
 /// Handles a peer's acceptance of this process. A known copy is accepted only at the member's
 /// recorded address, so an operator has made it the member.
 pub(crate) fn on_accepted(node: &Node) {
+    node.duplicates.was_accepted.store(true, Ordering::Relaxed);
     if node.duplicates.is_copy.swap(false, Ordering::Relaxed) {
         drop(node.store.put_node_metadata(COPY_ENTRY, Vec::new()));
     }

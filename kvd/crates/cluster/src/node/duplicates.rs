@@ -1,11 +1,11 @@
 //! Tracks processes that run on a copy of a member's data directory, including this process.
 
 use kvd_core::id::Uid;
-use kvd_net::errors::Failure;
+use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::v1::DuplicateNode;
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::SetOnce;
@@ -24,11 +24,24 @@ pub struct Duplicates {
     rejected: Mutex<BTreeMap<Uid, (DuplicateNode, Instant)>>,
     /// Whether this node's data directory was found to be a copy of a running node.
     pub(crate) is_copy: AtomicBool,
+    /// Whether any peer has rejected this process as a possible copy.
+    pub(crate) was_suspected: AtomicBool,
+    /// Whether any peer has accepted this process as the member.
+    pub(crate) was_accepted: AtomicBool,
     /// The reason why this process must stop, once it has been rejected as a duplicate.
     pub own_rejection: SetOnce<Failure>,
 }
 
 impl Duplicates {
+    /// Returns an error while this process is a suspected copy, whose writes may never be replicated.
+    pub fn check_not_suspected(&self) -> Result<(), Failure> {
+        if self.was_suspected.load(Ordering::Relaxed) && !self.was_accepted.load(Ordering::Relaxed)
+        {
+            return Err(errors::node_suspected_copy());
+        }
+        Ok(())
+    }
+
     /// Returns the processes that this node has recently rejected.
     pub fn list(&self) -> Vec<DuplicateNode> {
         self.lock_recent().values().take(REPORTED_MAX).map(|(it, _)| it.clone()).collect()

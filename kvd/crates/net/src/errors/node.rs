@@ -65,6 +65,17 @@ pub fn node_screening() -> Failure {
     mark_not_applied(screening)
 }
 
+/// Returns the error for a client request to a process that its peers suspect of being a copy.
+pub fn node_suspected_copy() -> Failure {
+    let mut suspected = new_failure(
+        ErrorCode::Draining,
+        "this process may be a copy of another node",
+        "its peers have rejected it, so it cannot replicate writes",
+    );
+    suspected.advice = "retry on another node, and check that node's events\nkvctl events".into();
+    mark_not_applied(suspected)
+}
+
 /// Returns the error for a node that is shutting down.
 pub fn node_shutting_down() -> Failure {
     let mut draining = new_failure(ErrorCode::Draining, "this node is shutting down", "");
