@@ -40,6 +40,7 @@ use kvd_net::listener::{AcceptedConnections, ConnectionSource, Limits, Listener,
 use kvd_net::spans;
 use kvd_net::tls::Tls;
 use kvd_runtime::blocking;
+use kvd_runtime::task;
 use kvd_runtime::threads::ClientThreads;
 use kvd_runtime::{panics, platform, stderr, systemd};
 use kvd_storage::disk::{Disk, RealDisk};
@@ -144,27 +145,25 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     let outgoing = select_source_address(listener.local_addr()?.ip(), &own_address);
     let access = (access, config.access.clone());
     let security = Security::new(tls, access, directory.path(), config.limits.age, outgoing);
-    let node = restore_node(&config, (directory, store.clone()), own_address, security)?;
+    let node = restore_node(&config, (directory, store), own_address, security)?;
     warn_if_open_file_limit_is_low(&node, config.limits);
     node.spawn(reload_on_sighup(Arc::clone(&node), hangup));
     let client_threads = ClientThreads::start().context("failed to start the client threads")?;
     let source = ConnectionSource::Socket(listener);
-    let Services { daemon, health, addresses, acceptor, memory, mut serving } =
-        start_services(&node, &config, source, client_threads.handle()).await?;
+    let mut services = start_services(&node, &config, source, client_threads.handle()).await?;
     if let Some(listener) = redis_listener {
         tracing::info!(address = %listener.local_addr()?, "serving the Redis protocol");
-        let accepted = acceptor.start_redis(listener, client_threads.handle().clone());
-        let (daemon, connection_age) = (Arc::clone(&daemon), config.limits.age);
-        let service = RedisService { daemon, memory, connection_age };
-        serving.push(client_threads.handle().spawn(service.run(accepted)));
+        services.serve_redis(&config, ConnectionSource::Socket(listener), client_threads.handle());
     }
     if let Some(listener) = metrics_listener {
         tracing::info!(address = %listener.local_addr()?, "serving metrics");
+        let addresses = Arc::clone(&services.addresses);
         let acceptor =
             Listener::new(None, Limits { age: config.limits.age, ..METRICS_LIMITS }, addresses);
         let source = ConnectionSource::Socket(listener);
         let accepted = acceptor.start(source, client_threads.handle().clone());
-        let http = HttpLayer { daemon: Arc::clone(&daemon), endpoints: EndpointSet::Metrics };
+        let http =
+            HttpLayer { daemon: Arc::clone(&services.daemon), endpoints: EndpointSet::Metrics };
         let handler: PortHandler = Either::Right(http.layer(Routes::default()));
         let server = build_http_server(&node, &config, false, handler);
         client_threads.handle().spawn(serve_metrics(server, accepted));
@@ -172,36 +171,17 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
 
     systemd::notify_ready();
 
-    let outcome = tokio::select! {
-        why = wait_for_shutdown_request(signals, config.stop_with_stdin) => {
-            tracing::info!(why, "draining");
-            Ok(())
-        }
-        () = daemon.planner.rebalancer.wait_until_departed() => Ok(()),
-        rejection = node.duplicates.own_rejection.wait() => Err(DuplicateNode(rejection.clone()).into()),
-        why = wait_for_storage_failure(&store) => {
-            tracing::error!(why, "storage stopped after an error; shutting down the node");
-            Err(anyhow!("storage stopped: {why}"))
-        }
-    };
-    systemd::notify_stopping();
-    // Skip the drain after an error, because the node can no longer serve requests.
-    if outcome.is_ok() {
-        node.admission.stop();
-        daemon.watches.wake_all();
-        health.publish().await;
-        node.admission.wait_for_in_flight(DRAIN_TIMEOUT).await;
-        witness::choose_witnesses(&node).await;
-    }
-    node.stop.cancel();
-    health.close().await;
-    // Connections that are still open after the timeout are dropped.
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, futures_util::future::join_all(serving)).await;
+    let shutdown = wait_for_shutdown_request(signals, config.stop_with_stdin);
+    let outcome = services.serve_until(shutdown).await;
     drop(client_threads);
     blocking::spawn(spans::finish).await?;
     outcome?;
-    let closing = blocking::spawn(move || store.close());
-    let Some(mark) = closing.await? else {
+    close_store(&node).await
+}
+
+/// Closes the store, and records that the node shut down cleanly.
+pub(crate) async fn close_store(node: &Node) -> anyhow::Result<()> {
+    let Some(mark) = node.store.shut_down().await else {
         return Err(anyhow!(
             "storage stopped during shutdown; the node will use a new incarnation when it restarts"
         ));
@@ -302,6 +282,59 @@ pub(crate) struct Services {
     serving: Vec<JoinHandle<()>>,
 }
 
+impl Services {
+    /// Serves the Redis protocol on the connections from `source`.
+    pub(crate) fn serve_redis(
+        &mut self,
+        config: &Config,
+        source: ConnectionSource,
+        threads: &Handle,
+    ) {
+        let accepted = self.acceptor.start_redis(source, threads.clone());
+        let service = RedisService {
+            daemon: Arc::clone(&self.daemon),
+            memory: Arc::clone(&self.memory),
+            connection_age: config.limits.age,
+        };
+        self.serving.push(task::spawn_on(threads, service.run(accepted)));
+    }
+
+    /// Serves requests until `shutdown` completes or the node must stop, and then drains the node.
+    pub(crate) async fn serve_until(
+        self,
+        shutdown: impl Future<Output = &'static str>,
+    ) -> anyhow::Result<()> {
+        let Self { daemon, health, serving, .. } = self;
+        let node = &daemon.node;
+        let outcome = tokio::select! {
+            why = shutdown => {
+                tracing::info!(why, "draining");
+                Ok(())
+            }
+            () = daemon.planner.rebalancer.wait_until_departed() => Ok(()),
+            rejection = node.duplicates.own_rejection.wait() => Err(DuplicateNode(rejection.clone()).into()),
+            why = wait_for_storage_failure(&node.store) => {
+                tracing::error!(why, "storage stopped after an error; shutting down the node");
+                Err(anyhow!("storage stopped: {why}"))
+            }
+        };
+        systemd::notify_stopping();
+        // Skip the drain after an error, because the node can no longer serve requests.
+        if outcome.is_ok() {
+            node.admission.stop();
+            daemon.watches.wake_all();
+            health.publish().await;
+            node.admission.wait_for_in_flight(DRAIN_TIMEOUT).await;
+            witness::choose_witnesses(node).await;
+        }
+        node.stop.cancel();
+        health.close().await;
+        // Connections that are still open after the timeout are dropped.
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, futures_util::future::join_all(serving)).await;
+        outcome
+    }
+}
+
 /// Starts the node's background tasks, and serves the connections from `source`.
 pub(crate) async fn start_services(
     node: &Arc<Node>,
@@ -332,8 +365,10 @@ pub(crate) async fn start_services(
             .run(ReceiverStream::new(incoming))
     };
     node.spawn(serve_links(Arc::clone(&daemon), accepted.links));
-    let serving =
-        vec![tokio::spawn(serve(accepted.nodes)), client_threads.spawn(serve(accepted.clients))];
+    let serving = vec![
+        task::spawn(serve(accepted.nodes)),
+        task::spawn_on(client_threads, serve(accepted.clients)),
+    ];
     Ok(Services { daemon, health, addresses, acceptor, memory, serving })
 }
 

@@ -2,11 +2,11 @@
 //! caller's runtime, with its disk and its connections supplied by the caller.
 
 use crate::config::{Cli, Config};
-use crate::server;
+use crate::server::{self, Services};
 use clap::Parser;
+use futures_util::FutureExt;
 use kvd_cluster::node::Security;
 use kvd_net::listener::ConnectionSource;
-use kvd_runtime::clock;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::runtime::Handle;
@@ -14,14 +14,41 @@ use tokio::sync::mpsc;
 
 pub use kvd_cluster::node::Node;
 pub use kvd_net::listener::Pipe;
-pub use kvd_runtime::clock::now_ms;
-pub use kvd_storage::disk::{Disk, DiskFile};
+pub use kvd_runtime::clock::{now_ms, random_u64};
+pub use kvd_runtime::simulation::Process;
+pub use kvd_storage::disk::{Disk, DiskFile, DiskSpace};
 
 /// The WAL segment size of a simulated node. It is small so that many nodes fit in memory.
 const SEGMENT_BYTES: u64 = 256 * 1024;
 
-/// Starts a node with the command-line flags `flags`. The node runs until its `stop` token is
-/// cancelled. It serves the connections from `pipes` instead of binding its listen address.
+/// The incoming connections of a simulated node, with their source addresses.
+pub struct Ports {
+    /// The port for gRPC, HTTP and peer links.
+    pub main: mpsc::Receiver<(Pipe, SocketAddr)>,
+    /// The Redis port.
+    pub redis: mpsc::Receiver<(Pipe, SocketAddr)>,
+}
+
+/// A node that has started to serve requests.
+pub struct StartedNode {
+    /// The node's state, for inspection.
+    pub node: Arc<Node>,
+    services: Services,
+}
+
+impl StartedNode {
+    /// Runs the node until it exits. Completion of `shutdown` has the effect of `SIGTERM`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the daemon would exit with an error.
+    pub async fn run(self, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
+        self.services.serve_until(shutdown.map(|()| "SIGTERM")).await?;
+        server::close_store(&self.node).await
+    }
+}
+
+/// Starts a node with the command-line flags `flags`, in the current [`Process`].
 ///
 /// # Errors
 ///
@@ -29,9 +56,8 @@ const SEGMENT_BYTES: u64 = 256 * 1024;
 pub async fn start_node(
     flags: &[String],
     disk: Arc<dyn Disk>,
-    pipes: mpsc::Receiver<(Pipe, SocketAddr)>,
-) -> anyhow::Result<Arc<Node>> {
-    clock::simulate_wall_clock();
+    ports: Ports,
+) -> anyhow::Result<StartedNode> {
     let arguments = std::iter::once("kvd").chain(flags.iter().map(String::as_str));
     let config = Config::resolve(Cli::try_parse_from(arguments)?.flags)?;
     let (directory, store) = server::open_store(&config, || Ok(disk), SEGMENT_BYTES)?;
@@ -39,7 +65,9 @@ pub async fn start_node(
     let security = Security::new(None, Default::default(), directory.path(), age, source);
     let address = config.listen.to_string();
     let node = server::restore_node(&config, (directory, store), address, security)?;
-    server::start_services(&node, &config, ConnectionSource::Pipes(pipes), &Handle::current())
-        .await?;
-    Ok(node)
+    let runtime = Handle::current();
+    let main = ConnectionSource::Pipes(ports.main);
+    let mut services = server::start_services(&node, &config, main, &runtime).await?;
+    services.serve_redis(&config, ConnectionSource::Pipes(ports.redis), &runtime);
+    Ok(StartedNode { node, services })
 }

@@ -102,7 +102,12 @@ impl Dial {
     ) -> Result<Channel, DialError> {
         // The connector handles TLS itself, so tonic sees a plaintext connection.
         let endpoint = Endpoint::from_shared(format!("http://{address}"));
-        let endpoint = tune(endpoint.map_err(|_| "is not a valid host:port address".to_owned())?);
+        let mut endpoint =
+            tune(endpoint.map_err(|_| "is not a valid host:port address".to_owned())?);
+        if SIMULATED_NETWORK.with_borrow(Option::is_some) {
+            // h2 measures this duration in real time, which would differ in a replay.
+            endpoint = endpoint.http2_reset_stream_duration(Duration::MAX);
+        }
         let (dial, to) = (self.clone(), address.to_owned());
         let connector = tower::service_fn(move |_| {
             let (dial, to) = (dial.clone(), to.clone());

@@ -26,6 +26,17 @@ impl Rng {
         (self.next_u64() % end as u64) as usize
     }
 
+    /// Returns a random element of `choices`, which must not be empty.
+    pub fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len())].clone()
+    }
+
+    /// Returns an independent generator.
+    #[must_use]
+    pub fn fork(&mut self) -> Self {
+        Self(self.next_u64())
+    }
+
     /// Returns true with the given probability, in percent.
     pub fn percent_chance(&mut self, probability: u8) -> bool {
         self.below(100) < usize::from(probability)

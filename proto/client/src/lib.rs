@@ -28,6 +28,8 @@ mod paging;
 mod random;
 mod retry;
 mod ring;
+#[doc(hidden)]
+pub mod simulation;
 mod watch;
 mod write;
 

@@ -342,6 +342,9 @@ fn lock_lost_error() -> Error {
 
 /// Returns the current time on [`CLOCK`].
 fn now() -> Duration {
+    if let Some(simulation) = crate::simulation::SIMULATION.get() {
+        return simulation.start.elapsed();
+    }
     let time = clock_gettime(CLOCK);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }

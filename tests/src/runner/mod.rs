@@ -24,7 +24,7 @@ pub use inventory::submit;
 
 /// The flag that makes the runner execute one named test in the current process. The runner passes
 /// this flag to its child processes.
-const IN_PROCESS_FLAG: &str = "--in-process";
+pub const IN_PROCESS_FLAG: &str = "--in-process";
 
 /// The command-line options of [`Arguments`] that take a value in the following argument.
 const OPTIONS_WITH_VALUE: [&str; 6] =

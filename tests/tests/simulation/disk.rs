@@ -1,10 +1,17 @@
-//! A simulated disk that loses all unsynced writes in a crash.
+//! A simulated disk that can fill up, fail, and tear its unsynced writes in a crash.
 
 use super::page::{PAGE_BYTES, Page};
-use kvd::simulation::{Disk, DiskFile};
+use super::trace;
+use kvd::simulation::{Disk, DiskFile, DiskSpace, random_u64};
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
+
+pub(super) const INJECTED_ERROR: &str = "injected disk error";
+
+const CAPACITY_BYTES: u64 = 100 << 30;
+
+const SECTOR_BYTES: usize = 512;
 
 /// A file's contents. Pages that were never written are absent and read as zeros.
 #[derive(Clone, Default, Debug)]
@@ -17,51 +24,84 @@ struct Contents {
 struct File {
     current: Contents,
     synced: Contents,
+    /// The numbers of the pages that have changed since the last sync.
+    dirty: Vec<u64>,
+}
+
+#[derive(Default, Debug)]
+struct Faults {
+    is_full: bool,
+    /// The number of syncs that succeed before all further ones fail.
+    syncs_left: Option<u32>,
 }
 
 /// Directory operations are durable immediately. The storage crate's crash tests cover their loss.
 #[derive(Default, Debug)]
-pub(super) struct SimulatedDisk(Mutex<BTreeMap<String, Arc<Mutex<File>>>>);
+pub(super) struct SimulatedDisk {
+    files: Mutex<BTreeMap<String, Arc<Mutex<File>>>>,
+    faults: Arc<Mutex<Faults>>,
+}
+
+impl File {
+    /// Returns the synced contents, with a random selection of the sectors that were overwritten since.
+    fn after_crash(&self) -> Self {
+        let mut synced = self.synced.clone();
+        for number in self.dirty.iter().filter(|it| (**it + 1) * PAGE_BYTES <= self.synced.len) {
+            let Some(written) = self.current.pages.get(number) else { continue };
+            for start in (0..PAGE_BYTES as usize).step_by(SECTOR_BYTES) {
+                if !random_u64().is_multiple_of(4) {
+                    let mut sector = [0; SECTOR_BYTES];
+                    written.read(start, &mut sector);
+                    let base = synced.pages.get(number).map(Arc::as_ref);
+                    synced.pages.insert(*number, Arc::new(Page::patch(base, start, &sector)));
+                }
+            }
+        }
+        Self { current: synced.clone(), synced, dirty: Vec::new() }
+    }
+}
 
 impl SimulatedDisk {
-    /// Returns the disk as it would be after a power failure.
+    /// Returns the disk as it would be after a power failure, without any injected fault.
     pub(super) fn after_crash(&self) -> Self {
-        let files = self.0.lock().unwrap();
-        // Lock all files first, so that the copy reflects a single instant.
-        let locked: Vec<_> =
-            files.iter().map(|(name, file)| (name, file.lock().unwrap())).collect();
-        let copy = |(name, file): &(&String, MutexGuard<'_, File>)| {
-            let file = File { current: file.synced.clone(), synced: file.synced.clone() };
-            ((*name).clone(), Arc::new(Mutex::new(file)))
-        };
-        Self(Mutex::new(locked.iter().map(copy).collect()))
+        let mut files = self.files.lock().unwrap().clone();
+        for file in files.values_mut() {
+            let recovered = file.lock().unwrap().after_crash();
+            *file = Arc::new(Mutex::new(recovered));
+        }
+        Self { files: Mutex::new(files), faults: Arc::default() }
     }
 
-    fn find(&self, name: &str) -> io::Result<SimulatedFile> {
-        let file = self.0.lock().unwrap().get(name).cloned();
-        file.map(SimulatedFile).ok_or(io::ErrorKind::NotFound.into())
+    /// Sets whether other programs have filled the disk beyond the node's watermark.
+    pub(super) fn set_full(&self, is_full: bool) {
+        self.faults.lock().unwrap().is_full = is_full;
+    }
+
+    pub(super) fn fail_after_syncs(&self, syncs: u32) {
+        self.faults.lock().unwrap().syncs_left = Some(syncs);
     }
 }
 
 impl Disk for SimulatedDisk {
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.0.lock().unwrap().keys().cloned().collect())
+        Ok(self.files.lock().unwrap().keys().cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        let mut files = self.0.lock().unwrap();
-        Ok(Box::new(SimulatedFile(Arc::clone(files.entry(name.into()).or_default()))))
+        let mut files = self.files.lock().unwrap();
+        let file = Arc::clone(files.entry(name.into()).or_default());
+        Ok(Box::new(SimulatedFile { file, faults: Arc::clone(&self.faults) }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut files = self.0.lock().unwrap();
+        let mut files = self.files.lock().unwrap();
         let file = files.remove(from).ok_or(io::ErrorKind::NotFound)?;
         files.insert(to.into(), file);
         Ok(())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.0.lock().unwrap().remove(name).map(drop).ok_or(io::ErrorKind::NotFound.into())
+        self.files.lock().unwrap().remove(name).map(drop).ok_or(io::ErrorKind::NotFound.into())
     }
 
     fn sync_directory(&self) -> io::Result<()> {
@@ -69,7 +109,14 @@ impl Disk for SimulatedDisk {
     }
 
     fn len(&self, name: &str) -> io::Result<u64> {
-        self.find(name)?.len()
+        let files = self.files.lock().unwrap();
+        Ok(files.get(name).ok_or(io::ErrorKind::NotFound)?.lock().unwrap().current.len)
+    }
+
+    fn disk_space(&self) -> DiskSpace {
+        let free_percent = if self.faults.lock().unwrap().is_full { 1 } else { 90 };
+        let free_bytes = CAPACITY_BYTES / 100 * free_percent;
+        DiskSpace { total_bytes: CAPACITY_BYTES, free_bytes, root_reserved_bytes: 0 }
     }
 
     fn location(&self) -> String {
@@ -78,7 +125,10 @@ impl Disk for SimulatedDisk {
 }
 
 #[derive(Debug)]
-struct SimulatedFile(Arc<Mutex<File>>);
+struct SimulatedFile {
+    file: Arc<Mutex<File>>,
+    faults: Arc<Mutex<Faults>>,
+}
 
 /// Splits `len` bytes at `offset` into pieces that each lie within one page. Yields the page number,
 /// the offset in the page and the range in the caller's buffer.
@@ -95,11 +145,11 @@ fn split_into_pages(
 
 impl DiskFile for SimulatedFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.lock().unwrap().current.len)
+        Ok(self.file.lock().unwrap().current.len)
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let contents = &self.0.lock().unwrap().current;
+        let contents = &self.file.lock().unwrap().current;
         if offset + out.len() as u64 > contents.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -113,29 +163,41 @@ impl DiskFile for SimulatedFile {
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let contents = &mut self.0.lock().unwrap().current;
+        trace::record(format_args!("disk {offset}"), data);
+        let File { current: contents, dirty, .. } = &mut *self.file.lock().unwrap();
         contents.len = contents.len.max(offset + data.len() as u64);
         for (page, start, range) in split_into_pages(offset, data.len()) {
             let base = contents.pages.get(&page).map(Arc::as_ref);
             contents.pages.insert(page, Arc::new(Page::patch(base, start, &data[range])));
+            dirty.push(page);
         }
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let contents = &mut self.0.lock().unwrap().current;
+        let File { current: contents, dirty, .. } = &mut *self.file.lock().unwrap();
         contents.len = len;
-        contents.pages.split_off(&len.div_ceil(PAGE_BYTES));
+        dirty.extend(contents.pages.split_off(&len.div_ceil(PAGE_BYTES)).into_keys());
         if let Some(last) = contents.pages.get_mut(&(len / PAGE_BYTES)) {
             let start = (len % PAGE_BYTES) as usize;
             *last = Arc::new(Page::patch(Some(last), start, &[0; PAGE_BYTES as usize][start..]));
+            dirty.push(len / PAGE_BYTES);
         }
         Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut file = self.0.lock().unwrap();
-        file.synced = file.current.clone();
+        if let Some(left) = &mut self.faults.lock().unwrap().syncs_left {
+            *left = left.checked_sub(1).ok_or(io::Error::other(INJECTED_ERROR))?;
+        }
+        let File { current, synced, dirty } = &mut *self.file.lock().unwrap();
+        synced.len = current.len;
+        for number in dirty.drain(..) {
+            match current.pages.get(&number) {
+                Some(page) => synced.pages.insert(number, Arc::clone(page)),
+                None => synced.pages.remove(&number),
+            };
+        }
         Ok(())
     }
 

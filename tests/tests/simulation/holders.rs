@@ -64,7 +64,7 @@ impl Setup {
         self.simulation.wait_until_connected();
     }
 
-    fn restart(&self, nodes: &[usize]) {
+    fn restart(&mut self, nodes: &[usize]) {
         nodes.iter().for_each(|node| self.simulation.restart(*node));
         self.simulation.wait_until_connected();
     }
@@ -267,7 +267,7 @@ fn read_with_unknown_layout_and_crash(setup: &mut Setup, readers: &[usize]) {
     setup.crash(&Vec::from_iter(0..NODES));
 }
 
-fn assert_collection_waits_for(setup: &Setup, reader: usize) {
+fn assert_collection_waits_for(setup: &mut Setup, reader: usize) {
     setup.restart(&Vec::from_iter((0..NODES).filter(|node| *node != reader)));
     setup.delete();
     setup.assert_tombstone_is_kept();
@@ -280,7 +280,7 @@ fn rule_5_reader_with_an_unknown_layout_blocks_collection_across_restarts() {
     let mut setup = Setup::start();
     let outsider = setup.outsider;
     read_with_unknown_layout_and_crash(&mut setup, &[outsider]);
-    assert_collection_waits_for(&setup, outsider);
+    assert_collection_waits_for(&mut setup, outsider);
 }
 
 #[test]
@@ -288,8 +288,8 @@ fn rule_5_second_reader_blocks_collection_after_the_first_has_lost_the_layout() 
     let mut setup = Setup::start();
     let (first, holders) = (setup.outsider, setup.simulation.preference_list(KEYSPACE, &setup.key));
     let second = (1..NODES).find(|node| *node != first && !holders.contains(node)).unwrap();
-    let old_storage = setup.simulation.copy_storage(first);
+    let old_storage = setup.simulation.machines[first].storage.snapshot();
     read_with_unknown_layout_and_crash(&mut setup, &[first, second]);
-    setup.simulation.storage[first] = old_storage;
-    assert_collection_waits_for(&setup, second);
+    setup.simulation.machines[first].storage = old_storage;
+    assert_collection_waits_for(&mut setup, second);
 }

@@ -1,14 +1,14 @@
 //! Tests that run the daemon's code for many nodes in one process, on virtual time.
 //!
 //! All nodes and clients share one paused, single-threaded runtime, which runs whenever the test
-//! waits. The network and the disks are simulated. A seed determines the faults and the network
-//! delays, but a run does not replay exactly, because each store has its own threads.
+//! waits. The network and the disks are simulated. A seed determines the whole run.
 
+mod clients;
 mod disk;
-mod faults;
 mod forwarding;
 mod holders;
 mod leases;
+mod machine;
 mod network;
 mod node_down;
 mod page;
@@ -17,12 +17,14 @@ mod regions;
 mod scale;
 mod scans;
 mod sparse;
+mod swarm;
+mod trace;
 mod truncation;
 mod watches;
 
-use disk::SimulatedDisk;
-use kvd::simulation::{Node, now_ms, start_node};
+use kvd::simulation::{Node, Process, now_ms, random_u64};
 use kvd_core::key::Key;
+use machine::{Machine, Storage};
 use network::Network;
 use proto::client::Client;
 use proto::v1::{
@@ -30,8 +32,8 @@ use proto::v1::{
     LocateRequest, MakePlanRequest, Mode, NewMember, RegionReplicas, change,
 };
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
 use tests::{WAIT_TIMEOUT, eventually, time};
@@ -41,19 +43,13 @@ use tokio::runtime::{Builder, Runtime};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// All nodes share the blocking threads. More threads would only use more memory.
-const BLOCKING_THREADS: usize = 8;
-
-/// The running nodes, by index.
-type Nodes = Mutex<Vec<Option<Arc<Node>>>>;
-
 /// A simulated cluster. Node `i` is named `n{i + 1}`.
 pub(crate) struct Simulation {
     pub(crate) network: Arc<Network>,
     runtime: Arc<Runtime>,
-    nodes: Arc<Nodes>,
-    /// Each node's store and the directory that holds its identity file.
-    storage: Vec<(Arc<SimulatedDisk>, PathBuf)>,
+    /// The process of the test and its clients.
+    root: Process,
+    machines: Vec<Machine>,
     flags: Vec<String>,
     dir: TempDir,
 }
@@ -77,19 +73,22 @@ impl Simulation {
         seed: u64,
         flags: &[&str],
     ) -> Self {
-        let runtime = Builder::new_current_thread()
-            .enable_time()
-            .start_paused(true)
-            .max_blocking_threads(BLOCKING_THREADS)
-            .build();
-        let (runtime, nodes) = (Arc::new(runtime.unwrap()), Arc::<Nodes>::default());
+        let mut runtime = Builder::new_current_thread();
+        #[cfg(tokio_unstable)]
+        runtime.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_be_bytes()));
+        let runtime = Arc::new(runtime.enable_time().start_paused(true).build().unwrap());
+        // The test's thread reads virtual time from now on, and the runtime lasts as long as the process.
+        std::mem::forget((runtime.enter(), Arc::clone(&runtime)));
+        let root = Process::start_simulation(!seed, tokio::time::Instant::now());
+        kvd_client::simulation::install(random_u64);
         time::simulate(Arc::clone(&runtime), now_ms);
-        runtime.spawn(hold_clock_for_storage(Arc::clone(&nodes)));
+        if let Some(path) = std::env::var_os(trace::VARIABLE) {
+            trace::start(path.as_ref());
+        }
         let small = ["--cache-mib", "2", "--write-buffer-mib", "1"];
         let flags = small.iter().chain(flags).map(|flag| (*flag).to_owned()).collect();
-        let (network, dir) =
-            (Network::install(runtime.handle().clone(), seed, round_trip), TempDir::new().unwrap());
-        let mut simulation = Self { network, runtime, nodes, storage: Vec::new(), flags, dir };
+        let (network, dir) = (Network::install(seed, round_trip), TempDir::new().unwrap());
+        let mut simulation = Self { network, runtime, root, machines: Vec::new(), flags, dir };
         let members = regions.iter().map(|region| simulation.start_blank_node_in(region)).collect();
         let request = InitClusterRequest { name: "test".into(), members, default_keyspace: None };
         simulation.block_on(simulation.client(0).admin().init_cluster(request)).unwrap();
@@ -103,10 +102,9 @@ impl Simulation {
     }
 
     pub(crate) fn start_blank_node_in(&mut self, region: &str) -> NewMember {
-        let index = self.storage.len();
+        let index = self.machines.len();
         self.network.set_region(ip_of(index), region);
-        self.storage.push((Arc::default(), self.dir.path().join(name_of(index))));
-        self.nodes.lock().unwrap().push(None);
+        self.machines.push(Machine::new(address_of(index), Storage::new(self.dir.path())));
         self.restart(index);
         NewMember {
             name: name_of(index),
@@ -117,31 +115,15 @@ impl Simulation {
     }
 
     /// Starts a node that has crashed.
-    pub(crate) fn restart(&self, index: usize) {
-        let ((disk, dir), address) = (&self.storage[index], address_of(index));
-        let own = ["--listen", &address.to_string(), "--data-dir", dir.to_str().unwrap()]
-            .map(String::from);
-        let (flags, pipes) = ([&self.flags[..], &own].concat(), self.network.listen(address.ip()));
-        let node = self.block_on(start_node(&flags, Arc::clone(disk) as _, pipes)).unwrap();
-        self.nodes.lock().unwrap()[index] = Some(node);
+    pub(crate) fn restart(&mut self, index: usize) {
+        let process = self.root.create_sibling(&name_of(index), random_u64());
+        let network = Arc::clone(&self.network);
+        self.runtime.block_on(self.machines[index].start(process, &self.flags, network));
     }
 
     /// Stops a node as a power failure would.
     pub(crate) fn crash(&mut self, index: usize) {
-        let node = self.nodes.lock().unwrap()[index].take().unwrap();
-        self.network.disconnect(ip_of(index));
-        node.stop.cancel();
-        // The stopped node still holds the lock on its data directory, so continue with a copy.
-        self.storage[index] = self.copy_storage(index);
-        node.store.close();
-    }
-
-    /// Returns a copy of a node's durable state.
-    fn copy_storage(&self, index: usize) -> (Arc<SimulatedDisk>, PathBuf) {
-        let (disk, dir) = &self.storage[index];
-        let copy = TempDir::new_in(self.dir.path()).unwrap().keep();
-        std::fs::copy(dir.join("identity.toml"), copy.join("identity.toml")).unwrap();
-        (Arc::new(disk.after_crash()), copy)
+        self.machines[index].crash(&self.network);
     }
 
     /// Stops the traffic from each node in `from` to each node in `to`.
@@ -152,7 +134,7 @@ impl Simulation {
 
     /// Stops all traffic between the nodes in `group` and the other nodes.
     pub(crate) fn isolate(&self, group: &[usize]) {
-        let rest: Vec<usize> = (0..self.storage.len()).filter(|it| !group.contains(it)).collect();
+        let rest: Vec<usize> = (0..self.machines.len()).filter(|it| !group.contains(it)).collect();
         self.cut_one_way(group, &rest);
         self.cut_one_way(&rest, group);
     }
@@ -166,7 +148,7 @@ impl Simulation {
     }
 
     pub(crate) fn addresses(&self) -> Vec<String> {
-        (0..self.storage.len()).map(|index| address_of(index).to_string()).collect()
+        (0..self.machines.len()).map(|index| address_of(index).to_string()).collect()
     }
 
     pub(crate) fn names_and_addresses(&self) -> Vec<(String, String)> {
@@ -178,7 +160,7 @@ impl Simulation {
     }
 
     pub(crate) fn node(&self, index: usize) -> Arc<Node> {
-        self.nodes.lock().unwrap()[index].clone().unwrap()
+        Arc::clone(&self.machines[index].daemon.as_ref().unwrap().node)
     }
 
     pub(crate) fn stored_key(&self, keyspace: &str, key: &str) -> Key {
@@ -222,7 +204,7 @@ impl Simulation {
     }
 
     pub(crate) fn running_nodes(&self) -> Vec<Arc<Node>> {
-        self.nodes.lock().unwrap().iter().flatten().cloned().collect()
+        self.machines.iter().filter_map(Machine::running).map(|it| Arc::clone(&it.node)).collect()
     }
 
     pub(crate) fn create_keyspace(&self, via: usize, keyspace: Keyspace) {
@@ -280,19 +262,6 @@ impl Simulation {
         eventually(description, || {
             nodes.iter().all(|node| is_done(node, nodes.len())).then_some(())
         });
-    }
-}
-
-/// Keeps virtual time from advancing by more than a millisecond while any store is working. Without
-/// this, the runtime would consider itself idle and skip ahead to the next timeout.
-async fn hold_clock_for_storage(nodes: Arc<Nodes>) {
-    loop {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-        for node in nodes.lock().unwrap().iter().flatten() {
-            while node.store.is_busy() {
-                std::thread::sleep(Duration::from_micros(20));
-            }
-        }
     }
 }
 

@@ -4,7 +4,9 @@
 //! after it has healed, even if their sender has closed the connection in the meantime.
 
 use super::pipe::Pipe;
+use super::trace;
 use futures_util::FutureExt;
+use kvd::simulation::Ports;
 use proto::dial::Stream;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,7 +23,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 /// The source address of all clients.
-const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+pub(super) const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+pub(super) const REDIS_PORT: u16 = 6379;
 
 /// The maximum number of unread bytes on a connection, within a region and between regions.
 const WINDOW_BYTES: usize = 768 * 1024;
@@ -34,8 +38,12 @@ const RETRANSMIT_MS_MAX: usize = 3000;
 
 type Accepted = (kvd::simulation::Pipe, SocketAddr);
 
-/// A running node's accept queue, and both directions of its connections.
-type Host = (mpsc::Sender<Accepted>, Vec<Weak<Flow>>);
+/// A running node's accept queues, and both directions of its connections.
+struct Host {
+    main: mpsc::Sender<Accepted>,
+    redis: mpsc::Sender<Accepted>,
+    flows: Vec<Weak<Flow>>,
+}
 
 /// One direction of a connection.
 struct Flow {
@@ -58,7 +66,6 @@ pub(crate) struct Network {
     cuts: watch::Sender<BTreeSet<(IpAddr, IpAddr)>>,
     /// Additional one-way delays, by source and destination.
     delays: Mutex<BTreeMap<(IpAddr, IpAddr), Duration>>,
-    runtime: Handle,
     rng: Mutex<Rng>,
     peer_bytes: AtomicU64,
     peer_messages: AtomicU64,
@@ -70,14 +77,13 @@ pub(crate) struct Network {
 
 impl Network {
     /// Creates a network, and routes all connections of the calling thread through it.
-    pub(super) fn install(runtime: Handle, seed: u64, round_trip: Duration) -> Arc<Self> {
+    pub(super) fn install(seed: u64, round_trip: Duration) -> Arc<Self> {
         let (hosts, cuts, delays, peer_bytes, regions, wan_bytes) = Default::default();
         let rng = Mutex::new(Rng::new(seed));
         let network = Arc::new(Self {
             hosts,
             cuts,
             delays,
-            runtime,
             rng,
             peer_bytes,
             peer_messages: AtomicU64::new(0),
@@ -88,7 +94,7 @@ impl Network {
         let shared = Arc::clone(&network);
         proto::dial::simulate_network(Box::new(move |from, to| {
             let to: SocketAddr = to.parse().unwrap();
-            Arc::clone(&shared).connect(from.unwrap_or(CLIENT), to.ip()).boxed()
+            Arc::clone(&shared).connect(from.unwrap_or(CLIENT), to).boxed()
         }));
         network
     }
@@ -130,8 +136,8 @@ impl Network {
 
     /// Ends the open streams from `from` to `to`. Bytes in the other direction still arrive.
     pub(super) fn close(self: &Arc<Self>, from: IpAddr, to: IpAddr) {
-        let flows = self.hosts.lock().unwrap()[&from].1.clone();
-        let flows = flows.iter().filter_map(Weak::upgrade).filter(|flow| flow.to == to);
+        let flows = self.hosts.lock().unwrap().get(&from).map(|host| host.flows.clone());
+        let flows = flows.iter().flatten().filter_map(Weak::upgrade).filter(|flow| flow.to == to);
         flows.for_each(|flow| self.send(&flow, &[]));
     }
 
@@ -140,32 +146,37 @@ impl Network {
         self.cuts.send_modify(|cuts| cuts.extend(pairs));
     }
 
-    pub(super) fn listen(&self, address: IpAddr) -> mpsc::Receiver<Accepted> {
-        let (accept, accepted) = mpsc::channel(1024);
-        self.hosts.lock().unwrap().insert(address, (accept, Vec::new()));
-        accepted
+    pub(super) fn listen(&self, address: IpAddr) -> Ports {
+        let [main, redis] = [(); 2].map(|()| mpsc::channel(1024));
+        let host = Host { main: main.0, redis: redis.0, flows: Vec::new() };
+        self.hosts.lock().unwrap().insert(address, host);
+        Ports { main: main.1, redis: redis.1 }
     }
 
     /// Resets all connections from and to `address`, and refuses new ones.
     pub(super) fn disconnect(&self, address: IpAddr) {
-        let _virtual_clock = self.runtime.enter();
-        let (_, flows) = self.hosts.lock().unwrap().remove(&address).unwrap();
+        let Some(Host { flows, .. }) = self.hosts.lock().unwrap().remove(&address) else { return };
         for flow in flows.iter().filter_map(Weak::upgrade) {
             // Bytes that are already on their way to another region still arrive.
             flow.pipe.lock().unwrap().reset(Instant::now() + self.wan_delay(&flow));
         }
     }
 
-    async fn connect(self: Arc<Self>, from: IpAddr, to: IpAddr) -> io::Result<Box<dyn Stream>> {
+    async fn connect(
+        self: Arc<Self>,
+        from: IpAddr,
+        target: SocketAddr,
+    ) -> io::Result<Box<dyn Stream>> {
+        let to = target.ip();
         self.transmit(from, to).await;
         self.transmit(to, from).await;
         let crosses_regions = self.crosses_regions(from, to);
         let flows = [(from, to), (to, from)]
             .map(|(from, to)| Arc::new(Flow { from, to, crosses_regions, pipe: Mutex::default() }));
         let refused = || io::Error::other("Connection refused");
-        let accept = self.register(to, &flows).ok_or_else(refused)?;
+        let accept = self.register(target, &flows).ok_or_else(refused)?;
         if from != CLIENT {
-            self.register(from, &flows).ok_or_else(refused)?;
+            self.register(SocketAddr::new(from, 0), &flows).ok_or_else(refused)?;
         }
         let [client, server] = [0, 1].map(|side| {
             Box::new(Socket {
@@ -182,15 +193,15 @@ impl Network {
     }
 
     /// Adds a connection to the node at `address`. Returns its accept queue, unless it is down.
-    fn register(&self, address: IpAddr, flows: &[Arc<Flow>]) -> Option<mpsc::Sender<Accepted>> {
+    fn register(&self, address: SocketAddr, flows: &[Arc<Flow>]) -> Option<mpsc::Sender<Accepted>> {
         let mut hosts = self.hosts.lock().unwrap();
-        let (accept, known) = hosts.get_mut(&address)?;
+        let Host { main, redis, flows: known } = hosts.get_mut(&address.ip())?;
         if known.len() + flows.len() > known.capacity() {
             known.retain(|flow| flow.strong_count() > 0);
             known.reserve_exact(known.len() / 2);
         }
         known.extend(flows.iter().map(Arc::downgrade));
-        Some(accept.clone())
+        Some(if address.port() == REDIS_PORT { redis.clone() } else { main.clone() })
     }
 
     /// Sends `bytes`, or the end of the stream if `bytes` is empty.
@@ -199,6 +210,7 @@ impl Network {
         if pipe.is_closed() {
             return;
         }
+        trace::record(format_args!("{from} to {to}"), bytes);
         if ![from, to].contains(&&CLIENT) {
             self.peer_messages.fetch_add(1, Ordering::Relaxed);
             self.peer_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);

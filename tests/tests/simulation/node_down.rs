@@ -1,6 +1,6 @@
 //! Tests that a cluster stays manageable and serves requests while one member is down.
 
-use super::faults::start_loads;
+use super::clients::start_loads;
 use super::{Simulation, ip_of, make_keyspace};
 use proto::v1::{
     Change, GetManyRequest, GetPartitionsRequest, GetRequest, MakePlanRequest, Mode, OpState,
@@ -23,7 +23,7 @@ fn start_with_a_node_down() -> Simulation {
 
 #[test(long)]
 fn a_hundred_keyspaces_and_a_quorum_change_succeed_and_settle_when_the_node_returns() {
-    let simulation = start_with_a_node_down();
+    let mut simulation = start_with_a_node_down();
     let loads = start_loads(&simulation, choose_test_seed(), 20);
     for number in 0..100 {
         simulation

@@ -1,6 +1,6 @@
 //! Tests a cluster whose regions are 150 ms apart.
 
-use super::faults::{FaultClient, check_registers};
+use super::clients::{FaultClient, check_registers};
 use super::{Simulation, make_keyspace, parse_regions};
 use bytes::Bytes;
 use kvd::simulation::Node;

@@ -2,7 +2,7 @@
 //! anti-entropy. The tests assert on byte counts, because virtual time hides CPU cost.
 
 use super::Simulation;
-use super::faults::start_loads;
+use super::clients::start_loads;
 use proto::v1::{Change, GetClusterRequest, NodeState, change};
 use std::time::Duration;
 use tests::check::assert_consistent;

@@ -1,7 +1,7 @@
 //! Tests a sparse cluster in three regions while 1% of its nodes are down. The cluster has 100 nodes,
 //! or 1,000 at full size. `KVD_SIMULATED_NODES` overrides the number.
 
-use super::faults::{FaultClient, check_registers};
+use super::clients::{FaultClient, check_registers};
 use super::{Simulation, make_keyspace, parse_regions};
 use kvd_core::key::Key;
 use kvd_core::membership::liveness::State;
@@ -70,7 +70,7 @@ impl Scenario {
     }
 
     fn len(&self) -> usize {
-        self.simulation.storage.len()
+        self.simulation.machines.len()
     }
 
     /// Crashes the next 1% of the nodes, and then restarts those that were down. A layout needs the
@@ -256,7 +256,7 @@ fn cluster_survives_growth_a_rolling_restart_and_a_region_cut() {
     loads.iter_mut().for_each(Load::drain);
     scenario.check_tombstone_collection();
 
-    let simulation = &scenario.simulation;
+    let simulation = &mut scenario.simulation;
     scenario.down.iter().for_each(|node| simulation.restart(*node));
     simulation.wait_until_healed();
     for load in loads {

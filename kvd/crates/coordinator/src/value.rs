@@ -133,7 +133,7 @@ pub async fn run_or_offload<T: Send + 'static>(
     if bytes <= INLINE_BYTES_MAX {
         return Ok(work());
     }
-    match tokio::time::timeout_at(deadline, tokio::task::spawn_blocking(work)).await {
+    match tokio::time::timeout_at(deadline, kvd_runtime::blocking::spawn(work)).await {
         Ok(Ok(done)) => Ok(done),
         Ok(Err(_)) => Err(errors::internal_error(
             "the task that compresses or decompresses a large value was aborted",

@@ -3,7 +3,7 @@
 use crate::script::Scripts;
 use kvd_runtime::clock;
 use kvd_runtime::metrics::AtomicCounter;
-use std::hash::{BuildHasher, RandomState};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -22,7 +22,7 @@ pub struct Server {
     last_connection_id: AtomicU64,
     connections: AtomicU64,
     key_locks: Vec<Mutex<()>>,
-    hasher: RandomState,
+    hash_seed: u64,
 }
 
 impl Default for Server {
@@ -35,7 +35,7 @@ impl Default for Server {
             last_connection_id: AtomicU64::new(0),
             connections: AtomicU64::new(0),
             key_locks: (0..KEY_LOCKS).map(|_| Mutex::new(())).collect(),
-            hasher: RandomState::new(),
+            hash_seed: clock::random_u64(),
         }
     }
 }
@@ -59,6 +59,8 @@ impl Server {
     /// Returns the lock that keeps this node's compare-and-set writes to a key from invalidating
     /// each other. It only reduces retries, and correctness does not depend on it.
     pub(crate) fn key_lock(&self, keyspace: &str, key: &[u8]) -> &Mutex<()> {
-        &self.key_locks[self.hasher.hash_one((keyspace, key)) as usize % KEY_LOCKS]
+        let mut hasher = DefaultHasher::new();
+        (self.hash_seed, keyspace, key).hash(&mut hasher);
+        &self.key_locks[hasher.finish() as usize % KEY_LOCKS]
     }
 }

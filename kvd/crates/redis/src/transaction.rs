@@ -11,7 +11,7 @@ use crate::reply::{OVERHEAD_BYTES, Reply, check_reply_size};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvd_runtime::clock;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 /// The maximum number of operations in a transaction. A command has one for each of its keys.
 const OPERATIONS_MAX: usize = 16_384;
@@ -27,7 +27,7 @@ const WATCHED_MAX: usize = 1024;
 pub(crate) struct Transaction {
     commands: Vec<Queued>,
     groups: Vec<Group>,
-    group_of_key: HashMap<Option<Bytes>, usize>,
+    group_of_key: BTreeMap<Option<Bytes>, usize>,
     operations: usize,
     bytes: usize,
     is_aborted: bool,
@@ -49,7 +49,7 @@ struct Group {
 #[derive(Default)]
 pub(crate) struct Watches {
     database: u8,
-    keys: HashMap<Bytes, Watched>,
+    keys: BTreeMap<Bytes, Watched>,
     bytes: usize,
     /// Whether a `WATCH` failed. Ignoring it could let a pipelined `EXEC` run unguarded.
     has_failed: bool,

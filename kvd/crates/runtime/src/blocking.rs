@@ -1,5 +1,6 @@
 //! Runs blocking work outside the async worker threads.
 
+use crate::simulation::{self, Process};
 use std::any::Any;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{JoinError, JoinHandle};
@@ -23,7 +24,13 @@ pub fn spawn<T: Send + 'static>(
 }
 
 fn spawn_erased(work: Box<dyn FnOnce() -> BoxedResult + Send>) -> JoinHandle<BoxedResult> {
-    tokio::task::spawn_blocking(work)
+    match Process::current() {
+        None => tokio::task::spawn_blocking(work),
+        Some(process) => process.spawn(Box::pin(async {
+            simulation::disk_latency().await;
+            work()
+        })),
+    }
 }
 
 /// Runs a closure that may block on disk I/O. If called on a tokio worker thread, first moves the

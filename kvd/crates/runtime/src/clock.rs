@@ -1,10 +1,10 @@
 //! The daemon's only source of time and randomness. Protocol logic does not call this module, and
 //! instead receives times and random values as arguments.
 
+use crate::simulation::Process;
 use std::cell::RefCell;
-use std::sync::{LazyLock, OnceLock};
+use std::sync::LazyLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep};
 
 /// The number of random bytes fetched from the operating system per call. Buffering helps because a
@@ -16,9 +16,6 @@ struct RandomBuffer {
     bytes: [u8; RANDOM_BUFFER_BYTES],
     used: usize,
 }
-
-/// The monotonic and wall-clock times at which [`simulate_wall_clock`] was first called.
-static SIMULATION_START: OnceLock<(Instant, SystemTime)> = OnceLock::new();
 
 /// The time from which [`sleep_until_tick`] counts its periods.
 static FIRST_TICK: LazyLock<Instant> = LazyLock::new(now);
@@ -37,22 +34,7 @@ pub fn now_ms() -> u64 {
 /// Returns the wall clock time as a [`SystemTime`], which is the type required for exporting
 /// tracing spans.
 pub fn system_time() -> SystemTime {
-    match SIMULATION_START.get() {
-        None => SystemTime::now(),
-        Some((started, wall_time)) => *wall_time + started.elapsed(),
-    }
-}
-
-/// Derives the wall-clock time from tokio's monotonic clock for the rest of the process's life. A
-/// simulation calls this so that both clocks follow the virtual time of a paused runtime.
-pub fn simulate_wall_clock() {
-    SIMULATION_START.get_or_init(|| (now(), SystemTime::now()));
-}
-
-/// Returns the runtime that a new thread must enter in order to read virtual time, or `None` outside
-/// a simulation.
-pub fn simulation_runtime() -> Option<Handle> {
-    SIMULATION_START.get().and_then(|_| Handle::try_current().ok())
+    Process::current().map_or_else(SystemTime::now, |process| process.system_time())
 }
 
 /// Sleeps until the next multiple of `period` on a schedule that the whole process shares. Periodic
@@ -75,12 +57,15 @@ pub fn now() -> Instant {
 
 /// Returns 64 random bits from the operating system.
 pub fn random_u64() -> u64 {
-    u64::from_be_bytes(take_random_bytes())
+    match Process::current() {
+        None => u64::from_be_bytes(take_random_bytes()),
+        Some(process) => process.random_u64(),
+    }
 }
 
 /// Returns 128 random bits from the operating system.
 pub fn random_u128() -> u128 {
-    u128::from_be_bytes(take_random_bytes())
+    u128::from(random_u64()) << 64 | u128::from(random_u64())
 }
 
 fn take_random_bytes<const N: usize>() -> [u8; N] {

@@ -8,11 +8,14 @@
 //! | [`metrics`] | Counters and latency histograms |
 //! | [`panics`] | The panic policy |
 //! | [`threads`] | The thread pool for client requests |
+//! | [`task`] | Task spawning |
+//! | [`worker`] | Dedicated threads |
 //! | [`blocking`] | Blocking work |
 //! | [`preemption`] | Batch scheduling under load |
 //! | [`permissions`] | Owner-only file modes |
 //! | [`platform`] | Linux-only system calls and their portable fallbacks |
 //! | [`systemd`] | Readiness notification |
+//! | [`simulation`] | Simulated processes for tests |
 
 pub mod blocking;
 pub mod clock;
@@ -22,6 +25,9 @@ pub mod panics;
 pub mod permissions;
 pub mod platform;
 pub mod preemption;
+pub mod simulation;
 pub mod stderr;
 pub mod systemd;
+pub mod task;
 pub mod threads;
+pub mod worker;

@@ -10,7 +10,7 @@
 //! all cores busy, a single put waits for a time slice at every handoff and takes ten times as
 //! long.
 
-use crate::platform;
+use crate::{platform, simulation};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU8, Ordering};
 
@@ -38,7 +38,7 @@ pub fn set_loaded(is_loaded: bool) {
 /// Applies the scheduling policy for the current load to the calling thread.
 pub fn apply_policy() {
     let policy = TARGET_POLICY.load(Ordering::Relaxed);
-    if APPLIED_POLICY.replace(policy) != policy {
+    if APPLIED_POLICY.replace(policy) != policy && !simulation::is_active() {
         platform::set_batch_scheduling(policy == BATCH);
     }
 }

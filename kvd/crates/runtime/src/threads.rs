@@ -5,7 +5,7 @@
 //! delay replica acknowledgements until thousands of accepted requests timed out. The cost of the
 //! separation is a switch to the peer threads and back whenever a request calls a replica.
 
-use crate::platform;
+use crate::{platform, simulation};
 use rustix::process::getpriority_process;
 use std::cell::Cell;
 use std::io;
@@ -29,7 +29,15 @@ pub fn is_client_thread() -> bool {
 /// up. The client and peer runtimes together therefore have about one thread per CPU. Using twice
 /// as many threads increases CPU time per request by about 17% because of more frequent wakeups.
 pub fn worker_count() -> usize {
-    std::thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2)
+    cpu_count().div_ceil(2)
+}
+
+/// Returns the number of CPUs that the process can use.
+pub fn cpu_count() -> usize {
+    if simulation::is_active() {
+        return 2;
+    }
+    std::thread::available_parallelism().map_or(1, NonZero::get)
 }
 
 /// The tokio runtime that serves client requests. Dropping this value shuts it down.

@@ -9,6 +9,7 @@ mod truncate;
 use super::daemon::Daemon;
 use kvd_net::listener::memory::ClientMemory;
 use kvd_net::listener::redis::RedisConnection;
+use kvd_runtime::task;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +34,7 @@ impl RedisService {
         while let Some(Some(accepted)) = stop.run_until_cancelled(accepted.recv()).await {
             let (daemon, memory) = (Arc::clone(&self.daemon), Arc::clone(&self.memory));
             let (age, open) = (self.connection_age, open.clone());
-            tokio::spawn(async move {
+            task::spawn(async move {
                 connection::serve(daemon, &memory, age, accepted).await;
                 drop(open);
             });

@@ -8,7 +8,7 @@ use crate::retry::{double, jitter};
 use crate::ring::Node;
 use futures_util::future::BoxFuture;
 use proto::client::Client;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub(super) type Open<'a> =
     &'a (dyn Fn(&str, Option<Client>) -> BoxFuture<'static, Option<Client>> + Sync);
 
 pub(super) struct Pool {
-    slots: Mutex<HashMap<Arc<str>, Slot>>,
+    slots: Mutex<BTreeMap<Arc<str>, Slot>>,
     slots_max: usize,
     /// Whether a wait has timed out since the last successful connection. Behind a firewall, the
     /// first request to each node would otherwise wait.
@@ -186,7 +186,7 @@ impl Pool {
         Some(Arc::clone(links[index]))
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, Slot>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, Slot>> {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -5,6 +5,7 @@
 //! never wait behind background traffic. The queues of all peers also share one budget per lane.
 
 use kvd_net::listener::trace::Trace;
+use kvd_runtime::task;
 use kvd_runtime::{clock, threads};
 use proto::v1::{self, Answer, Call, ErrorCode, ErrorDetail, Outcome, answer, call};
 use std::collections::{HashMap, VecDeque};
@@ -150,7 +151,7 @@ impl LinkWaker {
         }
         if !self.is_due.swap(true, Ordering::AcqRel) {
             let wakeup = Arc::clone(self);
-            tokio::spawn(async move {
+            task::spawn(async move {
                 tokio::task::yield_now().await;
                 wakeup.is_due.swap(false, Ordering::AcqRel); // synchronizes with the callers that relied on this wakeup
                 wakeup.link.notify_one();
@@ -366,7 +367,9 @@ impl PendingCalls {
 
     /// Fails all pending calls with [`CallError::Lost`] after the connection has failed.
     pub fn fail_all(&self, reason: &str) {
-        for (_, call) in lock_ignoring_poison(&self.pending).drain() {
+        let mut calls = Vec::from_iter(lock_ignoring_poison(&self.pending).drain());
+        calls.sort_unstable_by_key(|(id, _)| *id); // hash order would differ in a replay
+        for (_, call) in calls {
             let _ = call.reply.send(Err(CallError::Lost(reason.to_owned()))); // the caller may have been cancelled
         }
     }

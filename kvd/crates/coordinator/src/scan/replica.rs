@@ -213,7 +213,7 @@ async fn read_local_page(
     let start = from.clone();
     let limit = limit.min(LIMIT_MAX) as usize;
     // Use a blocking thread, because a page may read thousands of uncached records.
-    let walk = tokio::task::spawn_blocking(move || match selection {
+    let walk = kvd_runtime::blocking::spawn(move || match selection {
         KeySelection::Group(range) => {
             Ok((store.scan_group(keyspace, (to, &range), outlines, limit)?, None))
         }

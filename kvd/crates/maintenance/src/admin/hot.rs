@@ -104,14 +104,14 @@ impl CpuUtilization {
     fn sample(&mut self) {
         let now = clock::now();
         let since = now.saturating_duration_since(self.at);
-        if since < UPDATE_INTERVAL {
+        if since < UPDATE_INTERVAL || kvd_runtime::simulation::is_active() {
             return;
         }
         let (busy_time, since) = (platform::busy_time(), since.as_secs_f64());
         let before = std::mem::replace(&mut self.used, busy_time);
         self.at = now;
         if let (Some(busy_time), Some(before)) = (busy_time, before) {
-            let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+            let processors = kvd_runtime::threads::cpu_count();
             let ratio = busy_time.saturating_sub(before).as_secs_f64() / since / processors as f64;
             let old = (-since / HALF_LIFE.as_secs_f64()).exp2();
             self.ratio = self.ratio * old + ratio.min(1.0) * (1.0 - old);

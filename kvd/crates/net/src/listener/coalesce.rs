@@ -7,6 +7,7 @@
 //! This works because `h2` both reads and flushes whenever it is woken.
 
 use bytes::{Buf, BytesMut};
+use kvd_runtime::task;
 use proto::dial::PREFACE;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -105,7 +106,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
             ready!(self.poll_write_buffer(context))?;
         }
         if !std::mem::replace(&mut self.is_unflushed, true) {
-            self.yield_task = Some(tokio::spawn(yield_now()));
+            self.yield_task = Some(task::spawn(yield_now()));
             self.buffer.reserve(SMALL_BYTES_MAX);
         }
         slices.iter().for_each(|slice| self.buffer.extend_from_slice(slice));

@@ -4,7 +4,6 @@
 
 use super::slow;
 use kvd_runtime::clock;
-use std::num::NonZero;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -59,7 +58,7 @@ impl FairShare {
     /// Creates the fair-share scheduler. The per-connection concurrency limit is derived from the
     /// number of CPUs.
     pub fn new() -> Arc<Self> {
-        let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
+        let processors = kvd_runtime::threads::cpu_count();
         Self::with_limits(CONCURRENCY_MIN.max(CONCURRENCY_PER_CPU * processors), ACTIVITY_WINDOW)
     }
 

@@ -45,6 +45,7 @@ use coalesce::CoalescingStream;
 use connect_rate::ConnectRateLimiter;
 use fair_share::FairShare;
 use kvd_runtime::clock;
+use kvd_runtime::task;
 use proto::dial::{PREFACE, sending_away};
 use rustls::pki_types::CertificateDer;
 use session::{GuardedStream, InboundLink, ProtocolDetection, Session};
@@ -239,25 +240,17 @@ impl Listener {
         let (clients, clients_in) = mpsc::channel(ACCEPTED_MAX);
         let (links, links_in) = mpsc::channel(ACCEPTED_MAX);
         if let Some(tls) = &self.tls {
-            tokio::spawn(Arc::clone(self).watch_certificates(tls.subscribe_to_reloads()));
+            task::spawn(Arc::clone(self).watch_certificates(tls.subscribe_to_reloads()));
         }
         let (this, senders) = (Arc::clone(self), AcceptSenders { nodes, clients, links });
-        tokio::spawn(async move {
+        task::spawn(async move {
             let all_gone = async {
                 senders.nodes.closed().await;
                 senders.clients.closed().await;
             };
-            let accept = async {
-                match source {
-                    ConnectionSource::Socket(listener) => {
-                        let port = Port::Main(senders.clone());
-                        this.run_accept_loop(listener, &port, &client_threads).await;
-                    }
-                    ConnectionSource::Pipes(pipes) => this.accept_pipes(pipes, &senders).await,
-                }
-            };
+            let port = Port::Main(senders.clone());
             tokio::select! {
-                () = accept => {}
+                () = this.accept(source, &port, &client_threads) => {}
                 () = all_gone => {}
             }
         });
@@ -283,19 +276,29 @@ impl Listener {
         }
     }
 
+    async fn accept(self: &Arc<Self>, source: ConnectionSource, port: &Port, threads: &Handle) {
+        match source {
+            ConnectionSource::Socket(socket) => self.run_accept_loop(socket, port, threads).await,
+            ConnectionSource::Pipes(pipes) => self.accept_pipes(pipes, port).await,
+        }
+    }
+
     /// Serves in-memory connections, which have no handshake and are exempt from the connection
     /// limits.
-    async fn accept_pipes(
-        &self,
-        mut pipes: mpsc::Receiver<(Pipe, SocketAddr)>,
-        senders: &AcceptSenders,
-    ) {
+    async fn accept_pipes(&self, mut pipes: mpsc::Receiver<(Pipe, SocketAddr)>, port: &Port) {
         while let Some((pipe, from)) = pipes.recv().await {
             let session = Session::new(from, true, None, self.limits.age, self.shares.register());
             let Ok(session) = session else { continue };
             let (stream, is_node) =
                 (Either::Left(Either::Right(pipe)), self.members.is_member(from.ip()));
             let established = EstablishedConnection { stream, session, slot: None, is_node };
+            let senders = match port {
+                Port::Main(senders) => senders,
+                Port::Redis(sender) => {
+                    drop(sender.send(established.into()).await); // fails only during shutdown
+                    continue;
+                }
+            };
             let incoming = self.prepare_for_serving(established, senders.links.clone(), false);
             let sender = if is_node { &senders.nodes } else { &senders.clients };
             drop(sender.send(incoming).await); // fails only during shutdown

@@ -2,9 +2,9 @@
 //! always count as clients.
 
 use super::session::{GuardedStream, Session};
-use super::{ACCEPTED_MAX, EstablishedConnection, Listener, Port, Stream};
+use super::{ACCEPTED_MAX, ConnectionSource, EstablishedConnection, Listener, Port, Stream};
+use kvd_runtime::task;
 use std::sync::Arc;
-use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
@@ -32,14 +32,14 @@ impl Listener {
     /// Starts accepting Redis connections, until the returned receiver is dropped.
     pub fn start_redis(
         self: &Arc<Self>,
-        socket: TcpListener,
+        source: ConnectionSource,
         client_threads: Handle,
     ) -> mpsc::Receiver<RedisConnection> {
         let (sender, accepted) = mpsc::channel(ACCEPTED_MAX);
         let (this, port) = (Arc::clone(self), Port::Redis(sender.clone()));
-        tokio::spawn(async move {
+        task::spawn(async move {
             tokio::select! {
-                () = this.run_accept_loop(socket, &port, &client_threads) => {}
+                () = this.accept(source, &port, &client_threads) => {}
                 () = sender.closed() => {}
             }
         });

@@ -11,8 +11,9 @@ use crate::access::token::PresentedToken;
 use futures_util::{FutureExt, Stream, StreamExt};
 use http::Request;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
+use kvd_runtime::{simulation, task};
 use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
@@ -85,7 +86,7 @@ impl<H: Handler> Server<H> {
             .into_owned();
         // A child token, because polling the shared one would take a lock that all connections contend for.
         let (stop, age) = (self.stop.child_token(), self.connection_age);
-        tokio::spawn(async move {
+        task::spawn(async move {
             let mut connection = pin!(connection);
             let outcome = tokio::select! {
                 outcome = &mut connection => outcome,
@@ -102,8 +103,22 @@ impl<H: Handler> Server<H> {
     }
 }
 
-fn http_connection_builder() -> Builder<TokioExecutor> {
-    let mut builder = Builder::new(TokioExecutor::new());
+/// Spawns the tasks of HTTP/2 streams.
+#[derive(Clone)]
+struct Executor;
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
+    fn execute(&self, stream: F) {
+        task::spawn(stream);
+    }
+}
+
+fn http_connection_builder() -> Builder<Executor> {
+    let mut builder = Builder::new(Executor);
+    if simulation::is_active() {
+        // hyper reads the real clock for this header.
+        builder.http1().auto_date_header(false).http2().auto_date_header(false);
+    }
     // hyper's timeout also runs between requests, and would close idle connections. The session limits
     // both idle time and the time that request headers may take.
     builder.http1().header_read_timeout(None);

@@ -5,6 +5,7 @@ use crate::spans::{self, Span};
 use futures_util::future::BoxFuture;
 use http::HeaderMap;
 use kvd_runtime::clock;
+use kvd_runtime::task;
 use proto::v1;
 use std::pin::Pin;
 use std::time::Duration;
@@ -131,8 +132,10 @@ pub fn spawn<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
     match Trace::current() {
-        None => runtime.spawn(work),
-        Some(trace) => runtime.spawn(trace.in_scope(Box::pin(work) as BoxFuture<'static, T>)),
+        None => task::spawn_on(runtime, work),
+        Some(trace) => {
+            task::spawn_on(runtime, trace.in_scope(Box::pin(work) as BoxFuture<'static, T>))
+        }
     }
 }
 

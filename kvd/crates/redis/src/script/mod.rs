@@ -9,6 +9,7 @@ use crate::command::to_integer;
 use crate::error::{Error, ErrorKind};
 use bytes::Bytes;
 use kvd_runtime::panics;
+use kvd_runtime::worker::Worker;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -105,7 +106,7 @@ impl Scripts {
         let permit = permit.await.ok().and_then(Result::ok).ok_or_else(busy)?;
         let (sender, result) = oneshot::channel();
         let thread = std::thread::Builder::new().name("kvd-script".into()).stack_size(STACK_BYTES);
-        let spawned = thread.spawn(move || {
+        let spawned = Worker::spawn(thread, async move {
             if let Ok(result) = panics::contain_sync(work) {
                 let _ = sender.send(result); // the client may have disconnected
             }

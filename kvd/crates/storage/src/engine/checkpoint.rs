@@ -4,7 +4,7 @@
 use super::compactor::Compactor;
 use super::job::{CompletionSender, Job, notify_all};
 use super::run_merger::RunMerger;
-use super::state::StoreInner;
+use super::state::{CheckpointState, StoreInner};
 use super::value_log_gc::GcReason;
 use crate::error::StoreError;
 use crate::locks::{lock, read, write};
@@ -12,13 +12,14 @@ use crate::memtable::Memtable;
 use crate::reserve;
 use crate::shards::{MERGE_STEP_RECORDS, SHARDS};
 use crate::wal::SparePool;
-use kvd_runtime::{clock, platform};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use kvd_runtime::{clock, platform, simulation, worker};
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::SyncSender;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
+
+const THREAD: &str = "checkpoint";
 
 /// The interval at which the idle checkpoint thread checks whether the store has been dropped.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,34 +40,40 @@ const CHECKPOINT_NICENESS: i32 = 10;
 /// After every checkpoint, the thread signals `collect` to trigger value-log garbage collection,
 /// because only checkpoints update the dead byte counts. It also triggers garbage collection
 /// periodically while the disk is full or an operator has requested that all space be reclaimed.
-pub(super) fn run_checkpoint_thread(
-    store: &Weak<StoreInner>,
-    spares: &SparePool,
-    collect: &SyncSender<()>,
+pub(super) async fn run_checkpoint_thread(
+    store: Weak<StoreInner>,
+    spares: Arc<SparePool>,
+    collect: mpsc::Sender<()>,
 ) {
-    platform::set_thread_niceness(CHECKPOINT_NICENESS); // requests take priority
+    if !simulation::is_active() {
+        platform::set_thread_niceness(CHECKPOINT_NICENESS); // requests take priority
+    }
     let mut last = clock::now();
     let (mut compactor, mut merging, mut merged) = (None, RunMerger::default(), 0);
     let mut merge_time = Duration::ZERO;
     loop {
         let Some(store) = store.upgrade() else { return };
         let due = compactor.as_ref().map(Compactor::next_step_at);
+        if !merging.has_work() {
+            wait_while_idle(&store, due).await;
+        }
+        simulation::disk_latency().await;
         let outcome =
-            match wait_for_task(&store, &mut last, due, merging.has_work().then_some(merged)) {
+            match choose_task(&store, &mut last, due, merging.has_work().then_some(merged)) {
                 CheckpointTask::Flush(memtable, segments, keys) => {
                     (last, merged, merge_time) = (clock::now(), 0, Duration::ZERO);
                     store.merge_backlog_ms.store(0, Ordering::Relaxed);
                     let through = segments.iter().copied().max().unwrap_or(0);
-                    stop_on_panic(&store, || {
+                    store.stop_on_panic(THREAD, || {
                         flush_memtable(&store, &memtable, (through, keys), &mut compactor)?;
-                        recycle_segments(&store, spares, (through, &segments))?;
+                        recycle_segments(&store, &spares, (through, &segments))?;
                         merging.schedule_if_needed(&store)
                     })
                 }
                 CheckpointTask::Compact => {
                     let before = compactor.take();
                     let writing = store.reserve.lock_database();
-                    let after = stop_on_panic(&store, || Compactor::advance(before, &store));
+                    let after = store.stop_on_panic(THREAD, || Compactor::advance(before, &store));
                     drop(writing);
                     match after {
                         Ok(after) => {
@@ -82,7 +89,7 @@ pub(super) fn run_checkpoint_thread(
                 }
                 CheckpointTask::Merge => {
                     let began = clock::now();
-                    match stop_on_panic(&store, || merging.advance(&store, &mut compactor)) {
+                    match store.stop_on_panic(THREAD, || merging.advance(&store, &mut compactor)) {
                         Ok(records) => {
                             (merged, merge_time) = (merged + records, merge_time + began.elapsed());
                             publish_merge_backlog(&store, merged, merge_time);
@@ -97,7 +104,7 @@ pub(super) fn run_checkpoint_thread(
                     {
                         let _ = collect.try_send(()); // fails if a collection is already pending
                     }
-                    match stop_on_panic(&store, || merging.schedule_if_needed(&store)) {
+                    match store.stop_on_panic(THREAD, || merging.schedule_if_needed(&store)) {
                         Ok(()) => continue,
                         error => error,
                     }
@@ -121,22 +128,13 @@ pub(super) fn run_checkpoint_thread(
         let next = std::mem::take(&mut checkpoint.next_waiters);
         // The lock was held until here, so no caller can have started waiting unnoticed.
         drop(checkpoint);
-        store.checkpoint_changed.notify_all();
+        store.checkpoint_changed.notify_waiters();
         next.into_iter().for_each(|done| store.submit(Job::Checkpoint { done }, 0));
         if let Err(error) = outcome {
             return merging.abort(&error);
         }
         let _ = collect.try_send(()); // fails if a collection is already pending
     }
-}
-
-/// Runs `work`, and stops the store if it panics.
-fn stop_on_panic<T>(
-    store: &StoreInner,
-    work: impl FnOnce() -> Result<T, StoreError>,
-) -> Result<T, StoreError> {
-    let panicked = |_| Err(store.stop(&"the checkpoint thread panicked"));
-    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(panicked)
 }
 
 enum CheckpointTask {
@@ -175,12 +173,34 @@ fn publish_merge_backlog(store: &StoreInner, merged: usize, elapsed: Duration) {
     store.merge_backlog_ms.store(ms as u64, Ordering::Relaxed);
 }
 
-/// Waits for the checkpoint thread's next task: a memtable flush, a compaction step or a sorted-run
+/// Waits until the checkpoint thread may have work. If a compaction is running, `due` is the time of
+/// its next step.
+async fn wait_while_idle(store: &StoreInner, due: Option<Instant>) {
+    let changed = store.checkpoint_changed.notified();
+    let is_idle = {
+        let checkpoint = lock(&store.checkpoint);
+        checkpoint.segments.is_none()
+            && checkpoint.merge_waiters.is_empty()
+            && !checkpoint.closing
+            && !is_compaction_due(&checkpoint, due)
+    };
+    if is_idle && store.check_running().is_ok() {
+        let until_due =
+            due.map_or(Duration::MAX, |due| due.saturating_duration_since(clock::now()));
+        worker::timeout(until_due.min(IDLE_POLL_INTERVAL), changed).await;
+    }
+}
+
+fn is_compaction_due(checkpoint: &CheckpointState, due: Option<Instant>) -> bool {
+    checkpoint.compact && due.is_none_or(|due| due <= clock::now())
+}
+
+/// Returns the checkpoint thread's next task: a memtable flush, a compaction step or a sorted-run
 /// merge step.
 ///
 /// If a compaction is running, `due` is the time of its next step. If sorted runs are waiting to be
 /// merged, `merged` is the number of records merged since the last flush.
-fn wait_for_task(
+fn choose_task(
     store: &StoreInner,
     last: &mut Instant,
     due: Option<Instant>,
@@ -189,16 +209,6 @@ fn wait_for_task(
     let merges = merged.is_some();
     let is_closing = lock(&store.jobs).is_none();
     let mut checkpoint = lock(&store.checkpoint);
-    let is_due = |compact: bool| compact && due.is_none_or(|due| due <= clock::now());
-    let idle =
-        checkpoint.segments.is_none() && checkpoint.merge_waiters.is_empty() && !checkpoint.closing;
-    if idle && !merges && !is_due(checkpoint.compact) && store.stopped.borrow().is_none() {
-        let until_due = due.map(|due| due.saturating_duration_since(clock::now()));
-        let timeout =
-            until_due.map_or(IDLE_POLL_INTERVAL, |until_due| until_due.min(IDLE_POLL_INTERVAL));
-        let waited = store.checkpoint_changed.wait_timeout(checkpoint, timeout);
-        checkpoint = waited.unwrap_or_else(PoisonError::into_inner).0;
-    }
     let stopped = store.stopped.borrow().clone();
     if let Some(reason) = stopped {
         return CheckpointTask::Stop(reason);
@@ -223,7 +233,7 @@ fn wait_for_task(
         return CheckpointTask::Stop("the node is shutting down".into());
     }
     // Compaction must not delay a memtable that is waiting for merges.
-    let is_due = is_due(checkpoint.compact) && !(merges && checkpoint.segments.is_some());
+    let is_due = is_compaction_due(&checkpoint, due) && !(merges && checkpoint.segments.is_some());
     drop(checkpoint);
     if last.elapsed() > CHECKPOINT_INTERVAL {
         *last = clock::now();

@@ -21,14 +21,13 @@ use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::version::hlc::{Counter, HybridClock};
 use kvd_runtime::clock;
+use kvd_runtime::worker::{self, Worker};
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::sync::{Arc, Condvar, Mutex, RwLock, Weak};
-use std::thread::JoinHandle;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, RwLock, Weak};
 use std::time::Duration;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 
 /// The batch size, in records per checkpoint, for marking records as corrupt after a log segment
 /// has been lost.
@@ -231,7 +230,7 @@ impl Store {
                 keys,
                 ..CheckpointState::default()
             }),
-            checkpoint_changed: Condvar::new(),
+            checkpoint_changed: Notify::new(),
             stopped: watch::Sender::new(None),
             metrics: StoreMetrics::default(),
             changes: Default::default(),
@@ -241,28 +240,24 @@ impl Store {
             is_full: AtomicBool::default(),
             reclaim_all: AtomicBool::default(),
             flush_count: AtomicU64::default(),
-            pending_jobs: AtomicI64::default(),
             merge_backlog_ms: AtomicU64::default(),
             first_active_segment: AtomicU64::new(log.active_segment()),
             position: AtomicU64::new(log.recovered_position()),
         });
-        let ((taken, when_taken), spares) = (std::sync::mpsc::sync_channel(1), log.spares());
+        let ((taken, when_taken), spares) = (mpsc::channel(1), log.spares());
         log.notify_on_spare_taken(taken);
-        let (collect, gc_requests) = std::sync::mpsc::sync_channel(1);
+        let (collect, gc_requests) = mpsc::channel(1);
         let writer = Writer::new(Arc::downgrade(&inner), log, HybridClock::resume(ceiling));
         let [checkpointer, collector, preparer] = [(); 3].map(|()| Arc::downgrade(&inner));
         let more_spares = Arc::clone(&spares);
         *lock(&inner.threads) = vec![
-            spawn_thread("kvd-writer", move || writer.run(waiting)),
-            spawn_thread("kvd-checkpoint", move || {
-                checkpoint::run_checkpoint_thread(&checkpointer, &spares, &collect)
-            }),
-            spawn_thread("kvd-collector", move || {
-                value_log_gc::run_gc_thread(&collector, &gc_requests)
-            }),
-            spawn_thread("kvd-segments", move || {
-                maintain_spares(&preparer, &more_spares, &when_taken)
-            }),
+            spawn_thread("kvd-writer", writer.run(waiting)),
+            spawn_thread(
+                "kvd-checkpoint",
+                checkpoint::run_checkpoint_thread(checkpointer, spares, collect),
+            ),
+            spawn_thread("kvd-collector", value_log_gc::run_gc_thread(collector, gc_requests)),
+            spawn_thread("kvd-segments", maintain_spares(preparer, more_spares, when_taken)),
         ];
         Ok(Self { inner })
     }
@@ -352,13 +347,17 @@ fn replenish_spares(store: &Weak<StoreInner>, spares: &SparePool) -> io::Result<
 /// Runs the thread that maintains the pool of spare WAL segments. The thread replenishes the pool
 /// whenever `taken` signals that the writer thread has used a spare, and trims the pool while the
 /// WAL is idle. Returns when the writer thread exits.
-fn maintain_spares(store: &Weak<StoreInner>, spares: &SparePool, taken: &Receiver<()>) {
-    let mut outcome = replenish_spares(store, spares);
+async fn maintain_spares(
+    store: Weak<StoreInner>,
+    spares: Arc<SparePool>,
+    mut taken: mpsc::Receiver<()>,
+) {
+    let mut outcome = replenish_spares(&store, &spares);
     while outcome.is_ok() {
-        outcome = match taken.recv_timeout(SPARE_IDLE_TIMEOUT) {
-            Ok(()) => replenish_spares(store, spares),
-            Err(RecvTimeoutError::Timeout) => spares.trim(),
-            Err(RecvTimeoutError::Disconnected) => return,
+        outcome = match worker::timeout(SPARE_IDLE_TIMEOUT, taken.recv()).await {
+            Some(Some(())) => replenish_spares(&store, &spares),
+            Some(None) => return,
+            None => spares.trim(),
         };
     }
     if let (Err(error), Some(store)) = (outcome, store.upgrade()) {
@@ -366,12 +365,7 @@ fn maintain_spares(store: &Weak<StoreInner>, spares: &SparePool, taken: &Receive
     }
 }
 
-fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
-    let named = std::thread::Builder::new().name(name.into());
-    let simulation = clock::simulation_runtime();
-    let work = move || {
-        let _virtual_clock = simulation.as_ref().map(|runtime| runtime.enter());
-        work();
-    };
-    named.spawn(work).expect("failed to spawn a storage thread")
+fn spawn_thread(name: &str, work: impl Future<Output = ()> + Send + 'static) -> Worker {
+    let thread = std::thread::Builder::new().name(name.into());
+    Worker::spawn(thread, work).expect("failed to spawn a storage thread")
 }

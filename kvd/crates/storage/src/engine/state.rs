@@ -22,15 +22,16 @@ use kvd_core::key::Key;
 use kvd_core::quorum::scan::Order;
 use kvd_core::version::object::Object;
 use kvd_runtime::metrics::{AtomicCounter, LatencyHistogram};
+use kvd_runtime::worker::Worker;
 use proto_base::token::Token;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, RwLock};
-use std::thread::JoinHandle;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, RwLock};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 /// The size limit of a scan page, in bytes. A page ends once its objects reach this total size.
@@ -95,8 +96,8 @@ pub(super) struct StoreInner {
     pub(super) jobs: Mutex<Option<mpsc::Sender<QueuedJob>>>,
     pub(super) queue_permits: Arc<Semaphore>,
     pub(super) compaction: watch::Sender<CompactionProgress>,
-    /// The join handles of the store's background threads. The writer thread is first.
-    pub(super) threads: Mutex<Vec<JoinHandle<()>>>,
+    /// The store's background threads. The writer thread is first.
+    pub(super) threads: Mutex<Vec<Worker>>,
     /// The state of the current checkpoint.
     ///
     /// Lock ordering: the checkpoint thread acquires this lock while holding the disk reserve's
@@ -104,8 +105,8 @@ pub(super) struct StoreInner {
     /// `database` lock. The rule matters for the writer thread, which can write to the WAL while
     /// holding this lock.
     pub(super) checkpoint: Mutex<CheckpointState>,
-    /// The condition variable that is notified whenever `checkpoint` changes.
-    pub(super) checkpoint_changed: Condvar,
+    /// Notified whenever `checkpoint` changes. A waiter subscribes before it examines the state.
+    pub(super) checkpoint_changed: Notify,
     /// The reason why the store stopped, or `None` while it is running.
     pub(super) stopped: watch::Sender<Option<String>>,
     pub(super) metrics: StoreMetrics,
@@ -123,9 +124,6 @@ pub(super) struct StoreInner {
     /// The number of memtables flushed to the database. It is incremented before the frozen
     /// memtable is dropped.
     pub(super) flush_count: AtomicU64,
-    /// The number of jobs that the writer has not finished. It can be briefly negative, because a job
-    /// is counted after it has been queued.
-    pub(super) pending_jobs: AtomicI64,
     /// The estimated time, in milliseconds, for which sorted-run merges will block the next
     /// memtable flush. Zero if no flush is blocked.
     pub(super) merge_backlog_ms: AtomicU64,
@@ -156,6 +154,17 @@ pub(super) struct CheckpointState {
     pub(super) closing: bool,
 }
 
+impl CheckpointState {
+    /// If a checkpoint is running, makes `waiters` wait for the next one and returns `true`.
+    pub(super) fn defer(&mut self, waiters: &mut Vec<CompletionSender>) -> bool {
+        let is_running = self.segments.is_some();
+        if is_running {
+            self.next_waiters.append(waiters);
+        }
+        is_running
+    }
+}
+
 impl StoreInner {
     /// Returns the number of records in each database shard.
     pub(super) fn key_counts(&self) -> [u64; SHARDS] {
@@ -176,10 +185,7 @@ impl StoreInner {
         let (job, error) = match jobs {
             None => (job, StoreError::Stopped("the node is shutting down".into())),
             Some(jobs) => match jobs.try_send((job, permit)) {
-                Ok(()) => {
-                    self.pending_jobs.fetch_add(1, Ordering::Relaxed);
-                    return;
-                }
+                Ok(()) => return,
                 Err(mpsc::error::TrySendError::Full((job, _))) => (job, StoreError::Overloaded),
                 Err(mpsc::error::TrySendError::Closed((job, _))) => {
                     (job, StoreError::Stopped("the writer thread has exited".into()))
@@ -374,6 +380,16 @@ impl StoreInner {
         Ok(self.segments.bytes() + self.spares.bytes() + shards.sum::<io::Result<u64>>()?)
     }
 
+    /// Runs `work`, and stops the store if it panics. `thread` names the calling thread.
+    pub(super) fn stop_on_panic<T>(
+        &self,
+        thread: &str,
+        work: impl FnOnce() -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let panicked = |_| Err(self.stop(&format_args!("the {thread} thread panicked")));
+        catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(panicked)
+    }
+
     /// Stops the store permanently because of `error`. If the store has already stopped, the
     /// original reason is kept.
     pub(super) fn stop(&self, error: &dyn fmt::Display) -> StoreError {
@@ -386,7 +402,7 @@ impl StoreInner {
             stopped.get_or_insert_with(|| reason.clone());
             first
         });
-        self.checkpoint_changed.notify_all();
+        self.checkpoint_changed.notify_waiters();
         StoreError::Stopped(reason)
     }
 }

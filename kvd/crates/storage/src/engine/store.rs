@@ -16,10 +16,9 @@ use kvd_core::key::Key;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::{Object, Outline, Rank, WriteIntent};
 use kvd_core::version::vector::{Actor, Dot};
-use kvd_runtime::clock;
+use kvd_runtime::{clock, worker};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::JoinHandle;
 use tokio::sync::{oneshot, watch};
 
 /// A handle to a node's local storage, which holds its records, hints and node metadata. Cloning
@@ -223,14 +222,6 @@ impl Store {
         self.inner.request_checkpoint()
     }
 
-    /// Returns whether a write or a memtable flush is in progress. A simulation holds its virtual
-    /// clock while this is true, because the storage threads run in real time.
-    pub fn is_busy(&self) -> bool {
-        let is_working = self.inner.pending_jobs.load(Ordering::Acquire) > 0
-            || lock(&self.inner.checkpoint).segments.is_some();
-        is_working && self.inner.check_running().is_ok()
-    }
-
     /// Returns the node incarnation that the store uses in the dots (version IDs) of new writes.
     pub fn incarnation(&self) -> Incarnation {
         *read(&self.inner.incarnation)
@@ -297,7 +288,7 @@ impl Store {
         if self.inner.compaction.send_if_modified(begin) {
             checkpoint.compact = true;
             self.inner.reclaim_all.store(true, Ordering::Relaxed);
-            self.inner.checkpoint_changed.notify_all();
+            self.inner.checkpoint_changed.notify_waiters();
         }
     }
 
@@ -331,26 +322,32 @@ impl Store {
         self.inner.stopped.subscribe()
     }
 
+    /// Blocks the calling thread on [`Self::shut_down`].
+    pub fn close(&self) -> Option<u128> {
+        worker::block_on(self.shut_down())
+    }
+
     /// Shuts down the store cleanly: completes queued writes, flushes the memtables, stops the
     /// background threads and finally writes a clean-shutdown marker (the stop mark).
     ///
     /// Returns the marker, or `None` if the store has failed and some data may not be on disk.
-    pub fn close(&self) -> Option<u128> {
+    pub async fn shut_down(&self) -> Option<u128> {
         let (done, flushed) = oneshot::channel();
         // This is the final job. It waits for a queue slot and needs none of the queue's memory
         // permits.
         let jobs = lock(&self.inner.jobs).take()?;
         let empty_permit = Arc::clone(&self.inner.queue_permits).try_acquire_many_owned(0).ok()?;
-        let _ = jobs.blocking_send((Job::Checkpoint { done }, empty_permit)); // see `flushed`
+        let _ = jobs.send((Job::Checkpoint { done }, empty_permit)).await; // see `flushed`
         drop(jobs);
         // Join the writer first, because it may still be waiting for a checkpoint.
         let mut threads = std::mem::take(&mut *lock(&self.inner.threads)).into_iter();
-        let _ = threads.next().map(JoinHandle::join); // a panic has stopped the store
+        threads.next()?.join().await;
         lock(&self.inner.checkpoint).closing = true;
-        self.inner.checkpoint_changed.notify_all();
-        threads.for_each(|thread| drop(thread.join()));
-        let done = flushed.blocking_recv();
-        done.ok()?.ok()?;
+        self.inner.checkpoint_changed.notify_waiters();
+        for thread in threads {
+            thread.join().await;
+        }
+        flushed.await.ok()?.ok()?;
         self.inner.check_running().ok()?;
         self.inner.ensure_space(reserve::STOP_BYTES).ok()?;
         let mark = clock::random_u128();

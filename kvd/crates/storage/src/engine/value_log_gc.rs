@@ -12,13 +12,12 @@ use crate::shards::{self, DatabaseError};
 use crate::wal::{self, Entry, Namespace};
 use crate::{record, sorted_map};
 use bytes::Bytes;
-use kvd_runtime::clock;
+use kvd_runtime::{clock, worker};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Weak;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::Receiver;
-use std::sync::{PoisonError, Weak};
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 /// The minimum amount of dead data that triggers value-log garbage collection, as a multiple of the
 /// segment size. Garbage collection also requires `dead_bytes >= live_bytes /
@@ -98,12 +97,12 @@ struct Collector {
 /// Runs the garbage collection thread, which performs one round for each request from the
 /// checkpoint thread and exits when the checkpoint thread exits. Between rounds it holds only a
 /// weak reference to the store, so that the store can be dropped.
-pub(super) fn run_gc_thread(store: &Weak<StoreInner>, requests: &Receiver<()>) {
+pub(super) async fn run_gc_thread(store: Weak<StoreInner>, mut requests: mpsc::Receiver<()>) {
     let mut collector = Collector::default();
-    while requests.recv().is_ok() {
+    while requests.recv().await.is_some() {
         let Some(store) = store.upgrade() else { return };
         let reason = GcReason::current(&store);
-        if collector.collect(&store, reason).is_err() {
+        if collector.collect(&store, reason).await.is_err() {
             return;
         }
     }
@@ -112,9 +111,9 @@ pub(super) fn run_gc_thread(store: &Weak<StoreInner>, requests: &Receiver<()>) {
 impl Collector {
     /// Runs one round of garbage collection, which rewrites the live records of the selected
     /// segments.
-    fn collect(&mut self, store: &StoreInner, reason: GcReason) -> Result<(), StoreError> {
+    async fn collect(&mut self, store: &StoreInner, reason: GcReason) -> Result<(), StoreError> {
         if reason != GcReason::DeadBytes {
-            checkpoint_and_wait(store)?; // count the dead bytes of recent deletes too
+            checkpoint_and_wait(store).await?; // count the dead bytes of recent deletes too
         }
         let flush_count = store.flush_count.load(Ordering::Acquire);
         let last = last_flushed_segment(store);
@@ -146,18 +145,18 @@ impl Collector {
             let live = live.map_err(|error| store.stop(&error))?;
             let (mut moving, mut through) = (&live[..], 0);
             while !moving.is_empty() {
-                let bytes = relocate_batch(store, &mut moving)?;
+                let bytes = relocate_batch(store, &mut moving).await?;
                 through = wal::segment_of_position(store.position.load(Ordering::Acquire));
                 let min_rate = if is_urgent() { URGENT_BYTES_PER_SECOND } else { 0.0 };
                 let rate = plan.bytes_per_second.max(min_rate);
-                sleep_unless_stopped(store, Duration::from_secs_f64(bytes as f64 / rate))?;
+                sleep_unless_stopped(store, Duration::from_secs_f64(bytes as f64 / rate)).await?;
             }
             self.emptied.insert(segment, through);
             if is_urgent() || is_outdated() {
                 break;
             }
         }
-        if reason == GcReason::DeadBytes { Ok(()) } else { checkpoint_and_wait(store) }
+        if reason == GcReason::DeadBytes { Ok(()) } else { checkpoint_and_wait(store).await }
     }
 
     /// Returns the segments in `written` that are eligible for garbage collection. All segments up
@@ -184,27 +183,26 @@ impl Collector {
 }
 
 /// Sleeps for `duration`. Returns an error early if the store closes or stops.
-fn sleep_unless_stopped(store: &StoreInner, duration: Duration) -> Result<(), StoreError> {
+async fn sleep_unless_stopped(store: &StoreInner, duration: Duration) -> Result<(), StoreError> {
     let until = clock::now() + duration;
-    let mut checkpoint = lock(&store.checkpoint);
     loop {
+        let changed = store.checkpoint_changed.notified();
         store.check_running()?;
-        if checkpoint.closing {
+        if lock(&store.checkpoint).closing {
             return Err(StoreError::Stopped("the node is shutting down".into()));
         }
         let left = until.saturating_duration_since(clock::now());
         if left.is_zero() {
             return Ok(());
         }
-        let waited = store.checkpoint_changed.wait_timeout(checkpoint, left);
-        checkpoint = waited.unwrap_or_else(PoisonError::into_inner).0;
+        worker::timeout(left, changed).await;
     }
 }
 
 /// Requests a checkpoint and waits for it to complete. A full write queue is not treated as an
 /// error, because such a heavy load triggers a checkpoint anyway.
-fn checkpoint_and_wait(store: &StoreInner) -> Result<(), StoreError> {
-    match store.request_checkpoint().blocking_recv() {
+async fn checkpoint_and_wait(store: &StoreInner) -> Result<(), StoreError> {
+    match store.request_checkpoint().await {
         Ok(Err(StoreError::Overloaded)) => Ok(()),
         Ok(outcome) => outcome,
         Err(_) => Err(StoreError::Stopped("the writer thread has exited".into())),
@@ -356,7 +354,10 @@ pub(super) fn find_live_records_by_full_scan(
 
 /// Rewrites the next batch of records in `moving` and advances the slice past them. Returns the
 /// size of the batch in bytes.
-fn relocate_batch(store: &StoreInner, moving: &mut &[Relocation]) -> Result<usize, StoreError> {
+async fn relocate_batch(
+    store: &StoreInner,
+    moving: &mut &[Relocation],
+) -> Result<usize, StoreError> {
     let mut bytes = 0;
     let is_full = |it: &Relocation| {
         bytes += it.record.len();
@@ -367,8 +368,10 @@ fn relocate_batch(store: &StoreInner, moving: &mut &[Relocation]) -> Result<usiz
         let relocations = moving[..group].to_vec();
         let (done, when_done) = oneshot::channel();
         store.submit(Job::Relocate { relocations, done }, bytes);
-        match when_done.blocking_recv() {
-            Ok(Err(StoreError::Overloaded)) => sleep_unless_stopped(store, OVERLOAD_BACKOFF)?,
+        match when_done.await {
+            Ok(Err(StoreError::Overloaded)) => {
+                sleep_unless_stopped(store, OVERLOAD_BACKOFF).await?
+            }
             Ok(outcome) => {
                 outcome?;
                 *moving = &moving[group..];

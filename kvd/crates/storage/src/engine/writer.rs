@@ -21,13 +21,14 @@ use kvd_core::version::object::{
     AppliedWrite, DotSource, Object, RecentIncrements, WriteAction, WriteIntent,
 };
 use kvd_core::version::vector::Actor;
-use kvd_runtime::{clock, preemption};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use kvd_runtime::{clock, preemption, simulation, worker};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+
+const THREAD: &str = "writer";
 
 /// The name of the node metadata entry that stores the upper bound on this node's dot counters.
 pub(super) const CLOCK_CEILING_ENTRY: &str = "clock_ceiling";
@@ -59,8 +60,6 @@ pub(super) struct Writer {
     throttle: throttle::Throttle,
     /// How long the next commit group waits for more writes before it is committed.
     linger: Duration,
-    /// The number of jobs taken from the queue for the current commit group.
-    jobs_taken: usize,
 }
 
 impl Writer {
@@ -75,13 +74,12 @@ impl Writer {
             resumed_at: clock::now(),
             throttle: throttle::Throttle::default(),
             linger: Duration::ZERO,
-            jobs_taken: 0,
         }
     }
 
-    pub(super) fn run(mut self, mut waiting: mpsc::Receiver<QueuedJob>) {
+    pub(super) async fn run(mut self, mut waiting: mpsc::Receiver<QueuedJob>) {
         let (mut group, mut buffer) = (Vec::new(), CommitGroup::default());
-        while waiting.blocking_recv_many(&mut group, GROUP_WRITES_MAX) > 0 {
+        while waiting.recv_many(&mut group, GROUP_WRITES_MAX).await > 0 {
             preemption::apply_policy();
             let Some(store) = self.store.upgrade() else { return };
             let stopped = store.stopped.borrow().clone();
@@ -91,15 +89,14 @@ impl Writer {
                 continue;
             }
             let mut batch = Batch { log: buffer, ..Batch::default() };
-            let mut linger_helped = false;
-            let outcome = match catch_unwind(AssertUnwindSafe(|| {
-                linger_helped =
-                    self.gather_group(&store, (&mut group, &mut waiting), &mut batch)?;
-                self.commit(&store, &mut batch)
-            })) {
-                Ok(outcome) => outcome,
-                Err(_) => Err(store.stop(&"the writer thread panicked")),
-            };
+            let gathered = self.gather_group(&store, (&mut group, &mut waiting), &mut batch).await;
+            let linger_helped = matches!(gathered, Ok(true));
+            // A write is replicated before it is durable, and is durable before it is acknowledged.
+            // A simulated crash can fall into either interval.
+            simulation::disk_latency().await;
+            let outcome = gathered
+                .and_then(|_| store.stop_on_panic(THREAD, || self.commit(&store, &mut batch)));
+            simulation::disk_latency().await;
             buffer = batch.log.into_empty();
             if waiting.is_empty() && !linger_helped {
                 self.linger = Duration::ZERO; // every active client was already in this group
@@ -112,21 +109,19 @@ impl Writer {
                 let _ = caller.send(counted); // the caller may have stopped waiting
             }
             match outcome {
-                Ok(()) => self.freeze_if_needed(&store, batch.checkpoints),
+                Ok(()) => self.freeze_if_needed(&store, batch.checkpoints).await,
                 Err(error) => {
                     notify_all(batch.checkpoints, &Err(error.clone()));
                     group.drain(..).for_each(|(job, _)| job.reject(error.clone()));
                 }
             }
-            let finished = std::mem::take(&mut self.jobs_taken);
-            store.pending_jobs.fetch_sub(finished as i64, Ordering::Release);
         }
     }
 
     /// Builds a commit group from the given jobs, and lingers briefly to add newly arriving jobs.
     /// Larger groups are more efficient, because one WAL sync costs as much as applying dozens of
     /// jobs. Returns whether lingering added any jobs.
-    fn gather_group(
+    async fn gather_group(
         &mut self,
         store: &StoreInner,
         (group, waiting): (&mut Vec<QueuedJob>, &mut mpsc::Receiver<QueuedJob>),
@@ -136,14 +131,13 @@ impl Writer {
         let mut linger = std::mem::take(&mut self.linger);
         while !group.is_empty() {
             free_slots -= group.len();
-            self.jobs_taken += group.len();
-            self.apply_jobs(store, group, batch)?;
+            store.stop_on_panic(THREAD, || self.apply_jobs(store, group, batch))?;
             if batch.log.bytes() >= GATHERED_BYTES_MAX || free_slots == 0 {
                 break;
             }
             if waiting.is_empty() && !linger.is_zero() {
                 // The prepared objects are being sent to the other replicas during this wait.
-                std::thread::sleep(std::mem::take(&mut linger));
+                worker::sleep(std::mem::take(&mut linger)).await;
                 linger_helped = !waiting.is_empty();
             }
             group.extend(std::iter::from_fn(|| waiting.try_recv().ok()).take(free_slots));
@@ -441,7 +435,7 @@ impl Writer {
 
     /// Freezes the active memtable if it is full or a checkpoint has been requested. Also throttles
     /// writes while sorted-run merges or the previous checkpoint are falling behind.
-    fn freeze_if_needed(&mut self, store: &StoreInner, waiters: Vec<CompletionSender>) {
+    async fn freeze_if_needed(&mut self, store: &StoreInner, mut waiters: Vec<CompletionSender>) {
         let bytes = read(&store.memtables).active.bytes();
         // Repeated overwrites of one key grow the log but not the memtable.
         let usage = bytes.max(self.log.appended_bytes() as usize / LOG_BYTES_PER_MEMTABLE_BYTE);
@@ -449,11 +443,8 @@ impl Writer {
         let limit = store.options.write_buffer_bytes;
         let merges = Duration::from_millis(store.merge_backlog_ms.load(Ordering::Relaxed));
         let remaining = (2 * limit).saturating_sub(usage);
-        std::thread::sleep(self.throttle.next_delay(
-            self.resumed_at.elapsed(),
-            (consumed, remaining),
-            merges,
-        ));
+        let passed = self.resumed_at.elapsed();
+        worker::sleep(self.throttle.next_delay(passed, (consumed, remaining), merges)).await;
         self.resumed_at = clock::now();
         if !merges.is_zero() {
             self.checkpoint_began = self.resumed_at;
@@ -468,24 +459,25 @@ impl Writer {
             return;
         }
         let is_closing = lock(&store.jobs).is_none();
-        let mut checkpoint = lock(&store.checkpoint);
-        if checkpoint.segments.is_some() && usage < 2 * limit && !is_closing {
+        let mut changed = store.checkpoint_changed.notified();
+        if usage < 2 * limit && !is_closing && lock(&store.checkpoint).defer(&mut waiters) {
             // The previous checkpoint is still running, and the write buffer still has space.
-            checkpoint.next_waiters.extend(waiters);
             if merges.is_zero() {
                 let pause = throttle::compute_checkpoint_pause(
                     consumed,
                     remaining,
                     self.checkpoint_began.elapsed(),
                 );
-                drop(store.checkpoint_changed.wait_timeout(checkpoint, pause));
+                worker::timeout(pause, changed).await;
             }
             return;
         }
-        while checkpoint.segments.is_some() && store.stopped.borrow().is_none() {
-            let changed = store.checkpoint_changed.wait(checkpoint);
-            checkpoint = changed.unwrap_or_else(PoisonError::into_inner);
+        while lock(&store.checkpoint).segments.is_some() && store.check_running().is_ok() {
+            changed.await;
+            changed = store.checkpoint_changed.notified();
         }
+        // Only this thread starts checkpoints, so none can have started since the last check.
+        let mut checkpoint = lock(&store.checkpoint);
         let stopped = store.stopped.borrow().clone();
         if let Some(reason) = stopped {
             return notify_all(waiters, &Err(StoreError::Stopped(reason)));
@@ -496,7 +488,7 @@ impl Writer {
             }
             checkpoint.merge_waiters.extend(waiters);
             drop(checkpoint);
-            return store.checkpoint_changed.notify_all();
+            return store.checkpoint_changed.notify_waiters();
         }
         let rotated = store.ensure_space_for_log(self.log.space_for_rotation()).and_then(|()| {
             let _writing = store.reserve.lock_log();
@@ -514,7 +506,7 @@ impl Writer {
                 checkpoint.keys = store.key_counts();
                 checkpoint.waiting.extend(waiters);
                 drop(checkpoint);
-                store.checkpoint_changed.notify_all();
+                store.checkpoint_changed.notify_waiters();
             }
         }
     }

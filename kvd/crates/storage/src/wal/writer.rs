@@ -10,7 +10,7 @@ use crate::disk::{Disk, DiskFile};
 use kvd_runtime::clock;
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
+use tokio::sync::mpsc::Sender;
 
 /// The write side of the log, owned by the writer thread.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub struct Log {
     index: u32,
     appended: u64,
     recovered: u64,
-    spare_taken: Option<SyncSender<()>>,
+    spare_taken: Option<Sender<()>>,
 }
 
 impl Log {
@@ -183,7 +183,7 @@ impl Log {
     }
 
     /// Registers a channel that is notified whenever the log takes a segment from the spare pool.
-    pub fn notify_on_spare_taken(&mut self, taken: SyncSender<()>) {
+    pub fn notify_on_spare_taken(&mut self, taken: Sender<()>) {
         self.spare_taken = Some(taken);
     }
 

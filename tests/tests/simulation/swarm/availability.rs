@@ -1,0 +1,148 @@
+//! Checks that a request succeeds, without a client retry, if its node and a quorum are stable. The
+//! other nodes may fail in any way, before or during the request.
+
+use super::plan::{Workload, WorkloadKind};
+use super::report::{self, Milestone, now_ms};
+use super::world::{World, is_running, sleep_ms};
+use crate::simulation::{address_of, name_of};
+use futures_util::future::join_all;
+use kvd::simulation::Node;
+use kvd_core::id::Uid;
+use kvd_core::key::Key;
+use proto::client::Client;
+use proto::v1::{GetRequest, Mode, PutRequest};
+use std::sync::Arc;
+use std::time::Duration;
+use tests::rng::Rng;
+
+/// The time for which a node must have been free of faults before a request starts.
+pub(super) const STABLE_MS: u64 = 15_000;
+
+const TIMEOUT_MS: u32 = 20_000;
+
+const INTERVAL_MS: u64 = 200;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Request {
+    Get,
+    Put,
+    /// A put that the node precedes with a read.
+    Replace,
+}
+
+struct Probe {
+    world: Arc<World>,
+    workload: Workload,
+    request: Request,
+    key: String,
+    via: usize,
+    started_ms: u64,
+}
+
+pub(super) async fn run(world: Arc<World>, mut rng: Rng) {
+    let mut probes = Vec::new();
+    while is_running() {
+        sleep_ms(if world.plan.has_busy_keys { INTERVAL_MS / 4 } else { INTERVAL_MS }).await;
+        let workload = rng.pick(&world.plan.workloads);
+        let is_busy = world.plan.has_busy_keys && workload.is_linearizable();
+        let probe = Probe {
+            world: Arc::clone(&world),
+            workload,
+            request: rng.pick(&[Request::Get, Request::Put, Request::Put, Request::Replace]),
+            key: format!("probe{}/", if is_busy { 0 } else { probes.len() }),
+            via: rng.below(world.uids.len()),
+            started_ms: now_ms(),
+        };
+        // A truncation may fail the requests that are in flight.
+        if probe.workload.kind != WorkloadKind::Truncation {
+            probes.push(tokio::spawn(probe.run()));
+        }
+    }
+    join_all(probes).await;
+    world.wait_until_healed().await;
+}
+
+impl Probe {
+    async fn run(self) {
+        let Some(node) = self.world.state().nodes[self.via].running.clone() else { return };
+        if !self.must_succeed(&node) {
+            return;
+        }
+        let result = self.send().await;
+        let Self { request, key, started_ms, .. } = &self;
+        let (keyspace, via) = (&self.workload.keyspace.name, name_of(self.via));
+        let summary =
+            format!("{request:?} {keyspace} {key} through {via} from {started_ms} ms: {result:?}");
+        report::log(format_args!("{summary}"));
+        if self.must_succeed(&node) {
+            if result.is_err() {
+                report::fail("availability", summary);
+            }
+            if !self.world.uids[..self.world.plan.cluster.members]
+                .iter()
+                .all(|it| self.is_stable(*it))
+            {
+                Milestone::ProbeDuringFault.reach();
+            }
+        }
+    }
+
+    async fn send(&self) -> Result<(), String> {
+        let address = [address_of(self.via).to_string()];
+        let client = Client::connect(&address, Duration::from_secs(2)).await;
+        let mut kv = client.map_err(|error| format!("{error:?}"))?.kv();
+        let (keyspace, key) = (self.workload.keyspace.name.clone(), self.key.clone().into());
+        let result = if self.request == Request::Get {
+            kv.get(GetRequest { keyspace, key, timeout_ms: TIMEOUT_MS, ..Default::default() })
+                .await
+                .map(drop)
+        } else {
+            let replace = self.request == Request::Replace;
+            let put =
+                PutRequest { keyspace, key, replace, timeout_ms: TIMEOUT_MS, ..Default::default() };
+            kv.put(PutRequest { value: "probe".into(), ..put }).await.map(drop)
+        };
+        result.map_err(|status| status.message().to_owned())
+    }
+
+    fn is_stable(&self, uid: Uid) -> bool {
+        let since_ms = self.started_ms.saturating_sub(STABLE_MS);
+        self.world.state().nodes[self.world.index_of(uid)].is_stable_since(since_ms)
+    }
+
+    fn must_succeed(&self, node: &Node) -> bool {
+        let Ok(cluster) = node.cluster() else { return false };
+        if !self.is_stable(node.uid) || cluster.layout.member(node.uid).is_none() {
+            return false;
+        }
+        let keyspace = cluster.keyspace(&self.workload.keyspace.name).unwrap();
+        let token = Key::new(keyspace.id(), self.key.clone().into()).unwrap().token();
+        let configs = cluster.history.configs(keyspace.id(), token);
+        let region_of = |uid: Uid| self.world.plan.cluster.regions[self.world.index_of(uid)];
+        let uses_fallbacks =
+            self.workload.keyspace.mode() == Mode::Sloppy && self.request != Request::Get;
+        let mut fallbacks = Vec::from_iter(cluster.layout.members().iter().map(|it| it.uid));
+        fallbacks.retain(|uid| {
+            uses_fallbacks
+                && self.is_stable(*uid)
+                && cluster.history.may_store(*uid, keyspace.id(), token)
+                && configs.iter().all(|config| !config.members.contains(uid))
+        });
+        let mut groups = configs.iter().flat_map(|config| {
+            let is_local = config.has_group(&cluster.region);
+            let region = &cluster.region;
+            config.groups().filter(move |it| !is_local || it.region.is_none_or(|it| it == region))
+        });
+        // A fallback replaces one replica, in its own region.
+        groups.all(|group| {
+            let mut take_fallback = |replica: Uid| {
+                let position = fallbacks.iter().position(|it| region_of(*it) == region_of(replica));
+                position.map(|position| fallbacks.remove(position)).is_some()
+            };
+            let available =
+                group.members.iter().filter(|it| self.is_stable(**it) || take_fallback(**it));
+            let needed = if uses_fallbacks { group.w() } else { group.r().max(group.w()) };
+            available.count() >= needed.into()
+        })
+    }
+}

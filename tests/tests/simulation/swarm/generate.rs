@@ -1,0 +1,296 @@
+//! Derives a plan from a seed. Each seed enables only a few kinds of faults, changes and workloads,
+//! which reaches deeper states than a uniform mix (Groce et al., "Swarm Testing", 2012).
+//!
+//! Plans stay within the assumptions in `docs/reference/guarantees.md`.
+
+use super::plan::{
+    Action, Change, ClusterPlan, Event, Fault, FaultKind, Plan, Quorum, RUN_MS, Workload,
+    WorkloadKind,
+};
+use crate::simulation::{Simulation, make_keyspace, parse_regions};
+use proto::v1::{Compression, Conflicts, Consistency, Mode, Scope};
+use tests::rng::Rng;
+
+/// The environment variable that enables the trigger of a known defect.
+pub(super) const TRIGGER_VARIABLE: &str = "KVD_SWARM_TRIGGER";
+
+const DAY_MS: i64 = 86_400_000;
+
+/// The fault that the guarantees tolerate on only one node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Hazard {
+    None,
+    DataLoss,
+    WrongClock,
+}
+
+struct Generator {
+    rng: Rng,
+    hazard: Hazard,
+    /// The node that the hazard affects.
+    victim: usize,
+    /// The times around which most events start, so that they overlap.
+    incidents_ms: [u64; 3],
+    plan: Plan,
+}
+
+pub(super) fn generate_plan(seed: u64) -> Plan {
+    let mut rng = Rng::new(seed).fork();
+    let cluster = generate_cluster(&mut rng);
+    let mut generator = Generator {
+        hazard: rng.pick(&[Hazard::None, Hazard::None, Hazard::DataLoss, Hazard::WrongClock]),
+        victim: 1 + rng.below(cluster.members - 1),
+        incidents_ms: [(); 3].map(|()| 1000 + rng.below(45_000) as u64),
+        plan: Plan {
+            seed,
+            cluster,
+            workloads: Vec::new(),
+            events: Vec::new(),
+            has_busy_keys: false,
+        },
+        rng,
+    };
+    for _ in 0..2 + generator.rng.below(2) {
+        generator.add_workload();
+    }
+    generator.add_faults();
+    generator.add_changes();
+    match std::env::var(TRIGGER_VARIABLE).as_deref() {
+        Ok("racing-changes") => _ = generator.schedule(Change::RaceQuorums { workload: 0 }),
+        Ok("busy-keys") => generator.plan.has_busy_keys = true,
+        Ok(other) => panic!("{TRIGGER_VARIABLE} must be racing-changes or busy-keys, not {other}"),
+        Err(_) => {}
+    }
+    let mut plan = generator.plan;
+    plan.events.sort_by_key(|event| event.at_ms);
+    plan.events.iter_mut().enumerate().for_each(|(id, event)| event.id = id);
+    plan
+}
+
+fn generate_cluster(rng: &mut Rng) -> ClusterPlan {
+    let mut regions = match rng.below(20) {
+        0 => Simulation::SPARSE_REGIONS.to_vec(),
+        1 => vec![""; 10],
+        2 => ["eu", "us", "ap"].repeat(3),
+        3..=6 => ["eu", "us"].repeat(4)[..6 + rng.below(3)].to_vec(),
+        _ => vec![""; 3 + rng.below(5)],
+    };
+    let members = regions.len();
+    let is_sparse = members > 9;
+    regions.extend([rng.pick(&regions), rng.pick(&regions)]);
+    ClusterPlan {
+        round_trip_ms: if regions[0].is_empty() { 0 } else { rng.pick(&[20, 80]) },
+        regions,
+        members,
+        fallbacks_max: (is_sparse || rng.percent_chance(25)).then(|| rng.pick(&[1, 2])),
+        is_sparse,
+        gc_after_ms: rng.pick(&[12_000, 20_000, 600_000]),
+        disk_latency_ms: rng.pick(&[0, 1, 8]),
+    }
+}
+
+impl Generator {
+    fn add_workload(&mut self) {
+        use WorkloadKind::{
+            Churn, Counters, Expiry, Locks, OwnedValues, Registers, SharedValues, Truncation,
+        };
+        let rng = &mut self.rng;
+        let kind = match rng.below(32) {
+            0..8 => SharedValues,
+            8..13 => OwnedValues,
+            13..17 => Registers,
+            17..21 => Counters,
+            21..23 => Locks,
+            23..28 => Expiry,
+            28..31 => Truncation,
+            _ => Churn,
+        };
+        let mode = match kind {
+            Registers | Locks => Mode::Linearizable,
+            SharedValues | OwnedValues | Churn => rng.pick(&[Mode::Sloppy, Mode::Strict]),
+            _ => rng.pick(&[Mode::Sloppy, Mode::Strict, Mode::Linearizable]),
+        };
+        let index = self.plan.workloads.len();
+        let mut workload = Workload {
+            kind,
+            keyspace: make_keyspace(&format!("k{index}"), mode),
+            consistency: Consistency::Unspecified,
+            database: None,
+            pause_ms: rng.pick(&[100, 250, 500]),
+            timeout_ms: rng.pick(&[1500, 4000, 8000]),
+        };
+        self.choose_replicas(&mut workload);
+        self.choose_options(&mut workload);
+        let has_one_value = workload.is_linearizable() || workload.is_last_write_wins();
+        if has_one_value && !workload.is_regional() && workload.keyspace.group_by.is_empty() {
+            workload.database = Some(index as u32);
+        }
+        self.plan.workloads.push(workload);
+    }
+
+    fn choose_replicas(&mut self, workload: &mut Workload) {
+        let is_linearizable = workload.is_linearizable();
+        let (keyspace, rng) = (&mut workload.keyspace, &mut self.rng);
+        if !self.plan.cluster.regions[0].is_empty() {
+            let (regions, scope) = match rng.below(if is_linearizable { 2 } else { 5 }) {
+                0 => ("eu=3", Scope::Unspecified),
+                1 => ("eu=2,us=1", Scope::Global),
+                _ => ("eu=3,us=3", Scope::Regional),
+            };
+            keyspace.n = 0;
+            keyspace.regions = parse_regions(regions);
+            keyspace.set_scope(scope);
+            if scope == Scope::Regional {
+                workload.consistency = rng.pick(&[Consistency::Local, Consistency::Each]);
+            }
+        }
+        match (keyspace.mode(), rng.below(8)) {
+            (Mode::Strict, 0) => (keyspace.r, keyspace.w) = (1, 3),
+            (Mode::Strict, 1) if self.hazard == Hazard::None => (keyspace.r, keyspace.w) = (3, 1),
+            (Mode::Sloppy, 0 | 1) if self.hazard != Hazard::DataLoss => {
+                (keyspace.r, keyspace.w) = (1, 1)
+            }
+            _ => {}
+        }
+    }
+
+    fn choose_options(&mut self, workload: &mut Workload) {
+        let rng = &mut self.rng;
+        // Without overlapping write quorums, last write wins relies on the clocks.
+        let can_order = self.hazard != Hazard::WrongClock || workload.has_overlapping_quorums();
+        let needs_siblings = matches!(workload.kind, WorkloadKind::Counters | WorkloadKind::Churn);
+        if can_order && !needs_siblings && !workload.is_linearizable() && rng.percent_chance(40) {
+            workload.keyspace.set_conflicts(Conflicts::Newest);
+        }
+        if workload.kind == WorkloadKind::Expiry
+            && !workload.is_regional()
+            && rng.percent_chance(40)
+        {
+            workload.keyspace.ttl_max_ms = rng.pick(&[5000, 30_000]);
+        }
+        if rng.percent_chance(30) {
+            workload.keyspace.group_by = "/".into();
+        }
+        if rng.percent_chance(20) {
+            workload.keyspace.set_compression(Compression::Lz4);
+        }
+    }
+
+    fn add_faults(&mut self) {
+        let enabled = Vec::from_iter((0..1 + self.rng.below(4)).map(|_| self.rng.below(18)));
+        for _ in 0..2 + self.rng.below(9) {
+            let rng = &mut self.rng;
+            let kind = match rng.pick(&enabled) {
+                0 | 1 => FaultKind::Crash,
+                2 => FaultKind::Stop,
+                3 | 4 => FaultKind::Pause,
+                5..=7 => FaultKind::Isolate,
+                8 => FaultKind::CutOutbound,
+                9 => FaultKind::CutInbound,
+                10 => FaultKind::CutTo(rng.below(self.plan.cluster.members)),
+                11 => FaultKind::CutRequests,
+                12 => FaultKind::CutResponses,
+                13 => FaultKind::ResetConnections,
+                14 => FaultKind::SlowNetwork { delay_ms: rng.pick(&[30, 300, 1500]) },
+                15 => FaultKind::SlowDisk { latency_ms: rng.pick(&[50, 500, 2000]) },
+                16 => FaultKind::FullDisk,
+                _ => FaultKind::DiskError { after_syncs: rng.below(10) as u32 },
+            };
+            let nodes = self.choose_nodes();
+            self.add_fault(kind, nodes);
+        }
+        for _ in 0..1 + self.rng.below(2) {
+            let offset_ms = self.rng.pick(&[-DAY_MS, -20_000, -2000, 2000, 20_000, DAY_MS]);
+            let kind = match self.hazard {
+                Hazard::None => return,
+                Hazard::DataLoss => self.rng.pick(&[FaultKind::Wipe, FaultKind::RollBack]),
+                Hazard::WrongClock => FaultKind::ClockStep { offset_ms },
+            };
+            self.add_fault(kind, vec![self.victim]);
+        }
+    }
+
+    fn choose_nodes(&mut self) -> Vec<usize> {
+        let regions = &self.plan.cluster.regions;
+        let all = 0..regions.len();
+        let chosen = [(); 3].map(|()| self.rng.below(self.plan.cluster.members + 1));
+        match self.rng.below(10) {
+            0 => all.collect(),
+            1..=3 if !regions[0].is_empty() => {
+                all.filter(|it| regions[*it] == regions[chosen[0]]).collect()
+            }
+            3 => all.filter(|node| chosen.contains(node)).collect(),
+            4 | 5 => all.filter(|node| chosen[..2].contains(node)).collect(),
+            _ => vec![chosen[0]],
+        }
+    }
+
+    fn add_fault(&mut self, kind: FaultKind, nodes: Vec<usize>) {
+        let at_ms = self.choose_time();
+        // Some faults end before the failure detector notices them, and some outlast every timeout.
+        let typical_ms = match kind {
+            FaultKind::RollBack => self.rng.pick(&[3000, 15_000, 50_000]),
+            _ => self.rng.pick(&[200, 1000, 3000, 8000, 25_000]),
+        };
+        let duration_ms =
+            ((typical_ms / 2 + self.rng.below(typical_ms)) as u64).min(RUN_MS - at_ms);
+        let action = Action::Fault(Fault { kind, nodes, duration_ms });
+        self.plan.events.push(Event { id: 0, at_ms, action });
+    }
+
+    fn add_changes(&mut self) {
+        let members = self.plan.cluster.members;
+        for _ in 0..self.rng.pick(&[0, 0, 1, 1, 2, 3]) {
+            let node = 1 + self.rng.below(members - 1);
+            let change = match self.rng.below(7) {
+                0 | 1 => Change::Add(members),
+                2 | 3 => Change::Remove(node),
+                4 => Change::Reweight { node, weight: 2 },
+                _ => {
+                    self.add_quorum_change();
+                    continue;
+                }
+            };
+            let at_ms = self.schedule(change) + self.rng.pick(&[100, 1000, 4000]);
+            // A cancellation can remove a failed joiner as dead, which is a second loss of data.
+            if self.hazard != Hazard::DataLoss && self.rng.percent_chance(30) {
+                self.plan.events.push(Event {
+                    id: 0,
+                    at_ms,
+                    action: Action::Change(Change::Cancel),
+                });
+            }
+        }
+        if self.hazard == Hazard::DataLoss && self.rng.percent_chance(25) {
+            self.plan.cluster.regions[members + 1] = self.plan.cluster.regions[self.victim];
+            self.schedule(Change::ReplaceDead { node: self.victim, with: members + 1 });
+        }
+        for workload in 0..self.plan.workloads.len() {
+            if self.plan.workloads[workload].kind == WorkloadKind::Truncation {
+                (0..3).for_each(|_| _ = self.schedule(Change::Truncate { workload }));
+            }
+        }
+    }
+
+    fn add_quorum_change(&mut self) {
+        let workload = self.rng.below(self.plan.workloads.len());
+        let can_grow = self.plan.workloads[workload].keyspace.regions.is_empty();
+        let quorums = [[3, 2, 2], [3, 3, 2], [3, 2, 3], [4, 3, 3], [5, 3, 3]];
+        let [n, r, w] = self.rng.pick(if can_grow { &quorums } else { &quorums[..3] });
+        self.schedule(Change::SetQuorum { workload, quorum: Quorum { n, r, w } });
+    }
+
+    fn schedule(&mut self, change: Change) -> u64 {
+        let at_ms = self.choose_time();
+        self.plan.events.push(Event { id: 0, at_ms, action: Action::Change(change) });
+        at_ms
+    }
+
+    fn choose_time(&mut self) -> u64 {
+        if self.rng.percent_chance(25) {
+            return 1000 + self.rng.below(50_000) as u64;
+        }
+        let spread_ms = self.rng.pick(&[100, 2000, 8000]);
+        self.rng.pick(&self.incidents_ms) + self.rng.below(spread_ms) as u64
+    }
+}

@@ -1,0 +1,236 @@
+//! Injects a plan's faults, and restarts nodes like a service manager.
+
+use super::plan::{Fault, FaultKind};
+use super::report::{self, Milestone, now_ms};
+use super::world::World;
+use crate::simulation::disk::INJECTED_ERROR;
+use crate::simulation::machine::Storage;
+use crate::simulation::network::CLIENT;
+use crate::simulation::{Simulation, ip_of, name_of};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The maximum interval between two updates.
+const UPDATE_INTERVAL_MS: u64 = 100;
+
+pub(super) struct Injector<'a> {
+    world: &'a World,
+    /// The faults that have not started, with their start times.
+    pending: Vec<(u64, &'a Fault)>,
+    active: Vec<ActiveFault<'a>>,
+    /// The nodes that have been asked to shut down.
+    stopping: BTreeSet<usize>,
+    /// The nodes that exited because they were removed.
+    departed: BTreeSet<usize>,
+    down_since_ms: BTreeMap<usize, u64>,
+}
+
+struct ActiveFault<'a> {
+    fault: &'a Fault,
+    end_ms: u64,
+    snapshot: Option<Storage>,
+}
+
+impl<'a> Injector<'a> {
+    pub(super) fn new(world: &'a World) -> Self {
+        let (active, stopping, departed, down_since_ms) = Default::default();
+        Self {
+            world,
+            pending: world.plan.faults().collect(),
+            active,
+            stopping,
+            departed,
+            down_since_ms,
+        }
+    }
+
+    /// Runs the cluster for a short time, and then starts and ends the faults that are due.
+    /// `inspect` is called every second, and before a fault can make a store inaccessible.
+    pub(super) fn advance(&mut self, simulation: &mut Simulation, inspect: impl FnOnce()) {
+        let starts = self.pending.iter().map(|(at_ms, _)| *at_ms);
+        let due = starts.chain(self.active.iter().map(|it| it.end_ms));
+        let next_ms = due.fold(now_ms() + UPDATE_INTERVAL_MS, u64::min);
+        tests::time::sleep(Duration::from_millis(next_ms.saturating_sub(now_ms())));
+        let ended = Vec::from_iter(self.active.extract_if(.., |it| it.end_ms <= now_ms()));
+        let started = Vec::from_iter(self.pending.extract_if(.., |it| it.0 <= now_ms()));
+        let has_changed = !ended.is_empty() || !started.is_empty();
+        if has_changed || now_ms() % 1000 < UPDATE_INTERVAL_MS {
+            inspect();
+        }
+        ended.into_iter().for_each(|fault| self.end(simulation, fault));
+        started.into_iter().for_each(|(_, fault)| self.start(simulation, fault));
+        if has_changed {
+            simulation.network.heal();
+            self.active.iter().for_each(|it| disrupt_network(simulation, it.fault));
+        }
+        for index in 0..simulation.machines.len() {
+            let faults = self.active.iter().filter(|it| it.fault.nodes.contains(&index));
+            let faults = Vec::from_iter(faults.map(|it| it.fault.kind));
+            self.reap(simulation, index);
+            self.update_machine(simulation, index, &faults);
+            self.publish(simulation, index, &faults);
+        }
+    }
+
+    fn start(&mut self, simulation: &mut Simulation, fault: &'a Fault) {
+        report::log(format_args!("start {fault:?}"));
+        let mut snapshot = None;
+        for &index in &fault.nodes {
+            let machine = &simulation.machines[index];
+            match fault.kind {
+                FaultKind::Crash => self.crash(simulation, index),
+                FaultKind::Stop if let Some(daemon) = machine.running() => {
+                    daemon.terminate();
+                    self.stopping.insert(index);
+                }
+                FaultKind::DiskError { after_syncs } if machine.running().is_some() => {
+                    machine.storage.disk.fail_after_syncs(after_syncs);
+                }
+                FaultKind::Wipe => {
+                    self.crash(simulation, index);
+                    simulation.machines[index].storage.disk = Arc::default();
+                    self.world.state().nodes[index].has_lost_data = true;
+                }
+                FaultKind::RollBack => snapshot = Some(machine.storage.snapshot()),
+                FaultKind::ResetConnections => {
+                    let peers = (0..simulation.machines.len()).map(ip_of).chain([CLIENT]);
+                    peers.for_each(|peer| simulation.network.close(ip_of(index), peer));
+                }
+                _ => {}
+            }
+        }
+        self.active.push(ActiveFault { fault, end_ms: now_ms() + fault.duration_ms, snapshot });
+    }
+
+    fn end(
+        &mut self,
+        simulation: &mut Simulation,
+        ActiveFault { fault, snapshot, .. }: ActiveFault<'a>,
+    ) {
+        report::log(format_args!("end {fault:?}"));
+        for &index in &fault.nodes {
+            if matches!(fault.kind, FaultKind::DiskError { .. } | FaultKind::RollBack) {
+                self.crash(simulation, index);
+            }
+        }
+        if let Some(snapshot) = snapshot {
+            simulation.machines[fault.nodes[0]].storage = snapshot;
+            let mut state = self.world.state();
+            state.nodes[fault.nodes[0]].has_lost_data = true;
+            state.outages.push(now_ms() - fault.duration_ms..now_ms());
+        }
+    }
+
+    fn crash(&mut self, simulation: &mut Simulation, index: usize) {
+        simulation.crash(index);
+        self.stopping.remove(&index);
+        self.down_since_ms.entry(index).or_insert(now_ms());
+        self.world.state().nodes[index].disturbed_at_ms = Some(now_ms());
+    }
+
+    /// Handles a daemon that has exited by itself.
+    fn reap(&mut self, simulation: &mut Simulation, index: usize) {
+        let daemon = simulation.machines[index].daemon.as_ref();
+        let Some(status) = daemon.and_then(|it| it.exit_status()) else { return };
+        report::log(format_args!("{} exited", name_of(index)));
+        match status.as_ref().map_err(|error| format!("{error:#}")) {
+            Ok(()) if !self.stopping.contains(&index) => _ = self.departed.insert(index),
+            Ok(()) => {}
+            Err(error) => {
+                let cause = simulation.node(index).store.subscribe_to_stop().borrow().clone();
+                if !cause.is_some_and(|cause| cause.contains(INJECTED_ERROR)) {
+                    report::fail("node liveness", format!("{} exited: {error}", name_of(index)));
+                }
+            }
+        }
+        self.crash(simulation, index);
+    }
+
+    fn update_machine(&mut self, simulation: &mut Simulation, index: usize, faults: &[FaultKind]) {
+        let mut clock_offset_ms = 0;
+        let mut disk_latency_ms = self.world.plan.cluster.disk_latency_ms;
+        let mut may_start = !self.departed.contains(&index);
+        for fault in faults {
+            match *fault {
+                FaultKind::ClockStep { offset_ms } => clock_offset_ms = offset_ms,
+                FaultKind::SlowDisk { latency_ms } => disk_latency_ms = latency_ms,
+                FaultKind::Crash
+                | FaultKind::Stop
+                | FaultKind::Wipe
+                | FaultKind::DiskError { .. } => may_start = false,
+                _ => {}
+            }
+        }
+        let machine = &mut simulation.machines[index];
+        machine.set_clock_offset(clock_offset_ms);
+        machine.storage.disk.set_full(faults.contains(&FaultKind::FullDisk));
+        if self.world.state().nodes[index].is_condemned {
+            self.crash(simulation, index);
+        } else if may_start && let Some(since_ms) = self.down_since_ms.remove(&index) {
+            self.world.state().outages.push(since_ms..now_ms());
+            self.world.state().nodes[index].has_restarted = true;
+            simulation.restart(index);
+        }
+        let Some(daemon) = simulation.machines[index].running() else { return };
+        daemon.process.set_disk_latency(Duration::from_millis(disk_latency_ms));
+        if faults.contains(&FaultKind::Pause) {
+            daemon.process.pause();
+        } else {
+            daemon.process.resume();
+        }
+    }
+
+    fn publish(&self, simulation: &Simulation, index: usize, faults: &[FaultKind]) {
+        let mut state = self.world.state();
+        let node = simulation.machines[index].running().map(|it| Arc::clone(&it.node));
+        let is_harmless =
+            |it: &FaultKind| matches!(it, FaultKind::RollBack | FaultKind::ClockStep { .. });
+        let mut is_stable = faults.iter().all(is_harmless) && !self.stopping.contains(&index);
+        if let Some(node) = &node
+            && let Ok(cluster) = node.cluster()
+        {
+            if !cluster.history.is_settled() {
+                state.rebalanced_at_ms = Some(now_ms());
+                if !is_stable {
+                    Milestone::FaultDuringChange.reach();
+                }
+            }
+            if !node.read_eligibility.is_eligible() {
+                Milestone::DataLossDetected.reach();
+                is_stable = false;
+            }
+            if !node.store.hint_totals().is_empty() {
+                Milestone::Hint.reach();
+            }
+        } else {
+            is_stable = false;
+        }
+        if !is_stable {
+            state.nodes[index].disturbed_at_ms = Some(now_ms());
+        }
+        state.nodes[index].running = node;
+    }
+}
+
+fn disrupt_network(simulation: &Simulation, Fault { kind, nodes, .. }: &Fault) {
+    let others = Vec::from_iter((0..simulation.machines.len()).filter(|it| !nodes.contains(it)));
+    let (network, addresses) = (&simulation.network, nodes.iter().copied().map(ip_of));
+    match *kind {
+        FaultKind::Isolate if others.is_empty() => simulation.cut_one_way(nodes, nodes),
+        FaultKind::Isolate => simulation.isolate(nodes),
+        FaultKind::CutOutbound => simulation.cut_one_way(nodes, &others),
+        FaultKind::CutInbound => simulation.cut_one_way(&others, nodes),
+        FaultKind::CutTo(peer) => simulation.cut_one_way(nodes, &[peer]),
+        FaultKind::CutRequests => network.cut(addresses.map(|node| (CLIENT, node))),
+        FaultKind::CutResponses => network.cut(addresses.map(|node| (node, CLIENT))),
+        FaultKind::SlowNetwork { delay_ms } => {
+            for node in addresses {
+                for peer in (0..simulation.machines.len()).map(ip_of).chain([CLIENT]) {
+                    network.delay(peer, node, Duration::from_millis(delay_ms));
+                }
+            }
+        }
+        _ => {}
+    }
+}

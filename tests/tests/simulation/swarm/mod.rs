@@ -1,0 +1,51 @@
+//! The swarm test. Each seed selects a cluster, a few workloads, and a schedule of overlapping faults
+//! and cluster changes. See "Swarm test" in `docs/internals/testing.md`.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`plan`], [`generate`] | What a seed runs |
+//! | [`run`] | The phases of one run |
+//! | [`injector`], [`operator`] | Faults and cluster changes |
+//! | [`world`] | The true state of the cluster, for the checkers |
+//! | [`workloads`] | Clients, and the checkers of their results |
+//! | [`availability`], [`replicas`] | The checkers that apply to every keyspace |
+//! | [`report`] | The output of a run |
+//! | [`campaign`] | Many seeds, each in its own process, and the reduction of failures |
+
+mod availability;
+mod campaign;
+mod generate;
+mod injector;
+mod operator;
+mod plan;
+mod replicas;
+mod report;
+mod run;
+mod workloads;
+mod world;
+
+use std::ops::Range;
+
+/// The seeds that run unless `KVD_SEEDS` selects others.
+const CI_SEEDS: Range<u64> = 0..24;
+
+#[test(long)]
+fn guarantees_hold_under_overlapping_faults() {
+    campaign::check_seeds(campaign::select_seeds(CI_SEEDS));
+}
+
+#[test(long)]
+fn seeds_replay_exactly() {
+    campaign::check_replay(campaign::select_seeds(0..3));
+}
+
+#[test]
+#[ignore = "runs the seed in KVD_SEED"]
+fn one_seed() {
+    let mut plan = generate::generate_plan(tests::rng::choose_test_seed());
+    if let Ok(list) = std::env::var(campaign::EVENTS_VARIABLE) {
+        let kept = Vec::from_iter(list.split_terminator(',').map(|id| id.parse().unwrap()));
+        plan.events.retain(|event| kept.contains(&event.id));
+    }
+    run::run(plan);
+}

@@ -1,0 +1,210 @@
+//! The description of one run. Nodes are identified by index, and times are in milliseconds.
+
+use proto::v1::{Conflicts, Consistency, Keyspace, Mode, Scope};
+use std::fmt;
+
+/// The duration of the workloads. Every fault has ended by then.
+pub(super) const RUN_MS: u64 = 60_000;
+
+/// The node through which cluster changes are made. It is never removed and never loses data.
+pub(super) const ADMIN_NODE: usize = 0;
+
+pub(super) struct Plan {
+    pub seed: u64,
+    pub cluster: ClusterPlan,
+    pub workloads: Vec<Workload>,
+    pub events: Vec<Event>,
+    /// Whether the availability checker writes the same key repeatedly.
+    pub has_busy_keys: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct ClusterPlan {
+    /// The region of each machine. The machines after the first `members` start blank.
+    pub regions: Vec<&'static str>,
+    pub members: usize,
+    pub round_trip_ms: u64,
+    pub fallbacks_max: Option<u32>,
+    pub is_sparse: bool,
+    pub gc_after_ms: u64,
+    pub disk_latency_ms: u64,
+}
+
+/// A group of clients with a keyspace of their own.
+#[derive(Clone)]
+pub(super) struct Workload {
+    pub kind: WorkloadKind,
+    pub keyspace: Keyspace,
+    pub consistency: Consistency,
+    /// The Redis database that the keyspace is mapped to.
+    pub database: Option<u32>,
+    /// The average pause between two requests of a client.
+    pub pause_ms: u64,
+    pub timeout_ms: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum WorkloadKind {
+    SharedValues,
+    OwnedValues,
+    Registers,
+    Counters,
+    Locks,
+    Expiry,
+    Churn,
+    Truncation,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Event {
+    /// The event's position in the complete schedule.
+    pub id: usize,
+    pub at_ms: u64,
+    pub action: Action,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Action {
+    Fault(Fault),
+    Change(Change),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Fault {
+    pub kind: FaultKind,
+    pub nodes: Vec<usize>,
+    pub duration_ms: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum FaultKind {
+    Crash,
+    /// A graceful shutdown.
+    Stop,
+    Pause,
+    /// Cuts the links to all other nodes. Clients still reach the nodes.
+    Isolate,
+    CutOutbound,
+    CutInbound,
+    /// Cuts one direction of one link.
+    CutTo(usize),
+    CutRequests,
+    CutResponses,
+    ResetConnections,
+    SlowNetwork {
+        delay_ms: u64,
+    },
+    SlowDisk {
+        latency_ms: u64,
+    },
+    FullDisk,
+    /// Fails a sync, which stops the node and tears its last writes.
+    DiskError {
+        after_syncs: u32,
+    },
+    ClockStep {
+        offset_ms: i64,
+    },
+    Wipe,
+    /// Takes a snapshot of the disk, and restores it when the fault ends.
+    RollBack,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Change {
+    Add(usize),
+    Remove(usize),
+    /// Crashes a node and replaces it as dead.
+    ReplaceDead {
+        node: usize,
+        with: usize,
+    },
+    Reweight {
+        node: usize,
+        weight: u32,
+    },
+    /// Cancels the latest of the changes above.
+    Cancel,
+    SetQuorum {
+        workload: usize,
+        quorum: Quorum,
+    },
+    /// Raises R and W through two different nodes concurrently.
+    RaceQuorums {
+        workload: usize,
+    },
+    Truncate {
+        workload: usize,
+    },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Quorum {
+    pub n: u32,
+    pub r: u32,
+    pub w: u32,
+}
+
+impl Plan {
+    pub(super) fn faults(&self) -> impl Iterator<Item = (u64, &Fault)> {
+        self.events.iter().filter_map(|event| match &event.action {
+            Action::Fault(fault) => Some((event.at_ms, fault)),
+            Action::Change(_) => None,
+        })
+    }
+
+    pub(super) fn changes(&self) -> impl Iterator<Item = (u64, Change)> {
+        self.events.iter().filter_map(|event| match event.action {
+            Action::Change(change) => Some((event.at_ms, change)),
+            Action::Fault(_) => None,
+        })
+    }
+}
+
+impl Workload {
+    pub(super) fn is_linearizable(&self) -> bool {
+        self.keyspace.mode() == Mode::Linearizable
+    }
+
+    pub(super) fn is_last_write_wins(&self) -> bool {
+        self.keyspace.conflicts() == Conflicts::Newest
+    }
+
+    pub(super) fn is_regional(&self) -> bool {
+        self.keyspace.scope() == Scope::Regional
+    }
+
+    /// Returns whether every read must reflect all acknowledged writes.
+    pub(super) fn has_overlapping_quorums(&self) -> bool {
+        self.keyspace.mode() != Mode::Sloppy
+            && (!self.is_regional() || self.consistency == Consistency::Each)
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(out, "{:?}", self.cluster)?;
+        for Workload { kind, keyspace, consistency, .. } in &self.workloads {
+            let Keyspace { name, r, w, ttl_max_ms, .. } = keyspace;
+            write!(out, "{name}: {kind:?}, {:?}, {:?}", keyspace.mode(), keyspace.conflicts())?;
+            write!(out, ", R={r}, W={w}, maximum TTL {ttl_max_ms}")?;
+            for count in &keyspace.regions {
+                write!(out, ", {}={}", count.region, count.n)?;
+            }
+            writeln!(out, ", scope {:?}, consistency {consistency:?}", keyspace.scope())?;
+        }
+        for Event { id, at_ms, action } in &self.events {
+            match action {
+                Action::Change(change) => writeln!(out, "#{id} at {at_ms}: {change:?}")?,
+                Action::Fault(Fault { kind, nodes, duration_ms }) => {
+                    writeln!(
+                        out,
+                        "#{id} at {at_ms}: {kind:?} {nodes:?} until {}",
+                        at_ms + duration_ms
+                    )?;
+                }
+            }
+        }
+        Ok(())
+    }
+}

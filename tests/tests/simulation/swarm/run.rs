@@ -1,0 +1,112 @@
+//! Runs one plan: starts the cluster, injects the faults under load, lets the cluster heal, and waits
+//! for the checkers.
+
+use super::injector::Injector;
+use super::plan::{Plan, RUN_MS};
+use super::replicas::{Canaries, check_healed};
+use super::report::{self, now_ms};
+use super::world::{NodeState, State, World};
+use super::{availability, operator, workloads};
+use crate::simulation::{Simulation, trace};
+use futures_util::FutureExt;
+use proto::v1::{Change, ClusterSettings, RedisDatabase, change};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tests::eventually;
+use tests::rng::Rng;
+
+/// The time that the cluster has to heal after the last fault.
+const HEAL_MS: u64 = 180_000;
+
+/// The time after the last fault until all delayed packets have been retransmitted.
+const RETRANSMIT_MS: u64 = 4000;
+
+const HEAL_CHECK_INTERVAL_MS: u64 = 2000;
+
+pub(super) fn run(plan: Plan) {
+    eprint!("{plan}");
+    report::install();
+    let mut simulation = start_cluster(&plan);
+    let mut canaries = Canaries::write(&simulation, &plan.workloads);
+    report::start_clock();
+    let nodes = simulation.running_nodes();
+    let world = Arc::new(World {
+        plan,
+        uids: nodes.iter().map(|node| node.uid).collect(),
+        start_unix_ms: tests::time::now_ms(),
+        is_healed: Default::default(),
+        state: Mutex::new(State {
+            nodes: vec![NodeState::default(); nodes.len()],
+            ..State::default()
+        }),
+    });
+    drop(nodes);
+
+    let mut rng = Rng::new(world.plan.seed);
+    let mut clients = vec![
+        operator::run(Arc::clone(&world)).boxed(),
+        availability::run(Arc::clone(&world), rng.fork()).boxed(),
+    ];
+    for workload in &world.plan.workloads {
+        clients.push(workloads::run(Arc::clone(&world), workload.clone(), rng.fork()).boxed());
+    }
+    world.state().active_clients = clients.len();
+    let clients = Vec::from_iter(clients.into_iter().map(tokio::spawn));
+
+    let mut injector = Injector::new(&world);
+    let mut next_check_ms = RUN_MS + RETRANSMIT_MS;
+    let mut problem = String::from("a client is still waiting for a response");
+    while !clients.iter().all(|client| client.is_finished()) {
+        injector.advance(&mut simulation, || canaries.check(&world));
+        if now_ms() >= next_check_ms
+            && world.state().active_clients == 0
+            && !*world.is_healed.borrow()
+        {
+            next_check_ms = now_ms() + HEAL_CHECK_INTERVAL_MS;
+            let status = check_healed(&world);
+            world.is_healed.send_replace(status.is_ok());
+            problem = status.err().unwrap_or_else(|| "the final checks are running".into());
+            report::log(format_args!("{problem}"));
+        }
+        if now_ms() > RUN_MS + HEAL_MS {
+            let operations = simulation.block_on(operator::list_operations(String::new()));
+            let stuck = Vec::from_iter(operations.into_iter().flatten().flat_map(|it| it.stuck));
+            report::fail("convergence", format!("{problem}; stuck transfers: {stuck:?}"));
+        }
+    }
+    eprintln!("passed after {} ms", now_ms());
+    trace::flush();
+}
+
+fn start_cluster(plan: &Plan) -> Simulation {
+    let cluster = &plan.cluster;
+    let gc_after = format!("{}s", cluster.gc_after_ms / 1000);
+    let flags = ["--gc-after", &gc_after, "--repair-every", "30s"];
+    let (members, spares) = cluster.regions.split_at(cluster.members);
+    let round_trip = Duration::from_millis(cluster.round_trip_ms);
+    let mut simulation = Simulation::start_in_regions(members, round_trip, plan.seed, &flags);
+    simulation.create_keyspaces(plan.workloads.iter().map(|it| it.keyspace.clone()));
+    let mappings = plan.workloads.iter().filter_map(|workload| {
+        let (number, keyspace) = (workload.database?, workload.keyspace.name.clone());
+        let scripts = workload.is_linearizable();
+        Some(change::Change::MapRedisDatabase(RedisDatabase {
+            number,
+            keyspace,
+            scripts,
+            ..Default::default()
+        }))
+    });
+    let settings = cluster.fallbacks_max.map(|limit| ClusterSettings {
+        fallbacks_max: Some(limit),
+        full_mesh_max: cluster.is_sparse.then_some(9),
+    });
+    for change in mappings.chain(settings.map(change::Change::SetCluster)) {
+        let changes = vec![Change { change: Some(change) }];
+        eventually("the protocol level to be activated", || {
+            simulation.apply(changes.clone(), &[]).ok()
+        });
+        simulation.wait_until_settled();
+    }
+    spares.iter().for_each(|region| _ = simulation.start_blank_node_in(region));
+    simulation
+}

@@ -1,0 +1,188 @@
+//! Puts, increments and touches with TTLs. A value must report the TTL that was requested, and must
+//! expire neither early nor late.
+
+use super::session::{Clients, Failure, Session, value_names};
+use crate::simulation::swarm::plan::FaultKind;
+use crate::simulation::swarm::report::{self, Milestone, now_ms};
+use futures_util::future::join_all;
+use kvd_client::Entry;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+const KEYS_PER_SESSION: usize = 3;
+
+/// The error of a node's time if all clocks are correct.
+const CLOCK_ERROR_MS: u64 = 500;
+
+/// The largest clock step that a node follows.
+const CLOCK_TOLERANCE_MS: u64 = 3000;
+
+/// The time that five replicas have to agree on the expiry of a linearizable value.
+const AGREEMENT_MS: u64 = 7000;
+
+/// The elapsed time that a linearizable TTL can lose in a crash or a move.
+const LOST_PER_EVENT_MS: u64 = 2000;
+
+/// An acknowledged write.
+#[derive(Clone, Debug)]
+struct Lease {
+    value: String,
+    ttl_ms: u64,
+    sent_ms: u64,
+    acknowledged_ms: u64,
+}
+
+#[derive(Default)]
+struct Slot {
+    /// The slot moves to a new key if a write could still take effect later.
+    generation: u32,
+    lease: Option<Lease>,
+}
+
+pub(super) async fn run(mut clients: Clients<'_>) {
+    let keys = join_all(clients.connect(3).await.into_iter().map(run_session)).await.concat();
+    let auditor = clients.wait_until_healed().await;
+    join_all(keys.iter().map(|key| auditor.audit(key))).await;
+}
+
+async fn run_session(mut session: Session<'_>) -> Vec<String> {
+    let mut slots: [Slot; KEYS_PER_SESSION] = Default::default();
+    let id = session.id;
+    let key_of = |index: usize, slot: &Slot| format!("e{id}.{index}.{}/", slot.generation);
+    while session.proceed().await {
+        let index = session.rng.below(KEYS_PER_SESSION);
+        let slot = &mut slots[index];
+        let (key, sent_ms) = (key_of(index, slot), now_ms());
+        let Ok(entry) = session.get(&key).await else { continue };
+        if let Some(lease) = &slot.lease {
+            check(&session, lease, &entry, sent_ms);
+        }
+        // The first key is left alone until it expires.
+        if !entry.exists() || (index > 0 && session.rng.percent_chance(25)) {
+            match write(&mut session, &key, &entry, slot.lease.as_ref()).await {
+                Ok(lease) => slot.lease = Some(lease),
+                Err(Failure::Unknown) => {
+                    *slot = Slot { generation: slot.generation + 1, lease: None }
+                }
+                Err(_) => {}
+            }
+        }
+    }
+    slots.iter().enumerate().map(|(index, slot)| key_of(index, slot)).collect()
+}
+
+async fn write(
+    session: &mut Session<'_>,
+    key: &str,
+    current: &Entry,
+    previous: Option<&Lease>,
+) -> Result<Lease, Failure> {
+    let (workload, sent_ms) = (session.workload, now_ms());
+    let mut ttl_ms = session.rng.pick(&[1000, 4000, 30_000]);
+    if workload.keyspace.ttl_max_ms > 0 {
+        ttl_ms = ttl_ms.min(workload.keyspace.ttl_max_ms);
+    }
+    let ttl = Duration::from_millis(ttl_ms);
+    let keyspace = session.keyspace.with_ttl(ttl);
+    let mut lease = Lease { value: sent_ms.to_string(), ttl_ms, sent_ms, acknowledged_ms: 0 };
+    // The effect of a touch or an increment is predictable only if it sees the current value.
+    let varies = workload.has_overlapping_quorums() && session.rng.percent_chance(50);
+    let has_expired_everywhere = |it: &Lease| {
+        clock_error_ms(session, it)
+            .is_some_and(|error_ms| it.acknowledged_ms + it.ttl_ms + error_ms < sent_ms)
+    };
+    let (verb, result) = match previous {
+        Some(previous)
+            if varies
+                && !workload.is_linearizable()
+                && value_names(current) == [&previous.value[..]] =>
+        {
+            lease = Lease { ttl_ms, sent_ms, ..previous.clone() };
+            ("touch", keyspace.touch(key, ttl).await.map(drop))
+        }
+        _ if varies
+            && !workload.is_last_write_wins()
+            && !current.exists()
+            && previous.is_none_or(has_expired_everywhere) =>
+        {
+            ("increment", keyspace.incr(key, sent_ms as i64).await.map(drop))
+        }
+        _ => ("put", keyspace.put(key, lease.value.clone()).await.map(drop)),
+    };
+    session.classify(format_args!("{verb} {key} {} for {ttl:?}", lease.value), result)?;
+    Ok(Lease { acknowledged_ms: now_ms(), ..lease })
+}
+
+/// Checks the result of a read that was sent at `sent_ms` and has just returned.
+fn check(session: &Session<'_>, lease: &Lease, entry: &Entry, sent_ms: u64) {
+    let workload = session.workload;
+    let fail = |guarantee: &str, problem: &str| {
+        report::fail(
+            guarantee,
+            format!("{} {:?} {problem}: {lease:?}", workload.keyspace.name, entry.key),
+        )
+    };
+    let (earliest_ms, latest_ms) =
+        (lease.sent_ms + lease.ttl_ms, lease.acknowledged_ms + lease.ttl_ms);
+    let error_ms = clock_error_ms(session, lease);
+    let (early_ms, late_ms) = if workload.is_linearizable() {
+        (Some(0), Some(lateness_max_ms(session, lease)))
+    } else {
+        (error_ms.filter(|_| workload.has_overlapping_quorums()), error_ms)
+    };
+    let Some(value) = entry.siblings.iter().find(|it| it.value == lease.value) else {
+        if early_ms.is_some_and(|early_ms| now_ms() + early_ms < earliest_ms) {
+            fail("minimum lifetime", &format!("is {:?}", value_names(entry)));
+        }
+        return Milestone::Expiry.reach();
+    };
+    if late_ms.is_some_and(|late_ms| sent_ms > latest_ms + late_ms) {
+        fail("maximum lifetime", "has not expired");
+    }
+    let reported_ms = value.expires_at_ms.saturating_sub(session.world.start_unix_ms);
+    if error_ms.is_some_and(|it| reported_ms + it < earliest_ms || reported_ms > latest_ms + it) {
+        fail("reported expiry", &format!("expires at {reported_ms} ms"));
+    }
+}
+
+/// Returns how much the times of the nodes that wrote and read a value can differ. There is no bound
+/// while a node that started with a wrong clock may not have reached a peer.
+fn clock_error_ms(session: &Session<'_>, lease: &Lease) -> Option<u64> {
+    let mut error_ms = CLOCK_ERROR_MS;
+    for (at_ms, fault) in session.world.plan.faults() {
+        let FaultKind::ClockStep { offset_ms } = fault.kind else { continue };
+        if at_ms > now_ms() || at_ms + fault.duration_ms + CLOCK_TOLERANCE_MS < lease.sent_ms {
+            continue;
+        }
+        if offset_ms.unsigned_abs() <= CLOCK_TOLERANCE_MS {
+            error_ms += offset_ms.unsigned_abs();
+        } else if session.world.state().nodes[fault.nodes[0]].has_restarted {
+            return None;
+        }
+    }
+    Some(error_ms)
+}
+
+/// Returns how long after its TTL a linearizable value may still be read.
+fn lateness_max_ms(session: &Session<'_>, lease: &Lease) -> u64 {
+    let (plan, state) = (&session.world.plan, session.world.state());
+    let outages = state.outages.iter().filter(|it| it.end >= lease.sent_ms);
+    // A value's age travels from node to node, so simultaneous outages count once.
+    let distinct = BTreeSet::from_iter(outages.map(|it| (it.start, it.end)));
+    let downtime_ms: u64 =
+        distinct.iter().map(|(start, end)| end - start + LOST_PER_EVENT_MS).sum();
+    // Any other fault can delay a copy of the value in transit.
+    let faults = plan.faults().filter(|(at_ms, fault)| {
+        !matches!(fault.kind, FaultKind::Crash | FaultKind::Stop | FaultKind::ClockStep { .. })
+            && *at_ms <= now_ms()
+            && at_ms + fault.duration_ms >= lease.sent_ms
+    });
+    let transit_ms: u64 = faults.map(|(_, fault)| fault.duration_ms).sum();
+    let moves =
+        if state.rebalanced_at_ms >= Some(lease.sent_ms) { plan.changes().count() } else { 0 };
+    AGREEMENT_MS
+        + 10 * plan.cluster.round_trip_ms
+        + downtime_ms
+        + transit_ms
+        + moves as u64 * LOST_PER_EVENT_MS
+}

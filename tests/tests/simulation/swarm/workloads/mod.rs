@@ -1,0 +1,31 @@
+//! The workloads. Each one sends requests until the faults end, waits for the cluster to heal, and
+//! then checks its results.
+
+mod churn;
+mod counters;
+mod expiry;
+mod locks;
+mod redis;
+mod registers;
+mod session;
+mod truncation;
+mod values;
+
+use super::plan::{Workload, WorkloadKind};
+use super::world::World;
+use session::Clients;
+use std::sync::Arc;
+use tests::rng::Rng;
+
+pub(super) async fn run(world: Arc<World>, workload: Workload, rng: Rng) {
+    let clients = Clients { world: &world, workload: &workload, rng };
+    match workload.kind {
+        WorkloadKind::SharedValues | WorkloadKind::OwnedValues => values::run(clients).await,
+        WorkloadKind::Registers => registers::run(clients).await,
+        WorkloadKind::Counters => counters::run(clients).await,
+        WorkloadKind::Locks => locks::run(clients).await,
+        WorkloadKind::Expiry => expiry::run(clients).await,
+        WorkloadKind::Churn => churn::run(clients).await,
+        WorkloadKind::Truncation => truncation::run(clients).await,
+    }
+}

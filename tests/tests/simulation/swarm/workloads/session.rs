@@ -1,0 +1,166 @@
+//! Clients that use the Rust library, with its routing, failover and retries.
+
+use crate::simulation::address_of;
+use crate::simulation::swarm::plan::{ADMIN_NODE, Workload};
+use crate::simulation::swarm::report::{self, Milestone, now_ms};
+use crate::simulation::swarm::world::{World, is_running, sleep_ms};
+use kvd_client::{Client, Consistency, Entry, Error, ErrorCode, Keyspace, Outcome};
+use std::fmt::{Debug, Display};
+use std::time::Duration;
+use tests::process::to_string_lossy;
+use tests::rng::Rng;
+
+/// Creates the sessions of one workload.
+pub(super) struct Clients<'a> {
+    pub world: &'a World,
+    pub workload: &'a Workload,
+    pub rng: Rng,
+}
+
+/// A client that sends one request at a time.
+pub(super) struct Session<'a> {
+    pub id: u32,
+    pub world: &'a World,
+    pub workload: &'a Workload,
+    pub keyspace: Keyspace,
+    pub rng: Rng,
+}
+
+/// The reported outcome of a request that did not succeed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Failure {
+    NotApplied,
+    Unknown,
+    /// The request had no effect because of the key's state.
+    ConditionFailed,
+}
+
+impl<'a> Clients<'a> {
+    /// Connects `count` sessions. Some route requests to replicas, and the others rely on forwarding.
+    pub(super) async fn connect(&mut self, count: u32) -> Vec<Session<'a>> {
+        let mut sessions = Vec::new();
+        for id in 0..count {
+            let members = self.world.plan.cluster.members;
+            let first = self.rng.below(members);
+            let mut client = Client::builder(
+                (0..members).map(|it| address_of((first + it) % members).to_string()),
+            );
+            if self.rng.percent_chance(40) {
+                client = client.without_discovery();
+            }
+            sessions.push(self.create_session(id, &client.connect().await.unwrap()));
+        }
+        sessions
+    }
+
+    /// Connects a session that uses only the node through which cluster changes are made.
+    pub(super) async fn connect_to_admin_node(&mut self, id: u32) -> Session<'a> {
+        let client = Client::builder([address_of(ADMIN_NODE).to_string()]).without_discovery();
+        self.create_session(id, &client.connect().await.unwrap())
+    }
+
+    /// Waits until the cluster has healed, and returns a client for the final checks.
+    pub(super) async fn wait_until_healed(&self) -> Auditor {
+        self.world.wait_until_healed().await;
+        let client = Client::connect([address_of(ADMIN_NODE).to_string()]).await.unwrap();
+        let keyspace = client.keyspace(&self.workload.keyspace.name);
+        Auditor(if self.workload.is_regional() {
+            keyspace.with_consistency(Consistency::Each)
+        } else {
+            keyspace
+        })
+    }
+
+    fn create_session(&mut self, id: u32, client: &Client) -> Session<'a> {
+        let Self { world, workload, .. } = *self;
+        let keyspace =
+            client.keyspace(&workload.keyspace.name).with_consistency(workload.consistency);
+        let keyspace = keyspace.with_timeout(Duration::from_millis(workload.timeout_ms));
+        Session { id, world, workload, keyspace, rng: self.rng.fork() }
+    }
+}
+
+impl Session<'_> {
+    /// Pauses, and returns whether the session should send another request.
+    pub(super) async fn proceed(&mut self) -> bool {
+        // A request often follows its predecessor immediately, while late attempts are in flight.
+        let pause_ms = self.rng.pick(&[1, 4 * self.workload.pause_ms as usize]);
+        sleep_ms(2 + self.rng.below(pause_ms) as u64).await;
+        is_running()
+    }
+
+    /// Returns one of a few key numbers. The choice moves on over time, so that later writes do not
+    /// hide the damage to a key.
+    pub(super) fn choose_key(&mut self) -> u64 {
+        now_ms() / (8 * self.workload.pause_ms) + self.rng.below(3) as u64
+    }
+
+    pub(super) fn log(&self, request: impl Display, result: impl Debug) {
+        report::log(format_args!(
+            "{} client {}: {request}: {result:?}",
+            self.workload.keyspace.name, self.id
+        ));
+    }
+
+    /// Logs a result, and checks that a fault can explain its error.
+    pub(super) fn classify<T>(
+        &self,
+        request: impl Display,
+        result: Result<T, Error>,
+    ) -> Result<T, Failure> {
+        self.log(&request, result.as_ref().map(drop).map_err(|it| (it.outcome(), it.to_string())));
+        result.map_err(|error| match (error.outcome(), error.code()) {
+            (Outcome::Unknown, _) => {
+                Milestone::UnknownOutcome.reach();
+                Failure::Unknown
+            }
+            (_, Some(ErrorCode::ConditionFailed | ErrorCode::KeyUnknown)) => {
+                Failure::ConditionFailed
+            }
+            _ if error.is_transient() => Failure::NotApplied,
+            _ => {
+                let keyspace = &self.workload.keyspace.name;
+                report::fail(
+                    "request validity",
+                    format!("{keyspace} {request}: {:?}: {error}", error.code()),
+                )
+            }
+        })
+    }
+
+    pub(super) async fn get(&self, key: &str) -> Result<Entry, Failure> {
+        let result = self.keyspace.get(key).await;
+        let values = result.as_ref().map(value_names).unwrap_or_default();
+        self.classify(format_args!("get {key} {values:?}"), result)
+    }
+}
+
+/// The client of a healed cluster, whose requests must succeed.
+pub(super) struct Auditor(pub Keyspace);
+
+impl Auditor {
+    pub(super) async fn get(&self, key: &str) -> Entry {
+        self.0
+            .get(key)
+            .await
+            .unwrap_or_else(|error| report::fail("final read", format!("{key}: {error}")))
+    }
+
+    /// Returns the final state of a key, and checks that the key is still writable.
+    pub(super) async fn audit(&self, key: &str) -> Entry {
+        let entry = self.get(key).await;
+        if let Err(error) = self.0.with_w(3).put(key, "final").await {
+            report::fail("final write", format!("{key}: {error}"));
+        }
+        let values = value_names(&self.get(key).await);
+        if values != ["final"] {
+            report::fail("final write", format!("{key} is {values:?} after it was replaced"));
+        }
+        entry
+    }
+}
+
+/// Returns the values of an entry without their padding.
+pub(super) fn value_names(entry: &Entry) -> Vec<String> {
+    entry.siblings.iter().map(|it| to_string_lossy(it.value.trim_ascii_end())).collect()
+}

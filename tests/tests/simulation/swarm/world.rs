@@ -1,0 +1,84 @@
+//! The true state of the cluster. Checkers use it to decide which guarantees apply to a request.
+
+use super::plan::{Plan, RUN_MS};
+use super::report::now_ms;
+use kvd::simulation::Node;
+use kvd_core::id::Uid;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+use tokio::sync::watch;
+
+pub(super) struct World {
+    pub plan: Plan,
+    pub uids: Vec<Uid>,
+    /// The correct wall-clock time at the start of the schedule.
+    pub start_unix_ms: u64,
+    /// Set once the faults have ended and the replicas have converged.
+    pub is_healed: watch::Sender<bool>,
+    pub state: Mutex<State>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    pub nodes: Vec<NodeState>,
+    /// The periods in which nodes were down or whose writes they lost.
+    pub outages: Vec<Range<u64>>,
+    /// The last time at which a layout transition was in progress.
+    pub rebalanced_at_ms: Option<u64>,
+    /// The truncations of each keyspace that may have been applied.
+    pub truncations: BTreeMap<String, Vec<Truncation>>,
+    /// The number of clients that are still sending requests.
+    pub active_clients: usize,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct NodeState {
+    pub running: Option<Arc<Node>>,
+    /// The last time at which the node was affected by a fault, or was recovering from data loss.
+    pub disturbed_at_ms: Option<u64>,
+    pub has_restarted: bool,
+    /// Whether the node's disk has been wiped or rolled back.
+    pub has_lost_data: bool,
+    /// Whether the node must stay down, because it may have been removed as dead.
+    pub is_condemned: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Truncation {
+    pub requested_at_ms: u64,
+    /// When the node that received the request reported that it had applied it.
+    pub applied_at_ms: Option<u64>,
+    pub completed_at_ms: Option<u64>,
+}
+
+impl NodeState {
+    pub(super) fn is_stable_since(&self, since_ms: u64) -> bool {
+        self.disturbed_at_ms.is_none_or(|at_ms| at_ms < since_ms)
+    }
+}
+
+impl World {
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap()
+    }
+
+    pub(super) fn index_of(&self, uid: Uid) -> usize {
+        self.uids.iter().position(|it| *it == uid).unwrap()
+    }
+
+    /// Reports that a client has sent its last request, and waits until the cluster has healed.
+    pub(super) async fn wait_until_healed(&self) {
+        self.state().active_clients -= 1;
+        self.is_healed.subscribe().wait_for(|is_healed| *is_healed).await.unwrap();
+    }
+}
+
+pub(super) fn is_running() -> bool {
+    now_ms() < RUN_MS
+}
+
+pub(super) async fn sleep_ms(duration_ms: u64) {
+    tokio::time::sleep(Duration::from_millis(duration_ms)).await;
+}

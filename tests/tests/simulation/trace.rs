@@ -1,0 +1,34 @@
+//! The trace of a simulation: every network write, disk write and client result, with its virtual
+//! time. Two runs of a seed must have the same trace.
+
+use std::fmt::Arguments;
+use std::fs::File;
+use std::io::{BufWriter, Write};
+use std::path::Path;
+use std::sync::{Mutex, OnceLock};
+use tokio::time::Instant;
+
+struct Trace {
+    start: Instant,
+    file: Mutex<BufWriter<File>>,
+}
+
+static TRACE: OnceLock<Trace> = OnceLock::new();
+
+/// The environment variable that names the trace file. Without it, no trace is recorded.
+pub(super) const VARIABLE: &str = "KVD_TRACE";
+
+pub(super) fn start(path: &Path) {
+    let file = Mutex::new(BufWriter::new(File::create(path).unwrap()));
+    TRACE.get_or_init(|| Trace { start: Instant::now(), file });
+}
+
+pub(super) fn record(event: Arguments<'_>, bytes: &[u8]) {
+    let Some(Trace { start, file }) = TRACE.get() else { return };
+    let (at, checksum) = (start.elapsed().as_millis(), crc32fast::hash(bytes));
+    writeln!(file.lock().unwrap(), "{at} {event} {} {checksum:x}", bytes.len()).unwrap();
+}
+
+pub(super) fn flush() {
+    TRACE.get().into_iter().for_each(|trace| trace.file.lock().unwrap().flush().unwrap());
+}
