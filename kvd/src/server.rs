@@ -14,7 +14,7 @@ use kvd_cluster::membership::addresses::MemberAddresses;
 use kvd_cluster::membership::detector::FailureDetector;
 use kvd_cluster::membership::{exchange, levels, own_address, position, propagation, witness};
 use kvd_cluster::node::links::OUTBOUND_CONNECTIONS_MAX;
-use kvd_cluster::node::{Node, Security, rejoin};
+use kvd_cluster::node::{Node, Security, clock_monitor, rejoin};
 use kvd_coordinator::batch::BatchExecutor;
 use kvd_coordinator::scan::ScanExecutor;
 use kvd_coordinator::watch::WatchHub;
@@ -181,6 +181,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
 
 /// Closes the store, and records that the node shut down cleanly.
 pub(crate) async fn close_store(node: &Node) -> anyhow::Result<()> {
+    node.leases.save_clock(&node.store).await;
     let Some(mark) = node.store.shut_down().await else {
         return Err(anyhow!(
             "storage stopped during shutdown; the node will use a new incarnation when it restarts"
@@ -393,6 +394,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     }
     let usage = UsageTracker::new(node);
     node.spawn(Arc::clone(&usage).run());
+    node.spawn(clock_monitor::run(Arc::clone(node)));
     node.spawn(link::run(Arc::clone(node)));
     node.spawn(Arc::clone(&detector).run());
     node.spawn(propagation::run(Arc::clone(node)));

@@ -307,7 +307,11 @@ impl Node {
     /// Returns the severity of the node's worst known condition.
     pub fn severity(&self) -> Severity {
         let state = match self.state() {
-            NodeState::Up if self.has_lost_data() || self.is_disk_full() => Severity::Warn,
+            NodeState::Up
+                if self.has_lost_data() || self.is_disk_full() || self.is_clock_skewed() =>
+            {
+                Severity::Warn
+            }
             NodeState::Up => Severity::Ok,
             NodeState::Down => Severity::Critical,
             NodeState::Suspect => Severity::Warn,
@@ -371,6 +375,11 @@ impl Node {
     /// report.
     pub fn is_disk_full(&self) -> bool {
         self.view.stats.as_ref().is_some_and(|stats| stats.disk_full)
+    }
+
+    /// Returns whether the node's system clock is wrong, according to its last report.
+    pub fn is_clock_skewed(&self) -> bool {
+        self.view.stats.as_ref().is_some_and(|stats| stats.clock_offset_ms != 0)
     }
 }
 

@@ -226,16 +226,39 @@ impl Shim {
         self.env_with("KVD_SHIM_LYING_SYNC", "1".into())
     }
 
-    /// Returns environment variables that shift the wall clock by `days`. A negative value shifts
-    /// it backward.
-    pub fn clock_offset_days_env(&self, days: i64) -> Environment {
-        self.clock_offset_seconds_env(days * 24 * 60 * 60)
+    /// Restarts all nodes with their wall clocks shifted by `days`. They stop together, because a
+    /// running node would correct the others. The skew persists unless a majority has the same offset.
+    pub fn restart_with_clock_offsets(&self, nodes: &mut [crate::process::Node], days: &[i64]) {
+        nodes.iter_mut().for_each(|node| assert!(node.stop().success()));
+        for (node, days) in nodes.iter_mut().zip(days) {
+            node.env = self.clock_offset_seconds_env(days * 24 * 60 * 60);
+            node.start();
+        }
     }
 
     /// Returns environment variables that shift the wall clock by `seconds`. A negative value
     /// shifts it backward.
     pub fn clock_offset_seconds_env(&self, seconds: i64) -> Environment {
         self.env_with("KVD_SHIM_CLOCK_S", seconds.to_string())
+    }
+
+    /// Returns environment variables that make the wall clock follow [`Self::set_clock_offset`]. The
+    /// offset starts at 0.
+    pub fn adjustable_clock_env(&self) -> Environment {
+        self.set_clock_offset(0);
+        self.env_with(
+            "KVD_SHIM_CLOCK_FILE",
+            self.library.with_extension("clock").display().to_string(),
+        )
+    }
+
+    /// Steps the wall clock of the processes that use [`Self::adjustable_clock_env`].
+    pub fn set_clock_offset(&self, seconds: i64) {
+        let path = self.library.with_extension("clock");
+        // The processes have mapped the file, so it must not be truncated.
+        let file = std::fs::File::options().write(true).create(true).truncate(false).open(path);
+        file.and_then(|mut file| std::io::Write::write_all(&mut file, &seconds.to_ne_bytes()))
+            .expect("failed to set the clock offset");
     }
 
     fn env_with(&self, name: &'static str, value: String) -> Environment {

@@ -105,6 +105,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} lost data and has not caught up"
           description: "kvctl repair status"
+      - alert: KvdClockSkew
+        expr: abs(kvd_clock_offset_seconds) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The system clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
+          description: "kvctl status"
       - alert: KvdDamagedRecords
         expr: increase(kvd_damaged_records_total[1h]) > 0
         labels: { severity: warning }

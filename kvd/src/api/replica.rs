@@ -27,9 +27,9 @@ use kvd_net::listener::trace::Trace;
 use kvd_runtime::{clock, panics};
 use proto::v1::replica_server::Replica;
 use proto::v1::{
-    AdoptReply, AdoptRequest, BeatAnswer, Call, CoordinateCall, GossipAnswer, GossipCall,
-    IdentifyReply, IdentifyRequest, LayoutRef, LinkReply, LinkRequest, MergeCall, ReadCall,
-    ScanCall, Stamp, answer, call, coordinate_call,
+    AdoptReply, AdoptRequest, Call, CoordinateCall, GossipAnswer, GossipCall, IdentifyReply,
+    IdentifyRequest, LayoutRef, LinkReply, LinkRequest, MergeCall, ReadCall, ScanCall, Stamp,
+    answer, call, coordinate_call,
 };
 use std::pin::Pin;
 use std::sync::Arc;
@@ -363,7 +363,7 @@ impl Daemon {
                     let (id, depth) = (stamp.layout_id.clone(), stamp.layout_depth);
                     peer.record_heartbeat(*beat, LayoutRef { id, depth });
                 }
-                link.respond(id, Ok(answer::Body::Beat(BeatAnswer {}))).await;
+                link.respond(id, Ok(answer::Body::Beat(node.clock.build_report()))).await;
             }
             Some(call::Body::Merge(request)) => {
                 self.handle_merge_calls(link, vec![(id, request)], deadline_ms, received_at).await;

@@ -245,6 +245,7 @@ fn sample_counter() -> Object {
             context: Some(context),
             record,
             uses_metadata: true,
+            skew_repair: None,
             read: None,
             is_retry: false,
         };

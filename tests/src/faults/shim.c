@@ -5,13 +5,16 @@
 //                        kills the process, like a machine crash during a write
 // KVD_SHIM_LYING_SYNC=1  makes syncs report success without doing anything
 // KVD_SHIM_CLOCK_S=N     shifts the wall clock forward by N seconds, or back if N is negative
+// KVD_SHIM_CLOCK_FILE=F  shifts it by the 64-bit number in file F instead, which may change at any time
 #define _GNU_SOURCE
+#include <fcntl.h>
 #include <limits.h>
 #include <signal.h>
 #include <stdatomic.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
@@ -21,6 +24,7 @@ static long tear_at;
 static atomic_long writes;
 static int lying_sync;
 static long clock_s;
+static volatile long *clock_offset = &clock_s;
 
 __attribute__((constructor)) static void read_environment(void) {
     const char *tear = getenv("KVD_SHIM_TEAR");
@@ -28,6 +32,9 @@ __attribute__((constructor)) static void read_environment(void) {
     lying_sync = getenv("KVD_SHIM_LYING_SYNC") != NULL;
     const char *seconds = getenv("KVD_SHIM_CLOCK_S");
     if (seconds) clock_s = atol(seconds);
+    const char *file = getenv("KVD_SHIM_CLOCK_FILE");
+    if (file) clock_offset = mmap(NULL, sizeof clock_s, PROT_READ, MAP_SHARED, open(file, O_RDONLY), 0);
+    if (clock_offset == MAP_FAILED) abort();
 }
 
 static int should_tear(int fd) {
@@ -68,6 +75,6 @@ int fsync(int fd) { return lying_sync ? 0 : (int)syscall(SYS_fsync, fd); }
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
     int failed = (int)syscall(SYS_clock_gettime, clock, now);
-    if (!failed && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) now->tv_sec += clock_s;
+    if (!failed && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) now->tv_sec += *clock_offset;
     return failed;
 }

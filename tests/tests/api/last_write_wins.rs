@@ -61,11 +61,7 @@ fn last_acknowledged_put_wins_despite_clock_skew() {
     let mut cluster = Cluster::start(3);
     let shim = Shim::build(cluster.dir());
     create_keyspace(&cluster);
-    for (node, days) in cluster.nodes.iter_mut().zip([10, -10, 0]) {
-        assert!(node.stop().success());
-        node.env = shim.clock_offset_days_env(days);
-        node.start();
-    }
+    shim.restart_with_clock_offsets(&mut cluster.nodes, &[10, -10, 0]);
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
     check_last_write_wins_during_crashes(&mut cluster, 1);
 }

@@ -469,11 +469,7 @@ fn replacing_a_node_without_a_live_majority_requires_force() {
 fn appends_are_linearizable_despite_clock_skew() {
     let mut cluster = start_cluster(3);
     let shim = Shim::build(cluster.dir());
-    for (node, days) in cluster.nodes.iter_mut().zip([0, 10, -10]) {
-        assert!(node.stop().success());
-        node.env = shim.clock_offset_days_env(days);
-        node.start();
-    }
+    shim.restart_with_clock_offsets(&mut cluster.nodes, &[0, 10, -10]);
     wait_until_three_nodes_up(&cluster);
     check_appends_are_linearizable(&mut cluster, |cluster| {
         for victim in [1, 0, 2, 1] {
@@ -565,11 +561,7 @@ fn busy_counter_expires_no_earlier_than_its_ttl_despite_clock_skew() {
     let mut cluster = start_cluster(3);
     run_ok(cluster.kvctl(&["keyspaces", "create", "limits", "--mode=linearizable", "--ttl=2s"]));
     let shim = Shim::build(cluster.dir());
-    for (node, days) in cluster.nodes.iter_mut().zip([0, 10, -10]) {
-        assert!(node.stop().success());
-        node.env = shim.clock_offset_days_env(days);
-        node.start();
-    }
+    shim.restart_with_clock_offsets(&mut cluster.nodes, &[0, 10, -10]);
     wait_until_three_nodes_up(&cluster);
     // The key's first replica dies in one of the rounds.
     for victim in 0..3 {
@@ -585,6 +577,35 @@ fn busy_counter_expires_no_earlier_than_its_ttl_despite_clock_skew() {
         cluster.nodes[victim].start();
         wait_until_three_nodes_up(&cluster);
     }
+}
+
+/// No process lives as long as the TTL, so the value expires only if their uptimes add up.
+#[test]
+fn value_expires_although_its_node_keeps_restarting() {
+    const TTL: Duration = Duration::from_secs(4);
+    let mut cluster = Cluster::start(1);
+    run_ok(cluster.kvctl(&[&CREATE_KEYSPACE_ARGS[..], &["--n", "1"]].concat()));
+    let sent = Instant::now();
+    run_ok(cluster.kvctl(&["-k", "locks", "put", "token", "v", "--ttl", "4s"]));
+    let node = &mut cluster.nodes[0];
+    for round in 0..8 {
+        let started = Instant::now();
+        let is_gone = eventually("the value to expire or a restart to be due", || {
+            let status =
+                send_request(&node.address, ("GET", "/v1/kv/locks/token"), &[], b"").status;
+            (status == 404 || started.elapsed() > TTL / 3).then_some(status == 404)
+        });
+        if is_gone {
+            return assert!(sent.elapsed() >= TTL, "expired after {:?}", sent.elapsed());
+        }
+        if round % 2 == 0 {
+            node.kill();
+        } else {
+            assert!(node.stop().success());
+        }
+        node.start();
+    }
+    panic!("the value still exists after {:?}", sent.elapsed());
 }
 
 #[test]

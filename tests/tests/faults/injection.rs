@@ -323,13 +323,9 @@ fn puts_supersede_observed_values_despite_clock_skew() {
     let (context, seen) = (context.to_str().unwrap(), format!("@{}", context.display()));
     run_ok(cluster.kvctl(&["put", "k", "0", "--context-out", context]));
     let (mut count, mut dots) = (0, BTreeSet::new());
-    // n1's clock is set back, forward and correct again. Then several clocks are skewed
-    // differently.
-    let days = [[0, 0, 0], [-10, 0, 0], [10, 0, 0], [0, 0, 0], [-10, 0, 10], [10, -10, 0]];
-    for days_ahead in days {
-        for (position, days_ahead) in days_ahead.into_iter().enumerate() {
-            restart_with_clock_offset(&mut cluster, position, &shim, days_ahead);
-        }
+    // n1's clock is set back, forward and correct again.
+    for days_ahead in [[-10, 0, 10], [10, -10, 0], [0, 10, -10], [0, 0, 0]] {
+        shim.restart_with_clock_offsets(&mut cluster.nodes, &days_ahead);
         for position in 0..3 {
             cluster.wait_until_up(position, &["n1", "n2", "n3"]);
         }
@@ -349,15 +345,4 @@ fn puts_supersede_observed_values_despite_clock_skew() {
             assert!(dots.insert(dot.clone()), "{case}: dot {dot} was reused");
         }
     }
-}
-
-/// Restarts a node with its wall clock shifted by `days_ahead`, unless it already has that offset.
-fn restart_with_clock_offset(cluster: &mut Cluster, position: usize, shim: &Shim, days_ahead: i64) {
-    let (node, clock) = (&mut cluster.nodes[position], shim.clock_offset_days_env(days_ahead));
-    if node.env == clock {
-        return;
-    }
-    assert!(node.stop().success());
-    node.env = clock;
-    node.start();
 }

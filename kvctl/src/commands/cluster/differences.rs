@@ -103,6 +103,7 @@ fn describe_node(node: &NodeView) -> String {
         (membership != MEMBER, membership),
         (node.draining, "draining"),
         (stats.is_some_and(|stats| stats.disk_full), "disk full"),
+        (stats.is_some_and(|stats| stats.clock_offset_ms != 0), "clock skew"),
     ];
     let more = more.into_iter().filter(|(is_so, _)| *is_so).map(|(_, words)| words);
     [state_name(node.state())].into_iter().chain(more).collect::<Vec<_>>().join(", ")

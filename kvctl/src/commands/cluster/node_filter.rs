@@ -68,7 +68,10 @@ fn retain_selected(view: &mut ClusterView, args: &ListNodesArgs, limit: usize) {
 fn is_unhealthy(node: &NodeView) -> bool {
     node.state() != NodeState::Up
         || node.draining
-        || node.stats.as_ref().is_some_and(|stats| stats.disk_full || stats.lost_data)
+        || node
+            .stats
+            .as_ref()
+            .is_some_and(|stats| stats.disk_full || stats.lost_data || stats.clock_offset_ms != 0)
 }
 
 fn filter_to_node_state(filter: NodeStateFilter) -> NodeState {

@@ -127,6 +127,7 @@ pub(super) fn describe_changes(old: &ClusterView, new: &ClusterView, ascii: bool
                 _ if node.draining => ", draining".to_owned(),
                 Some(stats) if stats.disk_full => ", disk full".to_owned(),
                 Some(stats) if stats.lost_data => ", syncing".to_owned(),
+                Some(stats) if stats.clock_offset_ms != 0 => ", clock skew".to_owned(),
                 _ => String::new(),
             };
             lines.push(format!("{} is unhealthy: {}{reason}", node.name, state_name(node.state())));

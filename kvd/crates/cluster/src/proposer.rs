@@ -9,7 +9,6 @@ use crate::node::{Cluster, KnownLayouts, Node};
 use crate::replica::acceptor::{AcceptorResponse, Promises, call_acceptor, encode_register};
 use crate::replica::selection::{compute_hedge_delay, rank_node};
 use crate::replica::{is_layout_error, merge_local, merge_remote};
-use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_core::id::{RequestId, Uid};
 use kvd_core::key::Key;
@@ -295,12 +294,7 @@ impl RoundAttempt<'_> {
             }
         }
         let (current, is_decided) = self.round.newest_accepted();
-        let expired = match current.lease() {
-            Some(lease) if self.node.leases.has_expired(self.key, lease).await => {
-                Some(lease.origin)
-            }
-            _ => None,
-        };
+        let expired = self.node.leases.find_expired(&current);
         // Background expiry falls behind when many values expire together.
         let expiry = expired.filter(|_| change.needs_prior_expiry());
         let expiry = expiry.map(|origin| build_expiry(self.key, origin));
@@ -311,6 +305,8 @@ impl RoundAttempt<'_> {
             now_ms: clock::now_ms(),
             keeps_history: self.node.has_feature(Feature::RequestHistory),
             keeps_ttl_origin: self.node.has_feature(Feature::CounterTtl),
+            keeps_times: self.node.has_feature(Feature::SkewRepair),
+            lease_age_ms: self.node.leases.age_ms(&current),
             expired,
             collected: self.collected,
             sent: *sent,
@@ -331,6 +327,7 @@ impl RoundAttempt<'_> {
             Effect::Value if self.is_prior_expiry => {}
             Effect::Value => *sent = Some(PriorProposal { after: current.last_request() }),
         }
+        let register = self.node.leases.with_age(register.with_deadline(current.deadline()), 0);
         let promisers = self.round.propose();
         let behind = self.primaries_except(&promisers);
         // The next ballot must also exceed the new version, so that revisions increase whichever
@@ -368,16 +365,13 @@ impl RoundAttempt<'_> {
         let (key, object, until) =
             (self.key.clone(), decided.register.object().clone(), self.until);
         self.node.spawn_on_current(async move {
-            let encoded: Bytes = object.encode().into();
             for on in behind {
                 // Anti-entropy also repairs a replica for which this fails.
                 let _ = match on == node.uid {
                     true => merge_local(&node, &key, object.clone()).await.is_ok(),
                     false => {
                         let lane = (Lane::Requests, on);
-                        merge_remote(&cluster, lane, &key, encoded.clone(), None, until)
-                            .await
-                            .is_ok()
+                        merge_remote(&node, &cluster, lane, &key, &object, until).await.is_ok()
                     }
                 };
             }

@@ -1,6 +1,9 @@
 //! Validates the TTL of a write against the limits of its keyspace.
 
+use kvd_cluster::node::Node;
+use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::Keyspace;
+use kvd_core::version::object::{SkewRepair, WriteAction};
 use kvd_net::errors::{self, Failure};
 use proto::ttl;
 
@@ -17,4 +20,16 @@ pub(super) fn resolve_ttl_ms(
         }
         ttl_ms => Ok(Some(ttl_ms)),
     }
+}
+
+/// Returns the permission to correct a counter's expiry, if this node may do so in such a write.
+pub(super) fn permit_skew_repair(
+    node: &Node,
+    keyspace: &Keyspace,
+    action: WriteAction,
+) -> Option<SkewRepair> {
+    (action != WriteAction::Write
+        && node.has_feature(Feature::SkewRepair)
+        && node.clock.is_verified())
+    .then_some(SkewRepair { ttl_max_ms: keyspace.ttl_max_ms })
 }

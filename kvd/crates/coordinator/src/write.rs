@@ -467,6 +467,7 @@ impl ClientWrite {
             context: (!blind_delete).then_some(seen),
             record,
             uses_metadata: node.has_feature(Feature::ObjectMetadata),
+            skew_repair: crate::ttl::permit_skew_repair(node, &keyspace, action),
             read: None,
             is_retry: precedence.attempt.is_retry,
         };

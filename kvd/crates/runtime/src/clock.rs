@@ -4,6 +4,7 @@
 use crate::simulation::Process;
 use std::cell::RefCell;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{Instant, Sleep};
 
@@ -20,6 +21,9 @@ struct RandomBuffer {
 /// The time from which [`sleep_until_tick`] counts its periods.
 static FIRST_TICK: LazyLock<Instant> = LazyLock::new(now);
 
+/// The value of [`set_wall_clock_base`], or 0 if it is not set.
+static WALL_CLOCK_BASE_US: AtomicU64 = AtomicU64::new(0);
+
 thread_local! {
     static RANDOM_BUFFER: RefCell<RandomBuffer> =
         const { RefCell::new(RandomBuffer { bytes: [0; RANDOM_BUFFER_BYTES], used: RANDOM_BUFFER_BYTES }) };
@@ -28,11 +32,31 @@ thread_local! {
 /// Returns the wall-clock time in Unix milliseconds. Wall-clock time may be used only for display,
 /// the counters in version vector dots, last-write-wins ordering and TTL expiry.
 pub fn now_ms() -> u64 {
-    system_time().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+    match with_wall_clock_base(|base| base.load(Ordering::Relaxed)) {
+        0 => system_time().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64),
+        base_us => base_us.saturating_add(monotonic_us()) / 1000,
+    }
 }
 
-/// Returns the wall clock time as a [`SystemTime`], which is the type required for exporting
-/// tracing spans.
+/// Makes [`now_ms`] return the sum of `base_us` and [`monotonic_us`], so that it ignores steps of the
+/// system clock. `None` makes it follow the system clock again.
+pub fn set_wall_clock_base(base_us: Option<u64>) {
+    with_wall_clock_base(|base| base.store(base_us.unwrap_or(0), Ordering::Relaxed));
+}
+
+fn with_wall_clock_base<T>(access: impl FnOnce(&AtomicU64) -> T) -> T {
+    match Process::current() {
+        None => access(&WALL_CLOCK_BASE_US),
+        Some(process) => process.with_wall_clock_base(access),
+    }
+}
+
+/// Returns the monotonic clock time in microseconds since an arbitrary origin.
+pub fn monotonic_us() -> u64 {
+    FIRST_TICK.elapsed().as_micros() as u64
+}
+
+/// Returns the time of the operating system's clock, which can differ from [`now_ms`].
 pub fn system_time() -> SystemTime {
     Process::current().map_or_else(SystemTime::now, |process| process.system_time())
 }

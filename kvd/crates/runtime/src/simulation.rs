@@ -5,7 +5,7 @@
 
 use std::cell::RefCell;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -35,6 +35,7 @@ struct State {
     simulation_start: Instant,
     random: u64,
     clock_offset_ms: i64,
+    wall_clock_base_us: AtomicU64,
     disk_latency_max: Duration,
     status: Status,
     tasks: Vec<AbortHandle>,
@@ -74,6 +75,7 @@ impl Process {
             simulation_start,
             random: seed,
             clock_offset_ms: 0,
+            wall_clock_base_us: AtomicU64::new(0),
             disk_latency_max: Duration::ZERO,
             status: Status::Running,
             tasks: Vec::new(),
@@ -145,6 +147,10 @@ impl Process {
         let state = self.lock();
         let start = Duration::from_millis(START_MS.saturating_add_signed(state.clock_offset_ms));
         UNIX_EPOCH + start + state.simulation_start.elapsed()
+    }
+
+    pub(crate) fn with_wall_clock_base<T>(&self, access: impl FnOnce(&AtomicU64) -> T) -> T {
+        access(&self.lock().wall_clock_base_us)
     }
 
     pub(crate) fn random_u64(&self) -> u64 {

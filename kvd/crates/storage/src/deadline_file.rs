@@ -1,5 +1,5 @@
-//! A temporary file for the lease deadlines that do not fit in memory. The deadlines refer to this
-//! process's monotonic clock, so the file is unlinked as soon as it has been opened.
+//! A temporary file for the lease deadlines that do not fit in memory. Each start rebuilds it from
+//! the stored registers, so the file is unlinked as soon as it has been opened.
 
 use crate::record::{build_stored_key, parse_key};
 use bytes::Bytes;

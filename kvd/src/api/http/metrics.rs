@@ -265,6 +265,11 @@ impl MetricsCollector {
             "Size of the files with the values that this node quarantined after a rollback",
             stats.quarantine_bytes as f64,
         )?;
+        writer.write_gauge(
+            "kvd_clock_offset_seconds",
+            "How far the system clock is ahead of the clocks of peers; 0 if it agrees with them",
+            stats.clock_offset_ms as f64 / 1e3,
+        )?;
         let votes = f64::from(u8::from(!stats.lost_data));
         writer.write_gauge(
             "kvd_has_vote",

@@ -19,6 +19,7 @@ pub(crate) fn format_state_cell(node: &Node, now: Millis) -> (String, Severity) 
         NodeState::Suspect => (format!("suspect {}", since()), Severity::Warn),
         NodeState::Up if node.has_lost_data() => ("up, syncing".to_owned(), Severity::Warn),
         NodeState::Up if node.is_disk_full() => ("up, disk full".to_owned(), Severity::Warn),
+        NodeState::Up if node.is_clock_skewed() => ("up, clock skew".to_owned(), Severity::Warn),
         NodeState::Up if node.ring_differs => {
             let depth = node.view.layout.as_ref().map_or(0, |layout| layout.depth);
             (format!("up, ring {depth}"), Severity::Warn)

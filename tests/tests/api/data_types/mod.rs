@@ -3,6 +3,7 @@
 //!
 //! Set `KVD_FULL_SIZE=1` to run the tests at full size, as `.ci/release` does.
 
+mod clocks;
 mod contexts;
 mod counters;
 mod fixture;

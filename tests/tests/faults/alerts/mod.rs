@@ -71,6 +71,19 @@ fn quarantined_values_raise_an_alert_until_they_are_deleted() {
     prometheus.wait_until_quiet();
 }
 
+#[test(needs(PROMETHEUS, PRELOAD))]
+fn wrong_clock_raises_an_alert_until_it_is_corrected() {
+    let dir = tempfile::tempdir().unwrap();
+    let shim = Shim::build(dir.path());
+    let mut env = Some(shim.adjustable_clock_env());
+    let cluster = Cluster::start_with(3, |node| node.env.extend(env.take().unwrap_or_default()));
+    let prometheus = Prometheus::watch(&cluster);
+    shim.set_clock_offset(-3600);
+    prometheus.expect(&[("KvdClockSkew", &cluster.nodes[0].address)]);
+    shim.set_clock_offset(0);
+    prometheus.wait_until_quiet();
+}
+
 #[test(needs(PROMETHEUS))]
 fn lost_quorum_raises_alerts() {
     let mut cluster = Cluster::start(2);

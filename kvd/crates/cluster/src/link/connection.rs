@@ -7,11 +7,11 @@
 
 use super::messages::{self, FrameError, LinkReceiver, LinkSender};
 use crate::membership::{claims, levels, witness};
-use crate::node::Node;
 use crate::node::lane::{CallReceiver, Lane, PendingCalls, PendingSummary};
 use crate::node::links::BACKGROUND_IDLE_TIMEOUT;
 use crate::node::peer::Peer;
 use crate::node::wire::start_from_wire;
+use crate::node::{Node, clock_monitor};
 use kvd_core::membership::overlay::SMALL_CLUSTER_HEARTBEAT;
 use kvd_core::membership::peer_clock::PeerClock;
 use kvd_core::membership::start::StartCheck;
@@ -20,7 +20,7 @@ use proto::PEER_MESSAGE_BYTES_MAX;
 use proto::client::root_cause;
 use proto::dial::Dial;
 use proto::v1::replica_client::ReplicaClient;
-use proto::v1::{Call, ErrorCode, LinkReply, LinkRequest, Stamp, call};
+use proto::v1::{Call, ErrorCode, LinkReply, LinkRequest, Stamp, answer, call};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
@@ -272,20 +272,35 @@ impl Link {
                     }
                     {
                         let mut activity = lock_ignoring_poison(&self.activity);
+                        let mut first_sent = None;
                         if !activity.ever_received {
+                            first_sent = activity.heartbeat_pending_since;
                             self.node.layouts.set_removed_by(self.peer.uid, false);
                         }
                         (activity.last_received, activity.ever_received) = (clock::now(), true);
                         activity.peer_clock.observe(stamp.uptime_ms, self.node.uptime_ms());
-                        for _ in reply.answers.iter().filter(|answer| answer.id == HEARTBEAT_ID) {
+                        for response in
+                            reply.answers.iter().filter(|answer| answer.id == HEARTBEAT_ID)
+                        {
                             activity.heartbeat_pending_since = None;
                             // Responses arrive in order, so the last one is to the last heartbeat.
                             activity.heartbeats_in_flight =
                                 activity.heartbeats_in_flight.saturating_sub(1);
-                            if let (0, Some(sent)) =
-                                (activity.heartbeats_in_flight, activity.last_heartbeat)
-                            {
+                            let sent = activity
+                                .last_heartbeat
+                                .filter(|_| activity.heartbeats_in_flight == 0);
+                            if let Some(sent) = sent {
                                 self.peer.record_round_trip(sent.elapsed());
+                            }
+                            if let Some(sent) = first_sent.take().or(sent)
+                                && let Some(answer::Body::Beat(report)) = response.body
+                            {
+                                clock_monitor::record_report(
+                                    &self.node,
+                                    self.peer.uid,
+                                    report,
+                                    sent,
+                                );
                             }
                         }
                     }

@@ -203,6 +203,7 @@ fn report_to_wire((uid, report): (Uid, MemberReport)) -> v1::MemberReport {
         draining: report.status.is_draining,
         disk_full: report.status.is_disk_full,
         lost_data: report.status.has_lost_data,
+        clock_skewed: report.status.is_clock_skewed,
     }
 }
 
@@ -211,6 +212,7 @@ fn report_from_wire(wire: &v1::MemberReport) -> Option<(Uid, MemberReport)> {
         is_draining: wire.draining,
         is_disk_full: wire.disk_full,
         has_lost_data: wire.lost_data,
+        is_clock_skewed: wire.clock_skewed,
     };
     let report = MemberReport { version: wire.version, is_suspected: wire.suspected, status };
     Some((Uid::from_slice(&wire.uid)?, report))

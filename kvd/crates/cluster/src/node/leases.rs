@@ -1,16 +1,17 @@
-//! Lease deadlines for values with a TTL in linearizable keyspaces. A node measures each lease on
-//! its own monotonic clock, starting when it first saw the lease. A lease can therefore expire
-//! late, but never early.
+//! The lease clock, and the index of the lease deadlines in linearizable keyspaces. See
+//! [`kvd_core::paxos::deadlines`].
 //!
-//! The earliest deadlines are kept in memory, and the rest are spilled to a temporary file. A deadline
-//! that is lost only delays the expiry, because a periodic scan of the store restarts the lease.
+//! The earliest deadlines are kept in memory, and the rest are spilled to a temporary file. A periodic
+//! scan of the store restores the entries that are lost.
 
+use kvd_core::id::KeyspaceId;
 use kvd_core::key::Key;
-use kvd_core::paxos::deadlines::{Deadline, DeadlineTable, LeaseState, entry_bytes};
-use kvd_core::paxos::{Lease, Register};
+use kvd_core::paxos::Register;
+use kvd_core::paxos::deadlines::{Deadline, DeadlineTable, LeaseState, entry_bytes, has_deadline};
 use kvd_core::version::object::Object;
 use kvd_core::version::vector::Dot;
 use kvd_runtime::{blocking, clock};
+use kvd_storage::Store;
 use kvd_storage::deadline_file::{DeadlineFile, DeadlineFileError};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,8 +22,11 @@ use tokio::time::Instant;
 /// The time before a spilled deadline at which it is loaded back into memory.
 const PRELOAD_MS: u64 = 1000;
 
-/// The maximum time that a request waits for the file, which is locked while it is being written.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Name of the node metadata entry that holds the last saved reading of the lease clock.
+const CLOCK_ENTRY: &str = "lease clock";
+
+/// The amount by which a stored deadline must be late before the record is rewritten.
+const REWRITE_MS: u64 = 1000;
 
 /// The lease deadlines that a node tracks.
 pub struct Leases {
@@ -34,11 +38,20 @@ pub struct Leases {
     /// The table size above which deadlines are spilled. At twice this size, they are discarded.
     spill_bytes: usize,
     epoch: Instant,
+    /// The reading of the lease clock at `epoch`.
+    epoch_ms: u64,
 }
 
 impl Leases {
     /// Creates an empty table that uses up to `bytes_max` bytes of memory, and spills to `directory`.
-    pub(super) fn new(directory: PathBuf, bytes_max: usize) -> Arc<Self> {
+    /// The lease clock resumes from the reading in `store`.
+    pub(super) fn open(store: &Store, directory: PathBuf, bytes_max: usize) -> Arc<Self> {
+        let saved = store.node_metadata(CLOCK_ENTRY).ok().flatten(); // a storage failure stops the node
+        let saved_ms = saved.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes);
+        Self::new(directory, bytes_max, saved_ms)
+    }
+
+    fn new(directory: PathBuf, bytes_max: usize, epoch_ms: u64) -> Arc<Self> {
         Arc::new(Self {
             table: Mutex::default(),
             file: Mutex::default(),
@@ -46,39 +59,73 @@ impl Leases {
             directory,
             spill_bytes: bytes_max / 2,
             epoch: clock::now(),
+            epoch_ms,
         })
     }
 
-    /// Updates the lease deadline of `key` from the key's Paxos register state. `seen` is the time
-    /// at which this node received that state.
-    pub fn record(&self, key: &Key, register: &Register, seen: Instant) {
-        // The time is rounded up, so that the lease cannot expire early.
-        let state = LeaseState::new(register, self.to_ms(seen) + 1);
+    /// Persists the lease clock if there are any leases. A crash loses the time since the last call.
+    pub async fn save_clock(&self, store: &Store) {
+        if self.has_file() || self.lock_table().bytes() > 0 {
+            // A failed write can only delay an expiry.
+            let _ =
+                store.put_node_metadata(CLOCK_ENTRY, self.now_ms().to_be_bytes().to_vec()).await;
+        }
+    }
+
+    /// Gives a register the deadline of a lease that is at least `age_ms` old.
+    pub fn with_age(&self, register: Register, age_ms: u64) -> Register {
+        if register.lease().is_none() {
+            return register;
+        }
+        register.with_lease_age(age_ms, self.now_ms())
+    }
+
+    /// Returns the age of a register's lease, which is sent along with the register.
+    pub fn age_ms(&self, register: &Register) -> u64 {
+        register.deadline().map_or(0, |_| register.lease_age_ms(self.now_ms()))
+    }
+
+    /// Like [`Self::age_ms`], but for an object in any keyspace.
+    pub fn age_of_copy_ms(&self, keyspace: KeyspaceId, copy: &Object) -> u64 {
+        if !keyspace.is_linearizable() || !has_deadline(copy.local_actor()) {
+            return 0;
+        }
+        self.age_ms(&Register::from_object(copy.clone()))
+    }
+
+    /// Indexes the deadline of a register. The deadline of a known lease is never extended.
+    pub fn record(&self, key: &Key, state: LeaseState) {
         let mut table = self.lock_table();
         table.merge(key, state, self.has_file());
         while table.evict_above(2 * self.spill_bytes).is_some() {}
     }
 
-    /// Updates the lease deadline of `key` from an object received from another replica. This lets
-    /// a replica that missed the original write start tracking the lease. If the lease is already
-    /// tracked, its deadline is not extended.
-    pub fn record_copy(&self, key: &Key, copy: &Object) {
-        if key.keyspace().is_linearizable() {
-            self.record(key, &Register::from_object(copy.clone()), clock::now());
+    /// Indexes the lease of an object from another replica, which reported the age `age_ms`. Returns
+    /// the object with its deadline, to be merged into the store.
+    pub fn record_copy(&self, key: &Key, copy: Object, age_ms: u64) -> Object {
+        if !key.keyspace().is_linearizable() {
+            return copy;
         }
+        let register = self.with_age(Register::from_object(copy), age_ms);
+        self.record(key, LeaseState::new(&register));
+        register.into_object()
     }
 
-    /// Starts tracking the lease of a stored register, unless it is tracked already. This blocks.
-    pub fn record_stored(&self, key: &Key, register: &Register) {
-        if register.lease().is_some_and(|lease| self.find_deadline_ms(key, lease.origin).is_none())
-        {
-            self.record(key, register, clock::now());
+    /// Indexes the lease of a stored register. Returns the deadline to store if the register's own is
+    /// missing or late, as after an upgrade or the repair of a corrupt record. This blocks.
+    pub fn record_stored(&self, key: &Key, register: Register) -> Option<Deadline> {
+        let stored = register.deadline();
+        let indexed = self.find_deadline(key, register.lease()?.origin);
+        let state = LeaseState::new(&self.with_age(register, 0).with_deadline(indexed));
+        if state.deadline != indexed {
+            self.record(key, state);
         }
+        state.deadline.filter(|it| stored.is_none_or(|stored| it.at_ms + REWRITE_MS < stored.at_ms))
     }
 
     /// Returns each expired lease in memory, with its origin and the time since its deadline.
     pub fn expired(&self) -> Vec<(Key, Dot, Duration)> {
-        let (now_ms, table) = (self.to_ms(clock::now()), self.lock_table());
+        let (now_ms, table) = (self.now_ms(), self.lock_table());
         let describe = |key: &Key| {
             let Deadline { origin, at_ms } = table.get(key)?;
             Some((key.clone(), origin, Duration::from_millis(now_ms - at_ms)))
@@ -89,22 +136,12 @@ impl Leases {
     /// Returns whether the lease that `origin` started is in memory and has expired.
     pub fn is_due(&self, key: &Key, origin: Dot) -> bool {
         let deadline = self.lock_table().get(key).filter(|it| it.origin == origin);
-        deadline.is_some_and(|it| it.at_ms <= self.to_ms(clock::now()))
+        deadline.is_some_and(|it| it.at_ms <= self.now_ms())
     }
 
-    /// Returns whether `lease` is known to have expired. The wall clock only decides whether the
-    /// file is worth reading.
-    pub async fn has_expired(self: &Arc<Self>, key: &Key, lease: Lease) -> bool {
-        if self.is_due(key, lease.origin) {
-            return true;
-        }
-        if !self.has_file() || !lease.may_have_expired(clock::now_ms()) {
-            return false;
-        }
-        let (leases, key) = (Arc::clone(self), key.clone());
-        let lookup = blocking::spawn(move || leases.find_deadline_ms(&key, lease.origin));
-        let found = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await;
-        matches!(found, Ok(Ok(Some(at_ms))) if at_ms <= self.to_ms(clock::now()))
+    /// Returns the origin of the register's lease if its deadline has passed.
+    pub fn find_expired(&self, register: &Register) -> Option<Dot> {
+        register.deadline().filter(|it| it.at_ms <= self.now_ms()).map(|it| it.origin)
     }
 
     /// Stops tracking the lease on `key` that was started by the write `origin`. Does nothing if
@@ -146,7 +183,7 @@ impl Leases {
             evicted.sort_by_key(|(key, _)| key.token()); // the order of the file
             file.merge(&evicted)?;
         }
-        let soon_ms = self.to_ms(clock::now()) + PRELOAD_MS;
+        let soon_ms = self.now_ms() + PRELOAD_MS;
         let backlog_bytes =
             || self.lock_table().keys_due_by(soon_ms).map(entry_bytes).sum::<usize>();
         if file.earliest_ms()?.is_some_and(|at_ms| at_ms <= soon_ms)
@@ -161,19 +198,19 @@ impl Leases {
     }
 
     /// Returns the earliest deadline of the lease that `origin` started. This blocks.
-    fn find_deadline_ms(&self, key: &Key, origin: Dot) -> Option<u64> {
+    fn find_deadline(&self, key: &Key, origin: Dot) -> Option<Deadline> {
         let file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
         let spilled = file.as_ref().and_then(|file| file.get(key).ok()?);
         let deadlines = spilled.into_iter().chain(self.lock_table().get(key));
-        deadlines.filter(|it| it.origin == origin).map(|it| it.at_ms).min()
+        deadlines.filter(|it| it.origin == origin).min_by_key(|it| it.at_ms)
     }
 
     fn has_file(&self) -> bool {
         self.has_file.load(Ordering::Relaxed)
     }
 
-    fn to_ms(&self, time: Instant) -> u64 {
-        time.saturating_duration_since(self.epoch).as_millis() as u64
+    fn now_ms(&self) -> u64 {
+        self.epoch_ms + self.epoch.elapsed().as_millis() as u64
     }
 
     fn lock_table(&self) -> MutexGuard<'_, DeadlineTable> {
@@ -184,7 +221,7 @@ impl Leases {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvd_core::id::{KeyspaceId, RequestId};
+    use kvd_core::id::RequestId;
     use kvd_core::paxos::Ballot;
     use kvd_core::paxos::change::{Attempt, Change, Condition, Operation, Proposer, encode_ttl};
 
@@ -210,16 +247,28 @@ mod tests {
         let key = Key::new(KeyspaceId::from_name("locks"), "k".into()).unwrap();
         let first = apply_increment_with_ttl(&Register::default(), 1, None);
         let second = apply_increment_with_ttl(&first, 2, first.version());
-        let (leases, start) = (Leases::new(PathBuf::new(), 1 << 20), clock::now());
-        leases.record(&key, &second, start);
-        for state in
-            [&apply_increment_with_ttl(&second, 3, None), &first, &Register::default(), &second]
+        let (leases, mut stored) = (Leases::new(PathBuf::new(), 1 << 20, 0), Register::default());
+        let incremented = apply_increment_with_ttl(&second, 3, None);
+        let expected = Deadline { origin: second.version().unwrap(), at_ms: 11 + TTL_MS };
+        stored.adopt_if_newer(&first.clone().with_lease_age(0, 0));
+        for (now_ms, state) in
+            (10..).zip([&second, &incremented, &first, &Register::default(), &second])
         {
-            leases.record(&key, state, start + Duration::from_secs(5));
+            let state = state.clone().with_lease_age(0, now_ms);
+            leases.record(&key, LeaseState::new(&state));
             leases.remove(&key, first.version().unwrap());
-            let at_ms = leases.find_deadline_ms(&key, second.version().unwrap());
-            assert_eq!(at_ms, Some(leases.to_ms(start) + 1 + TTL_MS));
+            assert_eq!(leases.find_deadline(&key, expected.origin), Some(expected));
+            stored.adopt_if_newer(&state);
+            assert_eq!(stored.deadline(), Some(expected));
         }
+        let update = |origin| Register::from_object(Deadline { origin, at_ms: 5 }.to_update());
+        assert!(!stored.adopt_if_newer(&update(first.version().unwrap())));
+        assert!(!Register::default().adopt_if_newer(&update(expected.origin)));
+        assert!(stored.adopt_if_newer(&update(expected.origin)));
+    }
+
+    fn state_at(register: &Register, now_ms: u64) -> LeaseState {
+        LeaseState::new(&register.clone().with_lease_age(0, now_ms))
     }
 
     fn make_keys(count: usize) -> Vec<Key> {
@@ -231,13 +280,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn spilled_leases_expire_on_time() {
         let (directory, keys) = (tempfile::tempdir().unwrap(), make_keys(600));
-        let leases = Leases::new(directory.path().into(), 64 << 10);
+        let leases = Leases::new(directory.path().into(), 64 << 10, 0);
         let first = apply_increment_with_ttl(&Register::default(), 1, None);
         let incremented = apply_increment_with_ttl(&first, 2, None);
         let renewed = apply_increment_with_ttl(&first, 2, first.version());
         let record = async |keys: &[Key], register| {
             for key in keys {
-                leases.record(key, register, clock::now());
+                leases.record(key, state_at(register, leases.now_ms()));
                 leases.spill_and_load().await.unwrap();
                 assert!(leases.lock_table().bytes() <= 32 << 10);
             }
@@ -258,12 +307,9 @@ mod tests {
         tokio::time::advance(Duration::from_millis(TTL_MS / 2)).await;
         record(&keys[200..400], &incremented).await;
         record(&keys[400..], &renewed).await;
-        for (step_ms, has_expired) in [(TTL_MS / 2, false), (1, true)] {
-            tokio::time::advance(Duration::from_millis(step_ms)).await;
-            for key in &keys[..400] {
-                assert_eq!(leases.has_expired(key, first.lease().unwrap()).await, has_expired);
-            }
-        }
+        tokio::time::advance(Duration::from_millis(TTL_MS / 2)).await;
+        assert!(drain().await.is_empty());
+        tokio::time::advance(Duration::from_millis(1)).await;
         assert_eq!(drain().await, Vec::from_iter(0..400));
         tokio::time::advance(Duration::from_millis(TTL_MS / 2)).await;
         assert_eq!(drain().await, Vec::from_iter(400..600));
@@ -273,11 +319,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn earliest_deadline_is_kept_if_the_file_cannot_be_created() {
         let (directory, keys) = (tempfile::tempdir().unwrap(), make_keys(600));
-        let leases = Leases::new(directory.path().join("missing"), 64 << 10);
+        let leases = Leases::new(directory.path().join("missing"), 64 << 10, 0);
         let register = apply_increment_with_ttl(&Register::default(), 1, None);
-        let later = clock::now() + Duration::from_secs(3600);
-        keys[1..].iter().for_each(|key| leases.record(key, &register, later));
-        leases.record(&keys[0], &register, clock::now());
+        keys[1..].iter().for_each(|key| leases.record(key, state_at(&register, 3_600_000)));
+        leases.record(&keys[0], state_at(&register, 0));
         leases.spill_and_load().await.unwrap_err();
         assert!(leases.lock_table().bytes() <= 64 << 10);
         tokio::time::advance(Duration::from_millis(TTL_MS + 1)).await;

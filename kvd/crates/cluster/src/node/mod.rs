@@ -1,6 +1,7 @@
 //! The shared state of this node: its identity, its store and its view of the cluster. The other
 //! modules of this crate build on it.
 
+pub mod clock_monitor;
 mod cluster;
 pub mod delta_bases;
 mod duplicates;
@@ -30,6 +31,7 @@ pub use read_eligibility::ReadEligibility;
 pub use security::Security;
 
 use crate::node::events::EventLog;
+use clock_monitor::ClockMonitor;
 use duplicates::Duplicates;
 use features::Features;
 use fence::Fence;
@@ -95,6 +97,8 @@ pub struct Node {
     pub(crate) invitations: Semaphore,
     /// The liveness state of each peer, as seen by this node.
     pub liveness: LivenessTable,
+    /// The comparison of the system clock with the clocks of peers.
+    pub clock: ClockMonitor,
     /// Whether this node has rejoined its cluster since it started.
     pub rejoin: Rejoin,
     /// The processes that run on copies of members' data directories.
@@ -158,13 +162,14 @@ impl Node {
             address,
             read_eligibility: ReadEligibility::from_directory(&directory),
             features,
-            leases: Leases::new(directory.path().into(), lease_bytes_max),
+            leases: Leases::open(&store, directory.path().into(), lease_bytes_max),
             identity: Identity::new(directory),
             store,
             layouts: Layouts::default(),
             links: Arc::default(),
             invitations: Semaphore::new(INVITATIONS_MAX),
             liveness: LivenessTable::default(),
+            clock: ClockMonitor::default(),
             rejoin: Rejoin::default(),
             duplicates: Duplicates::default(),
             predecessor: Predecessor::default(),
@@ -276,12 +281,13 @@ impl Node {
         self.status.get().map(|status| status()).unwrap_or_default()
     }
 
-    /// Returns the conditions that currently limit the requests that this node can serve.
+    /// Returns the conditions of this node that every member must know.
     pub fn member_status(&self) -> MemberStatus {
         MemberStatus {
             is_draining: self.admission.is_closed(),
             is_disk_full: self.admission.is_disk_full(),
             has_lost_data: !self.read_eligibility.is_eligible(),
+            is_clock_skewed: self.clock.offset_ms() != 0,
         }
     }
 

@@ -306,6 +306,11 @@ impl Peer {
         self.status().has_lost_data
     }
 
+    /// Returns whether the peer recently reported that its system clock is wrong.
+    pub fn is_clock_skewed(&self) -> bool {
+        self.status().is_clock_skewed
+    }
+
     /// Returns the peer's status from the member directory or from a recent heartbeat.
     fn status(&self) -> MemberStatus {
         let health = lock_ignoring_poison(&self.health);
@@ -315,6 +320,7 @@ impl Peer {
                 is_draining: stats.draining,
                 is_disk_full: stats.disk_full,
                 has_lost_data: stats.lost_data,
+                is_clock_skewed: stats.clock_offset_ms != 0,
             })
         };
         health.gossiped.or_else(from_heartbeat).unwrap_or_default()

@@ -10,11 +10,11 @@ use crate::store_errors::store_error_to_failure;
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::Key;
+use kvd_core::paxos::deadlines::LeaseState;
 use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, Register};
 use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
 use proto::v1::{self, DecideAnswer, DecideCall, Promise, answer, call};
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -61,6 +61,10 @@ pub async fn call_acceptor(
             (ballot, register.object().encode().into(), Some(ballot_to_wire(*next)))
         }
     };
+    let lease_age_ms = match &request {
+        AcceptorRequest::Promise(_) => 0,
+        AcceptorRequest::Accept { register, .. } => node.leases.age_ms(register),
+    };
     let bytes = object.len() + key.bytes().len();
     let promise = |(uid, starts): (&Uid, &u64)| Promise {
         uid: uid.to_bytes().to_vec().into(),
@@ -76,13 +80,15 @@ pub async fn call_acceptor(
         promises: promises.iter().map(promise).collect(),
         next,
         settle: false,
+        lease_age_ms,
     });
     match peer.call(body, bytes, deadline).await? {
         answer::Body::Decide(DecideAnswer { above: Some(above), .. }) => {
             Ok(Err(BallotRejected(ballot_from_wire(&above))))
         }
-        answer::Body::Decide(DecideAnswer { object, starts, collected, .. }) => {
+        answer::Body::Decide(DecideAnswer { object, starts, collected, lease_age_ms, .. }) => {
             let register = decode_register(object).map_err(|error| CallError::Lost(error.what))?;
+            let register = node.leases.with_age(register, lease_age_ms);
             Ok(Ok(AcceptorResponse { register, starts, collected }))
         }
         _ => Err(CallError::Lost("sent an unexpected response type".into())),
@@ -129,7 +135,8 @@ pub async fn handle_call(
         true => AcceptorRequest::Promise(ballot),
         false => {
             let next = item.next.as_ref().map_or(ballot, ballot_from_wire);
-            AcceptorRequest::Accept { ballot, register: decode_register(item.object)?, next }
+            let register = node.leases.with_age(decode_register(item.object)?, item.lease_age_ms);
+            AcceptorRequest::Accept { ballot, register, next }
         }
     };
     let promise = |item: &Promise| Some((Uid::from_slice(&item.uid)?, item.starts));
@@ -139,9 +146,13 @@ pub async fn handle_call(
         Err(BallotRejected(above)) => {
             DecideAnswer { above: Some(ballot_to_wire(above)), ..DecideAnswer::default() }
         }
-        Ok(AcceptorResponse { register, starts, collected }) => {
-            DecideAnswer { object: encode_register(&register), above: None, starts, collected }
-        }
+        Ok(AcceptorResponse { register, starts, collected }) => DecideAnswer {
+            object: encode_register(&register),
+            above: None,
+            starts,
+            collected,
+            lease_age_ms: node.leases.age_ms(&register),
+        },
     }))
 }
 
@@ -171,7 +182,7 @@ async fn apply_local(
         return Ok(Err(BallotRejected(Ballot::default())));
     }
     let taken = match &request {
-        AcceptorRequest::Accept { register, .. } => Some((register.clone(), clock::now())),
+        AcceptorRequest::Accept { register, .. } => Some(LeaseState::new(register)),
         AcceptorRequest::Promise(_) => None,
     };
     let (decided, synced) = node.store.apply_paxos_request(key.clone(), request);
@@ -179,10 +190,10 @@ async fn apply_local(
     let decided = decided.map_err(|error| store_error_to_failure(&error))?;
     let synced = synced.await.map_err(|_| errors::storage_writer_exited())?;
     synced.map_err(|error| store_error_to_failure(&error))?;
-    check_layout(node, from, key, known).await?;
-    if let (Some((taken, seen)), Ok(_)) = (taken, &decided) {
-        node.leases.record(key, &taken, seen);
+    if let (Some(taken), Ok(before)) = (taken, &decided) {
+        node.leases.record(key, LeaseState::new(before).merge(taken));
     }
+    check_layout(node, from, key, known).await?;
     let collected = node.store.max_collected_ballot_time(key);
     Ok(decided.map(|register| AcceptorResponse { register, starts, collected }))
 }

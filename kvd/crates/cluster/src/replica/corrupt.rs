@@ -66,7 +66,7 @@ pub async fn repair_copy(
     let mut until = until;
     while let Ok(Some((from, response))) = tokio::time::timeout_at(until, fetches.next()).await {
         if let Some((copy, counts)) = response {
-            healing.add_copy(from, &copy, counts);
+            healing.add_copy(from, &node.leases.record_copy(key, copy, 0), counts);
         }
         if healing.is_done() {
             until = until.min(clock::now() + STRAGGLER_WAIT);
@@ -111,7 +111,7 @@ pub async fn read_with_repair(
 ) -> Result<ReplicaCopy, CallError> {
     if target != node.uid {
         let request = ReadCall { heal: true, ..build_read_call(key, read_layout) };
-        return read_remote(cluster, (lane, target), request, deadline).await;
+        return read_remote(node, cluster, (lane, target), request, deadline).await;
     }
     let held = read_copy(node, cluster, (lane, target), key, read_layout, deadline).await;
     let is_intact = match &held {

@@ -8,6 +8,7 @@ use crate::node::{Cluster, KnownLayouts, Node};
 use crate::store_errors::store_error_to_failure;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
+use kvd_core::paxos::{Register, deadlines};
 use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::version::object::{Object, Outline};
 use kvd_net::errors::{self, Failure};
@@ -62,6 +63,13 @@ pub fn read_fast_path(
         Ok(None) => {}
         Ok(Some(EncodedCopy::Outline(outline))) => answer.outline = outline,
         Ok(Some(EncodedCopy::Full(copy))) if !(copy.is_partial && request.heal) => {
+            if key.keyspace().is_linearizable()
+                && deadlines::has_deadline(copy.local_actor)
+                && let Ok(object) = Object::decode(copy.object.clone())
+            {
+                let register = Register::from_object(object.with_local_actor(copy.local_actor));
+                answer.lease_age_ms = node.leases.age_ms(&register);
+            }
             (answer.object, answer.partial) = (copy.object, copy.is_partial);
         }
         Ok(Some(_)) => return None,
@@ -142,7 +150,7 @@ pub async fn merge_all(
                 answers.push((id, Err(errors::layout_stale())));
             }
             Ok((key, object)) => {
-                node.leases.record_copy(&key, &object);
+                let object = node.leases.record_copy(&key, object, request.lease_age_ms);
                 merged.push((id, key.clone(), object.ranked_write(), request));
                 objects.push((key, object));
             }

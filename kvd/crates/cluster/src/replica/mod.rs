@@ -23,6 +23,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::key::Key;
+use kvd_core::paxos::Register;
 use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::placement::preference;
 use kvd_core::placement::preference::WriteSet;
@@ -74,7 +75,7 @@ pub async fn read_hints(
         return Ok(ReplicaCopy { object, counts_for_quorum: true });
     }
     let request = ReadCall { with_hints: true, ..build_read_call(key, None) };
-    read_remote(cluster, (Lane::Requests, target), request, deadline).await
+    read_remote(node, cluster, (Lane::Requests, target), request, deadline).await
 }
 
 /// Reads a key from one replica, without merging or repair. `lane` selects the peer connection if
@@ -106,7 +107,7 @@ pub async fn read_copy(
             was_eligible && node.read_eligibility.is_eligible() && !object.is_partial();
         return Ok(ReplicaCopy { object, counts_for_quorum });
     }
-    read_remote(cluster, (lane, target), build_read_call(key, read_layout), deadline).await
+    read_remote(node, cluster, (lane, target), build_read_call(key, read_layout), deadline).await
 }
 
 /// Reads the local copy of a key in encoded form, unless it exceeds `bytes_max`. `as_outline`
@@ -142,12 +143,20 @@ fn build_read_call(key: &Key, read_layout: Option<LayoutId>) -> ReadCall {
 }
 
 async fn read_remote(
+    node: &Node,
     cluster: &Cluster,
     to: (Lane, Uid),
     request: ReadCall,
     deadline: Instant,
 ) -> Result<ReplicaCopy, CallError> {
-    decode_copy(send_read(cluster, to, request, deadline).await?)
+    let answer = send_read(cluster, to, request, deadline).await?;
+    let age_ms = answer.lease_age_ms;
+    let mut copy = decode_copy(answer)?;
+    if age_ms > 0 {
+        copy.object =
+            node.leases.with_age(Register::from_object(copy.object), age_ms).into_object();
+    }
+    Ok(copy)
 }
 
 async fn send_read(
@@ -220,25 +229,30 @@ pub async fn read_outline(
     Ok(OutlineOrCopy::Outline(outline, !answer.no_vote))
 }
 
-/// Sends an encoded object to a peer for merging and waits until the peer has persisted it. `lane`
-/// selects the peer connection.
+/// Sends an object to a peer as a repair, and waits until the peer has persisted it.
+pub async fn merge_remote(
+    node: &Node,
+    cluster: &Cluster,
+    to: (Lane, Uid),
+    key: &Key,
+    object: &Object,
+    deadline: Instant,
+) -> Result<(), CallError> {
+    let merge = MergeCall {
+        object: object.encode().into(),
+        lease_age_ms: node.leases.age_of_copy_ms(key.keyspace(), object),
+        ..build_merge_call(key, None)
+    };
+    let bytes = merge.object.len();
+    send_write(cluster, to, call::Body::Merge(merge), bytes, deadline).await.map(drop)
+}
+
+/// Writes an encoded object to a remote replica. If `outline` is set, sends only that metadata first,
+/// and sends the full object only if the peer needs it.
 ///
 /// `known` lists the coordinator's layouts for a client write, and is `None` for a repair. The RPC
 /// fails if the peer knows of replicas that are missing from those layouts. The object may be
 /// stored despite that failure.
-pub async fn merge_remote(
-    cluster: &Cluster,
-    (lane, target): (Lane, Uid),
-    key: &Key,
-    object: Bytes,
-    known: Option<KnownLayouts>,
-    deadline: Instant,
-) -> Result<(), CallError> {
-    write_remote(cluster, (lane, target), key, (object, None), known, deadline).await.map(drop)
-}
-
-/// Writes an object to a remote replica, with the same checks as [`merge_remote`]. If `outline` is
-/// set, sends only that metadata first, and sends the full object only if the peer needs it.
 ///
 /// In a last-write-wins keyspace, returns the LWW rank of the peer's value if the peer's value is
 /// newer than the one sent.
@@ -383,7 +397,7 @@ pub async fn store_hint_local(
 
 /// Merges an object into the local store and waits until it is durable.
 pub async fn merge_local(node: &Node, key: &Key, object: Object) -> Result<(), Failure> {
-    node.leases.record_copy(key, &object);
+    let object = node.leases.record_copy(key, object, 0);
     let synced = node.store.merge(key.clone(), object).await;
     synced
         .map_err(|_| errors::storage_writer_exited())?
@@ -422,15 +436,14 @@ pub async fn write_to_replicas(
     let replica_sets =
         preference::compute_replica_sets(&cluster.history, key.keyspace(), key.token(), None);
     let Some(replica_sets) = replica_sets else { return Ok(()) }; // the keyspace was dropped
-    let encoded: Bytes = object.encode().into();
     let sent = replica_sets.primaries.iter().map(|primary| {
-        let (key, encoded) = (key.clone(), encoded.clone());
+        let key = key.clone();
         async move {
             let merged = match *primary == node.uid {
                 true => merge_local(node, &key, object.clone()).await.map_err(CallError::Refused),
                 false => {
                     let lane = (Lane::Bulk, *primary);
-                    merge_remote(cluster, lane, &key, encoded, None, until).await
+                    merge_remote(node, cluster, lane, &key, object, until).await
                 }
             };
             (*primary, merged)

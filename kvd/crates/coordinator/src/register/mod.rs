@@ -232,7 +232,7 @@ fn seal_context(cluster: &Cluster, key: &Key, seen: &Clock) -> Bytes {
 /// the caller to fill in.
 pub(super) fn build_sibling(cluster: &Cluster, key: &Key, register: &Register) -> Option<Sibling> {
     let (record, name) = (register.value()?, register.version()?);
-    let written_at_ms = name.counter.ms();
+    let written_at_ms = register.written_at_ms()?;
     Some(Sibling {
         value: Bytes::new(),
         dot: Some(super::dot_to_wire(name)),
@@ -316,7 +316,7 @@ async fn read_register(
     (started, until): (Instant, Instant),
 ) -> Result<(Register, Vec<Uid>), Failure> {
     if let Some(found) = read_if_quorum_agrees(node, cluster, (key, required), until).await
-        && !is_expiry_pending(node, key, &found).await
+        && !is_expiry_pending(node, &found.0)
     {
         return Ok(found);
     }
@@ -338,16 +338,13 @@ async fn read_register(
     Ok((decided.register, decided.holders))
 }
 
-/// Returns whether the value that `holders` store appears to have expired. The read then needs a Paxos
-/// round, which deletes the value if the proposer's deadline has passed.
-async fn is_expiry_pending(
-    node: &Node,
-    key: &Key,
-    (register, holders): &(Register, Vec<Uid>),
-) -> bool {
-    match register.lease().filter(|lease| lease.may_have_expired(clock::now_ms())) {
-        Some(lease) if holders.contains(&node.uid) => node.leases.has_expired(key, lease).await,
-        lease => lease.is_some(),
+/// Returns whether a value appears to have expired. The read then needs a Paxos round, which deletes
+/// the value if a replica's deadline has passed.
+fn is_expiry_pending(node: &Node, register: &Register) -> bool {
+    match register.deadline() {
+        Some(_) => node.leases.find_expired(register).is_some(),
+        // Older releases do not report the age of a lease.
+        None => register.lease().is_some_and(|lease| lease.may_have_expired(clock::now_ms())),
     }
 }
 
@@ -390,7 +387,8 @@ async fn read_if_quorum_agrees(
                         return None; // this read only served to size the lease for the Paxos round
                     }
                     let register = Register::from_object(copy.object);
-                    let same = found.entry(register.accepted_ballot()).or_insert((register, Vec::new()));
+                    let same = found.entry(register.accepted_ballot()).or_default();
+                    same.0 = register.with_deadline(same.0.deadline());
                     same.1.push(from);
                     if same.1.len() >= needed {
                         return Some(same.clone());

@@ -135,7 +135,14 @@ pub async fn handle_scan_call(
     let entry = |(key, copy): (Bytes, PageEntry)| match copy {
         PageEntry::Full(object) => {
             let partial = object.is_partial();
-            ScanEntry { key, object: object.encode().into(), partial, ..ScanEntry::default() }
+            let lease_age_ms = node.leases.age_of_copy_ms(keyspace, &object);
+            ScanEntry {
+                key,
+                object: object.encode().into(),
+                partial,
+                lease_age_ms,
+                ..ScanEntry::default()
+            }
         }
         PageEntry::Outline(outline) => {
             let mut bytes = Vec::new();

@@ -227,6 +227,12 @@ fn suggest_next_command(members: &MemberHealth) -> String {
     }
 }
 
+/// Describes a clock's offset to the nearest second, as in `3m12s ahead`.
+pub fn describe_clock_offset(offset_ms: i64) -> String {
+    let direction = if offset_ms > 0 { "ahead" } else { "behind" };
+    format!("{} {direction}", format_duration((offset_ms.unsigned_abs() + 500) / 1000 * 1000))
+}
+
 /// Formats a duration compactly, such as `850ms`, `12s`, `3m12s`, `2h05m` or `4d03h`.
 pub fn format_duration(ms: u64) -> String {
     proto_base::duration::format(std::time::Duration::from_millis(ms))

@@ -14,7 +14,7 @@ use super::liveness::{SUSPICION_TIMEOUT_MS, State};
 use crate::id::Uid;
 use std::collections::BTreeMap;
 
-/// The conditions that limit the requests that a running member can serve.
+/// The conditions of a running member that every other member must know.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct MemberStatus {
     /// Whether the member rejects client requests.
@@ -23,6 +23,8 @@ pub struct MemberStatus {
     pub is_disk_full: bool,
     /// Whether the member is excluded from read quorums.
     pub has_lost_data: bool,
+    /// Whether the member's system clock disagrees with those of its peers.
+    pub is_clock_skewed: bool,
 }
 
 /// A member's directory entry. The greater of two reports wins, and a member without an entry has

@@ -101,6 +101,8 @@ pub enum Feature {
     LargeClusters,
     /// The keyspace generation in scan cursors, which older nodes would read as part of the key.
     CursorGenerations,
+    /// Write times in registers that are independent of ballots, and rewinding of counter windows.
+    SkewRepair,
 }
 
 impl Feature {
@@ -115,7 +117,7 @@ impl Feature {
             Self::Truncation => Level(7),
             Self::RedisDatabases | Self::KeepTtl => Level(8),
             Self::LargeClusters => Level(9),
-            Self::CursorGenerations => Level(10),
+            Self::CursorGenerations | Self::SkewRepair => Level(10),
         }
     }
 
@@ -138,6 +140,7 @@ impl Feature {
             Self::KeepTtl => "a put that keeps the TTL",
             Self::LargeClusters => "changing a cluster setting or exceeding 4,096 nodes",
             Self::CursorGenerations => "detecting a truncation during a listing",
+            Self::SkewRepair => "correcting expiry times after clock skew",
             Self::SparseMarks => "the sparse encoding of rebalancing progress",
         }
     }

@@ -8,6 +8,7 @@
 //! | [`monitoring`] | The members that each node of a sparse cluster monitors |
 //! | [`overlay`] | The tree along which layout updates spread, and the heartbeat interval |
 //! | [`peer_clock`] | Estimation of the age of a peer's message |
+//! | [`clock_vote`] | The time that a node uses if its system clock is wrong |
 //! | [`start`] | Detection of nodes that restarted from an old data directory |
 //! | [`claim`] | Telling a node that has moved from a copy of its disk |
 //! | [`starvation`] | Longer timeouts on a node that lacks CPU time |
@@ -16,6 +17,7 @@
 //! | [`feature`] | Protocol levels and feature gates |
 
 pub mod claim;
+pub mod clock_vote;
 pub mod directory;
 pub mod feature;
 pub mod gossip;

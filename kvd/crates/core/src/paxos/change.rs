@@ -5,8 +5,9 @@
 //! state is inconclusive, nothing is applied and the outcome is reported as unknown.
 
 use super::history::{Entry, History, RecordedResult};
-use super::{Ballot, Register, SUPERSEDED, UNWRITTEN, clients};
+use super::{Ballot, Lease, Register, SUPERSEDED, UNWRITTEN, clients};
 use crate::id::RequestId;
+use crate::membership::clock_vote::is_in_future;
 use crate::value::Value;
 use crate::version::hlc::Counter;
 use crate::version::object::{self, Record, encoding};
@@ -122,6 +123,10 @@ pub struct Proposer {
     /// Whether every member can decode the TTL origin (the version that started a value's TTL) in a
     /// request history. If `false`, an increment restarts the counter's TTL.
     pub keeps_ttl_origin: bool,
+    /// Whether every member can decode the times in a request history.
+    pub keeps_times: bool,
+    /// A lower bound on the age of the key's lease.
+    pub lease_age_ms: u64,
     /// The version that started this key's lease. Set only if the lease has expired according to
     /// this node's monotonic clock.
     pub expired: Option<Dot>,
@@ -131,6 +136,23 @@ pub struct Proposer {
     /// The proposal that an earlier Paxos round sent for this write, if any. That proposal may
     /// already have been decided.
     pub sent: Option<PriorProposal>,
+}
+
+impl Proposer {
+    /// Records the time of the write that follows `current`, and the lease that the write keeps.
+    fn record_times(&self, history: &mut History, current: &Register, kept: Option<Lease>) {
+        let unless_implied = |time_ms, version: Dot| {
+            (self.keeps_times && time_ms != version.counter.ms()).then_some(time_ms)
+        };
+        history.written_ms =
+            unless_implied(self.now_ms, current.next_version(self.ballot, self.now_ms));
+        history.ttl_origin = kept.map(|lease| lease.origin);
+        history.ttl_started_ms = kept.and_then(|lease| {
+            let measured_ms = self.now_ms.saturating_sub(self.lease_age_ms);
+            let was_ahead = is_in_future(lease.started_ms, measured_ms);
+            unless_implied(if was_ahead { measured_ms } else { lease.started_ms }, lease.origin)
+        });
+    }
 }
 
 /// A write that was proposed in an earlier Paxos round.
@@ -269,7 +291,11 @@ impl Change {
                     matches!(self.operation, Operation::Increment { .. } | Operation::Update(_))
                         && !is_expired
                         && (proposer.keeps_ttl_origin || history.ttl_origin.is_some());
-                history.ttl_origin = current.lease().filter(|_| keeps_lease).map(|it| it.origin);
+                proposer.record_times(
+                    &mut history,
+                    current,
+                    current.lease().filter(|_| keeps_lease),
+                );
                 let history = keeps_history.then_some(&history);
                 let register =
                     current.after_write(record, history, proposer.ballot, proposer.now_ms);

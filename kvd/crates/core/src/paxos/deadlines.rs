@@ -1,13 +1,20 @@
-//! The lease deadlines that a replica keeps in memory. Times are milliseconds on the replica's
-//! monotonic clock.
+//! The lease deadlines that a replica stores with its registers and indexes in memory.
+//!
+//! Times are milliseconds on the replica's **lease clock**, which is its uptime summed over all
+//! starts. That clock can lose time but never gains any, so a lease cannot expire early. A deadline
+//! is meaningless on another node, so replicas exchange a lease's **age** instead.
 
 use super::{Ballot, Register};
+use crate::id::Incarnation;
 use crate::key::Key;
-use crate::version::vector::Dot;
+use crate::version::object::{LocalActor, Object};
+use crate::version::vector::{Actor, Clock, Dot};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The approximate memory use of an entry, excluding the bytes of its key.
 const ENTRY_BYTES: usize = 360;
+
+const NO_DEADLINE: Actor = Actor(0);
 
 /// The time at which a lease expires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -16,6 +23,79 @@ pub struct Deadline {
     pub origin: Dot,
     /// The time at which the TTL has certainly elapsed.
     pub at_ms: u64,
+}
+
+impl Deadline {
+    /// Returns an object that applies this deadline when it is merged into the stored register. It
+    /// has no value, so it cannot restore a register that was removed in the meantime.
+    pub fn to_update(self) -> Object {
+        let mut update = Register(Object::from_parts(Clock::from_dots([self.origin]), []));
+        update.set_deadline_field(self.encode());
+        update.0
+    }
+
+    /// Masks the time with the origin's random tag. An older release can replace the lease and keep
+    /// the field, which then decodes to a time in the distant future.
+    fn encode(self) -> Actor {
+        Actor(self.at_ms ^ self.origin.actor.0)
+    }
+}
+
+/// Returns whether the local field of a stored register holds a deadline.
+pub fn has_deadline(local: Option<LocalActor>) -> bool {
+    local.is_some_and(|it| it.actor != NO_DEADLINE)
+}
+
+impl Register {
+    /// Returns this replica's deadline for the register's lease, if it has one.
+    pub fn deadline(&self) -> Option<Deadline> {
+        let field = self.0.local_actor().map(|it| it.actor).filter(|it| *it != NO_DEADLINE)?;
+        let origin = if self.is_blank() {
+            *self.0.clock().dots().last()? // see `Deadline::to_update`
+        } else {
+            self.lease()?.origin
+        };
+        Some(Deadline { origin, at_ms: field.0 ^ origin.actor.0 })
+    }
+
+    /// Applies `deadline` if it belongs to the register's lease and precedes the current deadline.
+    pub fn with_deadline(mut self, deadline: Option<Deadline>) -> Self {
+        if let Some(deadline) = deadline
+            && self.lease().is_some_and(|lease| lease.origin == deadline.origin)
+            && self.deadline().is_none_or(|known| deadline.at_ms < known.at_ms)
+        {
+            self.set_deadline_field(deadline.encode());
+        }
+        self
+    }
+
+    /// Applies the deadline of a lease that is at least `age_ms` old at `now_ms`.
+    pub fn with_lease_age(self, age_ms: u64, now_ms: u64) -> Self {
+        // The extra millisecond covers the fraction that `now_ms` omits.
+        let deadline = self.lease().map(|lease| Deadline {
+            origin: lease.origin,
+            at_ms: now_ms + (lease.ttl_ms + 1).saturating_sub(age_ms),
+        });
+        self.with_deadline(deadline)
+    }
+
+    /// Returns a lower bound on the age of the lease at `now_ms`, or 0 if there is no deadline.
+    pub fn lease_age_ms(&self, now_ms: u64) -> u64 {
+        let age_ms = || (now_ms + self.lease()?.ttl_ms).checked_sub(self.deadline()?.at_ms);
+        age_ms().unwrap_or(0)
+    }
+
+    pub(super) fn clear_deadline(&mut self) {
+        if self.0.local_actor().is_some() {
+            self.set_deadline_field(NO_DEADLINE);
+        }
+    }
+
+    fn set_deadline_field(&mut self, actor: Actor) {
+        let incarnation = self.0.local_actor().map_or(Incarnation(0), |it| it.incarnation);
+        self.0 =
+            std::mem::take(&mut self.0).with_local_actor(Some(LocalActor { incarnation, actor }));
+    }
 }
 
 /// A replica's knowledge of one key's lease.
@@ -28,11 +108,9 @@ pub struct LeaseState {
 }
 
 impl LeaseState {
-    /// Returns the lease state of a register that was received at `seen_ms`.
-    pub fn new(register: &Register, seen_ms: u64) -> Self {
-        let deadline =
-            register.lease().map(|it| Deadline { origin: it.origin, at_ms: seen_ms + it.ttl_ms });
-        Self { ballot: register.accepted_ballot(), deadline }
+    /// Returns the lease state of a register.
+    pub fn new(register: &Register) -> Self {
+        Self { ballot: register.accepted_ballot(), deadline: register.deadline() }
     }
 
     /// Returns the newer state. If both states have the same lease, it keeps the earlier deadline.

@@ -10,8 +10,10 @@
 //! started the TTL (the TTL origin).
 //!
 //! ```text
-//! flags u8 (1: an applied write has been evicted; 2: a TTL origin follows, protocol level 4)
+//! flags u8 (1: an applied write has been evicted; 2: a TTL origin follows, protocol level 4;
+//!           4 and 8: a time follows, protocol level 10)
 //! TTL origin: actor u64, counter u64 (flag 2 only)
+//! write time u64 (flag 4 only), TTL start time u64 (flag 8 only), in Unix milliseconds
 //! 3 × list (writes, refusals, retries): count u8, then count × entry, oldest first
 //! entry: request id u128, fingerprint u32, verdict u8, sum i64 (verdict 1 only)
 //! ```
@@ -23,6 +25,8 @@ use bytes::{Buf, BufMut, Bytes};
 
 const HAS_EVICTED_WRITES: u8 = 1;
 const HAS_TTL_ORIGIN: u8 = 2;
+const HAS_WRITE_TIME: u8 = 4;
+const HAS_TTL_START: u8 = 8;
 
 /// Maximum number of applied writes in a register's request history.
 pub(super) const WRITES_MAX: usize = 64;
@@ -65,6 +69,11 @@ pub(super) struct History {
     /// The version of the write that started the value's TTL. `None` if the value has no TTL or if
     /// the TTL was started by the current version.
     pub(super) ttl_origin: Option<Dot>,
+    /// The time of the last write, if its version has a different time. A version must exceed all
+    /// earlier ballots, including those from a clock that was ahead.
+    pub(super) written_ms: Option<u64>,
+    /// The time at which the TTL started, if `ttl_origin` has a different time.
+    pub(super) ttl_started_ms: Option<u64>,
     has_evicted_writes: bool,
     writes: Vec<Entry>,
     refusals: Vec<Entry>,
@@ -134,6 +143,14 @@ impl History {
             out.put_u64(origin.actor.0);
             out.put_u64(origin.counter.0);
         }
+        for (flag, time_ms) in
+            [(HAS_WRITE_TIME, self.written_ms), (HAS_TTL_START, self.ttl_started_ms)]
+        {
+            if let Some(time_ms) = time_ms {
+                out[0] |= flag;
+                out.put_u64(time_ms);
+            }
+        }
         for list in [&self.writes, &self.refusals, &self.retries] {
             out.put_u8(list.len() as u8);
             for entry in list {
@@ -163,14 +180,13 @@ impl History {
         Self::parse(bytes).unwrap_or(Self { has_evicted_writes: true, ..Self::default() })
     }
 
-    /// Returns the version that started the value's TTL, reading only the header of an encoded
-    /// request history.
-    pub(super) fn decode_ttl_origin(mut bytes: &[u8]) -> Option<Dot> {
-        Self::parse_header(&mut bytes)?.ttl_origin
+    /// Decodes a request history without its lists.
+    pub(super) fn decode_header(mut bytes: &[u8]) -> Self {
+        Self::parse_header(&mut bytes).unwrap_or_default()
     }
 
     fn parse_header(bytes: &mut &[u8]) -> Option<Self> {
-        let known = HAS_EVICTED_WRITES | HAS_TTL_ORIGIN;
+        let known = HAS_EVICTED_WRITES | HAS_TTL_ORIGIN | HAS_WRITE_TIME | HAS_TTL_START;
         let flags = bytes.try_get_u8().ok().filter(|flags| flags & !known == 0)?;
         let mut ttl_origin = None;
         if flags & HAS_TTL_ORIGIN != 0 {
@@ -178,7 +194,10 @@ impl History {
             ttl_origin = Some(Dot { actor, counter: Counter(bytes.try_get_u64().ok()?) });
         }
         let has_evicted_writes = flags & HAS_EVICTED_WRITES != 0;
-        Some(Self { ttl_origin, has_evicted_writes, ..Self::default() })
+        let mut parse_time = |flag| (flags & flag != 0).then(|| bytes.try_get_u64()).transpose();
+        let written_ms = parse_time(HAS_WRITE_TIME).ok()?;
+        let ttl_started_ms = parse_time(HAS_TTL_START).ok()?;
+        Some(Self { ttl_origin, written_ms, ttl_started_ms, has_evicted_writes, ..Self::default() })
     }
 
     fn parse(mut bytes: &[u8]) -> Option<Self> {
@@ -254,9 +273,12 @@ mod tests {
         fn applied_write_is_recorded_fenced_or_flagged_as_evicted(
             entries in prop::collection::vec((arbitrary_entry(), any::<bool>()), 0..300),
             origin: Option<(u64, u64)>,
+            written_ms: Option<u64>,
+            ttl_started_ms: Option<u64>,
         ) {
             let dot = |(actor, counter)| Dot { actor: Actor(actor), counter: Counter(counter) };
-            let mut history = History { ttl_origin: origin.map(dot), ..History::default() };
+            let mut history =
+                History { ttl_origin: origin.map(dot), written_ms, ttl_started_ms, ..History::default() };
             for (entry, is_retry) in &entries {
                 history.record(*entry);
                 if *is_retry {
@@ -264,7 +286,7 @@ mod tests {
                 }
             }
             prop_assert_eq!(&History::decode(&history.encode()), &history);
-            prop_assert_eq!(History::decode_ttl_origin(&history.encode()), history.ttl_origin);
+            prop_assert_eq!(History::decode_header(&history.encode()).ttl_origin, history.ttl_origin);
             for (entry, _) in entries.iter().filter(|(entry, _)| entry.verdict.is_write()) {
                 let is_recorded = history.find(entry.request).next().is_some();
                 prop_assert!(

@@ -19,8 +19,8 @@
 //! A register is stored as an [`Object`] with one sibling, whose rank and dot encode the accepted
 //! ballot. When two replicas are compared, the state with the higher ballot therefore wins, as in a
 //! last-write-wins keyspace. The object also carries the request history that deduplicates retries.
-//! The promised ballot is stored in the field that other objects use for their local actor, because
-//! both are local to the replica and are never copied from a peer.
+//! The promised ballot and the lease deadline are stored in the field that other objects use for
+//! their local actor, because they too are local to the replica and are never copied from a peer.
 
 pub mod change;
 mod clients;
@@ -84,13 +84,15 @@ pub struct Lease {
     pub origin: Dot,
     /// The duration of the lease.
     pub ttl_ms: u64,
+    /// The proposer's time when the lease started, in Unix milliseconds.
+    pub started_ms: u64,
 }
 
 impl Lease {
     /// Returns the expiry time reported to clients, in Unix milliseconds. The time is only
     /// informational, because replicas measure the lease on their monotonic clocks.
     pub fn expires_at_ms(self) -> u64 {
-        self.origin.counter.ms() + self.ttl_ms
+        self.started_ms.saturating_add(self.ttl_ms)
     }
 
     /// Returns whether the reported expiry time has passed on the wall clock. This is only a reason to
@@ -154,7 +156,7 @@ impl Register {
         })
     }
 
-    /// Returns the register with its promised ballot set to `ballot`.
+    /// Returns the register with its promised ballot set to `ballot`, and without a lease deadline.
     pub fn with_promise(self, ballot: Ballot) -> Self {
         let incarnation = Incarnation(u128::from(ballot.time) << 64 | u128::from(ballot.tag));
         Self(self.0.with_local_actor(Some(LocalActor { incarnation, actor: Actor(0) })))
@@ -174,29 +176,40 @@ impl Register {
             .promised_ballot()
             .max(self.accepted_ballot())
             .max(Ballot { time: floor, tag: u64::MAX });
+        let known = self.deadline();
         match request {
-            AcceptorRequest::Promise(ballot) if ballot > above => Ok(self.with_promise(ballot)),
+            AcceptorRequest::Promise(ballot) if ballot > above => {
+                Ok(self.with_promise(ballot).with_deadline(known))
+            }
             // Accepting requires a promise for this exact ballot, because a replica without one may
             // have discarded a higher promise. The replica may also have learned a state with a
             // higher ballot since it promised.
             AcceptorRequest::Accept { ballot, register, next }
                 if ballot == self.promised_ballot() && ballot > self.accepted_ballot() =>
             {
-                Ok(register.with_promise(next.max(ballot)))
+                let proposed = register.deadline();
+                Ok(register
+                    .with_promise(next.max(ballot))
+                    .with_deadline(proposed)
+                    .with_deadline(known))
             }
             _ => Err(BallotRejected(above)),
         }
     }
 
     /// Adopts a newer state that another replica has accepted, as if this replica had received the
-    /// same accept request. Returns whether the state was adopted.
+    /// same accept request. Also adopts an earlier deadline for the same lease. Returns whether
+    /// anything changed.
     pub fn adopt_if_newer(&mut self, other: &Self) -> bool {
         let is_newer = other.accepted_ballot() > self.accepted_ballot()
             && other.accepted_ballot() >= self.promised_ballot();
+        let known = self.deadline();
         if is_newer {
             self.0.merge(&other.0);
+            self.clear_deadline();
         }
-        is_newer
+        *self = std::mem::take(self).with_deadline(known).with_deadline(other.deadline());
+        is_newer || self.deadline() != known
     }
 
     /// Returns the current value, or `None` if the key was deleted or has never been written.
@@ -207,8 +220,19 @@ impl Register {
     /// Returns the lease of the value, if it has a TTL.
     pub fn lease(&self) -> Option<Lease> {
         let ttl_ms = self.value().and_then(change::decode_ttl)?;
-        let origin = History::decode_ttl_origin(self.0.history()).or_else(|| self.version())?;
-        Some(Lease { origin, ttl_ms })
+        let header = History::decode_header(self.0.history());
+        let (origin, started_ms) = match header.ttl_origin {
+            Some(origin) => (origin, header.ttl_started_ms),
+            None => (self.version()?, header.written_ms),
+        };
+        Some(Lease { origin, ttl_ms, started_ms: started_ms.unwrap_or(origin.counter.ms()) })
+    }
+
+    /// Returns the time of the last write, in Unix milliseconds.
+    pub fn written_at_ms(&self) -> Option<u64> {
+        History::decode_header(self.0.history())
+            .written_ms
+            .or_else(|| Some(self.version()?.counter.ms()))
     }
 
     /// Returns whether the replica has not accepted any state.
@@ -316,11 +340,15 @@ impl Register {
             Some(history) if history.has_evicted_writes() => (ClientTable::new(), history.encode()),
             Some(history) => (self.clients().clone(), history.encode()),
         };
+        Self::from_parts(requests, self.next_version(ballot, now_ms), record, ballot)
+    }
+
+    fn next_version(&self, ballot: Ballot, now_ms: u64) -> Dot {
         // A ballot that was promised with the previous write is as old as that write, but clients
         // read the write time and the expiry time from the version.
         let after_last = self.version().map_or(0, |version| version.counter.0.saturating_add(1));
         let time = ballot.time.max(Counter::at_ms(now_ms).0).max(after_last);
-        Self::from_parts(requests, Ballot { time, ..ballot }.dot(), record, ballot)
+        Ballot { time, ..ballot }.dot()
     }
 
     fn from_parts(

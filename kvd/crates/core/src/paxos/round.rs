@@ -94,10 +94,11 @@ impl Round {
 
     /// Returns the accepted state with the highest ballot among all promises, and whether that
     /// state is already decided. A state is decided if a majority of every replica set has accepted
-    /// it.
+    /// it. The state has the earliest deadline that any replica reported for its lease.
     pub fn newest_accepted(&self) -> (Register, bool) {
         let newest = self.promised.values().max_by_key(|register| register.accepted_ballot());
-        let newest = newest.cloned().unwrap_or_default();
+        let deadlines = self.promised.values().map(Register::deadline);
+        let newest = deadlines.fold(newest.cloned().unwrap_or_default(), Register::with_deadline);
         let has = |uid: &Uid| {
             self.promised
                 .get(uid)

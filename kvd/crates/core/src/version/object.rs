@@ -17,6 +17,7 @@ pub(crate) mod metadata;
 mod outline;
 mod retire;
 mod retries;
+mod skew;
 mod stale;
 #[cfg(test)]
 mod tests;
@@ -36,6 +37,7 @@ pub use metadata::Metadata;
 pub use outline::Outline;
 pub use retire::RETIREMENT_THRESHOLD;
 pub use retries::ForwardingId;
+pub use skew::SkewRepair;
 pub use view::VisibleValue;
 pub(crate) use view::parse_integer;
 pub use write::{

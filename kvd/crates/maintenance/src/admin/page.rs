@@ -86,6 +86,7 @@ pub(super) fn select_nodes(node: &Node, cluster: &Cluster, page: &NodePage) -> S
             !states.read_eligible.contains(uid) // includes the nodes that are not up
                 || states.full.contains(uid)
                 || states.drained.contains(uid)
+|| cluster.peers.get(uid).map_or_else(|| node.clock.offset_ms() != 0, |peer| peer.is_clock_skewed())
         });
     }
     let default_limit = if cluster.is_sparse { SPARSE_PAGE_NODES } else { usize::MAX };

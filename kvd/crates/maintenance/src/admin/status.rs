@@ -44,6 +44,7 @@ pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> 
         collection_horizon_ms: Some(repair.horizon.get_ms()),
         quarantine_bytes: node.quarantine_bytes.load(Ordering::Relaxed),
         screening: node.fence().check().is_err(),
+        clock_offset_ms: node.clock.offset_ms(),
         fetched: rebalancer.fetch_progress(),
         region_traffic: cluster.as_deref().map(super::regions::collect_traffic).unwrap_or_default(),
         stuck: rebalancer.prolonged_stall(),

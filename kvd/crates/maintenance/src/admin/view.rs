@@ -90,6 +90,7 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     let regions = build_region_views(cluster, &nodes, &present, detail);
     let verdict = health_summary_to_wire(summary::summarize_health(&members, &keyspaces));
     let verdict = add_screening_notices(add_duplicate_warning(verdict, &nodes), &nodes);
+    let verdict = add_clock_warning(verdict, cluster, &nodes);
     let verdict = add_unreachable_regions(verdict, &regions);
     let verdict = Differences::in_view(&nodes).add_warning(verdict);
     ClusterView {
@@ -407,6 +408,30 @@ fn add_duplicate_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
         verdict.headline += &format!("; {text}");
         verdict.set_level(verdict.level().max(v1::Level::Degraded));
         verdict.next = "kvctl events".into();
+    }
+    verdict
+}
+
+/// Adds a warning to the health summary if a node's system clock is wrong.
+fn add_clock_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]) -> Verdict {
+    let describe = |node: &NodeView| {
+        let offset = match node.stats.as_ref().map(|stats| stats.clock_offset_ms) {
+            Some(0) => return None,
+            Some(offset_ms) => summary::describe_clock_offset(offset_ms),
+            None => {
+                let peer = cluster.peers.get(&Uid::from_slice(&node.uid)?)?;
+                peer.is_clock_skewed().then(|| "wrong".to_owned())?
+            }
+        };
+        Some(format!("the clock of {} is {offset}", node.name))
+    };
+    let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
+    if let Some(text) = summary::format_names(&Vec::from_iter(up.filter_map(describe)), "", "") {
+        verdict.headline += &format!("; {text}");
+        verdict.set_level(verdict.level().max(v1::Level::Degraded));
+        if verdict.next.is_empty() {
+            verdict.next = "kvctl events".into();
+        }
     }
     verdict
 }

@@ -192,6 +192,7 @@ async fn store_page(
         let object = Object::decode(entry.object);
         let object =
             object.map_err(|error| format!("sent a record that cannot be decoded: {error}"))?;
+        let object = node.leases.record_copy(&key, object, entry.lease_age_ms);
         // A record that is partial on the source stays partial here.
         merging.push(node.store.merge(key, object.with_partial(entry.partial)));
     }

@@ -542,15 +542,8 @@ impl AntiEntropyRound<'_> {
         self.largest_bytes.fetch_max(merged.encoded_len(), Ordering::Relaxed);
         let (we_lack, they_lack) = (!ours.agrees_with(&merged), !theirs.agrees_with(&merged));
         if they_lack {
-            let sent = merge_remote(
-                cluster,
-                (Lane::Bulk, peer),
-                key,
-                merged.encode().into(),
-                None,
-                deadline,
-            )
-            .await;
+            let sent =
+                merge_remote(node, cluster, (Lane::Bulk, peer), key, &merged, deadline).await;
             if let Err(error) = sent {
                 return build_failed_outcome(
                     "failed to send the merged object to the peer",

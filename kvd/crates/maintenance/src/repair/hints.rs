@@ -365,7 +365,7 @@ async fn deliver_hint(
     // A truncated generation has no replicas, so redirecting its hint discards it.
     let has_moved = is_foreign
         || cluster.layout.has_newer_generation(key.keyspace())
-        || match merge_remote(cluster, to, key, object.encode().into(), None, until).await {
+        || match merge_remote(node, cluster, to, key, object, until).await {
             Ok(()) => false,
             Err(error) if is_layout_error(&error) => true,
             Err(_) => return false,

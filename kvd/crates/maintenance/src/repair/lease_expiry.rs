@@ -5,6 +5,7 @@
 //! This module deletes the values that no request has accessed since they expired.
 
 use super::merkle_tree::MerkleTree;
+use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use kvd_cluster::node::Node;
 use kvd_cluster::proposer;
@@ -27,8 +28,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REPLICA_STAGGER: Duration = Duration::from_secs(1);
 
 /// Minimum interval between scans of the store for untracked leases. A lease is untracked if this
-/// node has restarted, has received the key during rebalancing, or has failed to spill its deadline.
+/// node has restarted or has failed to spill its deadline.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Interval between writes of the lease clock, and therefore the time that a crash can lose.
+const CLOCK_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after a long scan, as a multiple of its duration.
 const SCAN_PAUSE_FACTOR: u32 = 20;
@@ -44,7 +48,12 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Expires leases until the node stops.
 pub async fn run_lease_expiry(node: Arc<Node>, tree: Arc<MerkleTree>) {
-    tokio::join!(run_expiry_loop(&node), run_spill_loop(&node), run_lease_scan_loop(&node, &tree));
+    tokio::join!(
+        run_expiry_loop(&node),
+        run_clock_loop(&node),
+        run_spill_loop(&node),
+        run_lease_scan_loop(&node, &tree)
+    );
 }
 
 /// Waits until an active layout has a linearizable keyspace. This avoids polling for expired leases
@@ -67,6 +76,14 @@ async fn run_lease_scan_loop(node: &Arc<Node>, tree: &MerkleTree) {
             tokio::time::sleep(SCAN_INTERVAL.max(SCAN_PAUSE_FACTOR * started.elapsed())).await;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn run_clock_loop(node: &Node) {
+    loop {
+        wait_for_linearizable_keyspace(node).await;
+        clock::sleep_until_tick(CLOCK_SAVE_INTERVAL).await;
+        node.leases.save_clock(&node.store).await;
     }
 }
 
@@ -144,14 +161,16 @@ async fn scan_for_leases(node: &Arc<Node>, tree: &MerkleTree) {
         let read = move |store: &Store| {
             let mut page =
                 store.expired_keys_from(encode_ttl(0), after.as_ref(), u64::MAX, SCAN_PAGE_SIZE)?;
-            for (_, key) in page.iter().filter(|(_, key)| key.keyspace().is_linearizable()) {
-                if let Ok(Some(copy)) = store.read(key) {
-                    leases.record_stored(key, &Register::from_object(copy));
-                }
-            }
-            Ok(page.pop())
+            let keys = page.iter().filter(|(_, key)| key.keyspace().is_linearizable());
+            let updates = Vec::from_iter(keys.filter_map(|(_, key)| {
+                let register = Register::from_object(store.read(key).ok()??);
+                Some((key.clone(), leases.record_stored(key, register)?.to_update()))
+            }));
+            Ok((page.pop(), updates))
         };
-        let Ok(Some(last)) = tree.run_blocking_read(read).await else { return };
+        let Ok((Some(last), updates)) = tree.run_blocking_read(read).await else { return };
+        // The next scan repeats an update that fails.
+        join_all(updates.into_iter().map(|(key, update)| node.store.merge(key, update))).await;
         after = Some(last);
         // The scan could otherwise overflow the table between two periodic spills.
         can_spill = can_spill && spill_deadlines(node).await;

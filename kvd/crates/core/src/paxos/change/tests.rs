@@ -332,7 +332,8 @@ fn lease_survives_increments_and_stale_expiry_is_ignored() {
             }
             let lease = model.and_then(|(_, lease)| lease);
             if lease == Some(leases.len()) {
-                leases.push(Lease { origin: key.register.version().unwrap(), ttl_ms });
+                let origin = key.register.version().unwrap();
+                leases.push(Lease { origin, ttl_ms, started_ms: 0 });
             }
             prop_assert_eq!(key.register.lease(), lease.map(|at| leases[at]));
             let stored = key.register.value().and_then(object::parse_integer);

@@ -56,10 +56,13 @@ impl RecentIncrements {
         checksum: impl FnOnce(&[u8]) -> u32,
         dot_source: DotSource<'_>,
     ) -> Result<AppliedWrite, WriteRejection> {
-        let object = intent.base_object(local);
+        let mut object = intent.base_object(local);
         self.record_increments_from(&object); // the node may have restarted since the first attempt
         if let Some(dot) = self.find_earlier_attempt((intent.record.request, delta), &object) {
             return Ok(AppliedWrite { object, dot, ceiling: None });
+        }
+        if intent.skew_repair.is_some() {
+            object.rewind_counter(dot_source.now_ms);
         }
         let sum = object.sum_as_i128(dot_source.now_ms)?.saturating_add(delta.into());
         i64::try_from(sum).map_err(|_| WriteRejection::NotANumber)?;
@@ -150,6 +153,9 @@ impl Object {
             self.metadata.counter_mut().open_window(now_ms);
         }
         self.adopt_siblings(now_ms);
+        if let Some(repair) = intent.skew_repair {
+            self.limit_counter_ttl(repair, now_ms);
+        }
         let window = self.counter_parts().window();
         let seen = self.clock.max_counter();
         let (dot, ceiling) = self.next_dot(dot_source, seen);

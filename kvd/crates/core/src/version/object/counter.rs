@@ -22,6 +22,9 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct PnCounter {
     /// The start time of the newest expiry window, in Unix milliseconds.
     pub(super) opened_ms: u64,
+    /// The latest window start that was found to be in the future, or 0. Raising it is the only way to
+    /// lower `opened_ms`, because a merge compares this field first. See [`super::skew`].
+    pub(super) rewound_from_ms: u64,
     pub(super) shards: BTreeMap<Actor, Shard>,
     /// The dots of the numeric siblings that count toward the counter's sum (adopted siblings).
     /// They are still stored as siblings, so a client that read one as an ordinary value can
@@ -123,7 +126,8 @@ impl Shard {
 
 impl PnCounter {
     pub(super) fn merge(&mut self, other: &Self) {
-        self.opened_ms = self.opened_ms.max(other.opened_ms);
+        (self.rewound_from_ms, self.opened_ms) =
+            (self.rewound_from_ms, self.opened_ms).max((other.rewound_from_ms, other.opened_ms));
         self.folded_stage = self.folded_stage.max(other.folded_stage);
         self.folded_siblings = self.folded_siblings.max(other.folded_siblings);
         self.adopted.extend(&other.adopted);

@@ -2,7 +2,8 @@
 //! create a dot, so any write that supersedes the version also supersedes the touch.
 
 use super::metadata::{NO_EXPIRY, Touch};
-use super::{AppliedWrite, Object, WriteRejection};
+use super::view::CounterParts;
+use super::{AppliedWrite, Object, WriteIntent, WriteRejection};
 use crate::version::hlc::Counter;
 use crate::version::vector::Dot;
 
@@ -11,25 +12,32 @@ impl Object {
     /// `now_ms`.
     pub(super) fn touch(
         mut self,
-        expires_at_ms: Option<u64>,
+        intent: &WriteIntent,
         now_ms: u64,
     ) -> Result<AppliedWrite, WriteRejection> {
+        if intent.skew_repair.is_some() {
+            self.rewind_counter(now_ms);
+        }
         let visible = self.visible_values(now_ms, |_| 0);
         let [only] = &visible[..] else { return Err(WriteRejection::NotOneValue(visible.len())) };
-        let (stamp, mut expires_at_ms) =
-            (self.next_stamp(now_ms), expires_at_ms.unwrap_or(NO_EXPIRY));
-        let dots: Vec<Dot> = match self.live_counter_parts(now_ms) {
-            None => self.live_siblings(now_ms).map(|(dot, _)| dot).collect(),
-            Some(mut parts) => {
-                parts.shards.extend(self.pending_fold());
-                let counter = self.metadata.counter_mut();
-                expires_at_ms = counter.clamp_expiry(expires_at_ms);
-                counter.touch(&parts.shards, stamp, expires_at_ms);
-                parts.siblings.iter().map(|part| part.dot).collect()
-            }
-        };
-        self.touch_siblings(dots, Touch { stamp, expires_at_ms });
+        let expires_at_ms = intent.record.expires_at_ms.unwrap_or(NO_EXPIRY);
+        if let Some(mut parts) = self.live_counter_parts(now_ms) {
+            parts.shards.extend(self.pending_fold());
+            self.touch_counter(&parts, expires_at_ms, now_ms);
+        } else {
+            let dots = self.live_siblings(now_ms).map(|(dot, _)| dot).collect();
+            self.touch_siblings(dots, Touch { stamp: self.next_stamp(now_ms), expires_at_ms });
+        }
         Ok(AppliedWrite { object: self, dot: only.dot, ceiling: None })
+    }
+
+    pub(super) fn touch_counter(&mut self, parts: &CounterParts, expires_at_ms: u64, now_ms: u64) {
+        let stamp = self.next_stamp(now_ms);
+        let counter = self.metadata.counter_mut();
+        let expires_at_ms = counter.clamp_expiry(expires_at_ms);
+        counter.touch(&parts.shards, stamp, expires_at_ms);
+        let dots = parts.siblings.iter().map(|part| part.dot).collect();
+        self.touch_siblings(dots, Touch { stamp, expires_at_ms });
     }
 
     pub(super) fn touch_siblings(&mut self, dots: Vec<Dot>, touch: Touch) {

@@ -3,6 +3,7 @@
 use super::encoding::SIBLING_BYTES;
 use super::{
     CausalContext, ContextScope, LocalActor, OBJECT_BYTES_MAX, Object, Rank, Record, SIBLINGS_MAX,
+    SkewRepair,
 };
 use crate::id::Incarnation;
 use crate::version::hlc::{Counter, HybridClock};
@@ -32,6 +33,8 @@ pub struct WriteIntent {
     pub record: Record,
     /// Whether every member of the cluster supports object metadata.
     pub uses_metadata: bool,
+    /// Set if the write may correct the effects of a clock that was ahead.
+    pub skew_repair: Option<SkewRepair>,
     /// The result of reading the key's replicas before this write, if the coordinator performed
     /// such a read.
     pub read: Option<Box<ReplicaRead>>,
@@ -91,7 +94,15 @@ impl WriteIntent {
     pub fn new(context: Option<Clock>, record: Record) -> Self {
         let context = context.map(CausalContext::from);
         let action = WriteAction::Write;
-        Self { action, context, record, uses_metadata: false, read: None, is_retry: false }
+        Self {
+            action,
+            context,
+            record,
+            uses_metadata: false,
+            skew_repair: None,
+            read: None,
+            is_retry: false,
+        }
     }
 
     /// Returns whether this write always requires the coordinator to read the replicas first,
@@ -209,7 +220,7 @@ impl Object {
     ) -> Result<AppliedWrite, WriteRejection> {
         let (mut object, now_ms) = (intent.base_object(local), dot_source.now_ms);
         if intent.action == WriteAction::Touch {
-            return object.touch(intent.record.expires_at_ms, now_ms);
+            return object.touch(intent, now_ms);
         }
         if let Some(dot) = object.find_earlier_attempt(intent, now_ms) {
             // This replica may have missed a delete of the earlier attempt. Acknowledging that

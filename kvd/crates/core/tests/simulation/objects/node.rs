@@ -102,6 +102,7 @@ fn make_intent(
         context,
         record,
         uses_metadata: true,
+        skew_repair: None,
         read: Some(Box::new(read)),
         is_retry: false,
     }

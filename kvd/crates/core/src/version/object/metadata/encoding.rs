@@ -3,7 +3,9 @@
 //! touched until u64
 //! n u32, then n × (dot, stamp u64, expiry u64)      touches of siblings
 //! generation u32, completed mark u64, clock         retirement; the clock lists the marked entries
-//! flags u8 (1: a counter follows; 2: retry records follow, protocol level 5)
+//! flags u8 (1: a counter follows; 2: retry records follow, protocol level 5;
+//!           128: the counter was rewound, protocol level 10)
+//! rewound from u64                                  only with flag 128
 //! counter:
 //!   opened u64, folded stage u32, folded siblings u64
 //!   n u32, then n × dot                             adopted siblings
@@ -34,6 +36,7 @@ use std::collections::BTreeSet;
 
 const HAS_COUNTER: u8 = 1;
 const HAS_RETRIES: u8 = 2;
+const IS_REWOUND: u8 = 128;
 
 impl Metadata {
     /// Returns the canonical encoding, which is empty if the metadata is empty.
@@ -51,7 +54,10 @@ impl Metadata {
         out.put_u64(fields.retirement.completed);
         encode_clock(&mut out, &fields.retirement.marked);
         let counter_flag = if fields.counter.is_some() { HAS_COUNTER } else { 0 };
+        let rewound_from_ms = self.counter().map(|it| it.rewound_from_ms).filter(|it| *it > 0);
+        let counter_flag = counter_flag | rewound_from_ms.map_or(0, |_| IS_REWOUND);
         out.put_u8(counter_flag | if fields.retries.is_empty() { 0 } else { HAS_RETRIES });
+        rewound_from_ms.into_iter().for_each(|it| out.put_u64(it));
         fields.counter.iter().for_each(|counter| encode_counter(&mut out, counter));
         if !fields.retries.is_empty() {
             encode_retries(&mut out, &fields.retries);
@@ -74,7 +80,10 @@ impl Metadata {
             marked: decode_clock(bytes)?,
         };
         let flags = bytes.try_get_u8()?;
-        let counter = (flags & HAS_COUNTER != 0).then(|| decode_counter(bytes)).transpose()?;
+        let rewound_from_ms = if flags & IS_REWOUND != 0 { bytes.try_get_u64()? } else { 0 };
+        let counter = (flags & HAS_COUNTER != 0)
+            .then(|| decode_counter(bytes, rewound_from_ms))
+            .transpose()?;
         let retries = (flags & HAS_RETRIES != 0).then(|| decode_retries(bytes)).transpose()?;
         let retries = retries.unwrap_or_default();
         let fields = MetadataFields { touches, touched_until_ms, counter, retirement, retries };
@@ -126,14 +135,14 @@ fn encode_counter(out: &mut Vec<u8>, counter: &PnCounter) {
     }
 }
 
-fn decode_counter(bytes: &mut Bytes) -> Result<PnCounter, DecodeError> {
+fn decode_counter(bytes: &mut Bytes, rewound_from_ms: u64) -> Result<PnCounter, DecodeError> {
     let (opened_ms, folded_stage) = (bytes.try_get_u64()?, bytes.try_get_u32()?);
     let folded_siblings = Counter(bytes.try_get_u64()?);
     let adopted = (0..decode_count(bytes, DOT_BYTES)?).map(|_| decode_dot(bytes));
     let adopted = adopted.collect::<Result<_, _>>()?;
     let shards = (0..decode_count(bytes, DOT_BYTES)?).map(|_| decode_shard(bytes));
     let shards = shards.collect::<Result<_, _>>()?;
-    Ok(PnCounter { opened_ms, shards, adopted, folded_stage, folded_siblings })
+    Ok(PnCounter { opened_ms, rewound_from_ms, shards, adopted, folded_stage, folded_siblings })
 }
 
 fn decode_shard(bytes: &mut Bytes) -> Result<(Actor, Shard), DecodeError> {

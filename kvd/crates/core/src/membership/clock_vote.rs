@@ -1,0 +1,106 @@
+//! Decides whether a node may use its system clock.
+//!
+//! The **reference** is the time on which a majority of the system clocks agree. Without a majority,
+//! it is the time that the node last verified or, failing that, the time that its peers verified. A
+//! node uses its system clock unless that is more than [`TOLERANCE_MS`] from the reference. Only
+//! system clocks vote, so correcting a majority of them always corrects the cluster.
+//!
+//! A clock is represented by its **base**: its reading in Unix microseconds, minus the local
+//! monotonic clock. A base stays constant while time passes, and changes when the clock is stepped.
+
+/// The maximum difference between two clocks that agree.
+pub const TOLERANCE_MS: u64 = 3000;
+
+/// The maximum round-trip time of a usable reading of a peer's clock. The error is half of that.
+pub const ROUND_TRIP_MS_MAX: u64 = 1000;
+
+/// Returns whether `time_ms` is too far ahead of `now_ms` to have come from a tolerated clock.
+pub fn is_in_future(time_ms: u64, now_ms: u64) -> bool {
+    time_ms > now_ms.saturating_add(2 * TOLERANCE_MS)
+}
+
+/// The bases of one node's clocks.
+#[derive(Clone, Copy, Debug)]
+pub struct Clocks {
+    /// The operating system's clock.
+    pub system: u64,
+    /// The time that the node uses, if it has had a reference since it started.
+    pub verified: Option<u64>,
+}
+
+/// The result of comparing a node's clock with those of its peers.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct ClockDecision {
+    /// The base to use, or `None` if there is no reference.
+    pub verified: Option<u64>,
+    /// How far the system clock is ahead, or 0 if it is not known to be wrong.
+    pub offset_ms: i64,
+}
+
+/// Chooses a node's time. `peers` holds the recent readings, and `expected` is the number of peers
+/// that would respond if all were reachable.
+pub fn decide(own: Clocks, peers: &[Clocks], expected: usize) -> ClockDecision {
+    let votes = peers.iter().map(|it| it.system).chain([own.system]).collect();
+    let reference = find_majority(votes, expected.max(peers.len()) + 1)
+        .or(own.verified)
+        .or_else(|| find_median(&mut Vec::from_iter(peers.iter().filter_map(|it| it.verified))));
+    let offset_from = |base: u64| own.system.wrapping_sub(base) as i64 / 1000;
+    if let Some(reference) = reference.filter(|it| !agree(*it, own.system)) {
+        // The node's own time is steadier than a measurement over the network.
+        let is_close = |base: &u64| base.abs_diff(reference) <= ROUND_TRIP_MS_MAX * 1000 / 2;
+        let base = own.verified.filter(is_close).unwrap_or(reference);
+        return ClockDecision { verified: Some(base), offset_ms: offset_from(base) };
+    }
+    // Without a majority, nodes can keep using different times, which the operator must resolve. A
+    // peer without a reference is about to adopt this node's reference.
+    let in_use = |peer: &Clocks| peer.verified.or(reference).unwrap_or(peer.system);
+    let mut others = Vec::from_iter(peers.iter().map(in_use).filter(|it| !agree(*it, own.system)));
+    let other = find_median(&mut others).filter(|_| 2 * others.len() > peers.len());
+    ClockDecision {
+        verified: reference.map(|_| own.system),
+        offset_ms: other.map_or(0, offset_from),
+    }
+}
+
+fn agree(one: u64, other: u64) -> bool {
+    one.abs_diff(other) <= TOLERANCE_MS * 1000
+}
+
+fn find_majority(mut votes: Vec<u64>, voters: usize) -> Option<u64> {
+    let median = find_median(&mut votes)?;
+    (2 * votes.iter().filter(|it| agree(**it, median)).count() > voters).then_some(median)
+}
+
+fn find_median(bases: &mut [u64]) -> Option<u64> {
+    bases.sort_unstable();
+    bases.get(bases.len() / 2).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_uses_the_best_available_reference() {
+        const RIGHT: u64 = 1 << 50;
+        const WRONG: u64 = RIGHT + 60_000_000;
+        let new = |system| Clocks { system, verified: None };
+        let old = |system| Clocks { system, verified: Some(RIGHT) };
+        for (case, own, peers, expected, verified, offset_ms) in [
+            ("outvoted", new(WRONG), vec![new(RIGHT); 2], 2, Some(RIGHT), 60_000),
+            ("one verified peer", new(WRONG), vec![old(RIGHT)], 4, Some(RIGHT), 60_000),
+            ("stepped in isolation", old(WRONG), vec![], 2, Some(RIGHT), 60_000),
+            ("started in isolation", new(WRONG), vec![], 2, None, 0),
+            ("wrong minority", old(RIGHT), vec![new(WRONG); 2], 4, Some(RIGHT), 0),
+            ("majority stepped", old(WRONG), vec![old(WRONG)], 2, Some(WRONG), 0),
+            ("tie", new(RIGHT), vec![new(WRONG)], 1, None, -60_000),
+            ("only node", old(WRONG), vec![], 0, Some(WRONG), 0),
+        ] {
+            assert_eq!(
+                decide(own, &peers, expected),
+                ClockDecision { verified, offset_ms },
+                "{case}"
+            );
+        }
+    }
+}
