@@ -246,37 +246,38 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn truncated_error_fits_header_limit_and_keeps_essential_fields(
-            texts in prop::collection::vec(arbitrary_text(), 4),
-            replicas in prop::collection::vec((arbitrary_text(), arbitrary_text(), arbitrary_text()), 0..30),
-            context in 0_usize..70_000,
-        ) {
-            let [what, why, state, advice] = texts.try_into().unwrap();
-            let replica = |(node, error, clock)| ReplicaAnswer { node, error, clock, ..Default::default() };
-            let sent = ErrorDetail {
-                code: ErrorCode::QuorumUnmet as i32,
-                what: format!("put {what} needed W=2, got 1"),
-                why,
-                state,
-                advice: format!("again when {advice} is back"),
-                outcome: Outcome::Unknown as i32,
-                acks: 1,
-                needed: 2,
-                replicas: replicas.into_iter().map(replica).collect(),
-                context: vec![1; context].into(),
-                request_id: vec![2; 16].into(),
-                current: None,
-            };
-            let status = status(&sent);
-            prop_assert!(compute_header_list_size(&status) <= HEADERS_BYTES_MAX, "{}", compute_header_list_size(&status));
-            let received = detail(&status).unwrap();
-            prop_assert_eq!(
-                (received.code, received.outcome, received.acks, received.needed),
-                (sent.code, sent.outcome, sent.acks, sent.needed)
-            );
-            prop_assert!(received.what.starts_with("put ") && received.what.ends_with(" needed W=2, got 1"));
-            prop_assert!(received.advice.starts_with("again when ") && received.advice.ends_with(" is back"));
-        }
-    }
+           #[test]
+           fn truncated_error_fits_header_limit_and_keeps_essential_fields(
+               texts in prop::collection::vec(arbitrary_text(), 4),
+               replicas in prop::collection::vec((arbitrary_text(), arbitrary_text(), arbitrary_text()), 0..30),
+               context in 0_usize..70_000,
+           ) {
+               let [what, why, state, advice] = texts.try_into().unwrap();
+               let replica = |(node, error, clock)| ReplicaAnswer { node, error, clock, ..Default::default() };
+               let sent = ErrorDetail {
+                   code: ErrorCode::QuorumUnmet as i32,
+                   what: format!("put {what} needed W=2, got 1"),
+                   why,
+                   state,
+                   advice: format!("again when {advice} is back"),
+                   outcome: Outcome::Unknown as i32,
+                   acks: 1,
+                   needed: 2,
+                   replicas: replicas.into_iter().map(replica).collect(),
+                   context: vec![1; context].into(),
+                   request_id: vec![2; 16].into(),
+                   current: None,
+    min_rank: 0,
+               };
+               let status = status(&sent);
+               prop_assert!(compute_header_list_size(&status) <= HEADERS_BYTES_MAX, "{}", compute_header_list_size(&status));
+               let received = detail(&status).unwrap();
+               prop_assert_eq!(
+                   (received.code, received.outcome, received.acks, received.needed),
+                   (sent.code, sent.outcome, sent.acks, sent.needed)
+               );
+               prop_assert!(received.what.starts_with("put ") && received.what.ends_with(" needed W=2, got 1"));
+               prop_assert!(received.advice.starts_with("again when ") && received.advice.ends_with(" is back"));
+           }
+       }
 }

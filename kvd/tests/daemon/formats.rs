@@ -18,8 +18,8 @@ use kvd_core::value::{Codec, Value};
 use kvd_core::version::context::ContextSealer;
 use kvd_core::version::hlc::{Counter, HybridClock};
 use kvd_core::version::object::{
-    CausalContext, ContextScope, DotSource, LocalActor, Object, Rank, RecentIncrements, Record,
-    WriteAction, WriteIntent,
+    AttemptTag, CausalContext, ContextScope, DotSource, LocalActor, Object, Rank, ReadCoverage,
+    RecentIncrements, Record, ReplicaRead, WriteAction, WriteIntent,
 };
 use kvd_core::version::vector::{Actor, Clock, Dot};
 use kvd_storage::record;
@@ -248,6 +248,7 @@ fn sample_counter() -> Object {
             skew_repair: None,
             read: None,
             is_retry: false,
+            uses_holes: false,
         };
         let (incarnation, fresh_actor) = (Incarnation(step.into()), Actor(step));
         let minter = DotSource { incarnation, clock: &mut clock, now_ms: 1 + step, fresh_actor };
@@ -279,12 +280,42 @@ fn object_v5_matches_golden_file() {
 fn object_v5_with_a_retry_record_matches_golden_file() {
     let first = WriteIntent::new(Some(Clock::new()), make_record(sample_plain_value(), 3, 1));
     let mut retry = WriteIntent { is_retry: true, ..first };
-    retry.record.forwarding_id = 6.try_into().ok();
+    retry.record.forwarding_id = 6.try_into().ok().map(AttemptTag::Legacy);
     let clock = &mut HybridClock::resume(Counter::default());
     let source = DotSource { incarnation: Incarnation(8), clock, now_ms: 9, fresh_actor: Actor(5) };
     let object = Object::coordinate(None, &retry, source).unwrap().object.with_local_actor(None);
     let sample = assert_matches_golden_file("object-v5-retry.bin", &object.encode());
     assert_eq!(Object::decode(sample), Ok(object));
+}
+
+#[test]
+fn receipts_holes_and_context_v3_match_golden_files() {
+    let (mut object, clock) = (Object::default(), &mut HybridClock::resume(Counter::default()));
+    for sequence in 1..=20 {
+        let now_ms = u64::from(sequence) * 10;
+        let mut put =
+            WriteIntent::new(Some(Clock::new()), make_record(sample_plain_value(), 3, sequence));
+        put.record.forwarding_id = Some(AttemptTag::Numbered { writer: 6, sequence, number: 1 });
+        put.record.expires_at_ms = Some(now_ms + 1);
+        let read = ReplicaRead { merged: Object::default(), coverage: ReadCoverage::Partial };
+        let put = WriteIntent {
+            read: Some(read.into()),
+            is_retry: sequence == 20,
+            uses_holes: true,
+            ..put
+        };
+        let source =
+            DotSource { incarnation: Incarnation(8), clock, now_ms, fresh_actor: Actor(5) };
+        object = Object::coordinate(Some(object), &put, source).unwrap().object;
+    }
+    assert!(object.metadata().has_holes());
+    let sealer = ContextSealer::new(ClusterId(1), [7; 16]);
+    let seen = object.context(ContextScope::VisibleAt(200));
+    let sample =
+        assert_matches_golden_file("context-v3.bin", &sealer.seal_context(&sample_key(), &seen));
+    assert_eq!(sealer.open_context(&sample_key(), &sample), Ok(seen));
+    let sample = assert_matches_golden_file("object-v5-receipts.bin", &object.encode());
+    assert_eq!(Object::decode(sample), Ok(object.with_local_actor(None)));
 }
 
 #[test]

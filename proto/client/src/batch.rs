@@ -1,7 +1,7 @@
 //! Batches of any size, which are split into one request per destination.
 
 use crate::cluster::{
-    Attempt, Call, Node, RetryPolicy, Route, may_succeed_elsewhere, server_timeout_ms,
+    Attempt, Call, Node, RetryPolicy, Route, Windows, may_succeed_elsewhere, server_timeout_ms,
 };
 use crate::entry::Entry;
 use crate::error::{Error, ErrorKind, Outcome};
@@ -170,11 +170,14 @@ impl Keyspace {
         let (started, was_in_doubt) = (Instant::now(), AtomicBool::new(false));
         let is_once = writes.iter().any(|(_, write)| self.write_policy(write) == RetryPolicy::Once);
         let policy = if is_once { RetryPolicy::Once } else { RetryPolicy::Write };
-        let outcomes =
-            self.send_writes(self.batch_call(&node, policy), &writes, &was_in_doubt).await;
+        let windows = Windows::for_batch();
+        let outcomes = self
+            .send_writes(&windows, self.batch_call(&node, policy), &writes, &was_in_doubt)
+            .await;
         let was_in_doubt = was_in_doubt.into_inner();
         let (mut results, mut retries) = (Vec::new(), Vec::new());
         for (position, (index, mut write)) in writes.into_iter().enumerate() {
+            let windows = windows.for_item();
             let (error, may_retry) = match outcomes.as_ref().map(|it| it.get(position)) {
                 Ok(Some(PutOutcome { outcome: Some(outcome) })) => match outcome.clone() {
                     put_outcome::Outcome::Stored(reply) => {
@@ -186,6 +189,9 @@ impl Keyspace {
                         continue;
                     }
                     put_outcome::Outcome::Failed(detail) => {
+                        if detail.outcome() == proto::v1::Outcome::Unknown {
+                            windows.record_unknown_outcome(Some(&detail));
+                        }
                         let may_retry = may_succeed_elsewhere(&detail);
                         (Error::from_detail(detail), may_retry)
                     }
@@ -207,7 +213,7 @@ impl Keyspace {
             }
             let retry = async move {
                 match self.with_time_left(started) {
-                    Some(keyspace) => (index, keyspace.send_write(&write).await),
+                    Some(keyspace) => (index, keyspace.send_write(&write, &windows).await),
                     None => (index, Err(error)),
                 }
             };
@@ -222,6 +228,7 @@ impl Keyspace {
     /// an earlier attempt may have taken effect.
     async fn send_writes(
         &self,
+        windows: &Windows,
         call: Call<'_>,
         writes: &[Indexed<PreparedWrite>],
         was_in_doubt: &AtomicBool,
@@ -236,7 +243,7 @@ impl Keyspace {
                 let puts = writes.iter().map(|(_, write)| write.to_put(&attempt)).collect();
                 PutManyRequest { puts, timeout_ms }
             };
-            return Ok(self.cluster.call(call, request).await?.outcomes);
+            return Ok(self.cluster.call_in(windows, call, request).await?.outcomes);
         }
         let request = |attempt: &Attempt| {
             let (attempt, timeout_ms) = begin(attempt);
@@ -248,7 +255,7 @@ impl Keyspace {
             };
             WriteManyRequest { writes: writes.iter().map(build).collect(), timeout_ms }
         };
-        Ok(self.cluster.call(call, request).await?.outcomes)
+        Ok(self.cluster.call_in(windows, call, request).await?.outcomes)
     }
 
     fn batch_call<'a>(&self, node: &'a Option<Node>, policy: RetryPolicy) -> Call<'a> {

@@ -96,6 +96,9 @@ impl Write {
     /// Sets the request ID, so that the application can repeat the write after an error. Set
     /// `is_retry` if an earlier call with this ID had an unknown outcome.
     ///
+    /// Outside a linearizable keyspace, each call is a separate write, so an attempt of the earlier
+    /// call can still appear later.
+    ///
     /// A repeated write without a context also replaces the values that were written in between. To
     /// keep them, pass the context in the earlier [`Error::detail`], if any, to [`Self::context`].
     pub fn request_id(self, id: [u8; 16], is_retry: bool) -> Self {
@@ -204,6 +207,7 @@ impl PreparedWrite {
             replace: put.replace,
             only_if: put.only_if,
             retry: put.retry,
+            attempt: None,
             consistency: put.consistency,
             region: put.region,
         }

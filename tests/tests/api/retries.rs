@@ -119,6 +119,40 @@ fn rejected_lock_request_is_not_applied_when_a_paused_replica_resumes() {
 }
 
 #[test]
+fn identified_attempts_do_not_replace_later_writes() {
+    let cluster = Cluster::start(3);
+    run_ok(cluster.kvctl(&["keyspaces", "create", "newest", "--conflicts", "newest"]));
+    run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
+    tests::topology::wait_until_protocol_level_active(&cluster);
+    let send = |method, keyspace: &str, headers: &[(&str, &str)], body: &str| {
+        let path = format!("/v1/kv/{keyspace}/k?timeout=30s");
+        send_request(&cluster.nodes[0].address, (method, &path), headers, body.as_bytes())
+    };
+    let id = make_request_id(1);
+    let put = |keyspace, attempt: &str, retry| {
+        let headers = [("kvd-request-id", &id[..]), ("kvd-attempt", attempt), ("kvd-retry", retry)];
+        send("PUT", keyspace, &headers, "old")
+    };
+    // The store applies most writes without loading a value of this size.
+    let new = "n".repeat(5000);
+    assert_eq!(put("default", "0", "false").status, 204);
+    assert_eq!(send("PUT", "default", &[], &new).status, 204);
+    assert_eq!([put("default", "0", "false").status, put("default", "1", "true").status], [204; 2]);
+    assert_eq!(send("GET", "default", &[], "").body, new.as_bytes());
+
+    let max = (now_ms() + 3_600_000) << 16;
+    assert_eq!(put("newest", &format!("1; min-rank={}", max + 1), "true").status, 204);
+    assert_eq!(send("PUT", "newest", &[], "new").status, 204);
+    let late = put("newest", &format!("0; max-rank={max}"), "false").json();
+    assert!(late["min_rank"].as_str().unwrap().parse::<u64>().unwrap() > max + 2, "{late}");
+    for invalid in ["", "-1", "0; rank=1", "0; max-rank", "0; min-rank=18446744073709551615"] {
+        assert_eq!(put("newest", invalid, "false").status, 400, "{invalid}");
+    }
+    assert_eq!(send("PUT", "newest", &[("kvd-attempt", "0")], "").status, 400);
+    assert_eq!(send("GET", "newest", &[], "").body, b"new");
+}
+
+#[test]
 fn increment_retried_on_any_replica_is_applied_once() {
     let cluster = Cluster::start(3);
     run_ok(cluster.kvctl(&["keyspaces", "create", "all", "--w", "3"]));

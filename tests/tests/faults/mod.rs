@@ -7,4 +7,5 @@ mod failure_detector;
 mod histories;
 mod injection;
 mod network;
+mod retries;
 mod scenarios;

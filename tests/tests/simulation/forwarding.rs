@@ -125,6 +125,25 @@ fn put_that_an_isolated_replica_applied_does_not_reappear_after_a_delete() {
 }
 
 #[test]
+fn put_that_was_read_and_deleted_before_its_retry_does_not_reappear() {
+    let (simulation, keys) = start();
+    let (reader, keys) = (simulation.client(SLOW), &keys[..1]);
+    simulation.cut_one_way(&[SLOW], &[FORWARDER]);
+    let key = keys[0].clone();
+    let deleted = simulation.runtime.spawn(async move {
+        let get = GetRequest { key: key.clone(), ..Default::default() };
+        let mut context = Bytes::new();
+        while context.is_empty() {
+            context = reader.kv().get(get.clone()).await.unwrap().into_inner().context;
+        }
+        reader.kv().delete(DeleteRequest { key, context, ..Default::default() }).await.unwrap();
+    });
+    put_all(&simulation, &simulation.client(FORWARDER), keys, "old");
+    simulation.block_on(deleted).unwrap();
+    heal_and_check(&simulation, keys, &[]);
+}
+
+#[test]
 fn delete_that_was_delayed_in_the_network_does_not_remove_a_later_put() {
     let (simulation, keys) = start();
     let client = simulation.client(FORWARDER);

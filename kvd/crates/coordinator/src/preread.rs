@@ -108,14 +108,15 @@ impl ValidatedWrite {
         let can_read_each = keyspace.is_regional() && each_r > 0;
         let r = reachable(&replica_sets.read).clamp(1, self.quorum.n);
         self.read_into_intent(node, lease, (Some(r), None, false), false).await?;
-        // Only a read of all regions allows expired values to be removed. It is slow, so it waits
-        // until several have accumulated.
-        let expired = self
-            .intent
-            .read
-            .as_ref()
-            .map_or(0, |it| it.merged.expired_siblings(clock::now_ms()).len());
-        if can_read_each && expired > EXPIRED_KEPT {
+        // Only a read of all regions allows expired values to be removed, or a put to be deduplicated
+        // by its request ID. It is slow, so it waits until several expired values have accumulated.
+        let needs_each =
+            self.intent.read.as_deref().is_some_and(|ReplicaRead { merged, .. }| {
+                merged.expired_siblings(clock::now_ms()).len() > EXPIRED_KEPT
+                    || merged.metadata().has_holes()
+                    || merged.siblings().values().any(|it| it.request == self.intent.record.request)
+            });
+        if can_read_each && needs_each {
             self.read_into_intent(node, lease, (Some(each_r), None, true), false).await?;
         }
         Ok(())

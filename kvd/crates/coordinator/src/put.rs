@@ -13,6 +13,7 @@ use kvd_cluster::store_errors::store_error_to_failure;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
+use kvd_core::placement::layout::{ConflictPolicy, Keyspace};
 use kvd_core::placement::preference::ReplicaSets;
 use kvd_core::quorum::forward::ForwardPolicy;
 use kvd_core::quorum::route::Coordinator;
@@ -221,7 +222,7 @@ pub(crate) async fn write(
             result => break result,
         }
     };
-    finalize_write(node, &request, result, precedence.window, may_forward, started).await
+    finalize_write(node, &request, result, precedence, may_forward, started).await
 }
 
 /// Returns the final result of a write, retrying the write once if it lost to a stored value under
@@ -235,19 +236,29 @@ pub(crate) async fn finalize_write(
     node: &Arc<Node>,
     request: &ClientWrite,
     mut result: Result<WriteReply, Failure>,
-    window: WriteWindow,
+    mut precedence: Precedence,
     may_forward: bool,
     started: Instant,
 ) -> Result<WriteReply, Failure> {
     if may_forward && let Ok(WriteReply { outranked_by: rank @ 1.., .. }) = result {
-        let precedence = Precedence::above(Rank(rank));
+        let window = precedence.window;
+        precedence = Precedence::above(Rank(rank));
         result = match window.check().and_then(|()| request.validate(node, precedence, started)) {
             Ok(write) => Box::pin(route_write(node, write, request, true)).await,
             Err(failure) => Err(failure),
         };
         result = result.map_err(errors::mark_outcome_unknown); // The first round stored the write.
     }
-    result.map_err(|failure| request.with_retry_details(failure))
+    result.map_err(|mut failure| {
+        let fields = request.fields();
+        let is_lww = |it: &Keyspace| it.conflicts == ConflictPolicy::LastWriteWins;
+        if fields.attempt.is_some()
+            && node.cluster().is_ok_and(|it| it.keyspace(fields.keyspace).is_ok_and(is_lww))
+        {
+            failure.min_rank = precedence.rank().0.max(fields.rank_range().min).saturating_add(1);
+        }
+        request.with_retry_details(failure)
+    })
 }
 
 /// Coordinates the write on this node or forwards it.

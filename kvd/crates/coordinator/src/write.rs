@@ -19,18 +19,23 @@ use kvd_core::quorum::route::{self, WriteRouting};
 use kvd_core::quorum::sizes::Quorum;
 use kvd_core::quorum::write::WriteSpec;
 use kvd_core::value::{Codec, Value};
-use kvd_core::version::object::{ForwardingId, Rank, Record, WriteAction, WriteIntent};
+use kvd_core::version::object::{
+    AttemptTag, ForwardingId, Rank, RankRange, Record, WriteAction, WriteIntent,
+};
 use kvd_net::errors::{self, Failure, UnmetQuorum};
 use kvd_net::listener::window::WriteWindow;
 use kvd_runtime::clock;
 use kvd_storage::record::compute_value_checksum;
 use proto::v1::{
     AddRequest, CoordinateCall, DeleteRequest, Outcome, PutRequest, ReplicaAnswer, TouchRequest,
-    coordinate_call, replica_answer,
+    WriteAttempt, coordinate_call, replica_answer,
 };
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// The highest minimum rank that a client may request. It leaves room to outrank the write.
+const MIN_RANK_MAX: u64 = u64::MAX / 2;
 
 /// The ordering of a write relative to its own earlier attempts and, in a last-write-wins keyspace,
 /// to other writes to the same key.
@@ -61,6 +66,10 @@ impl Precedence {
     /// Returns the last-write-wins precedence for a new write, based on the current time.
     pub(crate) fn now(window: WriteWindow) -> Self {
         Self { rank: Rank::now(clock::now_ms(), None).0, window, ..Self::default() }
+    }
+
+    pub(crate) fn rank(self) -> Rank {
+        Rank(self.rank)
     }
 
     /// Returns whether the write has no last-write-wins rank.
@@ -111,6 +120,7 @@ pub(crate) struct WriteFields<'a> {
     pub(crate) only_if: i32,
     pub(crate) request_id: &'a Bytes,
     pub(crate) retry: bool,
+    pub(crate) attempt: Option<&'a WriteAttempt>,
     pub(crate) ttl_ms: Option<u64>,
     pub(crate) w: Option<u32>,
     pub(crate) strict: Option<bool>,
@@ -137,12 +147,52 @@ impl WriteFields<'_> {
         Ok(key)
     }
 
+    pub(crate) fn rank_range(&self) -> RankRange {
+        self.attempt.map(|it| RankRange { min: it.min_rank, max: it.max_rank }).unwrap_or_default()
+    }
+
+    /// Returns the write's last-write-wins rank, within the range that the client allows.
+    fn choose_rank(&self, precedence: Precedence) -> Result<Rank, Failure> {
+        let range = self.rank_range();
+        if range.min > MIN_RANK_MAX {
+            let reason = format!("{} exceeds the limit of {MIN_RANK_MAX}", range.min);
+            return Err(errors::invalid_argument("invalid minimum rank", reason));
+        }
+        range.fit(Rank(precedence.rank)).ok_or_else(errors::write_window_expired)
+    }
+
+    /// Returns the tag for this attempt of a put, and whether an earlier attempt may have been
+    /// applied. The client's identity takes priority, because it also covers the client's retries.
+    fn identify_attempt(
+        &self,
+        node: &Node,
+        request: RequestId,
+        forward: ForwardAttempt,
+    ) -> (Option<AttemptTag>, bool) {
+        if !node.has_feature(Feature::ReceiptsAndHoles) {
+            let id = forward.id.filter(|_| node.has_feature(Feature::RetryRecords));
+            return (id.map(AttemptTag::Legacy), forward.is_retry);
+        }
+        let Some(&WriteAttempt { writer, sequence, is_retry, number, .. }) = self.attempt else {
+            let tag = forward.id.map(|id| {
+                let writer = (request.0 >> 64) as u64 ^ u64::from(id.get());
+                AttemptTag::Numbered { writer, sequence: request.0 as u32, number: 0 }
+            });
+            return (tag, forward.is_retry);
+        };
+        let number = number.min(u32::from(u8::MAX - 1)) as u8;
+        (Some(AttemptTag::Numbered { writer, sequence, number }), is_retry || forward.is_retry)
+    }
+
     pub(crate) fn parse_request_id(&self) -> Result<RequestId, Failure> {
         if self.action == WriteAction::Touch {
             return Ok(RequestId::default());
         }
         RequestId::from_slice(self.request_id).ok_or_else(|| {
-            errors::invalid_argument("invalid request ID", "a request ID must be 16 bytes or empty")
+            errors::invalid_argument(
+                "invalid request ID",
+                "a request ID must be 16 bytes, and may be empty only if `attempt` is not set",
+            )
         })
     }
 }
@@ -169,6 +219,7 @@ pub(crate) struct ValidatedWrite {
     /// Whether the write's last-write-wins rank is known to exceed the rank of every earlier write
     /// to the key. See [`Precedence::is_above`].
     pub(crate) is_above: bool,
+    forward_attempt: ForwardAttempt,
     pub(crate) explain: bool,
     pub(crate) started: Instant,
     pub(crate) deadline: Instant,
@@ -261,9 +312,11 @@ impl ClientWrite {
     }
 
     /// Generates a request ID if the client did not send one, so that retries can be recognized as
-    /// the same write.
+    /// the same write. A client that identifies its attempts must send the ID itself.
     pub(crate) fn ensure_request_id(&mut self) {
         let id = match self {
+            Self::Put(PutRequest { attempt: Some(_), .. })
+            | Self::Delete(DeleteRequest { attempt: Some(_), .. }) => return,
             Self::Put(put) => &mut put.request_id,
             Self::Delete(delete) => &mut delete.request_id,
             Self::Add(add) => &mut add.request_id,
@@ -323,6 +376,7 @@ impl ClientWrite {
             only_if: 0,
             request_id: &EMPTY,
             retry: false,
+            attempt: None,
             ttl_ms: None,
             w: None,
             strict: None,
@@ -341,6 +395,7 @@ impl ClientWrite {
                 only_if: put.only_if,
                 request_id: &put.request_id,
                 retry: put.retry,
+                attempt: put.attempt.as_ref(),
                 ttl_ms: put.ttl_ms,
                 w: put.w,
                 strict: put.strict,
@@ -355,6 +410,7 @@ impl ClientWrite {
                 only_if: delete.only_if,
                 request_id: &delete.request_id,
                 retry: delete.retry,
+                attempt: delete.attempt.as_ref(),
                 w: delete.w,
                 strict: delete.strict,
                 explain: delete.explain,
@@ -450,15 +506,14 @@ impl ClientWrite {
         }
         // A duplicate tombstone is harmless, and a last-write-wins object has only one sibling.
         let is_sibling = action == WriteAction::Write && value.is_some() && !is_lww;
-        let forwarding_id =
-            precedence.attempt.id.filter(|_| is_sibling && node.has_feature(Feature::RetryRecords));
+        let (tag, is_retry) = fields.identify_attempt(node, request, precedence.attempt);
         let record = Record {
             value: value.cloned().map(Value::Plain),
             request,
             checksum: compute_value_checksum(key.bytes(), value.map(|value| &value[..])),
-            rank: is_lww.then_some(Rank(precedence.rank)),
+            rank: is_lww.then(|| fields.choose_rank(precedence)).transpose()?,
             expires_at_ms: ttl.map(|ttl_ms| clock::now_ms() + ttl_ms),
-            forwarding_id,
+            forwarding_id: tag.filter(|_| is_sibling),
         };
         let blind_delete = value.is_none() && context.is_empty() && !is_lww;
         let deadline = compute_deadline(started, fields.timeout_ms);
@@ -469,7 +524,8 @@ impl ClientWrite {
             uses_metadata: node.has_feature(Feature::ObjectMetadata),
             skew_repair: crate::ttl::permit_skew_repair(node, &keyspace, action),
             read: None,
-            is_retry: precedence.attempt.is_retry,
+            is_retry,
+            uses_holes: node.has_feature(Feature::ReceiptsAndHoles),
         };
         Ok(ValidatedWrite {
             verb,
@@ -486,6 +542,7 @@ impl ClientWrite {
             intent,
             // A touch has no rank of its own, so a newer write simply wins.
             is_above: precedence.is_above || action == WriteAction::Touch,
+            forward_attempt: precedence.attempt,
             explain,
             started,
             deadline,
@@ -515,8 +572,7 @@ impl ValidatedWrite {
 
     pub(crate) fn precedence(&self) -> Precedence {
         let rank = self.intent.record.rank.map_or(0, |rank| rank.0);
-        let attempt =
-            ForwardAttempt { id: self.intent.record.forwarding_id, is_retry: self.intent.is_retry };
+        let attempt = self.forward_attempt;
         Precedence { rank, is_above: self.is_above, attempt, ..Precedence::default() }
     }
 

@@ -113,6 +113,7 @@ async fn execute_batch(
                 ttl_ms: ttl_ms.or(options.ttl_ms),
                 request_id: derive_request_id(&options.request_id, number),
                 retry: options.is_retry,
+                attempt: options.attempt,
                 ..PutRequest::default()
             }),
             BatchOperation::Delete { context } => Write::Delete(DeleteRequest {
@@ -126,6 +127,7 @@ async fn execute_batch(
                 region: region.clone(),
                 request_id: derive_request_id(&options.request_id, number),
                 retry: options.is_retry,
+                attempt: options.attempt,
                 ..DeleteRequest::default()
             }),
         };

@@ -7,11 +7,15 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::protocol::{CONTEXT, REQUEST_ID};
 use kvd_net::listener::window::NOT_AFTER;
+use proto::v1::WriteAttempt;
 use proto::{context, ttl};
 
 /// Request header that marks a write as a retry of an earlier attempt that may or may not have been
 /// applied.
 const RETRY: HeaderName = HeaderName::from_static("kvd-retry");
+
+/// Request header that identifies one attempt of a write whose request ID is never reused.
+const ATTEMPT: HeaderName = HeaderName::from_static("kvd-attempt");
 
 /// Request header that sets the TTL of a value.
 const TTL: HeaderName = HeaderName::from_static("kvd-ttl");
@@ -19,7 +23,8 @@ const TTL: HeaderName = HeaderName::from_static("kvd-ttl");
 /// The recognized `Kvd-` header names, without the prefix. The list includes response headers,
 /// because a client may copy them into a request. Any other `Kvd-` header is assumed to be
 /// misspelled or to belong to a later release.
-const KNOWN_HEADERS: [&str; 12] = [
+const KNOWN_HEADERS: [&str; 13] = [
+    "attempt",
     "context",
     "not-after",
     "request-id",
@@ -76,6 +81,7 @@ pub(super) struct Options {
     /// The request ID, or empty if the client sent none.
     pub(super) request_id: Bytes,
     pub(super) is_retry: bool,
+    pub(super) attempt: Option<WriteAttempt>,
 }
 
 impl Options {
@@ -89,17 +95,20 @@ impl Options {
                 .is_some_and(|option| !KNOWN_HEADERS.contains(&option))
         };
         if let Some(name) = headers.keys().find(is_unknown) {
-            let reason = "the supported headers are Kvd-Context, Kvd-Not-After, Kvd-Request-Id, \
-                          Kvd-Retry and Kvd-Ttl";
+            let reason = "the supported headers are Kvd-Attempt, Kvd-Context, Kvd-Not-After, \
+                          Kvd-Request-Id, Kvd-Retry and Kvd-Ttl";
             return Err(errors::invalid_argument(&format!("unknown header {name}"), reason));
         }
         let request_id = parse_request_id_header(headers)?;
+        let is_retry = parse_retry_header(headers, !request_id.is_empty())?;
+        let attempt = parse_attempt_header(headers, &request_id)?;
         let options = Self {
             context: parse_context_header(headers)?,
             if_match: parse_entity_tags(headers, &IF_MATCH),
             if_none_match: parse_entity_tags(headers, &IF_NONE_MATCH),
             ttl_ms: parse_ttl_header(headers)?,
-            is_retry: parse_retry_header(headers, !request_id.is_empty())?,
+            is_retry,
+            attempt: attempt.map(|attempt| WriteAttempt { is_retry, ..attempt }),
             request_id,
         };
         // Every 504 response includes a context for the retry. That context is empty if the
@@ -122,6 +131,11 @@ impl Options {
                 "Kvd-Ttl",
                 options.ttl_ms.is_some() && !takes_ttl,
                 "the header is supported only for PUT, PATCH, counter increments and batches",
+            ),
+            (
+                "Kvd-Attempt",
+                options.attempt.is_some() && !matches!(operation, Put | Delete | Batch),
+                "the header is supported only for PUT, DELETE and batches",
             ),
             (
                 "Kvd-Not-After",
@@ -206,6 +220,34 @@ fn parse_request_id_header(headers: &HeaderMap) -> Result<Bytes, Failure> {
     let id = u128::from_str_radix(&digits, 16).ok().filter(|_| is_hex);
     let id = id.map(|id| id.to_be_bytes().to_vec().into());
     id.ok_or_else(|| invalid_header_error("Kvd-Request-Id", "expected a UUID or 32 hex digits"))
+}
+
+/// Parses the `Kvd-Attempt` header. The request ID supplies the writer and the sequence number.
+fn parse_attempt_header(
+    headers: &HeaderMap,
+    request_id: &[u8],
+) -> Result<Option<WriteAttempt>, Failure> {
+    let Some(text) = get_single_header_value(headers, &ATTEMPT)? else { return Ok(None) };
+    let parse = || {
+        let id = u128::from_be_bytes(request_id.try_into().ok()?);
+        let mut parts = text.split(';').map(str::trim);
+        let mut attempt = WriteAttempt {
+            writer: (id >> 64) as u64,
+            sequence: id as u32,
+            number: parts.next()?.parse().ok()?,
+            ..WriteAttempt::default()
+        };
+        for part in parts {
+            match part.split_once('=')? {
+                ("min-rank", rank) => attempt.min_rank = rank.parse().ok()?,
+                ("max-rank", rank) => attempt.max_rank = rank.parse().ok()?,
+                _ => return None,
+            }
+        }
+        Some(attempt)
+    };
+    let expected = "expected NUMBER[; min-rank=RANK][; max-rank=RANK], and a Kvd-Request-Id header";
+    parse().map(Some).ok_or_else(|| invalid_header_error("Kvd-Attempt", expected))
 }
 
 fn parse_retry_header(headers: &HeaderMap, has_request_id: bool) -> Result<bool, Failure> {

@@ -124,9 +124,7 @@ impl<'a> Runner<'a> {
         self.windows = Some(windows);
         Box::pin(async move {
             let mut result = self.run(start).await;
-            // The key-value API retries every transient failure of an item itself.
-            if !self.persists
-                && windows.is_batch()
+            if windows.retries_items()
                 && let Ok(reply) = &mut result
             {
                 Box::pin(self.retry_expired_items(reply, start, windows)).await;
@@ -155,7 +153,10 @@ impl<'a> Runner<'a> {
                     && is_expired(detail)
                 {
                     expired.push(index);
-                    is_unknown |= detail.outcome() == Outcome::Unknown;
+                    if detail.outcome() == Outcome::Unknown {
+                        is_unknown = true;
+                        windows.record_unknown_outcome(Some(detail));
+                    }
                 }
             }
             if expired.is_empty() || !self.retries.record_expiry(is_unknown) {
@@ -297,14 +298,14 @@ impl<'a> Runner<'a> {
             }
         }
         if let Some(windows) = self.windows {
+            if is_unknown {
+                windows.record_unknown_outcome(detail.as_ref());
+            }
             if detail.as_ref().is_some_and(is_expired) {
                 windows.widen();
                 self.rejected_by = None;
                 self.tried.push(endpoint);
                 return self.retries.record_expiry(is_unknown);
-            }
-            if detail.is_none() && is_unknown {
-                windows.record_loss();
             }
         }
         let is_unusable = match fault {

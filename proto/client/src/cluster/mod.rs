@@ -5,6 +5,7 @@
 
 mod call;
 mod discovery;
+mod identity;
 mod link;
 mod pool;
 mod region;
@@ -31,7 +32,7 @@ use proto::rpc::Rpc;
 use seed::SeedLink;
 use std::sync::Arc;
 use std::time::Duration;
-use window::Windows;
+pub(crate) use window::Windows;
 
 /// The default maximum number of connections to discovered nodes.
 pub const CONNECTIONS_DEFAULT: usize = 256;
@@ -72,6 +73,7 @@ struct State {
     seed: SeedLink,
     pool: Arc<Pool>,
     discovery: Discovery,
+    writers: identity::Writers,
 }
 
 impl Cluster {
@@ -83,6 +85,7 @@ impl Cluster {
             seed: SeedLink::default(),
             pool,
             discovery: Discovery::default(),
+            writers: identity::Writers::default(),
         }))
     }
 
@@ -132,16 +135,25 @@ impl Cluster {
         call: Call<'_>,
         request: impl Fn(&Attempt) -> R + Send + Sync,
     ) -> Result<R::Reply, CallError> {
-        let windows = Windows::default();
+        self.call_in(&Windows::default(), call, request).await
+    }
+
+    /// Like [`Self::call`], but continues the write whose earlier attempts `windows` describes.
+    pub(crate) async fn call_in<R: Rpc>(
+        &self,
+        windows: &Windows,
+        call: Call<'_>,
+        request: impl Fn(&Attempt) -> R + Send + Sync,
+    ) -> Result<R::Reply, CallError> {
         let start = |link: &Arc<Link>, attempt: &Attempt| {
             let (client, budget, mut request) = (link.client(), attempt.budget, request(attempt));
             let not_after_ms = match call.policy {
                 RetryPolicy::Read => None,
-                _ => windows.open(&mut request, self.ring().as_deref(), client.clock(), budget),
+                _ => windows.open(&mut request, self, call.policy, client.clock(), budget),
             };
             client.send_in_window(Box::new(request), Some(budget), not_after_ms)
         };
-        let reply = Runner::new(self, call).run_in_windows(&start, &windows);
+        let reply = Runner::new(self, call).run_in_windows(&start, windows);
         R::decode_reply(reply.await?).map_err(|status| CallError {
             cause: Cause::Status(status),
             unusable: Vec::new(),

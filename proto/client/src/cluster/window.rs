@@ -1,9 +1,11 @@
-//! Chooses the write window of each attempt of a call. See [`proto::window`].
+//! Chooses the write window and the identity of each attempt of a call. See [`proto::window`].
 
-use crate::ring::Ring;
+use super::Cluster;
+use super::identity::Identity;
+use crate::retry::RetryPolicy;
 use proto::v1::{
-    DeleteRequest, LocateRequest, PutManyRequest, PutRequest, TouchRequest, WriteManyRequest,
-    batch_write,
+    DeleteRequest, ErrorDetail, LocateRequest, PutManyRequest, PutRequest, TouchRequest,
+    WriteAttempt, WriteManyRequest, batch_write,
 };
 use proto::window::ClockSample;
 use std::any::Any;
@@ -28,7 +30,7 @@ pub async fn learn_clock(client: &proto::client::Client, timeout: Duration) {
 
 /// The windows of one call, shared by the retry loop and the function that starts its attempts.
 #[derive(Default)]
-pub(super) struct Windows(Mutex<State>);
+pub(crate) struct Windows(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -39,55 +41,100 @@ struct State {
     /// The time until which a node may still accept an attempt that got no response.
     lost_until: Option<Instant>,
     is_batch: bool,
+    /// Whether the caller retries the failed items of a batch itself.
+    is_retried_by_caller: bool,
+    identity: Identity,
     /// The sorted indexes of the batch items to send, or `None` for all items.
     pending: Option<Vec<usize>>,
 }
 
+/// One write in a request.
+struct Item<'a> {
+    keyspace: &'a str,
+    only_if: i32,
+    value_bytes: usize,
+    /// Whether the write is a put for which the node reads the context.
+    reads_context: bool,
+    /// The field for the attempt's identity, if the library must set it.
+    attempt: Option<&'a mut Option<WriteAttempt>>,
+}
+
+impl<'a> Item<'a> {
+    fn new(keyspace: &'a str) -> Self {
+        Self { keyspace, only_if: 0, value_bytes: 0, reads_context: false, attempt: None }
+    }
+
+    fn from_put(put: &'a mut PutRequest) -> Self {
+        Self {
+            keyspace: &put.keyspace,
+            only_if: put.only_if,
+            value_bytes: put.value.len(),
+            reads_context: put.replace && put.context.is_empty(),
+            attempt: (!put.request_id.is_empty()).then_some(&mut put.attempt),
+        }
+    }
+
+    fn from_delete(delete: &'a mut DeleteRequest) -> Self {
+        let attempt = (!delete.request_id.is_empty()).then_some(&mut delete.attempt);
+        Self { only_if: delete.only_if, attempt, ..Self::new(&delete.keyspace) }
+    }
+}
+
 impl Windows {
+    /// Creates the state for a batch whose failed items the caller retries with [`Self::for_item`].
+    pub(crate) fn for_batch() -> Self {
+        Self(Mutex::new(State { is_retried_by_caller: true, ..State::default() }))
+    }
+
+    /// Creates the state for the retry of one item, which keeps the identity that it had in the batch.
+    pub(crate) fn for_item(&self) -> Self {
+        Self(Mutex::new(State { identity: self.lock().identity.clone(), ..State::default() }))
+    }
+
     /// Prepares the request of an attempt. Returns the end of its window on the node's clock, or
     /// `None` if the attempt has no window.
     pub(super) fn open(
         &self,
         request: &mut dyn Any,
-        ring: Option<&Ring>,
+        cluster: &Cluster,
+        policy: RetryPolicy,
         clock: Option<ClockSample>,
         budget: Duration,
     ) -> Option<u64> {
         let mut state = self.lock();
         state.current = None;
-        let allow = |keyspace: &str, only_if: i32, bytes: usize| -> u64 {
-            let placement = ring.and_then(|ring| ring.placement(keyspace));
-            match only_if != 0 || placement.is_some_and(|it| it.is_linearizable()) {
-                true => 0,
-                false => ALLOWANCE_PER_WRITE_US + ALLOWANCE_PER_BYTE_US * bytes as u64,
-            }
-        };
-        let allow_put = |put: &PutRequest| allow(&put.keyspace, put.only_if, put.value.len());
-        let allowance_us: u64 = if let Some(put) = request.downcast_ref::<PutRequest>() {
-            allow_put(put)
-        } else if let Some(delete) = request.downcast_ref::<DeleteRequest>() {
-            allow(&delete.keyspace, delete.only_if, 0)
-        } else if let Some(touch) = request.downcast_ref::<TouchRequest>() {
-            allow(&touch.keyspace, 0, 0)
-        } else if let Some(batch) = request.downcast_mut::<PutManyRequest>() {
-            state.prepare_batch(&mut batch.puts);
-            batch.puts.iter().map(allow_put).sum()
-        } else {
-            let batch = request.downcast_mut::<WriteManyRequest>()?;
-            state.prepare_batch(&mut batch.writes);
-            let allowances = batch.writes.iter().map(|item| match &item.write {
-                Some(batch_write::Write::Put(put)) => allow_put(put),
-                Some(batch_write::Write::Delete(it)) => allow(&it.keyspace, it.only_if, 0),
-                None => 0,
-            });
-            allowances.sum()
-        };
-        let clock = clock.filter(|_| allowance_us > 0)?;
-        let length = WINDOW_MIN + Duration::from_micros(allowance_us) + clock.round_trip;
-        let now = Instant::now();
-        let end = now + length.max(state.length_min).min(budget);
-        state.current = Some((now, end));
-        Some(clock.lower_bound_ms(end))
+        let mut items = state.list_items(request)?;
+        let ring = cluster.ring();
+        items.retain(|item| {
+            let placement = ring.as_ref().and_then(|ring| ring.placement(item.keyspace));
+            item.only_if == 0 && !placement.is_some_and(|it| it.is_linearizable())
+        });
+        if items.is_empty() {
+            return None;
+        }
+        let not_after_ms = clock.map(|clock| {
+            let allow = |it: &Item<'_>| {
+                ALLOWANCE_PER_WRITE_US + ALLOWANCE_PER_BYTE_US * it.value_bytes as u64
+            };
+            let allowance = Duration::from_micros(items.iter().map(allow).sum());
+            let length = WINDOW_MIN + allowance + clock.round_trip;
+            let now = Instant::now();
+            let end = now + length.max(state.length_min).min(budget);
+            state.current = Some((now, end));
+            clock.lower_bound_ms(end)
+        });
+        if items.iter().any(|item| item.reads_context) {
+            state.identity.renumber();
+        }
+        let mut attempt = state.identity.begin(&cluster.0.writers, not_after_ms);
+        // A write that needs a higher rank can get it only through a retry.
+        if policy == RetryPolicy::Once {
+            attempt.max_rank = 0;
+        }
+        for field in items.into_iter().filter_map(|item| item.attempt) {
+            field.get_or_insert(attempt);
+        }
+        not_after_ms
     }
 
     /// Records that the latest attempt missed its window. Other failures do not widen the window,
@@ -99,18 +146,23 @@ impl Windows {
         }
     }
 
-    /// Records that the latest attempt got no response from a node.
-    pub(super) fn record_loss(&self) {
+    /// Records that the latest attempt had an unknown outcome, and the node's response, if any.
+    pub(crate) fn record_unknown_outcome(&self, response: Option<&ErrorDetail>) {
         let mut state = self.lock();
-        state.lost_until = state.lost_until.max(state.current.map(|(_, end)| end));
+        state.identity.record_unknown_outcome(response);
+        if response.is_none() {
+            state.lost_until = state.lost_until.max(state.current.map(|(_, end)| end));
+        }
     }
 
     pub(super) fn lost_until(&self) -> Option<Instant> {
         self.lock().lost_until
     }
 
-    pub(super) fn is_batch(&self) -> bool {
-        self.lock().is_batch
+    /// Returns whether the call must resend the batch items that missed their window.
+    pub(super) fn retries_items(&self) -> bool {
+        let state = self.lock();
+        state.is_batch && !state.is_retried_by_caller
     }
 
     /// Limits further attempts to the batch items with the given sorted indexes.
@@ -124,6 +176,29 @@ impl Windows {
 }
 
 impl State {
+    /// Returns the writes in a request, after removing the batch items that are not pending.
+    fn list_items<'a>(&mut self, request: &'a mut dyn Any) -> Option<Vec<Item<'a>>> {
+        Some(if request.is::<PutRequest>() {
+            vec![Item::from_put(request.downcast_mut()?)]
+        } else if request.is::<DeleteRequest>() {
+            vec![Item::from_delete(request.downcast_mut()?)]
+        } else if request.is::<TouchRequest>() {
+            vec![Item::new(&request.downcast_mut::<TouchRequest>()?.keyspace)]
+        } else if request.is::<PutManyRequest>() {
+            let puts = &mut request.downcast_mut::<PutManyRequest>()?.puts;
+            self.prepare_batch(puts);
+            puts.iter_mut().map(Item::from_put).collect()
+        } else {
+            let writes = &mut request.downcast_mut::<WriteManyRequest>()?.writes;
+            self.prepare_batch(writes);
+            let writes = writes.iter_mut().filter_map(|item| item.write.as_mut());
+            Vec::from_iter(writes.map(|write| match write {
+                batch_write::Write::Put(put) => Item::from_put(put),
+                batch_write::Write::Delete(delete) => Item::from_delete(delete),
+            }))
+        })
+    }
+
     fn prepare_batch<T: Clone>(&mut self, items: &mut Vec<T>) {
         self.is_batch = true;
         if let Some(pending) = &self.pending {

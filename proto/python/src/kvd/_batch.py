@@ -156,20 +156,24 @@ class Batch:
             for item in chunk:
                 item.result = Unavailable(message, outcome=outcome)
         elif chunk[0].is_write:
-            with borrow_request_id() as request_id:
-                self._send_until_done(chunk, {"Kvd-Request-Id": request_id})
+            call = Call(self._scope, chunk[0].key)
+            with borrow_request_id(call.attempts) as request_id:
+                self._send_until_done(call, chunk, {"Kvd-Request-Id": request_id})
         else:
-            self._send_until_done(chunk, {})
+            self._send_until_done(Call(self._scope, chunk[0].key), chunk, {})
 
-    def _send_until_done(self, chunk: list[_Item], headers: dict[str, str]) -> None:
+    def _send_until_done(self, call: Call, chunk: list[_Item], headers: dict[str, str]) -> None:
         is_write, pending = chunk[0].is_write, chunk
         parameters = self._write_parameters if is_write else self._read_parameters
-        call, unknown_rounds = Call(self._scope, chunk[0].key), 0
+        unknown_rounds = 0
         while pending:
             sent = chunk[: chunk.index(pending[-1]) + 1] if is_write else pending
             body = _encode(sent, set(pending))
             request = Request("POST", self._scope.path(None), parameters, headers, body, is_write)
             request.items = len(pending)
+            request.reads_context = any(
+                "value_b64" in it.fields and "context" not in it.fields for it in pending
+            )
             call.unknown_attempts = 0  # each item keeps track of its earlier attempts
             try:
                 results = call.send(request, _ResultParser(sent, is_write))
@@ -227,7 +231,7 @@ def _record(item: _Item, result: Result, call: Call) -> bool:
     if not isinstance(result, Error):
         item.result = result
         return False
-    call.windows.record_failure(result)
+    call.record_failure(result)
     if result.outcome is Outcome.UNKNOWN:
         item.is_in_doubt = True
         if isinstance(context := result.details.get("context"), str):

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from ._attempts import Attempts
 from ._cluster import Cluster, Route, WrongCluster
 from ._connection import NETWORK_ERRORS, Interrupt, Response
 from ._encoding import MALFORMED, Parameters, format_duration, format_query, quote_segment
@@ -22,7 +23,7 @@ from ._errors import (
 )
 from ._node import Node
 from ._process import rng
-from ._window import Windows, is_window_unsupported, parse_clock
+from ._window import ClockSample, Windows, is_window_unsupported, parse_clock
 
 T = TypeVar("T")
 
@@ -67,6 +68,8 @@ class Request:
     wait: float | None = None
     """The duration of a long poll."""
     items: int = 1
+    reads_context: bool = False
+    """Whether the request has a put without a context, unless `Kvd-Context` is added later."""
 
 
 class Backoff:
@@ -100,6 +103,7 @@ class Call:
         self.unknown_attempts = 0
         self.backoff = Backoff(time.monotonic() + scope.timeout + wait, scope.interrupt)
         self.windows = Windows(self.backoff.deadline)
+        self.attempts = Attempts()
         self._scope = scope
         self._route = Route(scope.keyspace, key)
         self._tried: set[Node] = set()
@@ -113,7 +117,7 @@ class Call:
             try:
                 result = self._attempt(node, request, parse)
             except Error as failure:
-                self.windows.record_failure(failure)
+                self.record_failure(failure)
                 if is_window_unsupported(failure):
                     node.clock = None
                     continue
@@ -133,6 +137,10 @@ class Call:
             Unavailable, "the timeout elapsed before any attempt", request
         )
         raise self.settle(error, is_in_doubt=self.unknown_attempts > 0)
+
+    def record_failure(self, error: Error) -> None:
+        self.windows.record_failure(error)
+        self.attempts.record_failure(error)
 
     def settle(self, error: Error, *, is_in_doubt: bool) -> Error:
         """Returns the error to report, given whether an earlier attempt had an unknown outcome."""
@@ -227,10 +235,10 @@ class Call:
                 raise _fail_locally(kind, message, request) from cause
 
             timeout = self._attempt_timeout()
-            headers, clock = request.headers, node.clock if self._needs_window(request) else None
-            if clock is not None:
-                not_after = self.windows.open(clock, request.items, len(request.body))
-                headers = {**headers, "Kvd-Not-After": not_after}
+            headers, clock = request.headers, None
+            if self._needs_window(request):
+                clock = node.clock
+                headers = headers | self._describe_attempt(request, clock)
             try:
                 response = connection.exchange(
                     request.method,
@@ -251,6 +259,18 @@ class Call:
             if clock is not None:
                 node.clock = parse_clock(response.headers, clock.round_trip) or node.clock
             return response
+
+    def _describe_attempt(self, request: Request, clock: ClockSample | None) -> dict[str, str]:
+        """Returns the headers with the window and the identity of the next attempt."""
+        headers, not_after_ms = {}, None
+        if clock is not None:
+            not_after_ms = self.windows.open(clock, request.items, len(request.body))
+            headers["Kvd-Not-After"] = str(not_after_ms)
+        ring = self._scope.cluster.ring
+        if ring is not None and ring.accepts_attempts() and "Kvd-Request-Id" in request.headers:
+            reads_context = request.reads_context and "Kvd-Context" not in request.headers
+            headers["Kvd-Attempt"] = self.attempts.begin(not_after_ms, reads_context=reads_context)
+        return headers
 
     def _needs_window(self, request: Request) -> bool:
         """Returns whether a delayed attempt of the request could replace a later write."""

@@ -55,6 +55,7 @@ def write(
         headers["If-Match"] = f'"{check_context(if_match)}"'
     method, parameters = "DELETE" if value is None else "PUT", {"w": w, "strict": strict}
     request = Request(method, scope.path(key), parameters, headers, value or b"", is_write=True)
+    request.reads_context = value is not None
     call = Call(scope, key)
 
     def parse(response: Response) -> Written | None:
@@ -67,7 +68,7 @@ def write(
             was_retried=call.unknown_attempts > 0,
         )
 
-    with borrow_request_id() as headers["Kvd-Request-Id"]:
+    with borrow_request_id(call.attempts) as headers["Kvd-Request-Id"]:
         return call.send(request, parse)
 
 

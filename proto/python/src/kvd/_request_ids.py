@@ -10,6 +10,7 @@ import os
 from collections import deque
 from collections.abc import Iterator
 
+from ._attempts import Attempts
 from ._process import ProcessLocal
 
 _IDLE_MAX = 1024
@@ -18,7 +19,7 @@ _idle: ProcessLocal[deque[tuple[str, int]]] = ProcessLocal(lambda: deque(maxlen=
 
 
 @contextlib.contextmanager
-def borrow_request_id() -> Iterator[str]:
+def borrow_request_id(attempts: Attempts | None = None) -> Iterator[str]:
     idle = _idle.get()
     try:
         client, sequence = idle.pop()
@@ -27,4 +28,6 @@ def borrow_request_id() -> Iterator[str]:
     try:
         yield f"{client}{sequence:016x}"
     finally:
-        idle.append((client, sequence + 1))
+        # The client ID's next put would evict the receipt that a lost attempt may still need.
+        if attempts is None or not attempts.is_in_doubt:
+            idle.append((client, sequence + 1))

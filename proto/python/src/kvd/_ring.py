@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from ._encoding import Json
 
 _REQUEST_HISTORY_LEVEL = 3
+_ATTEMPTS_LEVEL = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +87,10 @@ class Ring:
     def has_request_history(self, keyspace: str) -> bool:
         """Returns whether a retry takes effect at most once and returns the original result."""
         return self.is_linearizable(keyspace) and self._level >= _REQUEST_HISTORY_LEVEL
+
+    def accepts_attempts(self) -> bool:
+        """Returns whether every node accepts the `Kvd-Attempt` header."""
+        return self._level >= _ATTEMPTS_LEVEL
 
     def _parse_table(self, document: Json) -> _Table:
         n, slots = int(document["n"]), array("H", document["slots"])

@@ -55,13 +55,13 @@ class Windows:
         self._start = self._end = self._lost_until = time.monotonic()
         self._length_min = 0.0
 
-    def open(self, clock: ClockSample, writes: int, size: int) -> str:
+    def open(self, clock: ClockSample, writes: int, size: int) -> int:
         """Starts the window of an attempt, and returns the value for `Kvd-Not-After`."""
         allowance = writes * _ALLOWANCE_PER_WRITE_S + size * _ALLOWANCE_PER_BYTE_S
         length = max(_WINDOW_MIN_S + allowance + clock.round_trip, self._length_min)
         self._start = time.monotonic()
         self._end = min(self._start + length, self._deadline)
-        return str(clock.lower_bound_ms(self._end))
+        return clock.lower_bound_ms(self._end)
 
     def record_failure(self, error: Error) -> None:
         if error.code is None and error.outcome is Outcome.UNKNOWN:

@@ -40,10 +40,9 @@ pub(super) struct BatchItem {
     /// The index of the write within the batch.
     index: usize,
     request: ClientWrite,
-    /// The precedence assigned by the node that forwarded this write, or `None` if
-    /// the write came directly from a client.
-    forwarded: Option<Precedence>,
-    window: WriteWindow,
+    is_forwarded: bool,
+    /// The precedence of all attempts, which is chosen when the write is routed.
+    precedence: Precedence,
     started: Instant,
     /// Whether the write is a delete whose read-before-write found no version of the key.
     has_nothing_to_delete: bool,
@@ -113,6 +112,9 @@ async fn write_distinct_keys(
     let mut individual = Vec::new();
     for mut item in items {
         item.request.ensure_request_id();
+        if !item.is_forwarded {
+            item.precedence = Precedence::now(item.precedence.window);
+        }
         match choose_route(node, &item) {
             Ok(WriteRoute::Local(plan)) => {
                 let kind = (plan.write.key.keyspace(), plan.write.is_put());
@@ -149,7 +151,7 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchItem]) {
     let mut keyspaces = BTreeMap::<(String, String, Consistency), Vec<&mut BatchItem>>::new();
     for item in items {
         let WriteFields { keyspace: name, locality: (level, region), .. } = item.request.fields();
-        if item.forwarded.is_none()
+        if !item.is_forwarded
             && item.request.replaces_current_values()
             && let Ok(keyspace) = cluster.keyspace(name)
             && keyspace.conflicts == ConflictPolicy::Siblings
@@ -198,10 +200,10 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchItem]) {
 /// Chooses the execution route for a write. A write can be batched only if it needs no
 /// read-before-write, no fallback node and no memory reservation, and has only one replica config.
 fn choose_route(node: &Node, item: &BatchItem) -> Result<WriteRoute, Failure> {
-    let (fields, is_forwarded) = (item.request.fields(), item.forwarded.is_some());
-    let precedence = item.precedence();
+    let (fields, is_forwarded) = (item.request.fields(), item.is_forwarded);
+    let precedence = item.precedence;
     // This covers the rank and the batched context read, whose result individual writes also use.
-    item.window.check()?;
+    precedence.window.check()?;
     if node.cluster()?.keyspace(fields.keyspace)?.is_linearizable()
         || fields.value_len() > VALUE_BYTES_MAX
     {
@@ -359,7 +361,9 @@ impl BatchItem {
         window: WriteWindow,
         started: Instant,
     ) -> Self {
-        Self { index, request, forwarded, window, started, has_nothing_to_delete: false }
+        let is_forwarded = forwarded.is_some();
+        let precedence = forwarded.unwrap_or_else(|| Precedence::now(window));
+        Self { index, request, is_forwarded, precedence, started, has_nothing_to_delete: false }
     }
 
     fn is_delete(&self) -> bool {
@@ -377,20 +381,16 @@ impl BatchItem {
         }
     }
 
-    fn precedence(&self) -> Precedence {
-        self.forwarded.unwrap_or_else(|| Precedence::now(self.window))
-    }
-
     async fn complete(self, node: &Arc<Node>, remaining: RemainingWork) -> IndexedResult {
         let (request, started) = (&self.request, self.started);
-        let is_from_client = self.forwarded.is_none();
+        let is_from_client = !self.is_forwarded;
         let result = 'result: {
             let result = match remaining {
                 RemainingWork::Write => {
-                    break 'result self.write_individually(node, self.precedence()).await;
+                    break 'result self.write_individually(node, self.precedence).await;
                 }
                 RemainingWork::Retry(forwarder) => {
-                    let precedence = forwarder.next_attempt(self.precedence());
+                    let precedence = forwarder.next_attempt(self.precedence);
                     let result = self.write_individually(node, precedence).await;
                     let qualify = |failure| {
                         request.with_retry_details(forwarder.mark_unknown_if_in_doubt(failure))
@@ -404,7 +404,8 @@ impl BatchItem {
                 RemainingWork::Replication(BatchedWriteResult::Acknowledged(reply)) => Ok(reply),
                 RemainingWork::Done(result) => result,
             };
-            put::finalize_write(node, request, result, self.window, is_from_client, started).await
+            put::finalize_write(node, request, result, self.precedence, is_from_client, started)
+                .await
         };
         if !is_from_client {
             return (self.index, result);
@@ -421,7 +422,7 @@ impl BatchItem {
         node: &'a Arc<Node>,
         precedence: Precedence,
     ) -> BoxFuture<'a, Result<WriteReply, Failure>> {
-        let may_forward = self.forwarded.is_none();
+        let may_forward = !self.is_forwarded;
         put::write(node, self.request.clone(), precedence, may_forward, self.started).boxed()
     }
 }

@@ -85,6 +85,8 @@ pub enum Feature {
     CounterTtl,
     /// Retry records in object metadata, which identify the abandoned attempts of a put.
     RetryRecords,
+    /// Receipts for the attempts of a put, and holes for discarded values, in object metadata.
+    ReceiptsAndHoles,
     /// Keyspace creations beyond the ordinary limit on active layouts.
     LongHistory,
     /// Transition progress encoded as lists of partitions instead of bitmaps.
@@ -114,6 +116,7 @@ impl Feature {
             Self::ObjectMetadata | Self::CounterTtl => Level(4),
             Self::RetryRecords | Self::LongHistory | Self::SparseMarks => Level(5),
             Self::Regions => Level(6),
+            Self::ReceiptsAndHoles => Level(10),
             Self::Truncation => Level(7),
             Self::RedisDatabases | Self::KeepTtl => Level(8),
             Self::LargeClusters => Level(9),
@@ -133,6 +136,7 @@ impl Feature {
             Self::ObjectMetadata => "object metadata for counters and touches",
             Self::CounterTtl => "an increment with a TTL",
             Self::RetryRecords => "the deduplication of abandoned attempts",
+            Self::ReceiptsAndHoles => "the tracking of retried puts and discarded values",
             Self::LongHistory => "creating more keyspaces while earlier operations are pending",
             Self::Regions => "a named region",
             Self::Truncation => "truncating a keyspace",

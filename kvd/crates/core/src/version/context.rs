@@ -3,24 +3,28 @@
 //! that the client never saw. Each context is therefore authenticated (sealed) with a secret that
 //! is generated when the cluster is created and is never exposed.
 //!
-//! The encoding is big-endian: version u8 = 1 or 2 · cluster id u128 · key hash u128 · clock ·
-//! counter · seal u128. Only version 2 has a counter: stage u32 · sum u64 · n u8 · n × (actor u64,
-//! position) · version u64 and hash u64 of the older parts, if there are any. The seal is the
-//! SipHash-2-4-128 (Aumasson and Bernstein, 2012) of all preceding bytes.
+//! The encoding is big-endian: version u8 = 1 to 3 · cluster id u128 · key hash u128 · clock ·
+//! writes · counter · seal u128. Only version 3 has writes: n u32 · n × write, as in a receipt.
+//! Version 2 always has a counter, and version 3 may have one: stage u32 · sum u64 · n u8 · n ×
+//! (actor u64, position) · version u64 and hash u64 of the older parts, if there are any. The seal is
+//! the SipHash-2-4-128 (Aumasson and Bernstein, 2012) of all preceding bytes.
 
 use crate::id::ClusterId;
 use crate::key::Key;
 use crate::version::hlc::Counter;
 use crate::version::object::encoding::{decode_clock, encode_clock};
 use crate::version::object::metadata::{decode_position, encode_position};
-use crate::version::object::{CausalContext, CounterContext, DecodeError, OlderPartsFingerprint};
+use crate::version::object::{
+    CausalContext, CounterContext, DecodeError, KnownWrite, OlderPartsFingerprint,
+};
 use crate::version::vector::{Actor, Clock};
 use bytes::{Buf, BufMut, Bytes};
 use siphasher::sip128::{Hasher128, SipHasher24};
 use std::hash::Hasher;
 
 const VERSION_PLAIN: u8 = 1;
-const VERSION: u8 = 2;
+const VERSION_COUNTER: u8 = 2;
+const VERSION: u8 = 3;
 const HEAD_BYTES: usize = 1 + 16 + 16;
 const SEAL_BYTES: usize = 16;
 
@@ -60,7 +64,7 @@ impl ContextSealer {
 
     /// Encodes and signs a causal context for `key`. The context covers the writes in `clock`.
     pub fn seal(&self, key: &Key, clock: &Clock) -> Vec<u8> {
-        self.seal_parts(key, clock, None)
+        self.seal_parts(key, clock, &[], None)
     }
 
     /// Encodes and signs the causal context `seen` for `key`. Returns an empty byte string if the
@@ -68,16 +72,30 @@ impl ContextSealer {
     pub fn seal_context(&self, key: &Key, seen: &CausalContext) -> Bytes {
         match seen.is_empty() {
             true => Bytes::new(),
-            false => self.seal_parts(key, &seen.clock, seen.counter.as_ref()).into(),
+            false => self.seal_parts(key, &seen.clock, &seen.writes, seen.counter.as_ref()).into(),
         }
     }
 
-    fn seal_parts(&self, key: &Key, clock: &Clock, counter: Option<&CounterContext>) -> Vec<u8> {
+    fn seal_parts(
+        &self,
+        key: &Key,
+        clock: &Clock,
+        writes: &[KnownWrite],
+        counter: Option<&CounterContext>,
+    ) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEAD_BYTES + 8 + 16 * clock.upto().len() + SEAL_BYTES);
-        out.put_u8(if counter.is_some() { VERSION } else { VERSION_PLAIN });
+        out.put_u8(match (writes, counter) {
+            ([], None) => VERSION_PLAIN,
+            ([], Some(_)) => VERSION_COUNTER,
+            _ => VERSION,
+        });
         out.put_u128(self.cluster.0);
         out.put_u128(hash_key(key));
         encode_clock(&mut out, clock);
+        if !writes.is_empty() {
+            out.put_u32(writes.len() as u32);
+            writes.iter().for_each(|write| write.encode(&mut out));
+        }
         counter.into_iter().for_each(|counter| encode_counter_context(&mut out, counter));
         let seal = self.compute_mac(&out);
         out.put_u128(seal);
@@ -120,13 +138,16 @@ impl ContextSealer {
             return Err(ContextError::Mismatch("key or keyspace, or predates a truncation"));
         }
         let clock = decode_clock(&mut body).map_err(|_| ContextError::Invalid)?;
-        let counter =
-            (context[0] == VERSION).then(|| decode_counter_context(&mut body)).transpose();
+        let writes = (context[0] == VERSION).then(|| decode_writes(&mut body)).transpose();
+        let writes = writes.map_err(|_| ContextError::Invalid)?.unwrap_or_default();
+        let has_counter =
+            context[0] == VERSION_COUNTER || (context[0] == VERSION && !body.is_empty());
+        let counter = has_counter.then(|| decode_counter_context(&mut body)).transpose();
         let counter = counter.map_err(|_| ContextError::Invalid)?;
         if !body.is_empty() {
             return Err(ContextError::Invalid);
         }
-        Ok(CausalContext { clock, counter })
+        Ok(CausalContext { clock, counter, writes })
     }
 
     pub(crate) fn compute_mac(&self, bytes: &[u8]) -> u128 {
@@ -134,6 +155,10 @@ impl ContextSealer {
         hasher.write(bytes);
         hasher.finish128().as_u128()
     }
+}
+
+fn decode_writes(body: &mut Bytes) -> Result<Vec<KnownWrite>, DecodeError> {
+    (0..body.try_get_u32()?).map(|_| KnownWrite::decode(body)).collect()
 }
 
 fn encode_counter_context(out: &mut Vec<u8>, counter: &CounterContext) {

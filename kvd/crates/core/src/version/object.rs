@@ -12,9 +12,11 @@ mod add;
 mod causal_context;
 mod counter;
 pub(crate) mod encoding;
+mod holes;
 mod lww;
 pub(crate) mod metadata;
 mod outline;
+mod receipts;
 mod retire;
 mod retries;
 mod skew;
@@ -32,9 +34,10 @@ pub use causal_context::{
 };
 pub use counter::ShardPosition;
 pub use encoding::DecodeError;
-pub use lww::Rank;
+pub use lww::{Rank, RankRange};
 pub use metadata::Metadata;
 pub use outline::Outline;
+pub use receipts::{AttemptTag, KnownWrite, RETRIED_MAX};
 pub use retire::RETIREMENT_THRESHOLD;
 pub use retries::ForwardingId;
 pub use skew::SkewRepair;
@@ -104,8 +107,8 @@ pub struct Record {
     /// The value's original expiry time, in Unix milliseconds. A later touch (TTL update) overrides
     /// it.
     pub expires_at_ms: Option<u64>,
-    /// For a forwarded put, the ID shared by all of the forwarding node's attempts.
-    pub forwarding_id: Option<ForwardingId>,
+    /// Links a put to its other attempts, if its sender may retry it.
+    pub forwarding_id: Option<AttemptTag>,
 }
 
 impl Object {
@@ -213,6 +216,7 @@ impl Object {
             self.merge_ranked(other).unwrap_or_else(|| self.merge_siblings(other));
         self.metadata.merge(&other.metadata);
         self.drop_abandoned_attempts();
+        self.reconcile_attempts();
         self.prune_metadata();
         self.release_marked_actor();
         has_new_versions || self.metadata != metadata_before
@@ -220,16 +224,23 @@ impl Object {
 
     fn merge_siblings(&mut self, other: &Self) -> bool {
         let before = (self.clock.clone(), self.siblings.len());
-        self.siblings
-            .retain(|dot, _| other.siblings.contains_key(dot) || !other.clock.covers(*dot));
+        let holes = self.intersect_holes(other);
+        let mut siblings = std::mem::take(&mut self.siblings);
+        siblings.retain(|dot, record| {
+            other.siblings.contains_key(dot)
+                || !other.clock.covers(*dot)
+                || self.outlives_hole_in(other, *dot, record)
+        });
+        self.siblings = siblings;
         for (dot, record) in &other.siblings {
-            if !self.clock.covers(*dot) {
+            if !self.clock.covers(*dot) || other.outlives_hole_in(self, *dot, record) {
                 self.siblings.insert(*dot, record.clone());
             }
         }
         self.clock.merge(&other.clock);
-        // If the clock is unchanged, siblings can only have been removed, so comparing their number
-        // is sufficient.
+        self.set_holes(holes);
+        // If the clock and the holes are unchanged, siblings can only have been removed, so comparing
+        // their number is sufficient.
         before != (self.clock.clone(), self.siblings.len())
     }
 

@@ -94,6 +94,11 @@ pub fn write_rejected(rejection: &WriteRejection) -> Failure {
             "put the key without a context to replace all its values, or wait until all replicas \
              are available",
         ),
+        WriteRejection::TooManyRetries => (
+            ErrorCode::TooManySiblings,
+            "get the key and send a new write if necessary; run `kvctl gc status` to find the \
+             nodes that block the confirmation",
+        ),
         WriteRejection::NeedsRead => (ErrorCode::Overloaded, "retry the write"),
     };
     let mut detail = new_failure(code, "the write was rejected", rejection.to_string());

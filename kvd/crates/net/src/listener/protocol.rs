@@ -196,6 +196,9 @@ pub fn error_to_json(failure: &ErrorDetail) -> Value {
         add("context", json!(context));
         add("request_id", json!(id));
     }
+    if failure.min_rank > 0 {
+        add("min_rank", json!(failure.min_rank.to_string()));
+    }
     error
 }
 

@@ -129,6 +129,7 @@ fn build_delete_request(request: &Request, index: usize) -> v1::DeleteRequest {
         replace: put.replace,
         only_if: put.only_if,
         retry: put.retry,
+        attempt: None,
         consistency: put.consistency,
         region: put.region,
     }

@@ -8,7 +8,7 @@
 
 use super::counter::{ExpiryWindow, ShardPosition};
 use super::view::{CounterParts, SiblingPart};
-use super::{Object, WriteRejection};
+use super::{KnownWrite, Object, WriteIntent, WriteRejection};
 use crate::small_map::{SmallMap, SmallSet};
 use crate::version::hlc::Counter;
 use crate::version::vector::{Actor, Clock, Dot};
@@ -32,6 +32,8 @@ pub struct CausalContext {
     pub clock: Clock,
     /// The counter increments that the client has seen. `None` if the key is not a counter.
     pub counter: Option<CounterContext>,
+    /// The puts whose values the context covers. Their other attempts are superseded with them.
+    pub writes: Vec<KnownWrite>,
 }
 
 /// The part of a causal context that records which counter increments the client has seen.
@@ -76,7 +78,7 @@ pub enum ContextScope {
 
 impl From<Clock> for CausalContext {
     fn from(clock: Clock) -> Self {
-        Self { clock, counter: None }
+        Self { clock, ..Self::default() }
     }
 }
 
@@ -99,20 +101,28 @@ impl Object {
     pub fn context(&self, scope: ContextScope) -> CausalContext {
         let (hidden, parts) = match scope {
             ContextScope::VisibleAt(now_ms) => {
-                (self.expired_siblings(now_ms), self.live_counter_parts(now_ms).unwrap_or_default())
+                let mut expired = self.expired_siblings(now_ms);
+                expired.extend(self.metadata.discarded_dots());
+                (expired, self.live_counter_parts(now_ms).unwrap_or_default())
             }
             ContextScope::Everything => (Vec::new(), self.all_parts()),
         };
         let hidden: BTreeSet<Dot> = hidden.into_iter().collect();
         if parts.is_empty() {
-            return self.clock_without(&hidden, None, &Clock::new()).into();
+            return self.context_from(self.clock_without(&hidden, None, &Clock::new()));
         }
         let mut seen = self.counter_context(&parts);
         let plain = self.siblings.iter().filter(|(dot, record)| {
             record.value.is_some() && !hidden.contains(dot) && !self.metadata.is_adopted(**dot)
         });
         seen.clock.merge(&Clock::from_dots(plain.map(|(dot, _)| *dot)));
+        seen.writes = self.name_writes(|dot| !hidden.contains(&dot));
         seen
+    }
+
+    /// Returns a causal context that covers `clock` and the other attempts of the values in it.
+    pub(super) fn context_from(&self, clock: Clock) -> CausalContext {
+        CausalContext { writes: self.name_writes(|dot| clock.covers(dot)), clock, counter: None }
     }
 
     /// Returns the causal context to send to the client after the put or delete identified by
@@ -125,8 +135,9 @@ impl Object {
         let concurrent = self.siblings.iter().filter(|(other, record)| {
             record.value.is_some() && **other != dot && !before.covers(**other)
         });
-        let concurrent = concurrent.map(|(dot, _)| *dot).collect();
-        self.clock_without(&concurrent, Some(dot), before).into()
+        let concurrent =
+            concurrent.map(|(dot, _)| *dot).chain(self.metadata.discarded_dots()).collect();
+        self.context_from(self.clock_without(&concurrent, Some(dot), before))
     }
 
     /// Builds the clock for a causal context that must not cover the dots in `hidden`. The result
@@ -168,7 +179,8 @@ impl Object {
         };
         let siblings = parts.siblings.iter().map(|part| part.dot);
         let clock = Clock::from_dots(siblings.filter(|dot| is_listed(dot.counter)));
-        CausalContext { clock, counter: Some(counter) }
+        let writes = self.name_writes(|dot| parts.siblings.iter().any(|part| part.dot == dot));
+        CausalContext { clock, counter: Some(counter), writes }
     }
 
     /// Returns the counter's shards and numeric siblings from all expiry windows, including windows
@@ -197,22 +209,28 @@ impl Object {
         OlderPartsFingerprint { through, hash: hasher.finish() }
     }
 
-    /// Removes the siblings and counter increments covered by `seen`, the causal context of a put
-    /// or delete. If `seen` is `None`, removes all of the object's siblings and increments.
+    /// Removes the siblings and counter increments covered by the causal context of a put or
+    /// delete. If there is no context, removes all of the object's siblings and increments.
     pub(super) fn supersede(
         &mut self,
-        seen: Option<&CausalContext>,
+        intent: &WriteIntent,
         now_ms: u64,
     ) -> Result<(), WriteRejection> {
         let marked_before = self.marked_parts();
-        match seen {
+        match &intent.context {
             None => {
+                self.supersede_writes(&self.name_writes(|_| true), &intent.record, now_ms);
                 self.siblings = SmallMap::new();
+                self.set_holes(Vec::new());
                 self.reset_through(Counter(u64::MAX));
             }
             Some(seen) => {
                 self.reset_covered_parts(seen, now_ms)?;
+                self.supersede_writes(&seen.writes, &intent.record, now_ms);
                 self.siblings.retain(|dot, _| !seen.clock.covers(*dot));
+                if self.metadata.has_holes() {
+                    self.set_holes(self.intersect_holes(&Self::from_parts(seen.clock.clone(), [])));
+                }
                 self.clock.merge(&seen.clock);
             }
         }

@@ -12,6 +12,7 @@
 //!   rank u64                                   only with flag 2
 //!   expiry u64 (Unix ms)                       only with flag 4
 //!   forwarding ID u32, nonzero                 only with flag 8 (protocol level 5)
+//!   writer u64, sequence u32, attempt u8       only with flag 16 (level 10), which excludes flag 8
 //!   length u32 (u32::MAX: tombstone),
 //!   uncompressed length u32                    only with a codec
 //!   value
@@ -24,7 +25,7 @@
 //! values, version 3 the optional sibling fields, version 4 the request history of a linearizable
 //! register, and version 5 metadata.
 
-use super::{ForwardingId, Metadata, Object, Rank, Record};
+use super::{AttemptTag, ForwardingId, Metadata, Object, Rank, Record};
 use crate::id::RequestId;
 use crate::small_map::{SmallMap, SmallSet};
 use crate::value::{Codec, Value};
@@ -47,6 +48,7 @@ pub(super) const SIBLING_BYTES: usize = DOT_BYTES + 16 + 4 + 4;
 const IS_RANKED: u8 = 2;
 const HAS_EXPIRY: u8 = 4;
 const HAS_FORWARDING_ID: u8 = 8;
+const HAS_ATTEMPT: u8 = 16;
 const TOMBSTONE: u32 = u32::MAX;
 
 /// An error decoding an object.
@@ -286,14 +288,17 @@ impl Record {
 pub(super) struct OptionalFields {
     pub(super) rank: Option<Rank>,
     pub(super) expires_at_ms: Option<u64>,
-    pub(super) forwarding_id: Option<ForwardingId>,
+    pub(super) forwarding_id: Option<AttemptTag>,
 }
 
 impl OptionalFields {
     fn encoded_len(self) -> usize {
         1 + self.rank.map_or(0, |_| 8)
             + self.expires_at_ms.map_or(0, |_| 8)
-            + self.forwarding_id.map_or(0, |_| 4)
+            + self.forwarding_id.map_or(0, |tag| match tag {
+                AttemptTag::Legacy(_) => 4,
+                AttemptTag::Numbered { .. } => 13,
+            })
     }
 
     /// Appends the flags byte and the fields that are present. `flag` is stored in the lowest bit of
@@ -301,24 +306,44 @@ impl OptionalFields {
     pub(super) fn encode(self, out: &mut Vec<u8>, flag: bool) {
         let flags = self.rank.map_or(0, |_| IS_RANKED)
             | self.expires_at_ms.map_or(0, |_| HAS_EXPIRY)
-            | self.forwarding_id.map_or(0, |_| HAS_FORWARDING_ID);
+            | self.forwarding_id.map_or(0, |tag| match tag {
+                AttemptTag::Legacy(_) => HAS_FORWARDING_ID,
+                AttemptTag::Numbered { .. } => HAS_ATTEMPT,
+            });
         out.put_u8(flags | u8::from(flag));
         self.rank.into_iter().for_each(|rank| out.put_u64(rank.0));
         self.expires_at_ms.into_iter().for_each(|expires_at_ms| out.put_u64(expires_at_ms));
-        self.forwarding_id.into_iter().for_each(|id| out.put_u32(id.get()));
+        match self.forwarding_id {
+            None => {}
+            Some(AttemptTag::Legacy(id)) => out.put_u32(id.get()),
+            Some(AttemptTag::Numbered { writer, sequence, number }) => {
+                out.put_u64(writer);
+                out.put_u32(sequence);
+                out.put_u8(number);
+            }
+        }
     }
 
     /// Decodes the output of [`Self::encode`].
     pub(super) fn decode(bytes: &mut Bytes) -> Result<(Self, bool), DecodeError> {
         let flags = bytes.try_get_u8()?;
-        if flags > IS_RANKED | HAS_EXPIRY | HAS_FORWARDING_ID | 1 {
+        if flags > IS_RANKED | HAS_EXPIRY | HAS_ATTEMPT | 1 {
             return Err(DecodeError::Malformed("a sibling has unknown flags"));
         }
         let has = |flag| flags & flag != 0;
         let rank = has(IS_RANKED).then(|| bytes.try_get_u64().map(Rank)).transpose()?;
         let expires_at_ms = has(HAS_EXPIRY).then(|| bytes.try_get_u64()).transpose()?;
-        let forwarding_id =
-            has(HAS_FORWARDING_ID).then(|| decode_forwarding_id(bytes)).transpose()?;
+        let forwarding_id = if has(HAS_ATTEMPT) {
+            Some(AttemptTag::Numbered {
+                writer: bytes.try_get_u64()?,
+                sequence: bytes.try_get_u32()?,
+                number: bytes.try_get_u8()?,
+            })
+        } else {
+            has(HAS_FORWARDING_ID)
+                .then(|| decode_forwarding_id(bytes).map(AttemptTag::Legacy))
+                .transpose()?
+        };
         Ok((Self { rank, expires_at_ms, forwarding_id }, has(1)))
     }
 }

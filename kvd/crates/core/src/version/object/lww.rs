@@ -25,6 +25,23 @@ impl Rank {
     }
 }
 
+/// The ranks that a client allows for one attempt of a write. The client raises the minimum above
+/// the range of each lost attempt, so the acknowledged attempt outranks all the others.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RankRange {
+    /// The lowest rank.
+    pub min: u64,
+    /// The highest rank, or 0 if there is no limit.
+    pub max: u64,
+}
+
+impl RankRange {
+    /// Returns the lowest allowed rank that is at least `proposed`.
+    pub fn fit(self, proposed: Rank) -> Option<Rank> {
+        Some(proposed.max(Rank(self.min))).filter(|rank| self.max == 0 || rank.0 <= self.max)
+    }
+}
+
 impl Object {
     /// Returns the last-write-wins timestamp and dot of the object's only write, or `None` if this
     /// is not a last-write-wins object.

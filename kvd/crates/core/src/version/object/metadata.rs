@@ -6,6 +6,8 @@ mod encoding;
 pub(crate) use encoding::{decode_position, encode_position};
 
 use super::counter::PnCounter;
+use super::holes::Hole;
+use super::receipts::Receipts;
 use super::retries::{Retry, add_retries};
 use crate::version::vector::{Clock, Dot};
 use siphasher::sip::SipHasher13;
@@ -15,8 +17,8 @@ use std::hash::Hasher;
 /// The sentinel expiry time for a value that has no TTL.
 pub(super) const NO_EXPIRY: u64 = u64::MAX;
 
-/// An object's mergeable metadata: TTL updates, counter state, actor retirement state and retry
-/// records. Most objects have no metadata.
+/// An object's mergeable metadata: TTL updates, counter state, actor retirement state, receipts
+/// and holes. Most objects have no metadata.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Metadata(Option<Box<MetadataFields>>);
 
@@ -29,6 +31,9 @@ pub(super) struct MetadataFields {
     pub(super) counter: Option<PnCounter>,
     pub(super) retirement: Retirement,
     pub(super) retries: BTreeSet<Retry>,
+    pub(super) receipts: Receipts,
+    /// Sorted and disjoint. Holes are merged together with the siblings.
+    pub(super) holes: Vec<Hole>,
 }
 
 /// A touch (TTL update), which overrides a sibling's original expiry time. If a sibling is touched
@@ -127,11 +132,14 @@ impl Metadata {
         self.counter().is_some_and(|counter| counter.adopted.contains(&dot))
     }
 
+    pub(super) fn touch_of(&self, dot: Dot) -> Option<&Touch> {
+        self.fields()?.touches.get(&dot)
+    }
+
     /// Returns a sibling's effective expiry time. This is the time set by the sibling's last touch
     /// (TTL update), or the original expiry time `written` if it was never touched.
     pub(super) fn expires_at_ms(&self, dot: Dot, written: Option<u64>) -> u64 {
-        let touch = self.fields().and_then(|fields| fields.touches.get(&dot));
-        touch.map_or(written.unwrap_or(NO_EXPIRY), |touch| touch.expires_at_ms)
+        self.touch_of(dot).map_or(written.unwrap_or(NO_EXPIRY), |touch| touch.expires_at_ms)
     }
 
     /// Returns the latest expiry time among the counter shards in the current expiry window.
@@ -156,6 +164,7 @@ impl Metadata {
             ours.retirement = theirs.retirement.clone();
         }
         add_retries(&mut ours.retries, theirs.retries.iter().copied());
+        ours.receipts.merge(&theirs.receipts);
     }
 
     /// Drops the metadata entries that refer to siblings that no longer exist.
@@ -164,6 +173,9 @@ impl Metadata {
         fields.touches.retain(|dot, _| is_sibling(dot));
         if let Some(counter) = &mut fields.counter {
             counter.adopted.retain(is_sibling);
+        }
+        if **fields == MetadataFields::default() {
+            self.0 = None;
         }
     }
 }

@@ -5,7 +5,7 @@
 use super::encoding::{self, DecodeError, OptionalFields};
 use super::metadata::NO_EXPIRY;
 use super::{
-    CausalContext, ContextScope, ForwardingId, LocalActor, Metadata, Object, Rank, Record,
+    AttemptTag, CausalContext, ContextScope, LocalActor, Metadata, Object, Rank, Record,
     ShardPosition, WriteAction, WriteIntent,
 };
 use crate::id::RequestId;
@@ -31,7 +31,7 @@ struct Sibling {
     has_value: bool,
     rank: Option<Rank>,
     expires_at_ms: Option<u64>,
-    forwarding_id: Option<ForwardingId>,
+    forwarding_id: Option<AttemptTag>,
 }
 
 impl Sibling {
@@ -101,9 +101,10 @@ impl Outline {
     ///
     /// Returns `u64::MAX` if the object contains a tombstone or a counter reset. Neither has an
     /// expiry time, and either may be much newer than the values. The same applies to an object with
-    /// a retry record, because an attempt that was later dropped may have removed a tombstone.
+    /// a retried put, because an attempt that was later dropped may have removed a tombstone.
     pub fn horizon_ms(&self) -> u64 {
-        if self.metadata.retries().next().is_some() {
+        if self.metadata.retries().next().is_some() || self.metadata.receipts().count_retried() > 0
+        {
             return NO_EXPIRY;
         }
         let shards = self.metadata.counter().into_iter().flat_map(|it| it.shards.values());
@@ -131,6 +132,7 @@ impl Outline {
     pub fn base_for_write(&self, intent: &WriteIntent) -> Option<Object> {
         if intent.action != WriteAction::Write
             || intent.read.is_some()
+            || self.metadata.receipts().contains(&intent.record)
             || self.metadata.has_counter()
         {
             return None;
@@ -145,9 +147,8 @@ impl Outline {
         {
             return None;
         }
-        let tombstones = self.siblings.iter().filter(|(_, it)| !it.has_value);
-        let tombstones = tombstones.map(|(dot, it)| (*dot, it.without_value()));
-        Some(self.to_object(tombstones))
+        // A delete without a context needs the placeholders to name the writes that it supersedes.
+        Some(self.to_object(self.siblings.iter().map(|(dot, it)| (*dot, it.without_value()))))
     }
 
     /// Returns a placeholder object without values, so that `other` can be merged without loading
@@ -161,9 +162,7 @@ impl Outline {
         if theirs.is_some() || self.ranked_write().is_some() {
             return self.base_for_ranked_write(theirs, RequestId(0));
         }
-        let is_superseded =
-            |dot: &Dot| !other.siblings.contains_key(dot) && other.clock.covers(*dot);
-        if self.siblings.iter().any(|(dot, it)| it.has_value && !is_superseded(dot)) {
+        if self.siblings.iter().any(|(dot, it)| it.has_value && !other.has_superseded(*dot)) {
             return None;
         }
         // Keep the siblings as placeholders, so that the merge can find and remove them.

@@ -31,7 +31,7 @@ use std::collections::BTreeSet;
 use std::hash::Hasher;
 
 /// The threshold for actor retirement. Retirement starts when a key has more than this number of
-/// version vector entries or counter parts.
+/// version vector entries, counter parts or receipts of retried puts.
 pub const RETIREMENT_THRESHOLD: usize = 12;
 
 /// The number of most recent version vector entries that are exempt from retirement, because their
@@ -47,7 +47,8 @@ impl Object {
     /// copies.
     pub fn needs_retirement(&self) -> bool {
         let parts = self.metadata.counter().map_or(0, |it| it.shards.len() + it.adopted.len());
-        let is_large = self.clock.len().max(parts) > RETIREMENT_THRESHOLD;
+        let receipts = self.find_retirable_receipts().len();
+        let is_large = self.clock.len().max(parts).max(receipts) > RETIREMENT_THRESHOLD;
         (is_large || self.marked_entries().is_some())
             && self.ranked_write().is_none()
             && !self.is_partial
@@ -108,7 +109,8 @@ impl Object {
     /// a merge needs the clock entry to tell that it was superseded.
     fn find_retirable_entries(&self) -> Clock {
         let ordinary = self.siblings.keys().filter(|dot| !self.metadata.is_adopted(**dot));
-        let pinned: BTreeSet<Actor> = ordinary.map(|dot| dot.actor).collect();
+        let pinned: BTreeSet<Actor> =
+            ordinary.map(|dot| dot.actor).chain(self.hole_actors()).collect();
         let upto = self.clock.upto().iter().map(|(&actor, &counter)| Dot { actor, counter });
         let upto: Vec<Dot> = upto.collect();
         let mut versions: Vec<Counter> =
@@ -127,10 +129,15 @@ impl Object {
             parts.sort_by_key(|dot| dot.counter);
             dots.extend(&parts[..parts.len().saturating_sub(ENTRIES_KEPT)]);
         }
+        dots.extend(self.find_retirable_receipts());
         Clock::from_parts(
             upto.map(|dot| (dot.actor, dot.counter)).collect(),
             dots.into_iter().collect(),
         )
+    }
+
+    fn hole_actors(&self) -> impl Iterator<Item = Actor> {
+        self.metadata.holes().iter().map(|hole| hole.actor())
     }
 
     fn marked_entries(&self) -> Option<&Clock> {
@@ -195,6 +202,7 @@ impl Object {
         retirement.completed = retirement.mark_id().unwrap_or_default();
         retirement.generation = retirement.generation.saturating_add(1);
         let marked = std::mem::take(&mut retirement.marked);
+        fields.receipts.remove_marked(|entry| marked.covers(entry));
         if let Some(counter) = &mut fields.counter {
             counter
                 .shards
@@ -202,7 +210,8 @@ impl Object {
             self.siblings.retain(|dot, _| !(counter.adopted.contains(dot) && marked.covers(*dot)));
         }
         self.prune_metadata();
-        let pinned: BTreeSet<Actor> = self.siblings.keys().map(|dot| dot.actor).collect();
+        let pinned: BTreeSet<Actor> =
+            self.siblings.keys().map(|dot| dot.actor).chain(self.hole_actors()).collect();
         let upto = self.clock.upto().iter().filter(|(actor, counter)| {
             pinned.contains(actor) || marked.upto().get(actor).is_none_or(|last| last < counter)
         });

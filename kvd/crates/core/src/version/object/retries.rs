@@ -1,11 +1,11 @@
-//! Retry records, which prevent an abandoned attempt of a write from outliving its retry.
+//! Retry records, which take the place of [receipts](super::receipts) below protocol level 10.
 //!
 //! A forwarded put that is retried on another coordinator can be stored twice, under different dots.
 //! The client receives a context that covers only the retry, so its next write would leave the
 //! abandoned attempt in place. The coordinator of a retry therefore records the retry in the object's
 //! metadata. Once the retry has been superseded, every replica drops the other attempts.
 
-use super::{Metadata, Object, Record, WriteIntent};
+use super::{AttemptTag, Metadata, Object, Record, WriteIntent};
 use crate::id::RequestId;
 use crate::version::vector::Dot;
 use std::collections::BTreeSet;
@@ -28,7 +28,8 @@ pub(super) struct Retry {
 
 impl Retry {
     fn has_attempt(&self, record: &Record) -> bool {
-        (self.request, Some(self.forwarding_id)) == (record.request, record.forwarding_id)
+        self.request == record.request
+            && record.forwarding_id == Some(AttemptTag::Legacy(self.forwarding_id))
     }
 }
 
@@ -57,7 +58,9 @@ pub(super) fn add_retries(retries: &mut BTreeSet<Retry>, more: impl IntoIterator
 impl Object {
     /// If `intent` is a retry, records that its value is stored as the sibling `dot`.
     pub(super) fn record_retry(&mut self, dot: Dot, intent: &WriteIntent) {
-        if let (true, Some(forwarding_id)) = (intent.is_retry, intent.record.forwarding_id) {
+        if let (true, Some(AttemptTag::Legacy(forwarding_id))) =
+            (intent.is_retry, intent.record.forwarding_id)
+        {
             let retry = Retry { dot, request: intent.record.request, forwarding_id };
             add_retries(&mut self.metadata.fields_mut().retries, [retry]);
         }
@@ -73,7 +76,9 @@ impl Object {
     }
 
     fn find_abandoned_attempt(&self) -> Option<Dot> {
-        let mut superseded = self.retries().filter(|retry| !self.siblings.contains_key(&retry.dot));
+        let mut superseded = self.retries().filter(|retry| {
+            !self.siblings.contains_key(&retry.dot) && self.metadata.find_hole(retry.dot).is_none()
+        });
         superseded.find_map(|retry| {
             let attempts = self.siblings.iter().filter(|(_, record)| retry.has_attempt(record));
             let attempts: Vec<Dot> = attempts.map(|(dot, _)| *dot).collect();
@@ -117,7 +122,8 @@ mod tests {
 
     fn intent(context: &Clock, value: Option<&'static str>, request: u128) -> WriteIntent {
         let (value, request) = (value.map(|text| Value::Plain(text.into())), RequestId(request));
-        let forwarding_id = ForwardingId::new(1).filter(|_| value.is_some());
+        let forwarding_id =
+            ForwardingId::new(1).map(AttemptTag::Legacy).filter(|_| value.is_some());
         let record =
             Record { value, request, checksum: 7, rank: None, expires_at_ms: None, forwarding_id };
         WriteIntent::new(Some(context.clone()), record)
@@ -178,7 +184,7 @@ mod tests {
         let concurrent = apply(&empty, &intent(&Clock::new(), Some("w"), 3), 4, 1150);
         for base in [&deleted, &empty] {
             for context in [deleted.clock(), &Clock::new()] {
-                for forwarding_id in [None, ForwardingId::new(2)] {
+                for forwarding_id in [None, ForwardingId::new(2).map(AttemptTag::Legacy)] {
                     let mut put = intent(context, Some("v"), 1);
                     put.record.forwarding_id = forwarding_id;
                     let all = merged(&[&deleted, &apply(base, &put, 3, 1200), &concurrent]);
@@ -194,7 +200,7 @@ mod tests {
         let stale = apply(&empty, &put, 1, 1000);
         let deleted = apply(&stale, &intent(stale.clock(), None, 2), 2, 1100);
         let mut retry = retry_of(&put);
-        retry.record.forwarding_id = ForwardingId::new(2);
+        retry.record.forwarding_id = ForwardingId::new(2).map(AttemptTag::Legacy);
         assert_eq!(values(&merged(&[&deleted, &apply(&stale, &retry, 3, 1200)])), [b"v"]);
 
         for context in [deleted.clock(), &Clock::new()] {
@@ -227,7 +233,7 @@ mod tests {
             for uses_metadata in [false, true] {
                 let read = uses_metadata.then(|| Box::new(failed_read.clone()));
                 let mut again = intent(deleted.clock(), Some("v"), 1);
-                again.record.forwarding_id = ForwardingId::new(2);
+                again.record.forwarding_id = ForwardingId::new(2).map(AttemptTag::Legacy);
                 let again = WriteIntent { uses_metadata, read, ..again };
                 assert_eq!(values(&merged(&[&deleted, &apply(&first, &again, 4, 1200)])), [b"v"]);
             }

@@ -43,6 +43,8 @@ impl Object {
                 self.metadata.fields_mut().retirement = Retirement::default();
             }
         }
+        let holes = self.metadata.holes().iter().filter(|hole| !actors.contains(&hole.actor()));
+        self.set_holes(holes.copied().collect());
         self.prune_metadata();
         self.local_actor = None;
         (self.siblings.len() + self.metadata.shard_count() > 0).then_some(self)

@@ -76,7 +76,7 @@ impl Object {
             clock.merge(&Clock::from_dots(group.iter().map(|(dot, _)| *dot)));
             let record =
                 Record { expires_at_ms: expiry_to_option(expires_at_ms), ..record.clone() };
-            Some(VisibleValue { dot, record, is_counter: false, context: clock.into() })
+            Some(VisibleValue { dot, record, is_counter: false, context: self.context_from(clock) })
         });
         let counter = self.live_counter_parts(now_ms).and_then(|parts| {
             let text = Bytes::from(parts.sum().to_string());

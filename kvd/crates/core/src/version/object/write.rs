@@ -1,6 +1,7 @@
 //! Client write operations, and the logic that applies them to the coordinator's stored object.
 
 use super::encoding::SIBLING_BYTES;
+use super::receipts::{OtherAttempts, RETRIED_MAX};
 use super::{
     CausalContext, ContextScope, LocalActor, OBJECT_BYTES_MAX, Object, Rank, Record, SIBLINGS_MAX,
     SkewRepair,
@@ -10,14 +11,12 @@ use crate::version::hlc::{Counter, HybridClock};
 use crate::version::vector::{Actor, Clock, Dot};
 use std::collections::BTreeSet;
 
-/// The maximum number of expired values that a write keeps if its preceding read reached a quorum
-/// but not all replicas. Expired values are kept because a replica that did not respond may hold an
-/// unacknowledged touch that extends their TTL.
+/// The maximum number of expired values that a write keeps if its preceding read did not reach all
+/// replicas. A replica that did not respond may hold a touch that extends their TTL.
 pub const EXPIRED_KEPT: usize = 16;
 
-/// The maximum number of expired values that a key can accumulate before puts are rejected. A write
-/// cannot remove expired values if too few replicas respond to its preceding read, because the
-/// other replicas may have extended the values' TTL.
+/// The number of expired values at which a key rejects puts below protocol level 10, where a write
+/// cannot discard them without superseding them.
 pub const EXPIRED_MAX: usize = 1024;
 
 /// A client write (put, delete, increment or touch) for the coordinator to apply.
@@ -38,8 +37,10 @@ pub struct WriteIntent {
     /// The result of reading the key's replicas before this write, if the coordinator performed
     /// such a read.
     pub read: Option<Box<ReplicaRead>>,
-    /// Whether an earlier attempt with the record's forwarding ID may have been applied.
+    /// Whether an earlier attempt of the put that the record's tag identifies may have been applied.
     pub is_retry: bool,
+    /// Whether every member of the cluster supports holes for discarded values.
+    pub uses_holes: bool,
 }
 
 /// The kind of a write.
@@ -102,6 +103,7 @@ impl WriteIntent {
             skew_repair: None,
             read: None,
             is_retry: false,
+            uses_holes: false,
         }
     }
 
@@ -109,7 +111,9 @@ impl WriteIntent {
     /// regardless of the contents of its local copy.
     pub fn needs_replica_read(&self) -> bool {
         let is_abridged = self.context.as_ref().is_some_and(CausalContext::is_abridged);
-        self.action != WriteAction::Write || (is_abridged && self.record.rank.is_none())
+        self.action != WriteAction::Write
+            || self.record.is_later_attempt()
+            || (is_abridged && self.record.rank.is_none())
     }
 
     /// Returns the approximate memory use of the write, in bytes.
@@ -159,7 +163,13 @@ impl AppliedWrite {
     /// Returns the causal context for the response to the client.
     pub fn context(&self, intent: &WriteIntent, now_ms: u64) -> CausalContext {
         let empty = Clock::new();
-        let before = intent.context.as_ref().map_or(&empty, |seen| &seen.clock);
+        // A repeated attempt replaces nothing, so its context can cover values that the client has
+        // not seen.
+        let is_applied = |seen: &&CausalContext| {
+            intent.record.attempt().is_none()
+                || !self.object.siblings.keys().any(|dot| seen.clock.covers(*dot))
+        };
+        let before = intent.context.as_ref().filter(is_applied).map_or(&empty, |seen| &seen.clock);
         let is_legacy_add =
             intent.action != WriteAction::Touch && !self.object.metadata.has_counter();
         match intent.action == WriteAction::Write || is_legacy_add {
@@ -203,6 +213,12 @@ pub enum WriteRejection {
          cannot be removed while its other replicas are unreachable"
     )]
     TooManyExpired,
+    /// The key cannot store the receipt of another retried put.
+    #[error(
+        "too many retried puts: the key has reached the limit of {RETRIED_MAX}, and their \
+         receipts are kept until every node has confirmed that it holds no other attempt"
+    )]
+    TooManyRetries,
     /// The write cannot be applied until the coordinator has read the other replicas.
     #[error(
         "this write requires a read from the other replicas first, because they may hold a later \
@@ -222,6 +238,15 @@ impl Object {
         if intent.action == WriteAction::Touch {
             return object.touch(intent, now_ms);
         }
+        match object.register_attempt(intent, now_ms)? {
+            OtherAttempts::Unseen => {}
+            OtherAttempts::Live(dot) => return Ok(AppliedWrite { object, dot, ceiling: None }),
+            OtherAttempts::Superseded => {
+                let (dot, ceiling) = object.next_dot(dot_source, Counter::default());
+                object.clock.advance(dot);
+                return Ok(AppliedWrite { object, dot, ceiling });
+            }
+        }
         if let Some(dot) = object.find_earlier_attempt(intent, now_ms) {
             // This replica may have missed a delete of the earlier attempt. Acknowledging that
             // attempt would then lose a new write that reuses its request ID.
@@ -229,13 +254,17 @@ impl Object {
             if !is_ranked && intent.uses_metadata && intent.read.is_none() {
                 return Err(WriteRejection::NeedsRead);
             }
-            // The read is best effort. If the client still knows more than this replica, a duplicate
-            // is safer than a lost write.
-            let seen = intent.context.as_ref().filter(|_| !is_ranked);
-            let is_stale = seen.is_some_and(|seen| !object.clock.includes(&seen.clock));
-            if !is_stale {
+            // The read is best effort. If it may have missed that delete, the value gets a new dot.
+            let is_partial =
+                intent.read.as_ref().is_some_and(|it| it.coverage == ReadCoverage::Partial);
+            let tag = object.siblings.get(&dot).and_then(|it| it.forwarding_id);
+            let is_same_write = tag.is_some() && tag == intent.record.forwarding_id;
+            if is_ranked || is_same_write || !(is_partial || object.lacks_versions_in(intent)) {
                 object.record_retry(dot, intent);
                 return Ok(AppliedWrite { object, dot, ceiling: None });
+            }
+            if !object.metadata.is_adopted(dot) {
+                object.siblings.remove(&dot);
             }
         }
         // The coordinating node may not know yet that a concurrent creation made this keyspace
@@ -249,14 +278,17 @@ impl Object {
         }
         let before = object.live_values(now_ms).len();
         let seen = intent.context.as_ref().map_or(&object.clock, |seen| &seen.clock).max_counter();
-        object.supersede(intent.context.as_ref(), now_ms)?;
+        object.supersede(intent, now_ms)?;
         object.remove_tombstones_and_expired(intent, now_ms)?;
-        object.check_limits(&intent.record, before, now_ms)?;
+        object.check_limits(intent, before, now_ms)?;
 
         // Generate the dot only after all checks pass, because a new clock ceiling would be lost if
         // the write were then rejected.
         let (dot, ceiling) = object.next_dot(dot_source, seen);
         object.siblings.insert(dot, intent.record.clone());
+        if intent.uses_holes && intent.record.expires_at_ms.is_some() {
+            object.bridge_to(dot, now_ms);
+        }
         object.clock.advance(dot);
         object.record_retry(dot, intent);
         object.drop_abandoned_attempts();
@@ -282,8 +314,13 @@ impl Object {
         (Dot { actor: local_actor.actor, counter }, ceiling)
     }
 
-    /// Returns the dot of an earlier attempt of the same write, if that attempt is still stored as
-    /// a sibling and has not expired.
+    /// Returns whether the write's context covers a version that this copy has not seen.
+    pub(super) fn lacks_versions_in(&self, intent: &WriteIntent) -> bool {
+        intent.context.as_ref().is_some_and(|seen| !self.clock.includes(&seen.clock))
+    }
+
+    /// Returns the dot of an unexpired sibling with the write's request ID and value. For a client
+    /// that does not tag its attempts, this is the only sign of a retry.
     fn find_earlier_attempt(&self, intent: &WriteIntent, now_ms: u64) -> Option<Dot> {
         let write = &intent.record;
         let has_expired =
@@ -305,15 +342,24 @@ impl Object {
     /// without a causal context.
     ///
     /// The clock still covers the removed siblings, so merging this object also removes them from
-    /// every other replica. To avoid deleting a value whose TTL another replica has extended, some
-    /// or all expired values are kept unless the coordinator has read every replica.
+    /// every other replica. To avoid deleting a value whose TTL another replica has extended,
+    /// expired values are kept or replaced with holes unless the coordinator has read every replica.
     pub(super) fn remove_tombstones_and_expired(
         &mut self,
         intent: &WriteIntent,
         now_ms: u64,
     ) -> Result<(), WriteRejection> {
         let mut expired = self.expired_siblings(now_ms);
-        let kept = match intent.read.as_ref().map(|read| read.coverage) {
+        // Keep the oldest values, because a replica that has long been unreachable can have touched
+        // only those.
+        expired.sort_by_key(|dot| dot.counter);
+        let coverage = intent.read.as_ref().map(|read| read.coverage);
+        if coverage == Some(ReadCoverage::All) {
+            self.set_holes(Vec::new());
+        } else if coverage.is_some() && intent.uses_holes {
+            self.discard_expired(&std::mem::take(&mut expired), now_ms);
+        }
+        let kept = match coverage {
             _ if !intent.uses_metadata || expired.is_empty() => 0,
             None => return Err(WriteRejection::NeedsRead),
             Some(ReadCoverage::All) => 0,
@@ -326,9 +372,6 @@ impl Object {
         {
             return Err(WriteRejection::TooManyExpired);
         }
-        // Keep the oldest values, because a replica that has long been unreachable can have touched
-        // only those.
-        expired.sort_by_key(|dot| dot.counter);
         // Removing a retry would also drop its other attempts, which a touch may have extended.
         let removable = &expired[kept.min(expired.len())..];
         let removed = removable.iter().copied();
@@ -340,19 +383,23 @@ impl Object {
     }
 
     /// Checks that the object would stay within the sibling count and size limits after adding
-    /// `new`. A tombstone is always allowed.
+    /// the new value. A tombstone is always allowed.
     fn check_limits(
         &self,
-        new: &Record,
+        intent: &WriteIntent,
         siblings_before: usize,
         now_ms: u64,
     ) -> Result<(), WriteRejection> {
-        let Some(value) = &new.value else { return Ok(()) };
+        let Some(value) = &intent.record.value else { return Ok(()) };
         let siblings = self.live_values(now_ms).len() + 1;
         if siblings > SIBLINGS_MAX && siblings > siblings_before {
             return Err(WriteRejection::TooManySiblings(siblings));
         }
-        match self.uncompressed_len() + SIBLING_BYTES + value.length() {
+        // The expired values that remain have their own limit.
+        let expired = if intent.uses_holes { self.expired_siblings(now_ms) } else { Vec::new() };
+        let expired = expired.iter().filter_map(|dot| self.siblings.get(dot)?.value.as_ref());
+        let expired_bytes: usize = expired.map(|value| SIBLING_BYTES + value.length()).sum();
+        match self.uncompressed_len() - expired_bytes + SIBLING_BYTES + value.length() {
             bytes if bytes > OBJECT_BYTES_MAX => Err(WriteRejection::TooLarge(bytes)),
             _ => Ok(()),
         }

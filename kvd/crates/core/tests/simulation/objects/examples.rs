@@ -204,12 +204,12 @@ fn touch_is_superseded_by_a_put_a_delete_or_a_later_touch() {
 }
 
 #[test]
-fn removal_of_expired_values_depends_on_read_coverage() {
+fn removal_of_expired_values_depends_on_read_coverage_below_level_10() {
     let [mut node, _] = make_two_nodes();
     let blind = |now_ms, coverage| {
         let mut intent = make_put(&CausalContext::default(), "v", Some(now_ms + 1));
         intent.read.as_mut().unwrap().coverage = coverage;
-        intent
+        WriteIntent { uses_holes: false, ..intent }
     };
     let last = EXPIRED_MAX as u64 + 1;
     for now_ms in 1..last {

@@ -2,5 +2,7 @@
 //! scenarios and a randomized simulation of the replicas, fallbacks and clients of one key.
 
 mod examples;
+mod expired;
 mod node;
+mod retries;
 mod simulation;

@@ -10,6 +10,7 @@ use super::node::{
     Node, collect_visible_values, make_delete, make_increment, make_put, make_touch,
     measure_context_text_length,
 };
+use kvd_core::value::{Codec, Value};
 use kvd_core::version::object::{
     CausalContext, ContextScope, Object, RETIREMENT_THRESHOLD, Rank, ReadCoverage, ReplicaRead,
     WriteAction, WriteIntent, WriteRejection,
@@ -35,6 +36,8 @@ enum Workload {
     Siblings,
     /// A workload that writes values with a TTL and updates their TTLs.
     Sessions,
+    /// Like `Sessions`, but with values so large that writes discard them as soon as they expire.
+    LargeSessions,
     /// A workload that writes values with a TTL and updates their TTLs in a last-write-wins
     /// keyspace. Only convergence and the algebraic properties of merging are checked.
     LwwSessions,
@@ -252,6 +255,11 @@ impl Simulation {
             ),
             _ => (make_put(&context, &self.writes.to_string(), expires_at_ms), saw),
         };
+        if let (Workload::LargeSessions, Some(value)) = (self.workload, &mut intent.record.value) {
+            // Only the declared length matters, because the simulation never decompresses a value.
+            let bytes = value.stored_bytes().clone();
+            *value = Value::Compressed { codec: Codec::Lz4, length: 100_000, bytes };
+        }
         if self.workload == Workload::LwwSessions {
             intent.record.rank = Some(Rank(self.now_ms + self.below(100) as u64));
         }
@@ -458,8 +466,8 @@ fn select_seeds() -> std::ops::Range<u64> {
 
 #[test]
 fn nothing_is_lost_or_resurrected_and_the_merge_laws_hold() {
-    use Workload::{Counter, LwwSessions, Mixed, Sessions, Siblings, Windows};
-    for workload in [Siblings, Sessions, LwwSessions, Counter, Windows, Mixed] {
+    use Workload::{Counter, LargeSessions, LwwSessions, Mixed, Sessions, Siblings, Windows};
+    for workload in [Siblings, Sessions, LargeSessions, LwwSessions, Counter, Windows, Mixed] {
         let mut retirements = 0;
         for seed in select_seeds() {
             let mut simulation = Simulation::new(seed, workload, None);

@@ -3,8 +3,8 @@
 //! touched until u64
 //! n u32, then n × (dot, stamp u64, expiry u64)      touches of siblings
 //! generation u32, completed mark u64, clock         retirement; the clock lists the marked entries
-//! flags u8 (1: a counter follows; 2: retry records follow, protocol level 5;
-//!           128: the counter was rewound, protocol level 10)
+//! flags u8 (1: counter; 2: retry records, protocol level 5;
+//!           4: receipts, 8: holes and 128: the counter was rewound, protocol level 10)
 //! rewound from u64                                  only with flag 128
 //! counter:
 //!   opened u64, folded stage u32, folded siblings u64
@@ -13,7 +13,10 @@
 //!     actor u64, latest position, span, request u128, reset position,
 //!     u8: 1 if a touch follows (stamp u64, span, version u64), otherwise 0
 //! n u32, then n × (dot, request u128, forwarding ID u32)            retry records
+//! n u32, then n × (write, superseded below u8, stamp u64)           receipts
+//! n u32, then n × (first dot, last counter u64, expiry u64, stamp u64)   holes
 //!
+//! write:    writer u64, sequence u32, digest u32, attempt number u8, retried u8
 //! position: version u64, length u8, total (two's complement, in as few bytes as possible)
 //! span:     start position, window expiry u64, window opened u64
 //! ```
@@ -29,6 +32,8 @@ use crate::version::object::encoding::{
     DOT_BYTES, DecodeError, decode_clock, decode_count, decode_dot, decode_forwarding_id,
     encode_clock, encode_dot,
 };
+use crate::version::object::holes::{decode_holes, encode_holes};
+use crate::version::object::receipts::Receipts;
 use crate::version::object::retries::Retry;
 use crate::version::vector::Actor;
 use bytes::{Buf, BufMut, Bytes};
@@ -36,6 +41,8 @@ use std::collections::BTreeSet;
 
 const HAS_COUNTER: u8 = 1;
 const HAS_RETRIES: u8 = 2;
+const HAS_RECEIPTS: u8 = 4;
+const HAS_HOLES: u8 = 8;
 const IS_REWOUND: u8 = 128;
 
 impl Metadata {
@@ -53,14 +60,25 @@ impl Metadata {
         out.put_u32(fields.retirement.generation);
         out.put_u64(fields.retirement.completed);
         encode_clock(&mut out, &fields.retirement.marked);
-        let counter_flag = if fields.counter.is_some() { HAS_COUNTER } else { 0 };
         let rewound_from_ms = self.counter().map(|it| it.rewound_from_ms).filter(|it| *it > 0);
-        let counter_flag = counter_flag | rewound_from_ms.map_or(0, |_| IS_REWOUND);
-        out.put_u8(counter_flag | if fields.retries.is_empty() { 0 } else { HAS_RETRIES });
+        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        out.put_u8(
+            flag(fields.counter.is_some(), HAS_COUNTER)
+                | flag(!fields.retries.is_empty(), HAS_RETRIES)
+                | flag(!fields.receipts.is_empty(), HAS_RECEIPTS)
+                | flag(self.has_holes(), HAS_HOLES)
+                | flag(rewound_from_ms.is_some(), IS_REWOUND),
+        );
         rewound_from_ms.into_iter().for_each(|it| out.put_u64(it));
         fields.counter.iter().for_each(|counter| encode_counter(&mut out, counter));
         if !fields.retries.is_empty() {
             encode_retries(&mut out, &fields.retries);
+        }
+        if !fields.receipts.is_empty() {
+            fields.receipts.encode(&mut out);
+        }
+        if self.has_holes() {
+            encode_holes(&mut out, &fields.holes);
         }
         out
     }
@@ -86,7 +104,18 @@ impl Metadata {
             .transpose()?;
         let retries = (flags & HAS_RETRIES != 0).then(|| decode_retries(bytes)).transpose()?;
         let retries = retries.unwrap_or_default();
-        let fields = MetadataFields { touches, touched_until_ms, counter, retirement, retries };
+        let receipts = (flags & HAS_RECEIPTS != 0).then(|| Receipts::decode(bytes)).transpose()?;
+        let receipts = receipts.unwrap_or_default();
+        let holes = if flags & HAS_HOLES != 0 { decode_holes(bytes)? } else { Vec::new() };
+        let fields = MetadataFields {
+            touches,
+            touched_until_ms,
+            counter,
+            retirement,
+            retries,
+            receipts,
+            holes,
+        };
         let metadata = Self((fields != MetadataFields::default()).then(|| Box::new(fields)));
         // Digests hash the encoding, so a second encoding of the same state must not exist.
         match metadata.encode() == start[..start.len() - bytes.len()] {
