@@ -83,7 +83,7 @@ fn check_expiry(n: u32, disturb: impl FnOnce(&mut Simulation)) {
         AddRequest { keyspace: "locks".into(), key: "counter".into(), by: 1, ..Default::default() };
     simulation.block_on(kv.add(add)).unwrap();
     disturb(&mut simulation);
-    let mut kv = simulation.client(simulation.storage.len() - 1).kv();
+    let mut kv = simulation.client(simulation.machines.len() - 1).kv();
     for (after, count) in [(TTL - Duration::from_millis(500), 1), (TTL + Duration::from_secs(4), 0)]
     {
         time::sleep(sent + after - time::now());

@@ -1,7 +1,7 @@
 //! Forwarding of client writes to the replica that coordinates them. The caller chooses the replicas
 //! and the retry [`ForwardPolicy`].
 
-use super::write::{ClientWrite, ForwardAttempt, Precedence};
+use super::write::{ClientWrite, ForwardAttempt, Precedence, ValidatedWrite};
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::lane::CallError;
 use kvd_core::id::Uid;
@@ -9,16 +9,18 @@ use kvd_core::quorum::forward::{ForwardAttempts, ForwardFailure, ForwardPolicy, 
 use kvd_core::version::object::ForwardingId;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
-use proto::v1::{CoordinateManyCall, ErrorCode, WriteReply, answer, call, put_outcome};
+use proto::v1::{CoordinateManyCall, ErrorCode, Outcome, WriteReply, answer, call, put_outcome};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Forwards one write to a coordinating replica and tracks the attempts made so far.
 pub(crate) struct Forwarder {
     id: ForwardingId,
-    attempts: ForwardAttempts,
+    pub(crate) attempts: ForwardAttempts,
     /// The error message from each abandoned forwarding attempt.
     errors: Vec<String>,
+    /// The first quorum error, which describes the state of every replica.
+    quorum_error: Option<Failure>,
 }
 
 /// The final result of a forwarded write, or `None` if no replica produced one.
@@ -27,13 +29,13 @@ pub(crate) type ForwardResult = Option<Result<WriteReply, Failure>>;
 impl Forwarder {
     pub(crate) fn new(policy: ForwardPolicy) -> Self {
         let id = ForwardingId::new(clock::random_u64() as u32).unwrap_or(ForwardingId::MIN);
-        Self { id, attempts: ForwardAttempts::new(policy), errors: Vec::new() }
+        Self { id, attempts: ForwardAttempts::new(policy), errors: Vec::new(), quorum_error: None }
     }
 
     /// Returns the precedence of the next attempt. If `precedence` already belongs to an attempt, as
     /// it does for a put that failed in a batch, its forwarding ID is kept.
     pub(crate) fn next_attempt(&self, mut precedence: Precedence) -> Precedence {
-        let ForwardAttempt { id, is_retry } = &mut precedence.attempt;
+        let ForwardAttempt { id, is_retry, .. } = &mut precedence.attempt;
         id.get_or_insert(self.id);
         *is_retry |= self.is_in_doubt();
         precedence
@@ -127,8 +129,17 @@ impl Forwarder {
     }
 
     /// Returns the error for a write that no replica accepted.
-    pub(crate) fn exhausted_error(&self, verb: &str, key: &[u8]) -> Failure {
-        errors::forward_failed(verb, key, &self.errors, self.is_in_doubt())
+    pub(crate) fn exhausted_error(&self, write: &ValidatedWrite) -> Failure {
+        match self.quorum_error.clone() {
+            Some(failure) if failure.outcome() == Outcome::Unknown => failure,
+            Some(failure) => self.mark_unknown_if_in_doubt(failure),
+            None => write.explain_fallback_limit(errors::forward_failed(
+                write.verb,
+                write.key.bytes(),
+                &self.errors,
+                self.is_in_doubt(),
+            )),
+        }
     }
 
     fn next_timeout(&self, deadline: Instant) -> Option<Duration> {
@@ -151,6 +162,10 @@ impl Forwarder {
         ) {
             (true, CallError::Refused(failure)) => {
                 Some(Err(self.mark_unknown_if_in_doubt(failure)))
+            }
+            (_, CallError::Refused(failure)) if failure.code() == ErrorCode::QuorumUnmet => {
+                self.quorum_error.get_or_insert(failure);
+                None
             }
             (_, error) => {
                 self.errors.push(format!("{} {}", cluster.name_of(replica), error.describe()));
@@ -185,9 +200,8 @@ fn classify_error(error: &CallError) -> ForwardFailure {
     };
     let CallError::Refused(failure) = error else { return ForwardFailure::NoResponse };
     match failure.code() {
-        DiskFull | Draining | LayoutStale | Overloaded | RecordBad | StorageFailed => {
-            ForwardFailure::Unavailable
-        }
+        LayoutStale | Overloaded => ForwardFailure::Busy,
+        DiskFull | Draining | RecordBad | StorageFailed => ForwardFailure::Unavailable,
         ConditionFailed | ContextInvalid | ContextMismatch | KeyInvalid | NotANumber
         | ValueTooLarge => ForwardFailure::Invalid,
         QuorumUnmet => ForwardFailure::QuorumUnmet,

@@ -10,7 +10,6 @@ use super::{get, register, value};
 use bytes::Bytes;
 use kvd_cluster::node::Node;
 use kvd_cluster::store_errors::store_error_to_failure;
-use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::{ConflictPolicy, Keyspace};
@@ -269,36 +268,27 @@ async fn route_write(
     may_forward: bool,
 ) -> Result<WriteReply, Failure> {
     let replica_sets = write.replica_sets()?;
-    let is_up = |uid| write.is_reachable(uid);
     let routing = write.routing(node, &replica_sets, !may_forward);
-    // With a fallback limit, a node that may not store a hint forwards the write to one that may.
-    let needs_holder =
-        || write.cluster.history.limits_fallbacks() && routing.needs_fallback_coordinator(is_up);
-    let forward_to_replicas =
-        || Box::pin(forward(&write, request, write.rank_coordinators(node, &replica_sets)));
+    let bypasses_replicas = write.forward_attempt.bypasses_replicas;
+    let is_up = |uid| !bypasses_replicas && write.is_reachable(uid);
+    // Older releases forward a write to a fallback without marking it, but only under a limit.
+    let is_sent_to_fallback = || {
+        (bypasses_replicas || write.cluster.history.limits_fallbacks())
+            && routing.needs_fallback_coordinator(is_up)
+    };
     match routing.choose_coordinator(is_up) {
         Coordinator::Local => match write.repair_local_copy(node).await {
             Ok(()) => {}
             // Another replica may have an intact copy.
-            Err(_) if may_forward => return forward_to_replicas().await,
+            Err(_) if may_forward => {
+                return Box::pin(forward(node, &write, request, &replica_sets)).await;
+            }
             Err(corrupt) => return Err(corrupt),
         },
-        Coordinator::Reject if needs_holder() && !routing.refuses_hints => {}
+        Coordinator::Reject if is_sent_to_fallback() && !routing.refuses_hints => {}
         Coordinator::Reject => return Err(errors::layout_stale()),
         Coordinator::Replica => {
-            let result = forward_to_replicas().await;
-            // Any other rejection was based on a complete copy, which this node may not have.
-            if !result.as_ref().is_err_and(|it| is_rejected_with(it, ErrorCode::QuorumUnmet)) {
-                return result;
-            }
-            if !routing.can_coordinate_as_last_resort(is_up) {
-                return match write.find_fallback_coordinators(&replica_sets) {
-                    holders if needs_holder() && !holders.is_empty() => {
-                        Box::pin(forward(&write, request, holders)).await
-                    }
-                    _ => result,
-                };
-            }
+            return Box::pin(forward(node, &write, request, &replica_sets)).await;
         }
     }
     coordinate_locally(node, write, replica_sets, !may_forward).await
@@ -308,20 +298,51 @@ fn is_rejected_with(failure: &Failure, code: ErrorCode) -> bool {
     failure.code() == code && failure.outcome() == Outcome::NotApplied
 }
 
+/// Forwards a write to each replica in turn. If none can coordinate it, this node or another fallback
+/// does.
 async fn forward(
+    node: &Arc<Node>,
     write: &ValidatedWrite,
     request: &ClientWrite,
-    coordinators: Vec<Uid>,
+    replica_sets: &ReplicaSets,
 ) -> Result<WriteReply, Failure> {
+    let ValidatedWrite { cluster, deadline, .. } = write;
     let mut forwarder = Forwarder::new(match write.intent.action {
         WriteAction::Write => ForwardPolicy::Idempotent,
         WriteAction::Add(_) | WriteAction::Touch => ForwardPolicy::AtMostOnce,
     });
-    let request = (request, write.precedence());
-    let result = forwarder.send(&write.cluster, &coordinators, request, write.deadline).await;
-    result.unwrap_or_else(|| {
-        Err(write.explain_fallback_limit(forwarder.exhausted_error(write.verb, write.key.bytes())))
-    })
+    let mut precedence = write.precedence();
+    let replicas = write.rank_coordinators(node, replica_sets);
+    if let Some(result) = forwarder.send(cluster, &replicas, (request, precedence), *deadline).await
+    {
+        return result;
+    }
+    // A blind delete removes only what its coordinator stores.
+    let bypasses_replicas = forwarder.attempts.may_bypass_replicas() && !write.is_blind_delete();
+    let is_up = |uid| !bypasses_replicas && write.is_reachable(uid);
+    let routing = write.routing(node, replica_sets, false);
+    if forwarder.attempts.may_retry() && routing.can_coordinate_as_last_resort(is_up) {
+        let retry = request.validate(node, forwarder.next_attempt(precedence), write.started);
+        if let Ok(mut retry) = retry
+            && retry.key == write.key
+        {
+            retry.adopt_layout(Arc::clone(cluster)); // the layout of `replica_sets`
+            match Box::pin(coordinate_locally(node, retry, replica_sets.clone(), false)).await {
+                // The replicas' errors explain the failure better.
+                Err(failure) if failure.outcome() == Outcome::NotApplied => {}
+                result => return result,
+            }
+        }
+    } else if routing.needs_fallback_coordinator(is_up) {
+        precedence.attempt.bypasses_replicas = bypasses_replicas;
+        let fallbacks = write.find_fallbacks().nodes;
+        if let Some(result) =
+            forwarder.send(cluster, &fallbacks, (request, precedence), *deadline).await
+        {
+            return result;
+        }
+    }
+    Err(forwarder.exhausted_error(write))
 }
 
 async fn coordinate_locally(

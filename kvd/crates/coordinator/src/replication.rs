@@ -277,6 +277,8 @@ enum AttemptOutcome {
     Met,
     /// Too many nodes failed, or the deadline passed.
     Unmet,
+    /// Half of the remaining time has passed, and fallbacks could complete the quorum.
+    Overdue,
     /// The layout has changed. Holds the replica that reported the change, or `None` if this node
     /// detected it.
     Stale(Option<Uid>),
@@ -348,14 +350,19 @@ impl Replication {
         })
     }
 
-    /// Replicates a single write until it reaches its quorum, retrying when the layout changes or a
-    /// replica recovers.
+    /// Replicates a single write until it reaches its quorum, retrying when the layout changes, a
+    /// replica recovers or a fallback is available.
     async fn reach_quorum(&mut self, local: LocalSync) -> Result<(), Failure> {
         self.track_local_sync(local.clone());
         loop {
             let newer_layout_at = match self.run().await {
                 AttemptOutcome::Met => return Ok(()),
                 AttemptOutcome::Stale(replica) => replica,
+                AttemptOutcome::Overdue => {
+                    self.fall_back();
+                    continue;
+                }
+                AttemptOutcome::Unmet if self.fall_back() => continue,
                 AttemptOutcome::Unmet => match self.wait_for_retry_trigger().await {
                     Some(RetryTrigger::Replica(replica)) => {
                         self.steps = self.state.mark_up(replica);
@@ -368,6 +375,12 @@ impl Replication {
             Box::pin(self.restart(newer_layout_at)).await?;
             self.track_local_sync(local.clone());
         }
+    }
+
+    /// Extends the next attempt to more fallbacks, and returns whether there were any.
+    fn fall_back(&mut self) -> bool {
+        self.steps = self.state.fall_back(self.write.find_fallbacks());
+        !self.steps.is_empty()
     }
 
     /// Runs a single replication attempt for a group of puts. `calls` holds the shared batch RPCs
@@ -400,8 +413,11 @@ impl Replication {
     /// Runs one replication attempt until the write quorum is reached or becomes unreachable.
     async fn run(&mut self) -> AttemptOutcome {
         let mut steps = mem::take(&mut self.steps);
-        let deadline = tokio::time::sleep_until(self.write.deadline);
-        tokio::pin!(deadline);
+        let deadline = self.write.deadline;
+        let timer = tokio::time::sleep_until(
+            deadline - deadline.saturating_duration_since(clock::now()) / 2,
+        );
+        tokio::pin!(timer);
         loop {
             match self.execute_steps(steps) {
                 Some(WriteStep::Respond) if self.covers_current_layout() => {
@@ -417,7 +433,16 @@ impl Replication {
             steps = tokio::select! {
                 biased;
                 Some(ack) = self.in_flight.next() => self.handle_ack(ack),
-                () = &mut deadline => self.state.expire(),
+                () = &mut timer => {
+                    if clock::now() >= deadline {
+                        self.state.expire()
+                    } else if self.state.clone().fall_back(self.write.find_fallbacks()).is_empty() {
+                        timer.as_mut().reset(deadline);
+                        Vec::new()
+                    } else {
+                        return AttemptOutcome::Overdue;
+                    }
+                }
             };
         }
     }

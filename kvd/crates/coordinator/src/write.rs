@@ -17,7 +17,7 @@ use kvd_core::placement::region::Consistency;
 use kvd_core::quorum::forward::attempt_lifetime;
 use kvd_core::quorum::route::{self, WriteRouting};
 use kvd_core::quorum::sizes::Quorum;
-use kvd_core::quorum::write::WriteSpec;
+use kvd_core::quorum::write::{Fallbacks, WriteSpec};
 use kvd_core::value::{Codec, Value};
 use kvd_core::version::object::{
     AttemptTag, ForwardingId, Rank, RankRange, Record, WriteAction, WriteIntent,
@@ -60,6 +60,8 @@ pub(crate) struct ForwardAttempt {
     pub(crate) id: Option<ForwardingId>,
     /// Whether an earlier attempt may have been applied.
     pub(crate) is_retry: bool,
+    /// Whether every replica has failed to coordinate the write, so that a fallback may.
+    pub(crate) bypasses_replicas: bool,
 }
 
 impl Precedence {
@@ -219,7 +221,7 @@ pub(crate) struct ValidatedWrite {
     /// Whether the write's last-write-wins rank is known to exceed the rank of every earlier write
     /// to the key. See [`Precedence::is_above`].
     pub(crate) is_above: bool,
-    forward_attempt: ForwardAttempt,
+    pub(crate) forward_attempt: ForwardAttempt,
     pub(crate) explain: bool,
     pub(crate) started: Instant,
     pub(crate) deadline: Instant,
@@ -235,8 +237,11 @@ impl ClientWrite {
             Some(coordinate_call::Write::Touch(touch)) => Self::Touch(touch),
             None => return Err(errors::invalid_argument("the forwarded write is empty", "")),
         };
-        let attempt =
-            ForwardAttempt { id: ForwardingId::new(call.forwarding_id), is_retry: call.is_retry };
+        let attempt = ForwardAttempt {
+            id: ForwardingId::new(call.forwarding_id),
+            is_retry: call.is_retry,
+            bypasses_replicas: call.bypasses_replicas,
+        };
         Ok((
             request,
             Precedence {
@@ -264,10 +269,18 @@ impl ClientWrite {
             Self::Add(add) => Write::Add(AddRequest { timeout_ms, ..add }),
             Self::Touch(touch) => Write::Touch(TouchRequest { timeout_ms, ..touch }),
         };
-        let Precedence { rank, is_above, attempt: ForwardAttempt { id, is_retry }, .. } =
-            precedence;
+        let Precedence { rank, is_above, attempt, .. } = precedence;
+        let ForwardAttempt { id, is_retry, bypasses_replicas } = attempt;
         let forwarding_id = id.map_or(0, ForwardingId::get);
-        CoordinateCall { write: Some(write), rank, is_above, forwarding_id, is_retry, generation }
+        CoordinateCall {
+            write: Some(write),
+            rank,
+            is_above,
+            forwarding_id,
+            is_retry,
+            generation,
+            bypasses_replicas,
+        }
     }
 
     /// Decodes a forwarded write, and rejects it if only one of the two nodes knows of a truncation.
@@ -641,18 +654,21 @@ impl ValidatedWrite {
             || self.cluster.history.may_store(uid, self.key.keyspace(), self.key.token())
     }
 
-    /// Returns the reachable fallbacks that may coordinate the write if no replica can.
-    pub(crate) fn find_fallback_coordinators(&self, replica_sets: &ReplicaSets) -> Vec<Uid> {
+    /// Returns the peers that can currently act as fallbacks for the write.
+    pub(crate) fn find_fallbacks(&self) -> Fallbacks {
+        let may_use_fallbacks = self.mode == Mode::Sloppy && clock::now() < self.deadline;
+        let Some(sets) = self.replica_sets().ok().filter(|_| may_use_fallbacks) else {
+            return Fallbacks::default();
+        };
         let (layout, key) = (&self.cluster.layout, &self.key);
-        let mut fallbacks = preference::find_fallbacks(
-            layout,
-            key.keyspace(),
-            key.token(),
-            &replica_sets.primaries,
-        );
-        fallbacks
-            .retain(|uid| self.is_reachable(*uid) && self.may_be_stored_on(*uid, replica_sets));
-        fallbacks
+        let candidates =
+            preference::find_fallbacks(layout, key.keyspace(), key.token(), &sets.primaries);
+        route::select_fallbacks(layout, &sets, candidates, |uid| self.can_be_sent_to(uid, &sets))
+    }
+
+    fn can_be_sent_to(&self, peer: Uid, replica_sets: &ReplicaSets) -> bool {
+        self.cluster.peers.get(&peer).is_some_and(|it| self.is_accepted_by(it))
+            && self.may_be_stored_on(peer, replica_sets)
     }
 
     /// Returns the replicas to forward the write to, in order of preference.
@@ -691,10 +707,7 @@ impl ValidatedWrite {
     /// coordinator.
     pub(crate) fn build_write_spec(&self, node: &Node, replica_sets: &ReplicaSets) -> WriteSpec {
         let place = (&*self.cluster.layout, self.key.keyspace(), self.key.token());
-        let accepts = |uid| {
-            self.cluster.peers.get(&uid).is_some_and(|it| self.is_accepted_by(it))
-                && self.may_be_stored_on(uid, replica_sets)
-        };
+        let accepts = |uid| self.can_be_sent_to(uid, replica_sets);
         route::build_write_spec(place, (node.uid, replica_sets, self.mode), accepts)
     }
 

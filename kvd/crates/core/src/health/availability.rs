@@ -376,19 +376,18 @@ impl<'a> PartitionView<'a> {
             _ if spare >= 0 => false,
             Mode::Strict => true,
             Mode::Sloppy if has_coordinator() => !self.reaches_quorum_with(
-                nodes,
+                |uid| nodes.accepts_puts(uid),
                 count_matching(&self.fallbacks(), |uid| nodes.accepts_puts(uid)),
             ),
-            // If any replica is up, the put is forwarded to it, even though it rejects the put.
-            Mode::Sloppy if primaries.iter().any(|uid| nodes.is_up(*uid)) => true,
+            // A fallback that coordinates counts only fallbacks toward W.
             Mode::Sloppy => {
-                !self.reaches_quorum_with(nodes, self.count_fallback_only_copies(nodes))
+                !self.reaches_quorum_with(|_| false, self.count_fallback_only_copies(nodes))
             }
         };
         RequestAvailability { fail, spare }
     }
 
-    /// Returns the minimum number of fallback nodes that store a put when all replicas are down.
+    /// Returns the minimum number of fallback nodes that store a put if no replica coordinates.
     /// The minimum is taken over all possible coordinators.
     fn count_fallback_only_copies(&self, nodes: &NodeStatesView<'_>) -> i32 {
         if self.count_other_coordinators(nodes) == 0 {
@@ -406,15 +405,15 @@ impl<'a> PartitionView<'a> {
     /// Returns whether every replica set reaches its write quorum with the given number of
     /// fallbacks. Fallbacks are assigned to unavailable replicas in preference-list order. Because
     /// the order depends on the key, every rotation of the list is checked.
-    fn reaches_quorum_with(&self, nodes: &NodeStatesView<'_>, fallbacks: i32) -> bool {
+    fn reaches_quorum_with(&self, accepts: impl Fn(Uid) -> bool, fallbacks: i32) -> bool {
         let ReplicaSets { write, primaries: primary_replicas, .. } = &self.replica_sets;
         let turning = write[0].members.len();
         (0..turning).all(|turn| {
             let mut order = primary_replicas.clone();
             order[..turning].rotate_left(turn);
-            order.retain(|uid| !nodes.accepts_puts(*uid));
+            order.retain(|uid| !accepts(*uid));
             order.truncate(fallbacks as usize);
-            let stored = |uid| nodes.accepts_puts(uid) || order.contains(&uid);
+            let stored = |uid| accepts(uid) || order.contains(&uid);
             write.iter().all(|set| compute_quorum_surplus(set, stored) >= 0)
         })
     }
@@ -482,14 +481,13 @@ impl<'a> PartitionView<'a> {
         let store = compute_quorum_surplus(set, |uid| nodes.accepts_puts(uid))
             + count_matching(&self.fallbacks(), |uid| nodes.accepts_puts(uid));
         let coordinators = count_matching(primaries, |uid| nodes.can_coordinate(uid));
-        // Non-replicas coordinate only if no replica is up.
-        let all_do = coordinators == count_matching(primaries, |uid| nodes.is_up(uid));
         let others = match self.history.head().fallbacks_max() {
-            _ if !all_do => 0,
             Some(_) => count_matching(&self.fallbacks(), |uid| nodes.can_coordinate(uid)),
             None => self.count_other_coordinators(nodes),
         };
-        store.min(coordinators + others - 1)
+        // Once no replica can coordinate, the fallbacks must reach W among themselves.
+        let spare_fallbacks = self.count_fallback_only_copies(nodes) - i32::from(set.needed);
+        store.min(coordinators + (others - 1).min(spare_fallbacks).max(-1))
     }
 }
 
@@ -603,7 +601,8 @@ mod tests {
                         .into_iter()
                         .filter(takes);
                     let given = order.find_map(|home| self.put(home, true));
-                    let may_coordinate_as_fallback = writer.can_coordinate_as_last_resort(is_up);
+                    let may_coordinate_as_fallback =
+                        writer.can_coordinate_as_last_resort(|_| false);
                     given.or_else(|| {
                         if may_coordinate_as_fallback { self.coordinate(at) } else { Some(false) }
                     })

@@ -42,6 +42,8 @@ pub enum ForwardFailure {
     NoResponse,
     /// The replica cannot coordinate the write now, for example because it is draining.
     Unavailable,
+    /// The replica is overloaded or has another layout, which a fallback must not conceal.
+    Busy,
     /// The replica could not reach a quorum.
     QuorumUnmet,
     /// The request is invalid or its condition failed.
@@ -55,18 +57,19 @@ pub enum ForwardFailure {
 pub struct ForwardAttempts {
     policy: ForwardPolicy,
     is_in_doubt: bool,
+    is_any_busy: bool,
 }
 
 impl ForwardAttempts {
     /// Creates the retry state for a write that has not been attempted yet.
     pub fn new(policy: ForwardPolicy) -> Self {
-        Self { policy, is_in_doubt: false }
+        Self { policy, is_in_doubt: false, is_any_busy: false }
     }
 
     /// Returns the timeout of the next attempt, or `None` if another attempt is not safe.
     pub fn next_timeout(self, remaining: Duration) -> Option<Duration> {
         match self.policy {
-            ForwardPolicy::AtMostOnce => (!self.is_in_doubt).then(|| remaining * 7 / 8),
+            ForwardPolicy::AtMostOnce => self.may_retry().then(|| remaining * 7 / 8),
             // A replica that hangs must leave time for another attempt.
             _ => Some(remaining / 2),
         }
@@ -76,16 +79,30 @@ impl ForwardAttempts {
     /// retried.
     pub fn record_failure(&mut self, cause: ForwardFailure, may_be_applied: bool) -> bool {
         let is_final = match (self.policy, cause) {
-            (_, ForwardFailure::NoResponse) => false,
-            (ForwardPolicy::Idempotent | ForwardPolicy::AtMostOnce, _) => {
-                cause != ForwardFailure::Unavailable
+            (ForwardPolicy::Batched, _) => false,
+            (_, ForwardFailure::Invalid) => true,
+            (ForwardPolicy::Linearizable, ForwardFailure::Busy | ForwardFailure::Other) => {
+                may_be_applied
             }
-            (ForwardPolicy::Linearizable, _) => may_be_applied || cause == ForwardFailure::Invalid,
-            (ForwardPolicy::Batched, _) => may_be_applied && cause == ForwardFailure::QuorumUnmet,
+            (_, ForwardFailure::Other) => true,
+            // A replica that is cut off from its quorum says nothing about the other replicas.
+            _ => false,
         };
+        self.is_any_busy |= cause == ForwardFailure::Busy;
         // A final error already reports the outcome of its own attempt.
         self.is_in_doubt |= may_be_applied && !is_final;
         is_final
+    }
+
+    /// Returns whether another attempt is safe.
+    pub fn may_retry(self) -> bool {
+        self.policy != ForwardPolicy::AtMostOnce || !self.is_in_doubt
+    }
+
+    /// Returns whether a fallback may coordinate a sloppy write that every replica has failed, even if
+    /// some of them are reachable.
+    pub fn may_bypass_replicas(self) -> bool {
+        !self.is_any_busy
     }
 
     /// Returns whether the sender must wait for a lost attempt of a blind delete to expire before it
@@ -104,10 +121,11 @@ impl ForwardAttempts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ForwardFailure::{Invalid, NoResponse, Other, QuorumUnmet, Unavailable};
+    use ForwardFailure::{Busy, Invalid, NoResponse, Other, QuorumUnmet, Unavailable};
     use ForwardPolicy::{AtMostOnce, Batched, Idempotent, Linearizable};
 
-    const CAUSES: [ForwardFailure; 5] = [NoResponse, Unavailable, QuorumUnmet, Invalid, Other];
+    const CAUSES: [ForwardFailure; 6] =
+        [NoResponse, Unavailable, Busy, QuorumUnmet, Invalid, Other];
     const REMAINING: Duration = Duration::from_secs(8);
 
     #[test]
@@ -119,13 +137,13 @@ mod tests {
             CAUSES.into_iter().filter(is_final).collect::<Vec<_>>()
         };
         for may_be_applied in [false, true] {
-            assert_eq!(finals(Idempotent, may_be_applied), [QuorumUnmet, Invalid, Other]);
-            assert_eq!(finals(AtMostOnce, may_be_applied), [QuorumUnmet, Invalid, Other]);
+            assert_eq!(finals(Idempotent, may_be_applied), [Invalid, Other]);
+            assert_eq!(finals(AtMostOnce, may_be_applied), [Invalid, Other]);
         }
         assert_eq!(finals(Linearizable, false), [Invalid]);
-        assert_eq!(finals(Linearizable, true), [Unavailable, QuorumUnmet, Invalid, Other]);
+        assert_eq!(finals(Linearizable, true), [Busy, Invalid, Other]);
         assert_eq!(finals(Batched, false), []);
-        assert_eq!(finals(Batched, true), [QuorumUnmet]);
+        assert_eq!(finals(Batched, true), []);
     }
 
     #[test]

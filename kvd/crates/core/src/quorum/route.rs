@@ -6,7 +6,7 @@ use crate::placement::layout::{Layout, Mode};
 use crate::placement::preference::{self, ReplicaSets, WriteSet};
 use crate::quorum::read::ReadSpec;
 use crate::quorum::sizes::Quorum;
-use crate::quorum::write::WriteSpec;
+use crate::quorum::write::{Fallbacks, WriteSpec};
 use crate::small_map::SmallMap;
 use proto_base::token::Token;
 use std::collections::BTreeSet;
@@ -105,9 +105,8 @@ impl WriteRouting<'_> {
         }
     }
 
-    /// Returns whether this node may coordinate the write itself after forwarding has failed. Call
-    /// this only when it is certain that no replica applied the forwarded write, for example
-    /// because all replicas are down, drained or out of disk space.
+    /// Returns whether this node may coordinate the write itself after forwarding has failed.
+    /// `is_up` must be false for the replicas that a fallback may bypass.
     pub fn can_coordinate_as_last_resort(&self, is_up: impl Fn(Uid) -> bool) -> bool {
         let is_primary = self.replica_sets.primaries.contains(&self.me);
         (is_primary && !self.is_blind)
@@ -153,27 +152,38 @@ pub fn build_write_spec(
     let is_primary = primaries.contains(&me);
     let is_down = |uid: &Uid| !is_primary || (*uid != me && !accepts(*uid));
     let mut down: BTreeSet<Uid> = primaries.iter().copied().filter(is_down).collect();
-    let fallbacks: Vec<Uid> = match mode {
-        Mode::Sloppy if !down.is_empty() || !is_primary => {
-            let others = preference::find_fallbacks(layout, keyspace, token, primaries).into_iter();
-            others.filter(|uid| *uid != me && accepts(*uid)).collect()
+    let Fallbacks { nodes: fallbacks, regions } = match mode {
+        Mode::Sloppy if !down.is_empty() => {
+            let candidates = preference::find_fallbacks(layout, keyspace, token, primaries);
+            select_fallbacks(layout, replica_sets, candidates, |uid| uid != me && accepts(uid))
         }
-        _ => Vec::new(),
+        _ => Fallbacks::default(),
     };
+    // A remote replica coordinates only after a layout change has moved the write's region.
+    let remote: Vec<Uid> = replica_sets.remote.iter().copied().filter(|uid| *uid != me).collect();
+    down.extend(remote.iter().copied().filter(|uid| !accepts(*uid)));
+    let (sets, primaries) = (replica_sets.write.clone(), primaries.clone());
+    WriteSpec { sets, mode, coordinator: me, primaries, down, fallbacks, remote, regions }
+}
+
+/// Returns those of a key's `fallbacks` that can accept a write.
+pub fn select_fallbacks(
+    layout: &Layout,
+    replica_sets: &ReplicaSets,
+    mut fallbacks: Vec<Uid>,
+    accepts: impl Fn(Uid) -> bool,
+) -> Fallbacks {
+    fallbacks.retain(|uid| accepts(*uid));
     let mut regions = SmallMap::new();
     if !fallbacks.is_empty() && !replica_sets.regions.is_empty() {
-        for &uid in primaries {
+        for &uid in &replica_sets.primaries {
             regions.insert(uid, replica_sets.region_of(uid).clone());
         }
         for member in fallbacks.iter().filter_map(|uid| layout.member(*uid)) {
             regions.insert(member.uid, member.region.clone());
         }
     }
-    // A remote replica coordinates only after a layout change has moved the write's region.
-    let remote: Vec<Uid> = replica_sets.remote.iter().copied().filter(|uid| *uid != me).collect();
-    down.extend(remote.iter().copied().filter(|uid| !accepts(*uid)));
-    let (sets, primaries) = (replica_sets.write.clone(), primaries.clone());
-    WriteSpec { sets, mode, coordinator: me, primaries, down, fallbacks, remote, regions }
+    Fallbacks { nodes: fallbacks, regions }
 }
 
 /// Selects the replica that acts as the Paxos proposer for a linearizable key. Using a single

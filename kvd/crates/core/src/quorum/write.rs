@@ -4,8 +4,9 @@
 //! The object is sent to every primary replica, and the client gets a response when W of them have
 //! persisted it.
 //!
-//! - In a sloppy keyspace, a fallback replaces a primary that is down. It stores a hint and counts
-//!   toward W. If no primary is up, a fallback coordinates.
+//! - In a sloppy keyspace, a fallback replaces a primary that is down, or that fails or stalls while
+//!   the quorum needs it. The fallback stores a hint and counts toward W. If no primary can
+//!   coordinate, a fallback does.
 //! - In a strict keyspace, only primaries count. If fewer than W are up, the write is rejected
 //!   immediately.
 //!
@@ -21,6 +22,7 @@ use crate::placement::layout::Mode;
 use crate::placement::preference::WriteSet;
 use crate::placement::region::RegionId;
 use crate::small_map::SmallMap;
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 /// The parameters of a write.
@@ -46,6 +48,15 @@ pub struct WriteSpec {
     pub regions: SmallMap<Uid, RegionId>,
 }
 
+/// The fallbacks that are available for a write. See the fields of [`WriteSpec`].
+#[derive(Clone, Default, Debug)]
+pub struct Fallbacks {
+    /// The fallbacks, in order of preference.
+    pub nodes: Vec<Uid>,
+    /// The region of each primary and fallback.
+    pub regions: SmallMap<Uid, RegionId>,
+}
+
 impl WriteSpec {
     /// Returns whether `fallback` may replace `primary`, which requires that they share a region.
     fn can_replace(&self, fallback: Uid, primary: Uid) -> bool {
@@ -65,8 +76,8 @@ impl WriteSpec {
 }
 
 /// An action for the caller to perform. A write normally emits `Respond` or `Fail` exactly once.
-/// After a `Fail`, each call to [`Write::mark_up`] may resume the write, which then emits `Respond`
-/// or `Fail` again.
+/// After a `Fail`, [`Write::mark_up`] and [`Write::fall_back`] may resume the write, which then emits
+/// `Respond` or `Fail` again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WriteStep {
     /// Send the object to this replica.
@@ -178,14 +189,46 @@ impl Write {
     /// fallback. If `include_pending` is true, outstanding requests are counted as
     /// acknowledgements.
     fn count_acks(&self, set: &WriteSet, include_pending: bool) -> usize {
-        let has = |primary: &&Uid| {
-            let waiting =
-                || self.waiting.iter().any(|(to, hint)| hint.as_ref().unwrap_or(to) == *primary);
-            self.acked.contains(primary)
-                || self.hinted.values().any(|hinted| hinted == *primary)
-                || (include_pending && waiting())
-        };
-        set.members.iter().filter(has).count()
+        let counts =
+            |it: &&Uid| self.is_stored_for(**it) || (include_pending && self.is_pending_for(**it));
+        set.members.iter().filter(counts).count()
+    }
+
+    /// Returns whether `primary`, or a fallback on its behalf, has persisted the write.
+    fn is_stored_for(&self, primary: Uid) -> bool {
+        self.acked.contains(&primary) || self.hinted.values().any(|hinted| *hinted == primary)
+    }
+
+    /// Returns whether a request to `primary`, or to a fallback on its behalf, is outstanding.
+    fn is_pending_for(&self, primary: Uid) -> bool {
+        self.waiting.iter().any(|(to, hint)| hint.unwrap_or(*to) == primary)
+    }
+
+    /// Assigns an unused fallback to each primary that an unmet quorum still lacks. Call this when the
+    /// write has failed or is overdue. Outstanding requests still count if they succeed. Returns no
+    /// steps if no fallback is left.
+    ///
+    /// A write to healthy replicas starts without fallbacks, because finding them is expensive.
+    pub fn fall_back(&mut self, available: Fallbacks) -> Vec<WriteStep> {
+        self.spec.fallbacks = available.nodes;
+        self.spec.regions = available.regions;
+        let is_unmet = |set: &&WriteSet| self.count_acks(set, false) < usize::from(set.needed);
+        let unmet = Vec::from_iter(self.spec.sets.iter().filter(is_unmet));
+        let demand =
+            |primary: &Uid| unmet.iter().filter(|set| set.members.contains(primary)).count();
+        let mut missing = self.spec.primaries.clone();
+        missing.retain(|it| {
+            demand(it) > 0 && *it != self.spec.coordinator && !self.is_stored_for(*it)
+        });
+        // Fallbacks may be scarce, so they go first where they are certain to be needed.
+        missing.sort_by_key(|it| (self.is_pending_for(*it), Reverse(demand(it))));
+        let mut steps =
+            Vec::from_iter(missing.into_iter().filter_map(|it| self.send_to_fallback(it)));
+        if !steps.is_empty() {
+            self.ended = false;
+            steps.extend(self.fail_if_quorum_unreachable());
+        }
+        steps
     }
 
     /// Records that a node failed or is unreachable, and replaces it with a fallback if possible.
@@ -195,7 +238,8 @@ impl Write {
         };
         let primary = hint.unwrap_or(from);
         // If the coordinator's own disk rejected the write, it cannot store a hint either.
-        let mut steps = if from == self.spec.coordinator && hint.is_none() {
+        let is_local = from == self.spec.coordinator && hint.is_none();
+        let mut steps = if is_local || self.is_stored_for(primary) || self.is_pending_for(primary) {
             Vec::new()
         } else {
             self.assign_fallback(primary)
@@ -280,15 +324,16 @@ impl Write {
     }
 
     fn assign_fallback(&mut self, primary: Uid) -> Vec<WriteStep> {
+        vec![self.send_to_fallback(primary).unwrap_or(WriteStep::StoreHint(primary))]
+    }
+
+    fn send_to_fallback(&mut self, primary: Uid) -> Option<WriteStep> {
         let mut unused = self.spec.fallbacks.iter().filter(|it| !self.used_fallbacks.contains(it));
         let next = unused.find(|fallback| self.spec.can_replace(**fallback, primary));
-        let next = next.filter(|_| self.spec.mode == Mode::Sloppy);
-        let Some(&to) = next else {
-            return vec![WriteStep::StoreHint(primary)];
-        };
+        let to = *next.filter(|_| self.spec.mode == Mode::Sloppy)?;
         self.used_fallbacks.push(to);
         self.waiting.insert(to, Some(primary));
-        vec![WriteStep::SendHinted { to, primary }]
+        Some(WriteStep::SendHinted { to, primary })
     }
 
     fn end(&mut self, step: WriteStep) -> Vec<WriteStep> {
@@ -353,6 +398,22 @@ mod tests {
         let (mut write, _) = Write::start(make_write_spec(3, Mode::Sloppy, &[], &[F])).unwrap();
         assert_eq!(write.record_failure(B), [WriteStep::SendHinted { to: F, primary: B }]);
         assert_eq!(write.record_failure(F), [WriteStep::StoreHint(B), WriteStep::Fail]);
+    }
+
+    #[test]
+    fn write_that_started_without_fallbacks_uses_them_once_it_fails_or_is_overdue() {
+        let available = || Fallbacks { nodes: vec![F], ..Fallbacks::default() };
+        for has_failed in [false, true] {
+            let (mut write, _) = Write::start(make_write_spec(2, Mode::Sloppy, &[], &[])).unwrap();
+            write.record_ack(A);
+            if has_failed {
+                write.record_failure(B);
+                assert_eq!(write.record_failure(C), [WriteStep::StoreHint(C), WriteStep::Fail]);
+            }
+            assert_eq!(write.fall_back(available()), [WriteStep::SendHinted { to: F, primary: B }]);
+            assert_eq!(write.fall_back(available()), [], "a fallback counts only once");
+            assert_eq!(write.record_ack(F), [WriteStep::Respond]);
+        }
     }
 
     #[test]
@@ -468,7 +529,7 @@ mod tests {
         fn write_responds_at_most_once_for_any_event_order(
             n in 1u8..=5, w in 1u8..=5, strict in any::<bool>(),
             down in any::<u8>(), fallbacks in 0u128..4,
-            events in prop::collection::vec((0u128..14, 0u8..3), 0..40)
+            events in prop::collection::vec((0u128..14, 0u8..4), 0..40)
         ) {
             let w = w.min(n);
             let primaries: Vec<Uid> = (0..u128::from(n)).map(Uid).collect();
@@ -516,14 +577,15 @@ mod tests {
                         }
                         write.record_ack(node)
                     }
-                    _ => write.mark_up(node),
+                    2 => write.mark_up(node),
+                    _ => write.fall_back(Fallbacks { nodes: (10..14).map(Uid).collect(), ..Fallbacks::default() }),
                 };
-                returned += usize::from(what == 2 && !steps.is_empty());
+                returned += usize::from(what >= 2 && !steps.is_empty());
             }
             steps.extend(write.expire());
             let of = |end| steps.iter().filter(|step| **step == end).count();
             (ends, answers) = (ends + of(WriteStep::Respond) + of(WriteStep::Fail), answers + of(WriteStep::Respond));
-            prop_assert!((1..=1 + returned).contains(&ends), "the write ended {} times with {} returning primaries", ends, returned);
+            prop_assert!((1..=1 + returned).contains(&ends), "the write ended {} times after resuming {} times", ends, returned);
             prop_assert!(answers <= 1, "the client should get at most one success response");
         }
     }
