@@ -295,6 +295,9 @@ pub(crate) fn format_node_state_cell(settings: &Settings, node: &NodeView) -> Ce
     if node.state() == NodeState::Up && node.stats.as_ref().is_some_and(|stats| stats.disk_full) {
         cell = cell.append("disk full").recolor(Tone::Warning);
     }
+    if node.state() == NodeState::Up && node.stats.iter().any(|it| it.clock_offset_ms != 0) {
+        cell = cell.append("clock skew").recolor(Tone::Warning);
+    }
     cell
 }
 

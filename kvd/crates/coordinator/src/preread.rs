@@ -108,18 +108,25 @@ impl ValidatedWrite {
         let can_read_each = keyspace.is_regional() && each_r > 0;
         let r = reachable(&replica_sets.read).clamp(1, self.quorum.n);
         self.read_into_intent(node, lease, (Some(r), None, false), false).await?;
-        // Only a read of all regions allows expired values to be removed, or a put to be deduplicated
-        // by its request ID. It is slow, so it waits until several expired values have accumulated.
-        let needs_each =
-            self.intent.read.as_deref().is_some_and(|ReplicaRead { merged, .. }| {
-                merged.expired_siblings(clock::now_ms()).len() > EXPIRED_KEPT
-                    || merged.metadata().has_holes()
-                    || merged.siblings().values().any(|it| it.request == self.intent.record.request)
-            });
-        if can_read_each && needs_each {
+        if can_read_each && self.needs_wider_read() {
             self.read_into_intent(node, lease, (Some(each_r), None, true), false).await?;
         }
         Ok(())
+    }
+
+    /// Returns whether more replicas must be read to remove expired values, or to deduplicate a put by
+    /// its request ID. That can be slow, so it waits until several expired values have accumulated.
+    pub(super) fn needs_wider_read(&self) -> bool {
+        let Some(ReplicaRead { merged, coverage }) = self.intent.read.as_deref() else {
+            return false;
+        };
+        let is_repeated = !self.intent.is_retry
+            && merged.siblings().values().any(|it| it.request == self.intent.record.request);
+        self.intent.action == WriteAction::Write
+            && *coverage == ReadCoverage::Partial
+            && (is_repeated
+                || merged.metadata().has_holes()
+                || merged.expired_siblings(clock::now_ms()).len() > EXPIRED_KEPT)
     }
 
     /// Reads the key and attaches the result to the pending write. If `durable_on` is `Some(n)`,

@@ -379,6 +379,9 @@ async fn coordinate_locally(
     write.reserve_siblings(node, &lease).await?;
     if write.intent.needs_replica_read() {
         Box::pin(write.read_from_quorum(node, &lease)).await?;
+        if write.needs_wider_read() {
+            Box::pin(write.read_from_reachable_replicas(node, &lease, &replica_sets)).await?;
+        }
     }
     let (prepared, synced) = loop {
         if is_forwarded && write.is_too_late_to_apply() {

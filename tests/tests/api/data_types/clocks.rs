@@ -81,7 +81,7 @@ fn wrong_clock_is_reported_and_not_used() {
     for (seconds, text) in [(-DAY_S, "n1 is 1d00h behind"), (DAY_S, "n1 is 1d00h ahead")] {
         shim.set_clock_offset(seconds);
         check_all_writes(&cluster, "k");
-        wait_for_status(&cluster, &["DEGRADED", text]);
+        wait_for_status(&cluster, &["DEGRADED", "up, clock skew", text]);
     }
     let mut kvtop = Command::new(binary_path("kvtop"));
     kvtop.env("HOME", cluster.dir()).args(["--endpoint", &cluster.nodes[1].address]);
