@@ -7,6 +7,7 @@ use rustix::process::Signal;
 use std::time::Duration;
 use tests::eventually;
 use tests::process::{Cluster, run, run_ok, to_string_lossy};
+use tests::topology::wait_until_all_up;
 
 fn list_hints(cluster: &Cluster, via: usize) -> Vec<serde_json::Value> {
     // The command exits with 12 if a node is down, and lists that node as unreachable.
@@ -69,6 +70,22 @@ fn wait_for_down_node_count(cluster: &Cluster, via: usize, count: usize) {
         let down = run(cluster.kvctl_via(via, &["nodes", "list", "--state", "down", "-o", "name"]));
         (to_string_lossy(&down.stdout).split_whitespace().count() == count).then_some(())
     });
+}
+
+#[test]
+fn sloppy_put_uses_fallbacks_if_its_replicas_hang_after_it_starts() {
+    let cluster = Cluster::start(5);
+    let key = find_key_with_primaries(&cluster, &[0, 1, 2]);
+    // First a replica coordinates, and then another node forwards to replicas that all hang.
+    for (via, hung) in [(0, 1..3), (3, 0..3)] {
+        wait_until_all_up(&cluster);
+        let mut kv = cluster.client(via).kv();
+        let put = PutRequest { key: key.clone().into(), timeout_ms: 20_000, ..Default::default() };
+        cluster.nodes[hung.clone()].iter().for_each(|node| node.signal(Signal::STOP));
+        let reply = cluster.block_on(kv.put(put));
+        cluster.nodes[hung].iter().for_each(|node| node.signal(Signal::CONT));
+        assert!(!reply.unwrap().into_inner().quorum.unwrap().hinted.is_empty());
+    }
 }
 
 #[test]

@@ -10,13 +10,13 @@ use kvd::simulation::Node;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use proto::client::Client;
-use proto::v1::{GetRequest, Mode, PutRequest};
+use proto::v1::{GetRequest, Mode, PutRequest, Quorum};
 use std::sync::Arc;
 use std::time::Duration;
 use tests::rng::Rng;
 
 /// The time for which a node must have been free of faults before a request starts.
-pub(super) const STABLE_MS: u64 = 15_000;
+const STABLE_MS: u64 = 15_000;
 
 const TIMEOUT_MS: u32 = 20_000;
 
@@ -75,8 +75,12 @@ impl Probe {
             format!("{request:?} {keyspace} {key} through {via} from {started_ms} ms: {result:?}");
         report::log(format_args!("{summary}"));
         if self.must_succeed(&node) {
-            if result.is_err() {
-                report::fail("availability", summary);
+            match result {
+                Err(_) => report::fail("availability", summary),
+                Ok(Some(quorum)) if self.counts_fallbacks(&quorum) => {
+                    report::fail("read quorum", summary)
+                }
+                Ok(_) => {}
             }
             if !self.world.uids[..self.world.plan.cluster.members]
                 .iter()
@@ -87,22 +91,32 @@ impl Probe {
         }
     }
 
-    async fn send(&self) -> Result<(), String> {
+    /// Sends the request, and returns the quorum of a get.
+    async fn send(&self) -> Result<Option<Quorum>, String> {
         let address = [address_of(self.via).to_string()];
         let client = Client::connect(&address, Duration::from_secs(2)).await;
         let mut kv = client.map_err(|error| format!("{error:?}"))?.kv();
         let (keyspace, key) = (self.workload.keyspace.name.clone(), self.key.clone().into());
         let result = if self.request == Request::Get {
-            kv.get(GetRequest { keyspace, key, timeout_ms: TIMEOUT_MS, ..Default::default() })
-                .await
-                .map(drop)
+            let get = GetRequest { keyspace, key, timeout_ms: TIMEOUT_MS, ..Default::default() };
+            kv.get(get).await.map(|reply| reply.into_inner().quorum)
         } else {
             let replace = self.request == Request::Replace;
             let put =
                 PutRequest { keyspace, key, replace, timeout_ms: TIMEOUT_MS, ..Default::default() };
-            kv.put(PutRequest { value: "probe".into(), ..put }).await.map(drop)
+            kv.put(PutRequest { value: "probe".into(), ..put }).await.map(|_| None)
         };
         result.map_err(|status| status.message().to_owned())
+    }
+
+    /// Returns whether a get relied on a fallback, which may lack a write that a replica has.
+    fn counts_fallbacks(&self, quorum: &Quorum) -> bool {
+        // During rebalancing, the missing replicas include those of other replica sets.
+        let is_rebalancing =
+            self.world.state().rebalanced_at_ms.is_some_and(|it| it + 1000 > self.started_ms);
+        self.workload.keyspace.mode() == Mode::Sloppy
+            && !is_rebalancing
+            && quorum.missing.len() as u32 + quorum.needed > quorum.n
     }
 
     fn is_stable(&self, uid: Uid) -> bool {

@@ -68,11 +68,11 @@ pub(super) fn generate_plan(seed: u64) -> Plan {
 }
 
 fn generate_cluster(rng: &mut Rng) -> ClusterPlan {
-    let mut regions = match rng.below(20) {
+    let mut regions = match rng.below(32) {
         0 => Simulation::SPARSE_REGIONS.to_vec(),
         1 => vec![""; 10],
         2 => ["eu", "us", "ap"].repeat(3),
-        3..=6 => ["eu", "us"].repeat(4)[..6 + rng.below(3)].to_vec(),
+        3..=9 => ["eu", "us"].repeat(4)[..6 + rng.below(3)].to_vec(),
         _ => vec![""; 3 + rng.below(5)],
     };
     let members = regions.len();
@@ -178,7 +178,7 @@ impl Generator {
 
     fn add_faults(&mut self) {
         let enabled = Vec::from_iter((0..1 + self.rng.below(4)).map(|_| self.rng.below(18)));
-        for _ in 0..2 + self.rng.below(9) {
+        for _ in 0..3 + self.rng.below(18) {
             let rng = &mut self.rng;
             let kind = match rng.pick(&enabled) {
                 0 | 1 => FaultKind::Crash,

@@ -184,8 +184,14 @@ impl<'a> Injector<'a> {
     fn publish(&self, simulation: &Simulation, index: usize, faults: &[FaultKind]) {
         let mut state = self.world.state();
         let node = simulation.machines[index].running().map(|it| Arc::clone(&it.node));
-        let is_harmless =
-            |it: &FaultKind| matches!(it, FaultKind::RollBack | FaultKind::ClockStep { .. });
+        let is_harmless = |it: &FaultKind| {
+            matches!(
+                it,
+                FaultKind::RollBack
+                    | FaultKind::ClockStep { .. }
+                    | FaultKind::SlowNetwork { delay_ms: ..100 }
+            )
+        };
         let mut is_stable = faults.iter().all(is_harmless) && !self.stopping.contains(&index);
         if let Some(node) = &node
             && let Ok(cluster) = node.cluster()

@@ -17,6 +17,9 @@ use std::time::Duration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
+const ATTEMPTS_MAX: usize = 3;
+const RETRY_DELAY_MS: u64 = 2000;
+
 /// The time for the failure detector to report a node that is about to be replaced.
 const DETECTION_MS: u64 = 6000;
 
@@ -119,8 +122,12 @@ impl Operator {
     }
 
     async fn rebalance(&mut self, request: Request) {
-        if let Submission::Accepted(id) = submit(ADMIN_NODE, request, &[]).await {
-            self.cancellable = Some(id);
+        for _ in 0..ATTEMPTS_MAX {
+            if let Submission::Accepted(id) = submit(ADMIN_NODE, request.clone(), &[]).await {
+                self.cancellable = Some(id);
+                return;
+            }
+            sleep_ms(RETRY_DELAY_MS).await;
         }
     }
 

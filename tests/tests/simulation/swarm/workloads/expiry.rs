@@ -1,11 +1,11 @@
-//! Puts, increments and touches with TTLs. A value must report the TTL that was requested, and must
-//! expire neither early nor late.
+//! Puts, increments, touches and deletes of values with TTLs. A value must report the TTL that was
+//! requested, and must expire neither early nor late.
 
 use super::session::{Clients, Failure, Session, value_names};
 use crate::simulation::swarm::plan::FaultKind;
 use crate::simulation::swarm::report::{self, Milestone, now_ms};
 use futures_util::future::join_all;
-use kvd_client::Entry;
+use kvd_client::{Entry, Write};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -30,6 +30,18 @@ struct Lease {
     ttl_ms: u64,
     sent_ms: u64,
     acknowledged_ms: u64,
+    is_deleted: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Request {
+    Put,
+    /// A put that reuses the request ID and the value of a put that is gone.
+    Repeat,
+    CreateCounter,
+    Increment,
+    Touch,
+    Delete,
 }
 
 #[derive(Default)]
@@ -57,9 +69,11 @@ async fn run_session(mut session: Session<'_>) -> Vec<String> {
         if let Some(lease) = &slot.lease {
             check(&session, lease, &entry, sent_ms);
         }
-        // The first key is left alone until it expires.
-        if !entry.exists() || (index > 0 && session.rng.percent_chance(25)) {
-            match write(&mut session, &key, &entry, slot.lease.as_ref()).await {
+        // The first key keeps its TTL until it expires.
+        let request = choose_request(&mut session, &entry, slot.lease.as_ref());
+        let is_allowed = index > 0 || !entry.exists() || matches!(request, Request::Increment);
+        if is_allowed && session.rng.percent_chance(35) {
+            match write(&mut session, &key, request, slot.lease.clone()).await {
                 Ok(lease) => slot.lease = Some(lease),
                 Err(Failure::Unknown) => {
                     *slot = Slot { generation: slot.generation + 1, lease: None }
@@ -71,46 +85,66 @@ async fn run_session(mut session: Session<'_>) -> Vec<String> {
     slots.iter().enumerate().map(|(index, slot)| key_of(index, slot)).collect()
 }
 
+/// Chooses a write whose effect is predictable.
+fn choose_request(session: &mut Session<'_>, current: &Entry, previous: Option<&Lease>) -> Request {
+    let workload = session.workload;
+    let mut choices = vec![Request::Put];
+    if let Some(lease) = previous.filter(|_| workload.has_overlapping_quorums())
+        && let Some(error_ms) = clock_error_ms(session, lease)
+    {
+        if value_names(current) == [&lease.value[..]] {
+            choices.extend([Request::Touch, Request::Delete]);
+            if now_ms() + workload.timeout_ms + error_ms < lease.sent_ms + lease.ttl_ms {
+                choices.push(Request::Increment);
+            }
+        } else if !current.exists()
+            && (lease.is_deleted || lease.acknowledged_ms + lease.ttl_ms + error_ms < now_ms())
+        {
+            choices.extend([Request::CreateCounter, Request::Repeat]);
+        }
+    }
+    choices.retain(|request| match request {
+        Request::Touch | Request::Repeat => !workload.is_linearizable(),
+        Request::CreateCounter | Request::Increment => !workload.is_last_write_wins(),
+        Request::Put | Request::Delete => true,
+    });
+    session.rng.pick(&choices)
+}
+
 async fn write(
     session: &mut Session<'_>,
     key: &str,
-    current: &Entry,
-    previous: Option<&Lease>,
+    request: Request,
+    previous: Option<Lease>,
 ) -> Result<Lease, Failure> {
-    let (workload, sent_ms) = (session.workload, now_ms());
+    let sent_ms = now_ms();
     let mut ttl_ms = session.rng.pick(&[1000, 4000, 30_000]);
-    if workload.keyspace.ttl_max_ms > 0 {
-        ttl_ms = ttl_ms.min(workload.keyspace.ttl_max_ms);
+    if session.workload.keyspace.ttl_max_ms > 0 {
+        ttl_ms = ttl_ms.min(session.workload.keyspace.ttl_max_ms);
     }
     let ttl = Duration::from_millis(ttl_ms);
     let keyspace = session.keyspace.with_ttl(ttl);
-    let mut lease = Lease { value: sent_ms.to_string(), ttl_ms, sent_ms, acknowledged_ms: 0 };
-    // The effect of a touch or an increment is predictable only if it sees the current value.
-    let varies = workload.has_overlapping_quorums() && session.rng.percent_chance(50);
-    let has_expired_everywhere = |it: &Lease| {
-        clock_error_ms(session, it)
-            .is_some_and(|error_ms| it.acknowledged_ms + it.ttl_ms + error_ms < sent_ms)
+    let value = match request {
+        Request::Put | Request::CreateCounter => sent_ms.to_string(),
+        _ => previous.as_ref().unwrap().value.clone(),
     };
-    let (verb, result) = match previous {
-        Some(previous)
-            if varies
-                && !workload.is_linearizable()
-                && value_names(current) == [&previous.value[..]] =>
-        {
-            lease = Lease { ttl_ms, sent_ms, ..previous.clone() };
-            ("touch", keyspace.touch(key, ttl).await.map(drop))
+    let result = match request {
+        Request::Put | Request::Repeat => {
+            let put = Write::put(key, value.clone())
+                .request_id(value.parse::<u128>().unwrap().to_be_bytes(), false);
+            keyspace.write(put).await.map(drop)
         }
-        _ if varies
-            && !workload.is_last_write_wins()
-            && !current.exists()
-            && previous.is_none_or(has_expired_everywhere) =>
-        {
-            ("increment", keyspace.incr(key, sent_ms as i64).await.map(drop))
-        }
-        _ => ("put", keyspace.put(key, lease.value.clone()).await.map(drop)),
+        Request::CreateCounter => keyspace.incr(key, sent_ms as i64).await.map(drop),
+        Request::Increment => keyspace.incr(key, 0).await.map(drop),
+        Request::Touch => keyspace.touch(key, ttl).await.map(drop),
+        Request::Delete => session.keyspace.delete(key).await.map(drop),
     };
-    session.classify(format_args!("{verb} {key} {} for {ttl:?}", lease.value), result)?;
-    Ok(Lease { acknowledged_ms: now_ms(), ..lease })
+    session.classify(format_args!("{request:?} {key} {value} for {ttl:?}"), result)?;
+    Ok(match request {
+        Request::Increment => previous.unwrap(),
+        Request::Delete => Lease { is_deleted: true, ..previous.unwrap() },
+        _ => Lease { value, ttl_ms, sent_ms, acknowledged_ms: now_ms(), is_deleted: false },
+    })
 }
 
 /// Checks the result of a read that was sent at `sent_ms` and has just returned.
@@ -131,11 +165,17 @@ fn check(session: &Session<'_>, lease: &Lease, entry: &Entry, sent_ms: u64) {
         (error_ms.filter(|_| workload.has_overlapping_quorums()), error_ms)
     };
     let Some(value) = entry.siblings.iter().find(|it| it.value == lease.value) else {
+        if lease.is_deleted {
+            return;
+        }
         if early_ms.is_some_and(|early_ms| now_ms() + early_ms < earliest_ms) {
             fail("minimum lifetime", &format!("is {:?}", value_names(entry)));
         }
         return Milestone::Expiry.reach();
     };
+    if lease.is_deleted {
+        fail("deletion", "has reappeared");
+    }
     if late_ms.is_some_and(|late_ms| sent_ms > latest_ms + late_ms) {
         fail("maximum lifetime", "has not expired");
     }
