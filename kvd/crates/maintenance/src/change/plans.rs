@@ -136,6 +136,9 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
         if history.head().id() != base {
             return Err(errors::plan_stale("another change was applied first"));
         }
+        if !intent.cancels.is_empty() && history.is_settled() {
+            return Err(errors::plan_stale("the operation completed before it could be cancelled"));
+        }
         // A level may have been activated since the plan was checked.
         intent.check_protocol_levels(node)?;
         build_child_layout(history, &intent, note.encode_to_vec())

@@ -186,6 +186,7 @@ async fn store_page(
         return Err("lost data and is not in sync yet".into());
     }
     let (mut bytes, mut merging) = (0, Vec::with_capacity(page.entries.len()));
+    let mut token = None;
     for entry in page.entries {
         bytes += (entry.key.len() + entry.object.len()) as u64;
         let key = Key::new(keyspace, entry.key).map_err(|error| error.to_string())?;
@@ -193,11 +194,18 @@ async fn store_page(
         let object =
             object.map_err(|error| format!("sent a record that cannot be decoded: {error}"))?;
         let object = node.leases.record_copy(&key, object, entry.lease_age_ms);
+        token = Some(key.token());
         // A record that is partial on the source stays partial here.
         merging.push(node.store.merge(key, object.with_partial(entry.partial)));
     }
     for merged in join_all(merging).await {
         merged.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())?;
+    }
+    // The transfer may have been cancelled while this page was in flight.
+    if let Some((token, cluster)) = token.zip(node.layouts.cluster())
+        && cluster.history.is_foreign_key(node.uid, keyspace, token)
+    {
+        node.has_stray.store(true, Ordering::Relaxed);
     }
     let through = page.through_token.first_chunk::<16>();
     let through = through.map(|token| Token(u128::from_be_bytes(*token)));

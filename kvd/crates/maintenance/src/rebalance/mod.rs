@@ -8,6 +8,7 @@
 
 mod checkpoint;
 mod cleanup;
+mod departure;
 mod fetch;
 mod progress;
 mod synchronize;
@@ -30,7 +31,6 @@ use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
 use progress::StallTracker;
 use proto::token::Token;
-use proto::v1::Level;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -69,11 +69,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Minimum interval between checkpoints of the transfer progress.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
-
-/// How long a leaving node keeps trying to notify a remaining member of its departure. The delay
-/// between attempts is `LEAVE_PAUSE`.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
-const LEAVE_PAUSE: Duration = Duration::from_millis(50);
 
 /// How long rebalancing can be stalled before it is flagged as needing operator attention.
 pub const ATTENTION_AFTER: Duration = Duration::from_secs(60);
@@ -227,9 +222,8 @@ pub async fn run_rebalancer(rebalancer: Arc<Rebalancer>) {
             () = clock::sleep_until_tick(pause) => {}
         }
         let Ok(cluster) = node.cluster() else { continue };
-        if check_and_log_removal(node, &cluster) {
-            announce_departure(&rebalancer).await;
-            return;
+        if departure::should_shut_down(node, &cluster).await {
+            return rebalancer.departed.notify_one();
         }
         let advanced = advance_transition(&rebalancer).await;
         has_work = !matches!(advanced, Ok(false));
@@ -265,8 +259,10 @@ pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
         let before = seen.replace(Arc::clone(&cluster));
         if before.as_ref().is_none_or(|before| before.digest != cluster.digest) {
             has_placement_changed |= before.map_or(is_open, |it| {
-                it.layout.id() != cluster.layout.id()
-                    && !cluster.layout.differs_only_by_keyspace_list(&it.layout)
+                // A change can be made and cancelled between two checks.
+                cluster.layout.depth() > it.layout.depth() + 1
+                    || (it.layout.id() != cluster.layout.id()
+                        && !cluster.layout.differs_only_by_keyspace_list(&it.layout))
             });
             let (history, me) = (Arc::clone(&cluster.history), node.uid);
             let count = blocking::spawn(move || history.released_partition_count(me));
@@ -310,43 +306,6 @@ pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
         }
         rebalancer.wake();
     }
-}
-
-/// Returns whether this node's removal from the cluster is complete, meaning that no other node is
-/// waiting for it. Logs a message if the removal is complete.
-fn check_and_log_removal(node: &Node, cluster: &Cluster) -> bool {
-    let is_member = cluster.layout.member(node.uid).is_some();
-    let settled = cluster.history.is_settled() && !is_member;
-    let is_removal_confirmed =
-        cluster.history.is_removal_confirmed(node.uid, &node.layouts.removed_by());
-    let gone = settled || is_removal_confirmed;
-    if gone {
-        let text = format!("{} was removed from the cluster and is shutting down", node.name());
-        node.events.add(Level::Degraded, text);
-        tracing::warn!(
-            "this node was removed from cluster {} and is shutting down; it needs a new, empty \
-             data directory to rejoin",
-            cluster.layout.cluster_name()
-        );
-    }
-    gone
-}
-
-/// Notifies the remaining members that this node has left, and then signals the process to shut
-/// down. Without the notification, the cluster would wait for this node indefinitely.
-async fn announce_departure(rebalancer: &Rebalancer) {
-    let node = &rebalancer.node;
-    let until = clock::now() + LEAVE_TIMEOUT;
-    while clock::now() < until && node.layouts.removed_by().is_empty() {
-        exchange::push_to_peers(node).await;
-        let Ok(cluster) = node.cluster() else { break };
-        let mut peers = cluster.peers.values();
-        if peers.any(|peer| peer.is_usable() && peer.history_digest() == Some(cluster.digest)) {
-            break;
-        }
-        tokio::time::sleep(LEAVE_PAUSE).await;
-    }
-    rebalancer.departed.notify_one();
 }
 
 /// Advances the layout transition as far as this node currently can. Returns whether this node has
