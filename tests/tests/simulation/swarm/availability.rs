@@ -1,9 +1,9 @@
 //! Checks that a request succeeds, without a client retry, if its node and a quorum are stable. The
 //! other nodes may fail in any way, before or during the request.
 
-use super::plan::{Workload, WorkloadKind};
+use super::plan::{RUN_MS, Workload, WorkloadKind};
 use super::report::{self, Milestone, now_ms};
-use super::world::{World, is_running, sleep_ms};
+use super::world::{World, sleep_ms};
 use crate::simulation::{address_of, name_of};
 use futures_util::future::join_all;
 use kvd::simulation::Node;
@@ -16,11 +16,14 @@ use std::time::Duration;
 use tests::rng::Rng;
 
 /// The time for which a node must have been free of faults before a request starts.
-const STABLE_MS: u64 = 15_000;
+const STABLE_MS: u64 = 10_000;
 
 const TIMEOUT_MS: u32 = 20_000;
 
-const INTERVAL_MS: u64 = 200;
+const INTERVAL_MS: usize = 500;
+
+/// The number of additional requests at the start of each fault.
+const PROBES_PER_FAULT: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Request {
@@ -40,17 +43,27 @@ struct Probe {
 }
 
 pub(super) async fn run(world: Arc<World>, mut rng: Rng) {
+    let plan = &world.plan;
+    let interval_ms = if plan.has_busy_keys { INTERVAL_MS / 16 } else { INTERVAL_MS };
+    let mut times_ms = Vec::from_iter((0..RUN_MS).step_by(interval_ms));
+    times_ms.extend(plan.faults().flat_map(|(at_ms, _)| [at_ms; PROBES_PER_FAULT]));
+    times_ms.sort_unstable();
     let mut probes = Vec::new();
-    while is_running() {
-        sleep_ms(if world.plan.has_busy_keys { INTERVAL_MS / 4 } else { INTERVAL_MS }).await;
-        let workload = rng.pick(&world.plan.workloads);
-        let is_busy = world.plan.has_busy_keys && workload.is_linearizable();
+    for at_ms in times_ms {
+        sleep_ms(at_ms.saturating_sub(now_ms())).await;
+        let workload = rng.pick(&plan.workloads);
         let probe = Probe {
             world: Arc::clone(&world),
+            request: rng.pick(&[
+                Request::Get,
+                Request::Get,
+                Request::Put,
+                Request::Put,
+                Request::Replace,
+            ]),
+            key: choose_key(&world, &workload, &mut rng),
             workload,
-            request: rng.pick(&[Request::Get, Request::Put, Request::Put, Request::Replace]),
-            key: format!("probe{}/", if is_busy { 0 } else { probes.len() }),
-            via: rng.below(world.uids.len()),
+            via: rng.below(plan.cluster.members + 1),
             started_ms: now_ms(),
         };
         // A truncation may fail the requests that are in flight.
@@ -60,6 +73,29 @@ pub(super) async fn run(world: Arc<World>, mut rng: Rng) {
     }
     join_all(probes).await;
     world.wait_until_healed().await;
+}
+
+/// Returns a new key, preferably one whose replicas are affected by faults.
+fn choose_key(world: &World, workload: &Workload, rng: &mut Rng) -> String {
+    if world.plan.has_busy_keys && workload.is_linearizable() {
+        return "probe/".into();
+    }
+    let active = world
+        .plan
+        .faults()
+        .filter(|(at_ms, fault)| (*at_ms..at_ms + fault.duration_ms).contains(&now_ms()));
+    let affected =
+        Vec::from_iter(active.flat_map(|(_, fault)| &fault.nodes).map(|it| world.uids[*it]));
+    let cluster = world.state().nodes.iter().find_map(|it| it.running.as_ref()?.cluster().ok());
+    let count_affected = |key: &String| {
+        let cluster = cluster.as_ref()?;
+        let key =
+            Key::new(cluster.keyspace(&workload.keyspace.name).ok()?.id(), key.clone().into())
+                .ok()?;
+        let config = cluster.history.configs(key.keyspace(), key.token()).pop()?;
+        Some(config.members.iter().filter(|it| affected.contains(it)).count())
+    };
+    (0..4).map(|_| format!("probe{:x}/", rng.next_u64())).max_by_key(count_affected).unwrap()
 }
 
 impl Probe {

@@ -50,11 +50,11 @@ pub(super) fn generate_plan(seed: u64) -> Plan {
         },
         rng,
     };
-    for _ in 0..2 + generator.rng.below(2) {
+    for _ in 0..3 {
         generator.add_workload();
     }
-    generator.add_faults();
     generator.add_changes();
+    generator.add_faults();
     match std::env::var(TRIGGER_VARIABLE).as_deref() {
         Ok("racing-changes") => _ = generator.schedule(Change::RaceQuorums { workload: 0 }),
         Ok("busy-keys") => generator.plan.has_busy_keys = true,
@@ -96,6 +96,7 @@ impl Generator {
         };
         let rng = &mut self.rng;
         let kind = match rng.below(32) {
+            _ if self.hazard == Hazard::WrongClock && self.plan.workloads.is_empty() => Expiry,
             0..8 => SharedValues,
             8..13 => OwnedValues,
             13..17 => Registers,
@@ -116,8 +117,8 @@ impl Generator {
             keyspace: make_keyspace(&format!("k{index}"), mode),
             consistency: Consistency::Unspecified,
             database: None,
-            pause_ms: rng.pick(&[100, 250, 500]),
-            timeout_ms: rng.pick(&[1500, 4000, 8000]),
+            pause_ms: rng.pick(&[300, 600]),
+            timeout_ms: rng.pick(&[2000, 5000, 10_000]),
         };
         self.choose_replicas(&mut workload);
         self.choose_options(&mut workload);
@@ -178,7 +179,8 @@ impl Generator {
 
     fn add_faults(&mut self) {
         let enabled = Vec::from_iter((0..1 + self.rng.below(4)).map(|_| self.rng.below(18)));
-        for _ in 0..3 + self.rng.below(18) {
+        let changes = Vec::from_iter(self.plan.changes());
+        for number in 0..3 + self.rng.below(12) {
             let rng = &mut self.rng;
             let kind = match rng.pick(&enabled) {
                 0 | 1 => FaultKind::Crash,
@@ -191,29 +193,49 @@ impl Generator {
                 11 => FaultKind::CutRequests,
                 12 => FaultKind::CutResponses,
                 13 => FaultKind::ResetConnections,
-                14 => FaultKind::SlowNetwork { delay_ms: rng.pick(&[30, 300, 1500]) },
+                14 => FaultKind::SlowNetwork { delay_ms: rng.pick(&[150, 400, 1500]) },
                 15 => FaultKind::SlowDisk { latency_ms: rng.pick(&[50, 500, 2000]) },
                 16 => FaultKind::FullDisk,
                 _ => FaultKind::DiskError { after_syncs: rng.below(10) as u32 },
             };
             let nodes = self.choose_nodes();
-            self.add_fault(kind, nodes);
+            // Each change is interrupted by one fault.
+            let at_ms = match changes.get(number) {
+                Some((at_ms, Change::Truncate { .. })) => at_ms - self.rng.below(1000) as u64,
+                Some((at_ms, _)) => at_ms + self.rng.pick(&[50, 150, 400, 1500]),
+                None => self.choose_time(),
+            };
+            self.add_fault(at_ms, kind, nodes);
+        }
+        // A node that lags slightly reorders requests without being declared down.
+        for _ in 0..self.rng.below(4) {
+            let (at_ms, node) = (self.choose_time(), self.rng.below(self.plan.cluster.members));
+            self.add_fault(at_ms, FaultKind::SlowNetwork { delay_ms: 150 }, vec![node]);
         }
         for _ in 0..1 + self.rng.below(2) {
-            let offset_ms = self.rng.pick(&[-DAY_MS, -20_000, -2000, 2000, 20_000, DAY_MS]);
+            let offset_ms = self.rng.pick(&[-DAY_MS, -20_000, -2000, 2000, 20_000, DAY_MS, DAY_MS]);
             let kind = match self.hazard {
                 Hazard::None => return,
                 Hazard::DataLoss => self.rng.pick(&[FaultKind::Wipe, FaultKind::RollBack]),
                 Hazard::WrongClock => FaultKind::ClockStep { offset_ms },
             };
-            self.add_fault(kind, vec![self.victim]);
+            let at_ms = self.choose_time();
+            self.add_fault(at_ms, kind, vec![self.victim]);
         }
     }
 
     fn choose_nodes(&mut self) -> Vec<usize> {
         let regions = &self.plan.cluster.regions;
         let all = 0..regions.len();
-        let chosen = [(); 3].map(|()| self.rng.below(self.plan.cluster.members + 1));
+        // Faults favor the nodes that join or leave.
+        let changing = self.plan.changes().filter_map(|(_, change)| match change {
+            Change::Add(node) | Change::Remove(node) | Change::ReplaceDead { with: node, .. } => {
+                Some([node; 2])
+            }
+            _ => None,
+        });
+        let candidates = Vec::from_iter((0..self.plan.cluster.members).chain(changing.flatten()));
+        let chosen = [(); 3].map(|()| self.rng.pick(&candidates));
         match self.rng.below(10) {
             0 => all.collect(),
             1..=3 if !regions[0].is_empty() => {
@@ -225,15 +247,16 @@ impl Generator {
         }
     }
 
-    fn add_fault(&mut self, kind: FaultKind, nodes: Vec<usize>) {
-        let at_ms = self.choose_time();
+    fn add_fault(&mut self, at_ms: u64, kind: FaultKind, nodes: Vec<usize>) {
         // Some faults end before the failure detector notices them, and some outlast every timeout.
-        let typical_ms = match kind {
-            FaultKind::RollBack => self.rng.pick(&[3000, 15_000, 50_000]),
-            _ => self.rng.pick(&[200, 1000, 3000, 8000, 25_000]),
-        };
-        let duration_ms =
+        let typical_ms = self.rng.pick(&[200, 1000, 3000, 8000, 25_000]);
+        let mut duration_ms =
             ((typical_ms / 2 + self.rng.below(typical_ms)) as u64).min(RUN_MS - at_ms);
+        if kind == FaultKind::RollBack {
+            // Peers detect a rollback by the WAL position in the node's heartbeats. A late one restores
+            // values whose tombstones have been collected.
+            duration_ms = self.rng.pick(&[3000 + duration_ms, RUN_MS + 45_000 - at_ms]);
+        }
         let action = Action::Fault(Fault { kind, nodes, duration_ms });
         self.plan.events.push(Event { id: 0, at_ms, action });
     }

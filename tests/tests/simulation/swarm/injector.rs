@@ -189,7 +189,7 @@ impl<'a> Injector<'a> {
                 it,
                 FaultKind::RollBack
                     | FaultKind::ClockStep { .. }
-                    | FaultKind::SlowNetwork { delay_ms: ..100 }
+                    | FaultKind::SlowNetwork { delay_ms: ..200 }
             )
         };
         let mut is_stable = faults.iter().all(is_harmless) && !self.stopping.contains(&index);

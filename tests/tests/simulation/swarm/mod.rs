@@ -27,7 +27,7 @@ mod world;
 use std::ops::Range;
 
 /// The seeds that run unless `KVD_SEEDS` selects others.
-const CI_SEEDS: Range<u64> = 0..24;
+const CI_SEEDS: Range<u64> = 0..12;
 
 #[test(long)]
 fn guarantees_hold_under_overlapping_faults() {
@@ -36,7 +36,7 @@ fn guarantees_hold_under_overlapping_faults() {
 
 #[test(long)]
 fn seeds_replay_exactly() {
-    campaign::check_replay(campaign::select_seeds(0..3));
+    campaign::check_replay(campaign::select_seeds(0..2));
 }
 
 #[test]

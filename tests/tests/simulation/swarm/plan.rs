@@ -3,7 +3,7 @@
 use proto::v1::{Conflicts, Consistency, Keyspace, Mode, Scope};
 use std::fmt;
 
-/// The duration of the workloads. Every fault has ended by then.
+/// The duration of the workloads. Only a rollback can happen later.
 pub(super) const RUN_MS: u64 = 60_000;
 
 /// The node through which cluster changes are made. It is never removed and never loses data.

@@ -54,7 +54,9 @@ pub(super) fn run(plan: Plan) {
     let clients = Vec::from_iter(clients.into_iter().map(tokio::spawn));
 
     let mut injector = Injector::new(&world);
-    let mut next_check_ms = RUN_MS + RETRANSMIT_MS;
+    let end_ms =
+        world.plan.faults().map(|(at_ms, fault)| at_ms + fault.duration_ms).fold(RUN_MS, u64::max);
+    let mut next_check_ms = end_ms + RETRANSMIT_MS;
     let mut problem = String::from("a client is still waiting for a response");
     while !clients.iter().all(|client| client.is_finished()) {
         injector.advance(&mut simulation, || canaries.check(&world));
@@ -68,7 +70,7 @@ pub(super) fn run(plan: Plan) {
             problem = status.err().unwrap_or_else(|| "the final checks are running".into());
             report::log(format_args!("{problem}"));
         }
-        if now_ms() > RUN_MS + HEAL_MS {
+        if now_ms() > end_ms + HEAL_MS {
             let operations = simulation.block_on(operator::list_operations(String::new()));
             let stuck = Vec::from_iter(operations.into_iter().flatten().flat_map(|it| it.stuck));
             report::fail("convergence", format!("{problem}; stuck transfers: {stuck:?}"));

@@ -10,6 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::watch;
 
+/// The maximum pause between the requests of a burst.
+const BURST_PAUSE_MS: u64 = 30;
+
 pub(super) struct World {
     pub plan: Plan,
     pub uids: Vec<Uid>,
@@ -66,6 +69,19 @@ impl World {
 
     pub(super) fn index_of(&self, uid: Uid) -> usize {
         self.uids.iter().position(|it| *it == uid).unwrap()
+    }
+
+    /// Pauses a client for up to `pause_ms`. Clients send bursts around the start and the end of each
+    /// fault, because most defects need a request that is in flight at that time.
+    pub(super) async fn pause(&self, pause_ms: u64) {
+        let now_ms = now_ms();
+        let edges =
+            self.plan.faults().flat_map(|(at_ms, fault)| [at_ms, at_ms + fault.duration_ms]);
+        let upcoming = edges.filter(|edge_ms| now_ms < edge_ms + 2 * BURST_PAUSE_MS);
+        let until_burst = |edge_ms: u64| {
+            edge_ms.saturating_sub(now_ms + BURST_PAUSE_MS) + pause_ms % BURST_PAUSE_MS
+        };
+        sleep_ms(2 + upcoming.map(until_burst).fold(pause_ms, u64::min)).await;
     }
 
     /// Reports that a client has sent its last request, and waits until the cluster has healed.

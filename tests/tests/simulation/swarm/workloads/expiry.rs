@@ -6,10 +6,9 @@ use crate::simulation::swarm::plan::FaultKind;
 use crate::simulation::swarm::report::{self, Milestone, now_ms};
 use futures_util::future::join_all;
 use kvd_client::{Entry, Write};
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-const KEYS_PER_SESSION: usize = 3;
+const KEYS_PER_SESSION: usize = 2;
 
 /// The error of a node's time if all clocks are correct.
 const CLOCK_ERROR_MS: u64 = 500;
@@ -17,11 +16,11 @@ const CLOCK_ERROR_MS: u64 = 500;
 /// The largest clock step that a node follows.
 const CLOCK_TOLERANCE_MS: u64 = 3000;
 
-/// The time that five replicas have to agree on the expiry of a linearizable value.
-const AGREEMENT_MS: u64 = 7000;
+/// The time that three replicas have to agree on the expiry of a linearizable value.
+const AGREEMENT_MS: u64 = 5000;
 
-/// The elapsed time that a linearizable TTL can lose in a crash or a move.
-const LOST_PER_EVENT_MS: u64 = 2000;
+/// The elapsed time that a linearizable TTL can lose in a crash.
+const LOST_PER_CRASH_MS: u64 = 2000;
 
 /// An acknowledged write.
 #[derive(Clone, Debug)]
@@ -52,7 +51,7 @@ struct Slot {
 }
 
 pub(super) async fn run(mut clients: Clients<'_>) {
-    let keys = join_all(clients.connect(3).await.into_iter().map(run_session)).await.concat();
+    let keys = join_all(clients.connect(6).await.into_iter().map(run_session)).await.concat();
     let auditor = clients.wait_until_healed().await;
     join_all(keys.iter().map(|key| auditor.audit(key))).await;
 }
@@ -72,8 +71,9 @@ async fn run_session(mut session: Session<'_>) -> Vec<String> {
         // The first key keeps its TTL until it expires.
         let request = choose_request(&mut session, &entry, slot.lease.as_ref());
         let is_allowed = index > 0 || !entry.exists() || matches!(request, Request::Increment);
-        if is_allowed && session.rng.percent_chance(35) {
-            match write(&mut session, &key, request, slot.lease.clone()).await {
+        if is_allowed && session.rng.percent_chance(50) {
+            session.switch_client();
+            match write(&mut session, &entry, request, slot.lease.clone()).await {
                 Ok(lease) => slot.lease = Some(lease),
                 Err(Failure::Unknown) => {
                     *slot = Slot { generation: slot.generation + 1, lease: None }
@@ -113,10 +113,11 @@ fn choose_request(session: &mut Session<'_>, current: &Entry, previous: Option<&
 
 async fn write(
     session: &mut Session<'_>,
-    key: &str,
+    current: &Entry,
     request: Request,
     previous: Option<Lease>,
 ) -> Result<Lease, Failure> {
+    let key = str::from_utf8(&current.key).unwrap();
     let sent_ms = now_ms();
     let mut ttl_ms = session.rng.pick(&[1000, 4000, 30_000]);
     if session.workload.keyspace.ttl_max_ms > 0 {
@@ -132,7 +133,11 @@ async fn write(
         Request::Put | Request::Repeat => {
             let put = Write::put(key, value.clone())
                 .request_id(value.parse::<u128>().unwrap().to_be_bytes(), false);
-            keyspace.write(put).await.map(drop)
+            let has_context = matches!(request, Request::Repeat);
+            keyspace
+                .write(if has_context { put.context(current.context.clone()) } else { put })
+                .await
+                .map(drop)
         }
         Request::CreateCounter => keyspace.incr(key, sent_ms as i64).await.map(drop),
         Request::Increment => keyspace.incr(key, 0).await.map(drop),
@@ -188,12 +193,22 @@ fn check(session: &Session<'_>, lease: &Lease, entry: &Entry, sent_ms: u64) {
 /// Returns how much the times of the nodes that wrote and read a value can differ. There is no bound
 /// while a node that started with a wrong clock may not have reached a peer.
 fn clock_error_ms(session: &Session<'_>, lease: &Lease) -> Option<u64> {
+    let steps =
+        Vec::from_iter(session.world.plan.faults().filter_map(|(at_ms, fault)| match fault.kind {
+            FaultKind::ClockStep { offset_ms } if at_ms <= now_ms() => {
+                Some((at_ms, fault, offset_ms))
+            }
+            _ => None,
+        }));
+    if steps
+        .iter()
+        .all(|(at_ms, fault, _)| at_ms + fault.duration_ms + CLOCK_TOLERANCE_MS < lease.sent_ms)
+    {
+        return Some(CLOCK_ERROR_MS);
+    }
+    // A node keeps the error of a small step while it ignores a later, large one.
     let mut error_ms = CLOCK_ERROR_MS;
-    for (at_ms, fault) in session.world.plan.faults() {
-        let FaultKind::ClockStep { offset_ms } = fault.kind else { continue };
-        if at_ms > now_ms() || at_ms + fault.duration_ms + CLOCK_TOLERANCE_MS < lease.sent_ms {
-            continue;
-        }
+    for (_, fault, offset_ms) in steps {
         if offset_ms.unsigned_abs() <= CLOCK_TOLERANCE_MS {
             error_ms += offset_ms.unsigned_abs();
         } else if session.world.state().nodes[fault.nodes[0]].has_restarted {
@@ -206,23 +221,22 @@ fn clock_error_ms(session: &Session<'_>, lease: &Lease) -> Option<u64> {
 /// Returns how long after its TTL a linearizable value may still be read.
 fn lateness_max_ms(session: &Session<'_>, lease: &Lease) -> u64 {
     let (plan, state) = (&session.world.plan, session.world.state());
-    let outages = state.outages.iter().filter(|it| it.end >= lease.sent_ms);
-    // A value's age travels from node to node, so simultaneous outages count once.
-    let distinct = BTreeSet::from_iter(outages.map(|it| (it.start, it.end)));
-    let downtime_ms: u64 =
-        distinct.iter().map(|(start, end)| end - start + LOST_PER_EVENT_MS).sum();
-    // Any other fault can delay a copy of the value in transit.
-    let faults = plan.faults().filter(|(at_ms, fault)| {
-        !matches!(fault.kind, FaultKind::Crash | FaultKind::Stop | FaultKind::ClockStep { .. })
-            && *at_ms <= now_ms()
-            && at_ms + fault.duration_ms >= lease.sent_ms
+    let mut losses = Vec::from_iter(
+        state.outages.iter().map(|it| it.start.saturating_sub(LOST_PER_CRASH_MS)..it.end),
+    );
+    let has_moved = state.rebalanced_at_ms >= Some(lease.sent_ms)
+        || state.nodes.iter().any(|it| it.has_lost_data);
+    // A stalled node cannot save its clock before a crash, and any fault can delay a copy in transit.
+    let delays = plan.faults().filter(|(_, fault)| {
+        has_moved || matches!(fault.kind, FaultKind::Pause | FaultKind::SlowDisk { .. })
     });
-    let transit_ms: u64 = faults.map(|(_, fault)| fault.duration_ms).sum();
-    let moves =
-        if state.rebalanced_at_ms >= Some(lease.sent_ms) { plan.changes().count() } else { 0 };
-    AGREEMENT_MS
-        + 10 * plan.cluster.round_trip_ms
-        + downtime_ms
-        + transit_ms
-        + moves as u64 * LOST_PER_EVENT_MS
+    losses.extend(delays.map(|(at_ms, fault)| at_ms..at_ms + fault.duration_ms));
+    losses.sort_by_key(|it| it.start);
+    // A value's age passes from node to node, so simultaneous losses count once.
+    let (mut lost_ms, mut counted_until_ms) = (0, lease.sent_ms);
+    for loss in losses {
+        lost_ms += loss.end.min(now_ms()).saturating_sub(loss.start.max(counted_until_ms));
+        counted_until_ms = counted_until_ms.max(loss.end);
+    }
+    AGREEMENT_MS + 6 * plan.cluster.round_trip_ms + lost_ms
 }

@@ -3,7 +3,7 @@
 use crate::simulation::address_of;
 use crate::simulation::swarm::plan::{ADMIN_NODE, Workload};
 use crate::simulation::swarm::report::{self, Milestone, now_ms};
-use crate::simulation::swarm::world::{World, is_running, sleep_ms};
+use crate::simulation::swarm::world::{World, is_running};
 use kvd_client::{Client, Consistency, Entry, Error, ErrorCode, Keyspace, Outcome};
 use std::fmt::{Debug, Display};
 use std::time::Duration;
@@ -24,6 +24,9 @@ pub(super) struct Session<'a> {
     pub workload: &'a Workload,
     pub keyspace: Keyspace,
     pub rng: Rng,
+    last_key: u64,
+    /// The clients that the session alternates between, like a user behind a load balancer.
+    alternatives: Vec<Keyspace>,
 }
 
 /// The reported outcome of a request that did not succeed.
@@ -50,6 +53,8 @@ impl<'a> Clients<'a> {
             }
             sessions.push(self.create_session(id, &client.connect().await.unwrap()));
         }
+        let keyspaces = Vec::from_iter(sessions.iter().map(|it| it.keyspace.clone()));
+        sessions.iter_mut().for_each(|it| it.alternatives.clone_from(&keyspaces));
         sessions
     }
 
@@ -76,7 +81,15 @@ impl<'a> Clients<'a> {
         let keyspace =
             client.keyspace(&workload.keyspace.name).with_consistency(workload.consistency);
         let keyspace = keyspace.with_timeout(Duration::from_millis(workload.timeout_ms));
-        Session { id, world, workload, keyspace, rng: self.rng.fork() }
+        Session {
+            id,
+            world,
+            workload,
+            keyspace,
+            rng: self.rng.fork(),
+            last_key: 0,
+            alternatives: Vec::new(),
+        }
     }
 }
 
@@ -85,14 +98,24 @@ impl Session<'_> {
     pub(super) async fn proceed(&mut self) -> bool {
         // A request often follows its predecessor immediately, while late attempts are in flight.
         let pause_ms = self.rng.pick(&[1, 4 * self.workload.pause_ms as usize]);
-        sleep_ms(2 + self.rng.below(pause_ms) as u64).await;
+        self.world.pause(self.rng.below(pause_ms) as u64).await;
+        self.switch_client();
         is_running()
+    }
+
+    pub(super) fn switch_client(&mut self) {
+        if !self.alternatives.is_empty() {
+            self.keyspace = self.rng.pick(&self.alternatives);
+        }
     }
 
     /// Returns one of a few key numbers. The choice moves on over time, so that later writes do not
     /// hide the damage to a key.
     pub(super) fn choose_key(&mut self) -> u64 {
-        now_ms() / (8 * self.workload.pause_ms) + self.rng.below(3) as u64
+        if self.rng.percent_chance(40) {
+            self.last_key = now_ms() / (8 * self.workload.pause_ms) + self.rng.below(3) as u64;
+        }
+        self.last_key
     }
 
     pub(super) fn log(&self, request: impl Display, result: impl Debug) {

@@ -46,7 +46,7 @@ pub(super) async fn run(mut clients: Clients<'_>) {
         reads_few: workload.keyspace.r == 1,
         newest_wins: workload.is_last_write_wins(),
     });
-    let sessions = clients.connect(4).await;
+    let sessions = clients.connect(6).await;
     let mirror = (!workload.keyspace.group_by.is_empty()).then(Arc::<Mirror>::default);
     if let Some(mirror) = &mirror {
         tokio::spawn(follow(sessions[0].keyspace.clone(), Arc::clone(mirror)));
@@ -78,7 +78,7 @@ impl Client<'_> {
     async fn run(mut self) {
         while self.session.proceed().await {
             let is_batch = self.redis.is_none() && self.session.rng.percent_chance(20);
-            let count = if is_batch { 3 } else { 1 };
+            let count = if is_batch { 6 } else { 1 };
             let keys = Vec::from_iter(BTreeSet::from_iter((0..count).map(|_| self.choose_key())));
             if self.session.rng.percent_chance(45) {
                 self.read(&keys).await;
