@@ -253,7 +253,7 @@ fn decodes_as_context(bytes: &[u8]) -> bool {
         checksum: 0,
         rank: None,
         expires_at_ms: None,
-        forwarding_id: None,
+        attempt_tag: None,
     };
     let intent =
         WriteIntent { context: Some(seen), uses_metadata: true, ..WriteIntent::new(None, record) };

@@ -48,7 +48,7 @@ fn make_record(value: Option<Value>, request: u128, checksum: u32) -> Record {
         checksum,
         rank: None,
         expires_at_ms: None,
-        forwarding_id: None,
+        attempt_tag: None,
     }
 }
 
@@ -280,7 +280,7 @@ fn object_v5_matches_golden_file() {
 fn object_v5_with_a_retry_record_matches_golden_file() {
     let first = WriteIntent::new(Some(Clock::new()), make_record(sample_plain_value(), 3, 1));
     let mut retry = WriteIntent { is_retry: true, ..first };
-    retry.record.forwarding_id = 6.try_into().ok().map(AttemptTag::Legacy);
+    retry.record.attempt_tag = 6.try_into().ok().map(AttemptTag::Legacy);
     let clock = &mut HybridClock::resume(Counter::default());
     let source = DotSource { incarnation: Incarnation(8), clock, now_ms: 9, fresh_actor: Actor(5) };
     let object = Object::coordinate(None, &retry, source).unwrap().object.with_local_actor(None);
@@ -295,7 +295,7 @@ fn receipts_holes_and_context_v3_match_golden_files() {
         let now_ms = u64::from(sequence) * 10;
         let mut put =
             WriteIntent::new(Some(Clock::new()), make_record(sample_plain_value(), 3, sequence));
-        put.record.forwarding_id = Some(AttemptTag::Numbered { writer: 6, sequence, number: 1 });
+        put.record.attempt_tag = Some(AttemptTag::Numbered { writer: 6, sequence, number: 1 });
         put.record.expires_at_ms = Some(now_ms + 1);
         let read = ReplicaRead { merged: Object::default(), coverage: ReadCoverage::Partial };
         let put = WriteIntent {

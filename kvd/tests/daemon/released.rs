@@ -108,7 +108,7 @@ fn overwrite_key(store: &Store, name: &str, text: String, request: u128) {
         checksum: 0,
         rank: None,
         expires_at_ms: None,
-        forwarding_id: None,
+        attempt_tag: None,
     };
     let intent = WriteIntent::new(Some(seen), record);
     let (_, synced) = store.coordinate(make_key(name), intent, None, 1000, Actor(request as u64));

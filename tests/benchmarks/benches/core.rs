@@ -79,7 +79,7 @@ fn coordinate_put(
         checksum: 0,
         rank: None,
         expires_at_ms: None,
-        forwarding_id: None,
+        attempt_tag: None,
     };
     let minter = DotSource {
         incarnation: Incarnation(u128::from(actor)),

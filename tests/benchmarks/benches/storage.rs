@@ -80,7 +80,7 @@ fn make_object_with_length(version: u64, length: usize) -> Object {
         checksum: 0,
         rank: None,
         expires_at_ms: None,
-        forwarding_id: None,
+        attempt_tag: None,
     };
     Object::from_parts(clock, [(dot, record)])
 }

@@ -59,6 +59,19 @@ fn only_the_clock_module_reads_time_and_randomness() {
 }
 
 #[test]
+fn only_the_runtime_crate_spawns_tasks_and_threads() {
+    let mut daemon = read_sources_under("kvd");
+    let is_exempt =
+        |path: &str| ["runtime/", "src/dev", "tests"].iter().any(|it| path.contains(it));
+    daemon.retain(|(path, _)| !is_exempt(path));
+    for (_, text) in &mut daemon {
+        text.truncate(text.find("#[cfg(test)]\nmod tests {").unwrap_or(text.len()));
+    }
+    let spawns = ["tokio::spawn", "spawn_blocking", "thread::spawn", "TokioExecutor"];
+    assert_no_offenders("tasks that a simulation cannot control", find_words(&daemon, &spawns));
+}
+
+#[test]
 fn no_unfinished_code_markers_remain() {
     // Each marker is split in two, so that this file does not match itself.
     let unfinished = [

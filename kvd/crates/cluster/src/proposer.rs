@@ -234,7 +234,7 @@ fn build_expiry(key: &Key, origin: Dot) -> Change {
         checksum,
         rank: None,
         expires_at_ms: None,
-        forwarding_id: None,
+        attempt_tag: None,
     };
     Change {
         request,

@@ -237,7 +237,7 @@ mod tests {
                 checksum,
                 rank: None,
                 expires_at_ms: None,
-                forwarding_id: None,
+                attempt_tag: None,
             };
             decode_verified(&key, &record).map_err(|failure| failure.code())
         };
@@ -282,7 +282,7 @@ mod tests {
                     checksum,
                     rank: None,
                     expires_at_ms: None,
-                    forwarding_id: None,
+                    attempt_tag: None,
                 };
                 let tombstone = Record { value: None, ..record.clone() };
                 let decoded = decode_all(&key, vec![record, tombstone], later).await.unwrap();

@@ -526,7 +526,7 @@ impl ClientWrite {
             checksum: compute_value_checksum(key.bytes(), value.map(|value| &value[..])),
             rank: is_lww.then(|| fields.choose_rank(precedence)).transpose()?,
             expires_at_ms: ttl.map(|ttl_ms| clock::now_ms() + ttl_ms),
-            forwarding_id: tag.filter(|_| is_sibling),
+            attempt_tag: tag.filter(|_| is_sibling),
         };
         let blind_delete = value.is_none() && context.is_empty() && !is_lww;
         let deadline = compute_deadline(started, fields.timeout_ms);

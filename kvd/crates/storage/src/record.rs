@@ -507,7 +507,7 @@ mod tests {
             checksum: 1,
             rank: None,
             expires_at_ms: None,
-            forwarding_id: None,
+            attempt_tag: None,
         };
         let local_actor = LocalActor { incarnation: Incarnation(8), actor: Actor(5) };
         Object::from_parts(clock, [(dot, record)]).with_local_actor(Some(local_actor))
@@ -551,7 +551,7 @@ mod tests {
             checksum: 1,
             rank: None,
             expires_at_ms: None,
-            forwarding_id: None,
+            attempt_tag: None,
         };
         let local_actor = sample_object().local_actor();
         let large = Object::from_parts(sample_object().clock().clone(), [(dot, record)])

@@ -320,7 +320,7 @@ fn build_object(put: &v1::PutRequest) -> Object {
         checksum: compute_value_checksum(&put.key, Some(&put.value)),
         rank: None,
         expires_at_ms: None,
-        forwarding_id: None,
+        attempt_tag: None,
     };
     let clock = &mut HybridClock::resume(Counter::default());
     let source =

@@ -104,7 +104,9 @@ impl Probe {
         if !self.must_succeed(&node) {
             return;
         }
+        let mut replicas = self.replicas(&node);
         let result = self.send().await;
+        replicas.extend(self.replicas(&node));
         let Self { request, key, started_ms, .. } = &self;
         let (keyspace, via) = (&self.workload.keyspace.name, name_of(self.via));
         let summary =
@@ -113,7 +115,7 @@ impl Probe {
         if self.must_succeed(&node) {
             match result {
                 Err(_) => report::fail("availability", summary),
-                Ok(Some(quorum)) if self.counts_fallbacks(&quorum) => {
+                Ok(Some(quorum)) if self.counts_fallbacks(&quorum, &replicas) => {
                     report::fail("read quorum", summary)
                 }
                 Ok(_) => {}
@@ -146,13 +148,17 @@ impl Probe {
     }
 
     /// Returns whether a get relied on a fallback, which may lack a write that a replica has.
-    fn counts_fallbacks(&self, quorum: &Quorum) -> bool {
-        // During rebalancing, the missing replicas include those of other replica sets.
-        let is_rebalancing =
-            self.world.state().rebalanced_at_ms.is_some_and(|it| it + 1000 > self.started_ms);
-        self.workload.keyspace.mode() == Mode::Sloppy
-            && !is_rebalancing
-            && quorum.missing.len() as u32 + quorum.needed > quorum.n
+    fn counts_fallbacks(&self, quorum: &Quorum, replicas: &[String]) -> bool {
+        let responses = quorum.replied.iter().filter(|name| replicas.contains(name)).count();
+        self.workload.keyspace.mode() == Mode::Sloppy && responses < quorum.needed as usize
+    }
+
+    /// Returns the names of the key's replicas in all active layouts.
+    fn replicas(&self, node: &Node) -> Vec<String> {
+        let cluster = node.cluster().unwrap();
+        let keyspace = cluster.keyspace(&self.workload.keyspace.name).unwrap().id();
+        let token = Key::new(keyspace, self.key.clone().into()).unwrap().token();
+        cluster.names_of(cluster.history.configs(keyspace, token).iter().flat_map(|it| &it.members))
     }
 
     fn is_stable(&self, uid: Uid) -> bool {

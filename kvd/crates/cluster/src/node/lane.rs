@@ -440,7 +440,10 @@ mod tests {
                 waiting.wait_for_calls().await;
                 while let Some(call) = waiting.take() {
                     let Call { id, .. } = sent.register(call).unwrap();
-                    sent.complete(Answer { id, body: Some(answer::Body::Beat(BeatAnswer {})) });
+                    sent.complete(Answer {
+                        id,
+                        body: Some(answer::Body::Beat(BeatAnswer::default())),
+                    });
                 }
             }
         };
@@ -464,7 +467,7 @@ mod tests {
             loop {
                 waiting.wait_for_calls().await;
                 let Call { id, .. } = sent.register(waiting.take().unwrap()).unwrap();
-                sent.complete(Answer { id, body: Some(answer::Body::Beat(BeatAnswer {})) });
+                sent.complete(Answer { id, body: Some(answer::Body::Beat(BeatAnswer::default())) });
             }
         });
         futures_util::future::try_join_all(callers).await.unwrap();

@@ -31,7 +31,7 @@ pub(super) async fn build_change(
         || Ok::<_, Failure>(ttl::resolve_ttl_ms(keyspace, fields.ttl_ms)?.map(encode_ttl));
     let record = |value, ends_ms| {
         let checksum = compute_value_checksum(key.bytes(), fields.value.map(|value| &value[..]));
-        Record { value, request, checksum, rank: None, expires_at_ms: ends_ms, forwarding_id: None }
+        Record { value, request, checksum, rank: None, expires_at_ms: ends_ms, attempt_tag: None }
     };
     let what = match write {
         ClientWrite::Put(put) if put.adds.is_some() => {

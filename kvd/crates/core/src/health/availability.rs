@@ -681,7 +681,7 @@ mod tests {
             checksum: 0,
             rank: None,
             expires_at_ms: None,
-            forwarding_id: None,
+            attempt_tag: None,
         };
         Object::from_parts(clock, [(dot, record)])
     }

@@ -399,7 +399,7 @@ impl Change {
                     value: Some(Value::Plain(text)),
                     rank: None,
                     expires_at_ms: live.map_or(*ends_ms, |counter| counter.expires_at_ms),
-                    forwarding_id: None,
+                    attempt_tag: None,
                 };
                 (RecordedResult::Added { sum }, Some(record))
             }

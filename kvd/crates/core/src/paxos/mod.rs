@@ -319,7 +319,7 @@ impl Register {
             checksum: 0,
             rank: None,
             expires_at_ms: None,
-            forwarding_id: None,
+            attempt_tag: None,
         };
         let record = self.0.siblings().values().next().cloned().unwrap_or(tombstone);
         let version = self.version().unwrap_or(UNWRITTEN);

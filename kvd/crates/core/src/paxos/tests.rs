@@ -133,7 +133,7 @@ fn append_client_number(current: &Register, client: usize, ballot: Ballot) -> Re
         checksum: 0,
         rank: None,
         expires_at_ms: Some(change::encode_ttl(1)),
-        forwarding_id: None,
+        attempt_tag: None,
     };
     // Like an increment, the append keeps the lease that the first write started.
     let mut history = History::default();
@@ -512,7 +512,7 @@ fn learned_state_is_not_replaced_by_an_older_proposal() {
         checksum: 0,
         rank: None,
         expires_at_ms: None,
-        forwarding_id: None,
+        attempt_tag: None,
     };
     let made = |time| Register::default().after_write(record.clone(), None, ballot(time), 0);
     let mut register =

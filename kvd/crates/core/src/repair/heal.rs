@@ -162,7 +162,7 @@ mod tests {
             checksum: 0,
             rank: None,
             expires_at_ms: None,
-            forwarding_id: None,
+            attempt_tag: None,
         };
         Object::from_parts(Clock::from_dots([dot]), [(dot, record)])
     }

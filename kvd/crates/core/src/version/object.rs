@@ -108,7 +108,7 @@ pub struct Record {
     /// it.
     pub expires_at_ms: Option<u64>,
     /// Links a put to its other attempts, if its sender may retry it.
-    pub forwarding_id: Option<AttemptTag>,
+    pub attempt_tag: Option<AttemptTag>,
 }
 
 impl Object {

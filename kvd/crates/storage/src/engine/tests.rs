@@ -93,7 +93,7 @@ pub(super) fn put(store: &Store, name: &str, value: &str, request: u128) -> Dot 
         checksum: 0,
         rank: None,
         expires_at_ms: None,
-        forwarding_id: None,
+        attempt_tag: None,
     };
     let intent = WriteIntent::new(Some(Clock::new()), record);
     let (prepared, synced) =
@@ -257,7 +257,7 @@ fn repeated_overwrites_of_one_key_trigger_a_checkpoint() {
             checksum: 0,
             rank: None,
             expires_at_ms: None,
-            forwarding_id: None,
+            attempt_tag: None,
         };
         let intent = WriteIntent::new(context, record);
         let (_, synced) = store.coordinate(make_key("k"), intent, None, 1000, Actor(9));

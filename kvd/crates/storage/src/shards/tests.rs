@@ -67,7 +67,7 @@ fn make_database_entry(key: &Bytes, version: u64, length: u16) -> Bytes {
         checksum: 0,
         rank: None,
         expires_at_ms: None,
-        forwarding_id: None,
+        attempt_tag: None,
     };
     let record = record::encode(key, &Object::from_parts(clock, [(dot, record)]));
     record::to_database_entry(key, &record.into(), (version, 4096))

@@ -111,7 +111,7 @@ pub(crate) fn make_touch_intent(expiry_ms: u64) -> WriteIntent {
         checksum: 0,
         rank: None,
         expires_at_ms: expiry_ms,
-        forwarding_id: None,
+        attempt_tag: None,
     };
     WriteIntent {
         action: WriteAction::Touch,

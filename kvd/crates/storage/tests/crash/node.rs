@@ -68,7 +68,7 @@ impl Node {
             checksum,
             rank: None,
             expires_at_ms: None,
-            forwarding_id: None,
+            attempt_tag: None,
         };
         let context = store.read(&key).ok().flatten().map(|copy| copy.clock().clone());
         let intent = WriteIntent::new(Some(context.unwrap_or_default()), record);

@@ -50,7 +50,7 @@ fn make_write(request: RequestId, value: Option<&'static str>, condition: Condit
     let checksum = crc32fast::hash(value.unwrap_or_default().as_bytes());
     let value = value.map(|text| Value::Plain(text.into()));
     let record =
-        Record { value, request, checksum, rank: None, expires_at_ms: None, forwarding_id: None };
+        Record { value, request, checksum, rank: None, expires_at_ms: None, attempt_tag: None };
     Change { request, attempt: Attempt::First, condition, operation: Operation::Write(record) }
 }
 
@@ -250,7 +250,7 @@ fn make_expiry(request: RequestId, origin: Dot) -> Change {
         checksum: 0,
         rank: None,
         expires_at_ms: None,
-        forwarding_id: None,
+        attempt_tag: None,
     };
     Change {
         operation: Operation::Expire(tombstone),

@@ -148,7 +148,7 @@ impl Cluster {
             checksum: 0,
             rank: None,
             expires_at_ms: Some(self.now_ms + ttl_ms),
-            forwarding_id: None,
+            attempt_tag: None,
         };
         let read = Some(Box::new(ReplicaRead { merged, coverage: ReadCoverage::Partial }));
         WriteIntent {

@@ -275,7 +275,7 @@ mod tests {
                 checksum: 0,
                 rank: None,
                 expires_at_ms: None,
-                forwarding_id: None,
+                attempt_tag: None,
             };
             let template = WriteIntent::new(None, template);
             let fresh_actor = Actor(self.incarnation.0 as u64);

@@ -268,14 +268,14 @@ fn decode_sibling(bytes: &mut Bytes, version: u8) -> Result<(Dot, Record), Decod
         return Err(DecodeError::Malformed("a sibling has unknown flags"));
     }
     let value = decode_value(bytes, codec)?;
-    let OptionalFields { rank, expires_at_ms, forwarding_id } = fields;
-    Ok((dot, Record { value, request, checksum, rank, expires_at_ms, forwarding_id }))
+    let OptionalFields { rank, expires_at_ms, attempt_tag } = fields;
+    Ok((dot, Record { value, request, checksum, rank, expires_at_ms, attempt_tag }))
 }
 
 impl Record {
     pub(super) fn optional_fields(&self) -> OptionalFields {
-        let Self { rank, expires_at_ms, forwarding_id, .. } = *self;
-        OptionalFields { rank, expires_at_ms, forwarding_id }
+        let Self { rank, expires_at_ms, attempt_tag, .. } = *self;
+        OptionalFields { rank, expires_at_ms, attempt_tag }
     }
 
     fn has_optional_fields(&self) -> bool {
@@ -288,14 +288,14 @@ impl Record {
 pub(super) struct OptionalFields {
     pub(super) rank: Option<Rank>,
     pub(super) expires_at_ms: Option<u64>,
-    pub(super) forwarding_id: Option<AttemptTag>,
+    pub(super) attempt_tag: Option<AttemptTag>,
 }
 
 impl OptionalFields {
     fn encoded_len(self) -> usize {
         1 + self.rank.map_or(0, |_| 8)
             + self.expires_at_ms.map_or(0, |_| 8)
-            + self.forwarding_id.map_or(0, |tag| match tag {
+            + self.attempt_tag.map_or(0, |tag| match tag {
                 AttemptTag::Legacy(_) => 4,
                 AttemptTag::Numbered { .. } => 13,
             })
@@ -306,14 +306,14 @@ impl OptionalFields {
     pub(super) fn encode(self, out: &mut Vec<u8>, flag: bool) {
         let flags = self.rank.map_or(0, |_| IS_RANKED)
             | self.expires_at_ms.map_or(0, |_| HAS_EXPIRY)
-            | self.forwarding_id.map_or(0, |tag| match tag {
+            | self.attempt_tag.map_or(0, |tag| match tag {
                 AttemptTag::Legacy(_) => HAS_FORWARDING_ID,
                 AttemptTag::Numbered { .. } => HAS_ATTEMPT,
             });
         out.put_u8(flags | u8::from(flag));
         self.rank.into_iter().for_each(|rank| out.put_u64(rank.0));
         self.expires_at_ms.into_iter().for_each(|expires_at_ms| out.put_u64(expires_at_ms));
-        match self.forwarding_id {
+        match self.attempt_tag {
             None => {}
             Some(AttemptTag::Legacy(id)) => out.put_u32(id.get()),
             Some(AttemptTag::Numbered { writer, sequence, number }) => {
@@ -333,7 +333,7 @@ impl OptionalFields {
         let has = |flag| flags & flag != 0;
         let rank = has(IS_RANKED).then(|| bytes.try_get_u64().map(Rank)).transpose()?;
         let expires_at_ms = has(HAS_EXPIRY).then(|| bytes.try_get_u64()).transpose()?;
-        let forwarding_id = if has(HAS_ATTEMPT) {
+        let attempt_tag = if has(HAS_ATTEMPT) {
             Some(AttemptTag::Numbered {
                 writer: bytes.try_get_u64()?,
                 sequence: bytes.try_get_u32()?,
@@ -344,7 +344,7 @@ impl OptionalFields {
                 .then(|| decode_forwarding_id(bytes).map(AttemptTag::Legacy))
                 .transpose()?
         };
-        Ok((Self { rank, expires_at_ms, forwarding_id }, has(1)))
+        Ok((Self { rank, expires_at_ms, attempt_tag }, has(1)))
     }
 }
 

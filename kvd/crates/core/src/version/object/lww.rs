@@ -107,7 +107,7 @@ mod tests {
             checksum: 0,
             rank,
             expires_at_ms: None,
-            forwarding_id: None,
+            attempt_tag: None,
         }
     }
 

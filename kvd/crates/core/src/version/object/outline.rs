@@ -31,20 +31,20 @@ struct Sibling {
     has_value: bool,
     rank: Option<Rank>,
     expires_at_ms: Option<u64>,
-    forwarding_id: Option<AttemptTag>,
+    attempt_tag: Option<AttemptTag>,
 }
 
 impl Sibling {
     fn from_record(record: &Record) -> Self {
-        let Record { request, checksum, rank, expires_at_ms, forwarding_id, .. } = *record;
+        let Record { request, checksum, rank, expires_at_ms, attempt_tag, .. } = *record;
         let has_value = record.value.is_some();
-        Self { request, checksum, has_value, rank, expires_at_ms, forwarding_id }
+        Self { request, checksum, has_value, rank, expires_at_ms, attempt_tag }
     }
 
     /// Converts the sibling into a record without a value.
     fn without_value(self) -> Record {
-        let Self { request, checksum, rank, expires_at_ms, forwarding_id, .. } = self;
-        Record { value: None, request, checksum, rank, expires_at_ms, forwarding_id }
+        let Self { request, checksum, rank, expires_at_ms, attempt_tag, .. } = self;
+        Record { value: None, request, checksum, rank, expires_at_ms, attempt_tag }
     }
 }
 
@@ -266,7 +266,7 @@ impl Outline {
             let dot = encoding::decode_dot(&mut bytes)?;
             let request = RequestId(bytes.try_get_u128().map_err(|_| DecodeError::Truncated)?);
             let checksum = bytes.try_get_u32().map_err(|_| DecodeError::Truncated)?;
-            let (OptionalFields { rank, expires_at_ms, forwarding_id }, has_value) =
+            let (OptionalFields { rank, expires_at_ms, attempt_tag }, has_value) =
                 OptionalFields::decode(&mut bytes)?;
             if siblings.last_key_value().is_some_and(|(last, _)| dot <= *last) {
                 return Err(DecodeError::Malformed("siblings are out of order"));
@@ -278,7 +278,7 @@ impl Outline {
             }
             siblings.insert(
                 dot,
-                Sibling { request, checksum, has_value, rank, expires_at_ms, forwarding_id },
+                Sibling { request, checksum, has_value, rank, expires_at_ms, attempt_tag },
             );
         }
         let metadata = match bytes.is_empty() {
@@ -316,7 +316,7 @@ mod tests {
         let dot = Dot { actor: Actor(1), counter: Counter::at_ms(9) };
         let record = |rank| {
             let (value, request) = (Some(Value::Plain("v".into())), RequestId(1));
-            Record { value, request, checksum: 0, rank, expires_at_ms: None, forwarding_id: None }
+            Record { value, request, checksum: 0, rank, expires_at_ms: None, attempt_tag: None }
         };
         let clock = Clock::from_dots([dot]);
         let ranked = Object::from_parts(clock.clone(), [(dot, record(Some(Rank(5))))]);
@@ -346,7 +346,7 @@ mod tests {
                 checksum: 0,
                 rank: None,
                 expires_at_ms: None,
-                forwarding_id: None,
+                attempt_tag: None,
             };
             (dot(request), record)
         };
@@ -409,7 +409,7 @@ mod tests {
             let context = [None, Some(a.clock().clone()), Some(b.clock().clone()), Some(Clock::new())];
             let earlier = c.siblings().values().next().filter(|_| retry).cloned();
             let value = (!deletes).then(|| Value::Plain("new".into()));
-            let new = Record { value, request: RequestId(77), checksum: 7, rank: None, expires_at_ms: None, forwarding_id: None };
+            let new = Record { value, request: RequestId(77), checksum: 7, rank: None, expires_at_ms: None, attempt_tag: None };
             let intent = WriteIntent::new(context[seen].clone(), earlier.unwrap_or(new));
             if let Some(outlined) = Outline::from_object(&a).base_for_write(&intent) {
                 prop_assert_eq!(apply_write(outlined, &intent), apply_write(a, &intent));

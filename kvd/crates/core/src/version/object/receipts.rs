@@ -93,7 +93,7 @@ impl KnownWrite {
 
 impl Record {
     pub(super) fn attempt(&self) -> Option<KnownWrite> {
-        let Some(AttemptTag::Numbered { writer, sequence, number }) = self.forwarding_id else {
+        let Some(AttemptTag::Numbered { writer, sequence, number }) = self.attempt_tag else {
             return None;
         };
         let mix = |hash: u32, byte: &u8| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
@@ -103,7 +103,7 @@ impl Record {
 
     /// Returns whether an earlier attempt of this put may have used a different context.
     pub(super) fn is_later_attempt(&self) -> bool {
-        matches!(self.forwarding_id, Some(AttemptTag::Numbered { number: 1.., .. }))
+        matches!(self.attempt_tag, Some(AttemptTag::Numbered { number: 1.., .. }))
     }
 
     fn write_id(&self) -> Option<WriteId> {

@@ -29,7 +29,7 @@ pub(super) struct Retry {
 impl Retry {
     fn has_attempt(&self, record: &Record) -> bool {
         self.request == record.request
-            && record.forwarding_id == Some(AttemptTag::Legacy(self.forwarding_id))
+            && record.attempt_tag == Some(AttemptTag::Legacy(self.forwarding_id))
     }
 }
 
@@ -59,7 +59,7 @@ impl Object {
     /// If `intent` is a retry, records that its value is stored as the sibling `dot`.
     pub(super) fn record_retry(&mut self, dot: Dot, intent: &WriteIntent) {
         if let (true, Some(AttemptTag::Legacy(forwarding_id))) =
-            (intent.is_retry, intent.record.forwarding_id)
+            (intent.is_retry, intent.record.attempt_tag)
         {
             let retry = Retry { dot, request: intent.record.request, forwarding_id };
             add_retries(&mut self.metadata.fields_mut().retries, [retry]);
@@ -122,10 +122,9 @@ mod tests {
 
     fn intent(context: &Clock, value: Option<&'static str>, request: u128) -> WriteIntent {
         let (value, request) = (value.map(|text| Value::Plain(text.into())), RequestId(request));
-        let forwarding_id =
-            ForwardingId::new(1).map(AttemptTag::Legacy).filter(|_| value.is_some());
+        let attempt_tag = ForwardingId::new(1).map(AttemptTag::Legacy).filter(|_| value.is_some());
         let record =
-            Record { value, request, checksum: 7, rank: None, expires_at_ms: None, forwarding_id };
+            Record { value, request, checksum: 7, rank: None, expires_at_ms: None, attempt_tag };
         WriteIntent::new(Some(context.clone()), record)
     }
 
@@ -184,9 +183,9 @@ mod tests {
         let concurrent = apply(&empty, &intent(&Clock::new(), Some("w"), 3), 4, 1150);
         for base in [&deleted, &empty] {
             for context in [deleted.clock(), &Clock::new()] {
-                for forwarding_id in [None, ForwardingId::new(2).map(AttemptTag::Legacy)] {
+                for attempt_tag in [None, ForwardingId::new(2).map(AttemptTag::Legacy)] {
                     let mut put = intent(context, Some("v"), 1);
-                    put.record.forwarding_id = forwarding_id;
+                    put.record.attempt_tag = attempt_tag;
                     let all = merged(&[&deleted, &apply(base, &put, 3, 1200), &concurrent]);
                     assert_eq!(values(&all), [b"v", b"w"]);
                 }
@@ -200,7 +199,7 @@ mod tests {
         let stale = apply(&empty, &put, 1, 1000);
         let deleted = apply(&stale, &intent(stale.clock(), None, 2), 2, 1100);
         let mut retry = retry_of(&put);
-        retry.record.forwarding_id = ForwardingId::new(2).map(AttemptTag::Legacy);
+        retry.record.attempt_tag = ForwardingId::new(2).map(AttemptTag::Legacy);
         assert_eq!(values(&merged(&[&deleted, &apply(&stale, &retry, 3, 1200)])), [b"v"]);
 
         for context in [deleted.clock(), &Clock::new()] {
@@ -233,7 +232,7 @@ mod tests {
             for uses_metadata in [false, true] {
                 let read = uses_metadata.then(|| Box::new(failed_read.clone()));
                 let mut again = intent(deleted.clock(), Some("v"), 1);
-                again.record.forwarding_id = ForwardingId::new(2).map(AttemptTag::Legacy);
+                again.record.attempt_tag = ForwardingId::new(2).map(AttemptTag::Legacy);
                 let again = WriteIntent { uses_metadata, read, ..again };
                 assert_eq!(values(&merged(&[&deleted, &apply(&first, &again, 4, 1200)])), [b"v"]);
             }

@@ -86,7 +86,7 @@ mod tests {
             checksum: 0,
             rank: None,
             expires_at_ms: Some(now_ms + 100),
-            forwarding_id: None,
+            attempt_tag: None,
         };
         let intent = WriteIntent {
             action: WriteAction::Add(1),

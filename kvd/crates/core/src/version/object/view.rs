@@ -86,7 +86,7 @@ impl Object {
                 request: RequestId::default(),
                 rank: None,
                 expires_at_ms: expiry_to_option(parts.window()?.expires_at_ms),
-                forwarding_id: None,
+                attempt_tag: None,
             };
             let dot = parts.dots().max_by_key(|dot| dot.counter)?;
             Some(VisibleValue {

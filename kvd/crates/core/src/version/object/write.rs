@@ -257,8 +257,8 @@ impl Object {
             // The read is best effort. If it may have missed that delete, the value gets a new dot.
             let is_partial =
                 intent.read.as_ref().is_some_and(|it| it.coverage == ReadCoverage::Partial);
-            let tag = object.siblings.get(&dot).and_then(|it| it.forwarding_id);
-            let is_same_write = tag.is_some() && tag == intent.record.forwarding_id;
+            let tag = object.siblings.get(&dot).and_then(|it| it.attempt_tag);
+            let is_same_write = tag.is_some() && tag == intent.record.attempt_tag;
             if is_ranked || is_same_write || !(is_partial || object.lacks_versions_in(intent)) {
                 object.record_retry(dot, intent);
                 return Ok(AppliedWrite { object, dot, ceiling: None });
@@ -333,7 +333,7 @@ impl Object {
                     && record.rank >= write.rank
                     && !has_expired(dot)
                     // A retry record must not refer to the sibling of another request.
-                    && (!intent.is_retry || record.forwarding_id == write.forwarding_id)
+                    && (!intent.is_retry || record.attempt_tag == write.attempt_tag)
             })
             .map(|(dot, _)| *dot)
     }

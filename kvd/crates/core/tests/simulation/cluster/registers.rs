@@ -200,7 +200,7 @@ impl Sim {
             checksum: 0,
             rank: None,
             expires_at_ms: None,
-            forwarding_id: None,
+            attempt_tag: None,
         };
         let change = Change {
             request,

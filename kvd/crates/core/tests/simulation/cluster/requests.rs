@@ -525,7 +525,7 @@ fn object_from_mask(copy: WriteMask) -> Object {
         checksum: 0,
         rank: None,
         expires_at_ms: None,
-        forwarding_id: None,
+        attempt_tag: None,
     };
     let upto = writes.clone().map(|write| (Actor(write), Counter(1))).collect();
     Object::from_parts(

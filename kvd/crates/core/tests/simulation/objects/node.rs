@@ -94,7 +94,7 @@ fn make_intent(
     let request = RequestId(REQUESTS.fetch_add(1, Ordering::Relaxed).into());
     let value = value.map(|text| Value::Plain(Bytes::copy_from_slice(text.as_bytes())));
     let record =
-        Record { value, request, checksum: 0, rank: None, expires_at_ms, forwarding_id: None };
+        Record { value, request, checksum: 0, rank: None, expires_at_ms, attempt_tag: None };
     // The coordinator tried to read the other replicas and reached none.
     let read = ReplicaRead { merged: Object::default(), coverage: ReadCoverage::Partial };
     WriteIntent {

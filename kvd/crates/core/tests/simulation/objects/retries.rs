@@ -11,7 +11,7 @@ use kvd_core::version::object::{
 
 fn first_attempt(context: &CausalContext, value: &str, writer: u64, sequence: u32) -> WriteIntent {
     let mut put = make_put(context, value, None);
-    put.record.forwarding_id = Some(AttemptTag::Numbered { writer, sequence, number: 0 });
+    put.record.attempt_tag = Some(AttemptTag::Numbered { writer, sequence, number: 0 });
     put
 }
 
@@ -26,7 +26,7 @@ fn retry(first: &WriteIntent) -> WriteIntent {
 /// Returns the retry of a put without a context, for which the context is read from `node`.
 fn retry_after_reading(first: &WriteIntent, node: &Node) -> WriteIntent {
     let mut put = WriteIntent { context: Some(read(node)), ..retry(first) };
-    let Some(AttemptTag::Numbered { number, .. }) = &mut put.record.forwarding_id else { panic!() };
+    let Some(AttemptTag::Numbered { number, .. }) = &mut put.record.attempt_tag else { panic!() };
     *number += 1;
     put
 }
@@ -104,10 +104,10 @@ fn retry_that_reads_its_own_first_attempt_survives() {
 
 #[test]
 fn new_write_that_reuses_a_request_id_survives_at_a_replica_that_missed_the_delete() {
-    for tag in [None, blind("", 2).record.forwarding_id] {
+    for tag in [None, blind("", 2).record.attempt_tag] {
         let ([mut a, mut b, c], mut put) = ([0, 1, 2].map(Node::new), blind("v", 1));
         b.apply(&make_delete(&a.apply(&retry(&put), 1)), 1);
-        put.record.forwarding_id = tag;
+        put.record.attempt_tag = tag;
         let context = a.apply(&put, 1);
         assert_converges([&a, &b, &c], &["v"]);
         a.apply(&make_delete(&context), 1);

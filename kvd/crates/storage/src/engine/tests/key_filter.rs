@@ -31,7 +31,7 @@ fn job_with_a_rejected_key_stores_nothing() {
         checksum: 0,
         rank: None,
         expires_at_ms: None,
-        forwarding_id: None,
+        attempt_tag: None,
     };
     let intent = WriteIntent::new(Some(Clock::new()), record);
     let (held, other) = (|| make_key("held"), || make_key("other"));

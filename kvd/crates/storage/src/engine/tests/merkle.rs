@@ -56,7 +56,7 @@ fn listed_tombstone_is_collected_only_if_unchanged() {
             checksum: 0,
             rank: None,
             expires_at_ms: None,
-            forwarding_id: None,
+            attempt_tag: None,
         };
         let intent = WriteIntent::new(None, record);
         let (_, synced) = store.coordinate(make_key(name), intent, None, 1000, Actor(5));

@@ -27,7 +27,7 @@ fn merges_keep_up_with_continuous_writes() {
             checksum: 0,
             rank: None,
             expires_at_ms: None,
-            forwarding_id: None,
+            attempt_tag: None,
         };
         let object = Object::from_parts(Clock::from_dots([dot]), [(dot, record)]);
         (make_key(&format!("k{i}")), object)

@@ -46,7 +46,7 @@ fn write_with_context(
         checksum: 0,
         rank: None,
         expires_at_ms: None,
-        forwarding_id: None,
+        attempt_tag: None,
     };
     let intent = WriteIntent::new(context, record);
     let (_, synced) = store.coordinate(make_key(name), intent, None, 1000, Actor(request as u64));
@@ -96,7 +96,7 @@ fn space_of_overwritten_and_deleted_values_is_reclaimed() {
             checksum: 0,
             rank: None,
             expires_at_ms: None,
-            forwarding_id: None,
+            attempt_tag: None,
         };
         let intent = WriteIntent::new(None, record);
         let (_, synced) =
@@ -142,7 +142,7 @@ fn touch(store: &Store, name: &str, expiry_ms: u64) -> Object {
         checksum: 0,
         rank: None,
         expires_at_ms: expiry_ms,
-        forwarding_id: None,
+        attempt_tag: None,
     };
     let intent = WriteIntent { action: WriteAction::Touch, ..WriteIntent::new(None, record) };
     let (prepared, synced) = store.coordinate(make_key(name), intent, None, 1000, Actor(0));
@@ -234,7 +234,7 @@ fn corrupt_record_does_not_block_relocation_of_its_commit_group() {
                 checksum: 0,
                 rank: None,
                 expires_at_ms: None,
-                forwarding_id: None,
+                attempt_tag: None,
             };
             let intent = WriteIntent::new(Some(Clock::new()), record);
             store.coordinate(make_key(&format!("k{i}")), intent, None, 1000, Actor(i as u64 + 1)).1

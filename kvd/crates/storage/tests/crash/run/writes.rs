@@ -175,7 +175,7 @@ impl CrashRun {
             checksum,
             rank: None,
             expires_at_ms: None,
-            forwarding_id: None,
+            attempt_tag: None,
         }
     }
 
