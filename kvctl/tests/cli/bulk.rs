@@ -300,5 +300,10 @@ fn puts_of_failed_batch_are_resent_with_retry_flag() {
     let puts = node.plans.lock().unwrap().puts.clone();
     // The batch, the batch again, and the individual put.
     assert_eq!(puts.iter().map(|put| put.retry).collect::<Vec<_>>(), [false, true, true]);
+    for put in &puts {
+        let (first, attempt) = (puts[0].attempt.unwrap(), put.attempt.unwrap());
+        assert_eq!((attempt.writer, attempt.sequence), (first.writer, first.sequence));
+        assert_eq!(attempt.is_retry, put.retry);
+    }
     assert!(puts.iter().all(|put| put.request_id == puts[0].request_id));
 }

@@ -10,7 +10,7 @@ use crate::exit::Exit;
 use crate::replica::ReplicaResponse;
 use crate::{context, key, output, value};
 use bytes::Bytes;
-use proto::v1::{GetReply, OnlyIf, PutRequest, Sibling, WriteReply};
+use proto::v1::{GetReply, OnlyIf, PutRequest, Sibling, WriteAttempt, WriteReply};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::io::{self, Write};
@@ -52,6 +52,8 @@ pub(crate) struct PutParams<'a> {
     pub explain: bool,
     /// Whether the write was already sent in a batch whose outcome is unknown.
     pub retry: bool,
+    /// The identity that the write had in a batch. By default, the client library assigns one.
+    pub identity: Option<WriteAttempt>,
 }
 
 impl<'a> PutParams<'a> {
@@ -63,7 +65,17 @@ impl<'a> PutParams<'a> {
         ttl_ms: Option<u64>,
     ) -> Result<Self, Failure> {
         let (only_if, explain, request_id) = (OnlyIf::Unspecified, false, generate_request_id()?);
-        Ok(Self { key, value, context, only_if, request_id, ttl_ms, explain, retry: false })
+        Ok(Self {
+            key,
+            value,
+            context,
+            only_if,
+            request_id,
+            ttl_ms,
+            explain,
+            retry: false,
+            identity: None,
+        })
     }
 }
 
@@ -125,6 +137,9 @@ pub(crate) async fn send_put(
     connection
         .call_with_attempt(&action, connection.write_policy(&settings.keyspace), route, |attempt| {
             PutRequest {
+                attempt: write
+                    .identity
+                    .map(|it| WriteAttempt { is_retry: write.retry || attempt.is_retry, ..it }),
                 keyspace: settings.keyspace.clone(),
                 key: write.key.clone(),
                 value: write.value.clone(),

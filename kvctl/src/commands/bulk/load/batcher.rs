@@ -14,8 +14,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kvd_client::cluster::{Attempt, Node, may_succeed_elsewhere};
 use proto::v1::{
-    GetManyRequest, GetOutcome, OnlyIf, Outcome, PutManyRequest, PutRequest, get_outcome,
-    put_outcome,
+    GetManyRequest, GetOutcome, OnlyIf, Outcome, PutManyRequest, PutRequest, WriteAttempt,
+    get_outcome, put_outcome,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -182,6 +182,10 @@ impl Sender<'_> {
             let build = |put: &PendingPut| PutRequest {
                 ttl_ms: self.target.ttl_ms(put.expiry),
                 retry: attempt.is_retry || put.request.retry,
+                attempt: put.request.attempt.map(|it| WriteAttempt {
+                    is_retry: attempt.is_retry || put.request.retry,
+                    ..it
+                }),
                 ..put.request.clone()
             };
             let puts = items.iter().map(build).collect();
