@@ -41,15 +41,12 @@ fn check_ttl(key: &KeyHandle, hours: u64, write: impl FnOnce(&str) -> CheckedRes
     let sent_ms = now_ms();
     let response = write(&format!("{hours}h"));
     assert!(response.status() < 300, "{response:?}");
-    let start_ms = key.get(0).expiry_ms().unwrap() - hours * HOUR_MS;
-    let is_correct = (sent_ms - ERROR_MS..now_ms() + ERROR_MS).contains(&start_ms);
-    assert!(
-        is_correct,
-        "{}/{} is off by {} ms",
-        key.keyspace,
-        key.name,
-        start_ms.abs_diff(sent_ms)
-    );
+    let expected = sent_ms - ERROR_MS..now_ms() + ERROR_MS;
+    // With W=1, another replica can acknowledge the write before n1 has stored it.
+    eventually(&format!("{}/{} to expire after {hours}h", key.keyspace, key.name), || {
+        let found = Some(key.get(0)).filter(|it| it.status() == 200)?;
+        expected.contains(&(found.expiry_ms()? - hours * HOUR_MS)).then_some(())
+    });
 }
 
 /// Sends every type of write through n1.

@@ -41,7 +41,8 @@ pub struct ClockDecision {
 /// that would respond if all were reachable.
 pub fn decide(own: Clocks, peers: &[Clocks], expected: usize) -> ClockDecision {
     let votes = peers.iter().map(|it| it.system).chain([own.system]).collect();
-    let reference = find_majority(votes, expected.max(peers.len()) + 1)
+    let majority = find_majority(votes, expected.max(peers.len()) + 1);
+    let reference = majority
         .or(own.verified)
         .or_else(|| find_median(&mut Vec::from_iter(peers.iter().filter_map(|it| it.verified))));
     let offset_from = |base: u64| own.system.wrapping_sub(base) as i64 / 1000;
@@ -55,7 +56,8 @@ pub fn decide(own: Clocks, peers: &[Clocks], expected: usize) -> ClockDecision {
     // peer without a reference is about to adopt this node's reference.
     let in_use = |peer: &Clocks| peer.verified.or(reference).unwrap_or(peer.system);
     let mut others = Vec::from_iter(peers.iter().map(in_use).filter(|it| !agree(*it, own.system)));
-    let other = find_median(&mut others).filter(|_| 2 * others.len() > peers.len());
+    let other =
+        find_median(&mut others).filter(|_| majority.is_none() && 2 * others.len() > peers.len());
     ClockDecision {
         verified: reference.map(|_| own.system),
         offset_ms: other.map_or(0, offset_from),

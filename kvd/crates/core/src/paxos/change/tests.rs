@@ -333,7 +333,7 @@ fn lease_survives_increments_and_stale_expiry_is_ignored() {
             let lease = model.and_then(|(_, lease)| lease);
             if lease == Some(leases.len()) {
                 let origin = key.register.version().unwrap();
-                leases.push(Lease { origin, ttl_ms, started_ms: 0 });
+                leases.push(Lease { origin, ttl_ms, started_ms: origin.counter.ms() });
             }
             prop_assert_eq!(key.register.lease(), lease.map(|at| leases[at]));
             let stored = key.register.value().and_then(object::parse_integer);
