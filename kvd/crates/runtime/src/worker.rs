@@ -1,6 +1,6 @@
 //! Dedicated threads for blocking work.
 //!
-//! A worker is written as a future, so that a [simulation](crate::simulation) can run it as a task.
+//! A worker is written as a future, so that a [simulation] can run it as a task.
 //! Its thread has no tokio runtime, so it must use this module's timers. It may block on disk I/O,
 //! but must await anything that depends on another thread or task.
 
