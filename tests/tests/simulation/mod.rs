@@ -5,6 +5,7 @@
 
 mod clients;
 mod disk;
+mod fallbacks;
 mod forwarding;
 mod holders;
 mod leases;

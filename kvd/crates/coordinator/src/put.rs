@@ -317,8 +317,11 @@ async fn forward(
     {
         return result;
     }
-    // A blind delete removes only what its coordinator stores.
-    let bypasses_replicas = forwarder.attempts.may_bypass_replicas() && !write.is_blind_delete();
+    // A blind delete removes only what its coordinator stores, so it would have no effect at a fallback.
+    if write.is_blind_delete() {
+        return Err(forwarder.exhausted_error(write));
+    }
+    let bypasses_replicas = forwarder.attempts.may_bypass_replicas();
     let is_up = |uid| !bypasses_replicas && write.is_reachable(uid);
     let routing = write.routing(node, replica_sets, false);
     if forwarder.attempts.may_retry() && routing.can_coordinate_as_last_resort(is_up) {
@@ -329,7 +332,10 @@ async fn forward(
             retry.adopt_layout(Arc::clone(cluster)); // the layout of `replica_sets`
             match Box::pin(coordinate_locally(node, retry, replica_sets.clone(), false)).await {
                 // The replicas' errors explain the failure better.
-                Err(failure) if failure.outcome() == Outcome::NotApplied => {}
+                Err(failure) if is_rejected_with(&failure, ErrorCode::QuorumUnmet) => {}
+                Err(failure) if failure.outcome() == Outcome::NotApplied => {
+                    return Err(forwarder.mark_unknown_if_in_doubt(failure));
+                }
                 result => return result,
             }
         }
