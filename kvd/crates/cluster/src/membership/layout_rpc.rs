@@ -16,6 +16,7 @@ use crate::node::{Cluster, Node};
 use bytes::Bytes;
 use kvd_core::delta;
 use kvd_core::id::{LayoutId, Uid};
+use kvd_core::membership::feature::Feature;
 use kvd_core::placement::history::{History, ProgressDelta};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::blocking;
@@ -269,13 +270,14 @@ async fn decode_history(
     cluster: &Arc<Cluster>,
     received: v1::History,
 ) -> Result<DecodedHistory, String> {
-    let (local, is_sparse) = (Arc::clone(&cluster.history), cluster.is_sparse);
+    let local = Arc::clone(&cluster.history);
+    let has_same_rules = cluster.is_sparse || node.has_feature(Feature::LargeClusters);
     let has_layouts = !received.layouts.is_empty() || !received.deltas.is_empty();
     let cache = if has_layouts { Some(node.layouts.decoded.lock().await) } else { None };
     let recent = Vec::from_iter(cache.as_deref().into_iter().flatten().filter_map(Weak::upgrade));
     let decode = move || {
         // With the same layouts, the sender has already normalized the marks as this node would.
-        if is_sparse && documents::has_same_layouts(&received, &local) {
+        if has_same_rules && documents::has_same_layouts(&received, &local) {
             let progress = decode_progress(&received, &local)?;
             return Ok(DecodedHistory::Complete(local.without_progress().with_progress(&progress)));
         }
