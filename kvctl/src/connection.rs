@@ -14,8 +14,8 @@ use crate::time::now_ms;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use kvd_client::cluster::{
-    Attempt, CONNECTIONS_DEFAULT, Call, CallError, Cause, Cluster, Config, ConnectFailure, Dialer,
-    Rejection, RetryMode, SeedSource, learn_clock,
+    Attempt, AttemptLog, CONNECTIONS_DEFAULT, Call, CallError, Cause, Cluster, Config,
+    ConnectFailure, Dialer, Rejection, RetryMode, SeedSource, learn_clock,
 };
 use proto::client::Client;
 use proto::dial::Dial;
@@ -169,6 +169,18 @@ impl Connection {
         route: Route<'_>,
         request: impl Fn(&Attempt) -> R + Send + Sync,
     ) -> Result<R::Reply, Failure> {
+        self.call_in(&AttemptLog::default(), action, policy, route, request).await
+    }
+
+    /// Like [`Self::call_with_attempt`], but continues the writes whose attempts `log` describes.
+    pub(crate) async fn call_in<R: Rpc>(
+        &self,
+        log: &AttemptLog,
+        action: &str,
+        policy: RetryPolicy,
+        route: Route<'_>,
+        request: impl Fn(&Attempt) -> R + Send + Sync,
+    ) -> Result<R::Reply, Failure> {
         let locality = self.locality();
         let timeout = &self.settings().timeout;
         let request = |attempt: &Attempt| locality.apply(request(attempt));
@@ -178,7 +190,7 @@ impl Connection {
             learn_clock(link.client(), connect_timeout(self.settings()).min(*timeout / 2)).await;
         }
         let timeout = timeout.saturating_sub(started.elapsed());
-        let reply = self.cluster.call(Call { route, policy, timeout }, request).await;
+        let reply = self.cluster.call_in(log, Call { route, policy, timeout }, request).await;
         reply.map_err(|error| call_error(&error, action))
     }
 

@@ -2,7 +2,7 @@
 //! duplicates.
 
 use crate::stub::*;
-use proto::v1::Mode;
+use proto::v1::{Conflicts, Mode};
 
 #[test]
 fn dump_and_load_copy_siblings_to_another_cluster() {
@@ -291,7 +291,12 @@ fn linearizable_load_applies_conflict_policy_to_concurrent_write() {
 
 #[test]
 fn puts_of_failed_batch_are_resent_with_retry_flag() {
+    [Conflicts::Siblings, Conflicts::Newest].into_iter().for_each(check_resent_puts);
+}
+
+fn check_resent_puts(conflicts: Conflicts) {
     let node = StubNode::start(1);
+    node.plans.lock().unwrap().keyspace.set_conflicts(conflicts);
     node.plans.lock().unwrap().loses_batches = true;
     assert_exit(
         &run_kvctl_with_stdin(&node.address, &["load", "-"], br#"{"key":"k","value":"v"}"#),

@@ -1,7 +1,7 @@
 //! Batches of any size, which are split into one request per destination.
 
 use crate::cluster::{
-    Attempt, Call, Node, RetryPolicy, Route, Windows, may_succeed_elsewhere, server_timeout_ms,
+    Attempt, AttemptLog, Call, Node, RetryPolicy, Route, may_succeed_elsewhere, server_timeout_ms,
 };
 use crate::entry::Entry;
 use crate::error::{Error, ErrorKind, Outcome};
@@ -170,14 +170,13 @@ impl Keyspace {
         let (started, was_in_doubt) = (Instant::now(), AtomicBool::new(false));
         let is_once = writes.iter().any(|(_, write)| self.write_policy(write) == RetryPolicy::Once);
         let policy = if is_once { RetryPolicy::Once } else { RetryPolicy::Write };
-        let windows = Windows::for_batch();
-        let outcomes = self
-            .send_writes(&windows, self.batch_call(&node, policy), &writes, &was_in_doubt)
-            .await;
+        let log = AttemptLog::for_batch();
+        let outcomes =
+            self.send_writes(&log, self.batch_call(&node, policy), &writes, &was_in_doubt).await;
         let was_in_doubt = was_in_doubt.into_inner();
         let (mut results, mut retries) = (Vec::new(), Vec::new());
         for (position, (index, mut write)) in writes.into_iter().enumerate() {
-            let windows = windows.for_item();
+            let log = log.for_retry();
             let (error, may_retry) = match outcomes.as_ref().map(|it| it.get(position)) {
                 Ok(Some(PutOutcome { outcome: Some(outcome) })) => match outcome.clone() {
                     put_outcome::Outcome::Stored(reply) => {
@@ -190,7 +189,7 @@ impl Keyspace {
                     }
                     put_outcome::Outcome::Failed(detail) => {
                         if detail.outcome() == proto::v1::Outcome::Unknown {
-                            windows.record_unknown_outcome(Some(&detail));
+                            log.record_unknown_outcome(Some(&detail));
                         }
                         let may_retry = may_succeed_elsewhere(&detail);
                         (Error::from_detail(detail), may_retry)
@@ -213,7 +212,7 @@ impl Keyspace {
             }
             let retry = async move {
                 match self.with_time_left(started) {
-                    Some(keyspace) => (index, keyspace.send_write(&write, &windows).await),
+                    Some(keyspace) => (index, keyspace.send_write(&write, &log).await),
                     None => (index, Err(error)),
                 }
             };
@@ -228,7 +227,7 @@ impl Keyspace {
     /// an earlier attempt may have taken effect.
     async fn send_writes(
         &self,
-        windows: &Windows,
+        log: &AttemptLog,
         call: Call<'_>,
         writes: &[Indexed<PreparedWrite>],
         was_in_doubt: &AtomicBool,
@@ -243,7 +242,7 @@ impl Keyspace {
                 let puts = writes.iter().map(|(_, write)| write.to_put(&attempt)).collect();
                 PutManyRequest { puts, timeout_ms }
             };
-            return Ok(self.cluster.call_in(windows, call, request).await?.outcomes);
+            return Ok(self.cluster.call_in(log, call, request).await?.outcomes);
         }
         let request = |attempt: &Attempt| {
             let (attempt, timeout_ms) = begin(attempt);
@@ -255,7 +254,7 @@ impl Keyspace {
             };
             WriteManyRequest { writes: writes.iter().map(build).collect(), timeout_ms }
         };
-        Ok(self.cluster.call_in(windows, call, request).await?.outcomes)
+        Ok(self.cluster.call_in(log, call, request).await?.outcomes)
     }
 
     fn batch_call<'a>(&self, node: &'a Option<Node>, policy: RetryPolicy) -> Call<'a> {

@@ -1,7 +1,7 @@
 //! The handle for a keyspace, and its single-key operations.
 
 use crate::cluster::{
-    Attempt, Call, Cluster, Placement, RetryPolicy, Route, Windows, server_timeout_ms,
+    Attempt, AttemptLog, Call, Cluster, Placement, RetryPolicy, Route, server_timeout_ms,
 };
 use crate::entry::Entry;
 use crate::error::{Error, ErrorKind, Outcome};
@@ -117,7 +117,7 @@ impl Keyspace {
 
     /// Performs a put or delete with a context, a condition or a TTL.
     pub async fn write(&self, write: Write) -> Result<WriteResult, Error> {
-        self.send_write(&self.prepare(write)?, &Windows::default()).await
+        self.send_write(&self.prepare(write)?, &AttemptLog::default()).await
     }
 
     /// Reads a key, passes its values to `change`, and replaces them with the result. A result of
@@ -263,10 +263,10 @@ impl Keyspace {
     pub(crate) async fn send_write(
         &self,
         write: &PreparedWrite,
-        windows: &Windows,
+        log: &AttemptLog,
     ) -> Result<WriteResult, Error> {
         let started = Instant::now();
-        let error = match self.call_write(write, windows).await {
+        let error = match self.call_write(write, log).await {
             Err(error) if error.is_transient() && error.outcome() == Outcome::Unknown => error,
             result => return result,
         };
@@ -277,7 +277,7 @@ impl Keyspace {
         let mut pinned = write.clone();
         pinned.record_unknown_outcome(error.used_context());
         match self.with_time_left(started) {
-            Some(keyspace) if !pinned.replaces_all() => keyspace.call_write(&pinned, windows).await,
+            Some(keyspace) if !pinned.replaces_all() => keyspace.call_write(&pinned, log).await,
             _ => Err(error),
         }
     }
@@ -285,7 +285,7 @@ impl Keyspace {
     async fn call_write(
         &self,
         write: &PreparedWrite,
-        windows: &Windows,
+        log: &AttemptLog,
     ) -> Result<WriteResult, Error> {
         let call = self.call(write.key(), self.write_policy(write));
         let was_in_doubt = AtomicBool::new(write.is_in_doubt());
@@ -298,8 +298,8 @@ impl Keyspace {
             write.to_delete(attempt)
         };
         let reply = match write.is_delete {
-            true => self.cluster.call_in(windows, call, delete).await,
-            false => self.cluster.call_in(windows, call, put).await,
+            true => self.cluster.call_in(log, call, delete).await,
+            false => self.cluster.call_in(log, call, put).await,
         };
         let reply = reply.map_err(|it| Error::from(it).in_doubt_if(write.is_in_doubt()))?;
         Ok(WriteResult { was_in_doubt: was_in_doubt.load(Relaxed), ..WriteResult::from(reply) })

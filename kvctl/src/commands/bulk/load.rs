@@ -17,9 +17,7 @@ mod unsettled;
 use super::tree::TreeFile;
 use crate::args::{IntegerOptions, LoadArgs, OnConflict, WriteQuorum};
 use crate::commands::data::get::fetch_key;
-use crate::commands::data::put::{
-    PutParams, generate_request_id, read_current_values, send_put, strict_override,
-};
+use crate::commands::data::put::{PutParams, read_current_values, send_put, strict_override};
 use crate::config::Settings;
 use crate::confirm::confirm_if_protected;
 use crate::connection::Connection;
@@ -29,11 +27,11 @@ use crate::output::progress::{Progress, ProgressTotals};
 use crate::value::check_size;
 use crate::{counter, key, output, value};
 use batcher::{BatchOutcome, Batcher};
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use proto::v1::replica_answer::Verdict;
-use proto::v1::{GetReply, Keyspace, Mode, OnlyIf, WriteAttempt, get_outcome, put_outcome};
+use proto::v1::{GetReply, Keyspace, Mode, OnlyIf, get_outcome, put_outcome};
 use puts::{
     DesiredState, KeyAction, PlannedPut, merge_empty_values, merge_identical_values, plan_key,
     sum_integers,
@@ -622,13 +620,8 @@ impl Loader<'_> {
             let (settings, quorum) = (self.settings, &self.options.quorum);
             let (value, request_id) = (value.clone(), request_id.clone());
             let what = (value.clone(), context.clone(), request_id.clone());
-            // A put can be retried in another batch or individually, and must remain one write.
-            let writer = generate_request_id()?.get_u64();
-            let identity =
-                self.target.keeps_siblings().then(|| WriteAttempt { writer, ..Default::default() });
-            let mut request = batcher::build_put_request(settings, key, what, only_if, quorum);
-            request.attempt = identity;
-            let retry = match self.batcher.put(request, expiry).await {
+            let request = batcher::build_put_request(settings, key, what, only_if, quorum);
+            let log = match self.batcher.put(request, expiry).await {
                 BatchOutcome::Done(put_outcome::Outcome::Stored(reply)) => return Ok(reply),
                 BatchOutcome::Done(put_outcome::Outcome::Failed(detail)) => {
                     let status = proto::error::status(&detail);
@@ -637,12 +630,14 @@ impl Loader<'_> {
                         &format!("put {}", key::to_display_string(key)),
                     ));
                 }
-                BatchOutcome::NotSent => false,
-                BatchOutcome::Unknown => true,
+                BatchOutcome::NotSent => None,
+                BatchOutcome::Unknown(log) => Some(log),
             };
             let _permit = self.unbatched_permits.acquire().await;
             let write = PutParams::new(key, (value, context), self.target.ttl_ms(expiry))?;
-            let write = PutParams { request_id, only_if, retry, identity, ..write };
+            let retry = log.is_some();
+            let write =
+                PutParams { request_id, only_if, retry, log: log.unwrap_or_default(), ..write };
             let reply = Box::pin(send_put(settings, self.connection, write, quorum)).await;
             reply.map_err(|failure| if retry { failure.with_unknown_outcome() } else { failure })
         };

@@ -10,7 +10,8 @@ use crate::exit::Exit;
 use crate::replica::ReplicaResponse;
 use crate::{context, key, output, value};
 use bytes::Bytes;
-use proto::v1::{GetReply, OnlyIf, PutRequest, Sibling, WriteAttempt, WriteReply};
+use kvd_client::cluster::AttemptLog;
+use proto::v1::{GetReply, OnlyIf, PutRequest, Sibling, WriteReply};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::io::{self, Write};
@@ -52,8 +53,8 @@ pub(crate) struct PutParams<'a> {
     pub explain: bool,
     /// Whether the write was already sent in a batch whose outcome is unknown.
     pub retry: bool,
-    /// The identity that the write had in a batch. By default, the client library assigns one.
-    pub identity: Option<WriteAttempt>,
+    /// The attempts that were made in a batch, if any.
+    pub log: AttemptLog,
 }
 
 impl<'a> PutParams<'a> {
@@ -74,7 +75,7 @@ impl<'a> PutParams<'a> {
             ttl_ms,
             explain,
             retry: false,
-            identity: None,
+            log: AttemptLog::default(),
         })
     }
 }
@@ -135,11 +136,12 @@ pub(crate) async fn send_put(
     let action = format!("put {}", key::to_display_string(write.key));
     let route = Route::Key { keyspace: &settings.keyspace, key: write.key };
     connection
-        .call_with_attempt(&action, connection.write_policy(&settings.keyspace), route, |attempt| {
-            PutRequest {
-                attempt: write
-                    .identity
-                    .map(|it| WriteAttempt { is_retry: write.retry || attempt.is_retry, ..it }),
+        .call_in(
+            &write.log,
+            &action,
+            connection.write_policy(&settings.keyspace),
+            route,
+            |attempt| PutRequest {
                 keyspace: settings.keyspace.clone(),
                 key: write.key.clone(),
                 value: write.value.clone(),
@@ -155,8 +157,8 @@ pub(crate) async fn send_put(
                 retry: write.retry || attempt.is_retry,
                 adds: None,
                 ..Default::default()
-            }
-        })
+            },
+        )
         .await
 }
 

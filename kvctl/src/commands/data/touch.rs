@@ -17,8 +17,8 @@ pub(crate) async fn run(
     let key = key::parse_one(args.key)?;
     let action = format!("touch {}", key::to_display_string(&key));
     let reply = connection
-        // Retried like a read, because a repeated touch only extends the expiry slightly.
-        .call(&action, RetryPolicy::Read, |budget| TouchRequest {
+        // An abandoned attempt must not change the expiry of a later value.
+        .call(&action, RetryPolicy::OrderedWrite, |budget| TouchRequest {
             keyspace: settings.keyspace.clone(),
             key: key.clone(),
             ttl_ms: args.ttl,

@@ -2,7 +2,7 @@
 
 use super::link::Link;
 use super::seed::{ConnectFailure, SeedSource};
-use super::window::Windows;
+use super::window::AttemptLog;
 use super::{Cluster, REFRESH_INTERVAL_MIN};
 use crate::retry::{Decision, Fault, Retries, RetryMode, RetryPolicy, backoff, classify};
 use crate::ring::Route;
@@ -91,7 +91,7 @@ pub(super) struct Runner<'a> {
     rejection: Option<Status>,
     /// The seed that rejected the previous attempt.
     rejected_by: Option<String>,
-    windows: Option<&'a Windows>,
+    log: Option<&'a AttemptLog>,
 }
 
 impl<'a> Runner<'a> {
@@ -111,26 +111,26 @@ impl<'a> Runner<'a> {
             rejecting: Vec::new(),
             rejection: None,
             rejected_by: None,
-            windows: None,
+            log: None,
         }
     }
 
-    /// Runs a unary call whose attempts `start` registers in `windows`.
+    /// Runs a unary call whose attempts `start` registers in `log`.
     pub(super) fn run_in_windows(
         mut self,
         start: StartAttempt<'a, Bytes>,
-        windows: &'a Windows,
+        log: &'a AttemptLog,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
-        self.windows = Some(windows);
+        self.log = Some(log);
         Box::pin(async move {
             let mut result = self.run(start).await;
-            if windows.retries_items()
+            if log.retries_items()
                 && let Ok(reply) = &mut result
             {
-                Box::pin(self.retry_expired_items(reply, start, windows)).await;
+                Box::pin(self.retry_expired_items(reply, start, log)).await;
             }
             // A failed call waits too, because its caller may complete the write with another call.
-            if let Some(end) = windows.lost_until() {
+            if let Some(end) = log.lost_until() {
                 sleep_until(end).await;
             }
             result
@@ -142,7 +142,7 @@ impl<'a> Runner<'a> {
         &mut self,
         reply: &mut Bytes,
         start: StartAttempt<'_, Bytes>,
-        windows: &Windows,
+        log: &AttemptLog,
     ) {
         // `WriteManyReply` has the same encoding.
         let Ok(mut merged) = PutManyReply::decode(reply.clone()) else { return };
@@ -155,15 +155,15 @@ impl<'a> Runner<'a> {
                     expired.push(index);
                     if detail.outcome() == Outcome::Unknown {
                         is_unknown = true;
-                        windows.record_unknown_outcome(Some(detail));
+                        log.record_unknown_outcome(Some(detail));
                     }
                 }
             }
             if expired.is_empty() || !self.retries.record_expiry(is_unknown) {
                 return;
             }
-            windows.widen();
-            windows.set_pending(expired.clone());
+            log.widen();
+            log.set_pending(expired.clone());
             let (outcomes, is_in_doubt) = match self.run(start).await.map(PutManyReply::decode) {
                 Ok(Ok(retried)) if retried.outcomes.len() == expired.len() => {
                     (retried.outcomes, self.retries.is_in_doubt())
@@ -297,12 +297,12 @@ impl<'a> Runner<'a> {
                 self.context.get_or_insert_with(|| detail.context.clone());
             }
         }
-        if let Some(windows) = self.windows {
+        if let Some(log) = self.log {
             if is_unknown {
-                windows.record_unknown_outcome(detail.as_ref());
+                log.record_unknown_outcome(detail.as_ref());
             }
             if detail.as_ref().is_some_and(is_expired) {
-                windows.widen();
+                log.widen();
                 self.rejected_by = None;
                 self.tried.push(endpoint);
                 return self.retries.record_expiry(is_unknown);

@@ -20,7 +20,7 @@ pub use call::{Attempt, Call, CallError, Cause, StartAttempt};
 pub use link::{Dialer, Link};
 pub use seed::{ConnectFailure, Rejection, SeedSource};
 pub use subscription::Subscription;
-pub use window::learn_clock;
+pub use window::{AttemptLog, learn_clock};
 
 use call::Runner;
 use discovery::{Discovery, REFRESH_INTERVAL, REFRESH_INTERVAL_MIN};
@@ -32,7 +32,6 @@ use proto::rpc::Rpc;
 use seed::SeedLink;
 use std::sync::Arc;
 use std::time::Duration;
-pub(crate) use window::Windows;
 
 /// The default maximum number of connections to discovered nodes.
 pub const CONNECTIONS_DEFAULT: usize = 256;
@@ -135,13 +134,17 @@ impl Cluster {
         call: Call<'_>,
         request: impl Fn(&Attempt) -> R + Send + Sync,
     ) -> Result<R::Reply, CallError> {
-        self.call_in(&Windows::default(), call, request).await
+        self.call_in(&AttemptLog::default(), call, request).await
     }
 
-    /// Like [`Self::call`], but continues the write whose earlier attempts `windows` describes.
-    pub(crate) async fn call_in<R: Rpc>(
+    /// Like [`Self::call`], but continues the write whose earlier attempts `log` describes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an error cannot be retried or the timeout expires.
+    pub async fn call_in<R: Rpc>(
         &self,
-        windows: &Windows,
+        log: &AttemptLog,
         call: Call<'_>,
         request: impl Fn(&Attempt) -> R + Send + Sync,
     ) -> Result<R::Reply, CallError> {
@@ -149,11 +152,11 @@ impl Cluster {
             let (client, budget, mut request) = (link.client(), attempt.budget, request(attempt));
             let not_after_ms = match call.policy {
                 RetryPolicy::Read => None,
-                _ => windows.open(&mut request, self, call.policy, client.clock(), budget),
+                _ => log.open(&mut request, self, call.policy, client.clock(), budget),
             };
             client.send_in_window(Box::new(request), Some(budget), not_after_ms)
         };
-        let reply = Runner::new(self, call).run_in_windows(&start, windows);
+        let reply = Runner::new(self, call).run_in_windows(&start, log);
         R::decode_reply(reply.await?).map_err(|status| CallError {
             cause: Cause::Status(status),
             unusable: Vec::new(),

@@ -28,9 +28,10 @@ pub async fn learn_clock(client: &proto::client::Client, timeout: Duration) {
     }
 }
 
-/// The windows of one call, shared by the retry loop and the function that starts its attempts.
+/// The identity and the write windows of one call's attempts. A caller that completes a write with a
+/// second call must derive that call's log with [`Self::for_retry`].
 #[derive(Default)]
-pub(crate) struct Windows(Mutex<State>);
+pub struct AttemptLog(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -80,14 +81,15 @@ impl<'a> Item<'a> {
     }
 }
 
-impl Windows {
-    /// Creates the state for a batch whose failed items the caller retries with [`Self::for_item`].
+impl AttemptLog {
+    /// Creates the state for a batch whose failed items the caller retries with [`Self::for_retry`].
     pub(crate) fn for_batch() -> Self {
         Self(Mutex::new(State { is_retried_by_caller: true, ..State::default() }))
     }
 
-    /// Creates the state for the retry of one item, which keeps the identity that it had in the batch.
-    pub(crate) fn for_item(&self) -> Self {
+    /// Creates the log for a call that retries some of this call's writes under the same identity.
+    #[must_use]
+    pub fn for_retry(&self) -> Self {
         Self(Mutex::new(State { identity: self.lock().identity.clone(), ..State::default() }))
     }
 
@@ -147,7 +149,7 @@ impl Windows {
     }
 
     /// Records that the latest attempt had an unknown outcome, and the node's response, if any.
-    pub(crate) fn record_unknown_outcome(&self, response: Option<&ErrorDetail>) {
+    pub fn record_unknown_outcome(&self, response: Option<&ErrorDetail>) {
         let mut state = self.lock();
         state.identity.record_unknown_outcome(response);
         if response.is_none() {

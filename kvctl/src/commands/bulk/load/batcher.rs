@@ -12,10 +12,10 @@ use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kvd_client::cluster::{Attempt, Node, may_succeed_elsewhere};
+use kvd_client::cluster::{Attempt, AttemptLog, Node, may_succeed_elsewhere};
 use proto::v1::{
-    GetManyRequest, GetOutcome, OnlyIf, Outcome, PutManyRequest, PutRequest, WriteAttempt,
-    get_outcome, put_outcome,
+    GetManyRequest, GetOutcome, OnlyIf, Outcome, PutManyRequest, PutRequest, get_outcome,
+    put_outcome,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,7 +47,7 @@ struct PendingGet {
 struct PendingPut {
     request: PutRequest,
     expiry: Expiry,
-    caller: oneshot::Sender<put_outcome::Outcome>,
+    caller: oneshot::Sender<BatchOutcome>,
 }
 
 /// A handle for submitting gets and puts to be batched.
@@ -65,7 +65,7 @@ pub(super) enum BatchOutcome {
     NotSent,
     /// The batch request failed, so the put may or may not have been applied. The caller must
     /// resend the put and mark it as a retry.
-    Unknown,
+    Unknown(AttemptLog),
 }
 
 /// The receiving end of a [`Batcher`], which holds the requests waiting to be sent.
@@ -116,7 +116,9 @@ impl Batcher {
         if self.puts.send(PendingPut { request: put, expiry, caller }).is_err() {
             return BatchOutcome::NotSent;
         }
-        unconstrained(response).await.map_or(BatchOutcome::Unknown, BatchOutcome::Done)
+        unconstrained(response)
+            .await
+            .unwrap_or_else(|_| BatchOutcome::Unknown(AttemptLog::default()))
     }
 }
 
@@ -174,7 +176,22 @@ impl Sender<'_> {
     }
 
     async fn send_puts(&self, Batch { node, items }: Batch<PendingPut>) -> Batch<PendingPut> {
-        let route = node.as_ref().map_or(Route::Any, Route::Node);
+        let log = AttemptLog::default();
+        let mut items = self.try_puts(&log, node.as_ref(), items).await;
+        if !items.is_empty() {
+            items = self.try_puts(&log.for_retry(), None, items).await;
+        }
+        Batch { node: None, items }
+    }
+
+    /// Sends puts to `node`, or else to a seed. Returns the puts that must be retried at a seed.
+    async fn try_puts(
+        &self,
+        log: &AttemptLog,
+        node: Option<&Node>,
+        items: Vec<PendingPut>,
+    ) -> Vec<PendingPut> {
+        let route = node.map_or(Route::Any, Route::Node);
         let was_repeated = AtomicBool::new(false);
         let request = |attempt: &Attempt| {
             was_repeated.store(attempt.is_retry, Ordering::Relaxed);
@@ -182,27 +199,28 @@ impl Sender<'_> {
             let build = |put: &PendingPut| PutRequest {
                 ttl_ms: self.target.ttl_ms(put.expiry),
                 retry: attempt.is_retry || put.request.retry,
-                attempt: put.request.attempt.map(|it| WriteAttempt {
-                    is_retry: attempt.is_retry || put.request.retry,
-                    ..it
-                }),
                 ..put.request.clone()
             };
             let puts = items.iter().map(build).collect();
             PutManyRequest { puts, timeout_ms: server_timeout_ms(attempt.budget) }
         };
         let policy = self.connection.write_policy(self.keyspace);
-        let reply =
-            self.connection.call_with_attempt("put many keys", policy, route, request).await;
+        let reply = self.connection.call_in(log, "put many keys", policy, route, request).await;
         let (was_repeated, mut again) = (was_repeated.into_inner(), Vec::new());
         let is_in_doubt = was_repeated || reply.as_ref().is_err_and(|it| it.is_outcome_unknown());
         if is_in_doubt && !self.target.keeps_siblings() && !self.target.is_linearizable() {
             items.iter().for_each(|put| self.unsettled.insert(&put.request.key));
         }
-        let outcomes = reply.map(|reply| reply.outcomes).unwrap_or_default();
-        for (mut put, outcome) in items.into_iter().zip(outcomes) {
-            let Some(mut outcome) = outcome.outcome else { continue };
+        let mut outcomes = reply.map(|reply| reply.outcomes).unwrap_or_default().into_iter();
+        for mut put in items {
+            let Some(mut outcome) = outcomes.next().and_then(|it| it.outcome) else {
+                let _ = put.caller.send(BatchOutcome::Unknown(log.for_retry()));
+                continue;
+            };
             if let put_outcome::Outcome::Failed(detail) = &mut outcome {
+                if detail.outcome() == Outcome::Unknown {
+                    log.record_unknown_outcome(Some(detail));
+                }
                 put.request.retry |= was_repeated || detail.outcome() == Outcome::Unknown;
                 // The replica may be cut off from its peers while the seed is not.
                 if node.is_some() && may_succeed_elsewhere(detail) {
@@ -215,9 +233,9 @@ impl Sender<'_> {
                         "an earlier attempt may have been stored (outcome: unknown)".into();
                 }
             }
-            let _ = put.caller.send(outcome);
+            let _ = put.caller.send(BatchOutcome::Done(outcome));
         }
-        Batch { node: None, items: again }
+        again
     }
 }
 

@@ -8,9 +8,10 @@ use crate::error::Failure;
 use crate::key;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use kvd_client::cluster::{Attempt, may_succeed_elsewhere};
+use kvd_client::cluster::{Attempt, AttemptLog, may_succeed_elsewhere};
 use proto::v1::{
-    BatchWrite, DeleteRequest, PutOutcome, WriteManyRequest, WriteReply, batch_write, put_outcome,
+    BatchWrite, DeleteRequest, Outcome, PutOutcome, WriteManyRequest, WriteReply, batch_write,
+    put_outcome,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -36,7 +37,8 @@ pub(crate) async fn send_delete(
     delete: DeleteRequest,
 ) -> Result<WriteReply, Failure> {
     let (keyspace, request_id) = (settings.keyspace.clone(), generate_request_id()?);
-    send_single(connection, DeleteRequest { keyspace, request_id, ..delete }).await
+    send_single(connection, AttemptLog::default(), DeleteRequest { keyspace, request_id, ..delete })
+        .await
 }
 
 /// Sends batches of deletes to the selected keyspace. If a node does not accept deletes in batches,
@@ -66,9 +68,9 @@ impl<'a> BatchDeleter<'a> {
     ) -> Result<Vec<Result<WriteReply, Failure>>, Failure> {
         let deletes = deletions.iter().map(|deletion| self.build_request(deletion));
         let deletes = deletes.collect::<Result<Vec<_>, Failure>>()?;
-        let mut is_in_doubt = false;
+        let (log, mut is_in_doubt) = (&AttemptLog::default(), false);
         if self.can_batch.load(Ordering::Relaxed) {
-            match self.send_batch(&deletes, route).await {
+            match self.send_batch(log, &deletes, route).await {
                 Err(failure) if failure.is_unimplemented() => {
                     // A newer node may have received the batch before the connection failed over.
                     is_in_doubt = failure.is_outcome_unknown();
@@ -78,8 +80,11 @@ impl<'a> BatchDeleter<'a> {
             }
         }
         let singles = deletes.into_iter().map(|delete| async move {
-            let result =
-                send_single(self.connection, DeleteRequest { retry: is_in_doubt, ..delete });
+            let result = send_single(
+                self.connection,
+                log.for_retry(),
+                DeleteRequest { retry: is_in_doubt, ..delete },
+            );
             mark_unknown_if(is_in_doubt, result.await)
         });
         let singles: Vec<_> = singles.collect();
@@ -101,10 +106,11 @@ impl<'a> BatchDeleter<'a> {
 
     async fn send_batch(
         &self,
+        log: &AttemptLog,
         deletes: &[DeleteRequest],
         route: Route<'_>,
     ) -> Result<Vec<Result<WriteReply, Failure>>, Failure> {
-        let (outcomes, is_in_doubt) = self.call(deletes, route).await?;
+        let (outcomes, is_in_doubt) = self.call(log, deletes, route).await?;
         // The replica may be cut off from its peers while the seed is not.
         let is_routed = !matches!(route, Route::Any);
         let is_transient = |index: &usize| match &outcomes[*index].outcome {
@@ -121,7 +127,7 @@ impl<'a> BatchDeleter<'a> {
             retry: results[index].as_ref().is_err_and(Failure::is_outcome_unknown),
             ..deletes[index].clone()
         }));
-        let (outcomes, is_in_doubt) = match self.call(&again, Route::Any).await {
+        let (outcomes, is_in_doubt) = match self.call(&log.for_retry(), &again, Route::Any).await {
             Ok((outcomes, is_in_doubt)) => {
                 (outcomes.into_iter().map(outcome_to_result).collect(), is_in_doubt)
             }
@@ -136,6 +142,7 @@ impl<'a> BatchDeleter<'a> {
     /// Returns the outcomes of the last attempt, and whether an earlier one may have been applied.
     async fn call(
         &self,
+        log: &AttemptLog,
         deletes: &[DeleteRequest],
         route: Route<'_>,
     ) -> Result<(Vec<PutOutcome>, bool), Failure> {
@@ -154,10 +161,17 @@ impl<'a> BatchDeleter<'a> {
         };
         let keyspace = deletes.first().map_or("", |delete| delete.keyspace.as_str());
         let policy = self.connection.write_policy(keyspace);
-        let reply = self.connection.call_with_attempt("delete keys", policy, route, request);
+        let reply = self.connection.call_in(log, "delete keys", policy, route, request);
         let outcomes = reply.await?.outcomes;
         if outcomes.len() != deletes.len() {
             return Err(missing_outcome_error());
+        }
+        for item in &outcomes {
+            if let Some(put_outcome::Outcome::Failed(detail)) = &item.outcome
+                && detail.outcome() == Outcome::Unknown
+            {
+                log.record_unknown_outcome(Some(detail));
+            }
         }
         Ok((outcomes, is_in_doubt.load(Ordering::Relaxed)))
     }
@@ -165,12 +179,13 @@ impl<'a> BatchDeleter<'a> {
 
 async fn send_single(
     connection: &Connection,
+    log: AttemptLog,
     delete: DeleteRequest,
 ) -> Result<WriteReply, Failure> {
     let action = format!("delete {}", key::to_display_string(&delete.key));
     let route = Route::Key { keyspace: &delete.keyspace, key: &delete.key };
     connection
-        .call_with_attempt(&action, connection.write_policy(&delete.keyspace), route, |attempt| {
+        .call_in(&log, &action, connection.write_policy(&delete.keyspace), route, |attempt| {
             let context = match &attempt.context {
                 Some(used) if delete.replace && !used.is_empty() => used.clone(),
                 _ if delete.replace && !attempt.is_retry => Bytes::new(),
