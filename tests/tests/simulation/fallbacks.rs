@@ -10,9 +10,7 @@ const KEY: &str = "key";
 /// Starts a cluster in which the key holds text, and returns it with the key's preference list.
 fn start_with_a_value() -> (Simulation, Vec<usize>) {
     let simulation = Simulation::start(5, choose_test_seed(), &[]);
-    simulation.wait_for_all_nodes("the protocol level to be activated", |node, _| {
-        node.features.active_level() == node.features.supported
-    });
+    simulation.wait_until_level_is_active();
     let put =
         PutRequest { key: KEY.into(), value: "text".into(), w: Some(3), ..Default::default() };
     simulation.block_on(simulation.client(0).kv().put(put)).unwrap();
@@ -43,4 +41,14 @@ fn blind_delete_is_not_acknowledged_if_its_replicas_hang() {
     let delete = DeleteRequest { key: KEY.into(), timeout_ms: 20_000, ..Default::default() };
     let status = simulation.block_on(simulation.client(nodes[3]).kv().delete(delete)).unwrap_err();
     assert_eq!(proto::error::detail(&status).unwrap().outcome(), Outcome::Unknown);
+}
+
+#[test]
+fn blind_delete_is_rejected_if_its_replicas_are_down() {
+    let (mut simulation, nodes) = start_with_a_value();
+    nodes[..3].iter().for_each(|replica| simulation.crash(*replica));
+    simulation.wait_until_connected();
+    let delete = DeleteRequest { key: KEY.into(), ..Default::default() };
+    let status = simulation.block_on(simulation.client(nodes[3]).kv().delete(delete)).unwrap_err();
+    assert_eq!(proto::error::detail(&status).unwrap().outcome(), Outcome::NotApplied);
 }

@@ -1,6 +1,6 @@
 //! Tests that an abandoned attempt of a forwarded write cannot undo the client's later writes.
 
-use super::{Simulation, ip_of};
+use super::{Simulation, address_of, ip_of};
 use bytes::Bytes;
 use proto::client::Client;
 use proto::v1::{
@@ -165,4 +165,38 @@ fn delete_that_outlives_its_connection_does_not_remove_a_later_put() {
     delete_all(&simulation, &client, &keys, vec![Bytes::new(); keys.len()]);
     put_all(&simulation, &simulation.client(SLOW), &keys, "new");
     heal_and_check(&simulation, &keys, &["new"]);
+}
+
+/// Delays the first attempt of a touch, and closes its connection so that the library retries.
+fn check_delayed_touch(delay: Duration) {
+    let (simulation, keys) = start();
+    simulation.wait_until_level_is_active();
+    let connect = |node: usize| {
+        let builder =
+            kvd_client::Client::builder([address_of(node).to_string()]).without_discovery();
+        let client = simulation.block_on(builder.timeout(Duration::from_secs(20)).connect());
+        client.unwrap().keyspace("default")
+    };
+    let (direct, forwarded, key) = (connect(SLOW), connect(FORWARDER), &keys[0]);
+    simulation.block_on(direct.put(key, "old")).unwrap();
+    simulation.network.delay(ip_of(FORWARDER), ip_of(SLOW), delay);
+    let disconnect = async {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        simulation.network.close(ip_of(SLOW), ip_of(FORWARDER));
+        simulation.network.heal();
+    };
+    let touch = forwarded.touch(key, Duration::from_secs(5));
+    simulation.block_on(async { tokio::join!(touch, disconnect) }).0.unwrap();
+    simulation.block_on(direct.put(key, "new")).unwrap();
+    heal_and_check(&simulation, &keys[..1], &["new"]);
+}
+
+#[test]
+fn touch_that_outlives_its_connection_does_not_expire_a_later_put() {
+    check_delayed_touch(Duration::from_millis(500));
+}
+
+#[test]
+fn touch_that_outlives_its_window_does_not_expire_a_later_put() {
+    check_delayed_touch(Duration::from_millis(1800));
 }

@@ -244,6 +244,12 @@ impl Simulation {
         });
     }
 
+    pub(crate) fn wait_until_level_is_active(&self) {
+        self.wait_for_all_nodes("the protocol level to be activated", |node, _| {
+            node.features.active_level() == node.features.supported
+        });
+    }
+
     pub(crate) fn wait_until_settled(&self) {
         self.wait_for_all_nodes("the layout to settle", |node, _| {
             node.cluster().is_ok_and(|cluster| cluster.history.is_settled())

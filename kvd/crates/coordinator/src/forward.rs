@@ -8,6 +8,7 @@ use kvd_core::id::Uid;
 use kvd_core::quorum::forward::{ForwardAttempts, ForwardFailure, ForwardPolicy, attempt_lifetime};
 use kvd_core::version::object::ForwardingId;
 use kvd_net::errors::{self, Failure};
+use kvd_net::listener::window::WriteWindow;
 use kvd_runtime::clock;
 use proto::v1::{CoordinateManyCall, ErrorCode, Outcome, WriteReply, answer, call, put_outcome};
 use std::time::Duration;
@@ -63,13 +64,15 @@ impl Forwarder {
                 Err(error) => Err(error),
             };
             // The connection can fail while the attempt is still in flight.
-            let is_blind_delete = precedence.is_unranked()
-                && matches!(request, ClientWrite::Delete(delete) if delete.context.is_empty());
-            if is_blind_delete
-                && matches!(response, Err(CallError::Lost(_)))
-                && self.attempts.outwaits_blind_deletes()
-            {
-                tokio::time::sleep_until(sent + attempt_lifetime(timeout, true)).await;
+            if matches!(response, Err(CallError::Lost(_))) {
+                let is_blind_delete = precedence.is_unranked()
+                    && matches!(request, ClientWrite::Delete(delete) if delete.context.is_empty());
+                if is_blind_delete && self.attempts.outwaits_blind_deletes() {
+                    tokio::time::sleep_until(sent + attempt_lifetime(timeout, true)).await;
+                } else if let WriteWindow::Until(end) = precedence.window {
+                    // A client that receives a response retries without waiting for its window to end.
+                    tokio::time::sleep_until(end.min(sent + timeout)).await;
+                }
             }
             if let Some(result) = self.handle_response(cluster, replica, response) {
                 return Some(result);

@@ -153,7 +153,7 @@ pub async fn coordinate(
     sent_at: Instant,
 ) -> Result<WriteReply, Failure> {
     let _admitted = node.admission.admit()?;
-    let (request, precedence) = ClientWrite::accept_call(node, call)?;
+    let (request, precedence) = ClientWrite::accept_call(node, call, sent_at)?;
     write(node, request, precedence, false, sent_at).await
 }
 
@@ -317,10 +317,8 @@ async fn forward(
     {
         return result;
     }
-    // A blind delete removes only what its coordinator stores, so it would have no effect at a fallback.
-    if write.is_blind_delete() {
-        return Err(forwarder.exhausted_error(write));
-    }
+    // The client widens its window only in response to this error.
+    write.window.check().map_err(|failure| forwarder.mark_unknown_if_in_doubt(failure))?;
     let bypasses_replicas = forwarder.attempts.may_bypass_replicas();
     let is_up = |uid| !bypasses_replicas && write.is_reachable(uid);
     let routing = write.routing(node, replica_sets, false);
@@ -393,6 +391,7 @@ async fn coordinate_locally(
         if is_forwarded && write.is_too_late_to_apply() {
             return Err(errors::forwarded_write_expired());
         }
+        write.window.check()?;
         let (key, intent) = (write.key.clone(), write.intent.clone());
         let fresh_actor = Actor(clock::random_u64());
         let (mut prepared, synced) =

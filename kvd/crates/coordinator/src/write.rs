@@ -48,8 +48,8 @@ pub(crate) struct Precedence {
     /// write with a higher rank must have happened later.
     is_above: bool,
     pub(crate) attempt: ForwardAttempt,
-    /// Limits when the rank or the replaced versions may be chosen. It is not forwarded, because the
-    /// node that received the client's request makes that choice.
+    /// Limits when the rank or the replaced versions may be chosen. Except for a touch, the node that
+    /// received the client's request makes that choice.
     pub(crate) window: WriteWindow,
 }
 
@@ -222,6 +222,9 @@ pub(crate) struct ValidatedWrite {
     /// to the key. See [`Precedence::is_above`].
     pub(crate) is_above: bool,
     pub(crate) forward_attempt: ForwardAttempt,
+    /// Limits when the coordinator may apply the write. Only a touch needs this limit, because it
+    /// changes whichever value the coordinator finds.
+    pub(crate) window: WriteWindow,
     pub(crate) explain: bool,
     pub(crate) started: Instant,
     pub(crate) deadline: Instant,
@@ -229,7 +232,7 @@ pub(crate) struct ValidatedWrite {
 
 impl ClientWrite {
     /// Decodes a write that another node forwarded.
-    fn from_call(call: CoordinateCall) -> Result<(Self, Precedence), Failure> {
+    fn from_call(call: CoordinateCall, sent_at: Instant) -> Result<(Self, Precedence), Failure> {
         let request = match call.write {
             Some(coordinate_call::Write::Put(put)) => Self::Put(put),
             Some(coordinate_call::Write::Delete(delete)) => Self::Delete(delete),
@@ -242,15 +245,9 @@ impl ClientWrite {
             is_retry: call.is_retry,
             bypasses_replicas: call.bypasses_replicas,
         };
-        Ok((
-            request,
-            Precedence {
-                rank: call.rank,
-                is_above: call.is_above,
-                attempt,
-                ..Precedence::default()
-            },
-        ))
+        let end = call.window_ms.map(|ms| sent_at + Duration::from_millis(ms.into()));
+        let window = end.map_or(WriteWindow::Unlimited, WriteWindow::Until);
+        Ok((request, Precedence { rank: call.rank, is_above: call.is_above, attempt, window }))
     }
 
     /// Encodes the write for forwarding.
@@ -269,7 +266,7 @@ impl ClientWrite {
             Self::Add(add) => Write::Add(AddRequest { timeout_ms, ..add }),
             Self::Touch(touch) => Write::Touch(TouchRequest { timeout_ms, ..touch }),
         };
-        let Precedence { rank, is_above, attempt, .. } = precedence;
+        let Precedence { rank, is_above, attempt, window } = precedence;
         let ForwardAttempt { id, is_retry, bypasses_replicas } = attempt;
         let forwarding_id = id.map_or(0, ForwardingId::get);
         CoordinateCall {
@@ -280,6 +277,7 @@ impl ClientWrite {
             is_retry,
             generation,
             bypasses_replicas,
+            window_ms: window.remaining().map(|it| it.as_millis() as u32),
         }
     }
 
@@ -288,9 +286,10 @@ impl ClientWrite {
     pub(crate) fn accept_call(
         node: &Node,
         call: CoordinateCall,
+        sent_at: Instant,
     ) -> Result<(Self, Precedence), Failure> {
         let theirs = call.generation;
-        let (write, precedence) = Self::from_call(call)?;
+        let (write, precedence) = Self::from_call(call, sent_at)?;
         let ours = node.cluster()?.keyspace(write.fields().keyspace).ok().map(|it| it.generation);
         match theirs.zip(ours) {
             Some((theirs, ours)) if theirs != ours => Err(errors::keyspace_dropped()),
@@ -556,6 +555,10 @@ impl ClientWrite {
             // A touch has no rank of its own, so a newer write simply wins.
             is_above: precedence.is_above || action == WriteAction::Touch,
             forward_attempt: precedence.attempt,
+            window: match action {
+                WriteAction::Touch => precedence.window,
+                _ => WriteWindow::Unlimited,
+            },
             explain,
             started,
             deadline,
@@ -586,7 +589,7 @@ impl ValidatedWrite {
     pub(crate) fn precedence(&self) -> Precedence {
         let rank = self.intent.record.rank.map_or(0, |rank| rank.0);
         let attempt = self.forward_attempt;
-        Precedence { rank, is_above: self.is_above, attempt, ..Precedence::default() }
+        Precedence { rank, is_above: self.is_above, attempt, window: self.window }
     }
 
     /// Returns whether the write is a blind delete. A blind delete has no context and removes

@@ -86,7 +86,7 @@ impl BatchExecutor {
         let mut items = Vec::with_capacity(call.writes.len());
         for (index, write) in call.writes.into_iter().enumerate() {
             let (request @ (ClientWrite::Put(_) | ClientWrite::Delete(_)), precedence) =
-                ClientWrite::accept_call(&self.node, write)?
+                ClientWrite::accept_call(&self.node, write, sent_at)?
             else {
                 return Err(errors::invalid_argument(
                     "a forwarded batch may contain only puts and deletes",

@@ -115,7 +115,7 @@ impl WriteRouting<'_> {
 
     /// Returns whether the write can succeed only if a fallback coordinates it.
     pub fn needs_fallback_coordinator(&self, is_up: impl Fn(Uid) -> bool) -> bool {
-        self.mode == Mode::Sloppy
+        self.allows_fallback_coordinator()
             && !self.replica_sets.primaries.contains(&self.me)
             && !self.is_any_other_replica_up(is_up)
     }
@@ -137,7 +137,12 @@ impl WriteRouting<'_> {
     }
 
     fn can_act_as_fallback(&self, reachable: bool) -> bool {
-        self.mode == Mode::Sloppy && !reachable && !self.refuses_hints
+        self.allows_fallback_coordinator() && !reachable && !self.refuses_hints
+    }
+
+    /// A blind delete removes only what its coordinator stores, so it would have no effect at a fallback.
+    fn allows_fallback_coordinator(&self) -> bool {
+        self.mode == Mode::Sloppy && !self.is_blind
     }
 }
 

@@ -42,6 +42,12 @@ impl WriteWindow {
         extensions.get::<Self>().copied().unwrap_or_default()
     }
 
+    /// Returns the time until the window ends, if it has an end.
+    pub fn remaining(self) -> Option<Duration> {
+        let Self::Until(end) = self else { return None };
+        Some(end.saturating_duration_since(clock::now()))
+    }
+
     /// Fails unless the window is still open. Call this after choosing a rank or reading a context,
     /// because the process could be paused between an earlier check and that choice.
     pub fn check(self) -> Result<(), Failure> {
