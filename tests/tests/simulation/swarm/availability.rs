@@ -11,6 +11,7 @@ use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use proto::client::Client;
 use proto::v1::{GetRequest, Mode, PutRequest, Quorum};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tests::rng::Rng;
@@ -46,7 +47,8 @@ pub(super) async fn run(world: Arc<World>, mut rng: Rng) {
     let plan = &world.plan;
     let interval_ms = if plan.has_busy_keys { INTERVAL_MS / 16 } else { INTERVAL_MS };
     let mut times_ms = Vec::from_iter((0..RUN_MS).step_by(interval_ms));
-    times_ms.extend(plan.faults().flat_map(|(at_ms, _)| [at_ms; PROBES_PER_FAULT]));
+    let starts_ms = BTreeSet::from_iter(plan.faults().map(|(at_ms, _)| at_ms));
+    times_ms.extend(starts_ms.into_iter().flat_map(|at_ms| [at_ms; PROBES_PER_FAULT]));
     times_ms.sort_unstable();
     let mut probes = Vec::new();
     for at_ms in times_ms {

@@ -39,6 +39,8 @@ impl Run {
         command
             .env("KVD_SEED", seed.to_string())
             .env("TMPDIR", dir.path())
+            // Huge pages save CPU time, because a run switches between the heaps of many nodes.
+            .env("MIMALLOC_ALLOW_THP", "1")
             .env_remove("KVD_TEST_TIMES");
         let mut child = command.envs(variables.iter().copied()).spawn().unwrap();
         let started = Instant::now();

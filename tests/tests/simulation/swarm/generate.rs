@@ -55,6 +55,9 @@ pub(super) fn generate_plan(seed: u64) -> Plan {
     }
     generator.add_changes();
     generator.add_faults();
+    if generator.rng.percent_chance(20) {
+        generator.add_rolling_restart();
+    }
     match std::env::var(TRIGGER_VARIABLE).as_deref() {
         Ok("racing-changes") => _ = generator.schedule(Change::RaceQuorums { workload: 0 }),
         Ok("busy-keys") => generator.plan.has_busy_keys = true,
@@ -198,19 +201,24 @@ impl Generator {
                 16 => FaultKind::FullDisk,
                 _ => FaultKind::DiskError { after_syncs: rng.below(10) as u32 },
             };
-            let nodes = self.choose_nodes();
-            // Each change is interrupted by one fault.
+            // Each change is interrupted by one fault, often on the node that it changes.
+            let nodes = match changes.get(number).filter(|_| rng.percent_chance(50)) {
+                Some((
+                    _,
+                    Change::Add(node) | Change::Remove(node) | Change::Reweight { node, .. },
+                )) => vec![*node],
+                _ => self.choose_nodes(),
+            };
             let at_ms = match changes.get(number) {
                 Some((at_ms, Change::Truncate { .. })) => at_ms - self.rng.below(1000) as u64,
-                Some((at_ms, _)) => at_ms + self.rng.pick(&[50, 150, 400, 1500]),
+                Some((at_ms, _)) => at_ms + self.rng.pick(&[20, 50, 150, 400, 1500]),
                 None => self.choose_time(),
             };
             self.add_fault(at_ms, kind, nodes);
         }
-        // A node that lags slightly reorders requests without being declared down.
         for _ in 0..self.rng.below(4) {
             let (at_ms, node) = (self.choose_time(), self.rng.below(self.plan.cluster.members));
-            self.add_fault(at_ms, FaultKind::SlowNetwork { delay_ms: 150 }, vec![node]);
+            self.add_fault(at_ms, FaultKind::Lag, vec![node]);
         }
         for _ in 0..1 + self.rng.below(2) {
             let offset_ms = self.rng.pick(&[-DAY_MS, -20_000, -2000, 2000, 20_000, DAY_MS, DAY_MS]);
@@ -221,6 +229,16 @@ impl Generator {
             };
             let at_ms = self.choose_time();
             self.add_fault(at_ms, kind, vec![self.victim]);
+        }
+    }
+
+    fn add_rolling_restart(&mut self) {
+        let (start_ms, kind) =
+            (self.choose_time(), self.rng.pick(&[FaultKind::Stop, FaultKind::Crash]));
+        let step_ms = self.rng.pick(&[0, 500]);
+        for node in 0..self.plan.cluster.members {
+            let action = Action::Fault(Fault { kind, nodes: vec![node], duration_ms: 200 });
+            self.plan.events.push(Event { id: 0, at_ms: start_ms + node as u64 * step_ms, action });
         }
     }
 

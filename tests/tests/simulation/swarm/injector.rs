@@ -14,6 +14,8 @@ use std::time::Duration;
 /// The maximum interval between two updates.
 const UPDATE_INTERVAL_MS: u64 = 100;
 
+const LAG: Duration = Duration::from_millis(150);
+
 pub(super) struct Injector<'a> {
     world: &'a World,
     /// The faults that have not started, with their start times.
@@ -188,6 +190,7 @@ impl<'a> Injector<'a> {
             matches!(
                 it,
                 FaultKind::RollBack
+                    | FaultKind::Lag
                     | FaultKind::ClockStep { .. }
                     | FaultKind::SlowNetwork { delay_ms: ..200 }
             )
@@ -230,6 +233,11 @@ fn disrupt_network(simulation: &Simulation, Fault { kind, nodes, .. }: &Fault) {
         FaultKind::CutTo(peer) => simulation.cut_one_way(nodes, &[peer]),
         FaultKind::CutRequests => network.cut(addresses.map(|node| (CLIENT, node))),
         FaultKind::CutResponses => network.cut(addresses.map(|node| (node, CLIENT))),
+        FaultKind::Lag => {
+            for node in addresses {
+                others.iter().for_each(|peer| network.delay(ip_of(*peer), node, LAG));
+            }
+        }
         FaultKind::SlowNetwork { delay_ms } => {
             for node in addresses {
                 for peer in (0..simulation.machines.len()).map(ip_of).chain([CLIENT]) {

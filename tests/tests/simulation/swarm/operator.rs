@@ -46,6 +46,7 @@ pub(super) async fn run(world: Arc<World>) {
         sleep_ms(at_ms.saturating_sub(now_ms())).await;
         if is_running() {
             operator.apply(change).await;
+            world.changed.notify_waiters();
         }
     }
     operator.revive_members().await;

@@ -94,6 +94,8 @@ pub(super) enum FaultKind {
     SlowNetwork {
         delay_ms: u64,
     },
+    /// Slightly delays the traffic from peers, which reorders requests without a node being declared down.
+    Lag,
     SlowDisk {
         latency_ms: u64,
     },
@@ -151,6 +153,14 @@ impl Plan {
             Action::Fault(fault) => Some((event.at_ms, fault)),
             Action::Change(_) => None,
         })
+    }
+
+    /// Returns whether a write that only one node has stored can be lost.
+    pub(super) fn may_lose_a_copy(&self) -> bool {
+        self.faults().any(|(_, it)| matches!(it.kind, FaultKind::Wipe | FaultKind::RollBack))
+            || self
+                .changes()
+                .any(|(_, it)| matches!(it, Change::ReplaceDead { .. } | Change::Cancel))
     }
 
     pub(super) fn changes(&self) -> impl Iterator<Item = (u64, Change)> {

@@ -141,6 +141,25 @@ pub(super) fn check_healed(world: &World) -> Result<(), String> {
     Ok(())
 }
 
+/// Logs each node's view of the layout transition, to explain why the cluster has not healed.
+pub(super) fn log_layouts(world: &World) {
+    for node in world.state().nodes.iter().filter_map(|it| it.running.as_ref()) {
+        let Ok(cluster) = node.cluster() else { continue };
+        let history = &cluster.history;
+        let awaited = Vec::from_iter(
+            history.iter_members().filter(|it| history.is_awaiting(it.uid)).map(|it| &it.name),
+        );
+        report::log(format_args!(
+            "{}: history {:x}, {} layouts, {} partitions to synchronize, can settle: {}, awaits {awaited:?}",
+            node.name(),
+            cluster.digest,
+            history.layouts().len(),
+            history.sync_tasks(node.uid).len(),
+            history.can_settle(),
+        ));
+    }
+}
+
 /// Returns the checksums of each key's live values.
 fn read_values(node: &Node, keyspace: KeyspaceId) -> BTreeMap<Bytes, BTreeSet<u32>> {
     let (mut values, mut from) = (BTreeMap::new(), Some((Token(0), Bytes::new())));

@@ -3,7 +3,7 @@
 
 use super::injector::Injector;
 use super::plan::{Plan, RUN_MS};
-use super::replicas::{Canaries, check_healed};
+use super::replicas::{Canaries, check_healed, log_layouts};
 use super::report::{self, now_ms};
 use super::world::{NodeState, State, World};
 use super::{availability, operator, workloads};
@@ -35,6 +35,7 @@ pub(super) fn run(plan: Plan) {
         uids: nodes.iter().map(|node| node.uid).collect(),
         start_unix_ms: tests::time::now_ms(),
         is_healed: Default::default(),
+        changed: Default::default(),
         state: Mutex::new(State {
             nodes: vec![NodeState::default(); nodes.len()],
             ..State::default()
@@ -71,6 +72,7 @@ pub(super) fn run(plan: Plan) {
             report::log(format_args!("{problem}"));
         }
         if now_ms() > end_ms + HEAL_MS {
+            log_layouts(&world);
             let operations = simulation.block_on(operator::list_operations(String::new()));
             let stuck = Vec::from_iter(operations.into_iter().flatten().flat_map(|it| it.stuck));
             report::fail("convergence", format!("{problem}; stuck transfers: {stuck:?}"));

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// The maximum pause between the requests of a burst.
 const BURST_PAUSE_MS: u64 = 30;
@@ -20,6 +20,8 @@ pub(super) struct World {
     pub start_unix_ms: u64,
     /// Set once the faults have ended and the replicas have converged.
     pub is_healed: watch::Sender<bool>,
+    /// Notified whenever a cluster change has been submitted.
+    pub changed: Notify,
     pub state: Mutex<State>,
 }
 
@@ -72,7 +74,7 @@ impl World {
     }
 
     /// Pauses a client for up to `pause_ms`. Clients send bursts around the start and the end of each
-    /// fault, because most defects need a request that is in flight at that time.
+    /// fault, and wake up after each change, because most defects need a request in flight at that time.
     pub(super) async fn pause(&self, pause_ms: u64) {
         let now_ms = now_ms();
         let edges =
@@ -81,7 +83,10 @@ impl World {
         let until_burst = |edge_ms: u64| {
             edge_ms.saturating_sub(now_ms + BURST_PAUSE_MS) + pause_ms % BURST_PAUSE_MS
         };
-        sleep_ms(2 + upcoming.map(until_burst).fold(pause_ms, u64::min)).await;
+        tokio::select! {
+            () = sleep_ms(2 + upcoming.map(until_burst).fold(pause_ms, u64::min)) => {}
+            () = self.changed.notified() => {}
+        }
     }
 
     /// Reports that a client has sent its last request, and waits until the cluster has healed.

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use kvd_client::{Entry, Write};
 use std::time::Duration;
 
-const KEYS_PER_SESSION: usize = 2;
+const KEYS_PER_SESSION: usize = 3;
 
 /// The error of a node's time if all clocks are correct.
 const CLOCK_ERROR_MS: u64 = 500;
@@ -60,8 +60,12 @@ async fn run_session(mut session: Session<'_>) -> Vec<String> {
     let mut slots: [Slot; KEYS_PER_SESSION] = Default::default();
     let id = session.id;
     let key_of = |index: usize, slot: &Slot| format!("e{id}.{index}.{}/", slot.generation);
+    let mut index = 0;
     while session.proceed().await {
-        let index = session.rng.below(KEYS_PER_SESSION);
+        // A key is used in bursts, and is then idle for long enough to be purged.
+        if session.rng.percent_chance(25) {
+            index = session.rng.below(KEYS_PER_SESSION);
+        }
         let slot = &mut slots[index];
         let (key, sent_ms) = (key_of(index, slot), now_ms());
         let Ok(entry) = session.get(&key).await else { continue };
@@ -71,7 +75,7 @@ async fn run_session(mut session: Session<'_>) -> Vec<String> {
         // The first key keeps its TTL until it expires.
         let request = choose_request(&mut session, &entry, slot.lease.as_ref());
         let is_allowed = index > 0 || !entry.exists() || matches!(request, Request::Increment);
-        if is_allowed && session.rng.percent_chance(50) {
+        if is_allowed && session.rng.percent_chance(70) {
             session.switch_client();
             match write(&mut session, &entry, request, slot.lease.clone()).await {
                 Ok(lease) => slot.lease = Some(lease),
@@ -119,7 +123,7 @@ async fn write(
 ) -> Result<Lease, Failure> {
     let key = str::from_utf8(&current.key).unwrap();
     let sent_ms = now_ms();
-    let mut ttl_ms = session.rng.pick(&[1000, 4000, 30_000]);
+    let mut ttl_ms = session.rng.pick(&[1000, 4000, 15_000, 30_000]);
     if session.workload.keyspace.ttl_max_ms > 0 {
         ttl_ms = ttl_ms.min(session.workload.keyspace.ttl_max_ms);
     }

@@ -6,9 +6,10 @@ use crate::simulation::swarm::plan::Workload;
 use crate::simulation::swarm::report::{self, now_ms};
 use crate::simulation::swarm::world::{Truncation, World};
 use futures_util::future::join_all;
+use std::ops::Range;
 
-/// The session whose node learns of each truncation first.
-const INFORMED_SESSION: u32 = 2;
+/// The sessions whose node learns of each truncation first.
+const INFORMED_SESSIONS: Range<u32> = 2..5;
 
 /// An acknowledged put.
 #[derive(Clone, Debug)]
@@ -25,8 +26,10 @@ struct Read {
 }
 
 pub(super) async fn run(mut clients: Clients<'_>) {
-    let mut sessions = clients.connect(INFORMED_SESSION).await;
-    sessions.push(clients.connect_to_admin_node(INFORMED_SESSION).await);
+    let mut sessions = clients.connect(INFORMED_SESSIONS.start).await;
+    for id in INFORMED_SESSIONS {
+        sessions.push(clients.connect_to_admin_node(id).await);
+    }
     let puts = join_all(sessions.into_iter().map(run_session)).await.concat();
     let auditor = clients.wait_until_healed().await;
     for puts in puts.chunks(32) {
@@ -41,9 +44,17 @@ pub(super) async fn run(mut clients: Clients<'_>) {
 
 async fn run_session(mut session: Session<'_>) -> Vec<Put> {
     let mut puts = Vec::<Put>::new();
+    // With W=1, no other replica can stop a coordinator that has missed a truncation.
+    let lowers_w = session.id > INFORMED_SESSIONS.start
+        && !session.workload.is_linearizable()
+        && !session.world.plan.may_lose_a_copy();
+    if lowers_w {
+        session.keyspace = session.keyspace.with_w(1);
+    }
     while session.proceed().await {
         let sent_ms = now_ms();
         if !puts.is_empty()
+            && !lowers_w
             && session.workload.has_overlapping_quorums()
             && session.rng.percent_chance(50)
         {
@@ -77,7 +88,7 @@ fn check(world: &World, workload: &Workload, put: &Put, read: Read) {
     // A node that has missed a truncation can still reach a sloppy quorum in the old generation.
     let spares = |it: &Truncation| {
         let fenced_at_ms = match put.session {
-            INFORMED_SESSION => it.applied_at_ms,
+            id if INFORMED_SESSIONS.contains(&id) => it.applied_at_ms,
             _ => it.completed_at_ms.filter(|_| workload.has_overlapping_quorums()),
         };
         fenced_at_ms.is_some_and(|at| at < put.sent_ms)
