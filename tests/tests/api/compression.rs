@@ -88,9 +88,9 @@ fn locate_value(file: &[u8], stored: &StoredValue) -> Vec<(usize, u8, usize)> {
         u32::from_be_bytes(bytes) as usize
     };
     let (length_at, value_at) = if stored.codec.is_some() { (25, 29) } else { (20, 24) };
-    let found = file.windows(16).enumerate().filter(|(_, window)| *window == stored.request);
-    let found = found.filter(|(request, _)| u32_at(request + length_at) == stored.value.len());
-    let place = |(request, _): (usize, &[u8])| match stored.codec {
+    let found = memchr::memmem::find_iter(file, &stored.request);
+    let found = found.filter(|request| u32_at(request + length_at) == stored.value.len());
+    let place = |request: usize| match stored.codec {
         None => (request + value_at, 0, stored.value.len()),
         Some(_) => (request + value_at, file[request + 20], u32_at(request + 21)),
     };

@@ -160,8 +160,7 @@ fn node_with_a_corrupt_wal_is_excluded_from_reads_until_in_sync() {
         }
         let mut bytes = std::fs::read(&path).unwrap();
         // Corrupt every commit group with a new value, so that no intact group may follow them.
-        let new: Vec<usize> =
-            bytes.windows(3).enumerate().filter(|(_, it)| it == b"new").map(|(at, _)| at).collect();
+        let new: Vec<usize> = memchr::memmem::find_iter(&bytes, b"new").collect();
         for at in new {
             bytes[at] ^= 1;
             damaged += 1;

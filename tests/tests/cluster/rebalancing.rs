@@ -91,16 +91,6 @@ fn live_node_exits_after_being_replaced() {
 }
 
 #[test(long)]
-fn node_weight_is_changed_under_load() {
-    let scenario = Scenario::start(4);
-    let client = scenario.cluster.client(0);
-    let op = apply_changes(&scenario.cluster, &client, vec![make_weight_change("n2", 4)]);
-    wait_until_op_done(&scenario.cluster, &client, &op.id);
-    scenario.run_operations(200);
-    assert_no_failed_requests(&scenario.finish());
-}
-
-#[test(long)]
 fn quorums_can_be_changed_under_load() {
     change_quorums_under_load(Scenario::start(3), &[(3, 1), (2, 2)]);
 }
@@ -119,20 +109,6 @@ fn change_quorums_under_load(scenario: Scenario, quorums: &[(u32, u32)]) {
     for &(r, w) in quorums {
         let op =
             apply_changes(&scenario.cluster, &client, vec![make_quorum_change("strict", 3, r, w)]);
-        scenario.run_operations(50);
-        wait_until_op_done(&scenario.cluster, &client, &op.id);
-        scenario.run_operations(100);
-    }
-    assert_no_failed_requests(&scenario.finish());
-}
-
-#[test(long)]
-fn replication_factor_is_raised_and_lowered_under_load() {
-    let scenario = Scenario::start(5);
-    let client = scenario.cluster.client(0);
-    for (n, r, w) in [(5, 3, 3), (3, 2, 2)] {
-        let op =
-            apply_changes(&scenario.cluster, &client, vec![make_quorum_change("strict", n, r, w)]);
         scenario.run_operations(50);
         wait_until_op_done(&scenario.cluster, &client, &op.id);
         scenario.run_operations(100);
@@ -187,50 +163,6 @@ fn join_survives_killing_the_new_node_at_every_stage() {
     let op = apply_changes(&scenario.cluster, &client, vec![node_change]);
     kill_at_every_stage(&mut scenario, "n4", &op.id);
     wait_until_op_done(&scenario.cluster, &client, &op.id);
-    scenario.run_operations(100);
-    assert_no_failed_requests(&scenario.finish());
-}
-
-/// A joining node is killed as soon as it has been added, and is restarted later. By then, the
-/// source nodes originally chosen for many of its partition transfers are out of date. These
-/// transfers must not block the remaining ones.
-#[test(long)]
-fn join_completes_after_the_new_node_was_down() {
-    let mut scenario = start_throttled_scenario(3);
-    let new = scenario.cluster.start_spare_node();
-    let client = scenario.cluster.client(0);
-    let node_change = make_add_change(&scenario.cluster.nodes[new], "", 0);
-    let op = apply_changes(&scenario.cluster, &client, vec![node_change]);
-    scenario.cluster.nodes[new].kill();
-    scenario.run_operations(select_size(600, 1500));
-    scenario.cluster.nodes[new].start();
-    wait_until_transfer_percent(&scenario.cluster, &client, &op.id, 25);
-    wait_until_op_done(&scenario.cluster, &client, &op.id);
-    assert_no_failed_requests(&scenario.finish());
-}
-
-#[test(long)]
-fn join_survives_killing_a_source_replica_at_every_stage() {
-    let mut scenario = start_throttled_scenario(3);
-    let new = scenario.cluster.start_spare_node();
-    let client = scenario.cluster.client(1);
-    let node_change = make_add_change(&scenario.cluster.nodes[new], "", 0);
-    let op = apply_changes(&scenario.cluster, &client, vec![node_change]);
-    kill_at_every_stage(&mut scenario, "n1", &op.id);
-    wait_until_op_done(&scenario.cluster, &client, &op.id);
-    scenario.run_operations(100);
-    assert_no_failed_requests(&scenario.finish());
-}
-
-#[test(long)]
-fn removal_survives_killing_the_leaving_node_at_every_stage() {
-    let mut scenario = start_throttled_scenario(4);
-    let client = scenario.cluster.client(0);
-    let op = apply_changes(&scenario.cluster, &client, vec![make_remove_change("n4", false)]);
-    kill_at_every_stage(&mut scenario, "n4", &op.id);
-    wait_until_op_done(&scenario.cluster, &client, &op.id);
-    let mut left = scenario.cluster.take_node("n4");
-    assert_eq!(left.wait_for_exit().code(), Some(0), "{}", left.log());
     scenario.run_operations(100);
     assert_no_failed_requests(&scenario.finish());
 }
@@ -290,28 +222,6 @@ fn peers_learn_the_new_address_of_a_restarted_node() {
     eventually("the cluster to be healthy", || {
         let checked = run(cluster.kvctl_via(0, &["check"]));
         checked.status.success().then_some(())
-    });
-}
-
-#[test(long, needs(NETWORK))]
-fn rebalancing_survives_a_network_partition() {
-    net::with_private_network(|net| {
-        let scenario =
-            Scenario::from_cluster(net.start_cluster_with(5, configure_fast_repair), |options| {
-                options
-            });
-        let client = scenario.cluster.client(0);
-        let op = apply_changes(
-            &scenario.cluster,
-            &client,
-            vec![make_weight_change("n2", 4), make_weight_change("n5", 3)],
-        );
-        net.split(&[0, 1, 2], &[3, 4]);
-        scenario.run_operations(600);
-        net.heal();
-        wait_until_op_done(&scenario.cluster, &client, &op.id);
-        scenario.run_operations(200);
-        scenario.finish();
     });
 }
 

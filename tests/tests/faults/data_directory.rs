@@ -37,9 +37,9 @@ pub(super) fn corrupt_value(dir: &Path, i: usize) -> usize {
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).unwrap();
         // After several checkpoints, a database file also has obsolete copies in freed pages.
-        let copies = bytes.windows(needle.len()).enumerate().filter(|(_, it)| *it == needle);
+        let copies = memchr::memmem::find_iter(&bytes, &needle);
         let corrupt = |at: usize| file.write_all_at(&[bytes[at + 20] ^ 4], at as u64 + 20).unwrap();
-        copies.map(|(at, _)| at).inspect(|at| corrupt(*at)).count() > 0
+        copies.inspect(|at| corrupt(*at)).count() > 0
     };
     files.filter(|path| damage_in(path)).count()
 }

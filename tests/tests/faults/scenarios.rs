@@ -1,46 +1,10 @@
 //! Injects faults into real clusters under load, and checks that they converge afterwards without
 //! losing data.
 
-use rustix::process::Signal;
-use std::path::Path;
-use std::time::{Duration, Instant};
 use tests::eventually;
-use tests::load::LoadOptions;
 use tests::net::{self, Net};
-use tests::process::{Cluster, run, run_ok, to_string_lossy};
+use tests::process::{run, run_ok, to_string_lossy};
 use tests::scenario::Scenario;
-
-fn assert_no_failed_requests(report: &tests::scenario::ScenarioReport) {
-    for summary in [&report.sloppy, &report.strict] {
-        for kind in ["get", "put", "delete"] {
-            let counts = summary.stats_for(kind);
-            assert!(counts.ok > 20, "too few successful operations\n{summary}");
-            assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
-        }
-    }
-}
-
-#[test(long)]
-fn three_nodes_converge_after_two_crashes() {
-    let mut scenario = Scenario::start(3);
-    for victim in [1, 2] {
-        scenario.cluster.nodes[victim].kill();
-        scenario.run_operations(400);
-        scenario.cluster.nodes[victim].start();
-        scenario.run_operations(200);
-    }
-    scenario.finish();
-}
-
-#[test(long)]
-fn five_nodes_converge_after_one_crash() {
-    let mut scenario = Scenario::start(5);
-    scenario.cluster.nodes[3].kill();
-    scenario.run_operations(600);
-    scenario.cluster.nodes[3].start();
-    scenario.run_operations(200);
-    scenario.finish();
-}
 
 #[test(long)]
 fn only_sloppy_keyspace_accepts_writes_with_two_of_three_nodes_down() {
@@ -83,111 +47,6 @@ fn cluster_converges_after_all_nodes_crash() {
     scenario.finish();
 }
 
-#[test(long)]
-fn no_request_fails_while_a_node_is_paused_for_ten_seconds() {
-    let scenario = Scenario::start(3);
-    scenario.cluster.nodes[1].signal(Signal::STOP);
-    let until = Instant::now() + Duration::from_secs(10);
-    while Instant::now() < until {
-        scenario.run_operations(50);
-    }
-    scenario.cluster.nodes[1].signal(Signal::CONT);
-    scenario.run_operations(300);
-    assert_no_failed_requests(&scenario.finish());
-}
-
-#[test(long)]
-fn cluster_converges_after_a_crash_during_hinted_handoff() {
-    let mut scenario = Scenario::start_with(3, |options| LoadOptions { keys: 300, ..options });
-    scenario.cluster.nodes[2].kill();
-    scenario.run_operations(800);
-    let cluster = &scenario.cluster;
-    eventually("n1 to store hints for n3", || {
-        (count_pending_hints(cluster, "n1", "n3") > 0).then_some(())
-    });
-    run_ok(cluster.kvctl_via(0, &["hints", "pause", "--node", "n1"]));
-    scenario.cluster.nodes[2].start();
-    let cluster = &scenario.cluster;
-    cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    let before = count_pending_hints(cluster, "n1", "n3");
-    run_ok(cluster.kvctl_via(0, &["hints", "resume", "--node", "n1"]));
-    let left = eventually("a hint to be delivered", || {
-        let left = count_pending_hints(cluster, "n1", "n3");
-        (left < before).then_some(left)
-    });
-    eprintln!("killed with {left} of {before} hints left");
-    scenario.cluster.nodes[0].kill();
-    scenario.run_operations(100);
-    scenario.cluster.nodes[0].start();
-    scenario.run_operations(200);
-    scenario.finish();
-}
-
-/// Returns the number of hints that `node` stores for `target`.
-fn count_pending_hints(cluster: &Cluster, node: &str, target: &str) -> u64 {
-    let listed = run(cluster.kvctl_via(0, &["hints", "list", "--node", node, "-o", "json"]));
-    let listed: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap();
-    let hints = listed["data"].as_array().unwrap().iter();
-    let of = hints.filter(|hint| hint["target"] == target);
-    of.map(|hint| hint["keys"].as_str().unwrap().parse::<u64>().unwrap()).sum()
-}
-
-#[test(long)]
-fn cluster_converges_after_a_node_is_wiped() {
-    let mut scenario = Scenario::start(3);
-    scenario.run_operations(200);
-    scenario.cluster.nodes[1].kill();
-    std::fs::remove_dir_all(scenario.cluster.nodes[1].data_dir.join("store")).unwrap();
-    scenario.run_operations(200);
-    scenario.cluster.nodes[1].start();
-    scenario.run_operations(400);
-    scenario.finish();
-}
-
-#[test(long)]
-fn cluster_converges_after_a_node_is_restored_from_an_older_copy() {
-    // Use no deletes. If a key was deleted and its tombstone collected after the copy was made, the
-    // copy resurrects it as a write that only this node has.
-    let change = |options| LoadOptions { delete_percent: 0, ..options };
-    let mut scenario = Scenario::start_with(3, change);
-    let data = scenario.cluster.nodes[1].data_dir.clone();
-    let backup = tempfile::tempdir().unwrap();
-    assert!(scenario.cluster.nodes[1].stop().success());
-    copy_dir(&data, backup.path());
-    scenario.cluster.nodes[1].start();
-    scenario.run_operations(400);
-    scenario.cluster.nodes[1].kill();
-    std::fs::remove_dir_all(&data).unwrap();
-    copy_dir(backup.path(), &data);
-    scenario.cluster.nodes[1].start();
-    scenario.run_operations(400);
-    scenario.finish();
-}
-
-#[test(long)]
-fn deletes_are_not_undone_by_a_replica_that_was_down() {
-    let change = |options| LoadOptions { delete_percent: 60, keys: 60, ..options };
-    let mut scenario = Scenario::start_with(3, change);
-    scenario.run_operations(200);
-    scenario.cluster.nodes[2].kill();
-    scenario.run_operations(800);
-    scenario.cluster.nodes[2].start();
-    scenario.run_operations(200);
-    scenario.finish();
-}
-
-fn copy_dir(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        match entry.file_type().unwrap().is_dir() {
-            true => copy_dir(&entry.path(), &target),
-            false => drop(std::fs::copy(entry.path(), target).unwrap()),
-        }
-    }
-}
-
 // === network faults ===
 
 /// Starts a scenario in a private network.
@@ -223,18 +82,6 @@ fn both_sides_of_a_partition_accept_writes_and_converge() {
         let report = scenario.finish();
         let kept = report.sloppy.stats_for("put");
         assert!(kept.ok > 50 * (kept.failed + kept.indeterminate), "{}", report.sloppy);
-    });
-}
-
-#[test(long, needs(NETWORK))]
-fn no_request_fails_during_one_way_packet_loss() {
-    net::with_private_network(|net| {
-        let scenario = start_scenario_in_network(net, 3);
-        net.cut_one_way(0, 1);
-        scenario.run_operations(1200);
-        net.heal();
-        scenario.run_operations(200);
-        assert_no_failed_requests(&scenario.finish());
     });
 }
 

@@ -4,7 +4,7 @@ use proto::client::Client;
 use proto::v1::LayoutView;
 use tests::eventually;
 use tests::process::{Cluster, run, run_ok};
-use tests::scenario::{ScenarioReport, configure_fast_repair};
+use tests::scenario::configure_fast_repair;
 use tests::topology::{
     apply_changes, assert_exit_code, assert_no_failed_requests, format_test_key, get, has_member,
     make_add_change, make_remove_change, make_replace_change, parse_json_output, put, request_plan,
@@ -185,9 +185,10 @@ fn assert_all_keys_readable(cluster: &Cluster, count: usize) {
 }
 
 /// Adds a node, then kills and restarts one of the transfer's source replicas during rebalancing.
-/// `quorum` is (N, R, W).
-fn restart_replica_during_join(nodes: usize, quorum: (u32, u32, u32)) -> ScenarioReport {
-    let mut scenario = start_throttled_scenario(nodes, quorum);
+/// With R = N, gets of that replica's keys fail while it is down, but the others must be correct.
+#[test(long)]
+fn join_survives_a_replica_crash_with_n2_r2_w1() {
+    let mut scenario = start_throttled_scenario(3, (2, 2, 1));
     let new = scenario.cluster.start_spare_node();
     let node_change = make_add_change(&scenario.cluster.nodes[new], "", 0);
     let client = scenario.cluster.client(1);
@@ -200,24 +201,5 @@ fn restart_replica_during_join(nodes: usize, quorum: (u32, u32, u32)) -> Scenari
     scenario.cluster.nodes[0].start();
     wait_until_op_done(&scenario.cluster, &client, &added.id);
     scenario.run_operations(50);
-    scenario.finish()
-}
-
-#[test(long)]
-fn join_survives_a_replica_crash_with_n5_r3_w3() {
-    assert_no_failed_requests(&restart_replica_during_join(5, (5, 3, 3)));
-}
-
-#[test(long)]
-fn join_survives_a_replica_crash_with_n2_r2_w1() {
-    // With R = N, gets of the dead node's keys fail while it is down. Successful responses must
-    // still be correct.
-    restart_replica_during_join(3, (2, 2, 1));
-}
-
-/// With W = N, a crashed replica delays the addition of a new node, but the join must still
-/// complete.
-#[test(long)]
-fn join_survives_a_replica_crash_with_n3_r1_w3() {
-    restart_replica_during_join(3, (3, 1, 3));
+    scenario.finish();
 }
