@@ -6,8 +6,8 @@ use kvd_core::membership::feature::Feature;
 use kvd_core::paxos::{AcceptorRequest, Ballot};
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
-    Change, GetRequest, Keyspace, Mode, OpState, OpsAction, OpsRequest, PutRequest, ScanRequest,
-    WriteReply,
+    Change, ClusterSettings, GetRequest, Keyspace, Mode, OpState, OpsAction, OpsRequest,
+    PutRequest, ScanRequest, WriteReply,
 };
 use std::time::Duration;
 use tests::eventually;
@@ -262,4 +262,30 @@ fn truncation_waits_for_a_cut_off_region_and_discards_its_writes() {
     simulation.wait_until_settled();
     simulation.wait_until_healed();
     [0, 3].into_iter().for_each(|via| assert_eq!(list_keys(&simulation, via), ["kept"]));
+}
+
+#[test]
+fn joins_complete_if_their_data_is_truncated_before_it_has_moved() {
+    let mut simulation = start(4, make_keyspace(KEYSPACE, Mode::Strict));
+    simulation.configure(ClusterSettings { fallbacks_max: Some(1), ..Default::default() });
+    (0..100).for_each(|number| _ = put(&simulation, 0, &format!("key{number}")).unwrap());
+    let absent = simulation.node(3).uid;
+    simulation.crash(3);
+    let add_node = |simulation: &mut Simulation| {
+        let change = Some(ChangeKind::Add(simulation.start_blank_node()));
+        simulation.apply(vec![Change { change }], &[]).unwrap();
+    };
+    add_node(&mut simulation);
+    simulation.wait_for_all_nodes("the first join to wait only for n4", |node, _| {
+        node.cluster().is_ok_and(|it| {
+            it.history.released_partition_count(absent) > 0
+                && it.history.sync_tasks(node.uid).is_empty()
+        })
+    });
+    add_node(&mut simulation);
+    simulation.crash(5);
+    start_truncation(&simulation);
+    simulation.restart(3);
+    simulation.restart(5);
+    simulation.wait_until_settled();
 }

@@ -37,7 +37,8 @@ pub(super) async fn drop_unowned_partitions(
         rebalancer.tree.refresh().await.map_err(|failure| failure.what)?;
     }
     let (mut owed, mut unsynced, mut waiting) = (Vec::new(), BTreeSet::new(), 0);
-    for keyspace in cluster.history.keyspaces() {
+    // No successor ever receives a dropped or truncated keyspace, which is purged separately.
+    for keyspace in cluster.layout.keyspaces().keys().copied() {
         for partition in find_unowned_partitions(rebalancer, &cluster, keyspace).await? {
             let configs = cluster.history.partition_configs(keyspace, partition);
             let Some((newest, earlier)) = configs.split_last() else { continue };
