@@ -273,7 +273,9 @@ impl PointerRecord {
 
     fn encode(&self, stored_key: &[u8], format: u8) -> Bytes {
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
-        let mut out = Vec::with_capacity(VALUE_LOG_RECORD_BYTES_MIN / 2);
+        let mut out = Vec::with_capacity(
+            VALUE_LOG_RECORD_BYTES_MIN / 2 + self.outline.metadata().encoded_len(),
+        );
         out.put_u8(format);
         out.put_u32(0); // placeholder for the checksum
         out.put_u8(

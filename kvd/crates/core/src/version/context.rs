@@ -83,7 +83,8 @@ impl ContextSealer {
         writes: &[KnownWrite],
         counter: Option<&CounterContext>,
     ) -> Vec<u8> {
-        let mut out = Vec::with_capacity(HEAD_BYTES + 8 + 16 * clock.upto().len() + SEAL_BYTES);
+        let entry_bytes = 16 * clock.upto().len() + size_of_val(writes);
+        let mut out = Vec::with_capacity(HEAD_BYTES + 8 + entry_bytes + SEAL_BYTES);
         out.put_u8(match (writes, counter) {
             ([], None) => VERSION_PLAIN,
             ([], Some(_)) => VERSION_COUNTER,

@@ -92,7 +92,7 @@ impl Object {
         };
         let optional_fields: usize = self.siblings.values().map(optional_fields).sum();
         let history = if version == VERSION_HISTORY { 4 + self.history.len() } else { 0 };
-        let metadata = self.metadata.encode().len();
+        let metadata = self.metadata.encoded_len();
         self.len_without_values()
             + optional_fields
             + history
@@ -151,7 +151,7 @@ impl Object {
             out.put_u32(self.history.len() as u32);
             out.put_slice(&self.history);
         }
-        out.put_slice(&self.metadata.encode());
+        self.metadata.encode_into(out);
     }
 
     /// Decodes an object produced by [`Object::encode`]. The values are zero-copy slices of

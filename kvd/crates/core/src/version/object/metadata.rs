@@ -13,14 +13,15 @@ use crate::version::vector::{Clock, Dot};
 use siphasher::sip::SipHasher13;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
+use std::sync::Arc;
 
 /// The sentinel expiry time for a value that has no TTL.
 pub(super) const NO_EXPIRY: u64 = u64::MAX;
 
 /// An object's mergeable metadata: TTL updates, counter state, actor retirement state, receipts
-/// and holes. Most objects have no metadata.
+/// and holes. Clones share it until one of them is modified.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Metadata(Option<Box<MetadataFields>>);
+pub struct Metadata(Option<Arc<MetadataFields>>);
 
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct MetadataFields {
@@ -55,6 +56,22 @@ pub(super) struct Retirement {
     /// The version vector entries that the pending actor retirement will remove. Empty if no
     /// retirement is in progress.
     pub(super) marked: Clock,
+}
+
+impl MetadataFields {
+    /// Returns whether there are receipts and nothing else. This is true of most overwritten keys, so
+    /// it has fast paths.
+    fn has_only_receipts(&self) -> bool {
+        let Self { touches, touched_until_ms, counter, retirement, retries, receipts, holes } =
+            self;
+        !receipts.is_empty()
+            && touches.is_empty()
+            && *touched_until_ms == 0
+            && counter.is_none()
+            && *retirement == Retirement::default()
+            && retries.is_empty()
+            && holes.is_empty()
+    }
 }
 
 impl Retirement {
@@ -113,7 +130,7 @@ impl Metadata {
     /// Returns a mutable reference to the metadata fields, allocating them if necessary. The caller
     /// must set at least one field, so that empty metadata has only one representation.
     pub(super) fn fields_mut(&mut self) -> &mut MetadataFields {
-        self.0.get_or_insert_default()
+        Arc::make_mut(self.0.get_or_insert_default())
     }
 
     pub(super) fn counter(&self) -> Option<&PnCounter> {
@@ -169,12 +186,13 @@ impl Metadata {
 
     /// Drops the metadata entries that refer to siblings that no longer exist.
     pub(super) fn prune(&mut self, is_sibling: impl Fn(&Dot) -> bool) {
-        let Some(fields) = &mut self.0 else { return };
+        let Some(fields) = self.0.as_mut().filter(|it| !it.has_only_receipts()) else { return };
+        let fields = Arc::make_mut(fields);
         fields.touches.retain(|dot, _| is_sibling(dot));
         if let Some(counter) = &mut fields.counter {
             counter.adopted.retain(is_sibling);
         }
-        if **fields == MetadataFields::default() {
+        if *fields == MetadataFields::default() {
             self.0 = None;
         }
     }

@@ -254,7 +254,7 @@ impl Outline {
             out.put_u32(it.checksum);
             it.without_value().optional_fields().encode(out, it.has_value);
         }
-        out.put_slice(&self.metadata.encode());
+        self.metadata.encode_into(out);
     }
 
     /// Decodes the output of [`Outline::encode_into`].

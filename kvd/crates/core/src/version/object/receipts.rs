@@ -8,7 +8,7 @@
 //! earlier one did not. Such attempts are numbered, and a receipt does not supersede a higher number.
 //! Otherwise two puts could each replace the other's first attempt, and both would be lost.
 
-use super::encoding::{DOT_BYTES, DecodeError, decode_count};
+use super::encoding::{DecodeError, decode_count};
 use super::{ForwardingId, Metadata, Object, Record, WriteIntent, WriteRejection};
 use crate::version::hlc::Counter;
 use crate::version::vector::{Actor, Dot};
@@ -25,6 +25,9 @@ const RECENT_MAX: usize = 16;
 
 /// The age, relative to the key's newest receipt, at which such a receipt is evicted.
 const RECENT_AGE_MAX_MS: u64 = 600_000;
+
+const WRITE_BYTES: usize = 18;
+const RECEIPT_BYTES: usize = WRITE_BYTES + 9;
 
 /// Links a stored value to the other attempts of its put.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -69,20 +72,25 @@ pub struct KnownWrite {
 }
 
 impl KnownWrite {
-    pub(crate) fn encode(self, out: &mut Vec<u8>) {
+    #[inline]
+    pub(crate) fn encode(self, out: &mut impl BufMut) {
         out.put_u64(self.id.writer);
         out.put_u32(self.id.sequence);
         out.put_u32(self.id.digest);
         out.put_slice(&[self.number, self.is_retried.into()]);
     }
 
-    pub(crate) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+    #[inline]
+    pub(crate) fn decode(bytes: &mut impl Buf) -> Result<Self, DecodeError> {
         let id = WriteId {
             writer: bytes.try_get_u64()?,
             sequence: bytes.try_get_u32()?,
             digest: bytes.try_get_u32()?,
         };
-        Ok(Self { id, number: bytes.try_get_u8()?, is_retried: bytes.try_get_u8()? != 0 })
+        match (bytes.try_get_u8()?, bytes.try_get_u8()?) {
+            (number, retried @ (0 | 1)) => Ok(Self { id, number, is_retried: retried == 1 }),
+            _ => Err(DecodeError::Malformed("a write has an invalid retry flag")),
+        }
     }
 
     fn merge(&mut self, other: Self) {
@@ -147,28 +155,39 @@ impl Receipts {
         self.0.retain(|it| !is_marked(it.write.id.to_mark()));
     }
 
+    pub(super) fn encoded_len(&self) -> usize {
+        if self.is_empty() { 0 } else { size_of::<u32>() + RECEIPT_BYTES * self.0.len() }
+    }
+
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        out.reserve(size_of_val(&self.0[..]));
         out.put_u32(self.0.len() as u32);
         for receipt in &self.0 {
-            receipt.write.encode(out);
-            out.put_u8(receipt.superseded_below);
-            out.put_u64(receipt.stamp_ms);
+            // With a fixed size, the compiler removes the bounds check of each field.
+            let mut entry = [0; RECEIPT_BYTES];
+            let mut fields = &mut entry[..];
+            receipt.write.encode(&mut fields);
+            fields.put_u8(receipt.superseded_below);
+            fields.put_u64(receipt.stamp_ms);
+            out.extend_from_slice(&entry);
         }
     }
 
+    /// Decodes a non-empty list. Only the canonical encoding is accepted.
     pub(super) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        let count = decode_count(bytes, DOT_BYTES)?;
-        let mut receipts = Vec::with_capacity(count);
-        for _ in 0..count {
+        let count = decode_count(bytes, RECEIPT_BYTES)?;
+        // The next write usually adds one.
+        let mut receipts = Vec::with_capacity(count + 1);
+        for entry in &bytes.as_chunks::<RECEIPT_BYTES>().0[..count] {
+            let mut fields = &entry[..];
             receipts.push(Receipt {
-                write: KnownWrite::decode(bytes)?,
-                superseded_below: bytes.try_get_u8()?,
-                stamp_ms: bytes.try_get_u64()?,
+                write: KnownWrite::decode(&mut fields)?,
+                superseded_below: fields.try_get_u8()?,
+                stamp_ms: fields.try_get_u64()?,
             });
         }
-        if !receipts.is_sorted_by(|a, b| a.write.id < b.write.id) {
-            return Err(DecodeError::Malformed("receipts are out of order"));
+        bytes.advance(count * RECEIPT_BYTES);
+        if count == 0 || !receipts.is_sorted_by(|a, b| a.write.id < b.write.id) {
+            return Err(DecodeError::Malformed("receipts are missing or out of order"));
         }
         Ok(Self(receipts))
     }

@@ -155,3 +155,19 @@ fn receipts_of_retried_puts_are_bounded_and_removed_only_by_retirement() {
     assert!(b.copy.encoded_len() < 700, "{:?}", b.copy);
     b.apply(&refused, 1);
 }
+
+#[test]
+fn receipts_have_exactly_one_encoding() {
+    let mut node = Node::new(0);
+    let context = node.apply(&blind("old", 1), 1);
+    node.apply(&make_delete(&context), 1);
+    let (bytes, metadata_bytes) = (node.copy.encode(), node.copy.metadata().encoded_len());
+    assert!(metadata_bytes > 0 && bytes.len() == node.copy.encoded_len());
+    for bit in 8 * (bytes.len() - metadata_bytes)..8 * bytes.len() {
+        let mut flipped = bytes.clone();
+        flipped[bit / 8] ^= 1 << (bit % 8);
+        if let Ok(decoded) = kvd_core::version::object::Object::decode(flipped.clone().into()) {
+            assert_eq!((decoded.encoded_len(), decoded.encode()), (flipped.len(), flipped));
+        }
+    }
+}

@@ -38,6 +38,7 @@ use crate::version::object::retries::Retry;
 use crate::version::vector::Actor;
 use bytes::{Buf, BufMut, Bytes};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 const HAS_COUNTER: u8 = 1;
 const HAS_RETRIES: u8 = 2;
@@ -45,21 +46,49 @@ const HAS_RECEIPTS: u8 = 4;
 const HAS_HOLES: u8 = 8;
 const IS_REWOUND: u8 = 128;
 
+/// The encoding of the fields up to the flags, if the metadata has only receipts.
+const ONLY_RECEIPTS: [u8; 33] = {
+    let mut bytes = [0; 33];
+    bytes[32] = HAS_RECEIPTS;
+    bytes
+};
+
+impl MetadataFields {
+    fn min_encoded_len(&self) -> usize {
+        ONLY_RECEIPTS.len() + self.receipts.encoded_len()
+    }
+}
+
 impl Metadata {
     /// Returns the canonical encoding, which is empty if the metadata is empty.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        let Some(fields) = self.fields() else { return out };
+        self.encode_into(&mut out);
+        out
+    }
+
+    /// Returns the length of the encoding, in bytes.
+    pub fn encoded_len(&self) -> usize {
+        match self.fields() {
+            None => 0,
+            Some(fields) if fields.has_only_receipts() => fields.min_encoded_len(),
+            Some(_) => self.encode().len(),
+        }
+    }
+
+    pub(in crate::version::object) fn encode_into(&self, out: &mut Vec<u8>) {
+        let Some(fields) = self.fields() else { return };
+        out.reserve(fields.min_encoded_len());
         out.put_u64(fields.touched_until_ms);
         out.put_u32(fields.touches.len() as u32);
         for (dot, touch) in &fields.touches {
-            encode_dot(&mut out, *dot);
+            encode_dot(out, *dot);
             out.put_u64(touch.stamp);
             out.put_u64(touch.expires_at_ms);
         }
         out.put_u32(fields.retirement.generation);
         out.put_u64(fields.retirement.completed);
-        encode_clock(&mut out, &fields.retirement.marked);
+        encode_clock(out, &fields.retirement.marked);
         let rewound_from_ms = self.counter().map(|it| it.rewound_from_ms).filter(|it| *it > 0);
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         out.put_u8(
@@ -70,21 +99,26 @@ impl Metadata {
                 | flag(rewound_from_ms.is_some(), IS_REWOUND),
         );
         rewound_from_ms.into_iter().for_each(|it| out.put_u64(it));
-        fields.counter.iter().for_each(|counter| encode_counter(&mut out, counter));
+        fields.counter.iter().for_each(|counter| encode_counter(out, counter));
         if !fields.retries.is_empty() {
-            encode_retries(&mut out, &fields.retries);
+            encode_retries(out, &fields.retries);
         }
         if !fields.receipts.is_empty() {
-            fields.receipts.encode(&mut out);
+            fields.receipts.encode(out);
         }
         if self.has_holes() {
-            encode_holes(&mut out, &fields.holes);
+            encode_holes(out, &fields.holes);
         }
-        out
     }
 
     /// Decodes non-empty metadata from the start of `bytes` and advances past it.
     pub(in crate::version::object) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+        if bytes.starts_with(&ONLY_RECEIPTS) {
+            bytes.advance(ONLY_RECEIPTS.len());
+            let fields =
+                MetadataFields { receipts: Receipts::decode(bytes)?, ..Default::default() };
+            return Ok(Self(Some(Arc::new(fields))));
+        }
         let start = bytes.clone();
         let touched_until_ms = bytes.try_get_u64()?;
         let touches = (0..decode_count(bytes, DOT_BYTES)?).map(|_| {
@@ -116,7 +150,7 @@ impl Metadata {
             receipts,
             holes,
         };
-        let metadata = Self((fields != MetadataFields::default()).then(|| Box::new(fields)));
+        let metadata = Self((fields != MetadataFields::default()).then(|| Arc::new(fields)));
         // Digests hash the encoding, so a second encoding of the same state must not exist.
         match metadata.encode() == start[..start.len() - bytes.len()] {
             true => Ok(metadata),
