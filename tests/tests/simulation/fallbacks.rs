@@ -52,3 +52,13 @@ fn blind_delete_is_rejected_if_its_replicas_are_down() {
     let status = simulation.block_on(simulation.client(nodes[3]).kv().delete(delete)).unwrap_err();
     assert_eq!(proto::error::detail(&status).unwrap().outcome(), Outcome::NotApplied);
 }
+
+#[test]
+fn increment_with_an_unknown_outcome_warns_against_a_retry() {
+    let (simulation, nodes) = start_with_a_value();
+    simulation.isolate(&nodes[..3]);
+    let add = AddRequest { key: KEY.into(), by: 1, ..Default::default() };
+    let status = simulation.block_on(simulation.client(nodes[3]).kv().add(add)).unwrap_err();
+    let detail = proto::error::detail(&status).unwrap();
+    assert!(detail.outcome() == Outcome::Unknown && detail.advice.contains("twice"), "{detail:?}");
+}

@@ -66,7 +66,8 @@ pub async fn add(
     request: AddRequest,
     started: Instant,
 ) -> Result<AddReply, Failure> {
-    let request = match node.cluster()?.keyspace(&request.keyspace)?.is_linearizable() {
+    let is_linearizable = node.cluster()?.keyspace(&request.keyspace)?.is_linearizable();
+    let request = match is_linearizable {
         true => ClientWrite::Add(request),
         false => {
             let AddRequest {
@@ -88,7 +89,14 @@ pub async fn add(
         }
     };
     // An increment replaces nothing, so the check of its window on arrival is sufficient.
-    let result = write(node, request, Precedence::now(WriteWindow::Unlimited), true, started).await;
+    let mut result =
+        write(node, request, Precedence::now(WriteWindow::Unlimited), true, started).await;
+    if let Err(failure) = &mut result
+        && failure.outcome() == Outcome::Unknown
+        && !is_linearizable
+    {
+        failure.advice = "retry only if counting the increment twice is acceptable".into();
+    }
     node.stats.puts.increment();
     let WriteReply { number, context, revision, .. } = record_result(node, result, started)?;
     Ok(AddReply { number, context, revision })

@@ -23,7 +23,7 @@ pub fn delete_quorum_unmet(key: &[u8]) -> Failure {
     let mut unknown = new_failure(
         ErrorCode::QuorumUnmet,
         message,
-        "the replicas that responded do not have the key",
+        "too few replicas responded, and no node that responded has the key",
     );
     unknown.advice = "retry when the replicas are available\nkvctl nodes list".into();
     mark_not_applied(unknown)
