@@ -9,6 +9,7 @@ use kvd_runtime::task;
 use kvd_runtime::{clock, threads};
 use proto::v1::{self, Answer, Call, ErrorCode, ErrorDetail, Outcome, answer, call};
 use std::collections::{HashMap, VecDeque};
+use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -290,7 +291,8 @@ impl CallReceiver {
 pub struct PendingCalls {
     max: usize,
     next_id: AtomicU64,
-    pending: Mutex<HashMap<u64, PendingCall>>,
+    /// The hasher is fixed so that a simulation drops the calls in a reproducible order.
+    pending: Mutex<HashMap<u64, PendingCall, BuildHasherDefault<DefaultHasher>>>,
 }
 
 #[derive(Debug)]
