@@ -4,8 +4,8 @@
 //! Plans stay within the assumptions in `docs/reference/guarantees.md`.
 
 use super::plan::{
-    Action, Change, ClusterPlan, Event, Fault, FaultKind, Plan, Quorum, RUN_MS, Workload,
-    WorkloadKind,
+    ADMIN_NODE, Action, Change, ClusterPlan, Event, Fault, FaultKind, Plan, Quorum, RUN_MS,
+    Workload, WorkloadKind,
 };
 use crate::simulation::{Simulation, make_keyspace, parse_regions};
 use proto::v1::{Compression, Conflicts, Consistency, Mode, Scope};
@@ -15,6 +15,12 @@ use tests::rng::Rng;
 pub(super) const TRIGGER_VARIABLE: &str = "KVD_SWARM_TRIGGER";
 
 const DAY_MS: i64 = 86_400_000;
+
+/// The time that a starting node waits for its neighbors to check it.
+const HANDSHAKE_MS: u64 = 1000;
+
+/// The time after a fault until two nodes have exchanged heartbeats again.
+const RECONNECT_MS: u64 = 5000;
 
 /// The fault that the guarantees tolerate on only one node.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -65,9 +71,34 @@ pub(super) fn generate_plan(seed: u64) -> Plan {
         Err(_) => {}
     }
     let mut plan = generator.plan;
+    postpone_undetectable_rollbacks(&mut plan);
     plan.events.sort_by_key(|event| event.at_ms);
     plan.events.iter_mut().enumerate().for_each(|(id, event)| event.id = id);
     plan
+}
+
+/// The guarantees assume that a restored node can reach a neighbor with a later record of it. A
+/// snapshot is therefore restored only while the node exchanges heartbeats with the admin node.
+fn postpone_undetectable_rollbacks(plan: &mut Plan) {
+    use FaultKind::{CutRequests, CutResponses, FullDisk, Lag, RollBack};
+    let mut outages = Vec::from_iter(plan.faults().map(|(at_ms, fault)| (at_ms, fault.clone())));
+    outages.retain(|(_, it)| {
+        !matches!(it.kind, CutRequests | CutResponses | FullDisk | Lag | RollBack)
+    });
+    outages.sort_by_key(|(at_ms, _)| *at_ms);
+    for event in &mut plan.events {
+        let Action::Fault(rollback @ Fault { kind: RollBack, .. }) = &mut event.action else {
+            continue;
+        };
+        for (at_ms, Fault { nodes, duration_ms, .. }) in &outages {
+            let period = at_ms.saturating_sub(HANDSHAKE_MS)..at_ms + duration_ms + RECONNECT_MS;
+            if (nodes.contains(&ADMIN_NODE) || nodes.contains(&rollback.nodes[0]))
+                && period.contains(&(event.at_ms + rollback.duration_ms))
+            {
+                rollback.duration_ms = period.end - event.at_ms;
+            }
+        }
+    }
 }
 
 fn generate_cluster(rng: &mut Rng) -> ClusterPlan {
