@@ -3,6 +3,7 @@
 //! All nodes and clients share one paused, single-threaded runtime, which runs whenever the test
 //! waits. The network and the disks are simulated. A seed determines the whole run.
 
+mod cleanup;
 mod clients;
 mod disk;
 mod fallbacks;

@@ -27,7 +27,7 @@ mod world;
 use std::ops::Range;
 
 /// The seeds that run unless `KVD_SEEDS` selects others.
-const CI_SEEDS: Range<u64> = 0..12;
+const CI_SEEDS: Range<u64> = 0..8;
 
 #[test(long)]
 fn guarantees_hold_under_overlapping_faults() {

@@ -250,8 +250,9 @@ pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
     let node = &rebalancer.node;
     let mut swept: Option<Instant> = None;
     let (mut seen, mut released): (Option<Arc<Cluster>>, usize) = (None, 0);
-    // Unless a transition has occurred, writes since the last checkpoint cannot be misplaced.
-    let (mut has_moved, mut has_placement_changed) = (false, false);
+    // Unless a transition has occurred, writes since the last checkpoint cannot be misplaced. A member
+    // that restarts cannot know whether it has missed one.
+    let (mut has_moved, mut has_placement_changed) = (node.cluster().is_ok(), false);
     loop {
         clock::sleep_until_tick(SWEEP_PAUSE).await;
         let Ok(cluster) = node.cluster() else { continue };
