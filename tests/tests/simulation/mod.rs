@@ -15,6 +15,7 @@ mod network;
 mod node_down;
 mod page;
 mod pipe;
+mod ranks;
 mod regions;
 mod scale;
 mod scans;

@@ -216,6 +216,9 @@ impl<'a> Runner<'a> {
                 }
                 _ => break previous.unwrap_or_else(|| Cause::Status(timed_out())),
             };
+            if let Some(earliest) = self.log.and_then(AttemptLog::earliest_retry) {
+                sleep_until(earliest).await;
+            }
             if !may_retry || !self.back_off().await {
                 break cause;
             }

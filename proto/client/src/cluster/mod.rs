@@ -152,7 +152,7 @@ impl Cluster {
             let (client, budget, mut request) = (link.client(), attempt.budget, request(attempt));
             let not_after_ms = match call.policy {
                 RetryPolicy::Read => None,
-                _ => log.open(&mut request, self, call.policy, client.clock(), budget),
+                _ => log.open(&mut request, self, call, client.clock(), budget),
             };
             client.send_in_window(Box::new(request), Some(budget), not_after_ms)
         };

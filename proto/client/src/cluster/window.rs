@@ -1,7 +1,7 @@
 //! Chooses the write window and the identity of each attempt of a call. See [`proto::window`].
 
-use super::Cluster;
 use super::identity::Identity;
+use super::{Call, Cluster};
 use crate::retry::RetryPolicy;
 use proto::v1::{
     DeleteRequest, ErrorDetail, LocateRequest, PutManyRequest, PutRequest, TouchRequest,
@@ -42,6 +42,8 @@ struct State {
     /// The time until which a node may still accept an attempt that got no response.
     lost_until: Option<Instant>,
     is_batch: bool,
+    /// Whether a write may belong to a last-write-wins keyspace.
+    may_be_ranked: bool,
     /// Whether the caller retries the failed items of a batch itself.
     is_retried_by_caller: bool,
     identity: Identity,
@@ -99,7 +101,7 @@ impl AttemptLog {
         &self,
         request: &mut dyn Any,
         cluster: &Cluster,
-        policy: RetryPolicy,
+        Call { policy, timeout, .. }: Call<'_>,
         clock: Option<ClockSample>,
         budget: Duration,
     ) -> Option<u64> {
@@ -114,12 +116,19 @@ impl AttemptLog {
         if items.is_empty() {
             return None;
         }
+        state.may_be_ranked = items.iter().any(|item| {
+            let placement = ring.as_ref().and_then(|ring| ring.placement(item.keyspace));
+            placement.is_none_or(|it| it.is_last_write_wins())
+        });
         let not_after_ms = clock.map(|clock| {
             let allow = |it: &Item<'_>| {
                 ALLOWANCE_PER_WRITE_US + ALLOWANCE_PER_BYTE_US * it.value_bytes as u64
             };
             let allowance = Duration::from_micros(items.iter().map(allow).sum());
-            let length = WINDOW_MIN + allowance + clock.round_trip;
+            let mut length = WINDOW_MIN + allowance + clock.round_trip;
+            if state.may_be_ranked {
+                length = length.min(timeout / 2); // leaves time for a retry after the window
+            }
             let now = Instant::now();
             let end = now + length.max(state.length_min).min(budget);
             state.current = Some((now, end));
@@ -155,6 +164,13 @@ impl AttemptLog {
         if response.is_none() {
             state.lost_until = state.lost_until.max(state.current.map(|(_, end)| end));
         }
+    }
+
+    /// Returns the earliest time for a retry. A retry ranks above the window of a lost attempt, and a
+    /// rank in the future could outrank later writes whose quorum does not overlap.
+    pub(super) fn earliest_retry(&self) -> Option<Instant> {
+        let state = self.lock();
+        state.lost_until.filter(|_| state.may_be_ranked)
     }
 
     pub(super) fn lost_until(&self) -> Option<Instant> {

@@ -130,6 +130,10 @@ class Call:
                     is_retryable = self._prepare_retry(request, failure)
                 if not is_retryable or failure.outcome is Outcome.APPLIED:
                     break
+                if self._may_be_ranked():
+                    # The retry ranks above the window. A rank in the future could outrank later
+                    # writes whose quorum does not overlap.
+                    self.windows.wait_for_lost_attempts()
             else:
                 self.windows.wait_for_lost_attempts()
                 return result
@@ -150,6 +154,10 @@ class Call:
 
     def _has_request_history(self) -> bool:
         return self._scope.cluster.has_request_history(self._scope.keyspace)
+
+    def _may_be_ranked(self) -> bool:
+        ring = self._scope.cluster.ring
+        return ring is not None and ring.may_rank_attempts(self._scope.keyspace)
 
     def _is_interrupted(self) -> bool:
         return self._scope.interrupt is not None and self._scope.interrupt.is_triggered
@@ -264,7 +272,9 @@ class Call:
         """Returns the headers with the window and the identity of the next attempt."""
         headers, not_after_ms = {}, None
         if clock is not None:
-            not_after_ms = self.windows.open(clock, request.items, len(request.body))
+            # A ranked retry needs time after the end of this window.
+            limit = self._scope.timeout / (2 if self._may_be_ranked() else 1)
+            not_after_ms = self.windows.open(clock, request.items, len(request.body), limit)
             headers["Kvd-Not-After"] = str(not_after_ms)
         ring = self._scope.cluster.ring
         if ring is not None and ring.accepts_attempts() and "Kvd-Request-Id" in request.headers:

@@ -26,7 +26,7 @@ class _Table:
 
 @dataclass(frozen=True, slots=True)
 class _Placement:
-    is_linearizable: bool
+    kind: str
     separator: bytes
     table: _Table
 
@@ -44,9 +44,7 @@ class Ring:
             raise ValueError("the number of partitions is out of range")
         tables = [self._parse_table(table) for table in document["tables"]]
         self._placements = {
-            it["name"]: _Placement(
-                it["kind"] == "linearizable", it["group_by"].encode(), tables[it["table"]]
-            )
+            it["name"]: _Placement(it["kind"], it["group_by"].encode(), tables[it["table"]])
             for it in document["keyspaces"]
         }
 
@@ -82,7 +80,12 @@ class Ring:
 
     def is_linearizable(self, keyspace: str) -> bool:
         placement = self._placements.get(keyspace)
-        return placement is not None and placement.is_linearizable
+        return placement is not None and placement.kind == "linearizable"
+
+    def may_rank_attempts(self, keyspace: str) -> bool:
+        """Returns whether attempts may have last-write-wins ranks."""
+        placement = self._placements.get(keyspace)
+        return self.accepts_attempts() and (placement is None or placement.kind == "newest")
 
     def has_request_history(self, keyspace: str) -> bool:
         """Returns whether a retry takes effect at most once and returns the original result."""

@@ -55,10 +55,13 @@ class Windows:
         self._start = self._end = self._lost_until = time.monotonic()
         self._length_min = 0.0
 
-    def open(self, clock: ClockSample, writes: int, size: int) -> int:
-        """Starts the window of an attempt, and returns the value for `Kvd-Not-After`."""
+    def open(self, clock: ClockSample, writes: int, size: int, limit: float) -> int:
+        """Starts the window of an attempt, and returns the value for `Kvd-Not-After`.
+
+        `limit` is the maximum length, unless an earlier attempt has missed its window.
+        """
         allowance = writes * _ALLOWANCE_PER_WRITE_S + size * _ALLOWANCE_PER_BYTE_S
-        length = max(_WINDOW_MIN_S + allowance + clock.round_trip, self._length_min)
+        length = max(min(_WINDOW_MIN_S + allowance + clock.round_trip, limit), self._length_min)
         self._start = time.monotonic()
         self._end = min(self._start + length, self._deadline)
         return clock.lower_bound_ms(self._end)
