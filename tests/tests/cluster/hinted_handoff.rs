@@ -211,8 +211,11 @@ fn in_flight_write_reaches_every_replica_despite_a_timeout() {
         cluster.nodes[2].signal(Signal::STOP);
         let (short, long) = cluster.block_on(async {
             let all = PutRequest { w: Some(3), ..Default::default() };
-            let short =
-                |number: &usize| put(*number, all.clone(), Some(Duration::from_millis(300)));
+            // A sloppy put usually reaches a fallback before it times out, so half of them are strict.
+            let short = |number: &usize| {
+                let request = PutRequest { strict: Some(number.is_multiple_of(2)), ..all.clone() };
+                put(*number, request, Some(Duration::from_millis(300)))
+            };
             let long = |number: &usize| put(*number, all.clone(), Some(Duration::from_secs(30)));
             tokio::join!(
                 join_all(round[..30].iter().map(short)),
