@@ -1,11 +1,11 @@
 //! Tests that an abandoned attempt of a forwarded write cannot undo the client's later writes.
 
-use super::{Simulation, address_of, ip_of};
+use super::{Simulation, address_of, ip_of, make_keyspace};
 use bytes::Bytes;
 use proto::client::Client;
 use proto::v1::{
-    BatchWrite, DeleteRequest, GetRequest, PutManyRequest, PutRequest, WriteManyRequest,
-    batch_write, put_outcome,
+    BatchWrite, Conflicts, DeleteRequest, GetRequest, Keyspace, Mode, PutManyRequest, PutRequest,
+    WriteManyRequest, batch_write, put_outcome,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,17 +21,19 @@ const SLOW: usize = 1;
 /// Starts a cluster, and returns it with keys whose first replica is `SLOW`.
 fn start() -> (Simulation, Vec<Bytes>) {
     let simulation = Simulation::start(5, choose_test_seed(), &[]);
-    let is_suitable = |key: &String| {
-        let nodes = simulation.preference_list("", key);
-        nodes[0] == SLOW && !nodes[..3].contains(&FORWARDER)
-    };
-    let keys = (0..).map(|number| format!("k{number}")).filter(is_suitable);
-    let keys = keys.take(4).map(Bytes::from).collect();
+    let keys = find_keys(&simulation, "", 4);
     (simulation, keys)
 }
 
-/// Puts all keys concurrently, and returns the contexts from the responses. The first half of the
-/// keys is sent as a batch.
+fn find_keys(simulation: &Simulation, keyspace: &str, count: usize) -> Vec<Bytes> {
+    let is_suitable = |key: &String| {
+        let nodes = simulation.preference_list(keyspace, key);
+        nodes[0] == SLOW && !nodes[..3].contains(&FORWARDER)
+    };
+    let keys = (0..).map(|number| format!("k{number}")).filter(is_suitable);
+    keys.take(count).map(Bytes::from).collect()
+}
+
 fn put_all(
     simulation: &Simulation,
     client: &Client,
@@ -40,10 +42,15 @@ fn put_all(
 ) -> Vec<Bytes> {
     let put =
         |key: &Bytes| PutRequest { key: key.clone(), value: value.into(), ..Default::default() };
-    let (batched, single) = keys.split_at(keys.len().div_ceil(2));
+    send_puts(simulation, client, &Vec::from_iter(keys.iter().map(put)))
+}
+
+/// Sends all puts concurrently, and returns the contexts from the responses. The first half is sent
+/// as a batch.
+fn send_puts(simulation: &Simulation, client: &Client, puts: &[PutRequest]) -> Vec<Bytes> {
+    let (batched, single) = puts.split_at(puts.len().div_ceil(2));
     let batch = async {
-        let request =
-            PutManyRequest { puts: batched.iter().map(put).collect(), ..Default::default() };
+        let request = PutManyRequest { puts: batched.to_vec(), ..Default::default() };
         let outcomes = client.kv().put_many(request).await.unwrap().into_inner().outcomes;
         outcomes.into_iter().map(|it| match it.outcome {
             Some(put_outcome::Outcome::Stored(reply)) => reply.context,
@@ -52,7 +59,7 @@ fn put_all(
     };
     let singles = single
         .iter()
-        .map(|key| async { client.kv().put(put(key)).await.unwrap().into_inner().context });
+        .map(|put| async { client.kv().put(put.clone()).await.unwrap().into_inner().context });
     let (batch, singles) =
         simulation.block_on(async { tokio::join!(batch, futures_util::future::join_all(singles)) });
     batch.chain(singles).collect()
@@ -199,4 +206,48 @@ fn touch_that_outlives_its_connection_does_not_expire_a_later_put() {
 #[test]
 fn touch_that_outlives_its_window_does_not_expire_a_later_put() {
     check_delayed_touch(Duration::from_millis(1800));
+}
+
+/// Shortens the TTLs of puts whose first attempts remain on an isolated replica.
+fn check_touch_of_a_retried_put(conflicts: Conflicts) {
+    let simulation = Simulation::start(5, choose_test_seed(), &[]);
+    let keyspace = Keyspace { conflicts: conflicts.into(), ..make_keyspace("k", Mode::Strict) };
+    simulation.create_keyspaces([keyspace]);
+    simulation.wait_until_level_is_active();
+    let keys = find_keys(&simulation, "k", 16);
+    let builder = kvd_client::Client::builder([address_of(FORWARDER).to_string()]);
+    let builder = builder.without_discovery().timeout(Duration::from_secs(20));
+    let keyspace = simulation.block_on(builder.connect()).unwrap().keyspace("k");
+    simulation.cut_one_way(&[SLOW], &[0, 2, 3, 4]);
+    simulation.cut_one_way(&[2, 3, 4], &[SLOW]);
+    let puts = keys.iter().map(|key| PutRequest {
+        keyspace: "k".into(),
+        key: key.clone(),
+        value: "value".into(),
+        ..Default::default()
+    });
+    send_puts(&simulation, &simulation.client(FORWARDER), &Vec::from_iter(puts));
+    assert_eq!(simulation.node(SLOW).store.stats().keys, keys.len() as u64);
+    time::sleep(Duration::from_secs(10)); // lets the failure detector notice the cut
+    for key in &keys {
+        simulation.block_on(keyspace.touch(key, Duration::from_secs(1))).unwrap();
+    }
+    simulation.network.heal();
+    time::sleep(Duration::from_secs(10));
+    simulation.wait_until_healed();
+    for key in keys {
+        let get = GetRequest { keyspace: "k".into(), key, r: Some(3), ..Default::default() };
+        let reply = simulation.block_on(simulation.client(SLOW).kv().get(get)).unwrap();
+        assert_eq!(reply.into_inner().siblings, []);
+    }
+}
+
+#[test]
+fn abandoned_attempt_does_not_undo_the_touch_of_a_sibling() {
+    check_touch_of_a_retried_put(Conflicts::Siblings);
+}
+
+#[test]
+fn abandoned_attempt_does_not_undo_the_touch_of_a_last_write_wins_value() {
+    check_touch_of_a_retried_put(Conflicts::Newest);
 }

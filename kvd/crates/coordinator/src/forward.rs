@@ -39,7 +39,10 @@ impl Forwarder {
         let ForwardAttempt { id, is_retry, .. } = &mut precedence.attempt;
         id.get_or_insert(self.id);
         *is_retry |= self.is_in_doubt();
-        precedence
+        if precedence.is_unranked() {
+            return precedence;
+        }
+        precedence.at_least(self.attempts.next_rank(precedence.rank()))
     }
 
     /// Forwards the write to each replica in turn, until one returns a final result or the retry

@@ -14,7 +14,7 @@ use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::{ConflictPolicy, Keyspace};
 use kvd_core::placement::preference::ReplicaSets;
-use kvd_core::quorum::forward::ForwardPolicy;
+use kvd_core::quorum::forward::{ForwardPolicy, rank_above_attempts};
 use kvd_core::quorum::route::Coordinator;
 use kvd_core::value::Value;
 use kvd_core::version::object::{Rank, WriteAction, WriteRejection};
@@ -262,7 +262,8 @@ pub(crate) async fn finalize_write(
         if fields.attempt.is_some()
             && node.cluster().is_ok_and(|it| it.keyspace(fields.keyspace).is_ok_and(is_lww))
         {
-            failure.min_rank = precedence.rank().0.max(fields.rank_range().min).saturating_add(1);
+            let first = precedence.rank().max(Rank(fields.rank_range().min));
+            failure.min_rank = rank_above_attempts(first).0;
         }
         request.with_retry_details(failure)
     })

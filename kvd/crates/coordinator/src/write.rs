@@ -74,6 +74,10 @@ impl Precedence {
         Rank(self.rank)
     }
 
+    pub(crate) fn at_least(self, rank: Rank) -> Self {
+        Self { rank: self.rank.max(rank.0), ..self }
+    }
+
     /// Returns whether the write has no last-write-wins rank.
     pub(crate) fn is_unranked(self) -> bool {
         self.rank == 0

@@ -41,7 +41,7 @@ pub(super) struct BatchItem {
     index: usize,
     request: ClientWrite,
     is_forwarded: bool,
-    /// The precedence of all attempts, which is chosen when the write is routed.
+    /// The precedence of the first attempt, which is chosen when the write is routed.
     precedence: Precedence,
     started: Instant,
     /// Whether the write is a delete whose read-before-write found no version of the key.
@@ -121,6 +121,8 @@ async fn write_distinct_keys(
                 local.entry(kind).or_default().push((item, *plan));
             }
             Ok(WriteRoute::Forward(to, write)) => {
+                // The client's rank range may have raised the rank, which a retry must exceed.
+                item.precedence = item.precedence.at_least(write.precedence().rank());
                 forwarded.entry(to).or_default().push((item, *write))
             }
             Ok(WriteRoute::Individual) => individual.push((item, RemainingWork::Write)),

@@ -2,7 +2,11 @@
 //! each attempt, whether a retry is safe, and whether a failure must be reported with the outcome
 //! `unknown`.
 
+use crate::version::object::Rank;
 use std::time::Duration;
+
+/// The number of attempts with an unknown outcome after which a write fails.
+const IN_DOUBT_MAX: u8 = u8::MAX;
 
 /// The maximum age at which a forwarded blind delete is applied. Its sender must outwait a lost
 /// attempt, so this also bounds the delay that a failed connection adds to the delete.
@@ -14,6 +18,12 @@ const BLIND_DELETE_AGE_MAX: Duration = Duration::from_secs(1);
 /// applied after the client had received a response, it could remove the client's next write.
 pub fn attempt_lifetime(timeout: Duration, is_blind_delete: bool) -> Duration {
     if is_blind_delete { timeout.min(BLIND_DELETE_AGE_MAX) } else { timeout }
+}
+
+/// Returns the lowest rank that exceeds those of all attempts to forward a write, including an
+/// attempt in a batch.
+pub fn rank_above_attempts(first: Rank) -> Rank {
+    Rank(first.0.saturating_add(u64::from(IN_DOUBT_MAX) + 1))
 }
 
 /// The retry policy of a forwarded write.
@@ -56,23 +66,24 @@ pub enum ForwardFailure {
 #[derive(Clone, Copy, Debug)]
 pub struct ForwardAttempts {
     policy: ForwardPolicy,
-    is_in_doubt: bool,
+    /// The number of abandoned attempts that may still be applied.
+    in_doubt: u8,
     is_any_busy: bool,
 }
 
 impl ForwardAttempts {
     /// Creates the retry state for a write that has not been attempted yet.
     pub fn new(policy: ForwardPolicy) -> Self {
-        Self { policy, is_in_doubt: false, is_any_busy: false }
+        Self { policy, in_doubt: 0, is_any_busy: false }
     }
 
     /// Returns the timeout of the next attempt, or `None` if another attempt is not safe.
     pub fn next_timeout(self, remaining: Duration) -> Option<Duration> {
-        match self.policy {
-            ForwardPolicy::AtMostOnce => self.may_retry().then(|| remaining * 7 / 8),
+        self.may_retry().then(|| match self.policy {
+            ForwardPolicy::AtMostOnce => remaining * 7 / 8,
             // A replica that hangs must leave time for another attempt.
-            _ => Some(remaining / 2),
-        }
+            _ => remaining / 2,
+        })
     }
 
     /// Records a failed attempt. Returns `true` if the error is final and the write must not be
@@ -90,13 +101,19 @@ impl ForwardAttempts {
         };
         self.is_any_busy |= cause == ForwardFailure::Busy;
         // A final error already reports the outcome of its own attempt.
-        self.is_in_doubt |= may_be_applied && !is_final;
+        self.in_doubt = self.in_doubt.saturating_add(u8::from(may_be_applied && !is_final));
         is_final
     }
 
     /// Returns whether another attempt is safe.
     pub fn may_retry(self) -> bool {
-        self.policy != ForwardPolicy::AtMostOnce || !self.is_in_doubt
+        self.in_doubt < if self.policy == ForwardPolicy::AtMostOnce { 1 } else { IN_DOUBT_MAX }
+    }
+
+    /// Returns the last-write-wins rank of the next attempt, given that of the first. An abandoned
+    /// attempt must not replace the acknowledged one, which a touch may have changed since.
+    pub fn next_rank(self, first: Rank) -> Rank {
+        Rank(first.0.saturating_add(self.in_doubt.into()))
     }
 
     /// Returns whether a fallback may coordinate a sloppy write that every replica has failed, even if
@@ -114,7 +131,7 @@ impl ForwardAttempts {
     /// Returns whether an abandoned attempt may still be applied. If so, any later failure of the
     /// write has the outcome `unknown`.
     pub fn is_in_doubt(self) -> bool {
-        self.is_in_doubt
+        self.in_doubt > 0
     }
 }
 

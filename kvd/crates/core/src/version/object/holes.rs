@@ -97,8 +97,8 @@ impl Metadata {
 }
 
 impl Object {
-    /// Replaces the `expired` siblings, which are ordered by age, with holes. Keeps the oldest few,
-    /// so that a short outage needs no holes.
+    /// Replaces the `expired` siblings with holes. Keeps the first few, so that a short outage needs
+    /// no holes.
     pub(super) fn discard_expired(&mut self, expired: &[Dot], now_ms: u64) {
         let mut holes = self.metadata.holes().to_vec();
         let mut kept_bytes = 0;

@@ -341,27 +341,36 @@ impl Object {
         {
             self.siblings.retain(|_, record| !receipts.supersedes(record));
         }
-        if self.metadata.has_counter() {
-            self.adopt_each_write_once();
+        let is_touched = self.siblings.keys().any(|dot| self.metadata.touch_of(*dot).is_some());
+        if is_touched || self.metadata.has_counter() {
+            self.unify_attempts();
         }
     }
 
-    /// If a counter has adopted any attempt of a put, keeps only the attempt with the lowest dot. An
-    /// increment makes the same choice, so no two replicas can drop each other's attempt.
-    fn adopt_each_write_once(&mut self) {
+    /// Extends a touch or an adoption of one attempt to the whole put. A counter keeps only the attempt
+    /// with the lowest dot. An increment makes the same choice, so no two replicas can drop each
+    /// other's attempt.
+    fn unify_attempts(&mut self) {
         let mut writes = BTreeMap::<WriteId, Vec<Dot>>::new();
         for (dot, record) in &self.siblings {
             record.write_id().into_iter().for_each(|id| writes.entry(id).or_default().push(*dot));
         }
         for dots in writes.into_values() {
+            if let Some(&last) = dots.iter().filter_map(|dot| self.metadata.touch_of(*dot)).max() {
+                self.metadata.fields_mut().touches.extend(dots.iter().map(|dot| (*dot, last)));
+            }
             if dots.iter().any(|dot| self.metadata.is_adopted(*dot)) {
                 self.metadata.counter_mut().adopted.insert(dots[0]);
-                let touches = &mut self.metadata.fields_mut().touches;
-                let last = dots.iter().filter_map(|dot| touches.get(dot)).max().copied();
-                touches.extend(last.map(|touch| (dots[0], touch)));
                 self.siblings.retain(|dot, _| !dots[1..].contains(dot));
             }
         }
+    }
+
+    /// Returns whether the sibling `dot` has a touch that an unseen attempt of its put may lack.
+    pub(super) fn is_touched_retry(&self, dot: Dot) -> bool {
+        let find_receipt = || self.metadata.receipts().get(self.siblings.get(&dot)?.write_id()?);
+        self.metadata.touch_of(dot).is_some()
+            && find_receipt().is_some_and(|it| it.write.is_retried)
     }
 
     /// Returns the retirement mark entries for the retried puts that have no attempt left.

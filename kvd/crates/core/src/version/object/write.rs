@@ -350,9 +350,9 @@ impl Object {
         now_ms: u64,
     ) -> Result<(), WriteRejection> {
         let mut expired = self.expired_siblings(now_ms);
-        // Keep the oldest values, because a replica that has long been unreachable can have touched
-        // only those.
-        expired.sort_by_key(|dot| dot.counter);
+        // Prefer to keep a touch that other attempts still need. Then keep the oldest values, because
+        // a replica that has long been unreachable can have touched only those.
+        expired.sort_by_key(|dot| (!self.is_touched_retry(*dot), dot.counter));
         let coverage = intent.read.as_ref().map(|read| read.coverage);
         if coverage == Some(ReadCoverage::All) {
             self.set_holes(Vec::new());
