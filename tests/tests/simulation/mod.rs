@@ -19,6 +19,7 @@ mod ranks;
 mod regions;
 mod scale;
 mod scans;
+mod shutdown;
 mod sparse;
 mod swarm;
 mod trace;

@@ -51,6 +51,8 @@ pub(super) fn spawn_fetch_task(rebalancer: &Arc<Rebalancer>, tasks: Vec<(Transfe
     });
     let concurrency = CONCURRENT_FETCHES_MAX * pipeline_depth(round_trip.unwrap_or_default());
     rebalancer.node.spawn(async move {
+        let retry_at = clock::now() + RETRY_DELAY;
+        let ids = Vec::from_iter(tasks.iter().map(|(id, _)| *id));
         let fetches = futures_util::stream::iter(tasks).map(|(id, task)| {
             let rebalancer = Arc::clone(&this);
             async move {
@@ -73,6 +75,12 @@ pub(super) fn spawn_fetch_task(rebalancer: &Arc<Rebalancer>, tasks: Vec<(Transfe
             }
         });
         fetches.buffer_unordered(concurrency).for_each(|()| std::future::ready(())).await;
+        // A fetch can give up without waiting, for example during a shutdown.
+        let is_fetched =
+            |id| lock_ignoring_poison(&this.transfers).get(id).is_some_and(|it| it.is_fetched);
+        if !ids.iter().any(is_fetched) {
+            tokio::time::sleep_until(retry_at).await;
+        }
         this.fetching.store(false, Ordering::Release);
         this.wake();
     });
