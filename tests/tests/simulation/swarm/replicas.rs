@@ -8,6 +8,7 @@ use bytes::Bytes;
 use kvd::simulation::{Node, now_ms};
 use kvd_core::id::KeyspaceId;
 use kvd_core::key::Key;
+use kvd_core::version::object::Object;
 use proto::token::Token;
 use proto::v1::{DeleteRequest, PutRequest};
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,6 +66,11 @@ impl Canaries {
         eventually("the canaries to be replicated", || {
             live.iter().all(|it| simulation.count_copies(&it.key) == it.copies_min).then_some(())
         });
+        for (index, node) in simulation.running_nodes().iter().enumerate() {
+            for canary in live.iter_mut().filter(|it| node.store.read(&it.key).unwrap().is_some()) {
+                canary.holders.insert(index);
+            }
+        }
         Self { live, deleted }
     }
 
@@ -92,6 +98,33 @@ impl Canaries {
             .any(|key| (0..nodes.len()).all(|it| has_copy(it, key) == Some(false)))
         {
             Milestone::TombstoneCollected.reach();
+        }
+    }
+}
+
+/// Logs each node's copy of the key that `KVD_KEY` names.
+pub(super) struct KeyLog {
+    key: Key,
+    copies: BTreeMap<usize, Option<Object>>,
+}
+
+impl KeyLog {
+    pub(super) fn from_env(simulation: &Simulation) -> Option<Self> {
+        let name = std::env::var("KVD_KEY").ok()?;
+        let (keyspace, key) = name.split_once(':').expect("KVD_KEY must be KEYSPACE:KEY");
+        Some(Self { key: simulation.stored_key(keyspace, key), copies: BTreeMap::new() })
+    }
+
+    pub(super) fn log_changes(&mut self, world: &World) {
+        for (index, node) in world.state().nodes.iter().enumerate() {
+            let previous = self.copies.entry(index).or_default();
+            if let Some(node) = &node.running
+                && let Ok(copy) = node.store.read(&self.key)
+                && copy != *previous
+            {
+                report::log(format_args!("{} stores {copy:?}", name_of(index)));
+                *previous = copy;
+            }
         }
     }
 }

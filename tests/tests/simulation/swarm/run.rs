@@ -3,7 +3,7 @@
 
 use super::injector::Injector;
 use super::plan::{Plan, RUN_MS};
-use super::replicas::{Canaries, check_healed, log_layouts};
+use super::replicas::{Canaries, KeyLog, check_healed, log_layouts};
 use super::report::{self, now_ms};
 use super::world::{NodeState, State, World};
 use super::{availability, operator, workloads};
@@ -55,12 +55,16 @@ pub(super) fn run(plan: Plan) {
     let clients = Vec::from_iter(clients.into_iter().map(tokio::spawn));
 
     let mut injector = Injector::new(&world);
+    let mut key_log = KeyLog::from_env(&simulation);
     let end_ms =
         world.plan.faults().map(|(at_ms, fault)| at_ms + fault.duration_ms).fold(RUN_MS, u64::max);
     let mut next_check_ms = end_ms + RETRANSMIT_MS;
     let mut problem = String::from("a client is still waiting for a response");
     while !clients.iter().all(|client| client.is_finished()) {
         injector.advance(&mut simulation, || canaries.check(&world));
+        if let Some(key_log) = &mut key_log {
+            key_log.log_changes(&world);
+        }
         if now_ms() >= next_check_ms
             && world.state().active_clients == 0
             && !*world.is_healed.borrow()
