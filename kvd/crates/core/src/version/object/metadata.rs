@@ -25,8 +25,8 @@ pub struct Metadata(Option<Arc<MetadataFields>>);
 
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct MetadataFields {
-    /// The most recent touch (TTL update) of each sibling. Siblings that were never touched have no
-    /// entry.
+    /// The most recent touch (TTL update) of each touched sibling, and of each retried put whose
+    /// touched value has expired.
     pub(super) touches: BTreeMap<Dot, Touch>,
     pub(super) touched_until_ms: u64,
     pub(super) counter: Option<PnCounter>,
@@ -188,7 +188,7 @@ impl Metadata {
     pub(super) fn prune(&mut self, is_sibling: impl Fn(&Dot) -> bool) {
         let Some(fields) = self.0.as_mut().filter(|it| !it.has_only_receipts()) else { return };
         let fields = Arc::make_mut(fields);
-        fields.touches.retain(|dot, _| is_sibling(dot));
+        fields.touches.retain(|dot, _| is_sibling(dot) || fields.receipts.is_retried(*dot));
         if let Some(counter) = &mut fields.counter {
             counter.adopted.retain(is_sibling);
         }

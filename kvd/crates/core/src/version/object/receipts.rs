@@ -55,7 +55,7 @@ struct WriteId {
 }
 
 impl WriteId {
-    /// Returns the entry that stands for the write's receipt in a retirement mark.
+    /// Returns the entry that stands for the write's receipt in a retirement mark or among the touches.
     fn to_mark(self) -> Dot {
         let counter = Counter(u64::from(self.sequence) << 32 | u64::from(self.digest));
         Dot { actor: Actor(self.writer), counter }
@@ -149,6 +149,12 @@ impl Receipts {
     /// Returns whether there is a receipt for the put that `record` is an attempt of.
     pub(super) fn contains(&self, record: &Record) -> bool {
         record.write_id().and_then(|id| self.get(id)).is_some()
+    }
+
+    /// Returns whether `entry` stands for the receipt of a retried put.
+    pub(super) fn is_retried(&self, entry: Dot) -> bool {
+        let index = self.0.binary_search_by_key(&entry, |it| it.write.id.to_mark());
+        index.is_ok_and(|index| self.0[index].write.is_retried)
     }
 
     pub(super) fn remove_marked(&mut self, is_marked: impl Fn(Dot) -> bool) {
@@ -337,11 +343,13 @@ impl Object {
             return;
         }
         // If no version would remain, a delayed attempt has replaced its own successor.
-        if self.metadata.has_counter() || !self.siblings.values().all(|it| receipts.supersedes(it))
+        if self.metadata.has_counter()
+            || self.metadata.has_holes()
+            || !self.siblings.values().all(|it| receipts.supersedes(it))
         {
             self.siblings.retain(|_, record| !receipts.supersedes(record));
         }
-        let is_touched = self.siblings.keys().any(|dot| self.metadata.touch_of(*dot).is_some());
+        let is_touched = self.metadata.fields().is_some_and(|it| !it.touches.is_empty());
         if is_touched || self.metadata.has_counter() {
             self.unify_attempts();
         }
@@ -355,8 +363,9 @@ impl Object {
         for (dot, record) in &self.siblings {
             record.write_id().into_iter().for_each(|id| writes.entry(id).or_default().push(*dot));
         }
-        for dots in writes.into_values() {
-            if let Some(&last) = dots.iter().filter_map(|dot| self.metadata.touch_of(*dot)).max() {
+        for (id, dots) in writes {
+            let entries = dots.iter().copied().chain([id.to_mark()]);
+            if let Some(&last) = entries.filter_map(|it| self.metadata.touch_of(it)).max() {
                 self.metadata.fields_mut().touches.extend(dots.iter().map(|dot| (*dot, last)));
             }
             if dots.iter().any(|dot| self.metadata.is_adopted(*dot)) {
@@ -366,11 +375,16 @@ impl Object {
         }
     }
 
-    /// Returns whether the sibling `dot` has a touch that an unseen attempt of its put may lack.
-    pub(super) fn is_touched_retry(&self, dot: Dot) -> bool {
-        let find_receipt = || self.metadata.receipts().get(self.siblings.get(&dot)?.write_id()?);
-        self.metadata.touch_of(dot).is_some()
-            && find_receipt().is_some_and(|it| it.write.is_retried)
+    /// Attaches the touch of the sibling `dot` to its receipt, if its put was retried. The touch then
+    /// applies to attempts that arrive after the sibling has been removed.
+    pub(super) fn preserve_touch(&mut self, dot: Dot) {
+        if let Some(&touch) = self.metadata.touch_of(dot)
+            && let Some(id) = self.siblings.get(&dot).and_then(Record::write_id)
+            && self.metadata.receipts().is_retried(id.to_mark())
+        {
+            let last = self.metadata.fields_mut().touches.entry(id.to_mark()).or_insert(touch);
+            *last = touch.max(*last);
+        }
     }
 
     /// Returns the retirement mark entries for the retried puts that have no attempt left.

@@ -350,9 +350,10 @@ impl Object {
         now_ms: u64,
     ) -> Result<(), WriteRejection> {
         let mut expired = self.expired_siblings(now_ms);
-        // Prefer to keep a touch that other attempts still need. Then keep the oldest values, because
-        // a replica that has long been unreachable can have touched only those.
-        expired.sort_by_key(|dot| (!self.is_touched_retry(*dot), dot.counter));
+        expired.iter().for_each(|dot| self.preserve_touch(*dot));
+        // Keep the oldest values, because a replica that has long been unreachable can have touched
+        // only those.
+        expired.sort_by_key(|dot| dot.counter);
         let coverage = intent.read.as_ref().map(|read| read.coverage);
         if coverage == Some(ReadCoverage::All) {
             self.set_holes(Vec::new());
@@ -377,7 +378,14 @@ impl Object {
         let removed = removable.iter().copied();
         let removed: BTreeSet<Dot> =
             removed.filter(|dot| !self.has_other_attempt(*dot, removable)).collect();
-        self.siblings.retain(|dot, record| record.value.is_some() && !removed.contains(dot));
+        // An unseen tombstone may have superseded another attempt of this put. A merge drops this
+        // attempt only if some other version remains.
+        let tombstones = self.siblings.iter().filter(|(_, it)| it.value.is_none());
+        let newest = tombstones.map(|(dot, _)| *dot).max_by_key(|dot| dot.counter);
+        let kept_tombstone = newest.filter(|_| intent.record.attempt().is_some());
+        self.siblings.retain(|dot, record| {
+            (record.value.is_some() && !removed.contains(dot)) || Some(*dot) == kept_tombstone
+        });
         self.prune_metadata();
         Ok(())
     }

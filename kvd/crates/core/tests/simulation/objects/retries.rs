@@ -1,12 +1,12 @@
 //! Tests that the attempts of a put behave as one write.
 
 use super::node::{
-    Node, collect_visible_values, make_delete, make_increment, make_put,
+    Node, collect_visible_values, make_delete, make_increment, make_put, make_touch,
     measure_context_text_length,
 };
 use kvd_core::version::object::{
-    AttemptTag, CausalContext, ContextScope, Object, Outline, RETRIED_MAX, WriteIntent,
-    WriteRejection,
+    AttemptTag, CausalContext, ContextScope, Object, Outline, RETRIED_MAX, ReadCoverage,
+    WriteIntent, WriteRejection,
 };
 
 fn first_attempt(context: &CausalContext, value: &str, writer: u64, sequence: u32) -> WriteIntent {
@@ -80,6 +80,51 @@ fn retry_does_not_replace_the_successors_of_its_first_attempt() {
     let context = a.apply(&again, 1);
     a.apply(&make_delete(&context), 1);
     assert_converges([&a, &b, &c], &["new"]);
+}
+
+#[test]
+fn attempt_is_dropped_after_it_cleans_up_a_successor_that_lacks_its_receipt() {
+    let large = "x".repeat(100_000);
+    for (is_retry, is_deleted) in [(true, true), (false, true), (true, false), (false, false)] {
+        let ([mut a, mut b, c], put) = ([0, 1, 2].map(Node::new), blind("old", 1));
+        let context = a.apply(&WriteIntent { is_retry: !is_retry, ..put.clone() }, 1);
+        let context = a.apply(&make_put(&context, "new", None), 1);
+        let expiring = make_put(&context, &large, Some(2));
+        b.apply(&if is_deleted { make_delete(&context) } else { expiring }, 1);
+        b.apply(&WriteIntent { is_retry, ..put }, 3);
+        assert_converges([&a, &b, &c], &[]);
+    }
+}
+
+#[test]
+fn blind_puts_keep_at_most_one_tombstone() {
+    let mut node = Node::new(0);
+    for writer in 0..20 {
+        let context = node.apply(&blind("v", writer), 1);
+        assert!(node.copy.siblings().len() <= 2);
+        node.apply(&make_delete(&context), 1);
+    }
+    node.apply(&first_attempt(&read(&node), "v", 99, 0), 1);
+    assert_eq!(node.copy.siblings().len(), 1);
+}
+
+#[test]
+fn touch_applies_to_an_attempt_that_arrives_after_the_touched_value_is_gone() {
+    for coverage in [ReadCoverage::Partial, ReadCoverage::All] {
+        let ([mut a, mut b], put) = ([0, 1].map(Node::new), blind(&"x".repeat(100_000), 1));
+        a.apply(&put, 1);
+        b.apply(&retry(&put), 1);
+        b.apply(&make_touch(5), 2);
+        let mut next = blind("new", 2);
+        next.read.as_mut().unwrap().coverage = coverage;
+        b.apply(&next, 10);
+        assert_eq!(b.copy.siblings().len(), 1);
+        let abandoned = a.copy.clone();
+        a.receive(&b.copy);
+        b.receive(&abandoned);
+        assert!(a.copy.agrees_with(&b.copy));
+        assert_eq!(collect_visible_values(&b.copy, 10).len(), 1);
+    }
 }
 
 #[test]

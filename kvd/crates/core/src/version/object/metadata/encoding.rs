@@ -1,7 +1,7 @@
 //! The encoding of object metadata. All integers are big-endian, and all lists are sorted.
 //! ```text
 //! touched until u64
-//! n u32, then n × (dot, stamp u64, expiry u64)      touches of siblings
+//! n u32, then n × (dot, stamp u64, expiry u64)      touches of siblings and receipts
 //! generation u32, completed mark u64, clock         retirement; the clock lists the marked entries
 //! flags u8 (1: counter; 2: retry records, protocol level 5;
 //!           4: receipts, 8: holes and 128: the counter was rewound, protocol level 10)
