@@ -323,6 +323,11 @@ impl Object {
     /// that does not tag its attempts, this is the only sign of a retry.
     fn find_earlier_attempt(&self, intent: &WriteIntent, now_ms: u64) -> Option<Dot> {
         let write = &intent.record;
+        // A put with a write ID keeps the tombstone of an earlier delete, which then does not show
+        // that a delete with the same request ID has nothing left to remove.
+        if write.value.is_none() && self.siblings.values().any(|it| it.attempt().is_some()) {
+            return None;
+        }
         let has_expired =
             |dot: &Dot| write.rank.is_none() && self.expired_siblings(now_ms).contains(dot);
         self.siblings

@@ -97,6 +97,17 @@ fn attempt_is_dropped_after_it_cleans_up_a_successor_that_lacks_its_receipt() {
 }
 
 #[test]
+fn kept_tombstone_does_not_suppress_a_delete_that_reuses_its_request_id() {
+    let mut node = Node::new(0);
+    let mut delete = make_delete(&node.apply(&blind("old", 1), 1));
+    node.apply(&delete, 1);
+    delete.context = Some(node.apply(&blind("new", 2), 1));
+    delete.read.as_mut().unwrap().coverage = ReadCoverage::All;
+    node.apply(&delete, 1);
+    assert!(!node.copy.has_value(1));
+}
+
+#[test]
 fn blind_puts_keep_at_most_one_tombstone() {
     let mut node = Node::new(0);
     for writer in 0..20 {
