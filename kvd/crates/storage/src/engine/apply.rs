@@ -66,7 +66,7 @@ pub(super) fn merge_object(
         batch.remove(stored_key);
         return Ok(());
     }
-    retire::add_candidate(store, key, &copy);
+    batch.retirement_candidates.extend(retire::find_candidate(key, &copy));
     let amendment = match was_partial {
         true => None, // the value in the log may be the corrupt one
         false => batch.build_amendment(store, (Namespace::Records, &stored_key), &copy)?,

@@ -13,6 +13,7 @@ use crate::shards::{SHARDS, shard_index};
 use crate::wal::{CommitGroup, Entry, Namespace};
 use bytes::Bytes;
 use kvd_core::id::Uid;
+use kvd_core::key::Key;
 use kvd_core::version::object::Object;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
@@ -27,6 +28,8 @@ pub(super) struct Batch {
     pub(super) written: Vec<(Entry, u64)>,
     /// The stored keys of the records whose values may have changed, to be reported to watches.
     pub(super) changed: Vec<Bytes>,
+    /// The keys to queue for actor retirement after this group commits.
+    pub(super) retirement_candidates: Vec<Key>,
     /// The change in the number of records in each database shard. Negative changes are represented
     /// with wrapping arithmetic.
     pub(super) keys: [u64; SHARDS],

@@ -28,7 +28,7 @@ impl Store {
 
     /// Queues `key` for actor retirement if the version vector of `copy` contains obsolete actors.
     pub fn add_retirement_candidate(&self, key: &Key, copy: &Object) {
-        add_candidate(&self.inner, key, copy);
+        queue_candidates(&self.inner, find_candidate(key, copy));
     }
 
     /// Runs one phase of removing obsolete actors from a key's version vector. If `confirmed` is
@@ -41,14 +41,23 @@ impl Store {
     }
 }
 
-pub(super) fn add_candidate(store: &StoreInner, key: &Key, copy: &Object) {
+/// Returns `key` if its copy needs retirement.
+pub(super) fn find_candidate(key: &Key, copy: &Object) -> Option<Key> {
     if !copy.needs_retirement() || key.keyspace().is_linearizable() {
-        return;
+        return None;
     }
-    let mut candidates = lock(&store.retirement_candidates);
-    if candidates.len() < CANDIDATES_MAX && !candidates.contains(key) {
-        // Copy the key, because it may share the buffer of a large message.
-        candidates.extend(Key::new(key.keyspace(), Bytes::copy_from_slice(key.bytes())).ok());
+    // Copy the key, because it may share the buffer of a large message.
+    Key::new(key.keyspace(), Bytes::copy_from_slice(key.bytes())).ok()
+}
+
+/// Queues keys for retirement. Their records must be visible to reads, because a collection pass drops
+/// a candidate whose stored copy does not need retirement.
+pub(super) fn queue_candidates(store: &StoreInner, keys: impl IntoIterator<Item = Key>) {
+    for key in keys {
+        let mut candidates = lock(&store.retirement_candidates);
+        if candidates.len() < CANDIDATES_MAX {
+            candidates.insert(key);
+        }
     }
 }
 
@@ -65,7 +74,7 @@ pub(super) fn advance_retirement(
         Some(digest) => copy.complete_retirement(digest.0),
     };
     if has_changed {
-        add_candidate(store, key, &copy);
+        batch.retirement_candidates.extend(find_candidate(key, &copy));
         let bytes = record::encode(&stored_key, &copy).into();
         batch.put_unreported(stored_key, bytes, false);
     }

@@ -327,6 +327,7 @@ impl Writer {
         written.into_iter().for_each(|entry| recent.active.insert(entry));
         drop(recent);
         store.changes.report(&mut batch.changed);
+        retire::queue_candidates(store, batch.retirement_candidates.drain(..));
         for (keys, more) in store.keys.iter().zip(batch.keys) {
             keys.fetch_add(more, Ordering::Relaxed);
         }
@@ -367,7 +368,7 @@ impl Writer {
         let amendment =
             batch.build_amendment(store, (Namespace::Records, &stored_key), &done.object)?;
         batch.put_record(stored_key, amendment.unwrap_or(bytes), is_new);
-        retire::add_candidate(store, key, &done.object);
+        batch.retirement_candidates.extend(retire::find_candidate(key, &done.object));
         Ok(PreparedWrite::new(encoded, &done, intent, now_ms))
     }
 
