@@ -248,6 +248,7 @@ fn sample_counter() -> Object {
             skew_repair: None,
             read: None,
             is_retry: false,
+            is_duplicate: false,
             uses_holes: false,
         };
         let (incarnation, fresh_actor) = (Incarnation(step.into()), Actor(step));

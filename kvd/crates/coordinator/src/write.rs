@@ -541,6 +541,7 @@ impl ClientWrite {
             skew_repair: crate::ttl::permit_skew_repair(node, &keyspace, action),
             read: None,
             is_retry,
+            is_duplicate: precedence.attempt.is_retry,
             uses_holes: node.has_feature(Feature::ReceiptsAndHoles),
         };
         Ok(ValidatedWrite {

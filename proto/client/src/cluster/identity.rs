@@ -59,7 +59,12 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    /// Records that the node will read a new context for the next attempt.
+    /// Returns whether the number has been increased. Only number 0 may be used for several attempts.
+    pub(super) fn is_renumbered(&self) -> bool {
+        self.latest.number > 0
+    }
+
+    /// Gives the next attempt a number that no applied attempt has.
     pub(super) fn renumber(&mut self) {
         self.latest.number += u32::from(std::mem::take(&mut self.is_number_used));
     }

@@ -42,8 +42,8 @@ struct State {
     /// The time until which a node may still accept an attempt that got no response.
     lost_until: Option<Instant>,
     is_batch: bool,
-    /// Whether a write may belong to a last-write-wins keyspace.
-    may_be_ranked: bool,
+    /// Whether a retry must wait for the windows of lost attempts to end.
+    is_sequential: bool,
     /// Whether the caller retries the failed items of a batch itself.
     is_retried_by_caller: bool,
     identity: Identity,
@@ -116,9 +116,9 @@ impl AttemptLog {
         if items.is_empty() {
             return None;
         }
-        state.may_be_ranked = items.iter().any(|item| {
+        state.is_sequential = items.iter().any(|item| {
             let placement = ring.as_ref().and_then(|ring| ring.placement(item.keyspace));
-            placement.is_none_or(|it| it.is_last_write_wins())
+            item.reads_context || placement.is_none_or(|it| it.is_last_write_wins())
         });
         let not_after_ms = clock.map(|clock| {
             let allow = |it: &Item<'_>| {
@@ -126,7 +126,7 @@ impl AttemptLog {
             };
             let allowance = Duration::from_micros(items.iter().map(allow).sum());
             let mut length = WINDOW_MIN + allowance + clock.round_trip;
-            if state.may_be_ranked {
+            if state.is_sequential {
                 length = length.min(timeout / 2); // leaves time for a retry after the window
             }
             let now = Instant::now();
@@ -134,7 +134,7 @@ impl AttemptLog {
             state.current = Some((now, end));
             clock.lower_bound_ms(end)
         });
-        if items.iter().any(|item| item.reads_context) {
+        if state.identity.is_renumbered() || items.iter().any(|item| item.reads_context) {
             state.identity.renumber();
         }
         let mut attempt = state.identity.begin(&cluster.0.writers, not_after_ms);
@@ -168,9 +168,10 @@ impl AttemptLog {
 
     /// Returns the earliest time for a retry. A retry ranks above the window of a lost attempt, and a
     /// rank in the future could outrank later writes whose quorum does not overlap.
+    /// A lost attempt that read its context after the retry could replace the retry's successor.
     pub(super) fn earliest_retry(&self) -> Option<Instant> {
         let state = self.lock();
-        state.lost_until.filter(|_| state.may_be_ranked)
+        state.lost_until.filter(|_| state.is_sequential)
     }
 
     pub(super) fn lost_until(&self) -> Option<Instant> {

@@ -19,7 +19,8 @@ class Attempts:
     def begin(self, not_after_ms: int | None, *, reads_context: bool) -> str:
         """Returns the header for an attempt whose window ends at `not_after_ms`."""
         self._has_begun = True
-        if reads_context and self._is_number_used:
+        # Only number 0 may be used for several attempts.
+        if (reads_context or self._number > 0) and self._is_number_used:
             self._number += 1
             self._is_number_used = False
         # The margin lets the node outrank concurrent writes to a key whose rank is in the future.

@@ -130,9 +130,7 @@ class Call:
                     is_retryable = self._prepare_retry(request, failure)
                 if not is_retryable or failure.outcome is Outcome.APPLIED:
                     break
-                if self._may_be_ranked():
-                    # The retry ranks above the window. A rank in the future could outrank later
-                    # writes whose quorum does not overlap.
+                if self._is_sequential(request):
                     self.windows.wait_for_lost_attempts()
             else:
                 self.windows.wait_for_lost_attempts()
@@ -155,9 +153,16 @@ class Call:
     def _has_request_history(self) -> bool:
         return self._scope.cluster.has_request_history(self._scope.keyspace)
 
-    def _may_be_ranked(self) -> bool:
+    def _is_sequential(self, request: Request) -> bool:
+        """Returns whether a retry must wait for the windows of lost attempts to end.
+
+        A retry ranks above such a window, and a rank in the future could outrank later writes. A
+        lost attempt that read its context after the retry could replace the retry's successor.
+        """
         ring = self._scope.cluster.ring
-        return ring is not None and ring.may_rank_attempts(self._scope.keyspace)
+        if ring is None or not ring.accepts_attempts():
+            return False
+        return _reads_context(request) or ring.may_rank_attempts(self._scope.keyspace)
 
     def _is_interrupted(self) -> bool:
         return self._scope.interrupt is not None and self._scope.interrupt.is_triggered
@@ -272,13 +277,13 @@ class Call:
         """Returns the headers with the window and the identity of the next attempt."""
         headers, not_after_ms = {}, None
         if clock is not None:
-            # A ranked retry needs time after the end of this window.
-            limit = self._scope.timeout / (2 if self._may_be_ranked() else 1)
+            # A sequential retry needs time after the end of this window.
+            limit = self._scope.timeout / (2 if self._is_sequential(request) else 1)
             not_after_ms = self.windows.open(clock, request.items, len(request.body), limit)
             headers["Kvd-Not-After"] = str(not_after_ms)
         ring = self._scope.cluster.ring
         if ring is not None and ring.accepts_attempts() and "Kvd-Request-Id" in request.headers:
-            reads_context = request.reads_context and "Kvd-Context" not in request.headers
+            reads_context = _reads_context(request)
             headers["Kvd-Attempt"] = self.attempts.begin(not_after_ms, reads_context=reads_context)
         return headers
 
@@ -327,3 +332,7 @@ def _fail_after_sending(message: str, request: Request) -> Error:
             f"{message}; the write may have been applied", outcome=Outcome.UNKNOWN
         )
     return Unavailable(message)
+
+
+def _reads_context(request: Request) -> bool:
+    return request.reads_context and "Kvd-Context" not in request.headers

@@ -32,16 +32,17 @@ class WindowTest(FakeClusterTest):
             client.put("k", "v")
             self.assertGreaterEqual(time.monotonic() - started, 1)
 
-    def test_ranked_retry_starts_after_the_window_of_the_lost_attempt(self):
-        [node] = self.start_nodes(1, DISCONNECT, STORED)
-        node.ring["protocol_level"], node.ring["keyspaces"][0]["kind"] = 10, "newest"
-        node.ring_headers = {"Kvd-Time": 0}
-        client = self.connect([node], timeout=60, direct=False)
-        client.discover()
-        node.ring_headers = {}
-        client.put("k", "v")
-        first, second = map(int, self.sent("Kvd-Not-After"))
-        self.assertGreater(second - first, 990)
+    def test_retry_starts_after_the_window_of_the_lost_attempt(self):
+        for kind in ["newest", "siblings"]:
+            [node] = self.start_nodes(1, DISCONNECT, STORED)
+            node.ring["protocol_level"], node.ring["keyspaces"][0]["kind"] = 10, kind
+            node.ring_headers = {"Kvd-Time": 0}
+            client = self.connect([node], timeout=60, direct=False)
+            client.discover()
+            node.ring_headers = {}
+            client.put("k", "v")
+            first, second = map(int, self.sent("Kvd-Not-After"))
+            self.assertGreater(second - first, 990)
 
     def test_rejection_corrects_the_clock_and_widens_the_window(self):
         self.client_with_clock((429, {"Kvd-Time": 10**9}, EXPIRED), STORED).put("k", "v")

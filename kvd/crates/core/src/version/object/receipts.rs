@@ -7,6 +7,10 @@
 //! A put without a context reads one for each attempt, so a later attempt can replace values that an
 //! earlier one did not. Such attempts are numbered, and a receipt does not supersede a higher number.
 //! Otherwise two puts could each replace the other's first attempt, and both would be lost.
+//!
+//! A client sends the next number only when the previous attempt can no longer read a context. A
+//! receipt therefore supersedes only attempts that read their contexts before its own write did, and
+//! no attempt can replace the write that supersedes it.
 
 use super::encoding::{DecodeError, decode_count};
 use super::{ForwardingId, Metadata, Object, Record, WriteIntent, WriteRejection};
@@ -313,11 +317,12 @@ impl Object {
         let live = self.siblings.iter().find(|(dot, record)| {
             record.write_id() == Some(attempt.id) && !self.expired_siblings(now_ms).contains(dot)
         });
-        let mut superseded_below = 0;
+        // If an attempt that the receipt does not supersede may be stored elsewhere, the put must be
+        // applied again, so that later writes see its number.
+        let used_below = attempt.number.saturating_add(intent.is_duplicate.into()).max(1);
         let others = match live {
             Some((dot, _)) => OtherAttempts::Live(*dot),
-            None if receipt.is_some_and(|it| it.superseded_below > 0) => {
-                superseded_below = attempt.number.saturating_add(1);
+            None if receipt.is_some_and(|it| it.superseded_below >= used_below) => {
                 OtherAttempts::Superseded
             }
             None => OtherAttempts::Unseen,
@@ -329,7 +334,7 @@ impl Object {
             }
             let write = KnownWrite { is_retried: true, ..attempt };
             let receipts = &mut self.metadata.fields_mut().receipts;
-            receipts.insert(Receipt { write, superseded_below, stamp_ms: 0 });
+            receipts.insert(Receipt { write, superseded_below: 0, stamp_ms: 0 });
             receipts.evict();
         }
         Ok(others)
@@ -342,13 +347,7 @@ impl Object {
         if receipts.is_empty() {
             return;
         }
-        // If no version would remain, a delayed attempt has replaced its own successor.
-        if self.metadata.has_counter()
-            || self.metadata.has_holes()
-            || !self.siblings.values().all(|it| receipts.supersedes(it))
-        {
-            self.siblings.retain(|_, record| !receipts.supersedes(record));
-        }
+        self.siblings.retain(|_, record| !receipts.supersedes(record));
         let is_touched = self.metadata.fields().is_some_and(|it| !it.touches.is_empty());
         if is_touched || self.metadata.has_counter() {
             self.unify_attempts();

@@ -39,6 +39,8 @@ pub struct WriteIntent {
     pub read: Option<Box<ReplicaRead>>,
     /// Whether an earlier attempt of the put that the record's tag identifies may have been applied.
     pub is_retry: bool,
+    /// Whether the same attempt was already forwarded to a coordinator that may have applied it.
+    pub is_duplicate: bool,
     /// Whether every member of the cluster supports holes for discarded values.
     pub uses_holes: bool,
 }
@@ -103,6 +105,7 @@ impl WriteIntent {
             skew_repair: None,
             read: None,
             is_retry: false,
+            is_duplicate: false,
             uses_holes: false,
         }
     }
@@ -323,11 +326,6 @@ impl Object {
     /// that does not tag its attempts, this is the only sign of a retry.
     fn find_earlier_attempt(&self, intent: &WriteIntent, now_ms: u64) -> Option<Dot> {
         let write = &intent.record;
-        // A put with a write ID keeps the tombstone of an earlier delete, which then does not show
-        // that a delete with the same request ID has nothing left to remove.
-        if write.value.is_none() && self.siblings.values().any(|it| it.attempt().is_some()) {
-            return None;
-        }
         let has_expired =
             |dot: &Dot| write.rank.is_none() && self.expired_siblings(now_ms).contains(dot);
         self.siblings
@@ -383,14 +381,7 @@ impl Object {
         let removed = removable.iter().copied();
         let removed: BTreeSet<Dot> =
             removed.filter(|dot| !self.has_other_attempt(*dot, removable)).collect();
-        // An unseen tombstone may have superseded another attempt of this put. A merge drops this
-        // attempt only if some other version remains.
-        let tombstones = self.siblings.iter().filter(|(_, it)| it.value.is_none());
-        let newest = tombstones.map(|(dot, _)| *dot).max_by_key(|dot| dot.counter);
-        let kept_tombstone = newest.filter(|_| intent.record.attempt().is_some());
-        self.siblings.retain(|dot, record| {
-            (record.value.is_some() && !removed.contains(dot)) || Some(*dot) == kept_tombstone
-        });
+        self.siblings.retain(|dot, record| record.value.is_some() && !removed.contains(dot));
         self.prune_metadata();
         Ok(())
     }

@@ -105,6 +105,7 @@ fn make_intent(
         skew_repair: None,
         read: Some(Box::new(read)),
         is_retry: false,
+        is_duplicate: false,
         uses_holes: true,
     }
 }

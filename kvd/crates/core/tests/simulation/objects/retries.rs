@@ -85,19 +85,24 @@ fn retry_does_not_replace_the_successors_of_its_first_attempt() {
 #[test]
 fn attempt_is_dropped_after_it_cleans_up_a_successor_that_lacks_its_receipt() {
     let large = "x".repeat(100_000);
-    for (is_retry, is_deleted) in [(true, true), (false, true), (true, false), (false, false)] {
+    for case in 0..8 {
+        let [is_retry, is_deleted, has_read_all] = [1, 2, 4].map(|bit| case & bit != 0);
         let ([mut a, mut b, c], put) = ([0, 1, 2].map(Node::new), blind("old", 1));
         let context = a.apply(&WriteIntent { is_retry: !is_retry, ..put.clone() }, 1);
         let context = a.apply(&make_put(&context, "new", None), 1);
         let expiring = make_put(&context, &large, Some(2));
         b.apply(&if is_deleted { make_delete(&context) } else { expiring }, 1);
-        b.apply(&WriteIntent { is_retry, ..put }, 3);
+        let mut delayed = WriteIntent { is_retry, ..put };
+        if has_read_all {
+            delayed.read.as_mut().unwrap().coverage = ReadCoverage::All;
+        }
+        b.apply(&delayed, 3);
         assert_converges([&a, &b, &c], &[]);
     }
 }
 
 #[test]
-fn kept_tombstone_does_not_suppress_a_delete_that_reuses_its_request_id() {
+fn delete_that_reuses_a_request_id_removes_a_later_value() {
     let mut node = Node::new(0);
     let mut delete = make_delete(&node.apply(&blind("old", 1), 1));
     node.apply(&delete, 1);
@@ -108,15 +113,33 @@ fn kept_tombstone_does_not_suppress_a_delete_that_reuses_its_request_id() {
 }
 
 #[test]
-fn blind_puts_keep_at_most_one_tombstone() {
+fn blind_put_removes_tombstones() {
     let mut node = Node::new(0);
     for writer in 0..20 {
         let context = node.apply(&blind("v", writer), 1);
-        assert!(node.copy.siblings().len() <= 2);
+        assert_eq!(node.copy.siblings().len(), 1);
         node.apply(&make_delete(&context), 1);
     }
-    node.apply(&first_attempt(&read(&node), "v", 99, 0), 1);
-    assert_eq!(node.copy.siblings().len(), 1);
+}
+
+#[test]
+fn put_survives_if_an_unseen_attempt_has_replaced_its_successor() {
+    for is_duplicate in [false, true] {
+        let ([mut a, mut b, mut c], put) = ([0, 1, 2].map(Node::new), blind("p", 1));
+        let context = a.apply(&put, 1);
+        a.apply(&make_put(&context, "q", None), 1);
+        let second = retry_after_reading(&put, &a);
+        b.apply(&second, 1);
+        let last = match is_duplicate {
+            true => WriteIntent { is_duplicate, ..second },
+            false => retry_after_reading(&second, &a),
+        };
+        let context = a.apply(&last, 1);
+        c.apply(&blind("r", 3), 1);
+        assert_converges([&a, &b, &c], &["p", "r"]);
+        a.apply(&make_delete(&context), 1);
+        assert_converges([&a, &b, &c], &["r"]);
+    }
 }
 
 #[test]
