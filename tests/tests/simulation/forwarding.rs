@@ -218,6 +218,12 @@ fn check_touch_of_a_retried_put(conflicts: Conflicts) {
     let builder = kvd_client::Client::builder([address_of(FORWARDER).to_string()]);
     let builder = builder.without_discovery().timeout(Duration::from_secs(20));
     let keyspace = simulation.block_on(builder.connect()).unwrap().keyspace("k");
+    // Network jitter can make the forwarder prefer another replica.
+    let peers = simulation.node(FORWARDER).cluster().unwrap().peers.clone();
+    tests::eventually("the slow replica to have the lowest round-trip time", || {
+        let lowest = peers.values().map(|peer| peer.round_trip()).min()?;
+        (peers[&simulation.node(SLOW).uid].round_trip() == lowest).then_some(())
+    });
     simulation.cut_one_way(&[SLOW], &[0, 2, 3, 4]);
     simulation.cut_one_way(&[2, 3, 4], &[SLOW]);
     let puts = keys.iter().map(|key| PutRequest {
