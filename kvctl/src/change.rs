@@ -98,6 +98,15 @@ pub(crate) enum Change {
         /// Number of fallbacks per region that may store hints, or 0 for any node.
         fallbacks_max: Option<u32>,
         full_mesh_max: Option<u32>,
+        /// Downtime after which a node is marked out, or 0 to disable automatic re-replication.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        out_after_ms: Option<u64>,
+    },
+    /// Suspends automatic re-replication for a node.
+    Hold {
+        node: String,
+        /// End of the hold in Unix milliseconds, or 0 to release it.
+        until_ms: u64,
     },
     Rebalance {},
     /// Renames a region.
@@ -230,9 +239,14 @@ impl Change {
                 weak_conditions,
                 scripts,
             }),
-            Self::SetCluster { fallbacks_max, full_mesh_max } => {
-                ChangeKind::SetCluster(ClusterSettings { fallbacks_max, full_mesh_max })
+            Self::SetCluster { fallbacks_max, full_mesh_max, out_after_ms } => {
+                ChangeKind::SetCluster(ClusterSettings {
+                    fallbacks_max,
+                    full_mesh_max,
+                    out_after_ms,
+                })
             }
+            Self::Hold { node, until_ms } => ChangeKind::Hold(v1::HoldNode { node, until_ms }),
             Self::Rebalance {} => ChangeKind::Rebalance(Rebalance {}),
             Self::Spread { zones } => ChangeKind::Spread(zones),
             Self::Undo { op } => ChangeKind::Undo(op),
@@ -297,9 +311,12 @@ impl Change {
                 weak_conditions: mapping.weak_conditions,
                 scripts: mapping.scripts,
             },
-            ChangeKind::SetCluster(ClusterSettings { fallbacks_max, full_mesh_max }) => {
-                Self::SetCluster { fallbacks_max, full_mesh_max }
-            }
+            ChangeKind::SetCluster(ClusterSettings {
+                fallbacks_max,
+                full_mesh_max,
+                out_after_ms,
+            }) => Self::SetCluster { fallbacks_max, full_mesh_max, out_after_ms },
+            ChangeKind::Hold(v1::HoldNode { node, until_ms }) => Self::Hold { node, until_ms },
             ChangeKind::Rebalance(Rebalance {}) => Self::Rebalance {},
             ChangeKind::Spread(zones) => Self::Spread { zones },
             ChangeKind::Undo(op) => Self::Undo { op },
@@ -370,7 +387,12 @@ mod tests {
                 ..Default::default()
             }),
             ChangeKind::Rebalance(Rebalance {}),
-            ChangeKind::SetCluster(ClusterSettings { fallbacks_max: Some(0), full_mesh_max: None }),
+            ChangeKind::SetCluster(ClusterSettings {
+                fallbacks_max: Some(0),
+                full_mesh_max: None,
+                out_after_ms: Some(0),
+            }),
+            ChangeKind::Hold(v1::HoldNode { node: name(), until_ms: 7 }),
             ChangeKind::Spread(3),
             ChangeKind::Undo(name()),
             ChangeKind::Cancel(name()),

@@ -2,11 +2,11 @@
 
 mod keyspace;
 
-use crate::args::parse_fallbacks_max;
+use crate::args::{parse_fallbacks_max, parse_out_after};
 use crate::error::Failure;
 use keyspace::DeclaredKeyspace;
 use proto::natural;
-use proto::plan::format_limit;
+use proto::plan::{format_interval, format_limit};
 use proto::profile::with_port;
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{Change, ClusterSettings, LayoutView, Member, NewMember, RemoveNode, SetNode};
@@ -26,6 +26,7 @@ pub(crate) struct Topology {
     spread: Option<u32>,
     fallbacks_max: Option<FallbackLimit>,
     full_mesh_max: Option<u32>,
+    out_after: Option<OutAfter>,
     nodes: Option<Vec<DeclaredNode>>,
     keyspaces: Option<Vec<DeclaredKeyspace>>,
 }
@@ -41,6 +42,19 @@ impl TryFrom<toml::Value> for FallbackLimit {
     fn try_from(value: toml::Value) -> Result<Self, String> {
         let number = value.as_integer().map(|number| number.to_string());
         parse_fallbacks_max(number.as_deref().or(value.as_str()).unwrap_or_default()).map(Self)
+    }
+}
+
+/// The `out_after` setting, written as a duration or `"off"`. Holds the protobuf value.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(try_from = "toml::Value")]
+struct OutAfter(u64);
+
+impl TryFrom<toml::Value> for OutAfter {
+    type Error = String;
+
+    fn try_from(value: toml::Value) -> Result<Self, String> {
+        parse_out_after(value.as_str().unwrap_or_default()).map(Self)
     }
 }
 
@@ -88,7 +102,8 @@ impl Topology {
         check_unique("keyspace", keyspaces.clone().map(|keyspace| &keyspace.name))?;
         keyspaces.clone().try_for_each(|keyspace| keyspace.options().map(drop))?;
         let has_setting = topology.spread.or(topology.full_mesh_max).is_some()
-            || topology.fallbacks_max.is_some();
+            || topology.fallbacks_max.is_some()
+            || topology.out_after.is_some();
         if !has_setting && topology.nodes.is_none() && topology.keyspaces.is_none() {
             return Err("the file declares nothing; expected nodes, keyspaces or a setting".into());
         }
@@ -136,12 +151,18 @@ impl Topology {
         let set = ClusterSettings {
             fallbacks_max: self.fallbacks_max.map(|it| it.0).filter(|max| *max != fallbacks),
             full_mesh_max: self.full_mesh_max.filter(|max| *max != mesh),
+            out_after_ms: self.out_after.map(|it| it.0).filter(|ms| *ms != current.out_after_ms()),
         };
         let desired = set.fallbacks_max.map(format_limit);
         let description = format!(
-            "~ cluster{}{}",
+            "~ cluster{}{}{}",
             describe_change("fallbacks_max", &format_limit(fallbacks), desired.as_ref()),
             describe_change("full_mesh_max", &mesh, set.full_mesh_max.as_ref()),
+            describe_change(
+                "out_after",
+                &format_interval(current.out_after_ms()),
+                set.out_after_ms.map(format_interval).as_ref()
+            ),
         );
         (set != ClusterSettings::default())
             .then(|| Difference::new(ChangeKind::SetCluster(set), description))
@@ -250,7 +271,11 @@ mod tests {
             members: vec![member("n1", "a", 1), member("n2", "b", 1)],
             keyspaces: vec![keyspace("default"), keyspace("logs")],
             spread: 2,
-            settings: Some(ClusterSettings { fallbacks_max: Some(4), full_mesh_max: Some(128) }),
+            settings: Some(ClusterSettings {
+                fallbacks_max: Some(4),
+                full_mesh_max: Some(128),
+                out_after_ms: Some(0),
+            }),
             ..Default::default()
         }
     }
@@ -328,6 +353,9 @@ mod tests {
 
     #[test]
     fn cluster_settings_are_compared() {
+        assert_eq!(describe_differences("out_after = 'off'"), [""; 0]);
+        assert_eq!(describe_differences("out_after = '30m'"), ["~ cluster out_after off -> 30m"]);
+        assert!(Topology::parse("out_after = 0").is_err());
         assert_eq!(describe_differences("fallbacks_max = 4\nfull_mesh_max = 128"), [""; 0]);
         assert_eq!(
             describe_differences("fallbacks_max = 'any'\nfull_mesh_max = 64"),

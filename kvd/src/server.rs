@@ -12,7 +12,9 @@ use anyhow::{Context, anyhow};
 use kvd_cluster::link::{self, inbound};
 use kvd_cluster::membership::addresses::MemberAddresses;
 use kvd_cluster::membership::detector::FailureDetector;
-use kvd_cluster::membership::{exchange, levels, own_address, position, propagation, witness};
+use kvd_cluster::membership::{
+    commit, consensus, exchange, levels, position, propagation, relocation, witness,
+};
 use kvd_cluster::node::links::OUTBOUND_CONNECTIONS_MAX;
 use kvd_cluster::node::{Node, Security, clock_monitor, rejoin};
 use kvd_coordinator::batch::BatchExecutor;
@@ -20,7 +22,7 @@ use kvd_coordinator::scan::ScanExecutor;
 use kvd_coordinator::watch::WatchHub;
 use kvd_maintenance::admin::usage::UsageTracker;
 use kvd_maintenance::admin::{certs, compact, disk, status};
-use kvd_maintenance::change::Planner;
+use kvd_maintenance::change::{Planner, automatic, ratification};
 use kvd_maintenance::rebalance::{self, Rebalancer};
 use kvd_maintenance::repair::gc::{DEFAULT_GRACE_PERIOD, TombstoneCollector};
 use kvd_maintenance::repair::hints::HintedHandoff;
@@ -253,6 +255,7 @@ pub(crate) fn restore_node(
         position::pin(&node);
     }
     levels::load_announcements(&node);
+    consensus::load_votes(&node).map_err(|why| anyhow!(why))?;
     match node.cluster() {
         Ok(cluster) => tracing::info!(
             name = node.name(),
@@ -399,7 +402,9 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     node.spawn(Arc::clone(&detector).run());
     node.spawn(propagation::run(Arc::clone(node)));
     node.spawn(levels::run(Arc::clone(node)));
-    node.spawn(own_address::run(Arc::clone(node)));
+    node.spawn(relocation::run(Arc::clone(node)));
+    node.spawn(consensus::run_recovery(Arc::clone(node)));
+    node.spawn(commit::start_chain(Arc::clone(node)));
     node.spawn(Arc::clone(&hints).run());
     node.spawn(Arc::clone(&repair).run());
     node.spawn(Arc::clone(&scrub).run());
@@ -421,6 +426,9 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     let scans = ScanExecutor::new(node, config.client_bytes);
     let watches = WatchHub::new(node, &scans, config.watchers_max);
     node.spawn(Arc::clone(&watches).run());
+    let planner = Planner { node: Arc::clone(node), rebalancer: moves, repair };
+    node.spawn(ratification::run(planner.clone()));
+    node.spawn(automatic::run(planner.clone()));
     Arc::new(Daemon {
         detector,
         scans,
@@ -432,7 +440,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
         gc,
         usage,
         redis: Arc::default(),
-        planner: Planner { node: Arc::clone(node), rebalancer: moves, repair },
+        planner,
         node: Arc::clone(node),
     })
 }

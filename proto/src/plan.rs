@@ -194,6 +194,11 @@ pub fn becomes(before: &str, after: &str, ascii: bool) -> String {
     format!("{before} {} {after}", if ascii { "->" } else { "→" })
 }
 
+/// Formats an interval setting, in which 0 means that the feature is disabled.
+pub fn format_interval(ms: u64) -> String {
+    if ms == 0 { "off".into() } else { crate::ttl::text(ms) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -38,6 +38,20 @@ pub(crate) struct ClusterSettingFlags {
     /// 1024
     #[arg(long, value_name = "N")]
     pub full_mesh_max: Option<u32>,
+    /// Downtime after which a node's partitions are copied to other nodes, from 10s to 30d. `off`
+    /// disables automatic re-replication
+    #[arg(long, value_name = "DURATION|off", value_parser = parse_out_after)]
+    pub out_after: Option<u64>,
+}
+
+/// Parses the `out_after` setting into milliseconds, where 0 means off. A zero duration is rejected,
+/// because it reads as "immediately". The cluster checks the range.
+pub(crate) fn parse_out_after(text: &str) -> Result<u64, String> {
+    match proto::duration::parse(text).filter(|it| it.as_millis() > 0) {
+        Some(duration) => Ok(duration.as_millis().try_into().unwrap_or(u64::MAX)),
+        None if text == "off" => Ok(0),
+        None => Err("expected a positive duration such as 30m, or `off`".to_owned()),
+    }
 }
 
 /// Parses a fallback limit into its protobuf value, in which 0 means no limit. The text `0` is

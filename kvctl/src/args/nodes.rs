@@ -1,5 +1,6 @@
 //! Command-line arguments for `kvctl nodes`.
 
+use super::topology::ProposeOptions;
 use super::{AddNodesArgs, DrainArgs, RemoveNodesArgs, ReplaceNodeArgs, SetNodeArgs, WaitNodeArgs};
 use clap::{Args, Subcommand, ValueEnum};
 
@@ -27,6 +28,8 @@ pub(crate) enum NodesCommand {
     Replace(ReplaceNodeArgs),
     /// Change a node's weight, zone or address
     Set(SetNodeArgs),
+    /// Keep a node's partitions in place during planned maintenance
+    Hold(HoldNodeArgs),
     /// Stop a node from accepting client requests, for example before a restart
     Drain(DrainArgs),
     /// Allow a drained node to accept client requests again
@@ -38,6 +41,27 @@ pub(crate) enum NodesCommand {
     },
     /// Wait until a node is up, is in sync, or has left the cluster
     Wait(WaitNodeArgs),
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+A node is not marked out during its hold. See `kvctl cluster set --out-after`.
+
+Examples:
+  kvctl nodes hold n3 --for 4h --yes
+  kvctl nodes hold n3 --release --yes")]
+pub(crate) struct HoldNodeArgs {
+    /// Name of the node
+    #[arg(value_name = "NODE")]
+    pub node: String,
+    /// Duration of the hold, up to 30d
+    #[arg(long = "for", value_name = "DURATION", value_parser = super::units::parse_duration, required_unless_present = "release")]
+    pub duration: Option<std::time::Duration>,
+    /// End the hold now
+    #[arg(long, conflicts_with = "duration")]
+    pub release: bool,
+    #[command(flatten)]
+    pub propose: ProposeOptions,
 }
 
 #[derive(Debug, Args)]

@@ -349,7 +349,7 @@ pub(crate) enum PlanCommand {
 pub(crate) struct PlanSource {
     /// TOML file that describes the desired topology. It can contain `[[nodes]]` entries (name,
     /// address, zone, weight), `[[keyspaces]]` entries (name, n, r, w, mode) and the settings
-    /// `spread`, `fallbacks_max` and `full_mesh_max`. If a section is omitted,
+    /// `spread`, `fallbacks_max`, `full_mesh_max` and `out_after`. If a section is omitted,
     /// that part of the cluster is left unchanged
     #[arg(short, long, value_name = "FILE")]
     pub file: Option<PathBuf>,

@@ -306,6 +306,7 @@ fn dispatch_nodes_command<'a>(
         NodesCommand::Remove(args) => members::remove(settings, connection, args).boxed(),
         NodesCommand::Replace(args) => members::replace(settings, connection, args).boxed(),
         NodesCommand::Set(args) => members::set(settings, connection, args).boxed(),
+        NodesCommand::Hold(args) => cluster_settings::hold(settings, connection, args).boxed(),
         NodesCommand::Drain(args) => members::drain(settings, connection, args).boxed(),
         NodesCommand::Undrain { node } => members::undrain(settings, connection, node).boxed(),
         NodesCommand::Wait(args) => members::wait(settings, connection, args).boxed(),

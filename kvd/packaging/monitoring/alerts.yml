@@ -9,6 +9,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is down or cannot be scraped"
           description: "kvctl status"
+      - alert: KvdNodeOut
+        expr: max by (job) (kvd_nodes_out) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A node is marked out, and blocks tombstone collection until it returns or is removed"
+          description: "kvctl status"
+      - alert: KvdRereplicationBlocked
+        expr: max by (job) (kvd_rereplication_blocked) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A guard prevents automatic re-replication"
+          description: "kvctl status"
       - alert: KvdNodeEmpty
         expr: kvd_needs_replacement == 1
         for: 1m

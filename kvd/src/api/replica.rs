@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::Stream;
 use kvd_cluster::link::inbound::{self, CallHandler, InboundConnection, record_peer_call};
 use kvd_cluster::link::messages::{LinkReceiver, LinkSender};
-use kvd_cluster::membership::{exchange, forming, levels};
+use kvd_cluster::membership::{claims, consensus, exchange, forming, levels};
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::wire::{kvd_version, parse_layout_id};
 use kvd_cluster::node::{Cluster, Node};
@@ -17,7 +17,7 @@ use kvd_coordinator::{put, scan};
 use kvd_core::id::KeyspaceId;
 use kvd_core::membership::peer_clock;
 use kvd_maintenance::admin::{certs, compact, drain, events, hot};
-use kvd_maintenance::change::sizes_here;
+use kvd_maintenance::change::{automatic, sizes_here};
 use kvd_maintenance::rebalance::check_sync_allowed;
 use kvd_maintenance::repair::partitions;
 use kvd_net::errors::{self, Failure};
@@ -64,6 +64,7 @@ impl Replica for ReplicaService {
             disk_free_bytes: disk.free_bytes,
             protocol_level: node.features.supported.0,
             process_id: node.process_id,
+            is_copy: claims::build_claim(node).is_copy,
         }))
     }
 
@@ -433,6 +434,20 @@ impl Daemon {
                         .map(answer::Body::Layout)
                 };
                 link.spawn_call(id, timeout, work).await;
+            }
+            Some(call::Body::Vote(request)) => {
+                let from = link.from;
+                let work = async move {
+                    consensus::handle_vote_call(&node, from, request).await.map(answer::Body::Vote)
+                };
+                link.spawn_call(id, timeout, work).await;
+            }
+            Some(call::Body::Observe(request)) => {
+                link.respond(
+                    id,
+                    Ok(answer::Body::Observe(automatic::handle_observe_call(&node, &request))),
+                )
+                .await;
             }
             Some(call::Body::Subscribe(request)) => {
                 let states = self.watches.handle_subscribe(link.from, &request);

@@ -1,5 +1,6 @@
 //! Measures what pending layout changes cost while a node is down. Two five-node clusters each lose
-//! one node. One of them then creates 100 keyspaces and changes a quorum, none of which can settle.
+//! one node. One of them then creates 100 keyspaces and changes a quorum, none of which can settle
+//! because an earlier deletion is waiting for that node.
 //! Rounds of requests alternate between the two clusters.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench degraded`
@@ -49,12 +50,23 @@ fn start_degraded_cluster(keyspaces: usize) -> Cluster {
         apply_changes(cluster, &cluster.client(0), vec![make_quorum_change("changed", 3, 2, 1)])
     };
     ["unchanged", "changed"].iter().for_each(|name| drop(create(&cluster, name)));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "blocker", "--r", "1"]));
     if keyspaces == 0 {
         change_quorum(&cluster);
     }
     run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
     cluster.nodes.pop().unwrap().kill();
     cluster.wait_until_up(0, &["n1", "n2", "n3", "n4"]);
+    if keyspaces > 0 {
+        run_ok(cluster.kvctl(&[
+            "keyspaces",
+            "delete",
+            "blocker",
+            "--force=data-loss",
+            "--yes",
+            "--no-wait",
+        ]));
+    }
     (0..keyspaces).for_each(|number| drop(create(&cluster, &format!("k{number}"))));
     if keyspaces > 0 {
         change_quorum(&cluster);

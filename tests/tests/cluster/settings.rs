@@ -18,7 +18,7 @@ fn cluster_settings_are_planned_applied_and_undone() {
             output.status.success().then(|| to_string_lossy(&output.stdout))
         })
     };
-    let initial = json!({ "fallbacks_max": 0, "full_mesh_max": 128 });
+    let initial = json!({ "fallbacks_max": 0, "full_mesh_max": 128, "out_after_ms": 0 });
 
     let plan = run_when_ready("cluster set --fallbacks-max 4 --dry-run");
     assert!(
@@ -29,8 +29,13 @@ fn cluster_settings_are_planned_applied_and_undone() {
     assert!(to_string_lossy(&invalid.stderr).contains("between 9 and 1024"), "{invalid:?}");
     assert_eq!(show(), initial);
 
-    run_when_ready("cluster set --fallbacks-max 4 --full-mesh-max 64 --yes --op-id limit");
-    assert_eq!(show(), json!({ "fallbacks_max": 4, "full_mesh_max": 64 }));
+    run_when_ready(
+        "cluster set --fallbacks-max 4 --full-mesh-max 64 --out-after 30m --yes --op-id limit",
+    );
+    assert_eq!(
+        show(),
+        json!({ "fallbacks_max": 4, "full_mesh_max": 64, "out_after_ms": 1_800_000 })
+    );
 
     let undo = cluster.dir().join("undo.json").display().to_string();
     run_ok(kvctl(&format!("plan create --undo limit --out {undo}")));

@@ -28,8 +28,8 @@ struct Setup {
 }
 
 impl Setup {
-    fn start_unlimited() -> Self {
-        let flags = ["--gc-after", "5s", "--repair-every", "10s"];
+    fn start_unlimited(flags: &[&str]) -> Self {
+        let flags = [&["--gc-after", "5s", "--repair-every", "10s"], flags].concat();
         let simulation = Simulation::start(NODES, choose_test_seed(), &flags);
         let conflicts = Conflicts::Newest.into();
         simulation
@@ -50,7 +50,15 @@ impl Setup {
     }
 
     fn start() -> Self {
-        let setup = Self::start_unlimited();
+        let setup = Self::start_unlimited(&[]);
+        setup.limit_fallbacks();
+        setup
+    }
+
+    /// Starts a cluster in which a layout stays unknown while the nodes that have it are down. From
+    /// protocol level 10, the voters would recover it within seconds.
+    fn start_without_consensus() -> Self {
+        let setup = Self::start_unlimited(&["--protocol-level-max", "9"]);
         setup.limit_fallbacks();
         setup
     }
@@ -147,7 +155,7 @@ fn collection_waits_for_a_fallback_but_not_for_an_unrelated_node() {
     setup.restart(&replicas[..1]);
     setup.delete();
     setup.assert_tombstone_is_kept();
-    // A layout that cannot settle does not affect the partitions that it leaves in place.
+    // A new layout does not affect the partitions that it leaves in place.
     setup.simulation.create_keyspace(0, make_keyspace("other", Mode::Strict));
     setup.restart(&[fallback]);
     setup.wait_until_collected();
@@ -235,7 +243,7 @@ fn rule_3_leaving_fallback_passes_its_hint_only_to_replicas() {
 
 #[test]
 fn rule_4_hint_from_before_the_limit_cannot_resurrect_a_value() {
-    let setup = Setup::start_unlimited();
+    let setup = Setup::start_unlimited(&[]);
     setup.control_hints(HintAction::Pause);
     assert!(setup.put_in_isolation(setup.outsider), "without a limit, any node accepts the write");
     setup.limit_fallbacks();
@@ -277,7 +285,7 @@ fn assert_collection_waits_for(setup: &mut Setup, reader: usize) {
 
 #[test]
 fn rule_5_reader_with_an_unknown_layout_blocks_collection_across_restarts() {
-    let mut setup = Setup::start();
+    let mut setup = Setup::start_without_consensus();
     let outsider = setup.outsider;
     read_with_unknown_layout_and_crash(&mut setup, &[outsider]);
     assert_collection_waits_for(&mut setup, outsider);
@@ -285,11 +293,69 @@ fn rule_5_reader_with_an_unknown_layout_blocks_collection_across_restarts() {
 
 #[test]
 fn rule_5_second_reader_blocks_collection_after_the_first_has_lost_the_layout() {
-    let mut setup = Setup::start();
+    let mut setup = Setup::start_without_consensus();
     let (first, holders) = (setup.outsider, setup.simulation.preference_list(KEYSPACE, &setup.key));
     let second = (1..NODES).find(|node| *node != first && !holders.contains(node)).unwrap();
     let old_storage = setup.simulation.machines[first].storage.snapshot();
     read_with_unknown_layout_and_crash(&mut setup, &[first, second]);
     setup.simulation.machines[first].storage = old_storage;
     assert_collection_waits_for(&mut setup, second);
+}
+
+/// Leaves the value on `absent`, and has that node marked out, which makes it a former holder.
+fn assert_former_holder_revives_nothing(mut setup: Setup, absent: usize) {
+    assert!(setup.put_in_isolation(absent));
+    setup.simulation.crash_until_out(absent);
+    setup.delete();
+    setup.assert_tombstone_is_kept();
+    setup.restart(&[absent]);
+    setup.control_hints(HintAction::Resume);
+    setup.wait_until_collected();
+    assert!(!setup.has_value(0));
+}
+
+#[test(long)]
+fn absent_former_replica_blocks_collection_and_revives_nothing() {
+    let setup = Setup::start();
+    let replica = setup.replicas[0];
+    assert_former_holder_revives_nothing(setup, replica);
+}
+
+#[test(long)]
+fn absent_former_fallback_blocks_collection_and_revives_nothing() {
+    let setup = Setup::start();
+    setup.control_hints(HintAction::Pause);
+    let fallback = setup.fallback;
+    assert_former_holder_revives_nothing(setup, fallback);
+}
+
+#[test(long)]
+fn returning_hint_does_not_count_a_folded_increment_again() {
+    const INCREMENTS: usize = 20;
+    let mut setup = Setup::start();
+    let (key, fallback, replica) = (setup.key.clone(), setup.fallback, setup.replicas[0]);
+    let add = |simulation: &Simulation, via: usize| {
+        let request =
+            proto::v1::AddRequest { key: key.clone().into(), by: 1, ..Default::default() };
+        simulation.block_on(simulation.client(via).kv().add(request)).unwrap();
+    };
+    setup.crash(&[replica]);
+    add(&setup.simulation, setup.replicas[1]);
+    eventually("the hint", || setup.has_hints(fallback).then_some(()));
+    setup.crash(&[fallback]);
+    setup.restart(&[replica]);
+    setup.simulation.crash_until_out(fallback);
+    // Each crash gives the coordinator a new actor, so the counter becomes due for folding.
+    let coordinator = setup.replicas[1];
+    for _ in 1..INCREMENTS {
+        setup.crash(&[coordinator]);
+        setup.restart(&[coordinator]);
+        add(&setup.simulation, coordinator);
+    }
+    time::sleep(3 * COLLECTION_TIME);
+    setup.restart(&[fallback]);
+    setup.simulation.wait_until_healed();
+    let get = GetRequest { key: key.clone().into(), r: Some(3), ..Default::default() };
+    let reply = setup.simulation.block_on(setup.simulation.client(0).kv().get(get)).unwrap();
+    assert_eq!(reply.get_ref().siblings[0].value, INCREMENTS.to_string());
 }

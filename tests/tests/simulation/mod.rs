@@ -3,8 +3,12 @@
 //! All nodes and clients share one paused, single-threaded runtime, which runs whenever the test
 //! waits. The network and the disks are simulated. A seed determines the whole run.
 
+mod absence;
+mod addresses;
+mod admin;
 mod cleanup;
 mod clients;
+mod consensus;
 mod disk;
 mod fallbacks;
 mod forwarding;
@@ -15,8 +19,10 @@ mod network;
 mod node_down;
 mod page;
 mod pipe;
+mod provisional;
 mod ranks;
 mod regions;
+mod rereplication;
 mod scale;
 mod scans;
 mod shutdown;
@@ -32,8 +38,8 @@ use machine::{Machine, Storage};
 use network::Network;
 use proto::client::Client;
 use proto::v1::{
-    ApplyPlanRequest, Change, ClusterSettings, CreateKeyspaceRequest, InitClusterRequest, Keyspace,
-    LocateRequest, MakePlanRequest, Mode, NewMember, RegionReplicas, change,
+    Change, ClusterSettings, CreateKeyspaceRequest, InitClusterRequest, Keyspace, LocateRequest,
+    Mode, NewMember, RegionReplicas, change,
 };
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -186,7 +192,11 @@ impl Simulation {
 
     /// Makes the cluster sparse, and limits each partition to one fallback per region.
     pub(crate) fn make_sparse(&self) {
-        self.configure(ClusterSettings { fallbacks_max: Some(1), full_mesh_max: Some(9) });
+        self.configure(ClusterSettings {
+            fallbacks_max: Some(1),
+            full_mesh_max: Some(9),
+            out_after_ms: None,
+        });
         self.wait_for_all_nodes("the cluster to be sparse", |node, _| {
             node.cluster().unwrap().is_sparse
         });
@@ -214,20 +224,6 @@ impl Simulation {
     pub(crate) fn create_keyspace(&self, via: usize, keyspace: Keyspace) {
         let request = CreateKeyspaceRequest { keyspace: Some(keyspace) };
         self.block_on(self.client(via).admin().create_keyspace(request)).unwrap();
-    }
-
-    /// Plans and applies a topology change, and returns the ID of the operation.
-    pub(crate) fn apply(
-        &self,
-        changes: Vec<Change>,
-        force: &[&str],
-    ) -> Result<String, tonic::Status> {
-        let mut admin = self.client(0).admin();
-        let plan = self.block_on(admin.make_plan(MakePlanRequest { changes }))?.into_inner();
-        let force = force.iter().map(|it| (*it).to_owned()).collect();
-        let (changes, digest) = (plan.changes, plan.digest);
-        let request = ApplyPlanRequest { changes, digest, force, ..Default::default() };
-        Ok(self.block_on(admin.apply_plan(request))?.into_inner().id)
     }
 
     /// Returns the indexes of the nodes in a key's preference list. The replicas come first.

@@ -3,8 +3,8 @@
 use super::clients::start_loads;
 use super::{Simulation, ip_of, make_keyspace};
 use proto::v1::{
-    Change, GetManyRequest, GetPartitionsRequest, GetRequest, MakePlanRequest, Mode, OpState,
-    OpsRequest, PutManyRequest, PutRequest, replica_answer::Verdict,
+    GetManyRequest, GetPartitionsRequest, GetRequest, Keyspace, Mode, OpState, OpsRequest,
+    PutManyRequest, PutRequest, replica_answer::Verdict,
 };
 use std::time::Duration;
 use tests::check::assert_consistent;
@@ -22,7 +22,7 @@ fn start_with_a_node_down() -> Simulation {
 }
 
 #[test(long)]
-fn a_hundred_keyspaces_and_a_quorum_change_succeed_and_settle_when_the_node_returns() {
+fn a_hundred_keyspaces_and_a_quorum_change_succeed_while_a_node_is_down() {
     let mut simulation = start_with_a_node_down();
     let loads = start_loads(&simulation, choose_test_seed(), 20);
     for number in 0..100 {
@@ -44,41 +44,43 @@ fn a_hundred_keyspaces_and_a_quorum_change_succeed_and_settle_when_the_node_retu
 #[test]
 fn pending_operation_and_exhausted_limit_name_the_awaited_node() {
     let simulation = start_with_a_node_down();
-    simulation.create_keyspace(0, make_keyspace("new", Mode::Strict));
+    simulation.create_keyspaces([
+        make_keyspace("new", Mode::Strict),
+        Keyspace { r: 1, w: 3, ..make_keyspace("all", Mode::Strict) },
+    ]);
+    simulation.apply(vec![make_drop_keyspace_change("all")], &["data-loss"]).unwrap();
     let mut admin = simulation.client(0).admin();
     let stall = eventually("the stall to be reported", || {
         let ops = simulation.block_on(admin.ops(OpsRequest::default())).unwrap().into_inner().ops;
         ops[0].stuck.first().cloned()
     });
     assert_eq!((&stall.node[..], &stall.step[..]), ("n5", "acknowledge"));
+    assert!(stall.why.contains("could still serve the old data of keyspace all"), "{stall:?}");
     let change =
         |number: u32| simulation.apply(vec![make_quorum_change("new", 3, 2 + number % 2, 2)], &[]);
     (1..24).for_each(|number| _ = change(number).unwrap());
-    let warnings = plan_warnings(&simulation, make_quorum_change("new", 3, 2, 2));
+    let warnings = simulation.plan_warnings(make_quorum_change("new", 3, 2, 2));
     assert!(warnings[0].starts_with("this plan cannot be applied yet"), "{warnings:?}");
     let rejected = proto::error::detail(&change(24).unwrap_err()).unwrap();
     assert!(rejected.why.contains("waiting for n5"), "{rejected:?}");
     assert!(rejected.advice.contains("kvctl nodes remove n5 --dead"), "{rejected:?}");
 }
 
-fn plan_warnings(simulation: &Simulation, change: Change) -> Vec<String> {
-    let request = MakePlanRequest { changes: vec![change] };
-    let plan = simulation.block_on(simulation.client(0).admin().make_plan(request));
-    plan.unwrap().into_inner().warnings
-}
-
 #[test]
 fn plan_names_the_down_node_and_predicts_failing_requests() {
     let simulation = start_with_a_node_down();
     simulation.create_keyspace(0, make_keyspace("new", Mode::Strict));
-    let lower = eventually("the plan to name the node", || {
-        Some(plan_warnings(&simulation, make_quorum_change("new", 3, 1, 2)))
-            .filter(|it| !it.is_empty())
-    });
-    assert!(lower.len() == 1 && lower[0].starts_with("n5 is down"), "{lower:?}");
-    for (r, w, requests) in [(3, 2, "reads"), (2, 3, "writes")] {
-        let warnings = plan_warnings(&simulation, make_quorum_change("new", 3, r, w));
-        assert!(warnings[1].starts_with(&format!("{requests} would fail in")), "{warnings:?}");
+    assert_eq!(simulation.plan_warnings(make_quorum_change("new", 3, 1, 2)), [""; 0]);
+    for (r, w, requests) in [(3, 1, "reads"), (2, 3, "writes")] {
+        let warnings = eventually("both warnings", || {
+            Some(simulation.plan_warnings(make_quorum_change("new", 3, r, w))).filter(|it| {
+                it.iter().any(|it| it.starts_with(&format!("{requests} would fail in")))
+            })
+        });
+        assert!(
+            w == 1 || warnings[0].starts_with("n5 is down, so this operation stays pending"),
+            "{warnings:?}"
+        );
     }
 }
 
@@ -87,7 +89,7 @@ fn stalls_belong_to_the_operations_that_wait_and_count_each_partition_once() {
     let simulation = start_with_a_node_down();
     simulation.create_keyspace(0, make_keyspace("new", Mode::Strict));
     for r in [1, 3, 2] {
-        simulation.apply(vec![make_quorum_change("new", 3, r, 2)], &[]).unwrap();
+        simulation.apply(vec![make_quorum_change("new", 3, r, 3)], &[]).unwrap();
     }
     let mut admin = simulation.client(0).admin();
     let ops = eventually("the stall to be reported", || {

@@ -24,8 +24,6 @@ const ROUND_TRIP: Duration = Duration::from_millis(60);
 /// The period over which idle traffic is averaged. It covers two heartbeat intervals.
 const IDLE_SECONDS: u64 = 20;
 
-/// How long a node stays down while the cluster grows, before another one fails instead.
-const OUTAGE_SECONDS: u32 = 30;
 const GROWTH_TIMEOUT: Duration = Duration::from_secs(600);
 
 struct Scenario {
@@ -55,8 +53,11 @@ impl Scenario {
             Simulation::start_in_regions(&regions, ROUND_TRIP, seed, &["--gc-after", "10s"]);
         let this = Self { simulation, down: Vec::new(), started: (began, time::now()) };
         this.report("formed");
-        this.simulation
-            .configure(ClusterSettings { fallbacks_max: Some(4), full_mesh_max: Some(32) });
+        this.simulation.configure(ClusterSettings {
+            fallbacks_max: Some(4),
+            full_mesh_max: Some(32),
+            out_after_ms: None,
+        });
         this.report("configured");
         this
     }
@@ -73,15 +74,9 @@ impl Scenario {
         self.simulation.machines.len()
     }
 
-    /// Crashes the next 1% of the nodes, and then restarts those that were down. A layout needs the
-    /// acknowledgement of every member, although not at the same time.
-    fn rotate_down_nodes(&mut self) {
-        let first = self.down.last().map_or(REGIONS.len(), |last| last + 1);
-        let next = Vec::from_iter(first..first + (self.len() / 100).max(1));
-        next.iter().for_each(|node| self.simulation.crash(*node));
-        std::mem::replace(&mut self.down, next)
-            .iter()
-            .for_each(|node| self.simulation.restart(*node));
+    fn crash_one_percent(&mut self) {
+        self.down = Vec::from_iter((REGIONS.len()..).take((self.len() / 100).max(1)));
+        self.down.iter().for_each(|node| self.simulation.crash(*node));
     }
 
     /// Waits until node `observer` considers exactly `count` members down.
@@ -121,19 +116,13 @@ impl Scenario {
         let changes = (count_nodes()..count_nodes() * 11 / 10).map(add).collect();
         self.simulation.apply(changes, &[]).unwrap();
         let (node, began) = (self.simulation.node(0), time::now());
-        for second in 1.. {
+        while !node.cluster().unwrap().history.is_settled() {
             time::sleep(Duration::from_secs(1));
-            let history = Arc::clone(&node.cluster().unwrap().history);
-            if history.is_settled() {
-                break;
-            }
-            if second % OUTAGE_SECONDS == 0 {
-                let pending =
-                    history.iter_members().filter(|it| history.is_awaiting(it.uid)).count();
-                assert!(time::now() - began < GROWTH_TIMEOUT, "{pending} nodes block the layout");
-                self.report(&format!("waiting for {pending} nodes"));
-                self.rotate_down_nodes();
-            }
+            assert!(
+                time::now() - began < GROWTH_TIMEOUT,
+                "{:?}",
+                self.simulation.list_ops(0)[0].stuck
+            );
         }
         self.simulation.wait_until_settled();
         self.report("grown");
@@ -223,7 +212,7 @@ impl Scenario {
 fn cluster_survives_growth_a_rolling_restart_and_a_region_cut() {
     let seed = choose_test_seed();
     let mut scenario = Scenario::start(count_nodes(), seed);
-    scenario.rotate_down_nodes();
+    scenario.crash_one_percent();
     let idle = scenario.measure_idle_cost();
     assert!(
         idle.links < 0.6 * scenario.len() as f64
@@ -271,6 +260,7 @@ fn node_that_dropped_a_partition_is_not_its_replica_after_a_crash() {
     let (nodes, seed) = (10, choose_test_seed());
     let mut simulation = Simulation::start(nodes, seed, &[]);
     simulation.configure(ClusterSettings { full_mesh_max: Some(9), ..Default::default() });
+    simulation.create_keyspaces([Keyspace { r: 1, ..make_keyspace("blocker", Mode::Strict) }]);
     let mut copies = Vec::new();
     for name in (0..200).map(|number| format!("key{number}")) {
         let (key, replicas) =
@@ -280,8 +270,11 @@ fn node_that_dropped_a_partition_is_not_its_replica_after_a_crash() {
         copies.extend(replicas[..3].iter().map(|replica| (*replica, key.clone())));
     }
     let member = simulation.start_blank_node();
-    // This node cannot acknowledge the layout. Settling it would persist the history anyway.
+    // The deletion cannot settle without this node. Settling would persist the history anyway.
     simulation.crash(nodes - 1);
+    simulation
+        .apply(vec![tests::topology::make_drop_keyspace_change("blocker")], &["data-loss"])
+        .unwrap();
     simulation.apply(vec![Change { change: Some(change::Change::Add(member)) }], &[]).unwrap();
     for node in 0..nodes - 1 {
         let layout = Arc::clone(&simulation.node(0).cluster().unwrap().layout);

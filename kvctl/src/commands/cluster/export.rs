@@ -39,12 +39,18 @@ pub(crate) struct SettingsJson {
     /// Largest number of nodes for which every node stays connected to every other node, or 0 if
     /// the connected node's release always uses a full mesh.
     pub full_mesh_max: u32,
+    /// Downtime after which a node is marked out, or 0 if automatic re-replication is off.
+    pub out_after_ms: u64,
 }
 
 impl SettingsJson {
     pub(crate) fn from_layout(layout: &LayoutView) -> Self {
         let settings = layout.settings.unwrap_or_default();
-        Self { fallbacks_max: settings.fallbacks_max(), full_mesh_max: settings.full_mesh_max() }
+        Self {
+            fallbacks_max: settings.fallbacks_max(),
+            full_mesh_max: settings.full_mesh_max(),
+            out_after_ms: settings.out_after_ms(),
+        }
     }
 }
 

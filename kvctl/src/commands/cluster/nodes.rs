@@ -43,6 +43,9 @@ pub(crate) struct Node {
     membership: &'static str,
     /// Whether the node rejects client requests, according to its last report.
     draining: bool,
+    /// The state of automatic re-replication. Omitted if it does not concern the node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    outage: Option<OutageJson>,
     since: Option<String>,
     why: String,
     share_ratio: f64,
@@ -75,6 +78,17 @@ pub(crate) struct Node {
     /// that compute it.
     #[serde(skip_serializing_if = "Option::is_none")]
     safe_to_stop: Option<SafeToStop>,
+}
+
+#[derive(Debug, JsonSchema, Serialize)]
+struct OutageJson {
+    /// Whether the node's partitions have been assigned to other nodes.
+    out: bool,
+    held_until: Option<String>,
+    /// Time until the node is marked out, or gets its share back if it is up.
+    due_in_ms: Option<u64>,
+    /// The guard that prevents that change.
+    blocked_by: Option<String>,
 }
 
 /// The writes that a node is known to be missing.
@@ -289,6 +303,12 @@ pub(crate) fn format_node_state_cell(settings: &Settings, node: &NodeView) -> Ce
     if membership_name(node.membership()) != MEMBER {
         cell = cell.append(membership_name(node.membership()));
     }
+    if node.outage.iter().any(|it| it.out) {
+        cell = cell.append("out");
+    }
+    if node.outage.iter().any(|it| it.held_until_ms > 0) {
+        cell = cell.append("held");
+    }
     if node.draining {
         cell = cell.append("draining");
     }
@@ -393,6 +413,9 @@ fn build_details_table(settings: &Settings, now_ms: u64, node: &NodeView) -> Tab
     let lasting = format_elapsed(now_ms, node.since_ms);
     field("state age", lasting.unwrap_or_else(|| "?".into()).into());
     field("why", dash_if_empty(&node.why).into());
+    if let Some(outage) = &node.outage {
+        field("outage", format!("{} {}", node.name, outage.summary).into());
+    }
     field("seen by", format_peer_views(settings, &node.seen_by, usize::MAX).into());
     field("share", share_percent(node.share_ratio).into());
     field("fair", share_percent(node.fair_ratio).into());
@@ -638,6 +661,12 @@ impl Node {
             state: state_name(node.state()),
             membership: membership_name(node.membership()),
             draining: node.draining,
+            outage: node.outage.as_ref().map(|it| OutageJson {
+                out: it.out,
+                held_until: format_optional_time(it.held_until_ms),
+                due_in_ms: it.due_in_ms,
+                blocked_by: none_if_empty(&it.blocked_by),
+            }),
             since: format_optional_time(node.since_ms),
             why: node.why.clone(),
             share_ratio: node.share_ratio,

@@ -28,6 +28,11 @@ pub(crate) struct OpJson {
     op_id: String,
     by: String,
     state: &'static str,
+    /// Whether the change was forced without a majority and has not been decided yet.
+    provisional: bool,
+    /// The reason why the cluster cancelled a provisional change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cancel_reason: Option<String>,
     lines: Vec<String>,
     at: String,
     ended_at: Option<String>,
@@ -110,6 +115,8 @@ impl OpJson {
             op_id: op.op_id.clone(),
             by: op.by.clone(),
             state: state_name(op.state()),
+            provisional: op.provisional,
+            cancel_reason: Some(op.cancel_reason.clone()).filter(|it| !it.is_empty()),
             lines: op.lines.clone(),
             at: format_rfc3339(op.at_ms),
             ended_at: (op.ended_at_ms > 0).then(|| format_rfc3339(op.ended_at_ms)),
@@ -326,6 +333,9 @@ pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> Strin
     }
     let mut lines = vec![head];
     lines.extend(format_list(settings, &op.lines, "change", String::clone));
+    if !op.cancel_reason.is_empty() {
+        lines.push(format!("  reason  {}", op.cancel_reason));
+    }
     if op.state() != OpState::Cancelled {
         let done = format!("  {}%  {}", progress_percent(op), format_progress_details(op));
         lines.push(done.trim_end().to_owned());
@@ -402,6 +412,7 @@ fn describe_state(op: &Op) -> &'static str {
     match op.state() {
         OpState::Done => "done in",
         OpState::Cancelled => "cancelled after",
+        OpState::Running if op.provisional => "provisional for",
         OpState::Paused => "paused, for",
         OpState::Running | OpState::Unspecified => "running for",
     }

@@ -150,7 +150,16 @@ async fn print_empty_plan(
 ) -> Result<Exit, Failure> {
     print_note(settings, report);
     let plan = crate::plan_file::Plan::empty(view);
-    propose::review_and_apply(settings, connection, view, &plan, apply, None).await
+    propose::review_and_apply(
+        settings,
+        connection,
+        view,
+        &plan,
+        propose::PlanOrigin::Command,
+        apply,
+        None,
+    )
+    .await
 }
 
 /// Returns a message stating that the cluster is balanced, or `None` if any node deviates from its

@@ -99,6 +99,9 @@ fn summarize_changes(op: &Op) -> String {
 fn format_state_cell(settings: &Settings, op: &Op) -> Cell {
     let name = op_view::state_name(op.state());
     match op.state() {
+        OpState::Running if op.provisional => {
+            Cell::with_tone("provisional", Tone::Warning).with_tsv_text(name)
+        }
         OpState::Running | OpState::Paused if op.needs_attention => {
             let sign = if settings.ascii { "!" } else { "▲" };
             Cell::with_tone(format!("{name} {sign}"), Tone::Warning)

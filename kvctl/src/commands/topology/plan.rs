@@ -159,7 +159,16 @@ async fn run_apply(
     }
     let view = connection.fetch_overview().await?;
     saved.check_cluster(&view)?;
-    propose::review_and_apply(settings, connection, &view, &saved.plan, &apply, None).await
+    propose::review_and_apply(
+        settings,
+        connection,
+        &view,
+        &saved.plan,
+        propose::PlanOrigin::File,
+        &apply,
+        None,
+    )
+    .await
 }
 
 /// Deletes a plan file. The file is parsed first, to avoid accidentally deleting a file that is not

@@ -23,6 +23,19 @@ use std::io::{self, Write};
 
 /// Maximum length, in bytes, of the requester name (`user@host`) that is recorded in the audit log.
 const BY_BYTES_MAX: usize = 64;
+/// The lowest protocol level that supports automatic re-replication.
+const REREPLICATION_LEVEL: u32 = 10;
+/// Maximum number of times that a plan is recreated because another change was decided first.
+const REPLANS_MAX: usize = 8;
+
+/// The origin of a plan, which determines what happens if it has become stale.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PlanOrigin {
+    /// A plan file, which is applied exactly as saved or not at all.
+    File,
+    /// This command. The plan is recreated as long as its effects stay the same.
+    Command,
+}
 
 /// Fails unless the cluster has activated the protocol level that `features` require. An older node
 /// would report only that it does not know the type of the change.
@@ -78,7 +91,8 @@ pub(crate) async fn plan_and_apply(
     }
     changes.extend(requested.into_iter().map(|change| v1::Change { change: Some(change) }));
     let plan = create_plan(connection, changes).await?;
-    review_and_apply(settings, connection, &view, &plan, &apply, throttle).await
+    review_and_apply(settings, connection, &view, &plan, PlanOrigin::Command, &apply, throttle)
+        .await
 }
 
 /// If the operation named by `--op-id` already exists, waits for it to finish and returns the exit
@@ -110,6 +124,15 @@ pub(crate) async fn create_plan(
     connection: &Connection,
     changes: Vec<v1::Change>,
 ) -> Result<Plan, Failure> {
+    // An older node would silently ignore the setting.
+    let is_rereplication = |it: &v1::Change| match &it.change {
+        Some(ChangeKind::SetCluster(set)) => set.out_after_ms() > 0,
+        other => matches!(other, Some(ChangeKind::Hold(_))),
+    };
+    if changes.iter().any(is_rereplication) {
+        require_protocol_level(connection, REREPLICATION_LEVEL, "out_after and maintenance holds")
+            .await?;
+    }
     let request = MakePlanRequest { changes };
     let plan = connection.call("creating a plan", RetryPolicy::Read, |_| request.clone()).await?;
     Plan::from_wire(&plan)
@@ -121,6 +144,7 @@ pub(crate) async fn review_and_apply(
     connection: &Connection,
     view: &ClusterView,
     plan: &Plan,
+    origin: PlanOrigin,
     apply: &ApplyOptions,
     throttle: Option<u64>,
 ) -> Result<Exit, Failure> {
@@ -129,7 +153,16 @@ pub(crate) async fn review_and_apply(
         return Ok(Exit::Ok);
     }
     confirm_plan(settings, &view.name, plan, apply).await?;
-    let op = send_apply_request(connection, plan, apply).await?;
+    let op = match origin {
+        PlanOrigin::File => send_apply_request(connection, plan, apply).await?,
+        PlanOrigin::Command => apply_or_replan(connection, plan, apply).await?,
+    };
+    if op.provisional && op.state() == OpState::Running {
+        print_note(
+            settings,
+            &format!("{} is provisional until a majority of the nodes is reachable", op.id),
+        );
+    }
     if let Some(rate) = throttle {
         set_throttle(settings, connection, &op, rate).await;
     }
@@ -186,10 +219,39 @@ fn check_safety_overrides(plan: &Plan, apply: &ApplyOptions) -> Result<(), Failu
         .field("force", missing.into()))
 }
 
+/// Applies a plan. If another change is decided first, applies an equivalent new plan instead.
+pub(super) async fn apply_or_replan(
+    connection: &Connection,
+    plan: &Plan,
+    apply: &ApplyOptions,
+) -> Result<Op, Failure> {
+    let mut outcome = send_apply_request(connection, plan, apply).await;
+    for _ in 0..REPLANS_MAX {
+        if !outcome.as_ref().is_err_and(|it| it.code() == "PLAN_STALE" && !it.is_outcome_unknown())
+        {
+            break;
+        }
+        match create_plan(connection, plan.changes_to_wire()?).await {
+            Ok(new) if is_equivalent(plan, &new) => {
+                outcome = send_apply_request(connection, &new, apply).await
+            }
+            _ => break,
+        }
+    }
+    outcome
+}
+
+/// Returns whether the operator's confirmation of `confirmed` also covers `new`.
+fn is_equivalent(confirmed: &Plan, new: &Plan) -> bool {
+    (&new.lines, &new.losses) == (&confirmed.lines, &confirmed.losses)
+        && new.warnings.iter().all(|warning| confirmed.warnings.contains(warning))
+        && new.copies_moved <= confirmed.copies_moved + confirmed.copies_moved / 10
+}
+
 /// Asks the cluster to apply a plan. The request always names the operation, using a generated name
 /// if `--op-id` was not given. The name acts as an idempotency key, so the request can safely be
 /// retried after a lost connection.
-pub(super) async fn send_apply_request(
+async fn send_apply_request(
     connection: &Connection,
     plan: &Plan,
     apply: &ApplyOptions,

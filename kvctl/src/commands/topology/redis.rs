@@ -1,6 +1,6 @@
 //! `redis list`, `redis map` and `redis unmap`.
 
-use super::propose::{create_plan, propose, require_protocol_level, send_apply_request};
+use super::propose::{apply_or_replan, create_plan, propose, require_protocol_level};
 use crate::args::{ApplyOptions, RedisCommand, RedisMapArgs};
 use crate::commands::cluster::ring::fetch_layout;
 use crate::config::Settings;
@@ -101,7 +101,7 @@ async fn try_map_if_free(connection: &Connection, mapping: &RedisDatabase) -> Re
                 no_wait: true,
                 stall_timeout: std::time::Duration::ZERO,
             };
-            send_apply_request(connection, &plan, &apply).await.map(drop)
+            apply_or_replan(connection, &plan, &apply).await.map(drop)
         }
     }
 }

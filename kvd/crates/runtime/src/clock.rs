@@ -105,3 +105,8 @@ fn take_random_bytes<const N: usize>() -> [u8; N] {
         bytes
     })
 }
+
+/// Returns a random duration of at most `max`.
+pub fn jitter(max: Duration) -> Duration {
+    Duration::from_millis(random_u64() % (max.as_millis() as u64 + 1))
+}

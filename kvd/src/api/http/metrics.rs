@@ -226,6 +226,14 @@ impl MetricsCollector {
             "Whether the layout is settled, with no rebalancing pending",
             is_settled,
         )?;
+        let outages = || view.nodes.iter().filter_map(|it| it.outage.as_ref());
+        let help = "Members whose partitions were re-replicated because they were down";
+        writer.write_gauge("kvd_nodes_out", help, outages().filter(|it| it.out).count() as f64)?;
+        let blocked = outages().filter(|it| {
+            !it.blocked_by.is_empty() && it.due_in_ms == Some(0) && it.held_until_ms == 0
+        });
+        let help = "Members for which an automatic change is due but prevented by a guard";
+        writer.write_gauge("kvd_rereplication_blocked", help, blocked.count() as f64)?;
         let help = "Layout history exchanges that this node initiated";
         writer.write_counter("kvd_layout_exchanges", help, node.layouts.exchanges.get())?;
         let help =

@@ -180,7 +180,9 @@ fn build_state_line(node: &Node, now: Millis) -> TextLines {
         NodeState::Unknown | NodeState::Unspecified => text,
     };
     let why = if node.view.why.is_empty() { "" } else { "   " };
-    vec![(format!("{text}{why}{}", node.view.why), level)]
+    let outage =
+        node.view.outage.iter().map(|it| (format!("{} {}", node.view.name, it.summary), level));
+    std::iter::once((format!("{text}{why}{}", node.view.why), level)).chain(outage).collect()
 }
 
 /// Builds the lines that describe how stopping the node would affect requests.

@@ -29,6 +29,11 @@ pub(crate) fn format_state_cell(node: &Node, now: Millis) -> (String, Severity) 
         }
         NodeState::Up => (format!("up{}", format_membership_suffix(node)), Severity::Ok),
     };
+    let text = match &node.view.outage {
+        Some(it) if it.out => text + ", out",
+        Some(it) if it.held_until_ms > 0 => text + ", held",
+        _ => text,
+    };
     let mark = if text.starts_with("up, ") && level == Severity::Ok {
         MOVING
     } else {

@@ -131,7 +131,10 @@ impl Transition {
             history = history.with_closed(uid).unwrap_or(history);
         }
         history = acknowledge(&history, &members);
-        assert!(history.settle(tests::time::now_ms()), "the scripted transition did not settle");
+        assert!(
+            history.settle(tests::time::now_ms(), &Default::default()),
+            "the scripted transition did not settle"
+        );
         steps.push(history);
         Self { start, steps }
     }

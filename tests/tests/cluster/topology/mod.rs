@@ -5,6 +5,7 @@ mod failed_join;
 mod keyspaces;
 mod network_partitions;
 mod node_failures;
+mod outages;
 mod placement;
 mod rejections;
 mod requests;

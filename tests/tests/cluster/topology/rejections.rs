@@ -18,6 +18,9 @@ use tests::topology::{
 #[test(long)]
 fn active_layout_limit_rejects_changes_but_allows_removals() {
     let mut cluster = Cluster::start_with(4, configure_fast_repair);
+    // The partitions of this keyspace cannot move while one of their replicas is down.
+    run_ok(cluster.kvctl(&["keyspaces", "create", "all", "--w", "3"]));
+    wait_until_settled(&cluster, "the keyspace", |layout| layout.keyspaces.len() == 2);
     let client = cluster.client(0);
     put_all(&cluster, &client, "default", 30, "v");
     cluster.nodes[3].kill();
@@ -76,6 +79,8 @@ fn active_layout_limit_rejects_changes_but_allows_removals() {
 #[test(long)]
 fn dead_node_can_be_removed_at_the_active_layout_limit() {
     let mut cluster = Cluster::start_with(4, configure_fast_repair);
+    run_ok(cluster.kvctl(&["keyspaces", "create", "all", "--w", "3"]));
+    wait_until_settled(&cluster, "the keyspace", |layout| layout.keyspaces.len() == 2);
     let client = cluster.client(0);
     put_all(&cluster, &client, "default", 30, "v");
     cluster.nodes[3].kill();

@@ -85,6 +85,17 @@ fn wrong_clock_raises_an_alert_until_it_is_corrected() {
 }
 
 #[test(needs(PROMETHEUS))]
+fn rereplication_and_its_guards_raise_alerts() {
+    let mut cluster = Cluster::start(5);
+    run_ok(cluster.kvctl(&["cluster", "set", "--out-after", "10s", "--yes"]));
+    let prometheus = Prometheus::watch(&cluster);
+    cluster.nodes[4].kill();
+    prometheus.expect(&[("KvdNodeOut", "marked out")]);
+    cluster.nodes[3].kill();
+    prometheus.expect(&[("KvdRereplicationBlocked", "guard")]);
+}
+
+#[test(needs(PROMETHEUS))]
 fn lost_quorum_raises_alerts() {
     let mut cluster = Cluster::start(2);
     let prometheus = Prometheus::watch(&cluster);

@@ -64,10 +64,16 @@ pub(super) fn generate_plan(seed: u64) -> Plan {
     if generator.rng.percent_chance(20) {
         generator.add_rolling_restart();
     }
+    if generator.rng.percent_chance(30) {
+        generator.schedule(Change::RaceQuorums { workload: 0 });
+    }
+    generator.plan.cluster.marks_out = generator.rng.percent_chance(50);
+    if generator.rng.percent_chance(40) {
+        generator.add_long_outage();
+    }
     match std::env::var(TRIGGER_VARIABLE).as_deref() {
-        Ok("racing-changes") => _ = generator.schedule(Change::RaceQuorums { workload: 0 }),
         Ok("busy-keys") => generator.plan.has_busy_keys = true,
-        Ok(other) => panic!("{TRIGGER_VARIABLE} must be racing-changes or busy-keys, not {other}"),
+        Ok(other) => panic!("{TRIGGER_VARIABLE} must be  busy-keys, not {other}"),
         Err(_) => {}
     }
     let mut plan = generator.plan;
@@ -119,6 +125,7 @@ fn generate_cluster(rng: &mut Rng) -> ClusterPlan {
         fallbacks_max: (is_sparse || rng.percent_chance(25)).then(|| rng.pick(&[1, 2])),
         is_sparse,
         gc_after_ms: rng.pick(&[12_000, 20_000, 600_000]),
+        marks_out: false,
         disk_latency_ms: rng.pick(&[0, 1, 8]),
     }
 }
@@ -260,6 +267,24 @@ impl Generator {
             };
             let at_ms = self.choose_time();
             self.add_fault(at_ms, kind, vec![self.victim]);
+        }
+    }
+
+    /// Adds an outage that lasts long enough for changes to complete without the node.
+    fn add_long_outage(&mut self) {
+        let node = 1 + self.rng.below(self.plan.cluster.members - 1);
+        let kind = self.rng.pick(&[
+            FaultKind::Crash,
+            FaultKind::Isolate,
+            FaultKind::Isolate,
+            FaultKind::Pause,
+        ]);
+        let (at_ms, duration_ms) =
+            (500 + self.rng.below(8000) as u64, 30_000 + self.rng.below(20_000) as u64);
+        let action = Action::Fault(Fault { kind, nodes: vec![node], duration_ms });
+        self.plan.events.push(Event { id: 0, at_ms, action });
+        if kind == FaultKind::Isolate && self.rng.percent_chance(40) {
+            self.schedule(Change::ForceWeight { node });
         }
     }
 

@@ -118,6 +118,10 @@ impl Operator {
                     _ => self.quorums.remove(&name),
                 };
             }
+            Change::ForceWeight { node } => {
+                let set = SetNode { node: name_of(node), weight: Some(3), ..Default::default() };
+                submit(node, Request::Set(set), &["minority"]).await;
+            }
             Change::Truncate { workload } => truncate(&world, keyspace(workload).name).await,
         }
     }

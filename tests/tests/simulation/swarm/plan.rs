@@ -26,6 +26,8 @@ pub(super) struct ClusterPlan {
     pub round_trip_ms: u64,
     pub fallbacks_max: Option<u32>,
     pub is_sparse: bool,
+    /// Whether automatic re-replication is enabled.
+    pub marks_out: bool,
     pub gc_after_ms: u64,
     pub disk_latency_ms: u64,
 }
@@ -130,6 +132,10 @@ pub(super) enum Change {
     SetQuorum {
         workload: usize,
         quorum: Quorum,
+    },
+    /// Makes a node change its own weight, provisionally if it has no majority.
+    ForceWeight {
+        node: usize,
     },
     /// Raises R and W through two different nodes concurrently.
     RaceQuorums {

@@ -77,6 +77,15 @@ impl Canaries {
     /// Checks that no node has dropped a copy before its successor exists.
     pub(super) fn check(&mut self, world: &World) {
         let nodes = world.state().nodes.clone();
+        for cluster in nodes.iter().filter_map(|it| it.running.as_ref()?.cluster().ok()) {
+            let settled = &cluster.history.layouts()[0];
+            if settled.awaited_members().any(|uid| settled.outage(uid).is_out) {
+                Milestone::Rereplication.reach();
+            }
+            if !cluster.history.undecided().changes.is_empty() {
+                Milestone::ProvisionalChange.reach();
+            }
+        }
         let has_copy = |index: usize, key: &Key| {
             Some(nodes[index].running.as_ref()?.store.read(key).ok()?.is_some())
         };
@@ -143,6 +152,9 @@ pub(super) fn check_healed(world: &World) -> Result<(), String> {
             (view.layout.id() == cluster.layout.id(), "has a different layout"),
             (node.read_eligibility.is_eligible(), "has not recovered its data"),
             (view.history.is_settled(), "has not settled its layout"),
+            (view.history.undecided().changes.is_empty(), "has provisional changes"),
+            (view.history.former_holders().next().is_none(), "lists former holders"),
+            (view.layout.awaited_members().next().is_none(), "has not given a node its share back"),
             (
                 view.peers.values().all(|it| it.is_usable() && it.accepts_puts()),
                 "cannot use a peer",
@@ -188,7 +200,7 @@ pub(super) fn log_layouts(world: &World) {
             cluster.digest,
             history.layouts().len(),
             history.sync_tasks(node.uid).len(),
-            history.can_settle(),
+            history.can_settle(&Default::default()),
         ));
     }
 }

@@ -29,10 +29,12 @@ pub(super) enum Milestone {
     Expiry,
     LockLost,
     ProbeDuringFault,
+    Rereplication,
+    ProvisionalChange,
 }
 
 impl Milestone {
-    pub(super) const ALL: [Self; 10] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::UnknownOutcome,
         Self::Hint,
         Self::TombstoneCollected,
@@ -43,6 +45,8 @@ impl Milestone {
         Self::Expiry,
         Self::LockLost,
         Self::ProbeDuringFault,
+        Self::Rereplication,
+        Self::ProvisionalChange,
     ];
 
     pub(super) fn reach(self) {

@@ -104,10 +104,12 @@ fn start_cluster(plan: &Plan) -> Simulation {
             ..Default::default()
         }))
     });
-    let settings = cluster.fallbacks_max.map(|limit| ClusterSettings {
-        fallbacks_max: Some(limit),
+    let settings = ClusterSettings {
+        fallbacks_max: cluster.fallbacks_max,
         full_mesh_max: cluster.is_sparse.then_some(9),
-    });
+        out_after_ms: cluster.marks_out.then_some(10_000),
+    };
+    let settings = Some(settings).filter(|it| *it != ClusterSettings::default());
     for change in mappings.chain(settings.map(change::Change::SetCluster)) {
         let changes = vec![Change { change: Some(change) }];
         eventually("the protocol level to be activated", || {

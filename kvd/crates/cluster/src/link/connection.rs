@@ -6,7 +6,7 @@
 //! responsive.
 
 use super::messages::{self, FrameError, LinkReceiver, LinkSender};
-use crate::membership::{claims, levels, witness};
+use crate::membership::{claims, forming, levels, witness};
 use crate::node::lane::{CallReceiver, Lane, PendingCalls, PendingSummary};
 use crate::node::links::BACKGROUND_IDLE_TIMEOUT;
 use crate::node::peer::Peer;
@@ -313,6 +313,7 @@ impl Link {
                 Err(status) => {
                     match proto::error::detail(&status) {
                         Some(it) if it.code() == ErrorCode::Removed => self.record_removal_report(),
+                        Some(it) if it.code() == ErrorCode::Stranger => self.introduce(),
                         Some(it) if it.code() == ErrorCode::NodeUnreachable => {
                             claims::on_suspected(&self.node)
                         }
@@ -324,6 +325,17 @@ impl Link {
                     return format_status(&status);
                 }
             }
+        }
+    }
+
+    /// Sends the history to a peer that does not know this node although its join has settled.
+    fn introduce(&self) {
+        if self
+            .node
+            .cluster()
+            .is_ok_and(|it| it.history.layouts()[0].member(self.node.uid).is_some())
+        {
+            forming::spawn_introduction(&self.node, self.peer.uid, self.peer.address.clone());
         }
     }
 
@@ -559,7 +571,9 @@ fn validate_peer_stamp(node: &Node, peer: &Peer, stamp: &Stamp) -> Result<(), St
                 Err("is running on an older copy of its data directory".into())
             }
             Some(StartCheck::LostWrites) => Err("has lost writes that were on its disk".into()),
-            Some(StartCheck::Newer | StartCheck::Known) | None => Ok(()),
+            Some(StartCheck::Newer | StartCheck::Known) | None => {
+                cluster.check_same_branch(stamp).map_err(|it| format!("{}: {}", it.what, it.why))
+            }
         },
     }
 }

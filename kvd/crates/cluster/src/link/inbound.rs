@@ -447,6 +447,7 @@ fn validate_stamp(node: &Node, cluster: &Cluster, from: Uid, stamp: &Stamp) -> R
             "node ID mismatch: the message is for another node; this node's ID is {}",
             node.uid
         ))),
+        _ if let Err(conflict) = cluster.check_same_branch(stamp) => Err(conflict),
         _ if !cluster.peers.contains_key(&from) && cluster.layout.removed().contains_key(&from) => {
             Err(errors::node_removed(&cluster.name_of(from)))
         }

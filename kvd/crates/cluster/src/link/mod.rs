@@ -72,7 +72,7 @@ async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queu
                     call_queue.fail_all(&peer.unavailable_reason());
                 }
                 if std::mem::take(&mut may_defer) && !is_inviter(node) {
-                    let delay = INVITE_DELAY + jitter(node.heartbeat_interval() * 2);
+                    let delay = INVITE_DELAY + clock::jitter(node.heartbeat_interval() * 2);
                     let _ = tokio::time::timeout(delay, peer.reconnect.notified()).await;
                     continue;
                 }
@@ -82,7 +82,7 @@ async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queu
             }
             Err(error) => record_link_failure(node, peer, &error.why),
         }
-        let pause = tokio::time::sleep(backoff / 2 + jitter(backoff / 2));
+        let pause = tokio::time::sleep(backoff / 2 + clock::jitter(backoff / 2));
         tokio::pin!(pause);
         loop {
             tokio::select! {
@@ -99,11 +99,6 @@ async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queu
 /// Returns whether this node should invite a new member without waiting for another node to do so.
 fn is_inviter(node: &Node) -> bool {
     node.cluster().is_ok_and(|it| it.is_small() || node.layouts.is_author_of(&it.layout))
-}
-
-/// Returns a random duration of at most `max`.
-fn jitter(max: Duration) -> Duration {
-    Duration::from_millis(clock::random_u64() % (max.as_millis() as u64 + 1))
 }
 
 fn record_link_failure(node: &Node, peer: &Peer, reason: &str) {

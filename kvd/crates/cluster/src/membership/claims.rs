@@ -2,14 +2,14 @@
 //! [`kvd_core::membership::claim`].
 
 use super::probe::probe_address;
-use super::{exchange, own_address, witness};
+use super::{exchange, forming, own_address, witness};
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use kvd_core::membership::claim::{ClaimDecision, ClaimEvidence, Occupant, decide_claim};
 use kvd_core::membership::liveness::State;
 use kvd_core::membership::start::{StartAnnouncement, StartCheck, check_start};
 use kvd_net::errors::{self, Failure};
-use proto::v1::{DuplicateNode, IdentityClaim, Level, LinkRequest};
+use proto::v1::{DuplicateNode, IdentityClaim, Level, LinkRequest, Stamp};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,6 +21,9 @@ pub(super) const COPY_ENTRY: &str = "copy";
 /// Maximum time that a process keeps running after it has found its original. Its peers reject it
 /// in the meantime, and can therefore report it.
 const EXIT_DELAY: Duration = Duration::from_secs(1);
+
+/// The time within which a node that has moved normally reaches a neighbor.
+const NEIGHBOR_SEARCH_MS: u64 = 10_000;
 
 /// Determines whether this node's data directory is a copy. Must complete before any link opens,
 /// because a peer that cannot reach the original might accept this process.
@@ -40,7 +43,7 @@ pub(crate) async fn check_own_directory(node: &Arc<Node>) {
 }
 
 /// Returns the claim with which this node opens a link.
-pub(crate) fn build_claim(node: &Node) -> IdentityClaim {
+pub fn build_claim(node: &Node) -> IdentityClaim {
     let is_copy = node.duplicates.is_copy.load(Ordering::Relaxed);
     IdentityClaim { process_id: node.process_id, address: node.address.clone(), is_copy }
 }
@@ -69,7 +72,7 @@ pub(crate) fn on_accepted(node: &Node) {
 
 /// Checks that the process that opened a link with the message `first` may act as `peer`.
 pub(crate) async fn check_claim(
-    node: &Node,
+    node: &Arc<Node>,
     cluster: &Cluster,
     peer: &Peer,
     first: &LinkRequest,
@@ -107,7 +110,15 @@ pub(crate) async fn check_claim(
             node.duplicates.withdraw(peer.uid, &claim.address);
             return Ok(());
         }
-        ClaimDecision::Defer => return Err(reject("its new address has not been recorded yet")),
+        ClaimDecision::Defer => {
+            // Its neighbors may have moved too, in which case it needs their new addresses.
+            let is_lost =
+                |it: &Stamp| it.history != cluster.digest && it.uptime_ms > NEIGHBOR_SEARCH_MS;
+            if first.stamp.as_ref().is_some_and(is_lost) {
+                forming::spawn_introduction(node, peer.uid, claim.address);
+            }
+            return Err(reject("its new address has not been recorded yet"));
+        }
         ClaimDecision::Uncertain(reason) => reject(reason),
         ClaimDecision::Duplicate => errors::duplicate_node(&name, &peer.address),
     };

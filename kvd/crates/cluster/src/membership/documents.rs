@@ -3,12 +3,13 @@
 
 use super::mark_encoding::{MarkEncoding, decode_partition_set};
 use crate::node::wire;
+use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::placement::history::{
-    History, HistoryError, PastLayout, ProgressDelta, RebalanceControl, SettledLayout,
-    TransitionMark, TransitionMarks,
+    AddressRecord, History, HistoryError, PastLayout, ProgressDelta, RebalanceControl,
+    SettledLayout, TransitionMark, TransitionMarks, Undecided,
 };
-use kvd_core::placement::layout::Layout;
+use kvd_core::placement::layout::{Keyspace, Layout, ProvisionalChange};
 use prost::Message;
 use proto::v1;
 use sha2::{Digest, Sha256};
@@ -44,11 +45,25 @@ fn to_wire_ids_only(history: &History, encoding: MarkEncoding) -> v1::History {
         layout_id: id.to_bytes().to_vec().into(),
         at_ms: settled.at_ms,
         past: settled.past.iter().map(past_layout_to_wire).collect(),
+        former_holders: Vec::from_iter(settled.former_holders.iter().map(|(uid, set)| {
+            v1::FormerHolder {
+                uid: uid.to_bytes().to_vec().into(),
+                bits: set.bits(),
+                partitions: encoding.encode(set, set.bits()),
+            }
+        })),
     };
     let reports = [history.acknowledged(), history.handed_off()];
     v1::History {
         layout_ids: history.layouts().iter().map(|it| it.id().to_bytes().to_vec().into()).collect(),
         settled: history.settled().iter().map(settled).collect(),
+        addresses: history
+            .undecided()
+            .addresses
+            .iter()
+            .map(|(uid, it)| address_to_wire(*uid, it))
+            .collect(),
+        provisional: history.undecided().changes.iter().map(provisional_to_wire).collect(),
         ..encode_progress(history.marks(), reports, history.control(), encoding)
     }
 }
@@ -167,20 +182,31 @@ fn build_history(layouts: Vec<Arc<Layout>>, wire: &v1::History) -> Result<Histor
     let ProgressDelta { marks, acknowledged, handed_off, control } = progress_from_wire(wire)?;
     let history =
         History::from_parts(layouts, settled_from_wire(wire)?, marks, acknowledged, control);
-    Ok(history.map_err(|error: HistoryError| error.to_string())?.with_handed_off(&handed_off))
+    let history = history.map_err(|error: HistoryError| error.to_string())?;
+    Ok(history.with_handed_off(&handed_off).with_undecided(&undecided_from_wire(wire)?))
 }
 
 /// Returns whether a received history differs from `local` at most in its progress.
 pub fn has_same_layouts(wire: &v1::History, local: &History) -> bool {
     referenced_layout_ids(wire) == local.layouts().iter().map(|layout| layout.id()).collect()
         && settled_from_wire(wire).is_ok_and(|settled| settled == *local.settled())
+        && undecided_from_wire(wire).is_ok_and(|undecided| undecided == *local.undecided())
 }
 
 fn settled_from_wire(wire: &v1::History) -> Result<BTreeMap<LayoutId, SettledLayout>, String> {
     let mut settled = BTreeMap::new();
     for it in &wire.settled {
         let past = it.past.iter().map(past_layout_from_wire).collect::<Result<_, _>>()?;
-        settled.insert(decode_layout_id(&it.layout_id)?, SettledLayout { at_ms: it.at_ms, past });
+        let mut former_holders = BTreeMap::new();
+        for holder in &it.former_holders {
+            let partitions = decode_partition_set(holder.bits, &holder.partitions);
+            former_holders
+                .insert(decode_uid(&holder.uid)?, partitions.ok_or("invalid partition set")?);
+        }
+        settled.insert(
+            decode_layout_id(&it.layout_id)?,
+            SettledLayout { at_ms: it.at_ms, past, former_holders },
+        );
     }
     Ok(settled)
 }
@@ -214,6 +240,46 @@ pub fn progress_from_wire(wire: &v1::History) -> Result<ProgressDelta, String> {
         bytes_per_second: control.bytes_per_second,
     };
     Ok(ProgressDelta { marks, acknowledged, handed_off, control })
+}
+
+fn address_to_wire(uid: Uid, record: &AddressRecord) -> v1::AddressRecord {
+    let AddressRecord { epoch, version, address } = record.clone();
+    v1::AddressRecord { uid: uid.to_bytes().to_vec().into(), epoch, version, address }
+}
+
+fn provisional_to_wire(change: &ProvisionalChange) -> v1::ProvisionalChange {
+    let encode = |all: &[Keyspace]| all.iter().map(|it| it.to_bytes().into()).collect();
+    v1::ProvisionalChange {
+        id: change.id.to_bytes().to_vec().into(),
+        epoch: change.epoch,
+        sequence: change.sequence,
+        cancels: change.cancels.map(|id| id.to_bytes().to_vec().into()).unwrap_or_default(),
+        created: encode(&change.created),
+        updated: encode(&change.updated),
+        request: change.request.clone().into(),
+    }
+}
+
+fn undecided_from_wire(wire: &v1::History) -> Result<Undecided, String> {
+    let mut undecided = Undecided::default();
+    for v1::AddressRecord { uid, epoch, version, address } in wire.addresses.clone() {
+        undecided.addresses.insert(decode_uid(&uid)?, AddressRecord { epoch, version, address });
+    }
+    let decode = |all: &[Bytes]| -> Result<Vec<Keyspace>, String> {
+        all.iter().map(|it| Keyspace::from_bytes(it).map_err(|error| error.to_string())).collect()
+    };
+    for it in &wire.provisional {
+        undecided.changes.push(ProvisionalChange {
+            id: decode_layout_id(&it.id)?,
+            epoch: it.epoch,
+            sequence: it.sequence,
+            cancels: wire::parse_layout_id(&it.cancels),
+            created: decode(&it.created)?,
+            updated: decode(&it.updated)?,
+            request: it.request.to_vec(),
+        });
+    }
+    Ok(undecided)
 }
 
 fn past_layout_from_wire(past: &v1::PastLayout) -> Result<PastLayout, String> {

@@ -12,8 +12,7 @@ use crate::node::{Cluster, Node};
 use crate::store_errors::store_error_to_failure;
 use futures_util::stream::{self, StreamExt};
 use kvd_core::id::{ClusterId, LayoutId, Uid};
-use kvd_core::membership::feature::Feature;
-use kvd_core::placement::history::{ACTIVE_LAYOUTS_MAX, History, HistoryError};
+use kvd_core::placement::history::History;
 use kvd_core::placement::layout::Layout;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
@@ -42,11 +41,6 @@ const FACT_HISTORY: &str = "history";
 fn layout_entry_name(id: LayoutId) -> String {
     format!("layout {id}")
 }
-
-/// Maximum time that a layout change waits for the number of active layouts to drop below the
-/// limit.
-const LAYOUT_SLOT_TIMEOUT: Duration = Duration::from_secs(5);
-const LAYOUT_SLOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Restores the node's persisted cluster state at startup. Does nothing if the node has never
 /// joined a cluster.
@@ -80,11 +74,11 @@ pub fn restore_cluster_state(node: &Arc<Node>) -> Result<(), String> {
 pub(super) async fn refresh_digest(node: &Node) {
     let _changing = node.layouts.changing.lock().await;
     let Ok(cluster) = node.cluster() else { return };
-    let is_sparse = snapshot::is_sparse(node, &cluster.history);
+    let is_sparse = snapshot::is_sparse(node, &cluster.decided);
     let digest =
-        documents::compute_digest(&cluster.history, MarkEncoding::for_node(node), is_sparse);
+        documents::compute_digest(&cluster.decided, MarkEncoding::for_node(node), is_sparse);
     if digest != cluster.digest || is_sparse != cluster.is_sparse {
-        let history = History::clone(&cluster.history);
+        let history = History::clone(&cluster.decided);
         snapshot::install(node, cluster.id, cluster.secret, history);
     }
 }
@@ -126,7 +120,7 @@ pub(super) async fn persist_and_install(
     // Delete obsolete layouts after installing, without awaiting, so that this happens even if the
     // caller is cancelled. Otherwise the next change could assume that a layout about to be deleted
     // is still stored.
-    let before = before.iter().flat_map(|cluster| cluster.history.layouts());
+    let before = before.iter().flat_map(|cluster| cluster.decided.layouts());
     for gone in before.filter(|layout| !stays.contains(&layout.id())) {
         drop(node.store.put_node_metadata(&layout_entry_name(gone.id()), Vec::new()));
     }
@@ -145,7 +139,7 @@ async fn persist_history(node: &Node, history: &History) -> Result<(), Failure> 
 pub async fn lock_and_persist(node: &Node) -> Result<MutexGuard<'_, ()>, Failure> {
     let changing = node.layouts.changing.lock().await;
     if node.layouts.has_unsaved_progress.load(Ordering::Relaxed) {
-        persist_history(node, &node.cluster()?.history).await?;
+        persist_history(node, &node.cluster()?.decided).await?;
     }
     Ok(changing)
 }
@@ -206,11 +200,11 @@ async fn push_layouts(
 /// cluster two given nodes rarely exchange histories. The result therefore also includes the peer's
 /// most recently reported layout and every layout that precedes it in the local history.
 fn guess_known_layouts(cluster: &Cluster, peer: &Peer) -> BTreeSet<LayoutId> {
-    let (layouts, reported) = (cluster.history.layouts(), peer.layout());
+    let (layouts, reported) = (cluster.decided.layouts(), peer.layout());
     let is_reported = |layout: &Arc<Layout>| {
         reported.as_ref().is_some_and(|it| it.id[..] == layout.id().to_bytes())
     };
-    // Every member has acknowledged the oldest layout, including those that never had a link.
+    // Every member that was up has acknowledged the oldest layout, even if it never had a link.
     let count =
         layouts.iter().position(is_reported).map_or(cluster.is_sparse.into(), |index| index + 1);
     layouts[..count].iter().map(|layout| layout.id()).chain(peer.layouts()).collect()
@@ -227,7 +221,7 @@ pub async fn handle_layout_call(
 
 async fn merge_history(node: &Arc<Node>, theirs: Arc<History>) -> Result<(), Failure> {
     // Most exchanges contain nothing new, so check before taking the lock.
-    let ours = Arc::clone(&node.cluster()?.history);
+    let ours = Arc::clone(&node.cluster()?.decided);
     let (base, other) = (Arc::clone(&ours), Arc::clone(&theirs));
     let merge = move || base.merge(&other).map(|merged| (merged != *base).then_some(merged));
     let merged = blocking::spawn(merge).await;
@@ -236,7 +230,7 @@ async fn merge_history(node: &Arc<Node>, theirs: Arc<History>) -> Result<(), Fai
     let _changing = node.layouts.changing.lock().await;
     let cluster = node.cluster()?;
     match merged {
-        Ok(merged) if Arc::ptr_eq(&cluster.history, &ours) => {
+        Ok(merged) if Arc::ptr_eq(&cluster.decided, &ours) => {
             replace_history(node, &cluster, merged).await
         }
         _ => merge_history_locked(node, &cluster, &theirs).await,
@@ -248,9 +242,9 @@ pub(super) async fn merge_history_locked(
     cluster: &Cluster,
     theirs: &History,
 ) -> Result<(), Failure> {
-    let merged = node.offload(|| cluster.history.merge(theirs));
+    let merged = node.offload(|| cluster.decided.merge(theirs));
     let merged = merged.map_err(|error| errors::sender_not_a_member(error.to_string()))?;
-    if merged == *cluster.history {
+    if merged == *cluster.decided {
         return Ok(());
     }
     replace_history(node, cluster, merged).await
@@ -263,9 +257,9 @@ async fn replace_history(
     next: History,
 ) -> Result<(), Failure> {
     let (before, depth) = (cluster.layout.id(), next.head().depth());
-    let (was_settled, is_settled) = (cluster.history.is_settled(), next.is_settled());
+    let (was_settled, is_settled) = (cluster.decided.is_settled(), next.is_settled());
     let is_new = next.head().id() != before;
-    if cluster.is_sparse && next.adds_only_progress_of_others(&cluster.history, node.uid) {
+    if cluster.is_sparse && next.adds_only_progress_of_others(&cluster.decided, node.uid) {
         // Otherwise, every node would rewrite its whole history whenever any node made progress.
         node.layouts.has_unsaved_progress.store(true, Ordering::Relaxed);
         node.offload(|| snapshot::install(node, cluster.id, cluster.secret, next));
@@ -291,8 +285,8 @@ pub async fn update_history(
 ) -> Result<bool, Failure> {
     let _changing = node.layouts.changing.lock().await;
     let cluster = node.cluster()?;
-    match node.offload(|| update(&cluster.history))? {
-        Some(next) if next != *cluster.history => {
+    match node.offload(|| update(&cluster.decided))? {
+        Some(next) if next != *cluster.decided => {
             replace_history(node, &cluster, next).await?;
             Ok(true)
         }
@@ -316,7 +310,7 @@ pub async fn push_to_peers(node: &Arc<Node>) {
     let pushes = behind.into_iter().map(|peer| async {
         // Peers are expected to reject a node whose removal has settled.
         if let Err(reason) = push_layouts(node, &cluster, peer, until).await
-            && cluster.history.region_of(node.uid).is_some()
+            && cluster.decided.region_of(node.uid).is_some()
         {
             tracing::warn!(
                 peer = cluster.name_of(peer.uid),
@@ -342,7 +336,7 @@ pub async fn catch_up_layouts(node: &Arc<Node>, cluster: &Cluster, peer_uid: Opt
 /// known afterward.
 pub async fn fetch_layout(node: &Arc<Node>, peer: Uid, layout: LayoutId) -> bool {
     let knows =
-        |node: &Node| node.cluster().is_ok_and(|cluster| cluster.history.contains_layout(layout));
+        |node: &Node| node.cluster().is_ok_and(|cluster| cluster.decided.contains_layout(layout));
     if !knows(node)
         && let Ok(cluster) = node.cluster()
         && let Some(peer) = cluster.peers.get(&peer)
@@ -356,70 +350,19 @@ pub async fn fetch_layout(node: &Arc<Node>, peer: Uid, layout: LayoutId) -> bool
     knows(node)
 }
 
-/// Commits a new layout as a child of the newest layout. `build_child` creates the new layout from
-/// the current history. The layout is pushed to every live peer before this function returns.
-pub async fn commit_layout(
+/// Adds the decided layout `child` to the history, unless it is already known. `_changing` proves that
+/// the caller has locked the history.
+pub(super) async fn append_layout(
     node: &Arc<Node>,
-    build_child: impl FnOnce(&History) -> Result<Layout, Failure>,
-) -> Result<LayoutId, Failure> {
-    let mut id = LayoutId(0);
-    // Most transitions finish within a second, so wait briefly instead of failing a rapid series of
-    // changes.
-    let until = clock::now() + LAYOUT_SLOT_TIMEOUT;
-    let may_settle_soon = |cluster: &Cluster| {
-        let active = match node.has_feature(Feature::LongHistory) {
-            true => cluster.history.placement_layout_count(),
-            false => cluster.history.layouts().len(),
-        };
-        active >= ACTIVE_LAYOUTS_MAX && find_awaited_peer(cluster).is_none()
-    };
-    while may_settle_soon(&*node.cluster()?) && clock::now() < until {
-        tokio::time::sleep(LAYOUT_SLOT_POLL_INTERVAL).await;
+    _changing: &MutexGuard<'_, ()>,
+    child: Layout,
+) -> Result<(), Failure> {
+    let cluster = node.cluster()?;
+    if cluster.decided.contains_layout(child.id()) {
+        return Ok(());
     }
-    update_history(node, |history| {
-        let child = build_child(history)?;
-        id = child.id();
-        // Earlier releases can track fewer layouts.
-        if history.layouts().len() >= ACTIVE_LAYOUTS_MAX
-            && child.differs_only_by_keyspace_list(history.head())
-            && !node.has_feature(Feature::LongHistory)
-        {
-            let (found, allowed) = (history.layouts().len() + 1, ACTIVE_LAYOUTS_MAX);
-            return Err(too_many_layouts_failure(node, &HistoryError::TooMany { found, allowed }));
-        }
-        node.layouts.set_authored(&child);
-        let next = history.with_child(child).map_err(|error| match &error {
-            HistoryError::Layout(error) => errors::layout_rejected(error),
-            _ => too_many_layouts_failure(node, &error),
-        })?;
-        Ok(Some(next))
-    })
-    .await?;
-    push_to_peers(node).await;
-    Ok(id)
-}
-
-/// Builds the error for a change that exceeds the limit on active layouts. If the earlier changes
-/// are waiting for a node that is down, the error names that node.
-fn too_many_layouts_failure(node: &Node, error: &HistoryError) -> Failure {
-    let awaited = |cluster: Arc<Cluster>| Some(cluster.name_of(find_awaited_peer(&cluster)?));
-    let absent = node.cluster().ok().and_then(awaited);
-    match absent {
-        Some(name) => errors::plan_rejected(
-            format!("{error}; the earlier changes are waiting for {name}, which is unreachable"),
-            &format!(
-                "restart {name}; if it is permanently lost, remove it\nkvctl ops list\nkvctl nodes remove {name} --dead --dry-run"
-            ),
-        ),
-        None => errors::plan_rejected(
-            error.to_string(),
-            "wait for a running operation to finish\nkvctl ops list",
-        ),
-    }
-}
-
-/// Returns an unreachable peer that has not acknowledged the newest layout, if there is one.
-fn find_awaited_peer(cluster: &Cluster) -> Option<Uid> {
-    let is_awaited = |peer: &&Arc<Peer>| !peer.is_usable() && cluster.history.is_awaiting(peer.uid);
-    cluster.peers.values().find(is_awaited).map(|peer| peer.uid)
+    node.layouts.set_authored(&child);
+    let next = node.offload(|| cluster.decided.with_decided_child(child));
+    let next = next.map_err(|error| errors::plan_rejected(error.to_string(), "kvctl ops list"))?;
+    replace_history(node, &cluster, next).await
 }

@@ -4,7 +4,6 @@ use super::{claims, exchange, own_address, unknown_layouts};
 use crate::node::Node;
 use kvd_core::health::summary::format_names;
 use kvd_core::id::ClusterId;
-use kvd_core::placement::history::History;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -26,7 +25,7 @@ pub async fn fork_cluster(
         let error = format!("it already belongs to a cluster named {name}; choose another --name");
         return if is_repeated { Ok(()) } else { Err(error) };
     }
-    if !cluster.history.is_settled() {
+    if !cluster.history.is_settled() || !cluster.history.undecided().changes.is_empty() {
         return Err("it was copied while an operation was in progress; copy it again after all \
                     operations have completed"
             .into());
@@ -45,7 +44,8 @@ pub async fn fork_cluster(
             exchange::put_metadata(node, entry, Vec::new()).await?;
         }
         let id = ClusterId(forked.id().0);
-        exchange::persist_and_install(node, id, cluster.secret, History::new(forked)).await?;
+        exchange::persist_and_install(node, id, cluster.secret, cluster.decided.fork(forked))
+            .await?;
         exchange::put_metadata(node, claims::COPY_ENTRY, Vec::new()).await
     };
     persist.await.map_err(|it| format!("{}: {}; run the command again", it.what, it.why))

@@ -81,6 +81,13 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
     }
     let default = build_default_keyspace(request.default_keyspace, &members)?;
     let layout = Layout::genesis(&request.name, members, default)
+        .and_then(|it| {
+            if level >= feature::Feature::OrderedLayouts.level() {
+                it.into_ordered()
+            } else {
+                Ok(it)
+            }
+        })
         .map_err(|e| errors::layout_rejected(&e))?;
     let id = ClusterId(clock::random_u128());
     let secret = clock::random_u128().to_be_bytes();
@@ -219,6 +226,25 @@ pub(super) async fn request_identity(node: &Node, address: &str) -> Result<Ident
 /// Invites an uninitialized member to join the cluster. On failure, returns a description of the
 /// error.
 pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
+    send_snapshot(node, peer.uid, &peer.address).await
+}
+
+/// Sends the history to a member that is too far behind to open or accept a link. All the members
+/// that it knows may have moved or been replaced. Does nothing if this node sent one recently.
+pub(crate) fn spawn_introduction(node: &Arc<Node>, uid: Uid, address: String) {
+    let this = Arc::clone(node);
+    node.spawn(async move {
+        let Ok(_introducing) = this.introducing.try_lock() else { return };
+        if this.has_feature(feature::Feature::OrderedLayouts)
+            && let Err(why) = send_snapshot(&this, uid, &address).await
+        {
+            tracing::debug!(why, address, "failed to send the layout history");
+        }
+        tokio::time::sleep(INVITE_TIMEOUT).await;
+    });
+}
+
+async fn send_snapshot(node: &Arc<Node>, uid: Uid, address: &str) -> Result<(), String> {
     let _permit = node.invitations.acquire().await;
     let cluster = node.cluster().map_err(|blank| blank.what)?;
     let request = AdoptRequest {
@@ -226,16 +252,16 @@ pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
         cluster_name: cluster.layout.cluster_name().to_owned(),
         secret: cluster.secret.to_vec().into(),
         history: Some(node.offload(|| {
-            documents::to_wire(&cluster.history, &BTreeSet::new(), MarkEncoding::for_node(node))
+            documents::to_wire(&cluster.decided, &BTreeSet::new(), MarkEncoding::for_node(node))
         })),
-        expected_uid: peer.uid.to_bytes().to_vec().into(),
+        expected_uid: uid.to_bytes().to_vec().into(),
         active_level: node.features.active_level().0,
     };
-    let mut client = connect_replica_client(node, &peer.address).await?;
+    let mut client = connect_replica_client(node, address).await?;
     let adopted = client.adopt(request).await;
     adopted.map_err(|status| match proto::error::detail(&status) {
         Some(detail) if detail.code() == ErrorCode::Stranger => {
-            let (name, address) = (cluster.name_of(peer.uid), &peer.address);
+            let name = cluster.name_of(uid);
             format!(
                 "the node at {address} is blank, so the data of {name} has been lost; try kvctl \
                  nodes replace {name} --dead --with {name}={address}"
@@ -246,8 +272,8 @@ pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
     Ok(())
 }
 
-/// Handles an invitation to join a cluster. This node, which must be uninitialized, becomes a
-/// member of the sender's cluster.
+/// Handles an invitation to join a cluster. An uninitialized node becomes a member of the sender's
+/// cluster. A member merges the history if the sender knows the cluster secret.
 pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Result<(), Failure> {
     let malformed = |message| errors::invalid_argument("malformed join request", message);
     let id = ClusterId::from_slice(&request.cluster_id)
@@ -274,7 +300,8 @@ pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Resul
     }
     let _changing = node.layouts.changing.lock().await;
     if let Ok(cluster) = node.cluster() {
-        if cluster.id == id {
+        if (cluster.id, cluster.secret) == (id, secret) {
+            levels::adopt_level(node, feature::Level::from_wire(request.active_level)).await?;
             return merge_history_locked(node, &cluster, &history).await;
         }
         return Err(errors::node_already_in_cluster(

@@ -74,7 +74,7 @@ async fn call_with_progress(
     until: Instant,
 ) -> Result<Option<(LayoutAnswer, History)>, String> {
     let prepare = |ProgressBase { digest: progress_since, history: base, .. }| {
-        let delta = cluster.history.progress_since(&base)?;
+        let delta = cluster.decided.progress_since(&base)?;
         let history = Some(documents::progress_to_wire(&delta));
         Some((
             LayoutCall { history, progress_since, ..LayoutCall::default() },
@@ -98,7 +98,7 @@ fn apply_progress(
     delta: &v1::History,
 ) -> Result<Arc<History>, String> {
     let cluster = node.cluster().map_err(|failure| failure.what)?;
-    node.offload(|| Ok(Arc::new(base.with_progress(&decode_progress(delta, &cluster.history)?))))
+    node.offload(|| Ok(Arc::new(base.with_progress(&decode_progress(delta, &cluster.decided)?))))
 }
 
 /// Decodes received progress. Records that `local` already has are shared with it, which keeps the
@@ -117,7 +117,7 @@ async fn call_with_history(
     until: Instant,
 ) -> Result<LayoutAnswer, String> {
     let ours =
-        node.offload(|| documents::to_wire(&cluster.history, known, MarkEncoding::for_node(node)));
+        node.offload(|| documents::to_wire(&cluster.decided, known, MarkEncoding::for_node(node)));
     match call_with_delta(node, peer, &ours, until).await? {
         Some(answer) => Ok(answer),
         None => {
@@ -236,14 +236,14 @@ fn build_response(
     let mut answer = LayoutAnswer::default();
     if cluster.is_sparse {
         answer.digest = cluster.digest;
-        let base = Arc::clone(&cluster.history);
+        let base = Arc::clone(&cluster.decided);
         node.layouts.progress_bases.insert(to, ExchangeRole::Responder, cluster.digest, base);
     }
-    if let Some(delta) = rebuilt.and_then(|theirs| cluster.history.progress_since(&theirs)) {
+    if let Some(delta) = rebuilt.and_then(|theirs| cluster.decided.progress_since(&theirs)) {
         let history = Some(documents::progress_to_wire(&delta));
         return LayoutAnswer { history, is_progress: true, ..answer };
     }
-    let ours = documents::to_wire(&cluster.history, known, MarkEncoding::for_node(node));
+    let ours = documents::to_wire(&cluster.decided, known, MarkEncoding::for_node(node));
     match dictionary.filter(|_| ours.encoded_len() <= delta::DECODED_BYTES_MAX) {
         Some(base) => {
             let encoded = ours.encode_to_vec();
@@ -270,7 +270,7 @@ async fn decode_history(
     cluster: &Arc<Cluster>,
     received: v1::History,
 ) -> Result<DecodedHistory, String> {
-    let local = Arc::clone(&cluster.history);
+    let local = Arc::clone(&cluster.decided);
     let has_same_rules = cluster.is_sparse || node.has_feature(Feature::LargeClusters);
     let has_layouts = !received.layouts.is_empty() || !received.deltas.is_empty();
     let cache = if has_layouts { Some(node.layouts.decoded.lock().await) } else { None };

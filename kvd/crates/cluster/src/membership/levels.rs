@@ -204,7 +204,7 @@ pub async fn check_message_levels(
     from: Uid,
     stamp: &Stamp,
 ) -> Result<(), Failure> {
-    let (features, ours) = (&node.features, node.features.active_level());
+    let ours = node.features.active_level();
     let level = Level::from_wire(stamp.protocol_level);
     if let Err(refused) = require_compatible_level(|| node.name_of(from), level, ours) {
         // The peer's heartbeats are rejected too, so this is the only way for operators to learn
@@ -214,9 +214,13 @@ pub async fn check_message_levels(
         record_announcement(node, from, Announcement { start, level, version, commit });
         return Err(refused);
     }
-    let theirs = Level::from_wire(stamp.active_level);
-    if theirs > ours {
-        require_compatible_level(|| node.name(), features.supported, theirs)?;
+    adopt_level(node, Level::from_wire(stamp.active_level)).await
+}
+
+/// Activates a peer's active level if it is higher than this node's.
+pub(super) async fn adopt_level(node: &Arc<Node>, theirs: Level) -> Result<(), Failure> {
+    if theirs > node.features.active_level() {
+        require_compatible_level(|| node.name(), node.features.supported, theirs)?;
         Box::pin(activate_level(node, theirs)).await?;
     }
     Ok(())

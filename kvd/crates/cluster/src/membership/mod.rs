@@ -4,6 +4,9 @@
 //! |---|---|
 //! | `forming` | Creating a cluster from blank nodes, and joining one |
 //! | `exchange` | Exchanging and merging layouts |
+//! | `commit` | Committing a cluster change |
+//! | `consensus` | Deciding the next layout |
+//! | `legacy` | Cluster changes below protocol level 10 |
 //! | `layout_rpc` | The RPC that exchanges layout histories |
 //! | `propagation` | Scheduling layout exchanges |
 //! | `documents` | The wire and storage encoding of the layout history |
@@ -15,26 +18,33 @@
 //! | `snapshot` | Installing a new view of the cluster |
 //! | `unknown_layouts` | Tracking layouts that peers use and this node lacks |
 //! | `addresses` | Resolving the IP addresses of members |
-//! | `own_address` | Updating the layout when this node's address changes |
+//! | `own_address` | Detecting that this node's address has changed |
+//! | `relocation` | Announcing this node's new address |
+//! | `discovery` | Finding members that have moved to each other's addresses |
 //! | `claims` | Rejecting processes that run on a copy of a member's disk |
 //! | `probe` | Identifying the process at a member's address |
 //! | `fork` | Moving a copied disk to a separate cluster |
 
 pub mod addresses;
 pub mod claims;
+pub mod commit;
+pub mod consensus;
 pub mod detector;
 mod directory;
+mod discovery;
 pub mod documents;
 pub mod exchange;
 pub mod fork;
 pub mod forming;
 mod layout_rpc;
+pub mod legacy;
 pub mod levels;
 pub mod mark_encoding;
-pub mod own_address;
+mod own_address;
 pub mod position;
 mod probe;
 pub mod propagation;
+pub mod relocation;
 mod snapshot;
 pub mod unknown_layouts;
 pub mod witness;

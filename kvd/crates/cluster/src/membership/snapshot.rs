@@ -13,6 +13,7 @@ use kvd_core::version::context::ContextSealer;
 use kvd_storage::KeyFilter;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How long the node that added a member keeps trying to invite it. Its neighbors never give up.
@@ -27,25 +28,48 @@ pub(super) fn is_sparse(node: &Node, history: &History) -> bool {
 /// Replaces the node's snapshot of the cluster. Existing peer connections are kept for members whose
 /// address has not changed.
 pub(super) fn install(node: &Node, id: ClusterId, secret: [u8; 16], history: History) {
-    let (before, history) = (node.layouts.cluster(), Arc::new(history));
+    let (before, decided) = (node.layouts.cluster(), Arc::new(history));
+    let history = decided.effective(before.as_ref().map(|it| &*it.history));
     let is_sparse = is_sparse(node, &history);
-    let digest = documents::compute_digest(&history, MarkEncoding::for_node(node), is_sparse);
+    let digest = documents::compute_digest(&decided, MarkEncoding::for_node(node), is_sparse);
+    let sightings = node.layouts.sightings.load_full();
     // The store must enforce a layout before this node can report that it complies with it.
     node.store.set_key_filter(build_key_filter(node.uid, &history));
     if let Some(before) = &before
         && before.is_sparse == is_sparse
+        && Arc::ptr_eq(&before.sightings, &sightings)
         && before.history.has_same_layouts(&history)
     {
-        node.layouts.install(Arc::new(Cluster { history, digest, ..Cluster::clone(before) }));
+        node.layouts.install(Arc::new(Cluster {
+            history,
+            decided,
+            digest,
+            ..Cluster::clone(before)
+        }));
         return node.admission.changed.notify_one();
+    }
+    if before.as_ref().is_some_and(|it| !it.history.undecided().changes.is_empty()) {
+        // The replicas of a provisional keyspace change without a transition.
+        node.has_stray.store(true, Ordering::Relaxed);
     }
     // A node that was removed as dead is in no layout by the time it learns of its removal.
     let region = history.region_of(node.uid).or(before.as_ref().map(|it| &it.region));
     let region = region.cloned().unwrap_or_default();
     let old_peers = before.map(|it| Arc::clone(&it.peers)).unwrap_or_default();
     let find_or_create = |member: &Member| {
-        let kept = old_peers.get(&member.uid).filter(|peer| peer.address == member.address);
-        (member.uid, kept.cloned().unwrap_or_else(|| create_peer(node, member, &region, is_sparse)))
+        let recorded = history.address_of(member);
+        let sighting = sightings.get(&member.uid).filter(|it| it.recorded == recorded);
+        let address = sighting.map_or(recorded, |it| &it.found);
+        let kept = old_peers.get(&member.uid).filter(|peer| peer.address == address);
+        let create = || {
+            create_peer(
+                node,
+                Member { address: address.into(), ..member.clone() },
+                &region,
+                is_sparse,
+            )
+        };
+        (member.uid, kept.cloned().unwrap_or_else(create))
     };
     let others = history.iter_members().filter(|member| member.uid != node.uid);
     let peers = Arc::new(BTreeMap::from_iter(others.map(find_or_create)));
@@ -63,8 +87,10 @@ pub(super) fn install(node: &Node, id: ClusterId, secret: [u8; 16], history: His
         secret,
         layout: Arc::clone(history.head()),
         history,
+        decided,
         digest,
         peers,
+        sightings,
         neighbors: Arc::new(neighbors),
         rollback_monitors: Arc::new(rollback_monitors),
         is_sparse,
@@ -87,10 +113,10 @@ pub(super) fn install(node: &Node, id: ClusterId, secret: [u8; 16], history: His
     node.liveness.link_changed.notify_one();
 }
 
-fn create_peer(node: &Node, member: &Member, own_region: &RegionId, is_sparse: bool) -> Arc<Peer> {
+fn create_peer(node: &Node, member: Member, own_region: &RegionId, is_sparse: bool) -> Arc<Peer> {
     let remote_region = Some(&member.region).filter(|it| *it != own_region).cloned();
     let start = witness::load_start(node, member.uid);
-    let peer = Peer::new(&node.links, member.uid, member.address.clone(), remote_region, start);
+    let peer = Peer::new(&node.links, member.uid, member.address, remote_region, start);
     if is_sparse {
         peer.mark_dormant();
     }

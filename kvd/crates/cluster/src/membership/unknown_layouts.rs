@@ -76,7 +76,7 @@ async fn update(
         stored.chunks_exact(32).filter_map(decode).collect();
     change(&mut unknown);
     unknown.append(&mut lock_waiting(node));
-    // Once a peer's removal has settled, all remaining members have reported their layouts.
+    // Once a peer's removal has settled, this node knows every layout that the peer could use.
     let history = Arc::clone(&node.cluster()?.history);
     unknown
         .retain(|(id, peer)| !history.contains_layout(*id) && history.region_of(*peer).is_some());

@@ -4,10 +4,11 @@
 use super::delta_bases::{DeltaBases, ProgressBases};
 use super::links::LinkPool;
 use super::peer::Peer;
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use kvd_core::id::{ClusterId, LayoutId, Uid};
 use kvd_core::key::Key;
 use kvd_core::membership::overlay::SMALL_CLUSTER_PEERS_MAX;
+use kvd_core::paxos::layouts::VoterState;
 use kvd_core::placement::history::{ConfigCoverage, History};
 use kvd_core::placement::layout::{Keyspace, Layout, RegionId};
 use kvd_core::placement::region::Consistency;
@@ -20,6 +21,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 /// The default timeout of a request that waits for another region, in milliseconds.
 const CROSS_REGION_TIMEOUT_MS: u32 = 5_000;
@@ -33,14 +35,18 @@ pub struct Cluster {
     pub sealer: ContextSealer,
     /// The cluster secret, which is sent to nodes that join.
     pub secret: [u8; 16],
-    /// The newest layout.
+    /// The newest layout, with the provisional changes in effect.
     pub layout: Arc<Layout>,
     /// All active layouts, and each node's progress in the transitions between them.
     pub history: Arc<History>,
-    /// A digest of `history`, used to detect when two nodes' histories differ.
+    /// The history without the effects of provisional changes. Only this one is stored and exchanged.
+    pub decided: Arc<History>,
+    /// A digest of `decided`, used to detect when two nodes' histories differ.
     pub digest: u64,
     /// All other nodes in any active layout, including those that are joining or leaving.
     pub peers: Arc<BTreeMap<Uid, Arc<Peer>>>,
+    /// The sightings that the addresses of `peers` reflect.
+    pub(crate) sightings: Arc<BTreeMap<Uid, Sighting>>,
     /// The peers that keep a permanent link to this node, as this node does to them. In a sparse
     /// cluster these are [`History::neighbors`] and [`History::remote_neighbors`], and in a full
     /// mesh all peers.
@@ -74,6 +80,25 @@ impl Cluster {
         self.peers.len() <= SMALL_CLUSTER_PEERS_MAX
     }
 
+    /// Returns this snapshot without the effects of provisional changes.
+    pub fn without_provisional(&self) -> Self {
+        Self {
+            layout: Arc::clone(self.decided.head()),
+            history: Arc::clone(&self.decided),
+            ..self.clone()
+        }
+    }
+
+    /// Fails if the sender of a message has decided a layout that this node's chain does not contain.
+    pub(crate) fn check_same_branch(&self, stamp: &v1::Stamp) -> Result<(), Failure> {
+        let contradicts = |id| self.history.contradicts(id, stamp.layout_depth);
+        let id = stamp.layout_id[..].try_into().map(LayoutId::from_bytes);
+        match stamp.is_ordered && self.history.is_ordered() && id.is_ok_and(contradicts) {
+            true => Err(errors::layouts_diverged(stamp.layout_depth)),
+            false => Ok(()),
+        }
+    }
+
     /// Returns the peers in [`Self::neighbors`].
     pub fn neighbor_peers(&self) -> impl Iterator<Item = &Arc<Peer>> + Clone {
         self.neighbors.iter().filter_map(|uid| self.peers.get(uid))
@@ -89,7 +114,13 @@ impl Cluster {
 
     /// Returns the peers in [`History::majority_sample`].
     pub fn sampled_peers(&self) -> impl Iterator<Item = &Arc<Peer>> {
-        self.history.majority_sample().iter().filter_map(|member| self.peers.get(&member.uid))
+        self.history.majority_sample().into_iter().filter_map(|member| self.peers.get(&member.uid))
+    }
+
+    /// Returns whether this node can reach a majority of the voters.
+    pub fn is_majority_reachable(&self) -> bool {
+        let voters = self.history.majority_sample();
+        2 * voters.iter().filter(|it| self.is_usable(it.uid)).count() > voters.len()
     }
 
     /// Returns whether this node is still opening its first link to a new member.
@@ -179,6 +210,24 @@ impl Cluster {
     }
 }
 
+/// This node's state in the consensus on layouts.
+#[derive(Default)]
+pub(crate) struct Voter {
+    /// The layout whose successor `state` refers to.
+    pub(crate) parent: Option<LayoutId>,
+    pub(crate) state: VoterState,
+    /// The time of the last data loss that `state` reflects.
+    pub(crate) recorded_loss: Option<Instant>,
+}
+
+/// A member that was found at an address that it has not announced yet.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Sighting {
+    /// The member's recorded address. The sighting is obsolete once that changes.
+    pub(crate) recorded: String,
+    pub(crate) found: String,
+}
+
 /// Holds the current [`Cluster`] snapshot and notifies subscribers when it is replaced.
 pub struct Layouts {
     cluster: ArcSwapOption<Cluster>,
@@ -204,6 +253,12 @@ pub struct Layouts {
     pub exchanges: AtomicCounter,
     /// The total size of the calls and responses in those exchanges, in bytes.
     pub exchange_bytes: AtomicCounter,
+    pub(crate) voter: tokio::sync::Mutex<Voter>,
+    /// A lock that keeps this node's proposals from competing with each other.
+    pub(crate) proposing: tokio::sync::Mutex<()>,
+    pub(crate) sightings: ArcSwap<BTreeMap<Uid, Sighting>>,
+    /// The reason why this node's last attempt at an automatic change for each member failed.
+    pub automatic_refusals: ArcSwap<BTreeMap<Uid, String>>,
     /// The last layout that this node created.
     authored: Mutex<Option<LayoutId>>,
     /// The peers that have reported that this node was removed from the cluster.
@@ -225,6 +280,10 @@ impl Default for Layouts {
             waiting_unknown: Mutex::default(),
             exchanges: AtomicCounter::default(),
             exchange_bytes: AtomicCounter::default(),
+            voter: tokio::sync::Mutex::default(),
+            proposing: tokio::sync::Mutex::default(),
+            sightings: ArcSwap::default(),
+            automatic_refusals: ArcSwap::default(),
             authored: Mutex::default(),
             removed_by: Mutex::default(),
         }

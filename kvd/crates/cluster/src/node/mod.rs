@@ -26,6 +26,7 @@ pub mod survey;
 pub mod wire;
 
 pub use cluster::{Cluster, KnownLayouts, Layouts};
+pub(crate) use cluster::{Sighting, Voter};
 pub use identity::Identity;
 pub use read_eligibility::ReadEligibility;
 pub use security::Security;
@@ -95,6 +96,8 @@ pub struct Node {
     pub links: Arc<LinkPool>,
     /// Limits the number of concurrent invitations, each of which carries the whole layout history.
     pub(crate) invitations: Semaphore,
+    /// Limits how often the layout history is sent to members that are far behind.
+    pub(crate) introducing: tokio::sync::Mutex<()>,
     /// The liveness state of each peer, as seen by this node.
     pub liveness: LivenessTable,
     /// The comparison of the system clock with the clocks of peers.
@@ -168,6 +171,7 @@ impl Node {
             layouts: Layouts::default(),
             links: Arc::default(),
             invitations: Semaphore::new(INVITATIONS_MAX),
+            introducing: tokio::sync::Mutex::default(),
             liveness: LivenessTable::default(),
             clock: ClockMonitor::default(),
             rejoin: Rejoin::default(),
@@ -262,6 +266,7 @@ impl Node {
             uptime_ms: self.uptime_ms(),
             recipient_uptime_ms: 0,
             limits_fallbacks: cluster.history.limits_fallbacks(),
+            is_ordered: cluster.history.is_ordered(),
         }
     }
 

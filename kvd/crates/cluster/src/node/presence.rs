@@ -28,6 +28,19 @@ pub fn list_up_members(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
     cluster.history.iter_members().map(|member| member.uid).filter(is_up).collect()
 }
 
+/// Returns the members that the failure detector has marked as down.
+pub fn list_down_members(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
+    let unusable = cluster.peers.values().filter(|peer| !peer.is_usable()).map(|peer| peer.uid);
+    unusable.filter(|uid| node.liveness.get(*uid).state == State::Down).collect()
+}
+
+/// Returns the members that this node cannot reach, except those that it is about to connect to.
+pub fn list_unreachable_members(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
+    let unusable = cluster.peers.values().filter(|peer| !peer.is_usable());
+    let is_down = |uid| node.liveness.get(uid).state == State::Down;
+    unusable.filter(|peer| !peer.is_new() || is_down(peer.uid)).map(|peer| peer.uid).collect()
+}
+
 /// Groups the nodes in `up` by their last reported status: whether they count toward read quorums,
 /// have a full disk, or are drained.
 pub fn classify_members(node: &Node, cluster: &Cluster, up: BTreeSet<Uid>) -> NodeStates {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use kvd_core::id::{Incarnation, KeyspaceId, LayoutId};
 use kvd_core::key::Key;
 use kvd_core::membership::start::StartAnnouncement;
+use kvd_core::paxos::Ballot;
 use kvd_core::placement::layout::{
     ConflictPolicy, DEFAULT_KEYSPACE, Keyspace, Layout, LayoutError, Mode, RegionCounts, RegionId,
     TableKey,
@@ -269,4 +270,12 @@ pub fn mode_from_wire(requested: Option<i32>, current: Mode) -> Mode {
 /// checked here; [`Keyspace::validate`] rejects values that are too large.
 pub fn replica_count_from_wire(requested: Option<u32>, current: u8) -> u8 {
     requested.map_or(current, |requested| u8::try_from(requested).unwrap_or(u8::MAX))
+}
+
+pub(crate) fn ballot_to_wire(ballot: Ballot) -> v1::Ballot {
+    v1::Ballot { time: ballot.time, tag: ballot.tag }
+}
+
+pub(crate) fn ballot_from_wire(ballot: &v1::Ballot) -> Ballot {
+    Ballot { time: ballot.time, tag: ballot.tag }
 }

@@ -4,7 +4,7 @@
 use super::layout_id_to_wire;
 use crate::membership::exchange;
 use crate::node::lane::CallError;
-use crate::node::wire::{key_from_peer, parse_layout_id};
+use crate::node::wire::{ballot_from_wire, ballot_to_wire, key_from_peer, parse_layout_id};
 use crate::node::{Cluster, KnownLayouts, Node};
 use crate::store_errors::store_error_to_failure;
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, Register};
 use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
-use proto::v1::{self, DecideAnswer, DecideCall, Promise, answer, call};
+use proto::v1::{DecideAnswer, DecideCall, Promise, answer, call};
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 use tokio::time::Instant;
@@ -243,12 +243,4 @@ async fn check_layout(
         true => Err(errors::layout_stale()),
         false => Ok(()),
     }
-}
-
-fn ballot_to_wire(ballot: Ballot) -> v1::Ballot {
-    v1::Ballot { time: ballot.time, tag: ballot.tag }
-}
-
-fn ballot_from_wire(ballot: &v1::Ballot) -> Ballot {
-    Ballot { time: ballot.time, tag: ballot.tag }
 }

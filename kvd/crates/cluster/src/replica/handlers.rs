@@ -133,6 +133,12 @@ pub async fn merge_all(
     let mut objects = Vec::with_capacity(requests.len());
     let mut outlines = Vec::new();
     for (id, mut request) in requests {
+        if request.epoch > 0
+            && node.cluster().is_ok_and(|it| it.history.predates_dead_removal(request.epoch))
+        {
+            answers.push((id, Err(errors::coordinator_layout_stale())));
+            continue;
+        }
         if !request.outline.is_empty() {
             match merge_outline(node, from, request) {
                 Ok(merging) => outlines.push((id, merging)),

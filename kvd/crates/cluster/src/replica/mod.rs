@@ -27,6 +27,7 @@ use kvd_core::paxos::Register;
 use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::placement::preference;
 use kvd_core::placement::preference::WriteSet;
+use kvd_core::placement::region::Consistency;
 use kvd_core::quorum::read_many::BatchCopy;
 use kvd_core::version::object::{DecodeError, Object, Outline, Rank};
 use kvd_net::errors::{self, Failure};
@@ -241,6 +242,7 @@ pub async fn merge_remote(
     let merge = MergeCall {
         object: object.encode().into(),
         lease_age_ms: node.leases.age_of_copy_ms(key.keyspace(), object),
+        epoch: cluster.layout.depth(),
         ..build_merge_call(key, None)
     };
     let bytes = merge.object.len();
@@ -264,7 +266,7 @@ pub async fn write_remote(
     known: Option<KnownLayouts>,
     deadline: Instant,
 ) -> Result<Option<Rank>, CallError> {
-    let merge = build_merge_call(key, known);
+    let merge = MergeCall { epoch: cluster.layout.depth(), ..build_merge_call(key, known) };
     if let Some(outline) = outline {
         let bytes = outline.len();
         let body = call::Body::Merge(MergeCall { outline, ..merge.clone() });
@@ -433,8 +435,24 @@ pub async fn write_to_replicas(
     object: &Object,
     until: Instant,
 ) -> Result<(), String> {
-    let replica_sets =
-        preference::compute_replica_sets(&cluster.history, key.keyspace(), key.token(), None);
+    write_to_replicas_at(node, cluster, key, object, &Consistency::Each, until).await
+}
+
+/// Like [`write_to_replicas`], but writes only to the regions that `consistency` selects.
+pub async fn write_to_replicas_at(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    key: &Key,
+    object: &Object,
+    consistency: &Consistency,
+    until: Instant,
+) -> Result<(), String> {
+    let replica_sets = preference::compute_replica_sets_at(
+        &cluster.history,
+        (key.keyspace(), key.token()),
+        None,
+        consistency,
+    );
     let Some(replica_sets) = replica_sets else { return Ok(()) }; // the keyspace was dropped
     let sent = replica_sets.primaries.iter().map(|primary| {
         let key = key.clone();

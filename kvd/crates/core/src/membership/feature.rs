@@ -105,6 +105,8 @@ pub enum Feature {
     CursorGenerations,
     /// Write times in registers that are independent of ballots, and rewinding of counter windows.
     SkewRepair,
+    /// Layouts that are decided by consensus, and automatic re-replication, which depends on them.
+    OrderedLayouts,
 }
 
 impl Feature {
@@ -120,7 +122,7 @@ impl Feature {
             Self::Truncation => Level(7),
             Self::RedisDatabases | Self::KeepTtl => Level(8),
             Self::LargeClusters => Level(9),
-            Self::CursorGenerations | Self::SkewRepair => Level(10),
+            Self::CursorGenerations | Self::SkewRepair | Self::OrderedLayouts => Level(10),
         }
     }
 
@@ -138,6 +140,7 @@ impl Feature {
             Self::RetryRecords => "the deduplication of abandoned attempts",
             Self::ReceiptsAndHoles => "the tracking of retried puts and discarded values",
             Self::LongHistory => "creating more keyspaces while earlier operations are pending",
+            Self::OrderedLayouts => "automatic re-replication",
             Self::Regions => "a named region",
             Self::Truncation => "truncating a keyspace",
             Self::RedisDatabases => "mapping a Redis database",

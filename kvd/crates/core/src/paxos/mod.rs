@@ -26,6 +26,7 @@ pub mod change;
 mod clients;
 pub mod deadlines;
 mod history;
+pub mod layouts;
 pub mod round;
 #[cfg(test)]
 mod tests;

@@ -18,25 +18,27 @@
 //!    then *retired*, and writers drop it.
 //!
 //! In a regional keyspace, R and W apply to each region's replicas separately. A config flips and
-//! retires only when the condition holds in every region. See [`QuorumGroup`].
+//! retires only when the condition holds in every changed region. See [`QuorumGroup`].
 //!
 //! A replica persists its progress (synced, closed) before it announces it. Progress is never
 //! revoked, so each node's knowledge only grows and updates may arrive in any order.
 //!
-//! The newest layout is *settled*, and the older ones are dropped, when all of the following hold:
-//! every config other than those of the newest layout is retired, every replica is synced, every
-//! leaving node has handed off its data, and every remaining node has acknowledged the layout.
+//! The newest layout is *settled*, and the older ones are dropped, when its transitions are
+//! complete. See [`History::can_settle`].
 //!
-//! Layouts form a lattice in which a merge represents the set of changes that it combines. Nodes
-//! that know the same changes therefore have the same newest layout, regardless of how they learned
-//! of them.
+//! Layouts form a chain, because each one is decided by consensus. Below protocol level 10, they
+//! can be concurrent, and are then merged.
 //!
 //! This transition protocol follows Garage's layout history and RAMBO's reconfiguration (Lynch and
 //! Shvartsman, DISC 2002).
 
 mod bitset;
+mod blockers;
+mod chain;
 mod config;
 mod delta;
+mod fencing;
+mod former_holders;
 mod group;
 mod holders;
 mod index;
@@ -44,13 +46,22 @@ mod marks;
 mod neighbors;
 mod order;
 mod progress;
+mod rebase;
+mod settlement;
+mod steps;
 mod truncation;
+mod undecided;
 
-pub use config::{ConfigCoverage, KeyspacePartition, ReplicaConfig, SyncSource, SyncTask};
+pub use blockers::WaitReason;
+pub use config::{KeyspacePartition, ReplicaConfig};
 pub use delta::ProgressDelta;
+pub use fencing::ConfigCoverage;
 pub use group::QuorumGroup;
 pub use marks::{PartitionSet, TransitionMark, TransitionMarks};
 pub use progress::TransitionProgress;
+pub use settlement::Exemptions;
+pub use steps::{SyncSource, SyncTask};
+pub use undecided::{AddressRecord, PROVISIONAL_CHANGES_MAX, Undecided};
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::layout::{Layout, LayoutError, Member, RegionId};
@@ -88,18 +99,13 @@ pub const KEYSPACE_LAYOUTS_MAX: usize = 128;
 /// layouts can differ between nodes and remain active until the layout transition completes.
 const LAYOUTS_MAX: usize = 1024;
 
-/// Maximum number of superseded layout IDs to retain. A node that falls behind by more than this
-/// many layouts must be removed from the cluster and added again.
+/// Maximum number of superseded layout IDs to retain. Below protocol level 10, a node that falls
+/// behind by more than this many layouts must be removed from the cluster and added again.
 pub const PAST_LAYOUTS_MAX: usize = 1024;
 
 /// Maximum number of superseded layouts whose attached notes are retained. The most recent layouts
 /// are kept.
 pub const NOTES_MAX: usize = 64;
-
-/// The amount added to the logical clock of the rebalancing settings when they are reset at the end
-/// of a layout transition. The increment is large so that the reset wins over any concurrent update
-/// that another node made for the finished transition.
-const SETTLE_STAMP_INCREMENT: u64 = 1 << 16;
 
 /// The reason a layout history cannot be built or extended.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -118,6 +124,11 @@ pub enum HistoryError {
         /// The maximum number of active layouts.
         allowed: usize,
     },
+    /// The histories belong to different branches of the chain.
+    #[error(
+        "the two nodes have decided different layouts, as happens when both sides of a forced recovery survive"
+    )]
+    Diverged,
     /// The history contains no layouts.
     #[error("layout history is empty")]
     Empty,
@@ -144,6 +155,9 @@ pub struct SettledLayout {
     pub at_ms: u64,
     /// The superseded layouts that preceded the settled layout, oldest first.
     pub past: Vec<PastLayout>,
+    /// The members that have not reported a handoff, each with the partitions that it may still store
+    /// although it is no longer one of their holders.
+    pub former_holders: BTreeMap<Uid, PartitionSet>,
 }
 
 /// The rebalancing settings that an operator can change.
@@ -179,6 +193,7 @@ pub struct History {
     /// See [`Self::handed_off`].
     handed_off: BTreeMap<Uid, LayoutId>,
     control: RebalanceControl,
+    undecided: Arc<Undecided>,
     /// Data derived from `layouts`, shared by all histories that differ only in their progress.
     index: Arc<LayoutIndex>,
 }
@@ -206,6 +221,7 @@ impl History {
             acknowledged: BTreeMap::new(),
             handed_off: BTreeMap::new(),
             control: RebalanceControl::default(),
+            undecided: Arc::default(),
             index: Arc::default(),
         }
     }
@@ -256,6 +272,7 @@ impl History {
                         acknowledged: left,
                         handed_off: BTreeMap::new(),
                         control,
+                        undecided: Arc::default(),
                         index: Arc::default(),
                     };
                 }
@@ -363,7 +380,8 @@ impl History {
     /// knowledge. Nodes that are also leaving are not counted, because they may shut down before
     /// they can be queried.
     pub fn is_removal_confirmed(&self, me: Uid, reported_by: &BTreeSet<Uid>) -> bool {
-        let stay = self.majority_sample().iter().map(|member| member.uid).filter(|uid| *uid != me);
+        let stay =
+            self.majority_sample().into_iter().map(|member| member.uid).filter(|uid| *uid != me);
         let confirmations = stay.clone().filter(|uid| reported_by.contains(uid)).count();
         confirmations * 2 > stay.count()
     }
@@ -414,12 +432,20 @@ impl History {
     /// Fails if [`Self::check_layout_limit`] rejects `child`.
     pub fn with_child(&self, child: Layout) -> Result<Self, HistoryError> {
         self.check_layout_limit(&child)?;
+        self.with_decided_child(child)
+    }
+
+    /// Like [`Self::with_child`], but ignores the limit, which the proposer of `child` has checked.
+    pub fn with_decided_child(&self, child: Layout) -> Result<Self, HistoryError> {
+        if self.is_ordered() && child.parents() != [self.head().id()] {
+            return Err(HistoryError::Diverged);
+        }
         let mut layouts = self.layouts_by_id();
         layouts.insert(child.id(), Arc::new(child));
         let (settled, marks, left) =
             (self.settled.clone(), self.marks.clone(), self.acknowledged.clone());
         let next = Self::build(layouts, settled, marks, left, self.control)?;
-        Ok(next.with_handed_off(&self.handed_off))
+        Ok(next.with_handed_off(&self.handed_off).with_undecided(&self.undecided))
     }
 
     /// Merges this history with a peer's history. The merge is commutative and loses no information
@@ -427,13 +453,17 @@ impl History {
     ///
     /// # Errors
     ///
-    /// Fails if the layouts belong to different clusters, or if the merged history would contain
-    /// too many layouts.
+    /// Fails if the layouts belong to different clusters or branches, or if the merged history would
+    /// contain too many layouts.
     pub fn merge(&self, other: &Self) -> Result<Self, HistoryError> {
         if let Some(delta) = other.progress_since(self) {
             return Ok(self.with_progress(&delta));
         }
         let control = self.control.max(other.control);
+        if let Some(snapshot) = self.select_snapshot(other)? {
+            let next = Self { control, ..snapshot.clone() };
+            return Ok(next.with_undecided(&self.undecided).with_undecided(&other.undecided));
+        }
         let mut layouts = self.layouts_by_id();
         layouts.extend(other.layouts_by_id());
         let mut settled = self.settled.clone();
@@ -452,7 +482,8 @@ impl History {
             next.index = Arc::clone(&self.index);
         }
         next.merge_acknowledgements(&other.acknowledged, &other.handed_off);
-        Ok(next.with_handed_off(&self.handed_off))
+        let next = next.with_undecided(&other.undecided);
+        Ok(next.with_handed_off(&self.handed_off).with_undecided(&self.undecided))
     }
 
     /// Merges layout acknowledgements and handoff reports. For each node, keeps the layout that
@@ -492,42 +523,6 @@ impl History {
 
     fn layouts_by_id(&self) -> BTreeMap<LayoutId, Arc<Layout>> {
         self.layouts.iter().map(|layout| (layout.id(), Arc::clone(layout))).collect()
-    }
-
-    /// Marks the newest layout as settled if all transitions to it are complete. Returns `true` if
-    /// this call settled the layout.
-    pub fn settle(&mut self, now_ms: u64) -> bool {
-        self.can_settle() && self.settle_now(now_ms)
-    }
-
-    /// Returns whether [`Self::settle`] would settle the newest layout.
-    pub fn can_settle(&self) -> bool {
-        // Check the members first, because listing the partitions examines the whole ring.
-        !self.is_settled()
-            && !self.is_awaiting_members()
-            && !self.has_pending_transition(self.partitions_in_transition().iter().copied())
-    }
-
-    /// Settles the newest layout like [`Self::settle`], but checks only the given partitions. Used
-    /// by simulations that model only part of the ring.
-    pub fn settle_among(
-        &mut self,
-        now_ms: u64,
-        parts: impl IntoIterator<Item = KeyspacePartition>,
-    ) -> bool {
-        let waits = self.is_settled() || self.has_pending_transition(parts);
-        !waits && self.settle_now(now_ms)
-    }
-
-    fn settle_now(&mut self, now_ms: u64) -> bool {
-        let id = self.head().id();
-        self.settled.insert(id, SettledLayout { at_ms: now_ms, past: Vec::new() });
-        // The settings applied to the transition that just ended. Reset them so that the next
-        // change does not start paused.
-        let stamp = self.control.stamp.saturating_add(SETTLE_STAMP_INCREMENT);
-        self.control = RebalanceControl { stamp, ..RebalanceControl::default() };
-        self.prune();
-        true
     }
 
     /// Drops superseded layouts. Finds the newest settled layout that is not concurrent with any
@@ -595,6 +590,12 @@ impl SettledLayout {
             (ours, theirs) => ours.min(theirs),
         };
         self.past.extend(other.past.iter().cloned());
+        // Each side's record is an upper bound on what a member stores, so their intersection is too.
+        self.former_holders.retain(|uid, ours| {
+            *ours =
+                other.former_holders.get(uid).map(|it| ours.intersection(it)).unwrap_or_default();
+            !ours.is_empty()
+        });
         self.compact();
     }
 

@@ -20,4 +20,5 @@ pub mod partners;
 pub mod planner;
 pub mod preference;
 pub mod region;
+pub mod rereplication;
 pub mod table;

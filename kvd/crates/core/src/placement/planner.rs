@@ -19,12 +19,14 @@
 //! of length. By the successive shortest path theorem, no other table with the same targets
 //! requires fewer moves.
 
+mod deferral;
 mod flow;
 mod share;
 mod target;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use deferral::Availability;
 pub use share::Share;
 
 use crate::placement::hashing::{hash_uid, splitmix64};

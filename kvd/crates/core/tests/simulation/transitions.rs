@@ -78,7 +78,13 @@ fn select_seeds(spec: ClusterSpec) -> std::ops::Range<u64> {
 }
 
 fn run_simulations(spec: ClusterSpec) {
-    let first = Arc::new(History::new(build_initial_layout(spec)));
+    let legacy = build_initial_layout(spec);
+    run_from(spec, History::new(legacy.clone().into_ordered().unwrap()));
+    run_from(spec, History::new(legacy));
+}
+
+fn run_from(spec: ClusterSpec, first: History) {
+    let first = Arc::new(first);
     let (begun, mut counts, seeds) = (Instant::now(), RunStats::default(), select_seeds(spec));
     let runs = seeds.end - seeds.start;
     for seed in seeds {

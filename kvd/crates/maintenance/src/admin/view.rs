@@ -5,7 +5,7 @@ use super::page::Selection;
 use super::regions::{add_unreachable_regions, build_region_views};
 use super::trust::Differences;
 use super::zones::build_zone_views;
-use crate::change::ops;
+use crate::change::{ops, outages};
 use kvd_cluster::membership::{claims, levels};
 use kvd_cluster::node::liveness::state_to_wire;
 use kvd_cluster::node::peer::Peer;
@@ -27,6 +27,10 @@ use std::collections::BTreeSet;
 
 /// The keyspace whose replica placement is used for the cluster-wide ring statistics.
 const REFERENCE_KEYSPACE: &str = "default";
+/// The downtime after which the health summary suggests automatic re-replication.
+const LONG_OUTAGE_MS: u64 = 30 * 60_000;
+/// The maximum number of nodes whose re-replication state the health summary describes.
+const OUTAGES_SHOWN_MAX: usize = 2;
 
 /// Builds this node's view of the cluster. The view includes the events whose sequence numbers are
 /// greater than `events_since`.
@@ -91,6 +95,8 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     let verdict = health_summary_to_wire(summary::summarize_health(&members, &keyspaces));
     let verdict = add_screening_notices(add_duplicate_warning(verdict, &nodes), &nodes);
     let verdict = add_clock_warning(verdict, cluster, &nodes);
+    let verdict = add_outage_notices(verdict, cluster, &nodes);
+    let verdict = add_removal_warning(verdict, node, cluster);
     let verdict = add_unreachable_regions(verdict, &regions);
     let verdict = Differences::in_view(&nodes).add_warning(verdict);
     ClusterView {
@@ -142,7 +148,7 @@ pub fn build_layout_view(cluster: &Cluster) -> LayoutView {
     let member = |m: &Member| v1::Member {
         uid: m.uid.to_bytes().to_vec().into(),
         name: m.name.clone(),
-        address: m.address.clone(),
+        address: cluster.history.address_of(m).into(),
         region: if is_named { layout.region_name(&m.region).into() } else { String::new() },
         zone: m.zone.clone(),
         weight: m.weight,
@@ -195,6 +201,7 @@ fn build_node_views(node: &Node, cluster: &Cluster, table: &TableKey) -> Vec<Nod
     let (copies, fair) = (layout.copies_by_slot(table), layout.fair_shares(table));
     let all = f64::from(layout.partitions()) * f64::from(table.n);
     let is_named = cluster.history.layouts().iter().any(|layout| layout.uses_regions());
+    let countdowns = outages::list_countdowns(node, cluster);
     // A leaving node holds no copies in the newest layout.
     let fair = fair.into_iter().map(|fair| fair.num as f64 / fair.den as f64);
     let base_view = copies.into_iter().zip(fair).chain(std::iter::repeat((0, 0.0)));
@@ -205,7 +212,13 @@ fn build_node_views(node: &Node, cluster: &Cluster, table: &TableKey) -> Vec<Nod
             let base_view = NodeView {
                 name: member.name.clone(),
                 uid: member.uid.to_bytes().to_vec().into(),
-                address: member.address.clone(),
+                address: cluster.history.address_of(member).into(),
+                outage: outages::describe_outage(
+                    node,
+                    cluster,
+                    member.uid,
+                    countdowns.get(&member.uid),
+                ),
                 region: if is_named {
                     layout.region_name(&member.region).into()
                 } else {
@@ -432,6 +445,50 @@ fn add_clock_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]
         if verdict.next.is_empty() {
             verdict.next = "kvctl events".into();
         }
+    }
+    verdict
+}
+
+/// Warns if members have removed this node, but too few of them for the node to shut down.
+fn add_removal_warning(mut verdict: Verdict, node: &Node, cluster: &Cluster) -> Verdict {
+    let mut reporters = node.layouts.removed_by();
+    reporters.retain(|uid| cluster.peers.contains_key(uid) && !node.is_leaving());
+    if let Some(subject) = summary::format_names(&cluster.names_of(&reporters), " has", " have") {
+        verdict.headline += &format!(
+            "; {subject} removed this node from the cluster, and will not receive its writes"
+        );
+        verdict.set_level(v1::Level::Critical);
+    }
+    verdict
+}
+
+/// Adds the state of automatic re-replication, or suggests enabling it after a long outage.
+fn add_outage_notices(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]) -> Verdict {
+    let described =
+        nodes.iter().filter_map(|it| Some(format!("{} {}", it.name, it.outage.as_ref()?.summary)));
+    let mut notices = Vec::from_iter(described);
+    if notices.len() > OUTAGES_SHOWN_MAX {
+        notices.truncate(OUTAGES_SHOWN_MAX);
+        let others = nodes.iter().filter(|it| it.outage.is_some()).skip(OUTAGES_SHOWN_MAX);
+        let others =
+            summary::format_names(&Vec::from_iter(others.map(|it| it.name.clone())), "", "");
+        notices.extend(others.map(|names| format!("see kvctl nodes show for {names}")));
+    }
+    let is_long = |it: &NodeView| {
+        it.state() == NodeState::Down
+            && clock::now_ms().saturating_sub(it.since_ms) >= LONG_OUTAGE_MS
+    };
+    if cluster.history.is_ordered()
+        && cluster.layout.out_after_ms().is_none()
+        && nodes.iter().any(is_long)
+    {
+        notices.push(
+            "to restore redundancy automatically, run kvctl cluster set --out-after 30m".into(),
+        );
+    }
+    for notice in notices {
+        verdict.impact += if verdict.impact.is_empty() { "" } else { "; " };
+        verdict.impact += &notice;
     }
     verdict
 }

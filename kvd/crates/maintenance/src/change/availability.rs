@@ -5,8 +5,11 @@ use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::availability::NodeStates;
 use kvd_core::health::summary::format_names;
 use kvd_core::health::sweep::compute_keyspace_margins;
+use kvd_core::id::Uid;
+use kvd_core::membership::feature::Feature;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Keyspace, Layout};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns warnings if the change that produces `child` cannot be applied yet, cannot complete, or
 /// would make requests fail while the nodes are in their current state.
@@ -22,32 +25,100 @@ pub(super) fn build_availability_warnings(
     if let Err(error) = cluster.history.check_layout_limit(child) {
         warnings.push(format!("this plan cannot be applied yet because {error}"));
     }
-    // A node that has just joined is about to be connected, and a new address reconnects a node.
-    let down = cluster.peers.values().filter(|peer| {
-        let is_moved = child.member(peer.uid).is_some_and(|it| it.address != peer.address);
-        !(states.up.contains(&peer.uid)
-            || peer.is_new()
-            || is_moved
-            || intent.dead.contains(&peer.uid))
-    });
-    let down: Vec<String> = down.map(|peer| cluster.name_of(peer.uid)).collect();
-    let mut truncated = child.truncated().peekable();
-    let can_complete = truncated.peek().is_some()
-        && truncated.all(|keyspace| cluster.history.is_fenced_by(keyspace, &states.up));
-    let effect = match can_complete {
-        true => "the disk space is not reclaimed",
-        false => "this operation stays pending",
+    // A new address reconnects a node.
+    let is_moved = |uid: &Uid| {
+        child
+            .member(*uid)
+            .zip(cluster.peers.get(uid))
+            .is_some_and(|(it, peer)| it.address != peer.address)
     };
-    warnings.extend(format_names(
-        &down,
-        &format!(" is down, so {effect} until that node returns or is removed"),
-        &format!(" are down, so {effect} until those nodes return or are removed"),
-    ));
+    let mut down = presence::list_unreachable_members(node, cluster);
+    down.retain(|uid| !is_moved(uid) && !intent.dead.contains(uid));
+    if node.has_feature(Feature::OrderedLayouts)
+        && intent.dead.is_empty()
+        && !cluster.is_majority_reachable()
+    {
+        warnings.push("no majority is reachable, so this change can only be provisional. Addresses, keyspace modes, value settings and new keyspaces that are not linearizable take effect on this side; everything else waits for a majority".into());
+    } else if !down.is_empty() {
+        warnings.extend(build_wait_warnings(cluster, child, &down));
+    }
+    if !cluster.history.undecided().changes.is_empty()
+        && intent.dead.is_empty()
+        && intent.cancels.is_empty()
+    {
+        warnings.push("this change will be applied after the pending provisional changes, whose effects on nodes and quorums this plan does not show".into());
+    }
+    warnings.extend(build_truncation_warnings(cluster, child, &down));
     for joining in child.members().iter().filter(|it| cluster.layout.member(it.uid).is_none()) {
         states.up.insert(joining.uid);
         states.read_eligible.insert(joining.uid);
     }
     warnings.extend(build_quorum_warnings(&cluster.history, child, &states));
+    warnings
+}
+
+/// Names the down nodes that the operation must wait for, and those that it is planned around.
+fn build_wait_warnings(cluster: &Cluster, child: &Layout, down: &BTreeSet<Uid>) -> Vec<String> {
+    let Ok(next) = cluster.history.with_decided_child(child.clone()) else { return Vec::new() };
+    // In an ordered history, an operation does not wait for what blocks only the earlier ones.
+    let alone = History::new(Layout::clone(&cluster.layout)).with_decided_child(child.clone());
+    let alone = alone.ok().filter(|_| next.is_ordered());
+    let (mut awaited, mut awaited_earlier) = (BTreeMap::<_, Vec<String>>::new(), Vec::new());
+    for uid in down {
+        let Some(reason) = next.find_wait_reason(*uid, down) else { continue };
+        match alone.as_ref().map_or(Some(reason), |it| it.find_wait_reason(*uid, down)) {
+            Some(reason) => awaited.entry(reason).or_default().push(cluster.name_of(*uid)),
+            None => awaited_earlier.push(cluster.name_of(*uid)),
+        }
+    }
+    let up =
+        BTreeSet::from_iter(next.iter_members().map(|it| it.uid).filter(|it| !down.contains(it)));
+    let is_fenced = child.truncated().next().is_some()
+        && child.truncated().all(|it| cluster.history.is_fenced_by(it, &up));
+    let effect =
+        if is_fenced { "the disk space is not reclaimed" } else { "this operation stays pending" };
+    let mut warnings = Vec::new();
+    for (reason, names) in awaited {
+        let reason = reason.describe(&next);
+        warnings.extend(format_names(
+            &names,
+            &format!(" is down, so {effect} until that node returns or is removed: {reason}"),
+            &format!(" are down, so {effect} until those nodes return or are removed: {reason}"),
+        ));
+    }
+    warnings.extend(format_names(&awaited_earlier, "", "").map(|names| {
+format!("an earlier operation is waiting for {names}. Until it completes, it can delay this one, disk space is not reclaimed, and the number of further changes is limited")
+}));
+    let deferred = down.iter().filter(|uid| {
+        child.outage(**uid).has_deferred_moves
+            && (child.tables() != cluster.layout.tables()
+                || !cluster.layout.outage(**uid).has_deferred_moves)
+    });
+    warnings.extend(format_names(
+        &cluster.names_of(deferred),
+        " is down, so some moves are deferred; they run automatically when that node returns",
+        " are down, so some moves are deferred; they run automatically when those nodes return",
+    ));
+    warnings
+}
+
+/// Warns about each region that is cut off and can still write to a keyspace that is being truncated.
+fn build_truncation_warnings(
+    cluster: &Cluster,
+    child: &Layout,
+    down: &BTreeSet<Uid>,
+) -> Vec<String> {
+    let (layout, mut warnings) = (&cluster.layout, Vec::new());
+    for keyspace in
+        child.truncated().filter_map(|id| layout.keyspace_by_id(id)).filter(|it| !it.is_global)
+    {
+        for (region, _) in keyspace.region_counts() {
+            if layout.members_in(region).iter().all(|it| down.contains(&it.uid)) {
+                let (region, name) = (layout.region_name(region), &keyspace.name);
+                warnings.push(format!("region {region} is unreachable; the writes to keyspace {name} that it accepts before it reconnects will be discarded"));
+            }
+        }
+    }
     warnings
 }
 

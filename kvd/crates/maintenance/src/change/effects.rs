@@ -28,7 +28,7 @@ use std::ops::Range;
 
 /// The fraction of disk capacity above which a node's projected disk usage triggers a warning in
 /// the plan.
-const DISK_HIGH_RATIO: f64 = 0.85;
+pub(super) const DISK_HIGH_RATIO: f64 = 0.85;
 
 /// The minimum time that a layout transition takes, in seconds.
 const TRANSITION_SECONDS: u64 = 5;
@@ -81,7 +81,10 @@ pub(super) fn build_plan(
     });
     let dropped = dropped.map(|it| format!("all data in keyspace {} will be lost", it.name));
     let dropped: Vec<String> = dropped.collect();
-    let loses = !losses.is_empty() || !dropped.is_empty();
+    // The estimate above covers only the partitions that a node still owns.
+    let out = cluster.names_of(intent.dead.iter().filter(|uid| layout.outage(**uid).is_out));
+    warnings.extend(format_names(&out, " is out and may not have handed off its data; any writes stored only on that node will be lost", " are out and may not have handed off their data; any writes stored only on those nodes will be lost"));
+    let loses = !losses.is_empty() || !dropped.is_empty() || !out.is_empty();
     warnings.extend(dropped);
     let mut forces = if loses { vec![FORCE_DATA_LOSS.to_owned()] } else { Vec::new() };
     let undecided = build_lost_majority_warnings(

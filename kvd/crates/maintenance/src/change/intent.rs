@@ -39,13 +39,16 @@ impl<'a> MemberIndex<'a> {
     }
 }
 
+/// Resolves `requested`, and appends the result to the already resolved `changes`.
 pub(super) async fn resolve_changes(
     planner: &Planner,
     cluster: &Cluster,
     requested: &[v1::Change],
+    changes: Vec<Change>,
 ) -> Result<ResolvedChanges, Failure> {
-    limits::check_change_count(requested.len())?;
-    let (node, mut intent) = (&planner.node, ResolvedChanges::default());
+    limits::check_change_count(changes.len() + requested.len())?;
+    let (node, mut intent) =
+        (&planner.node, ResolvedChanges { changes, ..ResolvedChanges::default() });
     let index = &MemberIndex::new(cluster);
     for found in forming::identify_candidates(node, &list_blank_nodes(index, requested)).await? {
         let key = (found.member.name.clone(), found.member.address.clone());
@@ -208,7 +211,14 @@ async fn resolve_change(
         }
         change::Change::SetCluster(requested) => {
             node.require_feature(Feature::LargeClusters)?;
+            if requested.out_after_ms() > 0 {
+                settings::require_ordered_layouts(node, cluster)?;
+            }
             settings::resolve_settings(layout, requested, intent)?
+        }
+        change::Change::Hold(requested) => {
+            settings::require_ordered_layouts(node, cluster)?;
+            settings::resolve_hold(layout, requested, intent)?
         }
         change::Change::Rebalance(_) => intent.changes.push(Change::Rebalance),
         change::Change::Spread(zones) => {
@@ -352,16 +362,20 @@ async fn resolve_cancellation(
     op: &str,
     intent: &mut ResolvedChanges,
 ) -> Result<(), Failure> {
-    let (id, _) =
+    let (id, note) =
         ops::find_operation_note(node, op)?.ok_or_else(|| errors::operation_not_found(op))?;
     let history = &cluster.history;
+    intent.cancels = ops::operation_id(id, &note);
+    intent.lines.insert(0, format!("cancel {}", intent.cancels));
+    if history.undecided().changes.iter().any(|it| it.id == id) || !note.cancel_reason.is_empty() {
+        return Ok(()); // no layout has applied the provisional change
+    }
     let of_op = history.layouts().iter().find(|layout| layout.id() == id);
     let before = of_op.and_then(|layout| layout.parents().first());
     let before = before.and_then(|id| history.layouts().iter().find(|it| it.id() == *id));
     let Some(before) = before else {
         let reason = format!("{op} has already completed");
-        let (op, file) =
-            (ops::format_operation_id(id), format!("{}-undo.json", ops::format_operation_id(id)));
+        let (op, file) = (&intent.cancels, format!("{}-undo.json", intent.cancels));
         let undo = format!("kvctl plan create --undo {op} --out {file}");
         return Err(errors::plan_rejected(reason, &undo));
     };
@@ -374,8 +388,6 @@ async fn resolve_cancellation(
         }
         resolve_change(node, cluster, index, &change, intent).await?;
     }
-    intent.lines.insert(0, format!("cancel {}", ops::format_operation_id(id)));
-    intent.cancels = ops::format_operation_id(id);
     intent.base = Some(build_current_placement(history, before, id));
     Ok(())
 }

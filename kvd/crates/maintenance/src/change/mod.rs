@@ -11,15 +11,25 @@
 //! | `limits` | Rejecting plans that are too large |
 //! | `effects` | Estimating the effects: copies moved, duration and data loss |
 //! | `sizes` | Estimating data volumes and checking disk space |
+//! | `draft` | Building the layout that results from the changes |
+//! | `provisional` | Queuing changes that were forced without a majority |
+//! | `ratification` | Deciding provisional changes once a majority is reachable |
+//! | `outages` | The countdown and the guards of automatic re-replication |
+//! | `automatic` | Marking members out and in |
 //! | `ops` | Tracking the progress of applied plans |
 
+pub mod automatic;
 mod availability;
+mod draft;
 mod effects;
 mod intent;
 mod keyspaces;
 mod limits;
 pub mod ops;
+pub(crate) mod outages;
 pub mod plans;
+mod provisional;
+pub mod ratification;
 pub(crate) mod redis;
 pub mod regions;
 mod resolved;
@@ -35,6 +45,7 @@ use kvd_cluster::node::Node;
 use std::sync::Arc;
 
 /// The node components that are needed to create and apply cluster change plans.
+#[derive(Clone)]
 pub struct Planner {
     /// The shared state of the local node.
     pub node: Arc<Node>,

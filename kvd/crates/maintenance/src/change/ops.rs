@@ -5,17 +5,17 @@
 use crate::rebalance::{ATTENTION_AFTER, Rebalancer};
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::wire::{layout_to_ref, parse_layout_id};
-use kvd_cluster::node::{Cluster, Node, survey};
+use kvd_cluster::node::{Cluster, Node, presence, survey};
 use kvd_core::health::summary::format_names;
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::placement::history::{History, TransitionProgress};
-use kvd_core::placement::layout::Layout;
+use kvd_core::placement::layout::{Layout, ProvisionalChange};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
 use prost::Message;
 use proto::v1::{
     Fetched, LayoutRef, Level, MoveNode, MovePair, MovesCall, Moving, NodeMoves, Note, Op, OpState,
-    OpSummary, OpsAction, OpsReply, OpsRequest, Stuck, answer, call,
+    OpSummary, OpsAction, OpsReply, OpsRequest, ProvisionalRequest, Stuck, answer, call,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,12 +42,34 @@ pub fn format_operation_id(id: LayoutId) -> String {
     format!("op-{}", proto::format::hex(&id.to_bytes()[..4]))
 }
 
+/// Returns the ID of the operation that created the layout `id`. A provisional change keeps the ID
+/// that it had before it was decided.
+pub(super) fn operation_id(id: LayoutId, note: &Note) -> String {
+    format_operation_id(parse_layout_id(&note.provisional_id).unwrap_or(id))
+}
+
+fn provisional_note(change: &ProvisionalChange) -> Note {
+    ProvisionalRequest::decode(&change.request[..]).ok().and_then(|it| it.note).unwrap_or_default()
+}
+
+/// Returns the stall that a provisional change reports.
+fn provisional_stall(node: &Node, note: &Note) -> Stuck {
+    let why = "waiting for a majority of the nodes".into();
+    Stuck {
+        node: node.name(),
+        step: "decide".into(),
+        why,
+        since_ms: note.at_ms,
+        ..Stuck::default()
+    }
+}
+
 /// Looks up an operation's layout ID and metadata by its generated ID or its client-supplied ID.
 pub fn find_operation_note(node: &Node, name: &str) -> Result<Option<(LayoutId, Note)>, Failure> {
     let cluster = node.cluster()?;
     let mut all = collect_operation_notes(&cluster.history);
     let is_match =
-        |(id, note): &(LayoutId, Note)| format_operation_id(*id) == name || note.op_id == name;
+        |(id, note): &(LayoutId, Note)| operation_id(*id, note) == name || note.op_id == name;
     let found = all.iter().position(is_match);
     Ok(found.map(|at| all.swap_remove(at)))
 }
@@ -58,7 +80,8 @@ fn collect_operation_notes(history: &History) -> Vec<(LayoutId, Note)> {
     let past = history.settled().values().flat_map(|settled| &settled.past);
     let past = past.filter(|past| !past.note.is_empty());
     let past = past.map(|past| (past.id, decode_operation_note(&past.note)));
-    open.chain(past).collect()
+    let provisional = history.undecided().changes.iter().map(|it| (it.id, provisional_note(it)));
+    open.chain(past).chain(provisional).collect()
 }
 
 /// Returns the operation whose generated or client-supplied ID is `name`, if it exists.
@@ -113,9 +136,9 @@ pub async fn handle_ops_request(
 fn is_in_progress(history: &History, name: &str) -> bool {
     let notes = collect_operation_notes(history);
     let is_match =
-        |(id, note): &&(LayoutId, Note)| format_operation_id(*id) == name || note.op_id == name;
-    let Some((id, _)) = notes.iter().find(is_match) else { return false };
-    let cancelled_by = notes.iter().find(|(_, note)| note.cancels == format_operation_id(*id));
+        |(id, note): &&(LayoutId, Note)| operation_id(*id, note) == name || note.op_id == name;
+    let Some((id, own)) = notes.iter().find(is_match) else { return false };
+    let cancelled_by = notes.iter().find(|(_, note)| note.cancels == operation_id(*id, own));
     match cancelled_by {
         Some((by, _)) => is_transition_in_progress(history, *by),
         None => is_transition_in_progress(history, *id),
@@ -130,12 +153,29 @@ fn is_transition_in_progress(history: &History, id: LayoutId) -> bool {
 }
 
 /// Returns whether the transition to the layout `id` is complete. If `id` is the newest layout,
-/// every node must have received it and no other layout may still be active. A truncation is
-/// complete once the old generation is fenced.
+/// it must have settled. A truncation is complete once the old generation is fenced.
 fn is_transition_complete(history: &History, id: LayoutId, progress: &TransitionProgress) -> bool {
     let is_acknowledged =
         || history.is_truncation_complete(id).unwrap_or(id != history.head().id());
     history.settled().contains_key(&id) || (progress.is_complete() && is_acknowledged())
+}
+
+/// Returns whether the operation that created the layout `id` is complete. The newest one need not
+/// settle if only an earlier operation prevents that.
+fn is_operation_complete(
+    node: &Node,
+    cluster: &Cluster,
+    id: LayoutId,
+    progress: &TransitionProgress,
+) -> bool {
+    is_transition_complete(&cluster.history, id, progress)
+        || (id == cluster.layout.id()
+            && progress.is_complete()
+            && node.offload(|| {
+                cluster
+                    .decided
+                    .is_blocked_only_by_earlier_layouts(&presence::list_down_members(node, cluster))
+            }))
 }
 
 /// The number of partition replicas that each node last reported as fetched, keyed by layout and
@@ -181,7 +221,7 @@ async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply
     for (layout, counts) in cluster.history.layouts().iter().zip(&all) {
         let Some(note) = note_from_layout(layout) else { continue };
         let mut op = op_from_note(moves, (layout.id(), layout.depth()), &note, &cancelled);
-        fill_progress(&cluster, layout, counts, &transfer_statuses, &mut op);
+        fill_progress(node, &cluster, layout, counts, &transfer_statuses, &mut op);
         ops.push(op);
     }
     for (id, settled) in cluster.history.settled() {
@@ -194,8 +234,10 @@ async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply
             ops.push(op);
         }
         // The operation that created the settled layout is also complete.
-        let name = format_operation_id(*id);
-        for op in ops.iter_mut().filter(|op| op.id == name) {
+        for op in ops
+            .iter_mut()
+            .filter(|op| op.layout.as_ref().is_some_and(|it| it.id[..] == id.to_bytes()))
+        {
             if op.state() != OpState::Cancelled {
                 op.ended_at_ms = settled.at_ms.max(op.at_ms);
                 op.set_state(OpState::Done);
@@ -207,6 +249,16 @@ async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply
     ops.sort_by_key(|op| {
         (std::cmp::Reverse(op.layout.as_ref().map(|it| it.depth)), std::cmp::Reverse(op.at_ms))
     });
+    for change in &cluster.history.undecided().changes {
+        let note = provisional_note(change);
+        let mut op = op_from_note(moves, (change.id, change.epoch), &note, &cancelled);
+        (op.provisional, op.layout) = (true, Some(layout_to_ref(&cluster.layout)));
+        if op.state() != OpState::Cancelled && change.cancels.is_none() {
+            op.set_state(OpState::Running);
+            (op.progress_ratio, op.stuck) = (Some(0.0), vec![provisional_stall(node, &note)]);
+        }
+        ops.insert(0, op);
+    }
     ops.dedup_by(|a, b| a.id == b.id);
     if !name.is_empty() {
         ops.retain(|op| op.id == name || op.op_id == name);
@@ -232,13 +284,14 @@ fn op_from_note(
     note: &Note,
     cancelled: &BTreeMap<String, u64>,
 ) -> Op {
-    let cancelled_at_ms = cancelled.get(&format_operation_id(id));
-    let (state, progress) = match cancelled_at_ms {
-        Some(_) => (OpState::Cancelled, None),
-        None => (OpState::Done, Some(1.0)),
+    let cancelled_at_ms = cancelled.get(&operation_id(id, note));
+    let (state, progress) = match cancelled_at_ms.is_some() || !note.cancel_reason.is_empty() {
+        true => (OpState::Cancelled, None),
+        false => (OpState::Done, Some(1.0)),
     };
     Op {
-        id: format_operation_id(id),
+        id: operation_id(id, note),
+        cancel_reason: note.cancel_reason.clone(),
         ended_at_ms: cancelled_at_ms.copied().unwrap_or(0),
         progress_ratio: progress,
         op_id: note.op_id.clone(),
@@ -301,7 +354,9 @@ fn find_pending_handoff(cluster: &Cluster, reported: &[Stuck], since_ms: u64) ->
     let reported = BTreeSet::from_iter(reported.iter().map(|it| it.node.as_str()));
     let members = cluster.layout.members().iter();
     let pending = members.filter(|it| {
-        !cluster.history.has_handed_off(it.uid) && !reported.contains(it.name.as_str())
+        !cluster.history.has_handed_off(it.uid)
+            && (cluster.is_usable(it.uid) || !cluster.history.is_ordered())
+            && !reported.contains(it.name.as_str())
     });
     let mut names = Vec::from_iter(pending.map(|it| it.name.clone()));
     names.sort_unstable();
@@ -315,6 +370,7 @@ fn find_pending_handoff(cluster: &Cluster, reported: &[Stuck], since_ms: u64) ->
 /// Fills in the state and progress fields of `op` from the layout's transition counts and the
 /// members' transfer status.
 fn fill_progress(
+    node: &Node,
     cluster: &Cluster,
     layout: &Layout,
     counts: &TransitionProgress,
@@ -327,7 +383,7 @@ fn fill_progress(
     if op.state() == OpState::Cancelled {
         return;
     }
-    let is_done = is_transition_complete(&cluster.history, layout.id(), counts);
+    let is_done = is_operation_complete(node, cluster, layout.id(), counts);
     let state = match cluster.history.control().paused {
         _ if is_done => OpState::Done,
         true => OpState::Paused,
@@ -490,17 +546,21 @@ pub fn summarize_operations(
     stuck: Option<&Stuck>,
 ) -> Vec<OpSummary> {
     let history = &cluster.history;
-    if history.is_settled() {
+    if history.is_settled() && history.undecided().changes.is_empty() {
         return Vec::new();
     }
     let (paused, cancelled) = (history.control().paused, collect_cancellation_times(history));
     let (mut all, mut newest_moving) = (Vec::new(), None);
     let progress = compute_transition_progress(history, &collect_fetched_copies(node, cluster));
     for (layout, counts) in history.layouts().iter().zip(progress) {
-        let id = format_operation_id(layout.id());
-        let is_over =
-            is_transition_complete(history, layout.id(), &counts) || cancelled.contains_key(&id);
-        let Some(note) = note_from_layout(layout).filter(|_| !is_over) else { continue };
+        let Some(note) = note_from_layout(layout) else { continue };
+        let id = operation_id(layout.id(), &note);
+        if cancelled.contains_key(&id)
+            || !note.cancel_reason.is_empty()
+            || is_operation_complete(node, cluster, layout.id(), &counts)
+        {
+            continue;
+        }
         if counts.transitions > 0 {
             newest_moving = Some(all.len());
         }
@@ -519,5 +579,17 @@ pub fn summarize_operations(
     // All operations wait on the same stall, so it is reported only once.
     let stalled = newest_moving.unwrap_or(all.len().saturating_sub(1));
     all.get_mut(stalled).into_iter().for_each(|op| op.stuck = stuck.cloned());
+    for change in history.undecided().changes.iter().filter(|it| it.cancels.is_none()) {
+        let (id, note) = (format_operation_id(change.id), provisional_note(change));
+        all.extend((!cancelled.contains_key(&id)).then(|| OpSummary {
+            id,
+            line: format!("{} (provisional)", note.lines.first().map_or("", String::as_str)),
+            at_ms: note.at_ms,
+            more_lines: note.lines.len().saturating_sub(1) as u32,
+            progress_ratio: Some(0.0),
+            stuck: Some(provisional_stall(node, &note)),
+            ..OpSummary::default()
+        }));
+    }
     all
 }

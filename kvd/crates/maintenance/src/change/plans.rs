@@ -4,21 +4,20 @@
 //! Plans are stored by the client. Each plan contains the ID of its base layout and a digest of the
 //! resulting layout, so it is applied exactly as shown or not at all.
 
+use super::draft::Draft;
 use super::keyspaces::{describe_creation, require_keyspace_features};
-use super::resolved::{ResolvedChanges, change_to_wire};
-use super::sizes::SizeEstimates;
-use super::{Planner, effects, intent, ops};
-use futures_util::future::join_all;
-use kvd_cluster::membership::exchange;
-use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::wire::{keyspace_from_wire, parse_layout_id};
-use kvd_cluster::node::{Cluster, Node, compute_deadline};
+use super::resolved::change_to_wire;
+use super::{Planner, intent, ops, provisional};
+use kvd_cluster::membership::commit::{self, CommitError, CommitOptions};
+use kvd_cluster::membership::legacy;
+use kvd_cluster::node::Node;
+use kvd_cluster::node::wire::keyspace_from_wire;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Keyspace, Layout, LayoutError};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use prost::Message;
-use proto::v1::{self, ApplyPlanRequest, Level, MakePlanRequest, Note, Op, Plan, call, change};
+use proto::v1::{self, ApplyPlanRequest, Level, MakePlanRequest, Note, Op, Plan, change};
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
 
@@ -26,14 +25,18 @@ const FORCE_MINORITY: &str = "minority";
 
 /// Creates a plan that describes the effects of the requested changes.
 pub async fn create_plan(planner: &Planner, request: MakePlanRequest) -> Result<Plan, Failure> {
-    let cluster = planner.node.cluster()?;
-    let intent = intent::resolve_changes(planner, &cluster, &request.changes).await?;
-    let child =
-        planner.node.offload(|| build_child_layout(&cluster.history, &intent, Vec::new()))?;
-    let sizes = SizeEstimates::collect(&planner.node, &cluster).await;
-    planner.node.offload(|| {
-        effects::build_plan(planner, (&cluster, sizes), &intent, request.changes, &child)
-    })
+    Ok(create_draft(planner, request.changes).await?.plan)
+}
+
+async fn create_draft(planner: &Planner, changes: Vec<v1::Change>) -> Result<Draft, Failure> {
+    let mut cluster = planner.node.cluster()?;
+    let mut intent = intent::resolve_changes(planner, &cluster, &changes, Vec::new()).await?;
+    if !intent.dead.is_empty() && !cluster.history.undecided().changes.is_empty() {
+        // A recovery goes ahead of the provisional changes, which cannot be decided without it.
+        cluster = Arc::new(cluster.without_provisional());
+        intent = intent::resolve_changes(planner, &cluster, &changes, Vec::new()).await?;
+    }
+    Draft::new(planner, cluster, intent, changes).await
 }
 
 /// Applies a plan. The call is idempotent: requests with the same operation ID take effect only
@@ -91,36 +94,24 @@ fn compute_changes_digest(changes: &[v1::Change]) -> Vec<u8> {
 
 async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, Failure> {
     let node = &planner.node;
-    let forced = |name: &str| request.force.iter().any(|force| force == name);
+    let is_forced = request.force.iter().any(|it| it == FORCE_MINORITY)
+        || (!request.changes.is_empty() && request.changes.iter().all(is_address_change));
     let is_truncation =
         |it: &v1::Change| matches!(it.change, Some(change::Change::TruncateKeyspace(_)));
-    if request.changes.iter().any(is_truncation) && !forced(FORCE_MINORITY) {
-        exchange_layouts_with_majority(node).await?;
+    if request.changes.iter().any(is_truncation) && !is_forced {
+        legacy::exchange_layouts_with_majority(node).await?;
     }
-    let cluster = node.cluster()?;
-    let intent = intent::resolve_changes(planner, &cluster, &request.changes).await?;
-    let bare =
-        planner.node.offload(|| build_child_layout(&cluster.history, &intent, Vec::new()))?;
-    let sizes = SizeEstimates::collect(node, &cluster).await;
-    let plan = node.offload(|| {
-        effects::build_plan(planner, (&cluster, sizes), &intent, request.changes, &bare)
-    })?;
+    let draft = create_draft(planner, request.changes).await?;
+    let Draft { cluster, intent, plan } = &draft;
     if plan.digest != request.digest {
-        let reason =
-            format!("the plan would now produce a different result; the cluster is at ring {}", {
-                plan.base.as_ref().map_or(0, |base| base.depth)
-            });
-        return Err(errors::plan_stale(reason));
+        let ring = cluster.layout.depth();
+        return Err(errors::plan_stale(format!(
+            "the plan would now produce a different result; the cluster is at ring {ring}"
+        )));
     }
-    if let Some(force) = plan.forces.iter().find(|force| !forced(force)) {
-        let reason = plan.warnings.join("; ");
-        return Err(errors::plan_rejected(
-            reason,
-            &format!("to proceed anyway, add --force={force}"),
-        ));
-    }
-    if !forced(FORCE_MINORITY) && !plan.changes.iter().all(is_address_change) {
-        require_majority_on_current_layout(node, &cluster).await?;
+    draft.check_forces(&request.force)?;
+    if !is_forced {
+        legacy::require_majority_on_current_layout(node, cluster).await?;
     }
     let note = Note {
         changes_digest: compute_changes_digest(&plan.changes).into(),
@@ -130,26 +121,32 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
         lines: intent.lines.clone(),
         undo: intent.undo.clone(),
         cancels: intent.cancels.clone(),
+        ..Note::default()
     };
-    let base = cluster.layout.id();
-    let committed = exchange::commit_layout(node, |history| {
-        if history.head().id() != base {
-            return Err(errors::plan_stale("another change was applied first"));
+    let options = CommitOptions {
+        is_recovery: is_forced && !intent.dead.is_empty(),
+        ..CommitOptions::default()
+    };
+    let committed = match provisional::check_none_pending(cluster) {
+        Err(failure) if intent.dead.is_empty() => Err(CommitError::NoMajority(failure)),
+        _ => draft.commit(node, &note, options).await,
+    };
+    let id = match committed {
+        Ok(id) => id,
+        Err(CommitError::NoMajority(_)) if is_forced => {
+            provisional::queue(node, &draft, note, request.force).await?
         }
-        if !intent.cancels.is_empty() && history.is_settled() {
-            return Err(errors::plan_stale("the operation completed before it could be cancelled"));
+        Err(CommitError::NoMajority(mut failure)) => {
+            match intent.cancels.is_empty() {
+                true => failure.advice += "; to proceed without a majority, add --force=minority",
+                false => {
+                    failure.advice = format!("kvctl ops cancel {} --force=minority", intent.cancels)
+                }
+            }
+            return Err(failure);
         }
-        // A level may have been activated since the plan was checked.
-        intent.check_protocol_levels(node)?;
-        build_child_layout(history, &intent, note.encode_to_vec())
-    });
-    let id = committed.await?;
-    if !intent.cancels.is_empty() {
-        // Resume rebalancing, because a paused operation cannot be reverted.
-        let resumed = |history: &History| history.with_control(Some(false), None);
-        let resume = |history: &History| Ok(history.control().paused.then(|| resumed(history)));
-        exchange::update_history(node, resume).await?;
-    }
+        Err(CommitError::Failed(failure)) => return Err(failure),
+    };
     let text = format!("{}: {}", ops::format_operation_id(id), intent.lines.join(", "));
     node.events.add(Level::Ok, text);
     ops::find_operation(&planner.rebalancer, &ops::format_operation_id(id))
@@ -176,80 +173,6 @@ fn is_address_change(change: &v1::Change) -> bool {
     set.address.is_some() && set.weight.is_none() && set.zone.is_none()
 }
 
-/// Checks that a majority of nodes are up and have the current layout. Without this check, both
-/// sides of a network partition could make conflicting changes. Such changes are merged later, but
-/// the result is rarely what the operator intended.
-async fn require_majority_on_current_layout(node: &Node, cluster: &Cluster) -> Result<(), Failure> {
-    let ours = cluster.layout.id().to_bytes();
-    let mut agreeing = poll_sample(cluster).await;
-    agreeing.retain(|peer| peer.layout().is_some_and(|layout| layout.id[..] == ours));
-    let Some(minority) = describe_minority(node, cluster, agreeing.len()) else { return Ok(()) };
-    let reason = format!("{minority} are up and on ring {}", cluster.layout.depth());
-    let advice =
-        "connect to a node on the majority side; if no other nodes remain, add --force=minority";
-    Err(errors::plan_rejected(reason, advice))
-}
-
-/// Checks that a majority of nodes are up, regardless of their layout version. This is sufficient
-/// for changes that do not affect existing data and therefore need no plan.
-async fn require_majority_up(node: &Node) -> Result<(), Failure> {
-    let cluster = node.cluster()?;
-    require_majority(node, &cluster, poll_sample(&cluster).await.len())
-}
-
-/// Fetches the layouts of a majority of nodes. A truncation that is based on an outdated layout would
-/// repeat the previous truncation, and so keep the data that was written after it.
-async fn exchange_layouts_with_majority(node: &Arc<Node>) -> Result<(), Failure> {
-    let cluster = node.cluster()?;
-    let mut peers = poll_sample(&cluster).await;
-    // The poll of a sparse cluster has just returned the newest layout of each peer.
-    let is_known = |peer: &mut &Arc<Peer>| {
-        let layout = peer.layout().and_then(|layout| parse_layout_id(&layout.id));
-        cluster.is_sparse && layout.is_some_and(|id| cluster.history.contains_layout(id))
-    };
-    let known = peers.extract_if(.., is_known).count();
-    let exchanged =
-        join_all(peers.into_iter().map(|peer| exchange::exchange_layouts(node, peer))).await;
-    require_majority(
-        node,
-        &cluster,
-        known + exchanged.into_iter().filter(|is_done| *is_done).count(),
-    )
-}
-
-/// Returns the responsive peers in the majority sample. A sparse cluster has no links to most of
-/// them, so they are pinged.
-async fn poll_sample(cluster: &Cluster) -> Vec<&Arc<Peer>> {
-    let mut polls = Vec::new();
-    for peer in cluster.sampled_peers().filter(|peer| peer.is_usable()) {
-        let ping = peer.call(
-            call::Body::Reports(Default::default()),
-            0,
-            compute_deadline(clock::now(), 0),
-        );
-        polls.push(async move { (!cluster.is_sparse || ping.await.is_ok()).then_some(peer) });
-    }
-    join_all(polls).await.into_iter().flatten().collect()
-}
-
-/// Describes how many nodes this node and `peers` sampled peers amount to, unless they are a majority.
-fn describe_minority(node: &Node, cluster: &Cluster, peers: usize) -> Option<String> {
-    let sample = cluster.history.majority_sample();
-    let is_complete = sample.len() == cluster.layout.members().len();
-    let count = peers + usize::from(is_complete || sample.iter().any(|it| it.uid == node.uid));
-    let noun = if is_complete { "nodes" } else { "sampled nodes" };
-    (2 * count <= sample.len()).then(|| format!("only {count} of {} {noun}", sample.len()))
-}
-
-fn require_majority(node: &Node, cluster: &Cluster, peers: usize) -> Result<(), Failure> {
-    let Some(minority) = describe_minority(node, cluster, peers) else { return Ok(()) };
-    let reason = format!("{minority} are reachable from this node");
-    Err(errors::plan_rejected(
-        reason,
-        "connect to a node on the majority side, or retry when more nodes are up",
-    ))
-}
-
 /// Encodes the operation metadata for a keyspace that is created without a plan.
 fn encode_keyspace_creation_note(keyspace: &Keyspace, layout: &Layout) -> Vec<u8> {
     let note = Note {
@@ -261,42 +184,6 @@ fn encode_keyspace_creation_note(keyspace: &Keyspace, layout: &Layout) -> Vec<u8
     note.encode_to_vec()
 }
 
-fn build_child_layout(
-    history: &History,
-    intent: &ResolvedChanges,
-    note: Vec<u8>,
-) -> Result<Layout, Failure> {
-    let base = intent.base.as_ref().map(|(members, tables)| (&members[..], tables));
-    let child = history.head().with_changes(&intent.changes, note, base);
-    child.map_err(|error| {
-        let advice = match &error {
-            LayoutError::NAboveMembers { keyspace, members, .. } => {
-                format_lower_n_advice(history.head(), keyspace, *members as u8) // fewer than N
-            }
-            LayoutError::NAboveRegion { keyspace, region, .. } => format!(
-                "add nodes to region {region}, or give keyspace {keyspace} fewer replicas there with --regions\nkvctl regions list"
-            ),
-            _ => "revise the plan".to_owned(),
-        };
-        errors::plan_rejected(error.to_string(), &advice)
-    })
-}
-
-/// Returns a message that explains how to lower a keyspace's replication factor to fit a cluster of
-/// size `nodes`.
-fn format_lower_n_advice(layout: &Layout, keyspace: &str, nodes: u8) -> String {
-    let Some(before) = layout.keyspace(keyspace).filter(|before| before.n > nodes) else {
-        return format!("use at most N={nodes}, or add nodes first");
-    };
-    let mut advice = format!("kvctl quorum set -k {keyspace} --n {nodes}");
-    for (flag, count) in [("--r", before.r), ("--w", before.w)] {
-        if count > nodes {
-            advice += &format!(" {flag} {nodes}");
-        }
-    }
-    advice
-}
-
 /// Creates a keyspace and waits until every live peer has received the new layout.
 pub async fn create_keyspace(
     node: &Arc<Node>,
@@ -304,19 +191,20 @@ pub async fn create_keyspace(
 ) -> Result<Keyspace, Failure> {
     let keyspace = keyspace_from_wire(requested, Some(&node.cluster()?.layout))?;
     require_keyspace_features(node, &keyspace)?;
-    require_majority_up(node).await?;
+    legacy::require_majority_up(node).await?;
+    provisional::check_none_pending(&*node.cluster()?)?;
     let note = encode_keyspace_creation_note(&keyspace, &node.cluster()?.layout);
-    let committed = exchange::commit_layout(node, |history| {
+    let build_child = |history: &History| {
         let change = [Change::CreateKeyspace(keyspace.clone())];
-        let child = history.head().with_changes(&change, note, None);
+        let child = history.head().with_changes(&change, note.clone(), None);
         child.map_err(|error| match error {
             LayoutError::NAboveMembers { members, .. } => {
                 errors::too_few_nodes_for_keyspace(&keyspace, members as u8) // fewer than N
             }
             error => errors::layout_rejected(&error),
         })
-    });
-    committed.await?;
+    };
+    commit::commit_layout(node, CommitOptions::default(), &build_child).await?;
     let depth = node.cluster()?.layout.depth();
     node.events.add(Level::Ok, format!("ring {depth}: keyspace {} created", keyspace.name));
     Ok(keyspace)

@@ -9,7 +9,7 @@ use kvd_core::membership::feature::Level;
 use kvd_core::placement::layout::{Change, Member, RegionId, Table, TableKey};
 use kvd_net::errors::Failure;
 use proto::v1::{self, change};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A validated set of changes, with their descriptions and undo steps.
 #[derive(Default)]
@@ -17,6 +17,8 @@ pub(super) struct ResolvedChanges {
     pub changes: Vec<Change>,
     pub lines: Vec<String>,
     pub undo: Vec<v1::Change>,
+    /// The members that the planner avoids.
+    pub down: BTreeSet<Uid>,
     /// The joining nodes that have been identified but not yet resolved, by name and address.
     pub candidates: BTreeMap<(String, String), Candidate>,
     /// The disk capacity and usage of each joining node.

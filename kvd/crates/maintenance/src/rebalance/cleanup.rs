@@ -19,7 +19,7 @@ use kvd_runtime::blocking;
 use kvd_storage::record;
 use proto::token::Token;
 use proto::v1::Level;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -57,10 +57,13 @@ pub(super) async fn drop_unowned_partitions(
                 candidates,
                 needed,
             };
-            owed.push([
-                require(successors.len(), successors),
-                require(newest.write_quorum(newest.w).into(), newest.members.clone()),
-            ]);
+            // The writes that only this node has were acknowledged in its region, so other regions are
+            // needed only if this one no longer stores the keyspace.
+            let quorum = match newest.groups().find(|it| it.region == Some(&cluster.region)) {
+                Some(group) => require(group.cap_quorum(newest.w).into(), group.members.to_vec()),
+                None => require(newest.write_quorum(newest.w).into(), newest.members.clone()),
+            };
+            owed.push([require(successors.len(), successors), quorum]);
         }
     }
     // Verify first: a copy repaired by verification may lack writes that only this node has, which
@@ -125,9 +128,7 @@ pub(super) fn has_dropped_keyspace_data(rebalancer: &Rebalancer) -> bool {
 
 /// Removes the remaining data of dropped keyspaces.
 ///
-/// Nothing is removed until every node has the latest layout and no transition is in progress.
-/// Until then, a node that has not seen the drop could modify the keyspace, which would cancel the
-/// drop.
+/// Nothing is removed until the drop has settled, because no quorum can serve the keyspace after that.
 ///
 /// An in-flight transfer page or hint can add records during a cleanup pass. A keyspace is
 /// therefore marked as purged only after a pass finds no records.
@@ -210,8 +211,10 @@ pub(super) async fn complete_handoff(
             return Ok(());
         }
     }
-    let report = BTreeMap::from([(node.uid, cluster.layout.id())]);
-    let update = |history: &History| Ok(Some(history.clone().with_handed_off(&report)));
+    let update = |history: &History| {
+        Ok((history.head().id() == cluster.layout.id())
+            .then(|| history.clone().with_handoff_report(node.uid)))
+    };
     exchange::update_history(node, update).await.map(drop).map_err(|failure| failure.what)
 }
 
@@ -297,7 +300,7 @@ pub(super) async fn has_handed_off_everything(
     rebalancer.hints.hand_off_all(cluster).await;
     let (history, me) = (Arc::clone(&cluster.history), node.uid);
     let part = blocking::spawn(move || {
-        // Dropped keyspaces need no handoff; see `History::has_pending_transition`.
+        // Dropped keyspaces need no handoff.
         let mut keyspaces = history.head().keyspaces().keys();
         keyspaces.any(|keyspace| !list_owned_partitions(&history, me, *keyspace).is_empty())
     });

@@ -23,10 +23,10 @@ use crate::repair::merkle_tree::MerkleTree;
 use crate::repair::scrub::Scrubber;
 use bytes::Bytes;
 use kvd_cluster::membership::exchange;
-use kvd_cluster::node::{Cluster, Node};
+use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::membership::overlay;
-use kvd_core::placement::history::{History, SyncTask};
+use kvd_core::placement::history::{Exemptions, History, SyncTask};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
 use progress::StallTracker;
@@ -73,6 +73,8 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// How long rebalancing can be stalled before it is flagged as needing operator attention.
 pub const ATTENTION_AFTER: Duration = Duration::from_secs(60);
 
+/// How long settlement waits for handoff reports while a member is down, which can block them.
+const HANDOFF_TIMEOUT: Duration = Duration::from_secs(10);
 /// The window over which transfer rates are averaged.
 const RATE_WINDOW: Duration = Duration::from_secs(5);
 
@@ -113,6 +115,8 @@ pub struct Rebalancer {
     /// used to select peers in round-robin order.
     verification_rounds: AtomicUsize,
     verifications: Mutex<Verifications>,
+    /// The layout that lacks only handoff reports, and the time since which it has done so.
+    ready_since: Mutex<Option<(LayoutId, Instant)>>,
 }
 
 /// The progress of one partition transfer.
@@ -161,6 +165,7 @@ impl Rebalancer {
             handoff_blocker: Mutex::default(),
             verification_rounds: AtomicUsize::new(0),
             verifications: Mutex::default(),
+            ready_since: Mutex::default(),
         })
     }
 
@@ -348,17 +353,33 @@ async fn advance_transition(rebalancer: &Arc<Rebalancer>) -> Result<bool, Failur
     if cluster.is_sparse && !overlay::is_near_root(me, reachable) {
         return Ok(has_tasks || leaves);
     }
-    let now_ms = clock::now_ms();
-    let settles = move |history: &History| {
-        let mut next = history.clone();
-        next.settle(now_ms).then_some(next)
-    };
-    let history = Arc::clone(&node.cluster()?.history);
-    let next = blocking::spawn(move || history.can_settle());
-    if next.await.unwrap_or(false) {
-        exchange::update_history(node, |history| Ok(settles(history))).await?;
+    let is_waiting = try_settle(rebalancer).await?;
+    Ok(has_tasks || leaves || is_waiting)
+}
+
+/// Settles the newest layout if possible. Returns whether a timer may allow this soon.
+async fn try_settle(rebalancer: &Rebalancer) -> Result<bool, Failure> {
+    let (node, cluster) = (&rebalancer.node, rebalancer.node.cluster()?);
+    let absent = presence::list_down_members(node, &cluster);
+    let mut exemptions = Exemptions { skips_handoffs: !absent.is_empty(), absent };
+    let (history, assumed) = (Arc::clone(&cluster.decided), exemptions.clone());
+    if !blocking::spawn(move || history.can_settle(&assumed)).await.unwrap_or(false) {
+        return Ok(cluster
+            .peers
+            .values()
+            .any(|it| !it.is_usable() && !exemptions.absent.contains(&it.uid)));
     }
-    Ok(has_tasks || leaves)
+    {
+        let (mut ready, id) = (lock_ignoring_poison(&rebalancer.ready_since), cluster.layout.id());
+        ready.take_if(|(layout, _)| *layout != id);
+        exemptions.skips_handoffs &=
+            ready.get_or_insert((id, clock::now())).1.elapsed() > HANDOFF_TIMEOUT;
+    }
+    let settle = |history: &History| {
+        let mut next = history.clone();
+        Ok(next.settle(clock::now_ms(), &exemptions).then_some(next))
+    };
+    exchange::update_history(node, settle).await.map(|is_settled| !is_settled)
 }
 
 // === Fetching partitions ===

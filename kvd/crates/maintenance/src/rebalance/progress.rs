@@ -1,8 +1,8 @@
 //! Reports the progress of partition transfers and the reasons for stalls.
 
 use super::{ATTENTION_AFTER, Rebalancer, Transfer, TransferId, lock_ignoring_poison};
-use kvd_cluster::node::Cluster;
 use kvd_cluster::node::peer::Peer;
+use kvd_cluster::node::{Cluster, presence};
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::placement::history::SyncTask;
 use kvd_runtime::clock;
@@ -106,8 +106,13 @@ pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
         candidates.extend(cluster.peers.values().filter(is_down).take(DISTANT_STALLS_MAX).cloned());
     }
     let down = candidates.iter().filter(is_down);
-    let down: BTreeMap<Uid, String> =
-        down.map(|peer| (peer.uid, peer.unavailable_reason())).collect();
+    let absent = presence::list_unreachable_members(&moves.node, cluster);
+    let explain = |peer: &Arc<Peer>| {
+        let reason =
+            cluster.history.find_wait_reason(peer.uid, &absent)?.describe(&cluster.history);
+        Some((peer.uid, format!("{}; it is needed because {reason}", peer.unavailable_reason())))
+    };
+    let down: BTreeMap<Uid, String> = moves.node.offload(|| down.filter_map(explain).collect());
     if down.is_empty() {
         return;
     }

@@ -410,7 +410,8 @@ impl CollectionPass<'_> {
     /// Returns the primary replicas of a key, or `None` if another node coordinates the key's
     /// tombstone collection.
     fn find_primaries_if_coordinator(&self, key: &Key) -> Option<BTreeSet<Uid>> {
-        let layout = &self.cluster.layout;
+        // The holders of a provisional keyspace can change without a transition.
+        let layout = self.cluster.decided.head();
         let keyspace = layout.keyspace_by_id(key.keyspace())?;
         let primaries = preference::find_primaries(layout, &keyspace.table(), key.token())
             .into_iter()

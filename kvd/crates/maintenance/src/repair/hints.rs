@@ -4,10 +4,13 @@
 use bytes::Bytes;
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::{Cluster, Node, survey};
-use kvd_cluster::replica::{is_layout_error, merge_remote, store_hint_remote, write_to_replicas};
+use kvd_cluster::replica::{
+    is_layout_error, merge_remote, store_hint_remote, write_to_replicas, write_to_replicas_at,
+};
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::membership::round_trip::pipeline_depth;
+use kvd_core::placement::region::Consistency;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
@@ -95,7 +98,7 @@ impl HintedHandoff {
                 if totals.overflowed && !cluster.neighbors.contains(&target) {
                     poll_occasionally(node, &cluster, target);
                 }
-                let member = cluster.peers.contains_key(&target);
+                let member = cluster.peers.contains_key(&target) && !is_vacated(&cluster, target);
                 let usable = cluster.peers.get(&target).is_some_and(|peer| peer.is_usable());
                 let ready = !member || (usable && !self.is_paused());
                 if ready && lock_ignoring_poison(&self.delivering_to).insert(target) {
@@ -104,7 +107,7 @@ impl HintedHandoff {
                         if member {
                             this.deliver_pending_hints(&cluster, target).await;
                         } else {
-                            this.redirect_to_replicas(&cluster, target).await; // the target was removed and will never return
+                            this.redirect_to_replicas(&cluster, target).await;
                         }
                         lock_ignoring_poison(&this.delivering_to).remove(&target);
                     });
@@ -156,8 +159,8 @@ impl HintedHandoff {
         record_delivery_event(node, cluster, target, delivered);
     }
 
-    /// Redirects the hints that are addressed to a removed node. Each hint is written to the
-    /// current replicas of its key.
+    /// Redirects the hints that are addressed to a node that is removed or out. Each hint is written
+    /// to the current replicas of its key.
     async fn redirect_to_replicas(&self, cluster: &Arc<Cluster>, target: Uid) {
         let node = &self.node;
         let mut handed = 0_u64;
@@ -182,8 +185,9 @@ impl HintedHandoff {
         let _ = node.store.clear_overflow(target).await; // retried on the next check if it fails
         if handed > 0 {
             let name = cluster.name_of(target);
-            let text =
-                format!("delivered {handed} hints for removed node {name} to the current replicas");
+            let text = format!(
+                "delivered {handed} hints for former replica {name} to the current replicas"
+            );
             node.events.add(Level::Ok, text);
         }
     }
@@ -319,6 +323,11 @@ impl HintedHandoff {
     }
 }
 
+/// Returns whether `target` is out and its partitions have moved.
+fn is_vacated(cluster: &Cluster, target: Uid) -> bool {
+    cluster.history.layouts().iter().all(|layout| layout.outage(target).is_out)
+}
+
 /// Returns whether `target` has reported completing anti-entropy with every other replica since
 /// time `at`. If so, `target` has also received the writes for which no hint could be stored.
 fn is_in_sync_since(cluster: &Cluster, target: Uid, at: Instant) -> bool {
@@ -434,7 +443,13 @@ async fn hand_off_hint(
     (key, object): (&Key, &Object),
 ) -> Result<(), String> {
     let until = clock::now() + DELIVERY_TIMEOUT;
-    write_to_replicas(node, cluster, key, object, until).await?;
+    // Another region that is cut off must not block the handoff. Its members receive the write through
+    // the transferred hint or through anti-entropy.
+    let consistency = match cluster.layout.member(target) {
+        Some(_) => Consistency::Local(cluster.region.clone()),
+        None => Consistency::Each,
+    };
+    write_to_replicas_at(node, cluster, key, object, &consistency, until).await?;
     if cluster.history.limits_fallbacks() {
         // A hint that moved between holders could evade the queries of a tombstone collector. The
         // target receives the write through anti-entropy instead.

@@ -9,6 +9,7 @@
 use super::anti_entropy::AntiEntropyRound;
 use super::horizon::CollectionHorizon;
 use super::merkle_tree::MerkleTree;
+use kvd_cluster::membership::consensus;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{LayoutId, Uid};
@@ -153,6 +154,7 @@ impl RepairScheduler {
                 );
                 if read_eligibility::is_caught_up(&cluster.history, node.uid, &matched, &also_lost)
                     && self.horizon.advance().await.is_ok()
+                    && consensus::record_data_loss(node).await.is_ok()
                 {
                     restore_read_eligibility(node, &cluster, at, &matched).await;
                 }

@@ -6,7 +6,7 @@ use kvd_core::placement::layout::{
 };
 use kvd_core::value::Codec;
 use proto::shell::quoted;
-use proto::v1::ErrorCode;
+use proto::v1::{ErrorCode, Outcome};
 
 /// Returns the error for a keyspace that does not exist in the layout.
 pub fn keyspace_not_found(name: &str, layout: &Layout) -> Failure {
@@ -153,6 +153,30 @@ pub fn plan_stale(reason: impl Into<String>) -> Failure {
     stale.state = "nothing was changed".into();
     stale.advice = "create a new plan and review it".into();
     stale
+}
+
+/// Returns the error for a cluster change that was proposed, but was not decided in time.
+pub fn change_undecided() -> Failure {
+    let reason = "too few nodes responded after the change was proposed";
+    let mut failure =
+        new_failure(ErrorCode::QuorumUnmet, "the cluster change was not confirmed", reason);
+    failure.outcome = Outcome::Unknown.into();
+    failure.state =
+        "the change will be applied or discarded within seconds once a majority is connected"
+            .into();
+    failure.advice = "kvctl ops list".into();
+    failure
+}
+
+/// Returns the error for a peer whose chain of layouts has diverged from this node's.
+pub fn layouts_diverged(epoch: u64) -> Failure {
+    let reason = format!(
+        "the two nodes have different versions of ring {epoch}, as happens when both sides of a forced recovery survive"
+    );
+    let mut failure = new_failure(ErrorCode::Stranger, "the cluster has split into two", reason);
+    failure.state = "both sides keep their data".into();
+    failure.advice = "choose one side, and back up and replace the nodes of the other".into();
+    failure
 }
 
 /// Returns the error for an admin operation that does not exist.

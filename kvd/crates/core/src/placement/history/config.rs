@@ -1,13 +1,10 @@
-//! The replica configurations (replica set, R and W) of one partition, and the steps that nodes
-//! perform to transition between them.
+//! The replica configurations (replica set, R and W) of one partition.
 
-use super::{BitSet, History, PartitionSet, QuorumGroup, TransitionMark, TransitionMarks};
+use super::{BitSet, History, QuorumGroup};
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::layout::{Keyspace, Layout};
 use crate::placement::region::{RegionCounts, RegionId};
 use proto_base::token::Token;
-use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 /// The replica set, R and W of one partition of a keyspace, together with the progress of its
@@ -39,13 +36,15 @@ pub struct ReplicaConfig {
     /// because too few of its replicas still serve reads.
     pub is_retired: bool,
     /// Whether this replica configuration has no predecessor.
-    initial: bool,
+    pub(super) initial: bool,
     /// Whether this replica configuration belongs to a layout whose transition is complete. If so,
     /// all of its replicas hold the partition's full data.
     settled: bool,
     /// The replica configurations that precede this one, as a bit set of indexes into the
     /// partition's configuration list.
-    predecessors: BitSet,
+    pub(super) predecessors: BitSet,
+    /// Whether the layout that introduced this configuration is ordered. See [`QuorumGroup::threshold`].
+    pub(super) is_ordered: bool,
 }
 
 impl ReplicaConfig {
@@ -95,11 +94,16 @@ impl ReplicaConfig {
         at.is_some_and(|at| other.predecessors.contains(at))
     }
 
-    /// Returns the replicas that are missing from any of the `earlier` configs. They succeed the
+    /// Returns the replicas that are new compared with the `earlier` configs. They succeed the
     /// former replicas, which must keep their copies until every successor holds the partition.
     pub fn successors(&self, earlier: &[Self]) -> Vec<Uid> {
-        let is_new = |uid: &Uid| earlier.iter().any(|config| !config.members.contains(uid));
+        let is_new = |uid: &Uid| Self::is_new_replica(*uid, earlier);
         self.members.iter().copied().filter(is_new).collect()
+    }
+
+    /// Returns whether `uid` is missing from any of the `earlier` configs that has served reads.
+    pub(super) fn is_new_replica(uid: Uid, earlier: &[Self]) -> bool {
+        earlier.iter().any(|config| config.is_readable && !config.members.contains(&uid))
     }
 
     /// Returns the replicas that still serve reads under this config.
@@ -121,7 +125,7 @@ impl ReplicaConfig {
     /// theirs. The writes of a region that is being removed must reach every remaining region. A
     /// new first region takes over the clients of the old one, and needs its writes. A region that
     /// is new or has lost writes needs the writes of all others.
-    fn source_groups(&self, target: QuorumGroup<'_>) -> Vec<QuorumGroup<'_>> {
+    pub(super) fn source_groups(&self, target: QuorumGroup<'_>) -> Vec<QuorumGroup<'_>> {
         let is_own =
             |group: &QuorumGroup<'_>| group.region.is_some() && group.region == target.region;
         let is_kept =
@@ -140,67 +144,6 @@ impl ReplicaConfig {
 
 /// A keyspace ID and a partition number. The ring has 2^[`History::partition_bits`] partitions.
 pub type KeyspacePartition = (KeyspaceId, u32);
-
-/// The result of comparing a coordinator's view of a partition's replica configs with this node's
-/// view.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ConfigCoverage {
-    /// The coordinator knows every active replica configuration.
-    Known,
-    /// The coordinator is missing an active replica configuration, or uses one that is no longer
-    /// active.
-    Stale,
-    /// The coordinator uses a layout that this node has not received yet.
-    Ahead,
-}
-
-/// A task to synchronize one partition onto a node, so that the node counts as synced in a new
-/// replica configuration.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SyncTask {
-    /// The keyspace to synchronize.
-    pub keyspace: KeyspaceId,
-    /// The partition to synchronize, on a ring with 2^`bits` partitions.
-    pub partition: u32,
-    /// The base-2 logarithm of the partition count when the task was created. It is recorded
-    /// because partitions may be split before the task completes.
-    pub bits: u32,
-    /// The ID of the layout that introduced the target replica configuration.
-    pub origin: LayoutId,
-    /// The ID of the layout that introduced the source replica configuration.
-    pub source_layout: LayoutId,
-    /// The replicas of the source configuration, possibly including this node. This node
-    /// synchronizes with every candidate that is alive.
-    pub candidates: Vec<Uid>,
-    /// The minimum number of candidates to synchronize with, including this node. Once the minimum
-    /// is reached, the task does not wait for candidates that are down.
-    pub needed: usize,
-    /// Additional replicas to synchronize from. They are needed if a region is added or removed, or
-    /// if a keyspace was created on both sides of a network partition. Each group of replicas then
-    /// has writes that the others lack.
-    pub extra_sources: Vec<SyncSource>,
-    /// Whether the node is a new replica with no data for the partition. In that case a bulk
-    /// transfer is faster than anti-entropy.
-    pub is_new: bool,
-}
-
-/// An existing replica configuration from which a new replica must synchronize data.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SyncSource {
-    /// The ID of the layout that introduced the source replica configuration.
-    pub source_layout: LayoutId,
-    /// The replicas to synchronize with, possibly including this node.
-    pub candidates: Vec<Uid>,
-    /// The minimum number of candidates to synchronize with, counting this node.
-    pub needed: usize,
-}
-
-impl SyncSource {
-    fn from_group(group: QuorumGroup<'_>) -> Self {
-        let (candidates, needed) = (group.readable_members().collect(), group.sync_quorum());
-        Self { source_layout: group.config.origin, candidates, needed }
-    }
-}
 
 impl History {
     /// Returns all replica configs that the active layouts define for `token` in `keyspace`, oldest
@@ -333,11 +276,29 @@ impl History {
             }
             config.lost = config.members.iter().copied().filter(|uid| self.is_lost(*uid)).collect();
             config.settled = settled.contains(&at);
-            config.is_readable = config.initial
+        }
+        for at in 0..configs.len() {
+            // A group that is unchanged keeps its data, so its members need not sync again.
+            let inherited = at.checked_sub(1).into_iter().flat_map(|previous| {
+                let (configs, source) = (&configs, &configs[previous]);
+                let kept = source.groups().filter(move |it| self.is_group_kept(it, &configs[at]));
+                kept.flat_map(|it| it.members).filter(|uid| source.has_complete_copy(**uid))
+            });
+            let inherited =
+                Vec::from_iter(inherited.copied().filter(|uid| !configs[at].synced.contains(uid)));
+            configs[at].synced.extend(inherited);
+
+            let (config, next) = (&configs[at], configs.get(at + 1));
+            let is_readable = config.initial
                 || config.settled
                 || config.groups().all(|it| it.has_enough_synced());
-            config.is_retired = config.groups().all(|it| it.is_closed())
+            let is_superseded = |group: QuorumGroup<'_>| {
+                group.is_closed(next.unwrap_or(config))
+                    || next.is_some_and(|next| self.is_group_kept(&group, next))
+            };
+            let is_retired = config.groups().all(is_superseded)
                 && (!config.closed.is_empty() || config.lost.len() == config.members.len());
+            (configs[at].is_readable, configs[at].is_retired) = (is_readable, is_retired);
         }
         // Every config that precedes a settled one is retired, regardless of which marks are known.
         for above in settled {
@@ -348,8 +309,19 @@ impl History {
         configs
     }
 
+    /// Returns whether `next` takes over `group` unchanged. Such a group has no transition, so a
+    /// region that is cut off does not delay changes in other regions.
+    pub(super) fn is_group_kept(&self, group: &QuorumGroup<'_>, next: &ReplicaConfig) -> bool {
+        let config = group.config;
+        self.is_ordered()
+            && (config.r, config.w, config.is_global) == (next.r, next.w, next.is_global)
+            && config.regions == next.regions
+            && config.n() == next.n()
+            && group.members.iter().all(|uid| next.members.contains(uid))
+    }
+
     /// Returns the replica configuration that `layout` uses for a token.
-    fn config_at(
+    pub(super) fn config_at(
         &self,
         layout: LayoutId,
         keyspace: KeyspaceId,
@@ -365,230 +337,18 @@ impl History {
 
     /// Looks up the replica configuration that `layout` uses for `token`, and returns the ID of the
     /// layout that introduced it.
-    fn origin_at(&self, layout: LayoutId, keyspace: KeyspaceId, token: Token) -> Option<LayoutId> {
+    pub(super) fn origin_at(
+        &self,
+        layout: LayoutId,
+        keyspace: KeyspaceId,
+        token: Token,
+    ) -> Option<LayoutId> {
         let at = self.position(layout)?;
         if let Some((origin, _)) = self.find_single_config(keyspace, token) {
             return self.layouts[at].keyspace_by_id(keyspace).map(|_| origin.id());
         }
         let (configs, of_layout) = self.compute_config_lineage(keyspace, token);
         Some(configs[of_layout[at]?].origin)
-    }
-
-    /// Checks whether a coordinator's write covers every replica configuration that this node
-    /// considers active for the key. If it does not, the write must not count toward a quorum.
-    ///
-    /// `theirs` is the coordinator's newest layout. `sets` identifies the configurations that the
-    /// coordinator writes to, each by the ID of the layout that introduced it.
-    ///
-    /// Layout order does not imply ancestry: a layout that merges changes {A, B, C} sorts after one
-    /// that merges {A, B}, but need not descend from it. The coordinator may therefore be missing a
-    /// layout that sorts before `theirs`. It is assumed to know only `theirs`, the ancestors of
-    /// `theirs`, and the layouts in `sets`.
-    pub fn check_write(
-        &self,
-        (theirs, sets): (LayoutId, &[LayoutId]),
-        keyspace: KeyspaceId,
-        token: Token,
-    ) -> ConfigCoverage {
-        if self.is_settled() && theirs == self.head().id() {
-            return ConfigCoverage::Known;
-        }
-        let Some(at) = self.position(theirs) else {
-            return if self.is_past(theirs) {
-                ConfigCoverage::Stale
-            } else {
-                ConfigCoverage::Ahead
-            };
-        };
-        if self.is_dropped(keyspace) {
-            return ConfigCoverage::Stale;
-        }
-        let known = |config: &ReplicaConfig| {
-            let is_ancestor = |origin| self.has_ancestor(at, origin);
-            sets.contains(&config.origin) || self.position(config.origin).is_some_and(is_ancestor)
-        };
-        let active = self.configs(keyspace, token);
-        let mut active = active.iter().filter(|config| !config.is_retired);
-        if active.all(known) { ConfigCoverage::Known } else { ConfigCoverage::Stale }
-    }
-
-    /// Returns whether the layout at index `ancestor` is the layout at index `at` or one of its
-    /// ancestors.
-    pub(super) fn has_ancestor(&self, at: usize, ancestor: usize) -> bool {
-        // Fast path: each layout in between is the only parent of the next one.
-        let is_in_chain = |at: usize| self.layouts[at].parents() == [self.layouts[at - 1].id()];
-        if ancestor <= at && (ancestor + 1..=at).all(is_in_chain) {
-            return true;
-        }
-        let (mut ancestry, mut to_visit) = (BitSet::from_iter([at]), vec![at]);
-        while let Some(at) = to_visit.pop() {
-            let layout = &self.layouts[at];
-            let past = self.settled.get(&layout.id()).into_iter().flat_map(|it| &it.past);
-            let before = layout.parents().iter().copied().chain(past.map(|past| past.id));
-            let before = before.filter_map(|id| self.position(id));
-            to_visit.extend(before.filter(|one| ancestry.insert(*one)));
-        }
-        ancestry.contains(ancestor)
-    }
-
-    /// Checks whether node `me` may serve reads and anti-entropy requests for a key. `under`
-    /// identifies the layout that the requester used to select replicas.
-    pub fn check_read(
-        &self,
-        me: Uid,
-        under: LayoutId,
-        keyspace: KeyspaceId,
-        token: Token,
-    ) -> ConfigCoverage {
-        if self.layouts.len() == 1 && under == self.head().id() {
-            return ConfigCoverage::Known;
-        }
-        if self.position(under).is_none() {
-            return if self.is_past(under) { ConfigCoverage::Stale } else { ConfigCoverage::Ahead };
-        }
-        match self.config_at(under, keyspace, token).filter(|_| !self.is_dropped(keyspace)) {
-            Some(config) if config.is_retired || config.closed.contains(&me) => {
-                ConfigCoverage::Stale
-            }
-            Some(_) => ConfigCoverage::Known,
-            None => ConfigCoverage::Stale,
-        }
-    }
-
-    /// Checks whether node `me` may act as a sync source for a new replica configuration. `origin`
-    /// is the layout that introduced the new configuration, and `under` is the layout of the source
-    /// configuration.
-    ///
-    /// The node must already know the new configuration. Otherwise, it could keep acknowledging
-    /// writes that the new replicas never receive.
-    pub fn check_sync_source(
-        &self,
-        me: Uid,
-        (origin, under): (LayoutId, LayoutId),
-        keyspace: KeyspaceId,
-        token: Token,
-    ) -> ConfigCoverage {
-        match self.contains_layout(origin) {
-            true => self.check_read(me, under, keyspace, token),
-            false => ConfigCoverage::Ahead,
-        }
-    }
-
-    // === Transition steps for a node ===
-
-    /// Returns the pending partition sync tasks of node `me`. Tasks that have no usable source
-    /// replicas are omitted.
-    pub fn sync_tasks(&self, me: Uid) -> Vec<SyncTask> {
-        self.sync_tasks_among(me, self.partitions_in_transition_of(me).iter().copied())
-    }
-
-    /// Returns the pending sync tasks of node `me` for the given partitions only. See
-    /// [`History::sync_tasks`].
-    pub fn sync_tasks_among(
-        &self,
-        me: Uid,
-        parts: impl IntoIterator<Item = KeyspacePartition>,
-    ) -> Vec<SyncTask> {
-        let mut tasks = Vec::new();
-        self.for_each_in_transition_among(parts, |keyspace, partition, configs| {
-            for (at, config) in configs.iter().enumerate() {
-                if config.is_retired
-                    || !config.members.contains(&me)
-                    || config.synced.contains(&me)
-                    || config.initial
-                {
-                    continue;
-                }
-                let place = (keyspace, partition, self.partition_bits());
-                tasks.extend(build_sync_task(me, place, configs, at));
-            }
-        });
-        tasks
-    }
-
-    /// Returns the replicas that are new to the task's partition and have not synced yet.
-    ///
-    /// Reads should not switch to the new replica configuration until these replicas have synced.
-    /// The old replicas stop receiving writes after the switch, so switching earlier would leave the
-    /// partition with fewer complete replicas. This applies to a new replica that is down too, until
-    /// it is removed as dead.
-    pub fn unsynced_new_replicas(&self, task: &SyncTask) -> Vec<Uid> {
-        let configs = self.configs(task.keyspace, Token::range(task.partition, task.bits).0);
-        let held = |uid: &Uid| {
-            let readable = configs.iter().filter(|it| it.is_readable && it.origin != task.origin);
-            readable.into_iter().any(|config| config.members.contains(uid))
-        };
-        let config = configs.iter().find(|config| config.origin == task.origin);
-        let members = config
-            .into_iter()
-            .flat_map(|config| config.members.iter().filter(|uid| !config.synced.contains(uid)));
-        members.copied().filter(|uid| !held(uid) && !self.is_lost(*uid)).collect()
-    }
-
-    /// Returns a copy of the history in which node `me` is marked as synced for each task in
-    /// `done`.
-    pub fn with_synced(&self, me: Uid, done: &[SyncTask]) -> Self {
-        let mut next = self.clone();
-        for task in done {
-            // The config's origin may have changed, if this node has since learned of an earlier
-            // layout.
-            let token = Token::range(task.partition, task.bits).0;
-            let origin = self.origin_at(task.origin, task.keyspace, token);
-            if let Some(origin) = origin.filter(|origin| !self.is_root(*origin)) {
-                next.marks.mark_synced((origin, task.keyspace, me), task.bits, task.partition);
-            }
-        }
-        next
-    }
-
-    /// Returns a copy of the history in which node `me` has acknowledged the newest layout and
-    /// stopped serving reads under every superseded replica configuration. Returns `None` if
-    /// nothing would change.
-    pub fn with_closed(&self, me: Uid) -> Option<Self> {
-        self.with_closed_among(me, self.partitions_in_transition_of(me).iter().copied())
-    }
-
-    /// Behaves like [`History::with_closed`], but closes superseded replica configurations only in
-    /// the given partitions.
-    pub fn with_closed_among(
-        &self,
-        me: Uid,
-        parts: impl IntoIterator<Item = KeyspacePartition>,
-    ) -> Option<Self> {
-        let (mut next, bits, mut any) = (Cow::Borrowed(self), self.partition_bits(), false);
-        self.for_each_in_transition_among(parts, |keyspace, partition, configs| {
-            let flipped = || configs.iter().filter(|config| config.is_readable);
-            for (at, config) in configs.iter().enumerate() {
-                let ours = config.members.contains(&me) && !config.closed.contains(&me);
-                if ours && flipped().any(|newer| newer.predecessors.contains(at)) {
-                    any |= next.to_mut().marks.mark_closed(
-                        (config.origin, keyspace, me),
-                        bits,
-                        partition,
-                    );
-                }
-            }
-        });
-        if !self.is_settled() && self.head().member(me).is_some() && !self.has_acknowledged_head(me)
-        {
-            next.to_mut().acknowledged.insert(me, self.head().id());
-            any = true;
-        }
-        any.then(|| next.into_owned())
-    }
-
-    /// Returns a copy of the history in which node `me` is marked as having handed off all its
-    /// data.
-    pub fn with_handoff_complete(&self, me: Uid) -> Self {
-        let mut next = self.clone();
-        next.acknowledged.insert(me, self.head().id());
-        next
-    }
-
-    /// Returns whether node `me` has acknowledged the newest layout. For a leaving node, this means
-    /// that the node has handed off all its data.
-    pub fn has_acknowledged_head(&self, me: Uid) -> bool {
-        self.acknowledged.get(&me) == Some(&self.head().id())
     }
 
     /// Returns whether node `me` is a replica of `partition` in any active replica configuration.
@@ -619,39 +379,6 @@ impl History {
         let configs = self.configs(keyspace, token);
         let has_part = |config: &ReplicaConfig| !config.is_retired && config.members.contains(&me);
         !configs.is_empty() && !configs.iter().any(has_part)
-    }
-
-    /// Returns whether a transition to the newest layout is still in progress. This is true if an
-    /// older replica configuration is still active, or if a node has yet to acknowledge the layout,
-    /// receive data or hand off data.
-    ///
-    /// Every node must acknowledge the layout. A node that has not done so may be taking part in a
-    /// concurrent change, which could close a configuration that the newest layout still uses.
-    /// Waiting for all nodes ensures that settled layouts are totally ordered.
-    pub(super) fn has_pending_transition(
-        &self,
-        parts: impl IntoIterator<Item = KeyspacePartition>,
-    ) -> bool {
-        let is_pending = |(keyspace, partition): KeyspacePartition| {
-            let configs = self.partition_configs(keyspace, partition);
-            let Some((newest, before)) = configs.split_last() else { return false };
-            let is_synced = |uid: &Uid| newest.synced.contains(uid) || newest.lost.contains(uid);
-            // If the keyspace was dropped, no replica needs to sync.
-            let needs_sync = !newest.initial && self.head().keyspace_by_id(keyspace).is_some();
-            before.iter().any(|config| !config.is_retired)
-                || (needs_sync && !newest.members.iter().all(is_synced))
-        };
-        self.is_awaiting_members() || parts.into_iter().any(is_pending)
-    }
-
-    /// Returns whether node `uid` has yet to acknowledge the newest layout or to hand off data.
-    pub fn is_awaiting(&self, uid: Uid) -> bool {
-        !(self.has_acknowledged_head(uid) && self.has_handed_off(uid))
-    }
-
-    pub(super) fn is_awaiting_members(&self) -> bool {
-        let mut members = self.layouts.iter().flat_map(|layout| layout.members());
-        members.any(|member| self.is_awaiting(member.uid) && !self.is_lost(member.uid))
     }
 
     /// Returns every partition of every keyspace in the newest layout.
@@ -711,7 +438,7 @@ impl History {
         self.for_each_in_transition_among(self.partitions_in_transition().iter().copied(), visit);
     }
 
-    fn for_each_in_transition_among(
+    pub(super) fn for_each_in_transition_among(
         &self,
         parts: impl IntoIterator<Item = KeyspacePartition>,
         mut visit: impl FnMut(KeyspaceId, u32, &[ReplicaConfig]),
@@ -726,154 +453,11 @@ impl History {
             }
         }
     }
-
-    // === Updating marks when layouts are added or dropped ===
-
-    /// Returns whether the layout has no active predecessor to synchronize from.
-    fn is_root(&self, layout: LayoutId) -> bool {
-        self.position(layout).is_some_and(|at| self.predecessors[at].is_empty())
-    }
-
-    /// Returns a copy of `marks` in which each progress record is re-keyed by the layout that,
-    /// according to this history, introduced the record's replica configuration. Records for
-    /// inactive layouts are dropped. A history stores its records only in this normalized form.
-    pub(super) fn normalize_marks(&self, marks: &TransitionMarks) -> TransitionMarks {
-        let mut out = TransitionMarks::default();
-        // Cache the origins, because many nodes have marks for the same partitions.
-        let mut origins: BTreeMap<(LayoutId, KeyspaceId, u32, u32), Option<LayoutId>> =
-            BTreeMap::new();
-        for ((layout, keyspace, uid), mark) in marks.iter() {
-            if self.position(*layout).is_none() {
-                continue;
-            }
-            if self.is_root(*layout) {
-                // The layout has no predecessor, so its sync marks are meaningless.
-                let mark =
-                    TransitionMark { synced: PartitionSet::default(), closed: mark.closed.clone() };
-                if !mark.closed.is_empty() {
-                    out.merge_mark((*layout, *keyspace, *uid), &mark);
-                }
-                continue;
-            }
-            let bits = self.partition_bits().max(mark.synced.bits()).max(mark.closed.bits());
-            for partition in mark.marked_partitions(bits) {
-                let which =
-                    (mark.synced.contains(bits, partition), mark.closed.contains(bits, partition));
-                let origin = origins.entry((*layout, *keyspace, bits, partition));
-                let origin = origin.or_insert_with(|| {
-                    self.origin_at(*layout, *keyspace, Token::range(partition, bits).0)
-                });
-                if let Some(origin) = *origin {
-                    insert_marks(&mut out, (origin, *keyspace, *uid), (bits, partition), which);
-                }
-            }
-        }
-        out
-    }
-
-    /// Returns the transition progress records that remain after the layouts in `gone` are dropped.
-    /// If layout `base` still uses a replica configuration that a dropped layout introduced, the
-    /// records for that configuration are reassigned to `base`.
-    pub(super) fn rebase_marks(&self, base: usize, gone: &BitSet) -> TransitionMarks {
-        let root = self.layouts[base].id();
-        let mut out = TransitionMarks::default();
-        for ((layout, keyspace, uid), mark) in self.marks.iter() {
-            let at = self.position(*layout);
-            if at.is_none_or(|at| !gone.contains(at)) {
-                out.merge_mark((*layout, *keyspace, *uid), mark);
-                continue;
-            }
-            // Keep a mark only for partitions in which its config survives.
-            let bits = self.partition_bits().max(mark.synced.bits()).max(mark.closed.bits());
-            for partition in mark.marked_partitions(bits) {
-                let (synced, closed) =
-                    (mark.synced.contains(bits, partition), mark.closed.contains(bits, partition));
-                let token = Token::range(partition, bits).0;
-                if self.origin_at(root, *keyspace, token) == Some(*layout) {
-                    insert_marks(
-                        &mut out,
-                        (root, *keyspace, *uid),
-                        (bits, partition),
-                        (synced, closed),
-                    );
-                }
-            }
-        }
-        out
-    }
 }
 
 /// Maps member indexes (`slots`) in `layout` to node IDs.
 fn slots_to_uids(layout: &Layout, slots: &[u16]) -> impl Iterator<Item = Uid> {
     slots.iter().map(|slot| layout.members()[usize::from(*slot)].uid)
-}
-
-fn insert_marks(
-    out: &mut TransitionMarks,
-    key: (LayoutId, KeyspaceId, Uid),
-    (bits, partition): (u32, u32),
-    (synced, closed): (bool, bool),
-) {
-    if synced {
-        out.mark_synced(key, bits, partition);
-    }
-    if closed {
-        out.mark_closed(key, bits, partition);
-    }
-}
-
-/// Builds the sync task of node `me` for the replica configuration at index `at`, or returns `None`
-/// if there is no usable source.
-///
-/// The source is the newest readable configuration, among the target and its predecessors, in which
-/// at least N - W + 1 replicas still serve reads. If there is none, that threshold is capped at the
-/// number of replicas that have not been removed as dead.
-fn build_sync_task(
-    me: Uid,
-    (keyspace, partition, bits): (KeyspaceId, u32, u32),
-    configs: &[ReplicaConfig],
-    at: usize,
-) -> Option<SyncTask> {
-    let config = &configs[at];
-    let sources = (0..=at).rev().filter(|one| *one == at || config.predecessors.contains(*one));
-    let sources: Vec<&ReplicaConfig> =
-        sources.map(|one| &configs[one]).filter(|source| source.is_readable).collect();
-    let target = config.group_of(me)?;
-    let has = |source: &ReplicaConfig, needed: fn(&QuorumGroup<'_>) -> usize| {
-        let groups = source.source_groups(target);
-        groups.iter().all(|group| group.readable_members().count() >= needed(group))
-    };
-    // Prefer a config that still has every acknowledged write over the remains of a newer one.
-    let whole = sources.iter().find(|source| has(source, |it| it.full_sync_quorum()));
-    let source =
-        whole.or_else(|| sources.iter().find(|source| has(source, |it| it.sync_quorum())))?;
-    let has_its_writes = |other: &ReplicaConfig| {
-        let at_other = configs.iter().position(|it| it.origin == other.origin);
-        other.origin == source.origin || at_other.is_some_and(|it| source.predecessors.contains(it))
-    };
-    let also = config.predecessors.iter().map(|one| &configs[one]);
-    let also = also.filter(|it| it.initial && !it.is_retired && !has_its_writes(it));
-    let groups = source.source_groups(target).into_iter().chain(also.flat_map(|it| it.groups()));
-    let mut also: Vec<SyncSource> = groups.map(SyncSource::from_group).collect();
-    let SyncSource { source_layout, candidates, needed } = also.remove(0);
-    if also.iter().any(|source| source.candidates.len() < source.needed) {
-        return None;
-    }
-    let held = |other: &&ReplicaConfig| {
-        other.origin != config.origin && other.is_readable && other.members.contains(&me)
-    };
-    let is_new = !configs.iter().any(|other| held(&other));
-    Some(SyncTask {
-        keyspace,
-        partition,
-        bits,
-        origin: config.origin,
-        source_layout,
-        candidates,
-        needed,
-        extra_sources: also,
-        is_new,
-    })
 }
 
 impl ReplicaConfig {
@@ -893,6 +477,7 @@ impl ReplicaConfig {
             initial: below.is_empty(),
             settled: false,
             predecessors: below,
+            is_ordered: layout.is_ordered(),
         }
     }
 

@@ -23,7 +23,9 @@ pub struct ProgressDelta {
 impl History {
     /// Returns whether the two histories differ at most in their progress.
     pub fn has_same_layouts(&self, other: &Self) -> bool {
-        self.ids().eq(other.ids()) && self.settled == other.settled
+        self.ids().eq(other.ids())
+            && self.settled == other.settled
+            && self.undecided == other.undecided
     }
 
     /// Returns the progress that `base` lacks, or `None` if its layouts differ.
@@ -53,6 +55,7 @@ impl History {
             predecessors: self.predecessors.clone(),
             head: self.head,
             settled: self.settled.clone(),
+            undecided: Arc::clone(&self.undecided),
             index: Arc::clone(&self.index),
             marks,
             acknowledged,

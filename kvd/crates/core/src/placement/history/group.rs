@@ -68,12 +68,48 @@ impl<'a> QuorumGroup<'a> {
     /// configuration never becomes unreadable.
     pub(super) fn has_enough_synced(&self) -> bool {
         let is_synced = |uid: &Uid| self.config.synced.contains(uid);
-        self.members.iter().filter(|uid| is_synced(uid)).count() >= self.w().into()
+        self.members.iter().filter(|uid| is_synced(uid)).count() >= self.threshold(self.config)
             || self.surviving_members().all(|uid| is_synced(&uid))
     }
 
-    /// Returns whether at least W replicas are closed or dead, so that too few remain for a read.
-    pub(super) fn is_closed(&self) -> bool {
-        self.members.len() - self.readable_members().count() >= self.w().into()
+    /// Returns whether enough replicas are closed or dead that too few remain for a read. `next` is the
+    /// config that succeeds this group's config.
+    pub(super) fn is_closed(&self, next: &ReplicaConfig) -> bool {
+        self.members.len() - self.readable_members().count() >= self.threshold(next)
+    }
+
+    /// Returns whether R + W > N.
+    fn has_overlapping_quorums(&self) -> bool {
+        usize::from(self.r() + self.w()) > self.members.len()
+    }
+
+    /// Returns the number of replicas that must sync or close in the transition to `target`. This is W.
+    /// If the quorums do not overlap, it is at least half of the replicas, which keeps the requests
+    /// consistent that ask for majorities.
+    pub(super) fn threshold(&self, target: &ReplicaConfig) -> usize {
+        match target.is_ordered && !self.has_overlapping_quorums() {
+            true => self.members.len().div_ceil(2).max(self.w().into()),
+            false => self.w().into(),
+        }
+    }
+
+    /// Returns the number of replicas that a member of `target` must synchronize with. If neither group
+    /// has overlapping quorums, reads may miss writes anyway, so half of the replicas are sufficient.
+    /// They must include one that has a complete copy.
+    pub(super) fn sync_quorum_for(&self, target: QuorumGroup<'_>) -> usize {
+        if !target.config.is_ordered
+            || self.has_overlapping_quorums()
+            || target.has_overlapping_quorums()
+        {
+            return self.sync_quorum();
+        }
+        let incomplete = self.members.iter().filter(|uid| !self.config.has_complete_copy(**uid));
+        self.members.len().div_ceil(2).max(incomplete.count() + 1).min(self.sync_quorum())
+    }
+
+    /// Returns whether the replicas that are not `informed` are too few for a read or a write.
+    pub(super) fn is_fenced(&self, is_informed: impl Fn(Uid) -> bool) -> bool {
+        let uninformed = self.surviving_members().filter(|uid| !is_informed(*uid));
+        uninformed.count() < self.cap_quorum(self.r().min(self.w())).max(1).into()
     }
 }

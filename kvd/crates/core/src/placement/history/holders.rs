@@ -52,24 +52,28 @@ impl History {
             return self.is_settled().then(|| members.collect());
         }
         let holders = self.layouts.iter().filter_map(|it| find_holders(it, keyspace, token));
-        let holders: BTreeSet<Uid> = holders.flatten().collect();
+        let bits = self.partition_bits();
+        let former =
+            self.former_holders().filter(|(_, it)| it.contains(bits, token.partition(bits)));
+        let holders: BTreeSet<Uid> = holders.flatten().chain(former.map(|(uid, _)| *uid)).collect();
         // A holder that was removed as dead may be alive behind a network partition, and may have
         // passed its hints to the replicas of a layout that this node does not know.
         let is_complete = !holders.iter().any(|uid| self.is_lost(*uid));
         (is_complete && self.has_single_config(keyspace, token)).then_some(holders)
     }
 
-    /// Returns whether node `uid` is known to store nothing that the newest layout forbids. That
-    /// layout cannot settle before this is true of all members, because former holders are no longer
-    /// queried afterward. A leaving node reports its handoff by acknowledging the layout instead.
+    /// Returns whether node `uid` is known to store nothing that the newest layout forbids. A leaving
+    /// node reports its handoff by acknowledging the layout instead.
     pub fn has_handed_off(&self, uid: Uid) -> bool {
         let head = self.head();
         let keeps_holders = || self.layouts.iter().all(|it| head.differs_only_by_keyspace_list(it));
+        let is_former_holder =
+            || self.settled.values().any(|it| it.former_holders.contains_key(&uid));
         head.fallbacks_max().is_none()
-            || self.is_settled()
             || self.handed_off.get(&uid) == Some(&head.id())
             || head.member(uid).is_none()
-            || *self.index.keeps_holders.get_or_init(keeps_holders)
+            || (!is_former_holder()
+                && (self.is_settled() || *self.index.keeps_holders.get_or_init(keeps_holders)))
     }
 
     /// Returns whether node `me` still accepts writes for a partition that the newest layout assigns
@@ -117,12 +121,12 @@ mod tests {
             history = history.with_closed(member.uid).unwrap();
         }
         for member in history.members() {
-            assert!(!history.settle(1));
+            assert!(!history.settle(1, &Default::default()));
             assert_eq!(history.find_tombstone_holders(keyspace, Token(0)), None);
             let entry = BTreeMap::from([(member.uid, history.head().id())]);
             history = history.merge(&history.clone().with_handed_off(&entry)).unwrap();
         }
-        assert!(history.settle(1));
+        assert!(history.settle(1, &Default::default()));
         assert_eq!(history.find_tombstone_holders(keyspace, Token(0)).unwrap().len(), 5);
     }
 

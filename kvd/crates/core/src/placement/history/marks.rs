@@ -94,7 +94,19 @@ impl PartitionSet {
         }
     }
 
-    fn merge(&mut self, other: &Self) {
+    /// Returns the set that covers the whole ring.
+    pub(super) fn full() -> Self {
+        let bits = *RING_BITS.start();
+        Self::from_sorted(bits, 0..1 << bits).expect("a whole ring is a valid set")
+    }
+
+    pub(super) fn intersection(&self, other: &Self) -> Self {
+        let fine = self.refined(other.bits);
+        let common = fine.iter().filter(|it| other.contains(fine.bits, *it));
+        Self::from_sorted(fine.bits, common).expect("a subset of a valid set is valid")
+    }
+
+    pub(super) fn merge(&mut self, other: &Self) {
         if other.is_empty() {
             return;
         }

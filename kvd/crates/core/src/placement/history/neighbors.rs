@@ -93,12 +93,16 @@ impl History {
         found
     }
 
-    /// Returns the members among which administrative checks count a majority. Polling every member
-    /// of a large cluster would take too long, so these are the members with the lowest UIDs. UIDs
-    /// are random, and all nodes use the same sample, so any two majorities still intersect.
-    pub fn majority_sample(&self) -> &[Member] {
-        let members = self.head().members();
-        &members[..members.len().min(MAJORITY_SAMPLE_MAX)]
+    /// Returns the voters, which are the members among which a majority is counted. Polling every
+    /// member of a large cluster would take too long, so these are the members with the lowest UIDs that
+    /// are not out. UIDs are random, so the voters are a sample of the cluster.
+    pub fn majority_sample(&self) -> Vec<&Member> {
+        let (head, members) = (self.head(), self.head().members().iter());
+        let has_voters = members.clone().any(|it| !head.outage(it.uid).is_out);
+        members
+            .filter(|it| !has_voters || !head.outage(it.uid).is_out)
+            .take(MAJORITY_SAMPLE_MAX)
+            .collect()
     }
 }
 

@@ -55,7 +55,7 @@ impl TransitionProgress {
 
     /// Returns the transition progress as a fraction, including the steps that follow the data
     /// transfer. The value never decreases. It is capped at 0.99, because the operation is not
-    /// finished until every node has acknowledged it.
+    /// finished until its layout has settled.
     pub fn ratio(&self) -> f64 {
         let part = |done: f64, all: u64| if all == 0 { 1.0 } else { done / all as f64 };
         let (leave, gone) = self.leaving_nodes;

@@ -37,7 +37,7 @@ fn run_transition_steps(history: &History, me: Uid) -> History {
             next = next.with_handoff_complete(me);
         }
     }
-    next.settle(7);
+    next.settle(7, &Default::default());
     next
 }
 

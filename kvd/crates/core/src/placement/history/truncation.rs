@@ -52,10 +52,7 @@ impl History {
     pub fn is_fenced_by(&self, keyspace: KeyspaceId, informed: &BTreeSet<Uid>) -> bool {
         let members = self.majority_sample();
         let informed_members = members.iter().filter(|it| informed.contains(&it.uid)).count();
-        let lacks_quorum = |group: QuorumGroup<'_>| {
-            let uninformed = group.surviving_members().filter(|uid| !informed.contains(uid));
-            uninformed.count() < group.cap_quorum(group.r().min(group.w())).max(1).into()
-        };
+        let lacks_quorum = |group: QuorumGroup<'_>| group.is_fenced(|uid| informed.contains(&uid));
         let is_partition_fenced = |partition: u32| {
             let configs = self.partition_configs(keyspace, partition);
             configs.iter().all(|config| config.is_retired || config.groups().all(lacks_quorum))

@@ -3,13 +3,18 @@
 //! Numbers are big-endian. `text` is a length (u8) followed by that many bytes.
 //!
 //! ```text
-//! "KVDL"  version u8 = 1 to 9
+//! "KVDL"  version u8 = 1 to 10
 //! parents     count u8, each id [16]              ascending
 //! depth u64   cluster name text   partition bits u8
 //! spread u8, stamp u64                            since version 3
 //! default region  name text (empty: not renamed), stamp u64   since version 7
 //! settings    fallbacks_max u8 (0: any), stamp u64, full_mesh_max u16, stamp u64
 //!                                                 since version 9; stamp 0: never changed
+//! chain       is ordered u8, recovery epoch u64, resolution count u16, each epoch u64, id [16]
+//!                                                 since version 10; ascending
+//! outages     out_after_ms u64, count u16, each uid [16], is out u8, has deferred moves u8,
+//!             relapses u8, held_until_ms u64, returned_at_ms u64
+//!                                                 since version 10; ascending by uid
 //! note        length u32, bytes                   since version 3
 //! members     count u16, each uid [16], name text, address text, zone text, weight u32,
 //!             region text (since version 7),
@@ -41,12 +46,15 @@
 //! has exactly one encoding, whichever release of kvd created it. The layout ID is the first 16
 //! bytes of the encoding's SHA-256 hash.
 
+use super::chain::Chain;
 use super::check::{check_ascending, check_keyspace_count, check_member_count};
 use super::keyspace::DroppedKeyspace;
 use super::limits::{
     PARTITION_BITS, REPLICAS_MAX, VERSION, VERSION_COMPRESSED, VERSION_GENERATIONS, VERSION_GROUPS,
-    VERSION_LWW_TTL, VERSION_PLAIN, VERSION_REDIS, VERSION_REGIONS, VERSION_STAMPED,
+    VERSION_LWW_TTL, VERSION_PLAIN, VERSION_REDIS, VERSION_REGIONS, VERSION_SETTINGS,
+    VERSION_STAMPED,
 };
+use super::outages::{NodeOutage, Outages};
 use super::redis::{RedisEntry, RedisOptions, RedisState};
 use super::settings::Settings;
 use super::{
@@ -205,9 +213,14 @@ impl Keyspace {
         })
     }
 
-    /// Encodes the keyspace. Layout merges compare the encoded bytes to break ties
-    /// deterministically.
-    pub(super) fn to_bytes(&self) -> Vec<u8> {
+    /// Decodes and validates the result of [`Self::to_bytes`].
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, LayoutError> {
+        let keyspace = Self::decode(&mut Reader::new(bytes), VERSION)?;
+        keyspace.validate().map(|()| keyspace)
+    }
+
+    /// Encodes the keyspace.
+    pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode(&mut bytes, VERSION);
         bytes
@@ -274,6 +287,57 @@ impl Settings {
     }
 }
 
+impl Chain {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.push(self.is_ordered.into());
+        out.extend(self.recovered_at.to_be_bytes());
+        out.extend((self.resolutions.len() as u16).to_be_bytes());
+        for resolution in &self.resolutions {
+            out.extend(resolution.epoch.to_be_bytes());
+            out.extend(resolution.id.to_bytes());
+        }
+    }
+
+    fn decode(bytes: &mut Reader<'_>) -> Result<Self, LayoutError> {
+        let (is_ordered, recovered_at) = (bytes.read_u8()? == 1, bytes.read_u64()?);
+        let mut chain = Self { is_ordered, recovered_at, ..Self::default() };
+        for _ in 0..bytes.read_u16()? {
+            let epoch = bytes.read_u64()?;
+            chain.record_resolution(LayoutId::from_bytes(bytes.read_array()?), epoch);
+        }
+        Ok(chain)
+    }
+}
+
+impl Outages {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(self.out_after_ms.to_be_bytes());
+        out.extend((self.nodes.len() as u16).to_be_bytes());
+        for (uid, node) in &self.nodes {
+            out.extend(uid.to_bytes());
+            out.extend([node.is_out.into(), node.has_deferred_moves.into(), node.relapses]);
+            out.extend(node.held_until_ms.to_be_bytes());
+            out.extend(node.returned_at_ms.to_be_bytes());
+        }
+    }
+
+    fn decode(bytes: &mut Reader<'_>) -> Result<Self, LayoutError> {
+        let mut outages = Self { out_after_ms: bytes.read_u64()?, ..Self::default() };
+        for _ in 0..bytes.read_u16()? {
+            let uid = Uid::from_bytes(bytes.read_array()?);
+            let node = NodeOutage {
+                is_out: bytes.read_u8()? == 1,
+                has_deferred_moves: bytes.read_u8()? == 1,
+                relapses: bytes.read_u8()?,
+                held_until_ms: bytes.read_u64()?,
+                returned_at_ms: bytes.read_u64()?,
+            };
+            insert_ascending(&mut outages.nodes, uid, node, "outages")?;
+        }
+        Ok(outages)
+    }
+}
+
 impl Table {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.n());
@@ -327,8 +391,12 @@ impl Layout {
                 write_text(&mut out, &name);
                 out.extend(stamp.to_be_bytes());
             }
-            if version >= VERSION {
+            if version >= VERSION_SETTINGS {
                 self.settings.encode(&mut out);
+            }
+            if version >= VERSION {
+                self.chain.encode(&mut out);
+                self.outages.encode(&mut out);
             }
             out.extend((self.note.len() as u32).to_be_bytes());
             out.extend(&self.note);
@@ -383,7 +451,8 @@ impl Layout {
             || self.dropped.values().any(|it| it.group_by.is_some() || it.was_linearizable);
         let compressed = self.keyspaces.values().any(|keyspace| keyspace.compression.is_some());
         match () {
-            () if self.settings != Settings::INITIAL => VERSION,
+            () if self.chain != Chain::default() || self.outages != Outages::default() => VERSION,
+            () if self.settings != Settings::INITIAL => VERSION_SETTINGS,
             () if !self.redis.is_empty() => VERSION_REDIS,
             () if self.uses_regions() => VERSION_REGIONS,
             () if needs_groups => VERSION_GROUPS,
@@ -471,14 +540,18 @@ impl Layout {
         let partition_bits = u32::from(reader.read_u8()?);
         let (mut spread, mut default_region, mut note) = (LEGACY_SPREAD, None, Vec::new());
         let mut settings = Settings::INITIAL;
+        let (mut chain, mut outages) = (Chain::default(), Outages::default());
         if has_stamps {
             spread = (reader.read_u8()?, reader.read_u64()?);
             if version >= VERSION_REGIONS {
                 let renamed = (reader.read_text()?, reader.read_u64()?);
                 default_region = Some(renamed).filter(|(name, _)| !name.is_empty());
             }
-            if version >= VERSION {
+            if version >= VERSION_SETTINGS {
                 settings = Settings::decode(reader)?;
+            }
+            if version >= VERSION {
+                (chain, outages) = (Chain::decode(reader)?, Outages::decode(reader)?);
             }
             let length = reader.read_u32()? as usize;
             note = reader.take(length)?.to_vec();
@@ -516,6 +589,8 @@ impl Layout {
             spread,
             default_region,
             settings,
+            chain,
+            outages,
             note,
             members,
             stamps,

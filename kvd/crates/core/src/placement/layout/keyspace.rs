@@ -7,6 +7,7 @@ use crate::id::KeyspaceId;
 use crate::placement::region::{Consistency, RegionCounts, RegionId, TableKey};
 use crate::value::Codec;
 use proto_base::ttl::TTL_MS_MAX;
+use std::collections::BTreeMap;
 
 /// The quorum mode, which determines whether fallbacks may replace replicas that are down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -69,8 +70,8 @@ pub struct Keyspace {
     /// The number of dropped or truncated keyspaces that previously had this name. This field is
     /// assigned automatically when the keyspace is created.
     pub generation: u32,
-    /// The keyspace's original name. Set only if a layout merge renamed the keyspace to resolve a
-    /// name conflict. See [`Layout::merge`](super::Layout::merge).
+    /// The name from which the ID is derived, if the keyspace was created provisionally or was
+    /// renamed by [`Layout::merge`](super::Layout::merge).
     pub original_name: Option<String>,
 }
 
@@ -138,6 +139,21 @@ impl Keyspace {
     /// Returns the settings that determine a partition's replicas and quorums.
     pub fn replication(&self) -> (TableKey, u8, u8, bool) {
         (self.table(), self.r, self.w, self.is_global)
+    }
+
+    /// Reduces a keyspace's replicas and quorums to what the regions can hold. `sizes` is the number of
+    /// replicas that each region can hold. If all of the keyspace's regions were removed as dead, it
+    /// moves to another region.
+    pub(super) fn fit_to_regions(&mut self, sizes: &BTreeMap<RegionId, u8>) {
+        let fit = |(region, n): (&RegionId, u8)| Some((region.clone(), n.min(*sizes.get(region)?)));
+        let mut counts: Vec<(RegionId, u8)> = self.region_counts().filter_map(fit).collect();
+        if counts.is_empty() {
+            let region = sizes.keys().next();
+            counts.extend(region.and_then(|region| fit((region, self.quorum_n()))));
+        }
+        self.set_regions(counts, self.is_global);
+        let n = self.quorum_n();
+        (self.r, self.w) = (self.r.min(n), self.w.min(n));
     }
 
     fn validate_regions(&self) -> Result<(), LayoutError> {

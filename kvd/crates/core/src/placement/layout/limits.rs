@@ -72,8 +72,10 @@ pub const DEFAULT_KEYSPACE: &str = "default";
 /// greater depth indicates corruption.
 pub(super) const DEPTH_MAX: u64 = 1 << 48;
 
-/// The latest encoding version. It adds the cluster settings.
-pub(super) const VERSION: u8 = 9;
+/// The latest encoding version. It adds the chain and the outage records.
+pub(super) const VERSION: u8 = 10;
+/// The encoding version that adds the cluster settings.
+pub(super) const VERSION_SETTINGS: u8 = 9;
 
 /// The encoding version that adds Redis databases.
 pub(super) const VERSION_REDIS: u8 = 8;

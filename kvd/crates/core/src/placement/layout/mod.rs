@@ -5,18 +5,21 @@
 //! depth one greater than theirs. A layout's ID is a hash of its encoding, so equal IDs mean equal
 //! layouts.
 //!
-//! There is no leader. Child layouts created on different sides of a network partition are combined
-//! by [`Layout::merge`], which produces the same bytes on every node. [`super::history`] tracks
-//! which older layouts remain active during rebalancing.
+//! The members choose each layout's child by consensus ([`crate::paxos::layouts`]).
+//! [`super::history`] tracks which older layouts remain active during rebalancing.
 
+mod chain;
 mod change;
 mod check;
 mod delta;
 mod encoding;
 mod error;
 mod keyspace;
+mod legacy;
 mod limits;
 mod name;
+mod outages;
+mod provisional;
 mod redis;
 #[doc(hidden)]
 pub mod samples;
@@ -38,18 +41,23 @@ pub use limits::{
     REMOVED_MAX, REPLICAS_MAX, VALUE_BYTES_MAX,
 };
 pub use name::is_valid_name;
+pub use outages::{NodeOutage, OutageChange};
+pub use provisional::ProvisionalChange;
 pub use redis::RedisOptions;
 pub use settings::{validate_fallbacks_max, validate_full_mesh_max};
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::planner::{self, Share};
 use crate::placement::region::DEFAULT_REGION;
+use chain::Chain;
 use keyspace::DroppedKeyspace;
+use outages::Outages;
 use proto_base::token::Token;
 use redis::RedisEntry;
 use settings::Settings;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
+use tables::Replanning;
 
 /// The version stamp assigned to the members and keyspaces in a cluster's first layout.
 const STAMP_FIRST: u64 = 1;
@@ -88,6 +96,8 @@ pub struct Layout {
     /// the region was never renamed.
     default_region: Option<(String, u64)>,
     settings: Settings,
+    chain: Chain,
+    outages: Outages,
     /// Opaque metadata attached when the layout was created. This crate does not interpret it.
     note: Vec<u8>,
     members: Vec<Member>,
@@ -129,6 +139,8 @@ impl Layout {
             spread: (spread, STAMP_FIRST),
             default_region: None,
             settings: Settings::INITIAL,
+            chain: Chain::default(),
+            outages: Outages::default(),
             note: Vec::new(),
             members,
             stamps: BTreeMap::new(),
@@ -142,7 +154,7 @@ impl Layout {
         if found > REGIONS_MAX {
             return Err(LayoutError::TooManyRegions { found });
         }
-        layout.plan_tables_from(&[], &BTreeMap::new(), &BTreeMap::new(), true)?;
+        layout.plan_tables_from(&[], &BTreeMap::new(), &Replanning::all())?;
         layout.finalize()
     }
 
@@ -158,7 +170,8 @@ impl Layout {
         self.keyspaces.values().map(Keyspace::table).collect()
     }
 
-    fn stamp_of(&self, uid: Uid) -> u64 {
+    /// Returns the depth of the layout that last changed a member.
+    pub(crate) fn stamp_of(&self, uid: Uid) -> u64 {
         self.stamps.get(&uid).copied().unwrap_or(STAMP_FIRST)
     }
 
@@ -205,6 +218,12 @@ impl Layout {
         let mut regions = BTreeMap::new();
         self.members.iter().for_each(|member| *regions.entry(&member.region).or_default() += 1);
         regions
+    }
+
+    /// Returns the number of replicas of one partition that each region can hold.
+    fn region_capacities(&self) -> BTreeMap<RegionId, u8> {
+        let sizes = self.regions().into_iter();
+        sizes.map(|(region, size)| (region.clone(), size.min(N_MAX.into()) as u8)).collect()
     }
 
     /// Returns whether any region has been given a name.
@@ -406,7 +425,8 @@ impl Layout {
     pub fn fair_shares(&self, table: &TableKey) -> Vec<Share> {
         let mut shares = BTreeMap::new();
         for (region, columns) in table.columns() {
-            let (members, n) = (self.members_in(region), columns.len() as u8);
+            let n = columns.len() as u8;
+            let members = self.assignable_members(region, n);
             let fair =
                 planner::compute_fair_shares(&members, n, self.partition_bits, self.spread.0);
             let fair = fair.expect("a layout should have enough members for each of its tables");

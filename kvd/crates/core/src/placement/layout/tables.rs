@@ -9,17 +9,31 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A region and a number of replicas in it.
 type RegionKey<'a> = (&'a RegionId, u8);
 
+/// The inputs of the planner that are not part of the layout.
+#[derive(Default)]
+pub(super) struct Replanning {
+    /// Whether to balance the existing tables. Otherwise, only missing tables are computed.
+    pub(super) rebalances: bool,
+    /// The successor of each replaced node.
+    pub(super) replacements: BTreeMap<Uid, Uid>,
+    /// The members that are down.
+    pub(super) down: BTreeSet<Uid>,
+}
+
+impl Replanning {
+    pub(super) fn all() -> Self {
+        Self { rebalances: true, ..Self::default() }
+    }
+}
+
 impl Layout {
     /// Computes the partition table of every keyspace, starting from the tables in `base`. Those
-    /// tables refer to nodes by index into `from`. `replacements` maps each replaced node to its
-    /// successor. If `replans` is `false`, only the assignments that are missing from `base` are
-    /// computed.
+    /// tables refer to nodes by index into `from`.
     pub(super) fn plan_tables_from(
         &mut self,
         from: &[Member],
         base: &BTreeMap<TableKey, Table>,
-        replacements: &BTreeMap<Uid, Uid>,
-        replans: bool,
+        Replanning { rebalances, replacements, down }: &Replanning,
     ) -> Result<(), LayoutError> {
         // Validate first, because the planner requires valid input.
         self.check_metadata()?;
@@ -27,7 +41,8 @@ impl Layout {
         let needed: BTreeSet<RegionKey<'_>> = keys.iter().flat_map(region_keys).collect();
         let bits = base.values().map(|table| table.partitions().trailing_zeros()).max();
         self.partition_bits = bits.unwrap_or(0).max(self.partition_bits);
-        if replans {
+        if *rebalances {
+            self.outages.nodes.values_mut().for_each(|node| node.has_deferred_moves = false);
             let largest_n = needed.iter().map(|(_, n)| *n).max().unwrap_or(1);
             let members = self.regions().into_values().max().unwrap_or(0);
             self.partition_bits =
@@ -40,11 +55,26 @@ impl Layout {
                 table.split_to(bits).relabelled_with_replacements(from, &members, replacements)
             });
             let table = match previous {
-                Some(table) if table.n() == n && !replans => table,
-                previous => planner::plan_table(previous.as_ref(), &members, n, bits, spread)?,
+                Some(table) if table.n() == n && !rebalances => table,
+                previous => {
+                    let assignable = self.assignable_members(region, n);
+                    let start = previous.as_ref().map(|it| it.relabelled(&members, &assignable));
+                    let planned =
+                        planner::plan_table(start.as_ref(), &assignable, n, bits, spread)?;
+                    let mut table = planned.relabelled(&assignable, &members);
+                    let nodes =
+                        planner::Availability { members: &members, assignable: &assignable, down };
+                    for uid in
+                        previous.iter().flat_map(|it| nodes.defer_moves(it, &mut table, spread))
+                    {
+                        self.outages.node_mut(uid).has_deferred_moves = true;
+                    }
+                    table
+                }
             };
             parts.insert((region, n), table.relabelled(&members, &self.members));
         }
+        self.outages.compact(&self.members);
         let join =
             |key| Table::concatenate(&Vec::from_iter(region_keys(key).map(|it| &parts[&it])));
         self.tables = keys.iter().map(|key| (key.clone(), join(key))).collect();

@@ -45,6 +45,12 @@ impl Sim {
         before: Option<&Layout>,
     ) -> bool {
         let history = Arc::clone(&self.nodes[at].history);
+        // Consensus lets only a node with the newest layout extend the chain.
+        if history.is_ordered()
+            && self.nodes.iter().any(|it| it.history.head().depth() > history.head().depth())
+        {
+            return false;
+        }
         let base = before.map(|before| (before.members(), before.tables()));
         // The note gives otherwise identical changes distinct layout IDs.
         let note = vec![at as u8, self.commits_left as u8];

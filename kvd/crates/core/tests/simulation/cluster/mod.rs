@@ -141,7 +141,7 @@ pub(crate) enum Failure {
 }
 
 /// A seeded SplitMix64 random number generator.
-pub(crate) struct Rng(u64);
+pub(crate) struct Rng(pub(crate) u64);
 
 impl Rng {
     fn next_u64(&mut self) -> u64 {
@@ -153,7 +153,7 @@ impl Rng {
     }
 
     /// Returns a random number less than `end`, which must not be 0.
-    fn below(&mut self, end: usize) -> usize {
+    pub(crate) fn below(&mut self, end: usize) -> usize {
         (self.next_u64() % end as u64) as usize
     }
 

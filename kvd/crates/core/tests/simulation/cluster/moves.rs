@@ -2,8 +2,8 @@
 
 use super::*;
 use kvd_core::paxos::Ballot;
-use kvd_core::placement::history::SyncSource;
 use kvd_core::placement::history::SyncTask;
+use kvd_core::placement::history::{Exemptions, SyncSource};
 use kvd_core::placement::partners::{PartnerState, select_partners};
 use std::fmt;
 
@@ -113,7 +113,13 @@ impl Sim {
         let history = &self.nodes[at].history;
         if !history.is_settled() {
             let mut next = (**history).clone();
-            if next.settle_among(7, parts) {
+            // Safety must not depend on the failure detector, so any node can be considered absent.
+            let is_absent = |other: &usize| {
+                next.is_ordered()
+                    && (!self.can_reach(at, *other) || (!self.healed && self.rng.one_in(2)))
+            };
+            let absent = (0..NODES).filter(is_absent).map(uid_for_node).collect();
+            if next.settle_among(7, &Exemptions { absent, skips_handoffs: false }, parts) {
                 self.set_history(at, next);
             }
         }

@@ -1,0 +1,76 @@
+//! Records which partitions a member may still store when a layout settles without its handoff
+//! report. Tombstone collection keeps querying the member about them.
+
+use super::{History, PartitionSet};
+use crate::id::Uid;
+use crate::placement::holders::{find_holder_slots, slots_to_uids};
+use crate::placement::layout::{Keyspace, Layout, TableKey};
+use std::collections::{BTreeMap, BTreeSet};
+
+impl History {
+    /// Returns the former holders. See [`super::SettledLayout::former_holders`].
+    pub fn former_holders(&self) -> impl Iterator<Item = (&Uid, &PartitionSet)> {
+        self.settled.values().flat_map(|settled| &settled.former_holders)
+    }
+
+    /// Records that `me` stores nothing that the newest layout forbids.
+    pub fn with_handoff_report(mut self, me: Uid) -> Self {
+        self.settled.values_mut().for_each(|settled| _ = settled.former_holders.remove(&me));
+        let report = BTreeMap::from([(me, self.head().id())]);
+        self.with_handed_off(&report)
+    }
+
+    /// Creates the history of a fork of this settled cluster, whose disks hold the same data.
+    pub fn fork(&self, layout: Layout) -> Self {
+        let mut fork = Self::new(layout);
+        for settled in fork.settled.values_mut() {
+            settled
+                .former_holders
+                .extend(self.former_holders().map(|(uid, it)| (*uid, it.clone())));
+        }
+        fork
+    }
+
+    /// Returns the former holders that remain if the newest layout settles now.
+    pub(super) fn collect_former_holders(&self) -> BTreeMap<Uid, PartitionSet> {
+        let pending = self.head().members().iter().filter(|it| !self.has_handed_off(it.uid));
+        if !self.has_bounded_holders() {
+            return pending.map(|it| (it.uid, PartitionSet::full())).collect();
+        }
+        let mut found = BTreeMap::from_iter(pending.map(|it| (it.uid, PartitionSet::default())));
+        if found.is_empty() {
+            return found;
+        }
+        for (uid, inherited) in self.former_holders() {
+            found.entry(*uid).and_modify(|partitions| partitions.merge(inherited));
+        }
+        let (head, bits) = (self.head(), self.partition_bits());
+        let holders = |layout: &Layout, table: &TableKey, partition: u32| {
+            let (partition, limit) =
+                (partition >> (bits - layout.partition_bits()), layout.fallbacks_max());
+            slots_to_uids(
+                layout,
+                &find_holder_slots(layout, table, partition, limit.unwrap_or_default()),
+            )
+        };
+        let changes =
+            self.layouts.windows(2).filter(|it| !it[1].differs_only_by_keyspace_list(&it[0]));
+        for layout in changes.map(|pair| &pair[0]) {
+            let tables =
+                |old: &Keyspace| Some((old.table(), head.keyspace_by_id(old.id())?.table()));
+            for (old, new) in BTreeSet::from_iter(layout.keyspaces().values().filter_map(tables)) {
+                for partition in 0..1 << bits {
+                    for uid in holders(layout, &old, partition) {
+                        if let Some(partitions) = found.get_mut(&uid)
+                            && !holders(head, &new, partition).contains(&uid)
+                        {
+                            partitions.insert(bits, partition);
+                        }
+                    }
+                }
+            }
+        }
+        found.retain(|_, partitions| !partitions.is_empty());
+        found
+    }
+}

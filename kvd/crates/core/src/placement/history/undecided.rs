@@ -1,0 +1,116 @@
+//! The state that spreads with the layout history but needs no majority: new addresses and
+//! provisional changes. Each record is dropped once a decided layout covers it.
+
+use super::History;
+use crate::id::Uid;
+use crate::placement::layout::{Member, ProvisionalChange};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The number of pending provisional changes at which a node refuses to make another.
+pub const PROVISIONAL_CHANGES_MAX: usize = 64;
+
+/// A member's new address. The greatest record wins.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct AddressRecord {
+    /// The epoch at which the record was made. A later layout that changes the member supersedes it.
+    pub epoch: u64,
+    /// Orders the records that were made at the same epoch.
+    pub version: u64,
+    /// The address, as HOST:PORT.
+    pub address: String,
+}
+
+/// The records that no decided layout covers yet.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Undecided {
+    /// The members that have moved.
+    pub addresses: BTreeMap<Uid, AddressRecord>,
+    /// The provisional changes, in the order in which they are proposed.
+    pub changes: Vec<ProvisionalChange>,
+}
+
+impl History {
+    /// Returns the records that no decided layout covers yet.
+    pub fn undecided(&self) -> &Undecided {
+        &self.undecided
+    }
+
+    /// Adds the records in `other`, and drops those that the newest layout covers.
+    pub fn with_undecided(mut self, other: &Undecided) -> Self {
+        let Undecided { mut addresses, mut changes } = Undecided::clone(&self.undecided);
+        for (uid, record) in &other.addresses {
+            if addresses.get(uid) < Some(record) {
+                addresses.insert(*uid, record.clone());
+            }
+        }
+        addresses.retain(|uid, record| {
+            let layout = self.layouts.iter().rfind(|it| it.member(*uid).is_some());
+            layout.is_some_and(|it| it.stamp_of(*uid) <= record.epoch)
+        });
+        changes.extend(other.changes.iter().cloned());
+        changes.retain(|change| !self.head().has_resolved(change));
+        changes.sort_by_key(|change| (change.sequence, change.id));
+        changes.dedup_by_key(|change| change.id);
+        self.undecided = Arc::new(Undecided { addresses, changes });
+        self
+    }
+
+    /// Returns the current address of a member.
+    pub fn address_of<'a>(&'a self, member: &'a Member) -> &'a str {
+        self.undecided.addresses.get(&member.uid).map_or(&member.address, |it| &it.address)
+    }
+
+    /// Records a member's new address.
+    pub fn with_address(self, uid: Uid, address: String) -> Self {
+        let version = self.undecided.addresses.get(&uid).map_or(0, |it| it.version + 1);
+        let addresses =
+            [(uid, AddressRecord { epoch: self.head().depth(), version, address })].into();
+        self.with_undecided(&Undecided { addresses, changes: Vec::new() })
+    }
+
+    /// Returns the members whose new addresses can be copied into the layout. An address is omitted
+    /// while another member is still listed at it.
+    pub fn moved_members(&self) -> Vec<Member> {
+        let head = self.head();
+        let mut moved = BTreeMap::new();
+        for (uid, AddressRecord { address, .. }) in &self.undecided.addresses {
+            let member = head.member(*uid).filter(|it| it.address != *address);
+            moved
+                .extend(member.map(|it| (*uid, Member { address: address.clone(), ..it.clone() })));
+        }
+        while !moved.is_empty() {
+            let unmoved = head.members().iter().filter(|it| !moved.contains_key(&it.uid));
+            let mut taken = BTreeSet::from_iter(unmoved.map(|it| it.address.clone()));
+            if moved.extract_if(.., |_, it| !taken.insert(it.address.clone())).count() == 0 {
+                break;
+            }
+        }
+        moved.into_values().collect()
+    }
+
+    /// Queues a provisional change after the pending ones.
+    pub fn with_provisional(self, change: ProvisionalChange) -> Self {
+        let sequence = self.undecided.changes.last().map_or(0, |it| it.sequence + 1);
+        let changes = vec![ProvisionalChange { sequence, ..change }];
+        self.with_undecided(&Undecided { addresses: BTreeMap::new(), changes })
+    }
+
+    /// Returns the history that requests use, in which the provisional changes are in effect. It must
+    /// never be stored, sent or merged. `previous` is the last result, whose layouts may be reused.
+    pub fn effective(self: &Arc<Self>, previous: Option<&Self>) -> Arc<Self> {
+        if self.undecided.changes.is_empty() {
+            return Arc::clone(self);
+        }
+        let mut history = Self::clone(self);
+        (history.layouts[self.head], history.index) = match previous
+            .filter(|it| it.has_same_layouts(self))
+        {
+            Some(previous) => (Arc::clone(previous.head()), Arc::clone(&previous.index)),
+            None => {
+                (Arc::new(self.head().with_provisional(&self.undecided.changes)), Arc::default())
+            }
+        };
+        Arc::new(history)
+    }
+}

@@ -1,0 +1,210 @@
+//! Scripted histories in which layouts settle while members are absent.
+
+use kvd_core::id::{KeyspaceId, LayoutId, Uid};
+use kvd_core::placement::history::{
+    ConfigCoverage, Exemptions, History, HistoryError, PAST_LAYOUTS_MAX, WaitReason,
+};
+use kvd_core::placement::holders::find_holders;
+use kvd_core::placement::layout::samples::sample_layout;
+use kvd_core::placement::layout::{Change, Keyspace, Layout, Member, OutageChange};
+use proto_base::token::Token;
+use std::collections::BTreeSet;
+
+fn keyspace() -> KeyspaceId {
+    KeyspaceId::from_name("default")
+}
+
+/// Returns a settled history with a limit of one fallback, and its members.
+fn start(members: usize) -> (History, Vec<Uid>) {
+    let layout = sample_layout(&vec![1; members], 1);
+    let layout = layout
+        .with_changes(&[Change::StartChain, Change::FallbacksMax(Some(1))], Vec::new(), None)
+        .unwrap();
+    let uids = layout.members().iter().map(|it| it.uid).collect();
+    (History::new(layout), uids)
+}
+
+fn change(history: &History, changes: &[Change]) -> History {
+    history.with_child(history.head().with_changes(changes, Vec::new(), None).unwrap()).unwrap()
+}
+
+fn reweight(history: &History, uid: Uid, weight: u32) -> Change {
+    Change::Set(Member { weight, ..history.head().member(uid).unwrap().clone() })
+}
+
+fn mark_out(uid: Uid) -> Change {
+    Change::Outage(OutageChange::MarkOut { uid, now_ms: 1 })
+}
+
+/// Lets the live members take every step that they can, and then settles the history if possible.
+fn advance(mut history: History, absent: &[Uid]) -> History {
+    let live =
+        Vec::from_iter(history.iter_members().map(|it| it.uid).filter(|it| !absent.contains(it)));
+    for &uid in live.iter().cycle().take(3 * live.len()) {
+        let mut tasks = history.sync_tasks(uid);
+        tasks.retain(|task| {
+            task.candidates.iter().filter(|it| live.contains(it)).count() >= task.needed
+        });
+        history = history.with_synced(uid, &tasks).with_handoff_report(uid);
+        history = history.with_closed(uid).unwrap_or(history);
+    }
+    history
+        .settle(1, &Exemptions { absent: absent.iter().copied().collect(), skips_handoffs: false });
+    history
+}
+
+fn tokens() -> impl Iterator<Item = Token> {
+    (0..512).map(|partition| Token::range(partition, 9).0)
+}
+
+fn held_by(history: &History, uid: Uid) -> BTreeSet<Token> {
+    tokens()
+        .filter(|it| find_holders(history.head(), keyspace(), *it).unwrap().contains(&uid))
+        .collect()
+}
+
+fn queried_at(history: &History, uid: Uid) -> BTreeSet<Token> {
+    assert!(history.is_settled());
+    tokens()
+        .filter(|it| history.find_tombstone_holders(keyspace(), *it).unwrap().contains(&uid))
+        .collect()
+}
+
+#[test]
+fn prediction_matches_the_outcome_for_every_quorum() {
+    for (r, w) in (1..=3).flat_map(|r| (1..=3).map(move |w| (r, w))) {
+        let (first, uids) = start(5);
+        let quorum = Change::SetKeyspace(Keyspace {
+            r,
+            w,
+            ..first.head().keyspace("default").unwrap().clone()
+        });
+        let next = change(&advance(change(&first, &[quorum]), &[]), &[mark_out(uids[0])]);
+        let must_wait = w == 3 || (r, w) == (3, 1);
+        assert_eq!(
+            next.find_wait_reason(uids[0], &[uids[0]].into()).is_some(),
+            must_wait,
+            "R={r} W={w}"
+        );
+        assert_eq!(!advance(next, &uids[..1]).is_settled(), must_wait, "R={r} W={w}");
+    }
+}
+
+#[test]
+fn stale_coordinator_is_rejected_before_and_after_settlement() {
+    let (first, uids) = start(5);
+    let token = Token::range(first.partitions_of(uids[0], keyspace())[0], first.partition_bits()).0;
+    let next = change(&first, &[mark_out(uids[0])]);
+    for history in [advance(next.clone(), &uids[..1]), next] {
+        assert_eq!(
+            history.check_write((first.head().id(), &[]), keyspace(), token),
+            ConfigCoverage::Stale
+        );
+    }
+}
+
+#[test]
+fn former_holder_is_queried_until_it_reports() {
+    let (first, uids) = start(8);
+    let mut history = advance(change(&first, &[mark_out(uids[0])]), &uids[..1]);
+    history = advance(change(&history, &[reweight(&history, uids[1], 2)]), &uids[..1]);
+    assert_eq!(queried_at(&history, uids[0]), held_by(&first, uids[0]));
+    let reported = history.clone().with_handoff_report(uids[0]);
+    assert!(queried_at(&history.merge(&reported).unwrap(), uids[0]).is_empty());
+}
+
+#[test]
+fn holder_under_a_pruned_intermediate_layout_is_still_queried() {
+    let (first, uids) = start(8);
+    let intermediate = change(&first, &[reweight(&first, uids[0], 2)]);
+    let last = advance(change(&intermediate, &[mark_out(uids[0])]), &uids[..1]);
+    assert!(queried_at(&last, uids[0]).is_superset(&held_by(&intermediate, uids[0])));
+}
+
+#[test]
+fn handoff_report_does_not_cover_partitions_that_were_regained() {
+    let (first, uids) = start(8);
+    let reported = change(&first, &[mark_out(uids[0])]).with_handoff_report(uids[0]);
+    let regained =
+        change(&reported, &[Change::Outage(OutageChange::MarkIn { uid: uids[0], now_ms: 2 })]);
+    let last = advance(change(&regained, &[mark_out(uids[0])]), &uids[..1]);
+    assert!(queried_at(&last, uids[0]).is_superset(&held_by(&regained, uids[0])));
+}
+
+#[test]
+fn new_fallback_stores_nothing_until_a_previous_holder_knows_it() {
+    let (first, _) = start(12);
+    let old = find_holders(first.head(), keyspace(), Token(0)).unwrap();
+    let next = change(&first, &[Change::FallbacksMax(Some(2))]);
+    let new = find_holders(next.head(), keyspace(), Token(0)).unwrap().pop().unwrap();
+    assert!(!advance(next.clone(), &old).may_store(new, keyspace(), Token(0)));
+    assert!(advance(next, &old[1..]).may_store(new, keyspace(), Token(0)));
+}
+
+#[test]
+fn copy_from_before_a_dead_removal_is_rejected_before_the_removal_settles() {
+    let (first, uids) = start(5);
+    let next = change(&first, &[Change::Remove { uid: uids[0], lost: true }]);
+    assert!(next.predates_dead_removal(first.head().depth()));
+    assert!(!change(&next, &[]).predates_dead_removal(next.head().depth()));
+}
+
+#[test]
+fn layout_does_not_settle_with_an_empty_replica() {
+    let (first, uids) = start(5);
+    let grow = reweight(&first, uids[0], 2);
+    let blocked = advance(change(&first, std::slice::from_ref(&grow)), &uids[..1]);
+    assert_eq!(
+        blocked.find_wait_reason(uids[0], &[uids[0]].into()),
+        Some(WaitReason::NewReplica(keyspace()))
+    );
+    let deferred = advance(change(&first, &[grow, Change::Avoid([uids[0]].into())]), &uids[..1]);
+    assert!(deferred.is_settled() && deferred.head().outage(uids[0]).has_deferred_moves);
+}
+
+#[test]
+fn partitions_without_a_quorum_stay_in_place() {
+    let (first, uids) = start(8);
+    let grow = reweight(&first, uids[7], 2);
+    assert!(!advance(change(&first, std::slice::from_ref(&grow)), &uids[..2]).is_settled());
+    assert!(
+        advance(change(&first, &[grow, Change::Avoid([uids[0], uids[1]].into())]), &uids[..2])
+            .is_settled()
+    );
+}
+
+#[test]
+fn ancestor_is_replaced_and_other_branch_is_rejected_after_any_number_of_changes() {
+    let (first, uids) = start(3);
+    let majority = change(&first, &[]);
+    let mut recovered =
+        first.with_child(Layout::clone(majority.head()).into_recovery().unwrap()).unwrap();
+    for _ in 0..PAST_LAYOUTS_MAX + 4 {
+        assert_eq!(majority.merge(&recovered), Err(HistoryError::Diverged));
+        recovered = advance(change(&recovered, &[]), &uids[..1]);
+    }
+    assert_eq!(first.merge(&recovered).unwrap(), recovered);
+    assert_eq!(recovered.merge(&first).unwrap(), recovered);
+}
+
+#[test]
+fn marker_needs_every_member() {
+    let marker = change(&History::new(sample_layout(&[1; 3], 1)), &[Change::StartChain]);
+    let absent = [marker.head().members()[0].uid];
+    assert!(!advance(marker.clone(), &absent).is_ordered());
+    assert!(advance(marker, &[]).is_ordered());
+}
+
+#[test]
+fn layout_with_outage_records_round_trips_and_survives_corruption() {
+    let (first, uids) = start(4);
+    let hold = Change::Outage(OutageChange::Hold { uid: uids[1], until_ms: 9 });
+    let history = change(&first, &[mark_out(uids[0]), hold, Change::Resolve(LayoutId(5))]);
+    let bytes = history.head().encode();
+    assert_eq!(Layout::decode(&bytes).unwrap(), **history.head());
+    for bit in 0..300 * 8 {
+        let mut corrupt = bytes.clone();
+        corrupt[bit / 8] ^= 1 << (bit % 8);
+        assert!(Layout::decode(&corrupt).ok().is_none_or(|it| it.encode() == corrupt));
+    }
+}

@@ -1,0 +1,129 @@
+//! Builds the layout and the plan that result from validated changes.
+
+use super::resolved::ResolvedChanges;
+use super::sizes::SizeEstimates;
+use super::{Planner, effects};
+use kvd_cluster::membership::commit::{self, CommitError, CommitOptions};
+use kvd_cluster::membership::exchange;
+use kvd_cluster::node::{Cluster, Node, presence};
+use kvd_core::id::LayoutId;
+use kvd_core::placement::history::History;
+use kvd_core::placement::layout::{Change, Layout, LayoutError};
+use kvd_net::errors::{self, Failure};
+use prost::Message;
+use proto::v1::{self, Note, Plan};
+use std::sync::Arc;
+
+/// A change that is ready to be committed on top of the newest layout in `cluster`.
+pub(super) struct Draft {
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) intent: ResolvedChanges,
+    pub(super) plan: Plan,
+}
+
+impl Draft {
+    /// Plans `intent` around the nodes that are unreachable.
+    pub(super) async fn new(
+        planner: &Planner,
+        cluster: Arc<Cluster>,
+        mut intent: ResolvedChanges,
+        requested: Vec<v1::Change>,
+    ) -> Result<Self, Failure> {
+        let node = &planner.node;
+        // A new keyspace has no data to move, and a minority cannot tell which nodes are really down.
+        let only_creates = intent
+            .changes
+            .iter()
+            .all(|it| matches!(it, Change::CreateKeyspace(_) | Change::Resolve(_)));
+        if cluster.history.is_ordered() && !only_creates && cluster.is_majority_reachable() {
+            intent.down = presence::list_unreachable_members(node, &cluster);
+        }
+        let child = node.offload(|| build_child_layout(&cluster.history, &intent, Vec::new()))?;
+        let sizes = SizeEstimates::collect(node, &cluster).await;
+        let plan = node.offload(|| {
+            effects::build_plan(planner, (&cluster, sizes), &intent, requested, &child)
+        })?;
+        Ok(Self { cluster, intent, plan })
+    }
+
+    /// Fails if the plan does not pass a safety check that `force` leaves in place.
+    pub(super) fn check_forces(&self, force: &[String]) -> Result<(), Failure> {
+        match self.plan.forces.iter().find(|check| !force.contains(check)) {
+            Some(check) => Err(errors::plan_rejected(
+                self.plan.warnings.join("; "),
+                &format!("to proceed anyway, add --force={check}"),
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Commits the change, unless another one is decided first.
+    pub(super) async fn commit(
+        &self,
+        node: &Arc<Node>,
+        note: &Note,
+        options: CommitOptions,
+    ) -> Result<LayoutId, CommitError> {
+        let is_cancellation = self.intent.base.is_some();
+        let build_child = |history: &History| {
+            if history.head().id() != self.cluster.layout.id() {
+                return Err(errors::plan_stale("another change was applied first"));
+            }
+            if is_cancellation && history.is_settled() {
+                return Err(errors::plan_stale(
+                    "the operation completed before it could be cancelled",
+                ));
+            }
+            // A level may have been activated since the plan was checked.
+            self.intent.check_protocol_levels(node)?;
+            build_child_layout(history, &self.intent, note.encode_to_vec())
+        };
+        let id =
+            commit::commit_layout(node, CommitOptions { is_cancellation, ..options }, &build_child)
+                .await?;
+        if is_cancellation {
+            // Resume rebalancing, because a paused operation cannot be reverted.
+            let resumed = |history: &History| history.with_control(Some(false), None);
+            exchange::update_history(node, |it| Ok(it.control().paused.then(|| resumed(it))))
+                .await?;
+        }
+        Ok(id)
+    }
+}
+
+fn build_child_layout(
+    history: &History,
+    intent: &ResolvedChanges,
+    note: Vec<u8>,
+) -> Result<Layout, Failure> {
+    let base = intent.base.as_ref().map(|(members, tables)| (&members[..], tables));
+    let changes = [&intent.changes[..], &[Change::Avoid(intent.down.clone())]].concat();
+    let child = history.head().with_changes(&changes, note, base);
+    child.map_err(|error| {
+        let advice = match &error {
+            LayoutError::NAboveMembers { keyspace, members, .. } => {
+                format_lower_n_advice(history.head(), keyspace, *members as u8) // fewer than N
+            }
+            LayoutError::NAboveRegion { keyspace, region, .. } => format!(
+                "add nodes to region {region}, or give keyspace {keyspace} fewer replicas there with --regions\nkvctl regions list"
+            ),
+            _ => "revise the plan".to_owned(),
+        };
+        errors::plan_rejected(error.to_string(), &advice)
+    })
+}
+
+/// Returns a message that explains how to lower a keyspace's replication factor to fit a cluster of
+/// size `nodes`.
+fn format_lower_n_advice(layout: &Layout, keyspace: &str, nodes: u8) -> String {
+    let Some(before) = layout.keyspace(keyspace).filter(|before| before.n > nodes) else {
+        return format!("use at most N={nodes}, or add nodes first");
+    };
+    let mut advice = format!("kvctl quorum set -k {keyspace} --n {nodes}");
+    for (flag, count) in [("--r", before.r), ("--w", before.w)] {
+        if count > nodes {
+            advice += &format!(" {flag} {nodes}");
+        }
+    }
+    advice
+}

@@ -1,0 +1,149 @@
+//! Proposes the provisional changes, in order, once a majority is reachable. A change that no longer
+//! applies is cancelled. The keyspaces that it created are kept, because they may contain data.
+
+use super::draft::Draft;
+use super::ops::format_operation_id;
+use super::provisional::list_affected_keyspaces;
+use super::{Planner, intent};
+use kvd_cluster::membership::commit::{self, CommitOptions};
+use kvd_cluster::node::{Cluster, Node};
+use kvd_core::placement::history::History;
+use kvd_core::placement::layout::{Change, ProvisionalChange};
+use kvd_net::errors::{self, Failure};
+use kvd_runtime::clock;
+use prost::Message;
+use proto::v1::{Level, Note, ProvisionalRequest, change};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The random delay before an attempt, for each member. It keeps the members from competing.
+const STAGGER: Duration = Duration::from_millis(300);
+/// How long a change is retried before it is cancelled. Validation can fail while links reopen.
+const RETRY_FOR: Duration = Duration::from_secs(10);
+/// The maximum length of a cancellation reason, in characters.
+const REASON_CHARS_MAX: usize = 1024;
+
+/// Resolves provisional changes until the node stops.
+pub async fn run(planner: Planner) {
+    let (node, mut layouts) = (&planner.node, planner.node.layouts.subscribe());
+    let find_next = || node.cluster().ok()?.history.undecided().changes.first().cloned();
+    while layouts.wait_for(|()| find_next().is_some()).await.is_ok() {
+        let (Some(change), mut invalid_since) = (find_next(), None) else { continue };
+        loop {
+            let members = node.cluster().map_or(1, |it| it.layout.members().len() as u32);
+            tokio::time::sleep(clock::jitter(STAGGER * members)).await;
+            let Ok(cluster) = node.cluster() else { break };
+            if cluster.history.undecided().changes.first() != Some(&change) {
+                break;
+            }
+            if !cluster.is_majority_reachable() {
+                invalid_since = None;
+            } else if let Err(failure) =
+                Box::pin(resolve(&planner, &cluster, &change, &mut invalid_since)).await
+            {
+                tracing::debug!(
+                    why = failure.why,
+                    "failed to decide a provisional change; retrying"
+                );
+            }
+        }
+    }
+}
+
+async fn resolve(
+    planner: &Planner,
+    cluster: &Cluster,
+    change: &ProvisionalChange,
+    invalid_since: &mut Option<Instant>,
+) -> Result<(), Failure> {
+    let (node, cluster) = (&planner.node, Arc::new(cluster.without_provisional()));
+    let request = ProvisionalRequest::decode(&change.request[..]).unwrap_or_default();
+    let note = request.note.clone().unwrap_or_default();
+    let mut pending = cluster.history.undecided().changes.iter();
+    let reason = if let Some(by) = pending.find(|it| it.cancels == Some(change.id)) {
+        format!("it was cancelled by {}", format_operation_id(by.id))
+    } else if let Some(it) =
+        change.created.iter().find(|it| cluster.layout.keyspace(&it.name).is_some())
+    {
+        format!("another keyspace named {} was created first", it.name)
+    } else {
+        match replan(planner, cluster, change, request).await {
+            Ok(draft) => {
+                // The previous values may differ from those that the operator saw.
+                let is_current = change.created.is_empty() && !draft.intent.lines.is_empty();
+                let (lines, undo) = (draft.intent.lines.clone(), draft.intent.undo.clone());
+                let note = if is_current { Note { lines, undo, ..note } } else { note };
+                draft.commit(node, &note, CommitOptions::default()).await?;
+                node.events.add(
+                    Level::Ok,
+                    format!("applied provisional change {}", format_operation_id(change.id)),
+                );
+                return Ok(());
+            }
+            Err(failure) if invalid_since.get_or_insert_with(clock::now).elapsed() < RETRY_FOR => {
+                return Err(failure);
+            }
+            Err(failure) => format!("{}: {}", failure.what, failure.why)
+                .chars()
+                .take(REASON_CHARS_MAX)
+                .collect(),
+        }
+    };
+    cancel(
+        node,
+        change,
+        Note { cancel_reason: reason, undo: Vec::new(), cancels: String::new(), ..note },
+    )
+    .await
+}
+
+async fn replan(
+    planner: &Planner,
+    cluster: Arc<Cluster>,
+    change: &ProvisionalChange,
+    mut request: ProvisionalRequest,
+) -> Result<Draft, Failure> {
+    // These keyspaces must keep the IDs under which their data is stored.
+    let created = change.created.iter().cloned().map(Change::CreateKeyspace).collect();
+    request.changes.retain(|requested| match &requested.change {
+        Some(change::Change::CreateKeyspace(new)) => {
+            change.created.iter().all(|it| it.name != new.name)
+        }
+        _ => true,
+    });
+    let mut intent = intent::resolve_changes(planner, &cluster, &request.changes, created).await?;
+    if !list_affected_keyspaces(&intent.changes).iter().all(|id| request.keyspaces.contains(id)) {
+        return Err(errors::plan_stale("its keyspace has been truncated or recreated"));
+    }
+    if !intent.dead.is_empty() {
+        return Err(errors::plan_stale("it would now remove a node as dead"));
+    }
+    intent.changes.push(Change::Resolve(change.id));
+    let draft = Draft::new(planner, cluster, intent, request.changes).await?;
+    draft.check_forces(&request.force).map(|()| draft)
+}
+
+async fn cancel(node: &Arc<Node>, change: &ProvisionalChange, note: Note) -> Result<(), Failure> {
+    let build_child = |history: &History| {
+        let head = history.head();
+        if head.has_resolved(change) {
+            return Err(errors::plan_stale("another node has resolved the change"));
+        }
+        let (mut note, mut changes) = (note.clone(), vec![Change::Resolve(change.id)]);
+        for keyspace in change.keyspaces_for(head) {
+            note.cancel_reason += &format!("; its data is kept in keyspace {}", keyspace.name);
+            changes.push(Change::CreateKeyspace(keyspace));
+        }
+        head.with_changes(&changes, note.encode_to_vec(), None)
+            .map_err(|it| errors::layout_rejected(&it))
+    };
+    commit::commit_layout(node, CommitOptions::default(), &build_child).await?;
+    let text = format!(
+        "cancelled provisional change {}: {}",
+        format_operation_id(change.id),
+        note.cancel_reason
+    );
+    node.events.add(Level::Degraded, text);
+    Ok(())
+}

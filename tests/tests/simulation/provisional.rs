@@ -1,0 +1,111 @@
+//! Tests the changes that are forced without a majority.
+
+use super::admin::wrap;
+use super::{Simulation, make_keyspace};
+use proto::v1::change::Change as Kind;
+use proto::v1::{Conflicts, Keyspace, Mode, OpState, SetKeyspace};
+use tests::eventually;
+use tests::rng::choose_test_seed;
+use tests::topology::make_weight_change;
+
+const MINORITY: usize = 4;
+
+fn start_split() -> Simulation {
+    let simulation = Simulation::start(5, choose_test_seed(), &["--repair-every", "60s"]);
+    simulation.create_keyspaces([make_keyspace("strict", Mode::Strict)]);
+    simulation.split(&[3, MINORITY]);
+    simulation
+}
+
+fn force(simulation: &Simulation, change: Kind) -> String {
+    let op =
+        simulation.apply_via(MINORITY, vec![wrap(change)], &["minority", "data-loss"]).unwrap();
+    assert!(op.provisional);
+    op.id
+}
+
+fn write_keys(simulation: &Simulation, keyspace: &str) -> Result<Vec<String>, tonic::Status> {
+    let keys = (0..30).map(|number| format!("key{number}"));
+    keys.map(|key| simulation.put(MINORITY, keyspace, &key, None).map(|()| key)).collect()
+}
+
+fn make_sloppy() -> Kind {
+    Kind::SetKeyspace(SetKeyspace {
+        name: "strict".into(),
+        mode: Some(Mode::Sloppy.into()),
+        ..Default::default()
+    })
+}
+
+#[test]
+fn mode_and_new_keyspace_take_effect_at_once_and_keep_their_writes() {
+    let mut simulation = start_split();
+    write_keys(&simulation, "strict").unwrap_err();
+    let ops = [
+        force(&simulation, make_sloppy()),
+        force(&simulation, Kind::CreateKeyspace(make_keyspace("new", Mode::Sloppy))),
+    ];
+    simulation.crash(MINORITY);
+    simulation.restart(MINORITY);
+    let keys = eventually("writes to succeed", || write_keys(&simulation, "strict").ok());
+    write_keys(&simulation, "new").unwrap();
+    simulation.apply(vec![make_weight_change("n1", 3)], &[]).unwrap();
+    simulation.network.heal();
+    ops.iter().for_each(|op| _ = simulation.wait_for_op(0, op, OpState::Done));
+    for keyspace in ["strict", "new"] {
+        simulation.wait_for_copies(keyspace, &keys);
+        assert!(keys.iter().all(|key| simulation.exists(0, keyspace, key, Some(3)).unwrap()));
+    }
+}
+
+#[test]
+fn linearizable_keyspace_serves_nothing_and_loses_to_that_of_the_majority() {
+    let simulation = start_split();
+    let locks = make_keyspace("locks", Mode::Linearizable);
+    let op = force(&simulation, Kind::CreateKeyspace(locks.clone()));
+    simulation.create_keyspace(0, locks);
+    assert!((0..30).all(|key| simulation.put(MINORITY, "locks", &key.to_string(), None).is_err()));
+    simulation.network.heal();
+    let reason = simulation.wait_for_op(0, &op, OpState::Cancelled).cancel_reason;
+    assert!(reason.contains("already exists"), "{reason}");
+}
+
+#[test]
+fn conflicting_keyspace_is_kept_under_another_name() {
+    let simulation = start_split();
+    let keyspace = make_keyspace("new", Mode::Sloppy);
+    let op = force(
+        &simulation,
+        Kind::CreateKeyspace(Keyspace { conflicts: Conflicts::Newest.into(), ..keyspace.clone() }),
+    );
+    let keys = write_keys(&simulation, "new").unwrap();
+    simulation.create_keyspace(0, keyspace);
+    simulation.network.heal();
+    let reason = simulation.wait_for_op(0, &op, OpState::Cancelled).cancel_reason;
+    simulation.wait_for_copies(reason.rsplit(' ').next().unwrap(), &keys);
+    assert!(keys.iter().all(|key| !simulation.exists(0, "new", key, Some(3)).unwrap()));
+}
+
+#[test]
+fn truncation_is_cancelled_if_the_majority_has_truncated_too() {
+    let simulation = start_split();
+    let op = force(&simulation, Kind::TruncateKeyspace("default".into()));
+    simulation.apply(vec![wrap(Kind::TruncateKeyspace("default".into()))], &["data-loss"]).unwrap();
+    simulation.put(0, "default", "later", None).unwrap();
+    simulation.network.heal();
+    simulation.wait_for_op(0, &op, OpState::Cancelled);
+    assert!(simulation.exists(0, "default", "later", Some(3)).unwrap());
+}
+
+#[test]
+fn change_can_be_cancelled_on_its_own_side() {
+    let simulation = start_split();
+    let op = force(&simulation, make_sloppy());
+    let cancellation = force(&simulation, Kind::Cancel(op.clone()));
+    write_keys(&simulation, "strict").unwrap_err();
+    simulation.network.heal();
+    simulation.wait_for_op(0, &cancellation, OpState::Done);
+    simulation.wait_for_op(0, &op, OpState::Cancelled);
+    let mode = simulation.node(0).cluster().unwrap().keyspace("strict").unwrap().mode;
+    assert_eq!(mode, kvd_core::placement::layout::Mode::Strict);
+}
