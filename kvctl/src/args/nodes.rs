@@ -45,7 +45,7 @@ pub(crate) enum NodesCommand {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A node is not marked out during its hold. See `kvctl cluster set --out-after`.
+A hold suspends automatic re-replication for the node.
 
 Examples:
   kvctl nodes hold n3 --for 4h --yes

@@ -23,7 +23,7 @@ use serde_json::json;
 
 /// Commands that change the cluster. Their JSON output is either a change plan or the admin
 /// operation that applies the plan.
-const CHANGE_COMMANDS: [&str; 16] = [
+const CHANGE_COMMANDS: [&str; 17] = [
     "cluster set",
     "nodes add",
     "nodes remove",
@@ -31,6 +31,7 @@ const CHANGE_COMMANDS: [&str; 16] = [
     "regions remove",
     "nodes replace",
     "nodes set",
+    "nodes hold",
     "rebalance",
     "quorum set",
     "keyspaces set",

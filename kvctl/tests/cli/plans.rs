@@ -185,9 +185,13 @@ error[PLAN_STALE]: the ring has changed since the plan was made
   help   review the differences and create a new plan
 ";
     assert_eq!(stderr_text(&stale), expected);
+    assert!(node.plans.lock().unwrap().applied.is_empty());
+
+    let node = StubNode::start(1);
+    node.plans.lock().unwrap().changes_ring_after_plan = true;
     let stale = run_kvctl(&node.address, &["rebalance", "--yes", "-o", "json"]);
     assert_failure(&stale, 4);
-    assert_eq!(parse_json(&stale.stderr)["error"]["differences"][0], "ring: was 3; now 4");
+    assert_eq!(parse_json(&stale.stderr)["error"]["differences"][0], "ring: was 1; now 2");
     assert!(node.plans.lock().unwrap().applied.is_empty());
 }
 

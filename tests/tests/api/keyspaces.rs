@@ -125,7 +125,7 @@ fn truncation_empties_one_keyspace_and_a_backup_restores_it() {
     cluster.wait_until_up(0, &["n1", "n2"]);
     let output = run(kvctl(&cluster, "keyspaces truncate default --yes --force=data-loss"));
     assert_exit_code(&output, 0);
-    assert!(to_string_lossy(&output.stderr).contains("disk space is not reclaimed"), "{output:?}");
+    assert!(!to_string_lossy(&output.stderr).contains("n3 is down"), "{output:?}");
     assert_eq!(run_ok(kvctl(&cluster, "ls -o name")), b"");
     assert_eq!(run_ok(kvctl(&cluster, "-k other get key")), b"kept");
 

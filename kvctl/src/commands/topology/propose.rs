@@ -225,20 +225,21 @@ pub(super) async fn apply_or_replan(
     plan: &Plan,
     apply: &ApplyOptions,
 ) -> Result<Op, Failure> {
-    let mut outcome = send_apply_request(connection, plan, apply).await;
+    let is_stale = |it: &Failure| it.code() == "PLAN_STALE" && !it.is_outcome_unknown();
+    // Only this error refers to the plan that the operator has seen.
+    let stale = match send_apply_request(connection, plan, apply).await {
+        Err(failure) if is_stale(&failure) => failure,
+        outcome => return outcome,
+    };
     for _ in 0..REPLANS_MAX {
-        if !outcome.as_ref().is_err_and(|it| it.code() == "PLAN_STALE" && !it.is_outcome_unknown())
-        {
-            break;
-        }
-        match create_plan(connection, plan.changes_to_wire()?).await {
-            Ok(new) if is_equivalent(plan, &new) => {
-                outcome = send_apply_request(connection, &new, apply).await
-            }
-            _ => break,
+        let new = create_plan(connection, plan.changes_to_wire()?).await.ok();
+        let Some(new) = new.filter(|new| is_equivalent(plan, new)) else { break };
+        match send_apply_request(connection, &new, apply).await {
+            Err(failure) if is_stale(&failure) => {}
+            outcome => return outcome,
         }
     }
-    outcome
+    Err(stale)
 }
 
 /// Returns whether the operator's confirmation of `confirmed` also covers `new`.

@@ -235,7 +235,13 @@ pub(crate) fn spawn_introduction(node: &Arc<Node>, uid: Uid, address: String) {
     let this = Arc::clone(node);
     node.spawn(async move {
         let Ok(_introducing) = this.introducing.try_lock() else { return };
+        // The snapshot contains the cluster secret, and the address may have been reassigned.
+        let is_member = |it: IdentifyReply| {
+            it.uid[..] == uid.to_bytes()
+                && this.cluster().is_ok_and(|ours| it.cluster_id[..] == ours.id.to_bytes())
+        };
         if this.has_feature(feature::Feature::OrderedLayouts)
+            && request_identity(&this, &address).await.is_ok_and(is_member)
             && let Err(why) = send_snapshot(&this, uid, &address).await
         {
             tracing::debug!(why, address, "failed to send the layout history");

@@ -7,6 +7,7 @@
 //! | [`availability`] | Which requests a partition can serve |
 //! | [`sweep`] | Evaluating all partitions of a large ring |
 //! | [`holders`] | The nodes whose reports determine the lag of a replica |
+//! | [`rereplication`] | When a node that is down is marked out |
 //! | [`safety`] | Whether a node can be stopped safely |
 //! | [`summary`] | The health summary: severity, impact and next step |
 //! | [`usage`] | The number and size of a keyspace's live keys |
@@ -15,6 +16,7 @@ pub mod arc;
 pub mod availability;
 pub mod holders;
 pub mod lag;
+pub mod rereplication;
 pub mod safety;
 pub mod summary;
 pub mod sweep;

@@ -20,5 +20,4 @@ pub mod partners;
 pub mod planner;
 pub mod preference;
 pub mod region;
-pub mod rereplication;
 pub mod table;

@@ -1,9 +1,9 @@
 //! Tests the guards of automatic re-replication.
 
+use kvd_core::health::rereplication::{Guard, Observation, RegionOutage, is_confirmed};
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::samples::{sample_keyspace, sample_layout};
 use kvd_core::placement::layout::{Change, Keyspace, OutageChange};
-use kvd_core::placement::rereplication::{Guard, Observation, RegionOutage, is_confirmed};
 
 fn start(members: usize, zones: usize) -> History {
     History::new(sample_layout(&vec![1; members], zones).into_ordered().unwrap())

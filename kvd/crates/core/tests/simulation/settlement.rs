@@ -5,8 +5,10 @@ use kvd_core::placement::history::{
     ConfigCoverage, Exemptions, History, HistoryError, PAST_LAYOUTS_MAX, WaitReason,
 };
 use kvd_core::placement::holders::find_holders;
-use kvd_core::placement::layout::samples::sample_layout;
-use kvd_core::placement::layout::{Change, Keyspace, Layout, Member, OutageChange};
+use kvd_core::placement::layout::samples::{sample_keyspace, sample_layout};
+use kvd_core::placement::layout::{
+    Change, KEYSPACES_MERGED_MAX, Keyspace, Layout, Member, OutageChange,
+};
 use proto_base::token::Token;
 use std::collections::BTreeSet;
 
@@ -207,4 +209,20 @@ fn layout_with_outage_records_round_trips_and_survives_corruption() {
         corrupt[bit / 8] ^= 1 << (bit % 8);
         assert!(Layout::decode(&corrupt).ok().is_none_or(|it| it.encode() == corrupt));
     }
+}
+
+#[test]
+fn recreated_keyspace_gets_a_new_id_after_its_drop_was_forgotten() {
+    let create_and_drop = |name: &str| {
+        [
+            Change::CreateKeyspace(sample_keyspace(name, 3)),
+            Change::DropKeyspace(KeyspaceId::from_name(name)),
+        ]
+    };
+    let dropped = change(&start(3).0, &create_and_drop("old"));
+    let others =
+        (0..KEYSPACES_MERGED_MAX).flat_map(|number| create_and_drop(&format!("k{number}")));
+    let forgotten = change(&dropped, &Vec::from_iter(others));
+    let recreated = forgotten.head().with_keyspace(sample_keyspace("old", 3)).unwrap();
+    assert_ne!(recreated.keyspace("old").unwrap().id(), KeyspaceId::from_name("old"));
 }

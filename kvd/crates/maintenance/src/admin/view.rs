@@ -472,7 +472,7 @@ fn add_outage_notices(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView
         let others = nodes.iter().filter(|it| it.outage.is_some()).skip(OUTAGES_SHOWN_MAX);
         let others =
             summary::format_names(&Vec::from_iter(others.map(|it| it.name.clone())), "", "");
-        notices.extend(others.map(|names| format!("see kvctl nodes show for {names}")));
+        notices.extend(others.map(|names| format!("details for {names} are omitted")));
     }
     let is_long = |it: &NodeView| {
         it.state() == NodeState::Down

@@ -1,11 +1,11 @@
 //! Evaluates the countdowns and guards of automatic re-replication from this node's point of view.
-//! The decision logic is in [`kvd_core::placement::rereplication`].
+//! The decision logic is in [`kvd_core::health::rereplication`].
 
 use kvd_cluster::node::{Cluster, Node, presence};
+use kvd_core::health::rereplication::{self, Guard, Observation, RegionOutage};
 use kvd_core::health::summary::format_duration;
 use kvd_core::id::Uid;
 use kvd_core::membership::liveness::State;
-use kvd_core::placement::rereplication::{self, Guard, Observation, RegionOutage};
 use kvd_runtime::clock;
 use proto::v1::Outage;
 use std::collections::BTreeMap;

@@ -2,11 +2,11 @@
 
 use super::resolved::{ResolvedChanges, change_to_wire};
 use kvd_cluster::node::{Cluster, Node};
+use kvd_core::health::rereplication::{HOLD_MS_MAX, OUT_AFTER_MS};
 use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::{
     Change, Layout, LayoutError, OutageChange, validate_fallbacks_max, validate_full_mesh_max,
 };
-use kvd_core::placement::rereplication::{HOLD_MS_MAX, OUT_AFTER_MS};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use proto::format::counted;

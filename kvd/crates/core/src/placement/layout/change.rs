@@ -258,7 +258,12 @@ impl Layout {
             return Err(LayoutError::KeyspaceExists { name: keyspace.name });
         }
         let before = self.dropped.values().filter(|it| it.name == keyspace.name_at_creation());
-        let generation = before.map(|it| it.generation.saturating_add(1)).max().unwrap_or(0);
+        // Once records are trimmed, an absent node may still store a forgotten keyspace of this name.
+        let may_be_forgotten = self.is_ordered()
+            && self.dropped.len() >= KEYSPACES_MERGED_MAX
+            && keyspace.original_name.is_none();
+        let first = if may_be_forgotten { self.depth as u32 } else { 0 };
+        let generation = before.map(|it| it.generation.saturating_add(1)).max().unwrap_or(first);
         let keyspace = Keyspace { stamp: self.depth, generation, ..keyspace };
         if let Some(other) = self.keyspaces.get(&keyspace.id()) {
             let (name, other) = (keyspace.name, other.name.clone());

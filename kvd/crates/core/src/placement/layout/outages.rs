@@ -1,4 +1,4 @@
-//! The state of automatic re-replication. [`crate::placement::rereplication`] decides the changes.
+//! The state of automatic re-replication. `health::rereplication` decides the changes.
 
 use super::{Layout, Member, RegionId};
 use crate::id::Uid;
