@@ -74,6 +74,24 @@ fn linearizable_keyspace_is_created_once_by_two_regions() {
 }
 
 #[test]
+fn proposer_that_missed_a_join_cannot_use_the_previous_voters() {
+    let mut simulation = Simulation::start(3, choose_test_seed(), &[]);
+    let join = vec![wrap(Kind::Add(simulation.start_blank_node()))];
+    (0..2).for_each(|from| {
+        simulation.network.delay(ip_of(from), ip_of(2), Duration::from_millis(300))
+    });
+    let joining = tokio::spawn(plan_and_apply(simulation.client(0), join, &[]));
+    let count_members = |index| simulation.node(index).cluster().unwrap().layout.members().len();
+    eventually("the join to be decided", || ([0, 1].map(count_members) == [4, 4]).then_some(()));
+    assert_eq!(count_members(2), 3);
+    simulation.create_keyspace(2, make_keyspace("new", Mode::Strict));
+    simulation.block_on(joining).unwrap().unwrap();
+    simulation.wait_for_all_nodes("both changes", |node, _| {
+        node.cluster().is_ok_and(|it| it.layout.members().len() == 4 && it.keyspace("new").is_ok())
+    });
+}
+
+#[test]
 fn abandoned_truncation_does_not_take_effect_later() {
     let mut simulation = Simulation::start(3, choose_test_seed(), &[]);
     let keys = simulation.fill("default");
