@@ -297,6 +297,7 @@ async fn admit_request<'a>(
         None => None,
     };
     if right == Permission::Write {
+        node.check_not_removed()?;
         WriteWindow::from_extensions(extensions).check()?;
     }
     let memory = extensions.get::<Arc<MemoryLease>>().cloned();

@@ -45,7 +45,8 @@ fn abusive_traffic_does_not_fail_normal_requests_or_leak_resources() {
     let (began, duration) = (Instant::now(), Duration::from_secs(tests::select_size(13, 60)));
     let mut memory = vec![0; 3];
     let has_enough_samples = || siege.connections() > 500 && load.has_successes_of_each_kind(20);
-while began.elapsed() < duration || (!has_enough_samples() && began.elapsed() < tests::WAIT_TIMEOUT)
+    while began.elapsed() < duration
+        || (!has_enough_samples() && began.elapsed() < tests::WAIT_TIMEOUT)
     {
         for (most, node) in memory.iter_mut().zip(&cluster.nodes) {
             *most = read_memory_usage_kib(node.pid()).0.max(*most);

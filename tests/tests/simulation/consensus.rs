@@ -165,7 +165,7 @@ fn upgraded_cluster_starts_the_chain_and_keeps_a_change_that_raced_it() {
 }
 
 #[test]
-fn nodes_removed_by_a_recovery_report_it_and_do_not_become_ready() {
+fn nodes_removed_by_a_recovery_report_it_and_reject_writes() {
     let mut simulation = Simulation::start(6, choose_test_seed(), &[]);
     (2..6).for_each(|index| simulation.crash(index));
     simulation.wait_until_connected();
@@ -177,4 +177,6 @@ fn nodes_removed_by_a_recovery_report_it_and_do_not_become_ready() {
     time::sleep(Duration::from_secs(30));
     assert!(simulation.view(2).verdict.unwrap().headline.contains("removed this node"));
     assert!(simulation.node(2).rejoin.check().is_err());
+    let rejection = simulation.put(2, "default", "key", Some(1)).unwrap_err();
+    assert!(rejection.message().contains("rejects writes"), "{rejection}");
 }

@@ -3,7 +3,7 @@
 use super::admin::wrap;
 use super::{Simulation, make_keyspace};
 use proto::v1::change::Change as Kind;
-use proto::v1::{Conflicts, Keyspace, Mode, OpState, SetKeyspace};
+use proto::v1::{Conflicts, Keyspace, Mode, OpState, OpsAction, OpsRequest, SetKeyspace};
 use tests::eventually;
 use tests::rng::choose_test_seed;
 use tests::topology::make_weight_change;
@@ -101,6 +101,9 @@ fn truncation_is_cancelled_if_the_majority_has_truncated_too() {
 fn change_can_be_cancelled_on_its_own_side() {
     let simulation = start_split();
     let op = force(&simulation, make_sloppy());
+    let pause =
+        OpsRequest { op: op.clone(), action: OpsAction::Pause.into(), ..Default::default() };
+    simulation.block_on(simulation.client(MINORITY).admin().ops(pause)).unwrap_err();
     let cancellation = force(&simulation, Kind::Cancel(op.clone()));
     write_keys(&simulation, "strict").unwrap_err();
     simulation.network.heal();

@@ -232,6 +232,20 @@ impl Node {
         self.cluster().is_ok_and(|cluster| cluster.layout.member(self.uid).is_none())
     }
 
+    /// Fails if a peer reports that this node was removed, and no majority is reachable to contradict it.
+    /// After a forced recovery, too few members are left to confirm the removal.
+    pub fn check_not_removed(&self) -> Result<(), Failure> {
+        let reporters = self.layouts.removed_by();
+        let is_removed = |cluster: Arc<Cluster>| {
+            reporters.iter().any(|uid| cluster.layout.member(*uid).is_some())
+                && !cluster.is_majority_reachable()
+        };
+        match !reporters.is_empty() && self.cluster().is_ok_and(is_removed) {
+            true => Err(errors::node_reported_removed()),
+            false => Ok(()),
+        }
+    }
+
     /// Returns whether `feature` is enabled. The check is cheap enough for the request path.
     ///
     /// A feature that requires a protocol level above [`Level::UNANNOUNCED`] is never disabled

@@ -75,10 +75,8 @@ async fn wait_until_rejoined(node: Arc<Node>, timeout: Option<Duration>) {
         };
         let contacts: Vec<_> =
             list_required_peers(&cluster).map(|peer| observe(&node, peer)).collect();
-        // After a forced recovery, too few of the members that this node knows are left to confirm its removal.
-        let is_removed = !node.layouts.removed_by().is_empty() && !cluster.is_majority_reachable();
         let obstacle = match evaluate(local, &contacts) {
-            Progress::Rejoined if is_removed => {
+            Progress::Rejoined if node.check_not_removed().is_err() => {
                 errors::node_not_rejoined("a peer reports that it was removed from the cluster")
             }
             Progress::Connecting => errors::node_not_rejoined(&describe_links(&cluster, &contacts)),

@@ -215,6 +215,8 @@ pub fn estimate_data_loss(
     let mut loss = DataLoss::default();
     let is_sloppy =
         history.head().keyspace_by_id(keyspace).is_some_and(|it| it.mode == Mode::Sloppy);
+    let former_holders =
+        Vec::from_iter(history.former_holders().filter(|(uid, _)| dead.contains(uid)));
     // A live node that lost data does not count as a copy, however much it has recovered so far.
     let is_lossy =
         |uid: &Uid| node_states.up.contains(uid) && !node_states.read_eligible.contains(uid);
@@ -242,16 +244,28 @@ pub fn estimate_data_loss(
                 is_thin |= group.members.iter().filter(is_left).count() < group.full_sync_quorum();
             }
         }
+        let former = former_holders
+            .iter()
+            .filter(|(_, it)| it.contains(history.partition_bits(), partition));
+        let former = Vec::from_iter(former.map(|(uid, _)| **uid));
+        // The partition was moved by a majority, which need not have seen a write with a smaller quorum.
+        let is_stranded = !former.is_empty()
+            && configs.iter().flat_map(ReplicaConfig::groups).any(|group| {
+                let write_quorum = usize::from(group.w());
+                former.len() >= write_quorum && 2 * write_quorum <= group.members.len()
+            });
         // A fallback may hold writes that no replica has.
         let is_ahead = |dead: &Uid| {
             let is_replica = configs.iter().any(|config| config.members.contains(dead));
             let counts =
                 |gap: &DataGap| is_replica || (is_sloppy && gap.evidence == Evidence::Hints);
             others.iter().all(|uid| gaps.get(&(*uid, *dead)).is_some_and(counts))
+// The replica that replaced a former holder was never compared with it.
+|| (former.contains(dead) && others.iter().filter(|uid| !gaps.contains_key(&(**uid, *dead))).count() < 2.min(others.len()))
         };
         match () {
             () if is_hit && is_gone => loss.without_copy += 1,
-            () if is_hit && is_thin => loss.below_quorum += 1,
+            () if (is_hit && is_thin) || is_stranded => loss.below_quorum += 1,
             () if !others.is_empty() && dead.iter().any(is_ahead) => loss.missing_writes += 1,
             () => {}
         }

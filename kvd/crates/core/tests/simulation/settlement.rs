@@ -1,5 +1,7 @@
 //! Scripted histories in which layouts settle while members are absent.
 
+use kvd_core::health::availability::NodeStates;
+use kvd_core::health::safety::estimate_data_loss;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::placement::history::{
     ConfigCoverage, Exemptions, History, HistoryError, PAST_LAYOUTS_MAX, WaitReason,
@@ -7,7 +9,7 @@ use kvd_core::placement::history::{
 use kvd_core::placement::holders::find_holders;
 use kvd_core::placement::layout::samples::{sample_keyspace, sample_layout};
 use kvd_core::placement::layout::{
-    Change, KEYSPACES_MERGED_MAX, Keyspace, Layout, Member, OutageChange,
+    Change, KEYSPACES_MERGED_MAX, Keyspace, Layout, Member, OutageChange, ProvisionalChange,
 };
 use proto_base::token::Token;
 use std::collections::BTreeSet;
@@ -225,4 +227,47 @@ fn recreated_keyspace_gets_a_new_id_after_its_drop_was_forgotten() {
     let forgotten = change(&dropped, &Vec::from_iter(others));
     let recreated = forgotten.head().with_keyspace(sample_keyspace("old", 3)).unwrap();
     assert_ne!(recreated.keyspace("old").unwrap().id(), KeyspaceId::from_name("old"));
+}
+
+#[test]
+fn removing_an_absent_former_replica_as_dead_reports_the_loss() {
+    for limit in [None, Some(1)] {
+        let (first, uids) = start(5);
+        let weak = Keyspace { r: 1, w: 1, ..first.head().keyspace("default").unwrap().clone() };
+        let first =
+            advance(change(&first, &[Change::SetKeyspace(weak), Change::FallbacksMax(limit)]), &[]);
+        let moved = advance(change(&first, &[mark_out(uids[0])]), &uids[..1]);
+        assert!(moved.is_settled());
+        let up = BTreeSet::from_iter(uids[1..].iter().copied());
+        let states =
+            NodeStates { read_eligible: up.clone(), up, full: [].into(), drained: [].into() };
+        let count_at_risk = |history: &History| {
+            estimate_data_loss(history, keyspace(), &states, &[uids[0]].into(), &[].into())
+                .below_quorum
+        };
+        assert!(count_at_risk(&moved) >= count_at_risk(&first).max(1));
+        assert_eq!(count_at_risk(&moved.with_handoff_report(uids[0])), 0);
+    }
+}
+
+#[test]
+fn provisional_change_that_outlives_the_resolution_records_keeps_its_keyspace() {
+    let (first, _) = start(3);
+    let default = first.head().keyspace("default").unwrap().clone();
+    let changes = [
+        Change::CreateKeyspace(Keyspace { name: "new".into(), ..default.clone() }),
+        Change::SetKeyspace(Keyspace { ttl_ms: 1000, ..default }),
+    ];
+    let pending = ProvisionalChange::new(LayoutId(u128::MAX), first.head(), &changes, Vec::new());
+    let later = change(&first, &Vec::from_iter((0..1024).map(|id| Change::Resolve(LayoutId(id)))));
+    let effective =
+        std::sync::Arc::new(later.clone().with_provisional(pending.clone())).effective(None);
+    let created = effective.head().keyspace("new").unwrap();
+    assert_eq!(effective.head().keyspace("default"), first.head().keyspace("default"));
+
+    // The change may have been applied before, and its keyspace may have been dropped since.
+    let applied = change(&later, &[Change::CreateKeyspace(created.clone())]);
+    assert_eq!(pending.keyspaces_for(applied.head()), []);
+    let dropped = change(&applied, &[Change::DropKeyspace(created.id())]);
+    assert_eq!(pending.keyspaces_for(dropped.head()), []);
 }

@@ -81,7 +81,7 @@ pub(super) fn build_plan(
     });
     let dropped = dropped.map(|it| format!("all data in keyspace {} will be lost", it.name));
     let dropped: Vec<String> = dropped.collect();
-    // The estimate above covers only the partitions that a node still owns.
+    // The evidence of missing writes does not outlast a long outage.
     let out = cluster.names_of(intent.dead.iter().filter(|uid| layout.outage(**uid).is_out));
     warnings.extend(format_names(&out, " is out and may not have handed off its data; any writes stored only on that node will be lost", " are out and may not have handed off their data; any writes stored only on those nodes will be lost"));
     let loses = !losses.is_empty() || !dropped.is_empty() || !out.is_empty();

@@ -113,6 +113,22 @@ pub async fn handle_ops_request(
         OpsAction::Throttle => (None, Some(request.bytes_per_second.unwrap_or(0))),
     };
     let is_command = paused.is_some() || rate.is_some();
+    let is_named = |it: &ProvisionalChange| {
+        format_operation_id(it.id) == request.op || provisional_note(it).op_id == request.op
+    };
+    if is_command
+        && !request.op.is_empty()
+        && node.cluster()?.history.undecided().changes.iter().any(is_named)
+    {
+        let reason = format!(
+            "{} is provisional, and moves no data until a majority has decided it",
+            request.op
+        );
+        return Err(errors::plan_rejected(
+            reason,
+            "retry when the operation has been decided, or cancel it",
+        ));
+    }
     // Ignore a command that names a finished operation, because it would affect only other or
     // future operations. A command that names no operation is intended to apply to all of them.
     let apply_command = |history: &History| {

@@ -63,6 +63,8 @@ async fn resolve(
     let mut pending = cluster.history.undecided().changes.iter();
     let reason = if let Some(by) = pending.find(|it| it.cancels == Some(change.id)) {
         format!("it was cancelled by {}", format_operation_id(by.id))
+    } else if cluster.layout.may_have_forgotten(change) {
+        "it is too old to determine whether it has already been applied".into()
     } else if let Some(it) =
         change.created.iter().find(|it| cluster.layout.keyspace(&it.name).is_some())
     {

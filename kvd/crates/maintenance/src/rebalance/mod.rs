@@ -288,7 +288,7 @@ pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
             || swept.is_none_or(|at| at.elapsed() > SWEEP_EVERY)
             || (!is_open && cleanup::has_dropped_keyspace_data(&rebalancer));
         if !is_due {
-            if !cluster.history.has_handed_off(node.uid) {
+            if cluster.history.needs_handoff_report(node.uid) {
                 let outcome = cleanup::complete_handoff(&rebalancer, &cluster).await;
                 rebalancer.set_handoff_blocker(outcome.err());
             }

@@ -117,6 +117,15 @@ pub fn node_overloaded(reason: &str) -> Failure {
     mark_not_applied(overloaded)
 }
 
+/// Returns the error for a write to a node that a forced recovery has removed.
+pub fn node_reported_removed() -> Failure {
+    let reason =
+        "a peer reports that it was removed from the cluster, which would never receive the write";
+    let mut failure = new_failure(ErrorCode::Draining, "this node rejects writes", reason);
+    failure.advice = "use another node\nkvctl status".into();
+    mark_not_applied(failure)
+}
+
 /// Returns the error for a forwarded write whose deadline passed before this node could apply it.
 pub fn forwarded_write_expired() -> Failure {
     node_overloaded("the forwarded write was delayed for too long to be applied safely")

@@ -1,5 +1,6 @@
 //! Records which partitions a member may still store when a layout settles without its handoff
-//! report. Tombstone collection keeps querying the member about them.
+//! report. Tombstone collection keeps querying the member about them, and removing the member as
+//! dead can lose writes to them.
 
 use super::{History, PartitionSet};
 use crate::id::Uid;
@@ -11,6 +12,15 @@ impl History {
     /// Returns the former holders. See [`super::SettledLayout::former_holders`].
     pub fn former_holders(&self) -> impl Iterator<Item = (&Uid, &PartitionSet)> {
         self.settled.values().flat_map(|settled| &settled.former_holders)
+    }
+
+    /// Returns whether `uid` has yet to report a handoff. Without a fallback limit, only a former holder
+    /// reports, and settlement does not wait for it.
+    pub fn needs_handoff_report(&self, uid: Uid) -> bool {
+        match self.head().fallbacks_max() {
+            Some(_) => !self.has_handed_off(uid),
+            None => self.former_holders().any(|(former, _)| *former == uid),
+        }
     }
 
     /// Records that `me` stores nothing that the newest layout forbids.
@@ -33,8 +43,12 @@ impl History {
 
     /// Returns the former holders that remain if the newest layout settles now.
     pub(super) fn collect_former_holders(&self) -> BTreeMap<Uid, PartitionSet> {
-        let pending = self.head().members().iter().filter(|it| !self.has_handed_off(it.uid));
-        if !self.has_bounded_holders() {
+        let is_limited = self.head().fallbacks_max().is_some();
+        let pending = self.head().members().iter().filter(|it| {
+            self.needs_handoff_report(it.uid)
+                || (!is_limited && !self.has_acknowledged_head(it.uid))
+        });
+        if is_limited && !self.has_bounded_holders() {
             return pending.map(|it| (it.uid, PartitionSet::full())).collect();
         }
         let mut found = BTreeMap::from_iter(pending.map(|it| (it.uid, PartitionSet::default())));
@@ -46,8 +60,10 @@ impl History {
         }
         let (head, bits) = (self.head(), self.partition_bits());
         let holders = |layout: &Layout, table: &TableKey, partition: u32| {
-            let (partition, limit) =
-                (partition >> (bits - layout.partition_bits()), layout.fallbacks_max());
+            let (partition, limit) = (
+                partition >> (bits - layout.partition_bits()),
+                layout.fallbacks_max().filter(|_| is_limited),
+            );
             slots_to_uids(
                 layout,
                 &find_holder_slots(layout, table, partition, limit.unwrap_or_default()),

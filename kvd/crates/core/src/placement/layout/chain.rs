@@ -35,12 +35,14 @@ impl Chain {
         other.resolutions.iter().for_each(|it| self.record_resolution(it.id, it.epoch));
     }
 
-    /// Returns whether the provisional change `id`, which was made at `epoch`, has been resolved. A
-    /// change that is older than all records counts as resolved, so that it is never applied twice.
-    pub(super) fn has_resolved(&self, id: LayoutId, epoch: u64) -> bool {
-        let all = &self.resolutions;
-        all.iter().any(|it| it.id == id)
-            || (all.len() == RESOLUTIONS_MAX && all.iter().all(|it| it.epoch > epoch))
+    pub(super) fn has_resolved(&self, id: LayoutId) -> bool {
+        self.resolutions.iter().any(|it| it.id == id)
+    }
+
+    /// Returns whether any record from after `epoch` may have been evicted.
+    pub(super) fn has_evicted_since(&self, epoch: u64) -> bool {
+        self.resolutions.len() == RESOLUTIONS_MAX
+            && self.resolutions.iter().all(|it| it.epoch > epoch)
     }
 }
 

@@ -61,14 +61,25 @@ impl ProvisionalChange {
             keyspace.fit_to_regions(&base.region_capacities());
             keyspace
         };
-        self.created.iter().map(adapt).collect()
+        let is_new = |created: &&Keyspace| {
+            let existing = base.keyspaces.values().map(Keyspace::name_at_creation);
+            let dropped = base.dropped.values().map(|it| it.name.as_str());
+            existing.chain(dropped).all(|name| name != created.name_at_creation())
+        };
+        self.created.iter().filter(is_new).map(adapt).collect()
     }
 }
 
 impl Layout {
     /// Returns whether this layout or an ancestor has applied or cancelled `change`.
     pub fn has_resolved(&self, change: &ProvisionalChange) -> bool {
-        self.chain.has_resolved(change.id, change.epoch)
+        self.chain.has_resolved(change.id)
+    }
+
+    /// Returns whether `change` is older than all resolution records. It may have been applied
+    /// already, so it must be cancelled.
+    pub fn may_have_forgotten(&self, change: &ProvisionalChange) -> bool {
+        self.chain.has_evicted_since(change.epoch)
     }
 
     /// Returns the layout that requests use while `changes` are pending. It keeps this layout's ID,
@@ -83,7 +94,9 @@ impl Layout {
                     (layout.keyspaces, layout.tables) = (child.keyspaces, child.tables);
                 }
             }
-            if changes.iter().any(|later| later.cancels == Some(change.id)) {
+            if self.may_have_forgotten(change)
+                || changes.iter().any(|later| later.cancels == Some(change.id))
+            {
                 continue;
             }
             for updated in &change.updated {
