@@ -13,6 +13,8 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 pub use kvd_cluster::node::Node;
+pub use kvd_cluster::node::lane::Lane;
+pub use kvd_cluster::replica::merge_remote;
 pub use kvd_net::listener::Pipe;
 pub use kvd_runtime::clock::{now_ms, random_u64};
 pub use kvd_runtime::simulation::Process;

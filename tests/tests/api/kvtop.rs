@@ -233,3 +233,15 @@ fn list_child_pids(pid: &str) -> Vec<String> {
     let started: Vec<String> = started.collect();
     started.iter().flat_map(|it| it.split_whitespace()).map(str::to_owned).collect()
 }
+
+#[test(needs(TMUX))]
+fn kvtop_shows_the_countdown_and_the_guard_of_an_outage() {
+    let mut cluster = Cluster::start(4);
+    run_ok(cluster.kvctl(&["cluster", "set", "--out-after", "1h", "--yes"]));
+    let terminal =
+        Terminal::start(cluster.dir(), &format!("--endpoint {}", cluster.nodes[0].address));
+    cluster.nodes[3].kill();
+    terminal.wait_for_text(&["writes ok; n4 will be marked out in"]);
+    run_ok(cluster.kvctl_via(0, &["nodes", "hold", "n4", "--for", "1h", "--yes"]));
+    terminal.wait_for_text(&["n4 will not be marked out", ", held"]);
+}

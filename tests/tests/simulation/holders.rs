@@ -2,6 +2,7 @@
 //! in docs/internals/repair.md.
 
 use super::{Simulation, make_keyspace, name_of};
+use kvd::simulation::{Lane, merge_remote};
 use kvd_core::key::Key;
 use proto::v1::{
     ClusterSettings, Conflicts, DeleteRequest, GetRequest, HintAction, HintsRequest, Keyspace,
@@ -358,4 +359,25 @@ fn returning_hint_does_not_count_a_folded_increment_again() {
     let get = GetRequest { key: key.clone().into(), r: Some(3), ..Default::default() };
     let reply = setup.simulation.block_on(setup.simulation.client(0).kv().get(get)).unwrap();
     assert_eq!(reply.get_ref().siblings[0].value, INCREMENTS.to_string());
+}
+
+#[test]
+fn repair_with_a_copy_from_a_dead_node_revives_nothing() {
+    let mut setup = Setup::start();
+    let ([dead, survivor, _], key) = (setup.replicas, setup.stored_key());
+    setup.put(0, 3).unwrap();
+    let coordinator = setup.simulation.node(0);
+    let stale = coordinator.cluster().unwrap();
+    let copy = setup.simulation.node(dead).store.read(&key).unwrap().unwrap();
+    setup.crash(&[dead]);
+    setup.simulation.complete(make_remove_change(&name_of(dead), true));
+    setup.delete();
+    setup.wait_until_collected();
+
+    let target = (Lane::Requests, setup.simulation.node(survivor).uid);
+    let deadline = tokio::time::Instant::now() + tests::WAIT_TIMEOUT;
+    let repair = merge_remote(&coordinator, &stale, target, &key, &copy, deadline);
+    let rejection = setup.simulation.block_on(repair).unwrap_err().describe();
+    assert!(rejection.contains("layout"), "{rejection}");
+    assert!(!setup.has_value(0));
 }

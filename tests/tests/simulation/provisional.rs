@@ -3,10 +3,12 @@
 use super::admin::wrap;
 use super::{Simulation, make_keyspace};
 use proto::v1::change::Change as Kind;
-use proto::v1::{Conflicts, Keyspace, Mode, OpState, OpsAction, OpsRequest, SetKeyspace};
-use tests::eventually;
+use proto::v1::{
+    Conflicts, Keyspace, Mode, OpState, OpsAction, OpsRequest, RedisDatabase, SetKeyspace, SetNode,
+};
 use tests::rng::choose_test_seed;
 use tests::topology::make_weight_change;
+use tests::{eventually, time};
 
 const MINORITY: usize = 4;
 
@@ -111,4 +113,50 @@ fn change_can_be_cancelled_on_its_own_side() {
     simulation.wait_for_op(0, &op, OpState::Cancelled);
     let mode = simulation.node(0).cluster().unwrap().keyspace("strict").unwrap().mode;
     assert_eq!(mode, kvd_core::placement::layout::Mode::Strict);
+}
+
+#[test]
+fn wrong_address_can_be_cancelled_or_corrected() {
+    let simulation = start_split();
+    let (right, wrong) = (super::address_of(3).to_string(), super::address_of(9).to_string());
+    let set = |address: &str| {
+        force(
+            &simulation,
+            Kind::Set(SetNode {
+                node: "n4".into(),
+                address: Some(address.into()),
+                ..Default::default()
+            }),
+        )
+    };
+    let read = |via: usize| {
+        simulation.node(via).cluster().unwrap().peers[&simulation.node(3).uid].address.clone()
+    };
+    let op = set(&wrong);
+    assert_eq!(read(MINORITY), wrong);
+    force(&simulation, Kind::Cancel(op));
+    assert_eq!(read(MINORITY), right);
+    set(&wrong);
+    let correction = set(&right);
+    assert_eq!(read(MINORITY), right);
+    simulation.network.heal();
+    simulation.wait_for_op(0, &correction, OpState::Done);
+    assert_eq!(read(0), right);
+}
+
+#[test]
+fn changes_to_a_renamed_keyspace_are_cancelled_without_delay() {
+    let simulation = start_split();
+    let keyspace =
+        Keyspace { conflicts: Conflicts::Newest.into(), ..make_keyspace("new", Mode::Sloppy) };
+    force(&simulation, Kind::CreateKeyspace(keyspace.clone()));
+    let mapping = |number| RedisDatabase { number, keyspace: "new".into(), ..Default::default() };
+    let ops = [1, 2, 3].map(|number| force(&simulation, Kind::MapRedisDatabase(mapping(number))));
+    simulation.create_keyspace(0, keyspace);
+    simulation.network.heal();
+    simulation.wait_until_connected();
+    let healed = time::now();
+    ops.iter().for_each(|op| _ = simulation.wait_for_op(0, op, OpState::Cancelled));
+    assert!((time::now() - healed).as_secs() < 20);
+    assert_eq!(simulation.node(0).cluster().unwrap().layout.redis_databases().count(), 0);
 }

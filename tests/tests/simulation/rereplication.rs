@@ -79,6 +79,17 @@ fn correlated_failure_moves_nothing() {
 }
 
 #[test]
+fn lack_of_disk_space_delays_the_change() {
+    let mut simulation = start();
+    simulation.fill("default");
+    simulation.machines[1].storage.disk.set_full(true);
+    simulation.crash(VICTIM);
+    assert_is_blocked(&simulation, "n2");
+    simulation.machines[1].storage.disk.set_full(false);
+    wait_for_outage(&simulation, |it| it.out);
+}
+
+#[test]
 fn node_that_one_neighbor_reaches_is_not_marked_out() {
     let simulation = start();
     simulation.cut_one_way(&[VICTIM], &[0, 1, 2]);

@@ -269,11 +269,28 @@ async fn replace_history(
     if is_new {
         node.events.add(Level::Ok, format!("layout changed to ring {depth}"));
     }
+    report_renamed_keyspaces(node, cluster, &*node.cluster()?);
     if !was_settled && is_settled {
         node.events.add(Level::Ok, format!("ring {depth} is settled: rebalancing is complete"));
     }
     node.layouts.exchange_needed.notify_one();
     Ok(())
+}
+
+/// Warns about each provisional keyspace that has lost its name to another keyspace.
+fn report_renamed_keyspaces(node: &Node, before: &Cluster, after: &Cluster) {
+    for id in before.history.undecided().changes.iter().flat_map(|it| &it.created).map(|it| it.id())
+    {
+        if let [Some(old), Some(new)] = [before, after].map(|it| it.layout.keyspace_by_id(id))
+            && old.name != new.name
+        {
+            let text = format!(
+                "provisional keyspace {} was renamed to {}, because another keyspace has its name",
+                old.name, new.name
+            );
+            node.events.add(Level::Degraded, text);
+        }
+    }
 }
 
 /// Updates and persists the layout history, and schedules a push to the peers. `update` receives

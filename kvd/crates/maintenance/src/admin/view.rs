@@ -486,10 +486,10 @@ fn add_outage_notices(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView
             "to restore redundancy automatically, run kvctl cluster set --out-after 30m".into(),
         );
     }
-    for notice in notices {
-        verdict.impact += if verdict.impact.is_empty() { "" } else { "; " };
-        verdict.impact += &notice;
-    }
+    // kvtop truncates a long impact, so only failing requests are described before the notices.
+    let is_failing = verdict.level() == v1::Level::Critical;
+    let at = verdict.impact.find("; ").filter(|_| !is_failing).unwrap_or(verdict.impact.len());
+    verdict.impact.insert_str(at, &String::from_iter(notices.iter().map(|it| format!("; {it}"))));
     verdict
 }
 

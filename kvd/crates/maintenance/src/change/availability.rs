@@ -38,7 +38,7 @@ pub(super) fn build_availability_warnings(
         && intent.dead.is_empty()
         && !cluster.is_majority_reachable()
     {
-        warnings.push("no majority is reachable, so this change can only be provisional. Addresses, keyspace modes, value settings and new keyspaces that are not linearizable take effect on this side; everything else waits for a majority".into());
+        warnings.push("no majority is reachable, so this change can only be provisional. Addresses, keyspace modes, default TTLs, compression, maximum value sizes and new keyspaces that are not linearizable take effect on the reachable nodes; everything else waits for a majority".into());
     } else if !down.is_empty() {
         warnings.extend(build_wait_warnings(cluster, child, &down));
     }
@@ -78,7 +78,8 @@ fn build_wait_warnings(cluster: &Cluster, child: &Layout, down: &BTreeSet<Uid>) 
     let effect =
         if is_fenced { "the disk space is not reclaimed" } else { "this operation stays pending" };
     let mut warnings = Vec::new();
-    for (reason, names) in awaited {
+    for (reason, mut names) in awaited {
+        proto::natural::sort(&mut names);
         let reason = reason.describe(&next);
         warnings.extend(format_names(
             &names,

@@ -168,7 +168,9 @@ async fn resolve_change(
             }
             intent.changes.push(Change::Replace { uid, with, lost: requested.dead });
         }
-        change::Change::Set(requested) => resolve_set_node(index, requested, intent)?,
+        change::Change::Set(requested) => {
+            resolve_set_node(&cluster.history, index, requested, intent)?
+        }
         change::Change::CreateKeyspace(requested) => {
             let keyspace = keyspace_from_wire(requested.clone(), Some(layout))?;
             require_keyspace_features(node, &keyspace)?;
@@ -313,6 +315,7 @@ fn is_up(node: &Node, cluster: &Cluster, uid: Uid) -> bool {
 }
 
 fn resolve_set_node(
+    history: &History,
     index: &MemberIndex<'_>,
     requested: &SetNode,
     intent: &mut ResolvedChanges,
@@ -330,9 +333,14 @@ fn resolve_set_node(
         descriptions.push(format!("zone {} → {zone}", before.zone));
         (after.zone, undo.zone) = (zone, Some(before.zone.clone()));
     }
-    if let Some(address) = requested.address.clone().filter(|address| *address != before.address) {
-        descriptions.push(format!("address {} → {address}", before.address));
-        (after.address, undo.address) = (address, Some(before.address.clone()));
+    // The layout may not list the member's current address yet.
+    if let Some(address) = &requested.address
+        && let Some(previous) =
+            [history.address_of(before), &before.address].into_iter().find(|it| it != address)
+    {
+        descriptions.push(format!("address {previous} → {address}"));
+        (after.address, undo.address) = (address.clone(), Some(previous.to_owned()));
+        intent.addresses.insert(before.uid, address.clone());
     }
     if !descriptions.is_empty() {
         intent.lines.push(format!("{} {}", requested.node, descriptions.join(", ")));
@@ -367,8 +375,22 @@ async fn resolve_cancellation(
     let history = &cluster.history;
     intent.cancels = ops::operation_id(id, &note);
     intent.lines.insert(0, format!("cancel {}", intent.cancels));
-    if history.undecided().changes.iter().any(|it| it.id == id) || !note.cancel_reason.is_empty() {
-        return Ok(()); // no layout has applied the provisional change
+    if !note.cancel_reason.is_empty() {
+        return Ok(());
+    }
+    if history.undecided().changes.iter().any(|it| it.id == id) {
+        // The other effects of a provisional change end when it is marked as cancelled.
+        for undo in note.undo {
+            if let Some(change::Change::Set(set)) = undo.change {
+                resolve_set_node(
+                    history,
+                    index,
+                    &SetNode { weight: None, zone: None, ..set },
+                    intent,
+                )?;
+            }
+        }
+        return Ok(());
     }
     let of_op = history.layouts().iter().find(|layout| layout.id() == id);
     let before = of_op.and_then(|layout| layout.parents().first());

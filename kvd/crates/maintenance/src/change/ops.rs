@@ -54,7 +54,10 @@ fn provisional_note(change: &ProvisionalChange) -> Note {
 
 /// Returns the stall that a provisional change reports.
 fn provisional_stall(node: &Node, note: &Note) -> Stuck {
-    let why = "waiting for a majority of the nodes".into();
+    let why = match node.cluster().is_ok_and(|it| it.is_majority_reachable()) {
+        true => "the provisional changes are being committed in order".into(),
+        false => "waiting for a majority of the nodes".into(),
+    };
     Stuck {
         node: node.name(),
         step: "decide".into(),

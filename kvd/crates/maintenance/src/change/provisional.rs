@@ -7,7 +7,7 @@ use kvd_cluster::membership::exchange;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::LayoutId;
 use kvd_core::placement::history::{History, PROVISIONAL_CHANGES_MAX};
-use kvd_core::placement::layout::{Change, ProvisionalChange};
+use kvd_core::placement::layout::{Change, Layout, ProvisionalChange};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use prost::Message;
@@ -24,11 +24,12 @@ pub(super) fn check_none_pending(cluster: &Cluster) -> Result<(), Failure> {
     Err(errors::plan_rejected(reason, "retry when that operation has been decided"))
 }
 
-/// Returns the IDs of the existing keyspaces that `changes` modify or delete.
-pub(super) fn list_affected_keyspaces(changes: &[Change]) -> Vec<u64> {
+/// Returns the IDs of the existing keyspaces that `changes` modify, map or delete.
+pub(super) fn list_affected_keyspaces(base: &Layout, changes: &[Change]) -> Vec<u64> {
     let find = |change: &Change| match change {
         Change::SetKeyspace(it) | Change::TruncateKeyspace(it) => Some(it.id().0),
         Change::DropKeyspace(id) => Some(id.0),
+        Change::MapRedisDatabase(_, Some((name, _))) => Some(base.keyspace(name)?.id().0),
         _ => None,
     };
     changes.iter().filter_map(find).collect()
@@ -46,7 +47,7 @@ pub(super) async fn queue(
         note: Some(Note { provisional_id: id.to_bytes().to_vec().into(), ..note }),
         changes: plan.changes.clone(),
         force,
-        keyspaces: list_affected_keyspaces(&intent.changes),
+        keyspaces: list_affected_keyspaces(&cluster.layout, &intent.changes),
     };
     let mut change =
         ProvisionalChange::new(id, &cluster.layout, &intent.changes, request.encode_to_vec());
@@ -69,12 +70,8 @@ pub(super) async fn queue(
         change.cancels =
             pending.iter().map(|it| it.id).find(|it| format_operation_id(*it) == intent.cancels);
         let mut next = history.clone().with_provisional(change);
-        for change in &intent.changes {
-            if let Change::Set(member) = change
-                && cluster.layout.member(member.uid).is_some_and(|it| it.address != member.address)
-            {
-                next = next.with_address(member.uid, member.address.clone());
-            }
+        for (uid, address) in &intent.addresses {
+            next = next.with_address(*uid, address.clone());
         }
         Ok(Some(next))
     };

@@ -19,7 +19,8 @@ use tokio::time::Instant;
 
 /// The random delay before an attempt, for each member. It keeps the members from competing.
 const STAGGER: Duration = Duration::from_millis(300);
-/// How long a change is retried before it is cancelled. Validation can fail while links reopen.
+/// How long a membership change is retried before it is cancelled. Its validation can fail while
+/// links reopen.
 const RETRY_FOR: Duration = Duration::from_secs(10);
 /// The maximum length of a cancellation reason, in characters.
 const REASON_CHARS_MAX: usize = 1024;
@@ -60,6 +61,7 @@ async fn resolve(
     let (node, cluster) = (&planner.node, Arc::new(cluster.without_provisional()));
     let request = ProvisionalRequest::decode(&change.request[..]).unwrap_or_default();
     let note = request.note.clone().unwrap_or_default();
+    let may_be_transient = request.changes.iter().any(depends_on_reachability);
     let mut pending = cluster.history.undecided().changes.iter();
     let reason = if let Some(by) = pending.find(|it| it.cancels == Some(change.id)) {
         format!("it was cancelled by {}", format_operation_id(by.id))
@@ -83,7 +85,10 @@ async fn resolve(
                 );
                 return Ok(());
             }
-            Err(failure) if invalid_since.get_or_insert_with(clock::now).elapsed() < RETRY_FOR => {
+            Err(failure)
+                if may_be_transient
+                    && invalid_since.get_or_insert_with(clock::now).elapsed() < RETRY_FOR =>
+            {
                 return Err(failure);
             }
             Err(failure) => format!("{}: {}", failure.what, failure.why)
@@ -98,6 +103,11 @@ async fn resolve(
         Note { cancel_reason: reason, undo: Vec::new(), cancels: String::new(), ..note },
     )
     .await
+}
+
+fn depends_on_reachability(requested: &proto::v1::Change) -> bool {
+    use change::Change::{Add, Cancel, Remove, Replace, Undo};
+    matches!(requested.change, Some(Add(_) | Remove(_) | Replace(_) | Undo(_) | Cancel(_)))
 }
 
 async fn replan(
@@ -115,8 +125,11 @@ async fn replan(
         _ => true,
     });
     let mut intent = intent::resolve_changes(planner, &cluster, &request.changes, created).await?;
-    if !list_affected_keyspaces(&intent.changes).iter().all(|id| request.keyspaces.contains(id)) {
-        return Err(errors::plan_stale("its keyspace has been truncated or recreated"));
+    if !list_affected_keyspaces(&cluster.layout, &intent.changes)
+        .iter()
+        .all(|id| request.keyspaces.contains(id))
+    {
+        return Err(errors::plan_stale("its keyspace has been renamed, truncated or recreated"));
     }
     if !intent.dead.is_empty() {
         return Err(errors::plan_stale("it would now remove a node as dead"));
@@ -134,7 +147,14 @@ async fn cancel(node: &Arc<Node>, change: &ProvisionalChange, note: Note) -> Res
         }
         let (mut note, mut changes) = (note.clone(), vec![Change::Resolve(change.id)]);
         for keyspace in change.keyspaces_for(head) {
-            note.cancel_reason += &format!("; its data is kept in keyspace {}", keyspace.name);
+            let renamed =
+                change.created.iter().find(|it| it.original_name.as_ref() == Some(&keyspace.name));
+            note.cancel_reason += &match renamed {
+                Some(old) => {
+                    format!("; provisional keyspace {} was renamed to {}", old.name, keyspace.name)
+                }
+                None => format!("; keyspace {} was kept", keyspace.name),
+            };
             changes.push(Change::CreateKeyspace(keyspace));
         }
         head.with_changes(&changes, note.encode_to_vec(), None)

@@ -17,6 +17,8 @@ pub(super) struct ResolvedChanges {
     pub changes: Vec<Change>,
     pub lines: Vec<String>,
     pub undo: Vec<v1::Change>,
+    /// The new addresses, which take effect even without a majority.
+    pub addresses: BTreeMap<Uid, String>,
     /// The members that the planner avoids.
     pub down: BTreeSet<Uid>,
     /// The joining nodes that have been identified but not yet resolved, by name and address.
