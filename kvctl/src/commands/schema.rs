@@ -2,7 +2,7 @@
 
 use super::bulk::{backup, bench, dump, load};
 use super::cluster::{
-    check, debug, events, export, history, hot, locate, nodes, op_view, regions, ring, status,
+    check, debug, events, export, history, hot, locate, node_json, op_view, regions, ring, status,
     views,
 };
 use super::data::{delete, exists, get, incr, ls, put, sets, siblings, watch};
@@ -205,8 +205,8 @@ fn all_document_types() -> Vec<DocumentType> {
         describe_enveloped_document::<Vec<redis::Database>>("kvctl.redis.list/v1", &["redis list"]),
         describe_enveloped_document::<Vec<hot::HotEntry>>("kvctl.hot/v1", &["hot"]),
         describe_enveloped_document::<check::Report>("kvctl.check/v1", &["check"]),
-        describe_enveloped_document::<Vec<nodes::Node>>("kvctl.nodes.list/v1", &["nodes list"]),
-        describe_enveloped_document::<nodes::Node>("kvctl.nodes.show/v1", &["nodes show"]),
+        describe_enveloped_document::<Vec<node_json::Node>>("kvctl.nodes.list/v1", &["nodes list"]),
+        describe_enveloped_document::<node_json::Node>("kvctl.nodes.show/v1", &["nodes show"]),
         describe_enveloped_document::<members::DrainStatus>(
             "kvctl.nodes.drain/v1",
             &["nodes drain"],
@@ -292,7 +292,10 @@ fn all_document_types() -> Vec<DocumentType> {
         ),
         describe_enveloped_document::<Vec<gc::GcJson>>("kvctl.gc.run/v1", &["gc run"]),
         describe_enveloped_document::<Vec<gc::GcJson>>("kvctl.gc.status/v1", &["gc status"]),
-        describe_enveloped_document::<Vec<nodes::Node>>("kvctl.cluster.init/v1", &["cluster init"]),
+        describe_enveloped_document::<Vec<node_json::Node>>(
+            "kvctl.cluster.init/v1",
+            &["cluster init"],
+        ),
         describe_enveloped_document::<export::SettingsJson>(
             "kvctl.cluster.settings/v1",
             &["cluster settings"],

@@ -1,7 +1,7 @@
 //! Describes the changes between two cluster views. An increase in an elapsed time, such as a
 //! node's downtime, does not count as a change.
 
-use super::nodes::{MEMBER, membership_name, state_name};
+use super::node_json::{MEMBER, membership_name, state_name};
 use crate::keyspace::mode_name;
 use proto::v1::{ClusterView, Keyspace, Level, NodeState, NodeView, OpSummary, Verdict};
 

@@ -1,6 +1,7 @@
 //! `locate`: shows the token, partition and preference list of a key.
 
-use super::nodes::{format_state_cell, state_name};
+use super::node_json::state_name;
+use super::nodes::format_state_cell;
 use crate::args::LocateArgs;
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};

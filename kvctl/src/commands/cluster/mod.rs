@@ -11,6 +11,7 @@ pub(super) mod hot;
 pub(super) mod lag;
 pub(super) mod locate;
 mod node_filter;
+pub(super) mod node_json;
 pub(super) mod nodes;
 pub(super) mod op_calls;
 pub(super) mod op_view;

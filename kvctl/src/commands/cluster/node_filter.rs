@@ -1,7 +1,7 @@
 //! Selects the nodes that `nodes list` prints. A sparse cluster is filtered and paged by the server.
 //! A full mesh is filtered here, so that the options also work with older servers.
 
-use super::nodes::state_name;
+use super::node_json::state_name;
 use crate::args::format::Format;
 use crate::args::{ListNodesArgs, NodeOrder, NodeStateFilter};
 use crate::connection::Connection;

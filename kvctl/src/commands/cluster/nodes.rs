@@ -1,11 +1,11 @@
 //! `nodes list|show`: shows the state of each node, as reported by the node that kvctl is connected
 //! to.
 
-mod json;
-
-pub(crate) use json::{MEMBER, Node, membership_name, state_name};
-
 use super::node_filter;
+use super::node_json::{
+    MEMBER, Node, compute_latency_percentiles, format_optional_time, is_link_down, membership_name,
+    none_if_empty, reported_protocol_level, state_name, sum_hints,
+};
 use crate::args::{ListNodesArgs, NodeOrder};
 use crate::commands::cluster::lag;
 use crate::config::Settings;
@@ -15,10 +15,6 @@ use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{CommandResult, Envelope, print_note};
 use crate::printable::escape_control_chars;
-use json::{
-    compute_latency_percentiles, format_optional_time, is_link_down, none_if_empty,
-    reported_protocol_level, sum_hints,
-};
 use proto::duration;
 use proto::format::{hex, share_percent, size};
 use proto::natural;

@@ -1,6 +1,6 @@
 //! `ring show`: lists the replicas of each partition, with their liveness and replication lag.
 
-use super::nodes::state_name;
+use super::node_json::state_name;
 use super::owners::{NodeShare, ZoneShare};
 use super::status::format_cluster_header;
 use crate::args::RingRowUnit;

@@ -1,7 +1,8 @@
 //! `status`: prints a short summary of the cluster. Scripts should use `check` to evaluate cluster
 //! health.
 
-use super::nodes::{Node, build_node_table, describe_disagreements};
+use super::node_json::Node;
+use super::nodes::{build_node_table, describe_disagreements};
 use super::op_view::{StallJson, describe_stall};
 use super::safety::SafeToStop;
 use super::summary::{self, ZoneJson};

@@ -1,7 +1,8 @@
 //! Summarizes a sparse cluster for `status`: node counts by zone, and the first unhealthy nodes.
 
 use super::differences;
-use super::nodes::{build_node_table, state_name};
+use super::node_json::state_name;
+use super::nodes::build_node_table;
 use crate::advice::add_current_flags;
 use crate::args::format::Format;
 use crate::config::Settings;

@@ -1,7 +1,8 @@
 //! `ring views`: shows each node's view of the ring and of its peers.
 
 use super::fresh_view;
-use super::nodes::{format_node_state_cell, state_name};
+use super::node_json::state_name;
+use super::nodes::format_node_state_cell;
 use super::status::format_cluster_header;
 use crate::config::Settings;
 use crate::connection::Connection;

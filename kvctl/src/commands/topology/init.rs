@@ -1,7 +1,8 @@
 //! `cluster init`: creates a cluster from blank (uninitialized) nodes.
 
 use crate::args::{InitArgs, KeyspaceOptions};
-use crate::commands::cluster::nodes::{Node, build_node_table};
+use crate::commands::cluster::node_json::Node;
+use crate::commands::cluster::nodes::build_node_table;
 use crate::commands::cluster::status::format_cluster_header;
 use crate::config::Settings;
 use crate::confirm::{ConfirmationPrompt, confirm};

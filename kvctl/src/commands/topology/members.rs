@@ -6,7 +6,7 @@ use crate::args::{
     AddNodesArgs, ApplyOptions, DrainArgs, NodeAttributes, RebalanceArgs, RemoveNodesArgs,
     ReplaceNodeArgs, SetNodeArgs, WaitCondition, WaitNodeArgs,
 };
-use crate::commands::cluster::{fresh_view, lag, nodes, safety};
+use crate::commands::cluster::{fresh_view, lag, node_json, nodes, safety};
 use crate::config::Settings;
 use crate::confirm::{ConfirmationPrompt, confirm};
 use crate::connection::{Connection, RetryPolicy};
@@ -351,7 +351,7 @@ fn is_up_but_unresponsive(view: &ClusterView, name: &str) -> bool {
 
 fn explain_not_up(node: &NodeView) -> Option<String> {
     if node.state() != NodeState::Up {
-        return Some(format!("is {}", nodes::state_name(node.state())));
+        return Some(format!("is {}", node_json::state_name(node.state())));
     }
     fresh_view::describe_unreliability(node)
 }
@@ -360,8 +360,8 @@ fn explain_not_in_sync(view: &ClusterView, node: &NodeView) -> Option<WaitReason
     if let Some(state) = explain_not_up(node) {
         return Some(WaitReason::Node(state));
     }
-    let membership = nodes::membership_name(node.membership());
-    if membership != nodes::MEMBER {
+    let membership = node_json::membership_name(node.membership());
+    if membership != node_json::MEMBER {
         return Some(WaitReason::Node(format!("is {membership}")));
     }
     if node.stats.as_ref().is_some_and(|stats| stats.lost_data) {

@@ -1,7 +1,7 @@
 //! The JSON representation of a node, whose field values the tables also use.
 
-use crate::commands::cluster::lag;
-use crate::commands::cluster::safety::SafeToStop;
+use super::lag;
+use super::safety::SafeToStop;
 use crate::time::format_rfc3339;
 use proto::format::hex;
 use proto::histogram::{dense, quantile};
