@@ -9,7 +9,7 @@ use kvd_cluster::node::Cluster;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::watch::cursor::Progress;
-use kvd_core::watch::group::{Delivery, Plan};
+use kvd_core::watch::group::{Delivery, Plan, ReadOrder};
 use kvd_core::watch::{KeyState, StateHash, Target};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
@@ -236,7 +236,11 @@ async fn advance(
     let reported: Vec<Uid> = reports.iter().map(|(replica, _)| *replica).collect();
     // A failed read must not discard the anchored lists, because their replicas may return.
     let mut next = watch.clone();
-    let outcome = match next.plan(&replicas, reports, clock::now_ms()) {
+    let order = match topic.source.target.key.keyspace().is_linearizable() {
+        true => ReadOrder::Monotonic,
+        false => ReadOrder::Unordered,
+    };
+    let outcome = match next.plan(&replicas, reports, order, clock::now_ms()) {
         Plan::Read(changed) => {
             let readings = topic.read_keys(resources, state, &changed.keys).await?;
             (next.apply_changes(changed, &collect_states(&readings)), readings)

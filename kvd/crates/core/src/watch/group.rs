@@ -6,6 +6,9 @@
 //! at positions taken before it starts. Replicas converge, so one anchored list on a current replica
 //! guarantees that every change is eventually delivered. The other lists only speed up delivery.
 //! When no anchored list is left, the group is listed again.
+//!
+//! A replica does not report a change twice. A list therefore stays anchored only if each delivered
+//! state covers the copy on its replica, because a stale read could otherwise undo that change.
 
 use super::list::{Changes, Position};
 use super::view::ClientView;
@@ -53,6 +56,15 @@ pub(super) enum Phase {
     },
 }
 
+/// The guarantee that a keyspace gives for successive reads of a key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReadOrder {
+    /// A read never returns an older state than an earlier read did.
+    Monotonic,
+    /// A read can miss a write that an earlier read returned.
+    Unordered,
+}
+
 /// The next read of a group watch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Plan {
@@ -65,9 +77,11 @@ pub enum Plan {
 /// The keys that may have changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChangedKeys {
-    /// Each key, with the replicas that reported it. The read must cover the copies on those
-    /// replicas, because a quorum could miss a write that is still in flight.
+    /// Each key, with the replicas whose copies the read must cover. They include those that reported
+    /// the key, because a quorum could miss a write that is still in flight.
     pub keys: BTreeMap<Bytes, Vec<Uid>>,
+    /// The anchored replicas that did not respond, and whose copies the read could miss.
+    uncovered: Vec<Uid>,
     through: Vec<Position>,
     has_more: bool,
 }
@@ -167,7 +181,13 @@ impl GroupWatch {
 
     /// Decides what to read next. `replicas` are the group's current replicas. `reports` holds the
     /// changes since [`Self::position`] for each of them that responded.
-    pub fn plan(&mut self, replicas: &[Uid], reports: Vec<(Uid, Changes)>, now_ms: u64) -> Plan {
+    pub fn plan(
+        &mut self,
+        replicas: &[Uid],
+        reports: Vec<(Uid, Changes)>,
+        order: ReadOrder,
+        now_ms: u64,
+    ) -> Plan {
         if let Phase::Listing { after, .. } = &self.phase {
             return Plan::List(after.clone());
         }
@@ -196,7 +216,14 @@ impl GroupWatch {
             let since_ms = times.fold(horizon_ms, u64::min);
             return self.start_listing(Purpose::Sweep(since_ms));
         }
-        Plan::Read(self.collect_changed_keys(reports, now_ms))
+        let anchored =
+            self.lists.iter().filter(|it| it.is_anchored && order == ReadOrder::Unordered);
+        let (covered, uncovered): (Vec<Uid>, _) =
+            anchored.map(|it| it.replica).partition(|uid| is_reported(*uid));
+        Plan::Read(ChangedKeys {
+            uncovered,
+            ..self.collect_changed_keys(reports, &covered, now_ms)
+        })
     }
 
     fn start_listing(&mut self, purpose: Purpose) -> Plan {
@@ -204,17 +231,26 @@ impl GroupWatch {
         Plan::List(Bytes::new())
     }
 
-    fn collect_changed_keys(&self, reports: Vec<(Uid, Changes)>, now_ms: u64) -> ChangedKeys {
-        let mut changed =
-            ChangedKeys { keys: BTreeMap::new(), through: Vec::new(), has_more: false };
+    fn collect_changed_keys(
+        &self,
+        reports: Vec<(Uid, Changes)>,
+        covered: &[Uid],
+        now_ms: u64,
+    ) -> ChangedKeys {
+        let mut changed = ChangedKeys {
+            keys: BTreeMap::new(),
+            uncovered: Vec::new(),
+            through: Vec::new(),
+            has_more: false,
+        };
         for (_, key) in self.view.expiries.iter().take_while(|(at_ms, _)| *at_ms <= now_ms) {
-            changed.keys.insert(key.clone(), Vec::new());
+            changed.keys.insert(key.clone(), covered.to_vec());
         }
         for (replica, changes) in reports {
             changed.through.push(changes.position);
             changed.has_more |= changes.has_more;
             for key in changes.keys {
-                let reporters = changed.keys.entry(key).or_default();
+                let reporters = changed.keys.entry(key).or_insert_with(|| covered.to_vec());
                 if !reporters.contains(&replica) {
                     reporters.push(replica);
                 }
@@ -235,6 +271,9 @@ impl GroupWatch {
     /// Processes the current states of the first keys of `changed`.
     pub fn apply_changes(&mut self, changed: ChangedKeys, states: &[&KeyState]) -> Delivery {
         let selected = self.select_unknown(states, |_| true);
+        if !selected.is_empty() {
+            self.retain_anchors(|uid| !changed.uncovered.contains(uid));
+        }
         let is_finished = states.len() == changed.keys.len();
         if is_finished {
             for list in &mut self.lists {
@@ -264,11 +303,12 @@ impl GroupWatch {
         if let Purpose::Sweep(since_ms) = purpose {
             self.swept_at_ms = now_ms;
             let selected = self.select_unknown(states, |it| it.expired_at_ms >= Some(since_ms));
+            if !selected.is_empty() {
+                self.retain_anchors(|uid| covered.contains(uid));
+            }
             return self.deliver(selected, true);
         }
-        for list in &mut self.lists {
-            list.is_anchored &= covered.contains(&list.replica);
-        }
+        self.retain_anchors(|uid| covered.contains(uid));
         let is_live = |index: &usize| states[*index].hash != StateHash::ABSENT;
         let selected: Vec<usize> = (0..states.len()).filter(is_live).collect();
         for index in &selected {
@@ -288,6 +328,10 @@ impl GroupWatch {
                 Delivery { selected, is_reset: is_first, must_reply: true, has_next_step }
             }
         }
+    }
+
+    fn retain_anchors(&mut self, is_covered: impl Fn(&Uid) -> bool) {
+        self.lists.iter_mut().for_each(|list| list.is_anchored &= is_covered(&list.replica));
     }
 
     /// Schedules the expiry of all `states`, and selects the relevant ones that the client may lack.

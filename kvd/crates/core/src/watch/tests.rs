@@ -1,7 +1,7 @@
 //! Tests of the watch logic, including a seeded model of a group on three replicas.
 
 use super::cursor::{Progress, decode_group};
-use super::group::{GroupWatch, Plan};
+use super::group::{GroupWatch, Plan, ReadOrder};
 use super::list::{ChangeList, ListMirror};
 use super::subscriptions::SubscriptionTable;
 use super::{KeyState, StateHash, Target};
@@ -108,7 +108,8 @@ impl Model {
         });
         let reports = reports.collect();
         let states: Vec<KeyState>;
-        let delivery = match self.watch.plan(&REPLICAS, reports, self.now_ms) {
+        let delivery = match self.watch.plan(&REPLICAS, reports, ReadOrder::Unordered, self.now_ms)
+        {
             Plan::List(after) => {
                 let keys = self.stored.keys().filter(|key| **key > after).take(page);
                 states = keys.map(|key| self.read(key)).collect();
@@ -166,6 +167,34 @@ fn watch_resets_only_if_no_anchored_list_is_left_and_the_group_differs() {
     model.restart(2);
     model.assert_converges();
     assert_eq!(model.resets, 2);
+}
+
+#[test]
+fn stale_read_is_corrected_after_the_lagging_replica_loses_its_list() {
+    for reachable in [&REPLICAS[..1], &REPLICAS[..]] {
+        let (mut model, key) = (Model::new(), Bytes::from("g/7"));
+        model.write(7, Some(None));
+        let stale = model.read(&key);
+        model.write(7, Some(None));
+        model.assert_converges();
+
+        // The first replica receives the older write only now.
+        model.lists[0].record(&key);
+        let reports = reachable
+            .iter()
+            .zip(&model.lists)
+            .map(|(uid, list)| (*uid, list.changes_since(model.watch.position(*uid))));
+        let reports = reports.collect();
+        let Plan::Read(changed) = model.watch.plan(&REPLICAS, reports, ReadOrder::Unordered, 1)
+        else {
+            panic!("expected a read")
+        };
+        let state = if changed.keys[&key] == REPLICAS[..1] { stale } else { model.read(&key) };
+        model.watch.apply_changes(changed, &[&state]);
+        model.client.insert(key, state.hash);
+        model.restart(0);
+        model.assert_converges();
+    }
 }
 
 #[test]

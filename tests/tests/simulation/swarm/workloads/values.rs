@@ -229,6 +229,9 @@ async fn follow(keyspace: Keyspace, mirror: Arc<Mirror>) {
         match event {
             Ok(event) => {
                 let mut mirror = mirror.lock().unwrap();
+                let entries =
+                    Vec::from_iter(event.entries.iter().map(|it| (&it.key, sorted_names(it))));
+                report::log(format_args!("watch received {entries:?}, reset: {}", event.is_reset));
                 if event.is_reset {
                     mirror.clear();
                 }
