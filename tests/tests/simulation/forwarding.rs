@@ -2,6 +2,7 @@
 
 use super::{Simulation, address_of, ip_of, make_keyspace};
 use bytes::Bytes;
+use kvd_core::version::object::AttemptTag;
 use proto::client::Client;
 use proto::v1::{
     BatchWrite, Conflicts, DeleteRequest, GetRequest, Keyspace, Mode, PutManyRequest, PutRequest,
@@ -172,6 +173,56 @@ fn delete_that_outlives_its_connection_does_not_remove_a_later_put() {
     delete_all(&simulation, &client, &keys, vec![Bytes::new(); keys.len()]);
     put_all(&simulation, &simulation.client(SLOW), &keys, "new");
     heal_and_check(&simulation, &keys, &["new"]);
+}
+
+/// The writer's next put would evict the receipt on a replica that has seen only the first attempt.
+fn check_writer_id_is_replaced(batch_size: u64) {
+    let (simulation, keys) = start();
+    simulation.wait_until_level_is_active();
+    // The forwarding node chooses the replica with the lowest measured latency.
+    for other in 2..5 {
+        simulation.network.delay(ip_of(FORWARDER), ip_of(other), Duration::from_millis(30));
+    }
+    time::sleep(Duration::from_secs(30));
+    let client =
+        kvd_client::Client::builder([address_of(FORWARDER).to_string()]).without_discovery();
+    let keyspace = simulation.block_on(client.connect()).unwrap().keyspace("default");
+    let find_writer = |key: &Bytes| {
+        let key = simulation.stored_key("default", std::str::from_utf8(key).unwrap());
+        let copy = (2..5).find_map(|node| simulation.node(node).store.read(&key).unwrap()).unwrap();
+        match copy.siblings().values().next().unwrap().attempt_tag {
+            Some(AttemptTag::Numbered { writer, .. }) => writer,
+            other => panic!("unexpected tag: {other:?}"),
+        }
+    };
+    let put = |key: &Bytes| kvd_client::Write::put(key, "v").context(Bytes::new());
+    simulation.cut_one_way(&[SLOW], &[0, 2, 3, 4]);
+    simulation.cut_one_way(&[2, 3, 4], &[SLOW]);
+    simulation.block_on(async {
+        if batch_size == 1 {
+            keyspace.write(put(&keys[0])).await.unwrap();
+        } else {
+            assert!(keyspace.write_many(keys[..2].iter().map(put)).await.iter().all(Result::is_ok));
+        }
+    });
+    assert_eq!(simulation.node(SLOW).store.stats().keys, batch_size);
+    simulation.network.heal();
+    simulation.wait_until_connected();
+    for key in &keys[2..] {
+        simulation.block_on(keyspace.write(put(key))).unwrap();
+    }
+    assert_ne!(find_writer(&keys[0]), find_writer(&keys[2]));
+    assert_eq!(find_writer(&keys[2]), find_writer(&keys[3]));
+}
+
+#[test]
+fn library_replaces_its_writer_id_after_a_node_retried_a_put() {
+    check_writer_id_is_replaced(1);
+}
+
+#[test]
+fn library_replaces_its_writer_id_after_a_node_retried_a_batch() {
+    check_writer_id_is_replaced(2);
 }
 
 /// Delays the first attempt of a touch, and closes its connection so that the library retries.

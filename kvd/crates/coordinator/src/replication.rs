@@ -704,6 +704,7 @@ fn build_minimal_reply(
         siblings: prepared.siblings,
         outranked_by: if write.is_above { 0 } else { outranked_by },
         number: prepared.sum.unwrap_or_default(),
+        is_retry: write.intent.is_retry && write.intent.record.attempt_tag.is_some(),
         ..WriteReply::default()
     }
 }

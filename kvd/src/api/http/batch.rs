@@ -1,7 +1,7 @@
 //! Batch requests over HTTP: `POST /v1/kv/KEYSPACE` with one JSON document per key.
 
 use super::batch_body::{BatchOperation, Framing, parse_documents};
-use super::headers::{Operation, Options};
+use super::headers::{Operation, Options, RETRY};
 use super::kv::{build_bytes_response, item_to_json, read_body, translate_empty_context};
 use super::query::QueryParameters;
 use crate::api::caller::check_http_right;
@@ -9,7 +9,7 @@ use crate::api::client;
 use crate::api::daemon::Daemon;
 use bytes::Bytes;
 use http::request::Parts;
-use http::{HeaderName, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Response, StatusCode};
 use kvd_coordinator::batch::KEYS_MAX;
 use kvd_core::quorum::sizes::Quorum;
 use kvd_net::access::Permission;
@@ -168,8 +168,10 @@ async fn execute_batch(
             Err(failure) => return Err(failure),
         }
     }
+    let mut is_retry = false;
     let writes = written_keys.iter().zip(writes).map(|(key, outcome)| match outcome.outcome {
         Some(put_outcome::Outcome::Stored(reply)) => {
+            is_retry |= reply.is_retry;
             let mut stored = build_key_document(key);
             stored["context"] = json!(context::to_text(&reply.context));
             if reply.revision > 0 {
@@ -206,6 +208,9 @@ async fn execute_batch(
         Framing::Array => (format!("[\n{}\n]\n", lines.join(",\n")), "application/json"),
     };
     let mut response = build_bytes_response(text.into(), content_type, false);
+    if is_retry {
+        response.headers_mut().insert(RETRY, HeaderValue::from_static("true"));
+    }
     if failures > 0 {
         response.headers_mut().insert(FAILED_HEADER, failures.into());
     }

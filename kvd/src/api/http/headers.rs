@@ -12,7 +12,7 @@ use proto::{context, ttl};
 
 /// Request header that marks a write as a retry of an earlier attempt that may or may not have been
 /// applied.
-const RETRY: HeaderName = HeaderName::from_static("kvd-retry");
+pub(super) const RETRY: HeaderName = HeaderName::from_static("kvd-retry");
 
 /// Request header that identifies one attempt of a write whose request ID is never reused.
 const ATTEMPT: HeaderName = HeaderName::from_static("kvd-attempt");

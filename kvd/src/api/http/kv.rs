@@ -514,6 +514,9 @@ fn build_write_response(reply: WriteReply) -> Response<Body> {
     if reply.revision > 0 {
         response.headers_mut().insert(REVISION, reply.revision.into());
     }
+    if reply.is_retry {
+        response.headers_mut().insert(super::headers::RETRY, HeaderValue::from_static("true"));
+    }
     if reply.siblings > 1 {
         response.headers_mut().insert(VALUES, reply.siblings.into());
     }

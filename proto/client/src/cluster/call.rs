@@ -129,6 +129,7 @@ impl<'a> Runner<'a> {
             {
                 Box::pin(self.retry_expired_items(reply, start, log)).await;
             }
+            result.iter().for_each(|reply| log.record_reply(reply));
             // A failed call waits too, because its caller may complete the write with another call.
             if let Some(end) = log.lost_until() {
                 sleep_until(end).await;

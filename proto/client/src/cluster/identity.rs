@@ -24,7 +24,8 @@ struct Writer {
 struct Lease {
     writer: Writer,
     pool: Writers,
-    /// Cleared after an unknown outcome, because the writer's next put would evict the receipt.
+    /// Cleared if a put may have several attempts, because the writer's next put would evict
+    /// their receipt.
     is_reusable: AtomicBool,
 }
 
@@ -85,6 +86,15 @@ impl Identity {
         self.latest.min_rank = self.latest.min_rank.max(min_rank);
         self.latest.is_retry = true;
         self.is_number_used = true;
+        self.discard_writer();
+    }
+
+    pub(super) fn has_writer(&self) -> bool {
+        self.lease.is_some()
+    }
+
+    /// Prevents later calls from using this call's writer ID.
+    pub(super) fn discard_writer(&self) {
         self.lease.iter().for_each(|lease| lease.is_reusable.store(false, Relaxed));
     }
 }

@@ -3,9 +3,11 @@
 use super::identity::Identity;
 use super::{Call, Cluster};
 use crate::retry::RetryPolicy;
+use bytes::Bytes;
+use prost::Message;
 use proto::v1::{
-    DeleteRequest, ErrorDetail, LocateRequest, PutManyRequest, PutRequest, TouchRequest,
-    WriteAttempt, WriteManyRequest, batch_write,
+    DeleteRequest, ErrorDetail, LocateRequest, PutManyReply, PutManyRequest, PutRequest,
+    TouchRequest, WriteAttempt, WriteManyRequest, batch_write, put_outcome,
 };
 use proto::window::ClockSample;
 use std::any::Any;
@@ -49,6 +51,13 @@ struct State {
     identity: Identity,
     /// The sorted indexes of the batch items to send, or `None` for all items.
     pending: Option<Vec<usize>>,
+}
+
+/// The `is_retry` field of a `WriteReply`. Decoding only this field needs no allocation.
+#[derive(Message)]
+struct RetryFlag {
+    #[prost(bool, tag = "10")]
+    is_retry: bool,
 }
 
 /// One write in a request.
@@ -163,6 +172,25 @@ impl AttemptLog {
         state.identity.record_unknown_outcome(response);
         if response.is_none() {
             state.lost_until = state.lost_until.max(state.current.map(|(_, end)| end));
+        }
+    }
+
+    /// Records a successful reply, which reports whether a forwarding node retried a put.
+    pub(super) fn record_reply(&self, reply: &Bytes) {
+        let state = self.lock();
+        if !state.identity.has_writer() {
+            return;
+        }
+        let is_retry = if state.is_batch {
+            let outcomes = PutManyReply::decode(reply.clone()).unwrap_or_default().outcomes;
+            outcomes.iter().any(
+                |it| matches!(&it.outcome, Some(put_outcome::Outcome::Stored(put)) if put.is_retry),
+            )
+        } else {
+            RetryFlag::decode(&reply[..]).is_ok_and(|it| it.is_retry)
+        };
+        if is_retry {
+            state.identity.discard_writer();
         }
     }
 

@@ -9,7 +9,8 @@ class Attempts:
     """The attempt number and the last-write-wins ranks of one call.
 
     Attributes:
-        is_in_doubt: Whether an attempt with the header had an unknown outcome.
+        is_in_doubt: Whether an attempt with the header had an unknown outcome, either for the
+            client or for a node that forwarded it.
     """
 
     def __init__(self) -> None:

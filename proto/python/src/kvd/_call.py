@@ -201,6 +201,7 @@ class Call:
         if cluster.is_closed:
             raise _fail_locally(Error, "the client is closed", request)
         response = self._exchange(node, request)
+        self.attempts.is_in_doubt |= "kvd-retry" in response.headers
         try:
             result = parse(response)
         except MALFORMED as cause:

@@ -24,6 +24,15 @@ class SingleWriteTest(FakeClusterTest):
         self.assertFalse(client.put("k", "v").was_retried)
         self.assertNotEqual(*self.sent("Kvd-Request-Id")[-2:])
 
+    def test_client_id_is_replaced_after_a_node_retried_the_put(self):
+        retried = (204, STORED[1] | {"Kvd-Retry": "true"}, b"")
+        client = self.scripted_client(STORED, retried, STORED)
+        for _ in range(3):
+            client.put("k", "v")
+        first, second, third = (request_id[:16] for request_id in self.sent("Kvd-Request-Id"))
+        self.assertEqual(first, second)
+        self.assertNotEqual(second, third)
+
     def test_lost_response_marks_the_retry(self):
         truncated = b"HTTP/1.1 503 X\r\nContent-Length: 9\r\n\r\n{"
         for lost in [DISCONNECT, FREEZE, truncated, b"garbage\r\n", (502, {}, b"<html>")]:
