@@ -609,11 +609,20 @@ async fn serve_links(daemon: Arc<Daemon>, mut callers: mpsc::Receiver<InboundLin
 }
 
 /// Builds the HTTP server for one port.
-fn build_http_server<H>(node: &Node, config: &Config, is_tls: bool, handler: H) -> Server<H> {
+fn build_http_server<H>(node: &Arc<Node>, config: &Config, is_tls: bool, handler: H) -> Server<H> {
     let (origins, hosts) = (config.allowed_origins.clone(), config.allowed_hosts.clone());
     let browsers =
         Arc::new(BrowserPolicy { origins, hosts, advertised: node.address.clone(), is_tls });
-    Server { handler, browsers, connection_age: config.limits.age, stop: node.stop.clone() }
+    let weak = Arc::downgrade(node);
+    let active_level =
+        Arc::new(move || weak.upgrade().map_or(0, |it| it.features.active_level().0));
+    Server {
+        handler,
+        browsers,
+        active_level,
+        connection_age: config.limits.age,
+        stop: node.stop.clone(),
+    }
 }
 
 async fn wait_for_storage_failure(store: &Store) -> String {

@@ -45,7 +45,7 @@ pub mod window;
 
 pub use proto_base::{
     KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, VALUE_BYTES_MAX, context, duration,
-    token, ttl,
+    session, token, ttl,
 };
 
 /// Messages, clients and servers of package `kvd.v1`.

@@ -16,6 +16,9 @@ pub const NOT_AFTER_HEADER: &str = "kvd-not-after";
 /// The response header with the node's clock, in Unix milliseconds.
 pub const TIME_HEADER: &str = "kvd-time";
 
+/// The response header of an admin call with the cluster's active protocol level.
+pub const LEVEL_HEADER: &str = "kvd-protocol-level";
+
 /// The summary of the error for a write that missed its window. Clients match on this text, because
 /// the error has no code of its own.
 pub const EXPIRED: &str = "the write window has expired";
@@ -33,11 +36,18 @@ pub fn is_expired(detail: &ErrorDetail) -> bool {
 pub struct ClockSample {
     node_ms: u64,
     received_at: Instant,
+    /// The highest protocol level that the node has reported, or 0.
+    pub protocol_level: u32,
     /// The duration of the fastest call that has reported the clock.
     pub round_trip: Duration,
 }
 
 impl ClockSample {
+    /// Estimates the node's current time.
+    pub fn estimate_now_ms(&self) -> u64 {
+        self.node_ms.saturating_add(self.received_at.elapsed().as_millis() as u64)
+    }
+
     /// Returns a time that the node's clock will have passed at `instant`, even if it is 0.1% slow.
     pub fn lower_bound_ms(&self, instant: Instant) -> u64 {
         let elapsed_ms = instant.saturating_duration_since(self.received_at).as_millis() as u64;
@@ -61,6 +71,8 @@ impl NodeClock {
         let mut sample = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let fastest = sample.as_ref().map_or(Duration::MAX, |it| it.round_trip);
         let round_trip = fastest.min(received_at - sent_at);
-        *sample = Some(ClockSample { node_ms, received_at, round_trip });
+        let reported = response.get(LEVEL_HEADER).and_then(|it| it.to_str().ok()?.parse().ok());
+        let protocol_level = reported.max(sample.map(|it| it.protocol_level)).unwrap_or(0);
+        *sample = Some(ClockSample { node_ms, received_at, protocol_level, round_trip });
     }
 }

@@ -188,6 +188,11 @@ impl RedisServer {
     /// Starts the server with additional `flags`.
     pub fn start(flags: &[&str]) -> Self {
         crate::requirements::REDIS.assert_declared();
+        Self::start_undeclared(flags)
+    }
+
+    /// Like [`Self::start`], for a benchmark, which declares no requirements.
+    pub fn start_undeclared(flags: &[&str]) -> Self {
         let (address, dir) = (reserve_address(), tempfile::tempdir().unwrap());
         let (host, port) = address.split_once(':').unwrap();
         let mut command = Command::new("redis-server");

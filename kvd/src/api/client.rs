@@ -6,6 +6,7 @@
 
 use super::caller::{get_credentials, get_session};
 use super::daemon::Daemon;
+use super::interpreter::create_interpreter;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvd_cluster::node::Node;
@@ -22,8 +23,8 @@ use kvd_net::stats::requests::RequestKind;
 use kvd_runtime::{clock, panics};
 use proto::v1::{
     AddReply, AddRequest, DeleteRequest, GetManyReply, GetManyRequest, GetReply, GetRequest,
-    PutOutcome, PutRequest, ScanReply, ScanRequest, TouchRequest, WriteReply, batch_write,
-    get_outcome, put_outcome,
+    ProgramCall, PutOutcome, PutRequest, ScanReply, ScanRequest, TouchRequest, WriteReply,
+    batch_write, get_outcome, put_outcome,
 };
 use std::pin::Pin;
 use std::sync::Arc;
@@ -73,6 +74,23 @@ pub(super) fn handle_add(
         let permits = tracker.admit(&extensions, &request.key).await?;
         request.timeout_ms = effective_timeout_ms(&extensions, request.timeout_ms);
         tracker.record_outcome(put::add(&node, request, permits.admitted.since).await)
+    })
+}
+
+/// Handles a read-modify-write program, which is authorized and counted as a request of type `kind`.
+pub(super) fn handle_program(
+    daemon: &Daemon,
+    extensions: Extensions,
+    call: ProgramCall,
+    kind: RequestKind,
+) -> impl Future<Output = Result<Bytes, Failure>> {
+    let (node, interpreter) = (Arc::clone(&daemon.node), create_interpreter(&daemon.redis));
+    run_to_completion(async move {
+        let tracker = RequestTracker::new(&node, kind, &call.keyspace);
+        let permits = tracker.admit(&extensions, &call.key).await?;
+        tracker.record_outcome(
+            put::run_program(&node, call, interpreter, permits.admitted.since).await,
+        )
     })
 }
 

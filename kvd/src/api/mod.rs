@@ -6,6 +6,7 @@ mod caller;
 mod client;
 mod daemon;
 mod http;
+mod interpreter;
 mod kv;
 mod redis;
 mod reflection;

@@ -2,6 +2,7 @@
 
 use super::caller::get_session;
 use super::daemon::Daemon;
+use super::interpreter::create_interpreter;
 use super::reply::respond;
 use bytes::Bytes;
 use futures_util::Stream;
@@ -395,11 +396,12 @@ impl Daemon {
             }
             Some(call::Body::Coordinate(request)) => {
                 let sent_at = estimate_send_time(&node, stamp);
+                let interpreter = create_interpreter(&self.redis);
                 let work = async move {
                     if let Some(coordinate_call::Write::Put(put)) = &request.write {
                         panics::inject_test_panic("forwarded", &put.key);
                     }
-                    let done = put::coordinate(&node, *request, sent_at).await;
+                    let done = put::coordinate(&node, *request, interpreter, sent_at).await;
                     done.map(|reply| answer::Body::Coordinate(Box::new(reply)))
                 };
                 coordinate_forwarded_writes(link, (id, timeout), sent_at, part, work).await;
@@ -500,6 +502,7 @@ fn describe_call(
             Write::Delete(delete) => (&delete.keyspace, &delete.key),
             Write::Add(add) => (&add.keyspace, &add.key),
             Write::Touch(touch) => (&touch.keyspace, &touch.key),
+            Write::Program(program) => (&program.keyspace, &program.key),
         };
         part(PeerCallKind::Coordinate, cluster.keyspace(keyspace).ok()?.id().0, Some(key), keys)
     };

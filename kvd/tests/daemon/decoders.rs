@@ -10,6 +10,7 @@ use kvd_coordinator::value;
 use kvd_core::id::{ClusterId, Incarnation, KeyspaceId, RequestId};
 use kvd_core::key::Key;
 use kvd_core::membership::gossip::PacketCodec;
+use kvd_core::paxos::batch::{Batch, Proposer};
 use kvd_core::paxos::{Register, change};
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Layout, Member};
@@ -196,12 +197,15 @@ fn exercise_object(object: Object) {
         let _ = register.lease().map(|lease| lease.expires_at_ms());
         let retry = change::Change {
             request: RequestId(3),
+            session: Some(RequestId(4)),
             attempt: change::Attempt::Retry,
             condition: change::Condition::None,
             operation: change::Operation::Increment { delta: 7, ends_ms: None },
         };
-        let proposer = change::Proposer { keeps_history: true, ..Default::default() };
-        retry.apply(&proposer, &register, |_| 1);
+        let proposer = Proposer { keeps_history: true, ..Default::default() };
+        let mut batch = Batch::new(proposer, &register);
+        batch.apply(&retry, &mut None, |_| 1);
+        batch.finish();
     }
 }
 

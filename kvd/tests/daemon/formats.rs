@@ -10,6 +10,7 @@ use bytes::Bytes;
 use kvd_coordinator::value;
 use kvd_core::id::{ClusterId, Incarnation, KeyspaceId, RequestId, Uid};
 use kvd_core::key::Key;
+use kvd_core::paxos::batch::{Batch, BatchResult, Effect, Proposer};
 use kvd_core::paxos::{Ballot, Register, change};
 use kvd_core::placement::layout::{
     Change, ConflictPolicy, Keyspace, Layout, Member, Mode, RedisOptions,
@@ -31,6 +32,15 @@ fn assert_matches_golden_file(name: &str, written: &[u8]) -> Bytes {
     let sample = std::fs::read(path).unwrap();
     assert_eq!(written.escape_ascii().to_string(), sample.escape_ascii().to_string(), "{name}");
     sample.into()
+}
+
+fn apply_change(
+    change: &change::Change,
+    proposer: Proposer,
+    current: &Register,
+) -> (change::Outcome, BatchResult) {
+    let mut batch = Batch::new(proposer, current);
+    (batch.apply(change, &mut None, |_| 1), batch.finish())
 }
 
 fn sample_key() -> Key {
@@ -130,16 +140,22 @@ fn object_v4_matches_golden_file() {
     let (attempt, increment) =
         (change::Attempt::Retry, change::Operation::Increment { delta: 7, ends_ms: None });
     let condition = change::Condition::None;
-    let add = change::Change { request: RequestId(3), attempt, condition, operation: increment };
+    let add = change::Change {
+        request: RequestId(3),
+        session: None,
+        attempt,
+        condition,
+        operation: increment,
+    };
     let ballot = Ballot { time: 9, tag: 5 };
-    let proposer = change::Proposer { ballot, keeps_history: true, ..Default::default() };
-    let added = add.apply(&proposer, &Register::default(), |_| 1);
+    let proposer = Proposer { ballot, keeps_history: true, ..Default::default() };
+    let (outcome, added) = apply_change(&add, proposer, &Register::default());
     let stored = Object::decode(assert_matches_golden_file(
         "object-v4.bin",
         &added.register.object().encode(),
     ));
-    let retried = add.apply(&proposer, &Register::from_object(stored.unwrap()), |_| 1);
-    assert_eq!((retried.outcome, retried.effect), (added.outcome, change::Effect::None));
+    let (repeated, retried) = apply_change(&add, proposer, &Register::from_object(stored.unwrap()));
+    assert_eq!((repeated, retried.effect), (outcome, Effect::None));
 }
 
 /// Checks that a linearizable register with a TTL encodes to its version 4 golden file. The
@@ -152,17 +168,18 @@ fn object_v4_with_ttl_origin_matches_golden_file() {
         let (attempt, condition) = (change::Attempt::First, change::Condition::None);
         let add = change::Change {
             request: RequestId(time.into()),
+            session: None,
             attempt,
             condition,
             operation: increment,
         };
-        let proposer = change::Proposer {
+        let proposer = Proposer {
             ballot: Ballot { time: Counter::at_ms(time).0, tag: 5 },
             keeps_history: true,
             keeps_ttl_origin: true,
             ..Default::default()
         };
-        add.apply(&proposer, current, |_| 1).register
+        apply_change(&add, proposer, current).1.register
     };
     let written = add(&add(&Register::default(), 9), 11).object().encode();
     let stored = Register::from_object(
@@ -172,6 +189,22 @@ fn object_v4_with_ttl_origin_matches_golden_file() {
         stored.lease().map(|it| (it.origin, it.expires_at_ms())),
         Some((make_dot(5, 9), 509))
     );
+}
+
+#[test]
+fn session_table_matches_golden_file() {
+    let request = RequestId(proto::session::build_request_id(1, 2));
+    let add = change::Change {
+        request,
+        session: Some(request),
+        attempt: change::Attempt::Retry,
+        condition: change::Condition::None,
+        operation: change::Operation::Increment { delta: 7, ends_ms: None },
+    };
+    let proposer =
+        Proposer { ballot: Ballot { time: 9, tag: 5 }, keeps_history: true, ..Default::default() };
+    let (_, added) = apply_change(&add, proposer, &Register::default());
+    assert_matches_golden_file("object-v4-sessions.bin", &added.register.object().encode());
 }
 
 #[test]

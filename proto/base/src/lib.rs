@@ -6,6 +6,7 @@
 pub mod buckets;
 pub mod context;
 pub mod duration;
+pub mod session;
 pub mod token;
 pub mod ttl;
 

@@ -206,6 +206,7 @@ impl Keyspace {
                 write.record_unknown_outcome(error.used_context());
             }
             let error = error.in_doubt_if(write.is_in_doubt());
+            write.preserve_request_id(&error);
             if !may_retry || (is_unknown && self.write_policy(&write) == RetryPolicy::Once) {
                 results.push((index, Err(error)));
                 continue;

@@ -172,7 +172,8 @@ impl Keyspace {
     pub async fn incr(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
         self.reject_write_quorum("an increment")?;
         let key = Bytes::copy_from_slice(key.as_ref());
-        let request_id = Bytes::copy_from_slice(&crate::random::uuid()?);
+        let session = self.cluster.lease_session(&self.name, &key);
+        let request_id = Bytes::copy_from_slice(&crate::random::request_id(session.as_ref())?);
         let request = |attempt: &Attempt| AddRequest {
             keyspace: self.name.clone(),
             key: key.clone(),
@@ -244,7 +245,8 @@ impl Keyspace {
     }
 
     pub(crate) fn prepare(&self, write: Write) -> Result<PreparedWrite, Error> {
-        let write = write.prepare(PutRequest {
+        let session = self.cluster.lease_session(&self.name, write.key());
+        let defaults = PutRequest {
             keyspace: self.name.clone(),
             w: self.w,
             strict: self.strict,
@@ -252,7 +254,8 @@ impl Keyspace {
             consistency: self.consistency.into(),
             region: self.region.clone(),
             ..PutRequest::default()
-        })?;
+        };
+        let write = write.prepare(defaults, session)?;
         if write.is_blind_delete() && !self.is_known_to(Placement::is_last_write_wins) {
             let message = "a delete cannot have an empty context; skip it if the key had no value";
             return Err(Error::invalid(message));
@@ -266,10 +269,12 @@ impl Keyspace {
         log: &AttemptLog,
     ) -> Result<WriteResult, Error> {
         let started = Instant::now();
-        let error = match self.call_write(write, log).await {
-            Err(error) if error.is_transient() && error.outcome() == Outcome::Unknown => error,
-            result => return result,
-        };
+        let error =
+            match self.call_write(write, log).await.inspect_err(|it| write.preserve_request_id(it))
+            {
+                Err(error) if error.is_transient() && error.outcome() == Outcome::Unknown => error,
+                result => return result,
+            };
         if self.write_policy(write) != RetryPolicy::Once {
             return Err(error);
         }

@@ -1,11 +1,22 @@
 //! Randomness for request IDs and jitter.
 
 use crate::simulation::SIMULATION;
+use proto::session::SessionLease;
 use std::hash::{BuildHasher, RandomState};
 
 /// Returns a random number that is not suitable for identifiers.
 pub(crate) fn number() -> u32 {
-    SIMULATION.get().map_or_else(|| RandomState::new().hash_one(()), |it| (it.random)()) as u32
+    wide_number() as u32
+}
+
+/// Returns 64 random bits, which are not suitable for secrets.
+pub(crate) fn wide_number() -> u64 {
+    SIMULATION.get().map_or_else(|| RandomState::new().hash_one(()), |it| (it.random)())
+}
+
+/// Returns the request ID of `session`, or else a random one.
+pub(crate) fn request_id(session: Option<&SessionLease>) -> Result<[u8; 16], getrandom::Error> {
+    session.map_or_else(uuid, |session| Ok(session.id().to_be_bytes()))
 }
 
 /// Returns a random UUID. The cluster would interpret other IDs as a client ID and a sequence

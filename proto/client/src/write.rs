@@ -3,7 +3,9 @@
 use crate::cluster::{Attempt, server_timeout_ms};
 use crate::error::Error;
 use bytes::Bytes;
+use proto::session::SessionLease;
 use proto::v1::{DeleteRequest, OnlyIf, PutRequest, WriteReply};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A put or delete. By default, it replaces all current values of the key.
@@ -41,6 +43,7 @@ pub(crate) struct PreparedWrite {
     /// The request. A delete uses the fields that it shares with a put.
     put: PutRequest,
     pub is_delete: bool,
+    session: Option<Arc<SessionLease>>,
 }
 
 impl Write {
@@ -110,7 +113,11 @@ impl Write {
     }
 
     /// Combines the write with the keyspace's options in `defaults`.
-    pub(crate) fn prepare(self, defaults: PutRequest) -> Result<PreparedWrite, Error> {
+    pub(crate) fn prepare(
+        self,
+        defaults: PutRequest,
+        session: Option<SessionLease>,
+    ) -> Result<PreparedWrite, Error> {
         let is_delete = self.value.is_none();
         if is_delete && self.ttl.is_some() {
             return Err(Error::invalid("a delete cannot have a TTL"));
@@ -126,7 +133,9 @@ impl Write {
                 proto::VALUE_BYTES_MAX
             )));
         }
-        let request_id = self.request_id.map_or_else(crate::random::uuid, Ok)?;
+        let session = session.filter(|_| self.request_id.is_none()).map(Arc::new);
+        let request_id =
+            self.request_id.map_or_else(|| crate::random::request_id(session.as_deref()), Ok)?;
         let put = PutRequest {
             key: self.key,
             value,
@@ -138,7 +147,7 @@ impl Write {
             retry: self.is_retry,
             ..defaults
         };
-        Ok(PreparedWrite { put, is_delete })
+        Ok(PreparedWrite { put, is_delete, session })
     }
 }
 
@@ -182,6 +191,15 @@ impl PreparedWrite {
             && self.replaces_all()
         {
             (self.put.context, self.put.replace) = (context.clone(), false);
+        }
+    }
+
+    /// Keeps the request ID valid for a retry by the application, if `error` has an unknown outcome.
+    pub(crate) fn preserve_request_id(&self, error: &Error) {
+        if let Some(session) = &self.session
+            && error.outcome() == crate::error::Outcome::Unknown
+        {
+            session.end_session();
         }
     }
 
@@ -236,7 +254,7 @@ mod tests {
 
     #[test]
     fn retry_keeps_the_request_id_and_pins_the_reported_context() {
-        let write = Write::put("k", "v").prepare(PutRequest::default()).unwrap();
+        let write = Write::put("k", "v").prepare(PutRequest::default(), None).unwrap();
         let first = write.to_put(&make_attempt(false, None));
         assert!(first.replace && !first.retry);
         assert_eq!((first.request_id[6] >> 4, first.request_id[8] >> 6), (4, 2), "a UUID");
@@ -251,7 +269,7 @@ mod tests {
     #[test]
     fn retry_never_changes_an_explicit_context_or_makes_a_delete_blind() {
         let retry = |write: Write, context| {
-            let write = write.prepare(PutRequest::default()).unwrap();
+            let write = write.prepare(PutRequest::default(), None).unwrap();
             let put = write.to_put(&make_attempt(true, Some(context)));
             (put.context, put.replace)
         };

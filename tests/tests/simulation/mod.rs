@@ -9,6 +9,7 @@ mod admin;
 mod cleanup;
 mod clients;
 mod consensus;
+mod contention;
 mod disk;
 mod fallbacks;
 mod forwarding;

@@ -166,6 +166,15 @@ impl Forwarder {
             self.attempts.record_failure(classify_error(&error), error.may_have_been_applied()),
             error,
         ) {
+            (true, CallError::Refused(failure))
+                if self.attempts.records_rejections()
+                    && matches!(
+                        failure.code(),
+                        ErrorCode::ConditionFailed | ErrorCode::NotANumber
+                    ) =>
+            {
+                Some(Err(failure))
+            }
             (true, CallError::Refused(failure)) => {
                 Some(Err(self.mark_unknown_if_in_doubt(failure)))
             }
@@ -206,7 +215,8 @@ fn classify_error(error: &CallError) -> ForwardFailure {
     };
     let CallError::Refused(failure) = error else { return ForwardFailure::NoResponse };
     match failure.code() {
-        LayoutStale | Overloaded => ForwardFailure::Busy,
+        Overloaded if *failure != errors::forwarded_write_expired() => ForwardFailure::Busy,
+        LayoutStale | Overloaded => ForwardFailure::Stale,
         DiskFull | Draining | RecordBad | StorageFailed => ForwardFailure::Unavailable,
         ConditionFailed | ContextInvalid | ContextMismatch | KeyInvalid | NotANumber
         | ValueTooLarge => ForwardFailure::Invalid,

@@ -4,6 +4,7 @@
 //! for versioning the write. Other nodes forward the write to a replica.
 
 use super::forward::Forwarder;
+use super::register::{Interpreter, WriteOrigin};
 use super::replication::{self, WritePlan};
 use super::write::{ClientWrite, Precedence, ValidatedWrite, too_few_replicas_error};
 use super::{get, register, value};
@@ -25,7 +26,7 @@ use kvd_runtime::clock;
 use kvd_storage::StoreError;
 use proto::v1::{
     AddReply, AddRequest, CoordinateCall, DeleteRequest, ErrorCode, GetRequest, Outcome,
-    PutRequest, TouchRequest, WriteReply,
+    ProgramCall, PutRequest, TouchRequest, WriteReply,
 };
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -102,6 +103,25 @@ pub async fn add(
     Ok(AddReply { number, context, revision })
 }
 
+/// Runs a read-modify-write operation at the proposer of a linearizable key, and returns its reply.
+pub async fn run_program(
+    node: &Arc<Node>,
+    call: ProgramCall,
+    interpreter: Arc<dyn Interpreter>,
+    started: Instant,
+) -> Result<Bytes, Failure> {
+    let mut request = ClientWrite::Program(call);
+    request.pin_region_and_timeout(&*node.cluster()?);
+    let result = register::write(
+        node,
+        request,
+        WriteOrigin { forwarded: None, started, interpreter: Some(interpreter) },
+    )
+    .await;
+    node.stats.puts.increment();
+    Ok(record_result(node, result, started)?.program_reply)
+}
+
 /// Changes the expiry of a key's value.
 pub async fn touch(
     node: &Arc<Node>,
@@ -158,10 +178,19 @@ async fn touch_by_rewriting(
 pub async fn coordinate(
     node: &Arc<Node>,
     call: CoordinateCall,
+    interpreter: Arc<dyn Interpreter>,
     sent_at: Instant,
 ) -> Result<WriteReply, Failure> {
     let _admitted = node.admission.admit()?;
     let (request, precedence) = ClientWrite::accept_call(node, call, sent_at)?;
+    if let ClientWrite::Program(_) = request {
+        let origin = WriteOrigin {
+            forwarded: Some(precedence.attempt),
+            started: sent_at,
+            interpreter: Some(interpreter),
+        };
+        return Box::pin(register::write(node, request, origin)).await;
+    }
     write(node, request, precedence, false, sent_at).await
 }
 
@@ -187,11 +216,17 @@ pub(crate) async fn write(
     may_forward: bool,
     started: Instant,
 ) -> Result<WriteReply, Failure> {
-    request.ensure_request_id();
     request.pin_region_and_timeout(&*node.cluster()?);
-    if node.cluster()?.keyspace(request.fields().keyspace)?.is_linearizable() {
-        return Box::pin(register::write(node, &request, may_forward, started)).await;
+    if request.is_linearizable(node)? {
+        let forwarded = (!may_forward).then_some(precedence.attempt);
+        return Box::pin(register::write(
+            node,
+            request,
+            WriteOrigin { forwarded, started, interpreter: None },
+        ))
+        .await;
     }
+    request.ensure_request_id(clock::random_u128);
     let is_replacing = may_forward && request.replaces_current_values();
     let mut attempts = 0;
     let result = loop {

@@ -27,8 +27,8 @@ use kvd_net::listener::window::WriteWindow;
 use kvd_runtime::clock;
 use kvd_storage::record::compute_value_checksum;
 use proto::v1::{
-    AddRequest, CoordinateCall, DeleteRequest, Outcome, PutRequest, ReplicaAnswer, TouchRequest,
-    WriteAttempt, coordinate_call, replica_answer,
+    AddRequest, CoordinateCall, DeleteRequest, Outcome, ProgramCall, PutRequest, ReplicaAnswer,
+    TouchRequest, WriteAttempt, coordinate_call, replica_answer,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,6 +62,8 @@ pub(crate) struct ForwardAttempt {
     pub(crate) is_retry: bool,
     /// Whether every replica has failed to coordinate the write, so that a fallback may.
     pub(crate) bypasses_replicas: bool,
+    /// The session request ID shared by all attempts of a linearizable write.
+    pub(crate) session: Option<RequestId>,
 }
 
 impl Precedence {
@@ -109,6 +111,8 @@ pub(crate) enum ClientWrite {
     /// increment is represented as a put with the `adds` field set.
     Add(AddRequest),
     Touch(TouchRequest),
+    /// A read-modify-write operation in a linearizable keyspace.
+    Program(ProgramCall),
 }
 
 /// A uniform view of the fields of any kind of write request. Fields that do not apply to the
@@ -242,12 +246,14 @@ impl ClientWrite {
             Some(coordinate_call::Write::Delete(delete)) => Self::Delete(delete),
             Some(coordinate_call::Write::Add(add)) => Self::Add(add),
             Some(coordinate_call::Write::Touch(touch)) => Self::Touch(touch),
+            Some(coordinate_call::Write::Program(program)) => Self::Program(program),
             None => return Err(errors::invalid_argument("the forwarded write is empty", "")),
         };
         let attempt = ForwardAttempt {
             id: ForwardingId::new(call.forwarding_id),
             is_retry: call.is_retry,
             bypasses_replicas: call.bypasses_replicas,
+            session: RequestId::from_slice(&call.session),
         };
         let end = call.window_ms.map(|ms| sent_at + Duration::from_millis(ms.into()));
         let window = end.map_or(WriteWindow::Unlimited, WriteWindow::Until);
@@ -269,9 +275,10 @@ impl ClientWrite {
             Self::Delete(delete) => Write::Delete(DeleteRequest { timeout_ms, ..delete }),
             Self::Add(add) => Write::Add(AddRequest { timeout_ms, ..add }),
             Self::Touch(touch) => Write::Touch(TouchRequest { timeout_ms, ..touch }),
+            Self::Program(program) => Write::Program(ProgramCall { timeout_ms, ..program }),
         };
         let Precedence { rank, is_above, attempt, window } = precedence;
-        let ForwardAttempt { id, is_retry, bypasses_replicas } = attempt;
+        let ForwardAttempt { id, is_retry, bypasses_replicas, session } = attempt;
         let forwarding_id = id.map_or(0, ForwardingId::get);
         CoordinateCall {
             write: Some(write),
@@ -281,6 +288,7 @@ impl ClientWrite {
             is_retry,
             generation,
             bypasses_replicas,
+            session: session.map(|id| Bytes::copy_from_slice(&id.to_bytes())).unwrap_or_default(),
             window_ms: window.remaining().map(|it| it.as_millis() as u32),
         }
     }
@@ -301,10 +309,15 @@ impl ClientWrite {
         }
     }
 
+    pub(crate) fn is_linearizable(&self, node: &Node) -> Result<bool, Failure> {
+        Ok(node.cluster()?.keyspace(self.fields().keyspace)?.is_linearizable())
+    }
+
     /// Returns the size of the key and the value, in bytes.
     pub(crate) fn size(&self) -> usize {
         let fields = self.fields();
-        fields.key.len() + fields.value_len()
+        let body = if let Self::Program(program) = self { program.body.len() } else { 0 };
+        fields.key.len() + fields.value_len() + body
     }
 
     /// Fills in the options that depend on the node that received the request from the client, so
@@ -320,6 +333,7 @@ impl ClientWrite {
             Self::Delete(delete) => (&mut delete.region, &mut delete.timeout_ms),
             Self::Add(add) => (&mut add.region, &mut add.timeout_ms),
             Self::Touch(touch) => (&mut touch.region, &mut touch.timeout_ms),
+            Self::Program(program) => (&mut String::new(), &mut program.timeout_ms),
         };
         *timeout_ms = resolved_ms;
         if region.is_empty() {
@@ -329,17 +343,18 @@ impl ClientWrite {
 
     /// Generates a request ID if the client did not send one, so that retries can be recognized as
     /// the same write. A client that identifies its attempts must send the ID itself.
-    pub(crate) fn ensure_request_id(&mut self) {
+    pub(crate) fn ensure_request_id(&mut self, generate: impl FnOnce() -> u128) {
         let id = match self {
             Self::Put(PutRequest { attempt: Some(_), .. })
             | Self::Delete(DeleteRequest { attempt: Some(_), .. }) => return,
             Self::Put(put) => &mut put.request_id,
             Self::Delete(delete) => &mut delete.request_id,
             Self::Add(add) => &mut add.request_id,
+            Self::Program(program) => &mut program.request_id,
             Self::Touch(_) => return,
         };
         if id.is_empty() {
-            *id = clock::random_u128().to_be_bytes().to_vec().into();
+            *id = generate().to_be_bytes().to_vec().into();
         }
     }
 
@@ -367,7 +382,7 @@ impl ClientWrite {
         match self {
             Self::Put(put) => put.context = context,
             Self::Delete(delete) => delete.context = context,
-            Self::Add(_) | Self::Touch(_) => {}
+            Self::Add(_) | Self::Touch(_) | Self::Program(_) => {}
         }
     }
 
@@ -451,6 +466,11 @@ impl ClientWrite {
                     (add.consistency, &add.region[..]),
                 )
             },
+            Self::Program(program) => WriteFields {
+                value: None,
+                request_id: &program.request_id,
+                ..base("write", &program.keyspace, &program.key, program.timeout_ms, (0, ""))
+            },
             Self::Touch(touch) => WriteFields {
                 action: WriteAction::Touch,
                 ttl_ms: touch.ttl_ms,
@@ -477,7 +497,7 @@ impl ClientWrite {
         let WriteFields { verb, action, value, context, mut w, mut strict, explain, .. } = fields;
         let keyspace = cluster.keyspace(fields.keyspace)?.clone();
         let request = fields.parse_request_id()?;
-        if fields.only_if != 0 || matches!(self, Self::Add(_)) {
+        if fields.only_if != 0 || matches!(self, Self::Add(_) | Self::Program(_)) {
             return Err(errors::keyspace_not_linearizable(&keyspace.name));
         }
         if matches!(self, Self::Put(put) if put.keep_ttl) {

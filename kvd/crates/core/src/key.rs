@@ -6,7 +6,7 @@ use proto_base::KEY_BYTES_MAX;
 use proto_base::token::Token;
 
 /// A validated key and its keyspace. A key consists of 1 to 4096 arbitrary bytes.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Key {
     keyspace: KeyspaceId,
     token: Token,

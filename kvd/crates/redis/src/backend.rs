@@ -22,6 +22,8 @@ pub struct Database {
     pub weak_conditions: bool,
     /// Whether Lua scripts are enabled.
     pub scripts: bool,
+    /// Whether programs run at the key's preferred proposer, instead of competing with it.
+    pub forwards_programs: bool,
 }
 
 /// The state of a key.
@@ -58,8 +60,18 @@ pub enum Condition {
     Absent,
     /// The key must exist.
     Present,
-    /// The key must still have this [version](Entry::version).
-    Unchanged(Bytes),
+}
+
+/// A program for [`Server::run_program`](crate::Server::run_program).
+pub struct EncodedProgram {
+    /// The encoded steps.
+    pub body: Bytes,
+    /// Whether the client has the permission to write.
+    pub may_write: bool,
+    /// Whether one of the steps is a script.
+    pub has_script: bool,
+    /// Whether the program depends on [`Entry::version`].
+    pub needs_version: bool,
 }
 
 /// One page of a keyspace's keys, in token order.
@@ -126,6 +138,17 @@ pub trait Backend: Send + Sync {
         database: &Database,
         writes: Vec<Write>,
     ) -> impl Future<Output = Vec<Result<(), Error>>> + Send;
+
+    /// Returns whether `key` is valid in the database's keyspace.
+    fn can_store(&self, database: &Database, key: &Bytes) -> bool;
+
+    /// Runs a program atomically in a linearizable keyspace, and returns its encoded reply.
+    fn run_program(
+        &self,
+        database: &Database,
+        key: &Bytes,
+        program: EncodedProgram,
+    ) -> impl Future<Output = Result<Bytes, Error>> + Send;
 
     /// Sets a value's TTL in a last-write-wins keyspace. Returns `false` if the key is missing.
     fn touch(

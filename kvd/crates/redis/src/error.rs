@@ -1,12 +1,13 @@
 //! Errors that are returned to Redis clients.
 
+use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The maximum number of bytes of a client's argument that an error message quotes.
 const QUOTED_BYTES_MAX: usize = 128;
 
 /// An error reply.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Error {
     /// The class of the error, which determines the first word of the reply.
     pub kind: ErrorKind,
@@ -15,7 +16,7 @@ pub struct Error {
 }
 
 /// The class of an error. Unless stated otherwise, the command had no effect.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ErrorKind {
     /// The command is invalid or unsupported.
     Invalid,

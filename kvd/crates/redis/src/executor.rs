@@ -1,68 +1,27 @@
 //! Executes operations on one key.
 //!
 //! An operation that the store supports directly is sent as one request. Any other sequence of
-//! operations reads the key, computes the new state and writes it. In a linearizable keyspace that
-//! write is a compare-and-set, which is repeated only if it is certain to have had no effect.
+//! operations reads the key, computes the new state and writes it. In a linearizable keyspace, it
+//! runs as a [program](crate::program) at the key's proposer.
 
-use crate::backend::{Backend, Condition, Database, Entry};
+use crate::backend::{Backend, Condition, Database, EncodedProgram, Entry};
 use crate::error::{Error, ErrorKind};
 use crate::operation::{Change, ExpireFlags, Operation, SetCondition, Slot, add_integer};
-use crate::reply::{Reply, check_reply_size};
-use crate::script::{self, Invocation};
+use crate::program::{self, Committed, Program, ProgramReply, Step, Watched};
+use crate::reply::Reply;
+use crate::script::QUEUE_TIME_MAX;
 use crate::server::Server;
 use bytes::Bytes;
 use kvd_runtime::clock;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout_at};
 
-/// The time after which a command stops retrying its compare-and-set.
-const RETRY_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// The maximum pause between two attempts of a compare-and-set, unless an attempt takes longer.
-const BACKOFF_MAX: Duration = Duration::from_millis(50);
-
-/// An operation or a script that applies to one key.
-#[derive(Clone)]
-pub(crate) enum Step {
-    Operation(Operation),
-    Script(Arc<Invocation>),
-}
-
-/// The state of a key when it was watched.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Watched {
-    version: Bytes,
-    /// In a last-write-wins keyspace, the expiry time can change without a new version.
-    expires_at_ms: Option<u64>,
-}
-
-/// The result of a sequence of steps.
-pub(crate) struct Committed {
-    pub(crate) replies: Vec<Reply>,
-    pub(crate) has_written: bool,
-}
+/// The number of times that a command is attempted if its key changes between a read and a write.
+const ATTEMPTS_MAX: usize = 16;
 
 /// Executes commands in one database, on behalf of one connection.
 pub(crate) struct Executor<'a, B> {
     pub(crate) backend: &'a B,
     pub(crate) server: &'a Server,
     pub(crate) database: Database,
-}
-
-impl Step {
-    pub(crate) fn operation(&self) -> Option<&Operation> {
-        match self {
-            Self::Operation(operation) => Some(operation),
-            Self::Script(_) => None,
-        }
-    }
-}
-
-impl Watched {
-    pub(crate) fn new(entry: &Entry) -> Self {
-        Self { version: entry.version.clone(), expires_at_ms: entry.expires_at_ms }
-    }
 }
 
 impl<B: Backend> Executor<'_, B> {
@@ -96,7 +55,9 @@ impl<B: Backend> Executor<'_, B> {
             {
                 Ok(backend.touch(database, key, deadline.at_ms(now_ms) - now_ms).await?.into())
             }
-            Operation::Increment(by) => Box::pin(self.increment(key, *by)).await,
+            Operation::Increment(by) if !database.forwards_programs => {
+                Box::pin(self.increment(key, *by)).await
+            }
             _ => Box::pin(self.run_step(Some(key), Step::Operation(operation.clone()))).await,
         }
     }
@@ -135,122 +96,97 @@ impl<B: Backend> Executor<'_, B> {
         let is_blind = watched.is_none()
             && matches!(steps.first(), Some(Step::Operation(first @ Operation::Set(set)))
                 if first.is_blind() && set.value.len() <= database.value_bytes_max);
-        let is_compared = database.is_linearizable && !is_blind && !is_read_only;
-        let (mut retries, mut reserved) = (Retries::new(), 0);
-        loop {
-            let guard = match key.filter(|_| is_compared) {
-                Some(key) => {
-                    let lock = self.server.key_lock(&database.keyspace, key).lock();
-                    Some(timeout_at(retries.deadline, lock).await.map_err(|_| contention_error())?)
-                }
-                None => None,
-            };
-            let started = clock::now();
-            let entry = match key.filter(|_| !is_blind) {
-                Some(key) => backend.read(database, key, with_value).await?,
-                None => Entry::default(),
-            };
-            if watched.is_some_and(|watched| *watched != Watched::new(&entry)) {
-                return Ok(None);
-            }
-            // The value stays in memory while the steps wait for a script thread or for their write.
-            let _memory = backend.reserve_value(entry.value.as_ref().map_or(0, Bytes::len))?;
-            let (mut slot, replies) = self.evaluate(&entry, steps).await?;
-            slot.advance_to(clock::now_ms());
-            let bytes: usize = replies.iter().map(Reply::size).sum();
-            backend.reserve_reply(bytes.saturating_sub(reserved))?;
-            reserved = reserved.max(bytes);
-            let is_noop = slot.change() == Change::None
-                || (is_compared && entry.value.is_none() && !slot.exists());
-            let Some(key) = key.filter(|_| !is_noop) else {
-                return Ok(Some(Committed { replies, has_written: false }));
-            };
-            if self.commit(key, &slot, is_compared.then_some(entry.version)).await? {
-                return Ok(Some(Committed { replies, has_written: true }));
-            }
-            drop(guard);
-            retries.pause(started.elapsed()).await?;
+        if let Some(key) = key.filter(|_| database.is_linearizable && !is_blind && !is_read_only)
+            && backend.can_store(database, key)
+        {
+            return self.run_at_proposer(key, steps, watched).await;
         }
+        Box::pin(async move {
+            let mut reserved = 0;
+            for _ in 0..ATTEMPTS_MAX {
+                let entry = match key.filter(|_| !is_blind) {
+                    Some(key) => backend.read(database, key, with_value).await?,
+                    None => Entry::default(),
+                };
+                if watched.is_some_and(|watched| *watched != Watched::new(&entry)) {
+                    return Ok(None);
+                }
+                // The value stays in memory while the steps wait for their write.
+                let _memory = backend.reserve_value(entry.value.as_ref().map_or(0, Bytes::len))?;
+                let (slot, replies) =
+                    self.server.evaluate(database, &entry, steps, QUEUE_TIME_MAX).await?;
+                let bytes: usize = replies.iter().map(Reply::size).sum();
+                backend.reserve_reply(bytes.saturating_sub(reserved))?;
+                reserved = reserved.max(bytes);
+                let Some(key) = key.filter(|_| slot.change() != Change::None) else {
+                    return Ok(Some(Committed { replies, has_written: false }));
+                };
+                let write = slot.to_write(key);
+                let is_committed = match slot.change() {
+                    // A touch cannot overwrite a concurrent put.
+                    Change::Expiry => backend.touch(database, key, write.ttl_ms).await?,
+                    _ => backend.write(database, write, Condition::Always).await.map(|_| true)?,
+                };
+                if is_committed {
+                    return Ok(Some(Committed { replies, has_written: true }));
+                }
+            }
+            Err(contention_error())
+        })
+        .await
     }
 
-    /// Writes a slot's changes. Returns `false` if nothing was written and the steps must be repeated.
-    async fn commit(
+    async fn run_at_proposer(
         &self,
         key: &Bytes,
-        slot: &Slot,
-        version: Option<Bytes>,
-    ) -> Result<bool, Error> {
-        let (backend, database, write) = (self.backend, &self.database, slot.to_write(key));
-        match version {
-            Some(version) => backend.write(database, write, Condition::Unchanged(version)).await,
-            // A touch cannot overwrite a concurrent put.
-            None if slot.change() == Change::Expiry => {
-                backend.touch(database, key, write.ttl_ms).await
+        steps: &[Step],
+        watched: Option<&Watched>,
+    ) -> ProgramReply {
+        let (backend, database) = (self.backend, &self.database);
+        backend.check_permission(database, false)?;
+        let write_permission = backend.check_permission(database, true);
+        let (may_write, &Database { default_ttl_ms, value_bytes_max, .. }) =
+            (write_permission.is_ok(), database);
+        let body = program::encode(&Program {
+            steps: steps.into(),
+            watched: watched.cloned(),
+            may_write,
+            default_ttl_ms,
+            value_bytes_max,
+        });
+        let _memory = backend.reserve_value(body.len())?;
+        let encoded = EncodedProgram {
+            body,
+            may_write,
+            has_script: program::has_script(steps),
+            needs_version: watched.is_some(),
+        };
+        let reply = program::decode_reply(&backend.run_program(database, key, encoded).await?);
+        match &reply {
+            Ok(Some(Committed { replies, has_written })) => {
+                let reserved = backend.reserve_reply(replies.iter().map(Reply::size).sum());
+                // An error would tell the client that nothing was written.
+                if !has_written {
+                    reserved?;
+                }
             }
-            None => backend.write(database, write, Condition::Always).await.map(|_| true),
+            Err(error) if error.kind == ErrorKind::NoPermission => write_permission?,
+            _ => {}
         }
+        reply
     }
 
-    async fn evaluate(&self, entry: &Entry, steps: &[Step]) -> Result<(Slot, Vec<Reply>), Error> {
-        let slot = Slot::new(entry, &self.database, clock::now_ms());
-        if steps.iter().all(|step| step.operation().is_some()) {
-            return apply_steps(slot, steps);
-        }
-        let steps = steps.to_vec();
-        self.server.scripts.run_on_thread(move || apply_steps(slot, &steps)).await
-    }
-
-    /// Increments a counter. The store's increment keeps the TTL and needs no compare-and-set, but
-    /// accepts numbers such as `007` that Redis rejects, so the value is checked first.
+    /// Increments a counter while programs cannot be forwarded. The store's increment accepts numbers
+    /// such as `007` that Redis rejects, so the value is checked first.
     async fn increment(&self, key: &Bytes, by: i64) -> Result<Reply, Error> {
-        let mut retries = Retries::new();
-        loop {
+        for _ in 0..ATTEMPTS_MAX {
             let entry = self.backend.read(&self.database, key, true).await?;
             add_integer(entry.value.as_deref(), by)?;
             if let Some(sum) = self.backend.add(&self.database, key, by).await? {
                 return Ok(Reply::Integer(sum));
             }
-            retries.pause(Duration::ZERO).await?;
         }
-    }
-}
-
-fn apply_steps(mut slot: Slot, steps: &[Step]) -> Result<(Slot, Vec<Reply>), Error> {
-    let (mut replies, mut bytes) = (Vec::with_capacity(steps.len()), 0);
-    let mut budget = None;
-    for step in steps {
-        let reply = match step {
-            Step::Operation(operation) => operation.apply(&mut slot),
-            Step::Script(invocation) => {
-                let deadline = *budget.get_or_insert_with(script::compute_deadline);
-                script::run(invocation, &mut slot, deadline)?
-            }
-        };
-        bytes += reply.size();
-        check_reply_size(bytes)?;
-        replies.push(reply);
-    }
-    Ok((slot, replies))
-}
-
-/// The schedule of a command's attempts: exponential backoff with jitter, until a deadline.
-struct Retries {
-    deadline: Instant,
-    backoff: Duration,
-}
-
-impl Retries {
-    fn new() -> Self {
-        Self { deadline: clock::now() + RETRY_TIME_MAX, backoff: Duration::from_millis(1) }
-    }
-
-    /// Waits before the next attempt. Writers that pause for less than the duration of an attempt
-    /// would keep invalidating each other.
-    async fn pause(&mut self, attempt: Duration) -> Result<(), Error> {
-        self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
-        let window_us = self.backoff.max(attempt).as_micros() as u64;
-        sleep(Duration::from_micros(clock::random_u64() % window_us)).await;
-        if clock::now() < self.deadline { Ok(()) } else { Err(contention_error()) }
+        Err(contention_error())
     }
 }
 

@@ -8,7 +8,8 @@
 //! | `command` | The command table and argument parsing |
 //! | `operation` | The effect of each command on one key, without I/O |
 //! | `policy` | The commands that each kind of database accepts |
-//! | `executor` | Execution on one key, with compare-and-set where necessary |
+//! | `executor` | Execution on one key |
+//! | `program` | Read-modify-write sequences, which run at a key's proposer |
 //! | `batch` | Pipelines and commands with several keys |
 //! | `transaction` | `MULTI`, `EXEC` and `WATCH` |
 //! | `scan`, `glob` | `SCAN`, `KEYS` and `DBSIZE` |
@@ -26,6 +27,7 @@ mod introspection;
 mod number;
 mod operation;
 mod policy;
+mod program;
 mod reply;
 mod request;
 mod scan;
@@ -34,7 +36,8 @@ mod server;
 mod session;
 mod transaction;
 
-pub use backend::{Backend, Condition, Database, Entry, ScanPage, Write};
+pub use backend::{Backend, Condition, Database, EncodedProgram, Entry, ScanPage, Write};
 pub use error::{Error, ErrorKind};
+pub use program::ProgramOutput;
 pub use server::Server;
 pub use session::Session;

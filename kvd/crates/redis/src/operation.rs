@@ -6,9 +6,10 @@ use crate::error::Error;
 use crate::number::{add_floats, parse_integer};
 use crate::reply::Reply;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 /// The part of a command that applies to one key.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Operation {
     Get,
     Length,
@@ -32,7 +33,7 @@ pub(crate) enum Operation {
 }
 
 /// `SET` or one of its variants.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Set {
     pub(crate) value: Bytes,
     pub(crate) expiry: SetExpiry,
@@ -40,7 +41,7 @@ pub(crate) struct Set {
     pub(crate) reply: SetReply,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum SetExpiry {
     /// The keyspace's default TTL applies, if it has one.
     Default,
@@ -48,7 +49,7 @@ pub(crate) enum SetExpiry {
     Until(Deadline),
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum SetCondition {
     Always,
     Absent,
@@ -57,7 +58,7 @@ pub(crate) enum SetCondition {
     NotEqual(Bytes),
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum SetReply {
     /// `OK`, or null if the condition failed.
     Status,
@@ -67,14 +68,14 @@ pub(crate) enum SetReply {
 }
 
 /// An expiry time, as the client specified it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Deadline {
     AfterMs(i64),
     AtMs(i64),
 }
 
 /// The conditions `NX`, `XX`, `GT` and `LT` of `EXPIRE`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ExpireFlags {
     pub(crate) if_persistent: bool,
     pub(crate) if_expiring: bool,

@@ -2,6 +2,7 @@
 
 use crate::error::Error;
 use bytes::{BufMut, Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
 use std::fmt::Write;
 
 /// The maximum size of the reply to one command, in bytes.
@@ -18,7 +19,7 @@ pub(crate) enum Protocol {
 }
 
 /// The reply to a command.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Reply {
     Status(Bytes),
     /// An error, including its code.
@@ -29,6 +30,8 @@ pub(crate) enum Reply {
     /// The reply to an aborted `EXEC`, which differs from [`Self::Null`] only in RESP2.
     NullArray,
     Array(Vec<Reply>),
+    /// No command with a key has this reply, so it is never sent between nodes.
+    #[serde(skip)]
     Map(Vec<(&'static str, Reply)>),
 }
 

@@ -4,9 +4,10 @@
 use crate::backend::{Backend, Database};
 use crate::command::{Combine, Command, is_word, to_integer};
 use crate::error::{Error, ErrorKind, quote};
-use crate::executor::{Executor, Step};
+use crate::executor::Executor;
 use crate::introspection::{self, unknown_subcommand_error};
 use crate::number::parse_integer;
+use crate::program::Step;
 use crate::reply::{OVERHEAD_BYTES, Protocol, Reply};
 use crate::request::{Decoder, FrameError};
 use crate::server::Server;

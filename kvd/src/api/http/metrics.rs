@@ -59,6 +59,17 @@ impl Collector for MetricsCollector {
         self.encode_requests(&mut writer)?;
         self.encode_watches(&mut writer)?;
         redis::encode(&mut writer, &self.0.redis)?;
+        let proposals = &self.0.node.proposals;
+        writer.write_counter(
+            "kvd_paxos_rounds",
+            "Paxos rounds that this node decided",
+            proposals.rounds.get(),
+        )?;
+        writer.write_counter(
+            "kvd_paxos_requests",
+            "Requests in the decided Paxos rounds",
+            proposals.requests.get(),
+        )?;
         self.encode_storage(&mut writer)?;
         keyspaces::encode(&mut writer, &self.0)?;
         self.0.node.offload(|| self.encode_cluster(&mut writer))?;

@@ -7,10 +7,11 @@ use bytes::Bytes;
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::slow::{Participants, RequestSummary};
 use kvd_net::listener::trace::Trace;
+use kvd_net::stats::requests::RequestKind;
 use proto::v1::{
     AddReply, AddRequest, DeleteRequest, GetManyReply, GetManyRequest, GetReply, GetRequest,
-    PutManyReply, PutManyRequest, PutRequest, ScanReply, ScanRequest, TouchRequest, WriteManyReply,
-    WriteManyRequest, WriteReply, batch_write,
+    ProgramCall, PutManyReply, PutManyRequest, PutRequest, ScanReply, ScanRequest, TouchRequest,
+    WriteManyReply, WriteManyRequest, WriteReply, batch_write,
 };
 use tonic::Extensions;
 
@@ -62,6 +63,18 @@ pub(in crate::api) async fn handle_add(
 ) -> Result<AddReply, Failure> {
     let summary = describe_request("add", &request.keyspace, &request.key);
     let (trace, work) = (get_trace(&extensions), client::handle_add(daemon, extensions, request));
+    instrument(daemon, trace, summary, work, no_participants).await
+}
+
+pub(in crate::api) async fn handle_program(
+    daemon: &Daemon,
+    extensions: Extensions,
+    call: ProgramCall,
+    kind: RequestKind,
+) -> Result<Bytes, Failure> {
+    let summary = describe_request("read-modify-write", &call.keyspace, &call.key);
+    let (trace, work) =
+        (get_trace(&extensions), client::handle_program(daemon, extensions, call, kind));
     instrument(daemon, trace, summary, work, no_participants).await
 }
 

@@ -7,20 +7,27 @@ use crate::api::daemon::Daemon;
 use crate::api::kv::traced;
 use bytes::Bytes;
 use kvd_coordinator::batch::KEYS_MAX;
-use kvd_core::key::{compute_token, extract_group_prefix};
+use kvd_core::key::{Key, compute_token, extract_group_prefix};
+use kvd_core::membership::feature::Feature;
 use kvd_net::access::token::PresentedToken;
 use kvd_net::access::{Credentials, Permission};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::memory::BufferLease;
 use kvd_net::listener::session::Session;
-use kvd_redis::{Backend, Condition, Database, Entry, Error, ErrorKind, ScanPage, Write};
+use kvd_net::stats::requests::RequestKind;
+use kvd_redis::{
+    Backend, Condition, Database, EncodedProgram, Entry, Error, ErrorKind, ScanPage, Write,
+};
 use proto::v1::{
     AddRequest, BatchWrite, DeleteRequest, ErrorCode, ErrorDetail, GetManyRequest, GetReply,
-    GetRequest, OnlyIf, PutRequest, ScanRequest, TouchRequest, WriteManyRequest, batch_write,
-    get_outcome, put_outcome,
+    GetRequest, OnlyIf, ProgramCall, PutRequest, ScanRequest, TouchRequest, WriteManyRequest,
+    batch_write, get_outcome, put_outcome,
 };
 use std::sync::{Arc, Mutex, PoisonError};
 use tonic::Extensions;
+
+/// The timeout of a command in a database with scripts, where it may have to wait for a slow one.
+const SCRIPT_TIMEOUT_MS: u32 = 10_000;
 
 /// The store backend of one Redis connection.
 pub(super) struct NodeBackend {
@@ -101,6 +108,7 @@ impl Backend for NodeBackend {
             non_atomic_multi: options.non_atomic_multi,
             weak_conditions: options.weak_conditions,
             scripts: options.scripts,
+            forwards_programs: self.daemon.node.has_feature(Feature::Sessions),
         }))
     }
 
@@ -125,8 +133,13 @@ impl Backend for NodeBackend {
         with_value: bool,
     ) -> Result<Entry, Error> {
         let (keyspace, key) = (database.keyspace.clone(), key.clone());
-        let request =
-            GetRequest { keyspace, key, without_values: !with_value, ..Default::default() };
+        let request = GetRequest {
+            keyspace,
+            key,
+            without_values: !with_value,
+            timeout_ms: timeout_ms(database),
+            ..Default::default()
+        };
         match traced::handle_get(&self.daemon, &self.extensions, request).await {
             Ok(reply) => Ok(to_entry(reply)),
             Err(failure) => to_missing_entry(&failure),
@@ -143,7 +156,12 @@ impl Backend for NodeBackend {
         }
         let (keyspace, keys) =
             (database.keyspace.clone(), keys[..keys.len().min(KEYS_MAX)].to_vec());
-        let request = GetManyRequest { keyspace, keys, ..Default::default() };
+        let request = GetManyRequest {
+            keyspace,
+            keys,
+            timeout_ms: timeout_ms(database),
+            ..Default::default()
+        };
         let reply = traced::handle_get_many(&self.daemon, &self.extensions, request).await;
         let outcomes = reply.map_err(read_error)?.outcomes.into_iter().map(|it| match it.outcome {
             Some(get_outcome::Outcome::Found(reply)) => Ok(to_entry(reply)),
@@ -169,10 +187,9 @@ impl Backend for NodeBackend {
         };
         match result {
             Ok(_) => Ok(true),
-            // A version from before a truncation belongs to another keyspace.
+
             Err(failure)
                 if is_rejected_with(&failure, ErrorCode::ConditionFailed)
-                    || is_rejected_with(&failure, ErrorCode::ContextMismatch)
                     || (is_delete && is_rejected_with(&failure, ErrorCode::KeyInvalid)) =>
             {
                 Ok(false)
@@ -190,7 +207,8 @@ impl Backend for NodeBackend {
             let to_item =
                 |write| BatchWrite { write: Some(to_request(database, write, Condition::Always)) };
             let batch: Vec<BatchWrite> = writes.by_ref().take(KEYS_MAX).map(to_item).collect();
-            let (count, request) = (batch.len(), WriteManyRequest { writes: batch, timeout_ms: 0 });
+            let (count, request) =
+                (batch.len(), WriteManyRequest { writes: batch, timeout_ms: timeout_ms(database) });
             match traced::handle_write_many(&self.daemon, self.extensions.clone(), request).await {
                 Ok(reply) => {
                     results.extend(reply.outcomes.into_iter().map(|it| match it.outcome {
@@ -205,6 +223,32 @@ impl Backend for NodeBackend {
             }
         }
         results
+    }
+
+    fn can_store(&self, database: &Database, key: &Bytes) -> bool {
+        let keyspace =
+            self.daemon.node.cluster().and_then(|it| Ok(it.keyspace(&database.keyspace)?.id()));
+        !keyspace.is_ok_and(|id| Key::new(id, key.clone()).is_err())
+    }
+
+    async fn run_program(
+        &self,
+        database: &Database,
+        key: &Bytes,
+        program: EncodedProgram,
+    ) -> Result<Bytes, Error> {
+        let call = ProgramCall {
+            keyspace: database.keyspace.clone(),
+            key: key.clone(),
+            body: program.body,
+            timeout_ms: timeout_ms(database),
+            request_id: Bytes::new(),
+            may_be_slow: program.has_script,
+            needs_context: program.needs_version,
+        };
+        let kind = if program.may_write { RequestKind::Put } else { RequestKind::Get };
+        let reply = traced::handle_program(&self.daemon, self.extensions.clone(), call, kind).await;
+        reply.map_err(|it| if program.may_write { to_write_error(&it) } else { to_error(&it) })
     }
 
     async fn touch(&self, database: &Database, key: &Bytes, ttl_ms: u64) -> Result<bool, Error> {
@@ -284,6 +328,11 @@ impl Backend for NodeBackend {
     }
 }
 
+/// Returns the timeout of a request, where 0 selects the default.
+fn timeout_ms(database: &Database) -> u32 {
+    if database.scripts { SCRIPT_TIMEOUT_MS } else { 0 }
+}
+
 fn read_error(failure: Failure) -> Error {
     to_error(&failure)
 }
@@ -304,34 +353,30 @@ fn to_missing_entry(failure: &ErrorDetail) -> Result<Entry, Error> {
 }
 
 fn to_request(database: &Database, write: Write, condition: Condition) -> batch_write::Write {
-    let (only_if, context) = match condition {
-        Condition::Always => (OnlyIf::Unspecified, Bytes::new()),
-        Condition::Absent => (OnlyIf::Absent, Bytes::new()),
-        Condition::Present => (OnlyIf::Present, Bytes::new()),
-        Condition::Unchanged(version) => (OnlyIf::Unchanged, version),
+    let only_if = match condition {
+        Condition::Always => OnlyIf::Unspecified,
+        Condition::Absent => OnlyIf::Absent,
+        Condition::Present => OnlyIf::Present,
     };
-    let Write { key, value, ttl_ms, keeps_ttl } = write;
-    let keep_ttl = keeps_ttl && database.is_linearizable;
+    let Write { key, value, ttl_ms, .. } = write;
     let (keyspace, only_if, replace) = (database.keyspace.clone(), only_if.into(), true);
     match value {
         Some(value) => batch_write::Write::Put(PutRequest {
             keyspace,
             key,
             value,
-            context,
             replace,
-            // With clock skew, the remainder of a TTL could exceed the keyspace's maximum.
-            ttl_ms: (!keep_ttl).then_some(ttl_ms),
-            keep_ttl,
+            ttl_ms: Some(ttl_ms),
             only_if,
+            timeout_ms: timeout_ms(database),
             ..Default::default()
         }),
         None => batch_write::Write::Delete(DeleteRequest {
             keyspace,
             key,
-            context,
             replace,
             only_if,
+            timeout_ms: timeout_ms(database),
             ..Default::default()
         }),
     }

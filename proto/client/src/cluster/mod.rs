@@ -29,6 +29,7 @@ use futures_util::future::BoxFuture;
 use pool::Pool;
 use proto::client::Client;
 use proto::rpc::Rpc;
+use proto::session::{self, SessionLease, SessionPool};
 use seed::SeedLink;
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,6 +74,7 @@ struct State {
     pool: Arc<Pool>,
     discovery: Discovery,
     writers: identity::Writers,
+    sessions: SessionPool,
 }
 
 impl Cluster {
@@ -85,6 +87,7 @@ impl Cluster {
             pool,
             discovery: Discovery::default(),
             writers: identity::Writers::default(),
+            sessions: SessionPool::default(),
         }))
     }
 
@@ -113,6 +116,21 @@ impl Cluster {
             self.0.discovery.finish_refresh(ring);
             self.return_to_region().await;
             result
+        })
+    }
+
+    /// Returns a session request ID for a write, if the cluster accepts one and the keyspace may be
+    /// linearizable. The timestamp comes from a node, because the client's clock may be wrong.
+    pub fn lease_session(&self, keyspace: &str, key: &[u8]) -> Option<SessionLease> {
+        if self
+            .ring()
+            .is_some_and(|ring| ring.placement(keyspace).is_some_and(|it| !it.is_linearizable()))
+        {
+            return None;
+        }
+        let clock = self.0.seed.current()?.client().clock()?;
+        (clock.protocol_level >= session::PROTOCOL_LEVEL).then(|| {
+            self.0.sessions.lease(key, clock.estimate_now_ms(), crate::random::wide_number)
         })
     }
 

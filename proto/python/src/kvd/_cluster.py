@@ -22,7 +22,7 @@ from ._node import Node
 from ._process import ProcessLocal, is_uwsgi_master, rng
 from ._ring import Ring
 from ._security import Address, Credentials, parse_address
-from ._window import parse_clock
+from ._window import ClockSample, parse_clock
 
 REFRESH_INTERVAL_S = 10.0
 _EARLY_REFRESH_INTERVAL_S = 1.0
@@ -58,6 +58,7 @@ class Cluster:
         connections_max: int,
     ) -> None:
         self.ring: Ring | None = None
+        self._clock: ClockSample | None = None
         self.configured_region = region
         self.is_closed = False
         self._region = region
@@ -136,6 +137,13 @@ class Cluster:
 
     def has_request_history(self, keyspace: str) -> bool:
         return self.ring is not None and self.ring.has_request_history(keyspace)
+
+    def estimate_session_time_ms(self, keyspace: str) -> int | None:
+        """Returns the cluster's time if writes to `keyspace` should use session request IDs."""
+        ring, clock = self.ring, self._clock
+        if ring is None or clock is None or not ring.accepts_sessions(keyspace):
+            return None
+        return clock.node_ms + int((time.monotonic() - clock.received_at) * 1000)
 
     def probe_all(self, timeout: float) -> list[str]:
         """Probes the seeds and the region's nodes, and returns the addresses that are up."""
@@ -234,6 +242,7 @@ class Cluster:
         sent_at = time.monotonic()
         response = _get(connection, "/v1/ring", headers, deadline)
         node.clock = parse_clock(response.headers, time.monotonic() - sent_at) or node.clock
+        self._clock = node.clock or self._clock
         cluster_id, region = (response.headers.get(it) for it in ("kvd-cluster-id", "kvd-region"))
         ring = _parse_ring(response) if cluster_id and response.status == 200 else None
         with self._mutex.get():

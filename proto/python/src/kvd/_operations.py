@@ -1,13 +1,14 @@
 """The HTTP requests for single keys and listing pages."""
 
 import json
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from ._call import Call, Request, Scope
 from ._connection import Response
 from ._encoding import Duration, Json, Parameters, check_context, format_ttl, optional_int
 from ._errors import NotFound
-from ._request_ids import borrow_request_id
+from ._request_ids import borrow_request_id, borrow_session_request_id
 from ._results import Entry, Sibling, Written, parse_entry, parse_siblings
 
 
@@ -68,7 +69,7 @@ def write(
             was_retried=call.unknown_attempts > 0,
         )
 
-    with borrow_request_id(call.attempts) as headers["Kvd-Request-Id"]:
+    with _borrow_id(scope, call) as headers["Kvd-Request-Id"]:
         return call.send(request, parse)
 
 
@@ -79,8 +80,9 @@ def increment(scope: Scope, key: bytes, by: int, ttl: Duration | None) -> int:
     request = Request(
         "POST", scope.path(key), {"add": by}, headers, is_write=True, is_increment=True
     )
-    with borrow_request_id() as headers["Kvd-Request-Id"]:
-        return Call(scope, key).send(request, lambda it: int(it.body) if it.status == 200 else None)
+    call = Call(scope, key)
+    with _borrow_id(scope, call) as headers["Kvd-Request-Id"]:
+        return call.send(request, lambda it: int(it.body) if it.status == 200 else None)
 
 
 def touch(scope: Scope, key: bytes, ttl: Duration) -> bool:
@@ -118,3 +120,8 @@ def parse_lines(body: bytes) -> list[Json]:
 
 def _ttl_header(ttl: Duration | None) -> dict[str, str]:
     return {} if ttl is None else {"Kvd-Ttl": format_ttl(ttl)}
+
+
+def _borrow_id(scope: Scope, call: Call) -> AbstractContextManager[str]:
+    now_ms = scope.cluster.estimate_session_time_ms(scope.keyspace)
+    return borrow_request_id(call.attempts) if now_ms is None else borrow_session_request_id(now_ms)

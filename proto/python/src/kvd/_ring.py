@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from ._encoding import Json
 
 _REQUEST_HISTORY_LEVEL = 3
+_SESSIONS_LEVEL = 10
 _ATTEMPTS_LEVEL = 10
 
 
@@ -90,6 +91,9 @@ class Ring:
     def has_request_history(self, keyspace: str) -> bool:
         """Returns whether a retry takes effect at most once and returns the original result."""
         return self.is_linearizable(keyspace) and self._level >= _REQUEST_HISTORY_LEVEL
+
+    def accepts_sessions(self, keyspace: str) -> bool:
+        return self.is_linearizable(keyspace) and self._level >= _SESSIONS_LEVEL
 
     def accepts_attempts(self) -> bool:
         """Returns whether every node accepts the `Kvd-Attempt` header."""

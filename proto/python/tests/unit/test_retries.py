@@ -5,6 +5,7 @@ import pickle
 
 import kvd
 from fake_node import DISCONNECT, FOUND, FREEZE, STORED, FakeClusterTest, failure, lines, make_ring
+from kvd._request_ids import borrow_session_request_id
 
 NOT_APPLIED, UNKNOWN = kvd.Outcome.NOT_APPLIED, kvd.Outcome.UNKNOWN
 REFUSED = failure(503, "QUORUM_UNMET", "not_applied")
@@ -32,6 +33,15 @@ class SingleWriteTest(FakeClusterTest):
         first, second, third = (request_id[:16] for request_id in self.sent("Kvd-Request-Id"))
         self.assertEqual(first, second)
         self.assertNotEqual(second, third)
+
+    def test_session_request_ids_increase_until_the_clock_steps_back(self):
+        ids = []
+        for now_ms in [100_000, 100_000, 1]:
+            with borrow_session_request_id(now_ms) as request_id:
+                self.assertRegex(request_id, "^[0-9a-f]{12}8000800[0-9a-f]{13}$")
+                ids.append(int(request_id, 16))
+        self.assertEqual(ids[1], ids[0] + 1)
+        self.assertNotEqual(ids[2] >> 80, ids[1] >> 80)
 
     def test_lost_response_marks_the_retry(self):
         truncated = b"HTTP/1.1 503 X\r\nContent-Length: 9\r\n\r\n{"

@@ -3,6 +3,7 @@
 mod clients;
 mod commands;
 mod connections;
+mod contention;
 mod differential;
 mod expiry;
 mod failures;

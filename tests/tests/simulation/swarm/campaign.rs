@@ -1,6 +1,6 @@
 //! Runs many seeds, each in its own process, and reduces the schedule of a failure.
 
-use super::generate::{TRIGGER_VARIABLE, generate_plan};
+use super::generate::generate_plan;
 use super::report::{Milestone, REACHED_PREFIX, VIOLATION_PREFIX};
 use crate::simulation::trace;
 use std::fs::{self, File};
@@ -105,13 +105,11 @@ fn reduce(seed: u64, failure: &Run) -> String {
             plan.events.remove(index);
         }
     }
-    let trigger = std::env::var(TRIGGER_VARIABLE).map(|it| format!("{TRIGGER_VARIABLE}={it} "));
     let profile = if cfg!(debug_assertions) { "" } else { " --release" };
     format!(
         "seed {seed}: {VIOLATION_PREFIX}{}\n\nReduced schedule (node 0 is n1):\n{plan}\nReplay it with:\n\
-         {}KVD_SEED={seed} {EVENTS_VARIABLE}={} KVD_LOG=info cargo test{profile} --workspace --test suite -- --ignored one_seed",
+         KVD_SEED={seed} {EVENTS_VARIABLE}={} KVD_LOG=info cargo test{profile} --workspace --test suite -- --ignored one_seed",
         violation.unwrap(),
-        trigger.unwrap_or_default(),
         kept.join(","),
     )
 }

@@ -11,9 +11,6 @@ use crate::simulation::{Simulation, make_keyspace, parse_regions};
 use proto::v1::{Compression, Conflicts, Consistency, Mode, Scope};
 use tests::rng::Rng;
 
-/// The environment variable that enables the trigger of a known defect.
-pub(super) const TRIGGER_VARIABLE: &str = "KVD_SWARM_TRIGGER";
-
 const DAY_MS: i64 = 86_400_000;
 
 /// The time that a starting node waits for its neighbors to check it.
@@ -71,11 +68,7 @@ pub(super) fn generate_plan(seed: u64) -> Plan {
     if generator.rng.percent_chance(40) {
         generator.add_long_outage();
     }
-    match std::env::var(TRIGGER_VARIABLE).as_deref() {
-        Ok("busy-keys") => generator.plan.has_busy_keys = true,
-        Ok(other) => panic!("{TRIGGER_VARIABLE} must be  busy-keys, not {other}"),
-        Err(_) => {}
-    }
+    generator.plan.has_busy_keys = generator.rng.percent_chance(30);
     let mut plan = generator.plan;
     postpone_undetectable_rollbacks(&mut plan);
     plan.events.sort_by_key(|event| event.at_ms);

@@ -14,7 +14,8 @@ pub(super) struct Plan {
     pub cluster: ClusterPlan,
     pub workloads: Vec<Workload>,
     pub events: Vec<Event>,
-    /// Whether the availability checker writes the same key repeatedly.
+    /// Whether the availability checker writes the same key repeatedly, and linearizable counters have
+    /// many clients.
     pub has_busy_keys: bool,
 }
 

@@ -223,15 +223,21 @@ mod tests {
     use super::*;
     use kvd_core::id::RequestId;
     use kvd_core::paxos::Ballot;
-    use kvd_core::paxos::change::{Attempt, Change, Condition, Operation, Proposer, encode_ttl};
+    use kvd_core::paxos::batch::{Batch, Proposer};
+    use kvd_core::paxos::change::{Attempt, Change, Condition, Operation, encode_ttl};
 
     const TTL_MS: u64 = 60_000;
 
     fn apply_increment_with_ttl(register: &Register, time: u64, expired: Option<Dot>) -> Register {
         let what = Operation::Increment { delta: 1, ends_ms: Some(encode_ttl(TTL_MS)) };
         let (attempt, condition) = (Attempt::First, Condition::None);
-        let change =
-            Change { request: RequestId(time.into()), attempt, condition, operation: what };
+        let change = Change {
+            request: RequestId(time.into()),
+            session: None,
+            attempt,
+            condition,
+            operation: what,
+        };
         let proposer = Proposer {
             ballot: Ballot { time, tag: 1 },
             keeps_history: true,
@@ -239,7 +245,9 @@ mod tests {
             expired,
             ..Proposer::default()
         };
-        change.apply(&proposer, register, |_| 0).register
+        let mut batch = Batch::new(proposer, register);
+        batch.apply(&change, &mut None, |_| 0);
+        batch.finish().register
     }
 
     #[test]

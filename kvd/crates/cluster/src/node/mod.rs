@@ -3,6 +3,7 @@
 
 pub mod clock_monitor;
 mod cluster;
+pub(crate) mod decisions;
 pub mod delta_bases;
 mod duplicates;
 pub mod events;
@@ -10,7 +11,6 @@ pub mod features;
 pub mod fence;
 pub mod heartbeat;
 mod identity;
-pub mod key_locks;
 pub mod lane;
 mod latency;
 mod leases;
@@ -19,6 +19,7 @@ pub mod liveness;
 pub mod peer;
 mod predecessor;
 pub mod presence;
+pub mod proposals;
 mod read_eligibility;
 pub mod rejoin;
 mod security;
@@ -37,7 +38,6 @@ use duplicates::Duplicates;
 use features::Features;
 use fence::Fence;
 use futures_util::future::{BoxFuture, FutureExt};
-use key_locks::KeyLocks;
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::membership::directory::MemberStatus;
 use kvd_core::membership::feature::{Feature, Level};
@@ -52,6 +52,7 @@ use leases::Leases;
 use links::LinkPool;
 use liveness::LivenessTable;
 use predecessor::Predecessor;
+use proto::session::SessionPool;
 use proto::v1::{NodeStats, Stamp};
 use rejoin::Rejoin;
 use std::collections::BTreeSet;
@@ -116,8 +117,11 @@ pub struct Node {
     pub stats: Arc<Stats>,
     /// The log of recent events, for operators.
     pub events: EventLog,
-    /// Per-key locks that serialize this node's proposals in linearizable keyspaces.
-    pub key_locks: KeyLocks,
+    /// The requests that wait for a Paxos round on this node.
+    pub proposals: proposals::ProposalQueues,
+    pub(crate) decisions: decisions::DecisionCache,
+    /// The sessions in which this node submits linearizable writes on behalf of clients.
+    pub sessions: SessionPool,
     /// The deadlines of values with a TTL in linearizable keyspaces.
     pub leases: Arc<Leases>,
     /// The truncated keyspaces for which this process has raised the ballot floor.
@@ -181,7 +185,9 @@ impl Node {
             admission: Arc::default(),
             stats: Arc::default(),
             events: EventLog::default(),
-            key_locks: KeyLocks::default(),
+            proposals: proposals::ProposalQueues::default(),
+            decisions: decisions::DecisionCache::default(),
+            sessions: SessionPool::default(),
             floored_keyspaces: Mutex::default(),
             has_stray: AtomicBool::new(false),
             quarantine_bytes: AtomicU64::new(0),
@@ -353,6 +359,14 @@ impl Node {
     /// panic terminates only the task (see [`panics`]).
     pub fn spawn_on_current(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_on_current_boxed(Box::pin(task));
+    }
+
+    /// Like [`Self::spawn_on_current`], for a task that serves other requests than the current one too.
+    pub(crate) fn spawn_untraced(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let stop = self.stop.clone();
+        kvd_runtime::task::spawn(async move {
+            stop.run_until_cancelled(panics::contain(Box::pin(task))).await
+        });
     }
 
     fn spawn_on_current_boxed(&self, task: BoxFuture<'static, ()>) {

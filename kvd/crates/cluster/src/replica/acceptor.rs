@@ -23,7 +23,7 @@ use tokio::time::Instant;
 /// An acceptor's response to a successful prepare or accept.
 #[derive(Clone, Debug)]
 pub struct AcceptorResponse {
-    /// The state that the acceptor had previously accepted.
+    /// For a prepare, the state that the acceptor had previously accepted.
     pub register: Register,
     /// The number of times that the acceptor's node has started.
     pub starts: u64,
@@ -43,11 +43,11 @@ pub async fn call_acceptor(
     (cluster, known): (&Cluster, &KnownLayouts),
     target: Uid,
     key: &Key,
-    (request, promises): (AcceptorRequest, &Promises),
+    (request, promises): (&AcceptorRequest, &Promises),
     deadline: Instant,
 ) -> Result<Result<AcceptorResponse, BallotRejected>, CallError> {
     if target == node.uid {
-        return apply_local(node, target, key, (request, promises), known)
+        return apply_local(node, target, key, (request.clone(), promises), known)
             .await
             .map_err(CallError::Refused);
     }
@@ -195,6 +195,7 @@ async fn apply_local(
     }
     check_layout(node, from, key, known).await?;
     let collected = node.store.max_collected_ballot_time(key);
+    let decided = decided.map(|before| if taken.is_some() { Register::default() } else { before });
     Ok(decided.map(|register| AcceptorResponse { register, starts, collected }))
 }
 

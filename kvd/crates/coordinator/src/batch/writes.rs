@@ -111,7 +111,10 @@ async fn write_distinct_keys(
     let mut forwarded = BTreeMap::<Uid, Vec<(BatchItem, ValidatedWrite)>>::new();
     let mut individual = Vec::new();
     for mut item in items {
-        item.request.ensure_request_id();
+        // A linearizable write gets its ID from a session.
+        if !item.request.is_linearizable(node).unwrap_or(false) {
+            item.request.ensure_request_id(clock::random_u128);
+        }
         if !item.is_forwarded {
             item.precedence = Precedence::now(item.precedence.window);
         }
@@ -379,7 +382,7 @@ impl BatchItem {
             // With an empty context the delete would be blind, and could remove a later write.
             ClientWrite::Delete(_) if context.is_empty() => self.has_nothing_to_delete = true,
             ClientWrite::Delete(delete) => (delete.replace, delete.context) = (false, context),
-            ClientWrite::Add(_) | ClientWrite::Touch(_) => {}
+            ClientWrite::Add(_) | ClientWrite::Touch(_) | ClientWrite::Program(_) => {}
         }
     }
 

@@ -7,7 +7,7 @@ use kvd_cluster::node::{Cluster, Node};
 use kvd_cluster::proposer::QuorumRequirement;
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
-use kvd_core::paxos::change::{Attempt, Change, Condition, Operation, encode_ttl};
+use kvd_core::paxos::change::{Attempt, Change, Condition, Operation, ProgramOutput, encode_ttl};
 use kvd_core::paxos::{ANY_VERSION, UNWRITTEN};
 use kvd_core::placement::layout::Keyspace;
 use kvd_core::quorum::sizes::Quorum;
@@ -58,6 +58,7 @@ pub(super) async fn build_change(
             }
             Operation::Increment { delta: add.by, ends_ms: ends_ms()? }
         }
+        ClientWrite::Program(_) => Operation::Program(ProgramOutput::default()),
         ClientWrite::Touch(touch) => return Err(errors::touch_unsupported(&touch.keyspace)),
     };
     let condition = match OnlyIf::try_from(fields.only_if) {
@@ -80,7 +81,7 @@ pub(super) async fn build_change(
         }
     };
     let attempt = if fields.retry { Attempt::Retry } else { Attempt::First };
-    Ok(Change { request, attempt, condition, operation: what })
+    Ok(Change { request, session: None, attempt, condition, operation: what })
 }
 
 /// Returns the causal context that a client must send when it retries this write.

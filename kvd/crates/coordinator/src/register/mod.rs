@@ -1,27 +1,30 @@
 //! Handles requests to linearizable keyspaces.
 //!
 //! Each key has a preferred Paxos proposer among its replicas. Writes are forwarded to that node,
-//! which runs them sequentially so that proposals do not compete. Any other node may take over as
+//! which decides them in batches so that proposals do not compete. Any other node may take over as
 //! the proposer without coordination.
 
 mod change;
+mod program;
 
 pub use change::merge_contexts;
+pub use program::{Interpreter, KeyState, ProgramResult, ProgramWrite};
 
 use super::forward::Forwarder;
 use super::value;
-use super::write::{ClientWrite, Precedence, too_few_replicas_error};
+use super::write::{ClientWrite, ForwardAttempt, Precedence, too_few_replicas_error};
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use kvd_cluster::node::lane::Lane;
+use kvd_cluster::node::lane::{CallError, Lane};
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, compute_deadline};
-use kvd_cluster::proposer::{Decision, QuorumRequirement, decide, lock_key};
+use kvd_cluster::proposer::{Decision, Program, Proposal, QuorumRequirement, decide};
 use kvd_cluster::replica::acceptor::decode_register;
 use kvd_cluster::replica::read_copy;
 use kvd_cluster::replica::selection::compute_hedge_delay;
-use kvd_core::id::Uid;
+use kvd_core::id::{RequestId, Uid};
 use kvd_core::key::Key;
+use kvd_core::membership::feature::Feature;
 use kvd_core::paxos::change::{Attempt, Change, Outcome};
 use kvd_core::paxos::{Ballot, Lease, Register};
 use kvd_core::placement::preference::{self, ReplicaSets};
@@ -31,9 +34,10 @@ use kvd_core::value::Value;
 use kvd_core::version::vector::Clock;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use proto::session::{SessionLease, is_session_request};
 use proto::v1::{
-    DecideAnswer, DecideCall, GetReply, GetRequest, Quorum, ReplicaAnswer, Sibling, WriteReply,
-    answer, call, replica_answer,
+    DecideAnswer, DecideCall, ErrorCode, GetReply, GetRequest, Quorum, ReplicaAnswer, Sibling,
+    WriteReply, answer, call, replica_answer,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,25 +50,54 @@ const ERROR_VALUE_BYTES_MAX: usize = 1024;
 /// rest of the time is reserved for another attempt.
 const READ_TIMEOUT_DIVISOR: u32 = 2;
 
+/// The number of proposers to which a node forwards a request before it runs a round itself. All
+/// nodes then fail over to the same proposer, instead of preempting each other.
+const REMOTE_PROPOSERS_MAX: usize = 2;
+
+/// The circumstances in which a write reached this node.
+pub(crate) struct WriteOrigin {
+    /// The sender's attempt, if another node forwarded the write.
+    pub(crate) forwarded: Option<ForwardAttempt>,
+    pub(crate) started: Instant,
+    /// The interpreter, if the write is a program.
+    pub(crate) interpreter: Option<Arc<dyn Interpreter>>,
+}
+
 /// Commits a client's write through Paxos, or forwards it to the key's preferred proposer.
 pub(crate) async fn write(
     node: &Arc<Node>,
-    request: &ClientWrite,
-    may_forward: bool,
-    started: Instant,
+    mut request: ClientWrite,
+    origin: WriteOrigin,
 ) -> Result<WriteReply, Failure> {
-    forward_or_propose(node, request, may_forward, started).await.map_err(|failure| {
+    let fields = request.fields();
+    let of_client = RequestId::from_slice(fields.request_id).filter(|id| is_session_request(id.0));
+    if of_client.is_some() {
+        node.require_feature(Feature::Sessions)?;
+    }
+    let session = of_client.or(origin.forwarded.and_then(|attempt| attempt.session));
+    let lease = (session.is_none() && node.has_feature(Feature::Sessions))
+        .then(|| node.sessions.lease(fields.key, clock::now_ms(), clock::random_u64));
+    let leased = lease.as_ref().map(SessionLease::id);
+    request.ensure_request_id(|| leased.unwrap_or_else(clock::random_u128));
+    let result =
+        forward_or_propose(node, &request, session.or(leased.map(RequestId)), origin).await;
+    result.map_err(|failure| {
+        if failure.outcome() != proto::v1::Outcome::Unknown {
+            return failure;
+        }
+        lease.iter().for_each(SessionLease::end_session); // the client may retry with this ID
         let request_id = request.fields().request_id.clone();
-        errors::with_retry_info(failure, change::build_retry_context(node, request), request_id)
+        errors::with_retry_info(failure, change::build_retry_context(node, &request), request_id)
     })
 }
 
 async fn forward_or_propose(
     node: &Arc<Node>,
     request: &ClientWrite,
-    may_forward: bool,
-    started: Instant,
+    session: Option<RequestId>,
+    origin: WriteOrigin,
 ) -> Result<WriteReply, Failure> {
+    let WriteOrigin { forwarded, started, interpreter } = origin;
     let fields = request.fields();
     let until = compute_deadline(started, fields.timeout_ms);
     let cluster = node.cluster()?;
@@ -80,41 +113,70 @@ async fn forward_or_propose(
     let required = change::resolve_quorum_requirement(keyspace, "W", fields.w)?;
     let mut change = change::build_change((node, &cluster, keyspace), request, &key, until).await?;
     let replica_sets = lookup_replica_sets(&cluster, &key, required)?;
-    // A delete is always admitted, so that locks can be released and space reclaimed.
-    if fields.value.is_some() {
+    let check_space = || {
         if node.admission.is_disk_full() && replica_sets.primaries.contains(&node.uid) {
             return Err(errors::disk_full(&cluster.name_of(node.uid)));
         }
         let is_full = |uid| cluster.peers.get(&uid).is_some_and(|peer| peer.is_disk_full());
         let is_up = |uid| uid == node.uid || cluster.is_usable(uid);
         if route::lacks_disk_space(&replica_sets, is_up, is_full) {
-            let needed = replica_sets.write[0].needed;
+            let needed = ("W", replica_sets.write[0].needed);
             return Err(too_few_replicas_error(
                 &cluster,
                 (fields.verb, &key),
                 &replica_sets,
-                ("W", needed),
+                needed,
                 started,
             ));
         }
+        Ok(())
+    };
+    // A delete is always admitted, so that locks can be released and space reclaimed.
+    if fields.value.is_some() {
+        check_space()?;
     }
-    let mut forwarder = Forwarder::new(ForwardPolicy::Linearizable);
-    if may_forward && let Some(proposer) = find_remote_proposer(node, &cluster, &replica_sets) {
-        let request = (request, Precedence::default());
-        if let Some(result) = forwarder.send(&cluster, &[proposer], request, until).await {
+    let proposers_max = match session {
+        _ if forwarded.is_some() => 0,
+        Some(_) => REMOTE_PROPOSERS_MAX,
+        // Older releases neither run programs nor recognize a forwarded failover.
+        None => usize::from(interpreter.is_none()),
+    };
+    let (mut forwarder, mut tried) = (Forwarder::new(ForwardPolicy::Linearizable), Vec::new());
+    let mut precedence = Precedence::default();
+    precedence.attempt.session = session;
+    while tried.len() < proposers_max
+        && let Some(proposer) = find_remote_proposer(node, &cluster, &replica_sets, &tried)
+    {
+        let proposers = [proposer];
+        if let Some(result) =
+            Box::pin(forwarder.send(&cluster, &proposers, (request, precedence), until)).await
+        {
             return result;
         }
+        tried.push(proposer);
     }
-    if forwarder.is_in_doubt() {
-        // If the forwarded attempt was applied, this one finds it in the register's history.
+    change.session = session;
+    if forwarder.is_in_doubt() || forwarded.is_some_and(|attempt| attempt.is_retry) {
+        // If the earlier attempt was applied, this one finds it in the register's history.
         change.attempt = change.attempt.max(Attempt::Failover);
+    }
+    let mut program: Option<Box<dyn Program>> = None;
+    if let (ClientWrite::Program(call), Some(interpreter)) = (request, interpreter) {
+        program = Some(Box::new(program::BoundProgram {
+            call: call.clone(),
+            interpreter,
+            cluster: Arc::clone(&cluster),
+            key: key.clone(),
+            request: change.request,
+            space: check_space(),
+            until,
+        }));
     }
     let decided = async {
         // Even for a small write, every acceptor returns the current value.
         let _memory =
             node.admission.reads.reserve_object(node.store.record_size(&key), until).await?;
-        let mut guard = lock_key(node, &key, until).await?;
-        decide(node, &mut guard, &key, change, required, (started, until)).await
+        decide(node, &key, Proposal { change, program, required, started, until }).await
     };
     let decided = decided.await.map_err(|failure| forwarder.mark_unknown_if_in_doubt(failure))?;
     // Without a request history the rejection is not recorded, so the forwarded attempt may still
@@ -129,9 +191,15 @@ async fn forward_or_propose(
 }
 
 /// Returns the preferred proposer for a key, or `None` if the proposal should run on this node.
-fn find_remote_proposer(node: &Node, cluster: &Cluster, replica_sets: &ReplicaSets) -> Option<Uid> {
+fn find_remote_proposer(
+    node: &Node,
+    cluster: &Cluster,
+    replica_sets: &ReplicaSets,
+    excluded: &[Uid],
+) -> Option<Uid> {
     let peer = |uid| cluster.peers.get(&uid);
     let is_ready = |uid| match uid == node.uid {
+        _ if excluded.contains(&uid) => false,
         true => node.read_eligibility.is_eligible(),
         false => {
             peer(uid).is_some_and(|it| it.is_usable() && !it.is_draining() && !it.has_lost_data())
@@ -162,7 +230,7 @@ fn build_write_reply(
     decided: Decision,
     (required, explain): (QuorumRequirement, bool),
 ) -> Result<WriteReply, Failure> {
-    let Decision { register, done, holders, .. } = decided;
+    let Decision { register, done, holders, replies } = decided;
     let (name, number) = match done {
         Outcome::Written(name) => (Some(name), 0),
         Outcome::Added(name, sum) => (Some(name), sum),
@@ -173,8 +241,15 @@ fn build_write_reply(
                 decode_current_value(cluster, key, &register)?,
             ));
         }
+        Outcome::Computed(recorded) => {
+            let program_reply = recorded
+                .recover(&replies)
+                .ok_or_else(|| errors::program_reply_lost(key.bytes()))?;
+            return Ok(WriteReply { program_reply, ..WriteReply::default() });
+        }
         Outcome::NotANumber => return Err(errors::value_not_a_number(key.bytes())),
         Outcome::Evicted => return Err(errors::request_history_expired(key.bytes())),
+        Outcome::TimestampAhead => return Err(errors::session_timestamp_ahead()),
         Outcome::Fenced => return Err(errors::write_fenced(key.bytes())),
     };
     let context =
@@ -320,22 +395,32 @@ async fn read_register(
     {
         return Ok(found);
     }
-    if required.quorum().is_none()
+    let mut tried = Vec::new();
+    while required.quorum().is_none()
+        && tried.len() < REMOTE_PROPOSERS_MAX
         && let Ok(replica_sets) = lookup_replica_sets(cluster, key, required)
-        && let Some(on) = find_remote_proposer(node, cluster, &replica_sets)
+        && let Some(on) = find_remote_proposer(node, cluster, &replica_sets, &tried)
         && let Some(peer) = cluster.peers.get(&on)
     {
         let time_limit = until.saturating_duration_since(clock::now()) / READ_TIMEOUT_DIVISOR;
         let (keyspace, bytes) = (key.keyspace().0, key.bytes().clone());
         let ask = DecideCall { keyspace, key: bytes, settle: true, ..DecideCall::default() };
         let answer = peer.call(call::Body::Decide(ask), 0, clock::now() + time_limit).await;
-        if let Ok(answer::Body::Decide(DecideAnswer { object, .. })) = answer {
-            return Ok((decode_register(object)?, vec![on]));
+        match answer {
+            Ok(answer::Body::Decide(DecideAnswer { object, .. })) => {
+                return Ok((decode_register(object)?, vec![on]));
+            }
+            // A round on this node would only preempt the busy proposer.
+            Err(CallError::Refused(failure)) if failure.code() == ErrorCode::Overloaded => {
+                return Err(errors::into_read_failure(failure));
+            }
+            _ => tried.push(on),
         }
     }
-    let mut guard = lock_key(node, key, until).await.map_err(errors::into_read_failure)?;
-    let decided = decide(node, &mut guard, key, Change::read(), required, (started, until)).await?;
-    Ok((decided.register, decided.holders))
+    let decided =
+        decide(node, key, Proposal { required, ..Proposal::new(Change::read(), started, until) })
+            .await?;
+    Ok((decided.register, decided.holders.to_vec()))
 }
 
 /// Returns whether a value appears to have expired. The read then needs a Paxos round, which deletes

@@ -107,6 +107,8 @@ pub enum Feature {
     SkewRepair,
     /// Layouts that are decided by consensus, and automatic re-replication, which depends on them.
     OrderedLayouts,
+    /// Session tables in registers, batched Paxos rounds, and forwarded read-modify-write programs.
+    Sessions,
 }
 
 impl Feature {
@@ -119,6 +121,7 @@ impl Feature {
             Self::RetryRecords | Self::LongHistory | Self::SparseMarks => Level(5),
             Self::Regions => Level(6),
             Self::ReceiptsAndHoles => Level(10),
+            Self::Sessions => Level(proto_base::session::PROTOCOL_LEVEL),
             Self::Truncation => Level(7),
             Self::RedisDatabases | Self::KeepTtl => Level(8),
             Self::LargeClusters => Level(9),
@@ -141,6 +144,7 @@ impl Feature {
             Self::ReceiptsAndHoles => "the tracking of retried puts and discarded values",
             Self::LongHistory => "creating more keyspaces while earlier operations are pending",
             Self::OrderedLayouts => "automatic re-replication",
+            Self::Sessions => "a session request ID",
             Self::Regions => "a named region",
             Self::Truncation => "truncating a keyspace",
             Self::RedisDatabases => "mapping a Redis database",

@@ -1,9 +1,11 @@
 //! The request history of a register: its recent requests and their results, used to deduplicate
 //! retries.
 //!
-//! The history consists of three bounded lists: applied writes, rejected requests, and retried
-//! requests. The lists are separate so that one kind of request cannot evict another. The list of
-//! retried requests is the most important, because another attempt of such a request may still be
+//! From protocol level 10, it contains a [session table](super::sessions).
+//!
+//! For other request IDs, there are three bounded lists: applied writes, rejected requests, and
+//! retried requests. The lists are separate so that one kind of request cannot evict another. The list
+//! of retried requests is the most important, because another attempt of such a request may still be
 //! in flight and must get the same result.
 //!
 //! If the value has been incremented since its TTL started, the history also records the write that
@@ -11,13 +13,16 @@
 //!
 //! ```text
 //! flags u8 (1: an applied write has been evicted; 2: a TTL origin follows, protocol level 4;
-//!           4 and 8: a time follows, protocol level 10)
+//!           4 and 8: a time follows; 16: a session table follows; all three protocol level 10)
 //! TTL origin: actor u64, counter u64 (flag 2 only)
 //! write time u64 (flag 4 only), TTL start time u64 (flag 8 only), in Unix milliseconds
 //! 3 × list (writes, refusals, retries): count u8, then count × entry, oldest first
+//! session table, count u16, count × hash u32 of the client of an evicted write (flag 16 only)
 //! entry: request id u128, fingerprint u32, verdict u8, sum i64 (verdict 1 only)
 //! ```
 
+use super::entry::Entry;
+use super::sessions::Sessions;
 use crate::id::RequestId;
 use crate::version::hlc::Counter;
 use crate::version::vector::{Actor, Dot};
@@ -27,6 +32,7 @@ const HAS_EVICTED_WRITES: u8 = 1;
 const HAS_TTL_ORIGIN: u8 = 2;
 const HAS_WRITE_TIME: u8 = 4;
 const HAS_TTL_START: u8 = 8;
+const HAS_SESSIONS: u8 = 16;
 
 /// Maximum number of applied writes in a register's request history.
 pub(super) const WRITES_MAX: usize = 64;
@@ -37,31 +43,11 @@ pub(super) const REFUSALS_MAX: usize = 32;
 /// Maximum number of retried requests in a register's request history.
 pub(super) const RETRIES_MAX: usize = 32;
 
-/// The result of a request, as recorded in the request history.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum RecordedResult {
-    Written,
-    Added { sum: i64 },
-    NothingToDelete,
-    ConditionFailed,
-    NotANumber,
-}
+/// The maximum number of retried requests from protocol level 10.
+const LONG_RETRIES_MAX: usize = 255;
 
-impl RecordedResult {
-    pub(super) fn is_write(self) -> bool {
-        matches!(self, Self::Written | Self::Added { .. })
-    }
-}
-
-/// A request and its result, as recorded in the request history.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Entry {
-    pub(super) request: RequestId,
-    /// A hash of the request's content. It distinguishes different requests that a client sent with
-    /// the same ID.
-    pub(super) fingerprint: u32,
-    pub(super) verdict: RecordedResult,
-}
+/// The maximum number of clients of evicted writes that are remembered, from protocol level 10.
+pub(super) const EVICTED_CLIENTS_MAX: usize = 1024;
 
 /// The request history of one register.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -74,7 +60,11 @@ pub(super) struct History {
     pub(super) written_ms: Option<u64>,
     /// The time at which the TTL started, if `ttl_origin` has a different time.
     pub(super) ttl_started_ms: Option<u64>,
+    /// The session table, which exists once the register has been written at protocol level 10.
+    pub(super) sessions: Option<Sessions>,
+    /// Whether a write was evicted whose client is not in `evicted_clients`.
     has_evicted_writes: bool,
+    evicted_clients: Vec<u32>,
     writes: Vec<Entry>,
     refusals: Vec<Entry>,
     retries: Vec<Entry>,
@@ -99,6 +89,14 @@ impl History {
         self.has_evicted_writes
     }
 
+    /// Returns whether a retry of `request` that is not recorded must not be applied. Either its first
+    /// attempt may have been evicted, or that attempt might not find the retry if it arrived later.
+    pub(super) fn may_have_evicted(&self, request: RequestId) -> bool {
+        self.has_evicted_writes
+            || self.evicted_clients.contains(&hash_client(request))
+            || (!self.evicted_clients.is_empty() && self.retries.len() >= LONG_RETRIES_MAX)
+    }
+
     /// Returns whether the history contains the write with this request ID. If it does, every later
     /// write is either recorded or fenced.
     pub(super) fn contains_write(&self, request: RequestId) -> bool {
@@ -117,8 +115,20 @@ impl History {
             let superseded = (0..writes.len()).find(|at| {
                 writes[at + 1..].iter().any(|later| supersedes(later.request, writes[*at].request))
             });
-            self.has_evicted_writes |= superseded.is_none();
-            self.writes.remove(superseded.unwrap_or(0));
+            let evicted = self.writes.remove(superseded.unwrap_or(0));
+            if superseded.is_none() {
+                self.record_eviction(evicted.request);
+            }
+        }
+    }
+
+    fn record_eviction(&mut self, request: RequestId) {
+        self.has_evicted_writes |=
+            self.sessions.is_none() || self.evicted_clients.len() >= EVICTED_CLIENTS_MAX;
+        if self.has_evicted_writes {
+            self.evicted_clients.clear();
+        } else if !self.evicted_clients.contains(&hash_client(request)) {
+            self.evicted_clients.push(hash_client(request));
         }
     }
 
@@ -127,7 +137,8 @@ impl History {
     pub(super) fn record_retry(&mut self, entry: Entry) -> bool {
         let is_new = !self.retries.contains(&entry);
         if is_new {
-            push_bounded(&mut self.retries, entry, RETRIES_MAX);
+            let count_max = if self.sessions.is_some() { LONG_RETRIES_MAX } else { RETRIES_MAX };
+            push_bounded(&mut self.retries, entry, count_max);
         }
         is_new
     }
@@ -136,8 +147,10 @@ impl History {
         self.writes.iter().chain(&self.refusals).chain(&self.retries)
     }
 
-    pub(super) fn encode(&self) -> Bytes {
-        let mut out = vec![if self.has_evicted_writes { HAS_EVICTED_WRITES } else { 0 }];
+    /// Encodes the part of the history that describes the value and its lease.
+    pub(super) fn encode_header(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(128);
+        out.push(if self.has_evicted_writes { HAS_EVICTED_WRITES } else { 0 });
         if let Some(origin) = self.ttl_origin {
             out[0] |= HAS_TTL_ORIGIN;
             out.put_u64(origin.actor.0);
@@ -151,33 +164,37 @@ impl History {
                 out.put_u64(time_ms);
             }
         }
+        out
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        let mut out = self.encode_header();
         for list in [&self.writes, &self.refusals, &self.retries] {
             out.put_u8(list.len() as u8);
             for entry in list {
-                out.put_u128(entry.request.0);
-                out.put_u32(entry.fingerprint);
-                match entry.verdict {
-                    RecordedResult::Written => out.put_u8(0),
-                    RecordedResult::Added { sum } => {
-                        out.put_u8(1);
-                        out.put_i64(sum);
-                    }
-                    RecordedResult::NothingToDelete => out.put_u8(2),
-                    RecordedResult::ConditionFailed => out.put_u8(3),
-                    RecordedResult::NotANumber => out.put_u8(4),
-                }
+                entry.encode(&mut out);
             }
+        }
+        if let Some(sessions) = &self.sessions {
+            out[0] |= HAS_SESSIONS;
+            sessions.encode(&mut out);
+            out.put_u16(self.evicted_clients.len() as u16);
+            self.evicted_clients.iter().for_each(|hash| out.put_u32(*hash));
         }
         out.into()
     }
 
     /// Decodes a request history. A malformed history is treated as if all its entries had been
     /// evicted, so that no retry is applied twice.
-    pub(super) fn decode(bytes: &[u8]) -> Self {
+    pub(super) fn decode(bytes: &Bytes) -> Self {
         if bytes.is_empty() {
             return Self::default();
         }
-        Self::parse(bytes).unwrap_or(Self { has_evicted_writes: true, ..Self::default() })
+        Self::parse(bytes).unwrap_or_else(|| Self {
+            has_evicted_writes: true,
+            sessions: (bytes[0] & HAS_SESSIONS != 0).then(Sessions::lost),
+            ..Self::default()
+        })
     }
 
     /// Decodes a request history without its lists.
@@ -186,7 +203,8 @@ impl History {
     }
 
     fn parse_header(bytes: &mut &[u8]) -> Option<Self> {
-        let known = HAS_EVICTED_WRITES | HAS_TTL_ORIGIN | HAS_WRITE_TIME | HAS_TTL_START;
+        let known =
+            HAS_EVICTED_WRITES | HAS_TTL_ORIGIN | HAS_WRITE_TIME | HAS_TTL_START | HAS_SESSIONS;
         let flags = bytes.try_get_u8().ok().filter(|flags| flags & !known == 0)?;
         let mut ttl_origin = None;
         if flags & HAS_TTL_ORIGIN != 0 {
@@ -200,31 +218,29 @@ impl History {
         Some(Self { ttl_origin, written_ms, ttl_started_ms, has_evicted_writes, ..Self::default() })
     }
 
-    fn parse(mut bytes: &[u8]) -> Option<Self> {
-        let header = Self::parse_header(&mut bytes)?;
+    fn parse(source: &Bytes) -> Option<Self> {
+        let mut bytes = &source[..];
+        let mut header = Self::parse_header(&mut bytes)?;
         let writes = parse_list(&mut bytes, WRITES_MAX)?;
         let refusals = parse_list(&mut bytes, REFUSALS_MAX)?;
-        let retries = parse_list(&mut bytes, RETRIES_MAX)?;
+        let retries = parse_list(&mut bytes, LONG_RETRIES_MAX)?;
+        if source[0] & HAS_SESSIONS != 0 {
+            header.sessions = Some(Sessions::parse(&mut bytes, source)?);
+            for _ in 0..bytes.try_get_u16().ok()? {
+                header.evicted_clients.push(bytes.try_get_u32().ok()?);
+            }
+        }
         bytes.is_empty().then_some(Self { writes, refusals, retries, ..header })
     }
 }
 
 fn parse_list(bytes: &mut &[u8], count_max: usize) -> Option<Vec<Entry>> {
     let count = bytes.try_get_u8().ok().filter(|count| usize::from(*count) <= count_max)?;
-    let entry = |_| {
-        let request = RequestId(bytes.try_get_u128().ok()?);
-        let fingerprint = bytes.try_get_u32().ok()?;
-        let verdict = match bytes.try_get_u8().ok()? {
-            0 => RecordedResult::Written,
-            1 => RecordedResult::Added { sum: bytes.try_get_i64().ok()? },
-            2 => RecordedResult::NothingToDelete,
-            3 => RecordedResult::ConditionFailed,
-            4 => RecordedResult::NotANumber,
-            _ => return None,
-        };
-        Some(Entry { request, fingerprint, verdict })
-    };
-    (0..count).map(entry).collect()
+    (0..count).map(|_| Entry::parse(bytes)).collect()
+}
+
+fn hash_client(request: RequestId) -> u32 {
+    crc32fast::hash(&request.to_bytes()[..8])
 }
 
 fn push_bounded(list: &mut Vec<Entry>, entry: Entry, count_max: usize) {
@@ -250,6 +266,7 @@ fn is_uuid_v7(request: RequestId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::paxos::entry::RecordedResult;
     use proptest::prelude::*;
 
     fn arbitrary_entry() -> impl Strategy<Value = Entry> {
@@ -275,10 +292,12 @@ mod tests {
             origin: Option<(u64, u64)>,
             written_ms: Option<u64>,
             ttl_started_ms: Option<u64>,
+            has_sessions: bool,
         ) {
             let dot = |(actor, counter)| Dot { actor: Actor(actor), counter: Counter(counter) };
             let mut history =
                 History { ttl_origin: origin.map(dot), written_ms, ttl_started_ms, ..History::default() };
+            history.sessions = has_sessions.then(Sessions::default);
             for (entry, is_retry) in &entries {
                 history.record(*entry);
                 if *is_retry {
@@ -290,16 +309,21 @@ mod tests {
             for (entry, _) in entries.iter().filter(|(entry, _)| entry.verdict.is_write()) {
                 let is_recorded = history.find(entry.request).next().is_some();
                 prop_assert!(
-                    is_recorded || history.is_fenced(entry.request) || history.has_evicted_writes()
+                    is_recorded
+                        || history.is_fenced(entry.request)
+                        || history.may_have_evicted(entry.request)
                 );
             }
         }
 
         #[test]
         fn arbitrary_bytes_round_trip_or_count_as_evicted(
-            bytes in prop::collection::vec(0..5_u8, 1..60)
+            bytes in prop::collection::vec(
+                prop_oneof![4 => Just(0), 1 => 0..5_u8, 1 => Just(HAS_SESSIONS)],
+                1..60,
+            )
         ) {
-            let history = History::decode(&bytes);
+            let history = History::decode(&bytes.clone().into());
             prop_assert!(history.has_evicted_writes() || history.encode() == bytes);
         }
     }

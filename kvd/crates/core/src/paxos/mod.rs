@@ -11,7 +11,8 @@
 //! |---|---|
 //! | this module | The acceptor's state and its responses |
 //! | `change` | Client requests and their results |
-//! | `history` | Recent requests and their results |
+//! | `batch` | Application and deduplication of the requests in one round |
+//! | `history`, `sessions`, `entry` | Recent requests and their results |
 //! | `clients` | The older format of the request history |
 //! | `deadlines` | The lease deadlines that a replica tracks |
 //! | `round` | One Paxos round, from the proposer's side |
@@ -22,12 +23,15 @@
 //! The promised ballot and the lease deadline are stored in the field that other objects use for
 //! their local actor, because they too are local to the replica and are never copied from a peer.
 
+pub mod batch;
 pub mod change;
 mod clients;
 pub mod deadlines;
+mod entry;
 mod history;
 pub mod layouts;
 pub mod round;
+mod sessions;
 #[cfg(test)]
 mod tests;
 
@@ -327,8 +331,8 @@ impl Register {
         Self::from_parts((self.clients().clone(), history), version, record, ballot)
     }
 
-    /// Returns the register's state after writing `record`. If `history` is `None`, the request is
-    /// recorded in the client table instead.
+    /// Returns the register's state after writing `record`, with only the header of `history`. If
+    /// `history` is `None`, the request is recorded in the client table instead.
     fn after_write(
         &self,
         record: Record,
@@ -338,8 +342,10 @@ impl Register {
     ) -> Self {
         let requests = match history {
             None => (clients::record_request(self.clients(), record.request), Bytes::new()),
-            Some(history) if history.has_evicted_writes() => (ClientTable::new(), history.encode()),
-            Some(history) => (self.clients().clone(), history.encode()),
+            Some(history) if history.has_evicted_writes() => {
+                (ClientTable::new(), history.encode_header().into())
+            }
+            Some(history) => (self.clients().clone(), history.encode_header().into()),
         };
         Self::from_parts(requests, self.next_version(ballot, now_ms), record, ballot)
     }

@@ -37,7 +37,7 @@ pub enum ForwardPolicy {
     /// increment the counter twice or undo a later TTL update.
     AtMostOnce,
     /// The policy for writes to a linearizable keyspace. After a failed attempt, the forwarding
-    /// node proposes the write itself and relies on the key's consensus register to detect
+    /// node tries another proposer and relies on the key's consensus register to detect
     /// duplicates.
     Linearizable,
     /// The policy for puts in a batch. After a failed attempt, the put is retried outside the
@@ -52,8 +52,11 @@ pub enum ForwardFailure {
     NoResponse,
     /// The replica cannot coordinate the write now, for example because it is draining.
     Unavailable,
-    /// The replica is overloaded or has another layout, which a fallback must not conceal.
+    /// The replica is overloaded, which a fallback must not conceal.
     Busy,
+    /// The replica has another layout or received the write too late, which a fallback must not conceal
+    /// either.
+    Stale,
     /// The replica could not reach a quorum.
     QuorumUnmet,
     /// The request is invalid or its condition failed.
@@ -92,14 +95,16 @@ impl ForwardAttempts {
         let is_final = match (self.policy, cause) {
             (ForwardPolicy::Batched, _) => false,
             (_, ForwardFailure::Invalid) => true,
-            (ForwardPolicy::Linearizable, ForwardFailure::Busy | ForwardFailure::Other) => {
+            // A second proposer would only preempt the rounds of a busy one.
+            (ForwardPolicy::Linearizable, ForwardFailure::Busy) => true,
+            (ForwardPolicy::Linearizable, ForwardFailure::Stale | ForwardFailure::Other) => {
                 may_be_applied
             }
             (_, ForwardFailure::Other) => true,
             // A replica that is cut off from its quorum says nothing about the other replicas.
             _ => false,
         };
-        self.is_any_busy |= cause == ForwardFailure::Busy;
+        self.is_any_busy |= matches!(cause, ForwardFailure::Busy | ForwardFailure::Stale);
         // A final error already reports the outcome of its own attempt.
         self.in_doubt = self.in_doubt.saturating_add(u8::from(may_be_applied && !is_final));
         is_final
@@ -128,6 +133,11 @@ impl ForwardAttempts {
         self.policy != ForwardPolicy::Linearizable
     }
 
+    /// Returns whether the key records a failed condition, so that it also holds for abandoned attempts.
+    pub fn records_rejections(self) -> bool {
+        self.policy == ForwardPolicy::Linearizable
+    }
+
     /// Returns whether an abandoned attempt may still be applied. If so, any later failure of the
     /// write has the outcome `unknown`.
     pub fn is_in_doubt(self) -> bool {
@@ -138,11 +148,11 @@ impl ForwardAttempts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ForwardFailure::{Busy, Invalid, NoResponse, Other, QuorumUnmet, Unavailable};
+    use ForwardFailure::{Busy, Invalid, NoResponse, Other, QuorumUnmet, Stale, Unavailable};
     use ForwardPolicy::{AtMostOnce, Batched, Idempotent, Linearizable};
 
-    const CAUSES: [ForwardFailure; 6] =
-        [NoResponse, Unavailable, Busy, QuorumUnmet, Invalid, Other];
+    const CAUSES: [ForwardFailure; 7] =
+        [NoResponse, Unavailable, Busy, Stale, QuorumUnmet, Invalid, Other];
     const REMAINING: Duration = Duration::from_secs(8);
 
     #[test]
@@ -157,8 +167,8 @@ mod tests {
             assert_eq!(finals(Idempotent, may_be_applied), [Invalid, Other]);
             assert_eq!(finals(AtMostOnce, may_be_applied), [Invalid, Other]);
         }
-        assert_eq!(finals(Linearizable, false), [Invalid]);
-        assert_eq!(finals(Linearizable, true), [Busy, Invalid, Other]);
+        assert_eq!(finals(Linearizable, false), [Busy, Invalid]);
+        assert_eq!(finals(Linearizable, true), [Busy, Stale, Invalid, Other]);
         assert_eq!(finals(Batched, false), []);
         assert_eq!(finals(Batched, true), []);
     }

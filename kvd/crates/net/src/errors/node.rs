@@ -117,6 +117,27 @@ pub fn node_overloaded(reason: &str) -> Failure {
     mark_not_applied(overloaded)
 }
 
+/// Returns the error for a request to a linearizable key that cannot be proposed in time.
+pub fn key_overloaded() -> Failure {
+    let mut overloaded =
+        node_overloaded("earlier requests for this key, or a slow script, are taking too long");
+    overloaded.what = "the key is overloaded".into();
+    overloaded.advice = "retry after a short delay, or spread the load over more keys".into();
+    overloaded
+}
+
+/// Returns the error for a session request ID that its key cannot record.
+pub fn session_timestamp_ahead() -> Failure {
+    let reason = "the key has reached its limit on sessions whose clock is ahead";
+    let mut failure = new_failure(
+        ErrorCode::Overloaded,
+        "the timestamp of the session request ID is in the future",
+        reason,
+    );
+    failure.advice = "correct the client's clock, or derive the timestamp from Kvd-Time".into();
+    mark_not_applied(failure)
+}
+
 /// Returns the error for a write to a node that a forced recovery has removed.
 pub fn node_reported_removed() -> Failure {
     let reason =

@@ -156,8 +156,8 @@ pub fn scan_quorum_unmet(partition: u32, (got, needed): (usize, u8), reason: &[S
 /// Returns the error for a retried write that cannot be deduplicated, because the record of the
 /// original attempt may have been evicted from the key's request history.
 pub fn request_history_expired(key: &[u8]) -> Failure {
-    let reason = "the request is a retry, and its first attempt may have been evicted from the key's \
-         request history";
+    let reason = "the request is a retry or has an old session timestamp, and another attempt may \
+                  have been evicted from the key's request history";
     write_outcome_unknown(key, reason)
 }
 
@@ -165,8 +165,29 @@ pub fn request_history_expired(key: &[u8]) -> Failure {
 /// request with a higher sequence number.
 pub fn write_fenced(key: &[u8]) -> Failure {
     let reason = "the request was superseded by a newer request for this key from the same client \
-                  (same request ID prefix, higher sequence number)";
+                  (same request ID prefix, higher sequence number), or it reuses a session \
+                  request ID with a different value";
     write_outcome_unknown(key, reason)
+}
+
+/// Returns the error for a request whose deadline passed during a Paxos round for its key.
+pub fn round_timed_out(key: &[u8]) -> Failure {
+    let message = format!("timed out waiting for consensus on {}", format_key(key));
+    let mut failure = new_failure(
+        ErrorCode::QuorumUnmet,
+        message,
+        "too few of the key's replicas responded in time",
+    );
+    failure.advice = "retry when the replicas are available\nkvctl nodes list".into();
+    mark_not_applied(failure)
+}
+
+/// Returns the error for a program that ran on a proposer whose response was lost.
+pub fn program_reply_lost(key: &[u8]) -> Failure {
+    write_outcome_unknown(
+        key,
+        "the command ran on a node that did not respond, and its reply was too large to be recorded",
+    )
 }
 
 fn write_outcome_unknown(key: &[u8], reason: &str) -> Failure {

@@ -50,10 +50,10 @@ impl<S> Handler for S where
 pub(super) async fn handle_request(
     handler: impl Handler,
     browsers: Arc<BrowserPolicy>,
+    reported_level: Option<u32>,
     mut request: Request<Body>,
 ) -> Response<Body> {
-    // gRPC clients learn the clock from the admin calls with which they discover and probe nodes.
-    let mut reports_time = request.uri().path().starts_with("/kvd.v1.Admin/");
+    let mut reports_time = reported_level.is_some();
     if let Some(window) = WriteWindow::from_headers(request.headers()) {
         request.extensions_mut().insert(window);
         reports_time = true;
@@ -74,6 +74,9 @@ pub(super) async fn handle_request(
             };
             if reports_time {
                 report_time(response.headers_mut());
+            }
+            if let Some(level) = reported_level {
+                response.headers_mut().insert(proto::window::LEVEL_HEADER, level.into());
             }
             sender.add_headers(response.headers_mut());
             response

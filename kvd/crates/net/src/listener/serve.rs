@@ -43,6 +43,8 @@ pub struct Server<H> {
     pub handler: H,
     /// The policy that decides which browser requests are accepted.
     pub browsers: Arc<BrowserPolicy>,
+    /// Returns the cluster's active protocol level.
+    pub active_level: Arc<dyn Fn() -> u32 + Send + Sync>,
     /// Age at which a connection is shut down gracefully.
     pub connection_age: Duration,
     /// A token whose cancellation starts a graceful shutdown of all connections.
@@ -70,6 +72,7 @@ impl<H: Handler> Server<H> {
     fn spawn(&self, connection: IncomingConnection, open: mpsc::Sender<Infallible>) {
         let (session, handler) = (connection.connect_info(), self.handler.clone());
         let browsers = Arc::clone(&self.browsers);
+        let active_level = Arc::clone(&self.active_level);
         let service = service_fn(move |request: Request<hyper::body::Incoming>| {
             session.record_headers_received();
             let mut request = request.map(Body::new);
@@ -77,7 +80,10 @@ impl<H: Handler> Server<H> {
             if let Some(token) = PresentedToken::take_from(request.headers_mut()) {
                 request.extensions_mut().insert(token);
             }
-            request::handle_request(handler.clone(), Arc::clone(&browsers), request)
+            // gRPC clients learn the level and the clock from the admin calls with which they discover
+            // and probe nodes.
+            let level = request.uri().path().starts_with("/kvd.v1.Admin/").then(&*active_level);
+            request::handle_request(handler.clone(), Arc::clone(&browsers), level, request)
                 .map(Ok::<_, Infallible>)
                 .boxed()
         });

@@ -67,7 +67,7 @@ impl Trace {
     }
 
     /// Returns the current request's trace context.
-    fn current() -> Option<Self> {
+    pub fn current() -> Option<Self> {
         CURRENT.try_with(|trace| *trace).ok()
     }
 
@@ -112,6 +112,14 @@ impl Trace {
             false => self,
         };
         own.in_scope(work)
+    }
+
+    /// Runs `work` in a context that [`Self::current`] returned, without starting a new span.
+    pub async fn resume<T>(trace: Option<Self>, work: Pin<Box<impl Future<Output = T>>>) -> T {
+        match trace {
+            Some(trace) => trace.in_scope(work).await,
+            None => work.await,
+        }
     }
 
     fn in_scope<T>(

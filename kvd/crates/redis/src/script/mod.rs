@@ -25,7 +25,7 @@ const CACHED_SCRIPTS_MAX: usize = 512;
 const RUNNING_SCRIPTS_MAX: usize = 4;
 
 /// The maximum time that a script waits for a permit.
-const QUEUE_TIME_MAX: Duration = Duration::from_secs(5);
+pub(crate) const QUEUE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The stack size of a script's thread. Lua allows 200 nested C calls, each with a large buffer.
 const STACK_BYTES: usize = 8 * 1024 * 1024;
@@ -79,7 +79,7 @@ impl Scripts {
     pub(crate) async fn load(&self, source: Bytes) -> Result<String, Error> {
         check_size(&source)?;
         let compiled = source.clone();
-        self.run_on_thread(move || sandbox::check_syntax(&compiled)).await?;
+        self.run_on_thread(QUEUE_TIME_MAX, move || sandbox::check_syntax(&compiled)).await?;
         self.insert(&source)
     }
 
@@ -95,14 +95,15 @@ impl Scripts {
     }
 
     /// Runs `work` on a thread of its own, so that a slow script does not delay other requests.
+    /// Fails with [`ErrorKind::TryAgain`] if no thread is available within `wait_max`.
     pub(crate) async fn run_on_thread<T: Send + 'static>(
         &self,
+        wait_max: Duration,
         work: impl FnOnce() -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         let busy =
             || Error::new(ErrorKind::TryAgain, "too many scripts are running; no data was written");
-        let permit =
-            tokio::time::timeout(QUEUE_TIME_MAX, Arc::clone(&self.permits).acquire_owned());
+        let permit = tokio::time::timeout(wait_max, Arc::clone(&self.permits).acquire_owned());
         let permit = permit.await.ok().and_then(Result::ok).ok_or_else(busy)?;
         let (sender, result) = oneshot::channel();
         let thread = std::thread::Builder::new().name("kvd-script".into()).stack_size(STACK_BYTES);
@@ -112,7 +113,10 @@ impl Scripts {
             }
             drop(permit);
         });
-        spawned.map_err(|_| busy())?;
+        if spawned.is_err() {
+            tokio::time::sleep(wait_max).await; // the caller may try again immediately
+            return Err(busy());
+        }
         result.await.unwrap_or_else(|_| {
             Err(Error::invalid("the script hit an internal error; no data was written"))
         })

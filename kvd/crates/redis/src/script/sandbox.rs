@@ -16,6 +16,7 @@ use mlua::{
     Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Value, VmState,
 };
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use serde::{Deserialize, Serialize};
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -38,6 +39,7 @@ const CHECK_INTERVAL: u32 = 100;
 const OUT_OF_MEMORY: &[u8] = b"not enough memory";
 
 /// A script with its key and arguments.
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Invocation {
     pub(super) digest: String,
     pub(super) source: Bytes,

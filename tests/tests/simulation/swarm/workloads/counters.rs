@@ -13,7 +13,9 @@ type Outcome = Result<(), Failure>;
 
 pub(super) async fn run(mut clients: Clients<'_>) {
     let outcomes = Mutex::default();
-    join_all(clients.connect(3).await.into_iter().map(|it| run_session(it, &outcomes))).await;
+    let is_contended = clients.world.plan.has_busy_keys && clients.workload.is_linearizable();
+    let sessions = clients.connect(if is_contended { 14 } else { 3 }).await;
+    join_all(sessions.into_iter().map(|it| run_session(it, &outcomes))).await;
     let auditor = clients.wait_until_healed().await;
     let outcomes = outcomes.into_inner().unwrap();
     for (number, outcomes) in outcomes.chunks(INCREMENTS_PER_KEY).enumerate() {

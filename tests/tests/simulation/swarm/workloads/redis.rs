@@ -11,6 +11,9 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 const TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The sessions from this ID on exist only to contend for a key.
+const FIRST_EXTRA_SESSION: u32 = 8;
+
 type Connection = BufReader<Box<dyn Stream>>;
 
 /// The text of a reply, or `None` for a null reply.
@@ -24,7 +27,10 @@ pub(super) struct RedisClient {
 impl RedisClient {
     /// Returns a client if `session` should use the Redis port instead of the library.
     pub(super) fn for_session(session: &Session<'_>) -> Option<Self> {
-        let database = session.workload.database.filter(|_| session.id == 0)?;
+        let database = session
+            .workload
+            .database
+            .filter(|_| session.id == 0 || session.id >= FIRST_EXTRA_SESSION)?;
         Some(Self { database, connection: None })
     }
 

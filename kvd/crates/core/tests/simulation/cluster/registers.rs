@@ -204,6 +204,7 @@ impl Sim {
         };
         let change = Change {
             request,
+            session: None,
             attempt: Attempt::First,
             condition,
             operation: Operation::Write(record),
@@ -278,7 +279,10 @@ impl Sim {
                 step.written = None;
                 None
             }
-            Outcome::Added(..) | Outcome::NotANumber => {
+            Outcome::Added(..)
+            | Outcome::Computed(_)
+            | Outcome::TimestampAhead
+            | Outcome::NotANumber => {
                 unreachable!("the simulation sends no increments")
             }
             Outcome::Evicted | Outcome::Fenced => {

@@ -1,14 +1,15 @@
 //! The simulated Paxos proposer, modelled on `kvd/crates/cluster/src/proposer.rs`.
 
 use super::*;
-use kvd_core::paxos::change::{self, ApplyResult, Effect, PriorProposal, Proposer};
+use kvd_core::paxos::batch::{Batch, BatchResult, Effect, PriorProposal, Proposer};
+use kvd_core::paxos::change;
 use kvd_core::paxos::round::{Round, RoundStatus};
 
 /// The maximum number of attempts per request.
 const TRIES_MAX: u8 = 6;
 
 /// The last decided state of a key, and the promises for the next ballot. See
-/// `kvd/crates/cluster/src/node/key_locks.rs`.
+/// `kvd/crates/cluster/src/node/decisions.rs`.
 pub(super) struct LastDecision {
     known: KnownLayouts,
     decided: Register,
@@ -281,17 +282,16 @@ impl Sim {
         let (current, is_decided) = attempt.round.newest_accepted();
         // Odd keys stay at the protocol level without request histories. No tombstone is collected.
         let keeps_history = proposal.key % 2 == 0;
-        let (ballot, sent) = (attempt.ballot, proposal.sent);
-        let proposer = Proposer { ballot, keeps_history, sent, ..Proposer::default() };
-        let ApplyResult { register: next, outcome: done, effect } =
-            proposal.change.apply(&proposer, &current, |_| 0);
+        let proposer = Proposer { ballot: attempt.ballot, keeps_history, ..Proposer::default() };
+        let mut batch = Batch::new(proposer, &current);
+        let done = batch.apply(&proposal.change, &mut proposal.sent, |_| 0);
+        let BatchResult { register: next, effect } = batch.finish();
         match effect {
             Effect::None if attempt.reuses_promises => return self.retry_round(id, None),
             Effect::None if is_decided && !needs_all || current.is_blank() => {
                 return self.finish_proposal(id, &current, &done);
             }
-            Effect::None | Effect::History => {}
-            Effect::Value => proposal.sent = Some(PriorProposal { after: current.last_request() }),
+            _ => {}
         }
         let promisers = attempt.round.propose();
         attempt.standby.clear();

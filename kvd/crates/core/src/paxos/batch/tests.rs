@@ -2,31 +2,46 @@
 
 use super::super::history::{REFUSALS_MAX, WRITES_MAX};
 use super::*;
-use crate::paxos::Lease;
+use crate::paxos::UNWRITTEN;
+use crate::paxos::change::{Condition, ProgramOutput, encode_ttl};
+use crate::paxos::history::EVICTED_CLIENTS_MAX;
+use crate::paxos::sessions::{FUTURE_SESSIONS_MAX, REPLY_BYTES_MAX, SESSIONS_MAX};
+use crate::value::Value;
+use crate::version::object;
 use crate::version::object::Object;
+use crate::version::vector::Clock;
 use proptest::prelude::*;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A register and the proposer that changes it.
 #[derive(Clone)]
 struct TestRegister {
     register: Register,
     proposer: Proposer,
+    sent: Option<PriorProposal>,
 }
 
 impl TestRegister {
     fn new(keeps_history: bool) -> Self {
         let proposer = Proposer { keeps_history, ..Proposer::default() };
-        Self { register: Register::default(), proposer }
+        Self { register: Register::default(), proposer, sent: None }
     }
 
-    /// Applies a request and round-trips the new state through its encoding.
     fn apply(&mut self, change: &Change) -> Outcome {
+        self.apply_all(std::slice::from_ref(change)).remove(0)
+    }
+
+    /// Applies requests in one round, and round-trips the new state through its encoding.
+    fn apply_all(&mut self, changes: &[Change]) -> Vec<Outcome> {
         self.proposer.ballot = Ballot { time: self.proposer.ballot.time + 1, tag: 1 };
-        let applied = change.apply(&self.proposer, &self.register, |_| 0);
+        let mut batch = Batch::new(self.proposer, &self.register);
+        let outcomes =
+            changes.iter().map(|it| batch.apply(it, &mut self.sent.clone(), |_| 0)).collect();
+        let applied = batch.finish();
         let stored = Object::decode(applied.register.object().encode().into()).unwrap();
         assert_eq!(&stored, applied.register.object());
         self.register = Register::from_object(stored);
-        applied.outcome
+        outcomes
     }
 
     fn apply_increment(&mut self, change: &Change) -> Result<i64, Outcome> {
@@ -43,7 +58,13 @@ fn make_request_id(client: u64, sequence: u64) -> RequestId {
 
 fn make_increment(request: RequestId) -> Change {
     let operation = Operation::Increment { delta: 1, ends_ms: None };
-    Change { request, attempt: Attempt::First, condition: Condition::None, operation }
+    Change {
+        request,
+        session: None,
+        attempt: Attempt::First,
+        condition: Condition::None,
+        operation,
+    }
 }
 
 fn make_write(request: RequestId, value: Option<&'static str>, condition: Condition) -> Change {
@@ -51,7 +72,13 @@ fn make_write(request: RequestId, value: Option<&'static str>, condition: Condit
     let value = value.map(|text| Value::Plain(text.into()));
     let record =
         Record { value, request, checksum, rank: None, expires_at_ms: None, attempt_tag: None };
-    Change { request, attempt: Attempt::First, condition, operation: Operation::Write(record) }
+    Change {
+        request,
+        session: None,
+        attempt: Attempt::First,
+        condition,
+        operation: Operation::Write(record),
+    }
 }
 
 fn make_retry(change: &Change) -> Change {
@@ -217,7 +244,7 @@ fn reproposal_has_unknown_outcome_only_if_first_proposal_may_be_evicted() {
                 let mut key = before.clone();
                 (first..101 + others)
                     .for_each(|client| _ = key.apply(&make_increment(make_request_id(client, 0))));
-                key.proposer.sent = Some(PriorProposal { after: before.register.last_request() });
+                key.sent = Some(PriorProposal { after: before.register.last_request() });
                 match key.apply(&make_increment(make_request_id(100, 0))) {
                     Outcome::Evicted if first == 100 && !keeps_history => assert!(others > 0),
                     Outcome::Evicted => assert!(others >= WRITES_MAX as u64),
@@ -340,4 +367,126 @@ fn lease_survives_increments_and_stale_expiry_is_ignored() {
             prop_assert_eq!(stored, model.map(|(sum, _)| sum));
         }
     });
+}
+
+fn in_session(session: u64, time_ms: u64) -> Change {
+    let request = RequestId(proto_base::session::build_request_id(session, time_ms * 1000));
+    Change { session: Some(request), ..make_increment(request) }
+}
+
+fn make_failover(change: &Change) -> Change {
+    Change { attempt: Attempt::Failover, ..change.clone() }
+}
+
+#[test]
+fn each_write_in_a_batch_has_its_own_result_and_revision() {
+    let mut key = TestRegister::new(true);
+    let changes = Vec::from_iter((1..=200).map(|session| in_session(session, 1)));
+    let describe = |outcomes: Vec<Outcome>| {
+        Vec::from_iter(outcomes.into_iter().map(|it| match it {
+            Outcome::Added(version, sum) => (version.counter, sum),
+            other => panic!("{other:?}"),
+        }))
+    };
+    let results = describe(key.apply_all(&changes));
+    assert!(results.is_sorted_by(|a, b| a.0 < b.0 && a.1 + 1 == b.1));
+    let failovers = Vec::from_iter(changes.iter().map(make_failover));
+    assert_eq!(describe(key.apply_all(&failovers)), results);
+    assert_eq!(read_integer_value(&key.register), Some(200));
+}
+
+#[test]
+fn recent_retry_is_resolved_after_any_number_of_writers() {
+    let mut key = TestRegister::new(true);
+    let writers = 10 * SESSIONS_MAX as u64;
+    let changes = Vec::from_iter((1..=writers).map(|it| in_session(it, it)));
+    changes.chunks(500).for_each(|chunk| _ = key.apply_all(chunk));
+    assert!(key.register.object().encoded_len() < 40 * SESSIONS_MAX);
+    assert_eq!(key.apply(&make_retry(&changes[0])), Outcome::Evicted);
+    let first = in_session(0, writers);
+    for attempt in [make_retry(&first), make_failover(&first), first] {
+        assert_eq!(key.apply_increment(&attempt), Ok(writers as i64 + 1));
+    }
+    (key.proposer.now_ms, key.proposer.is_clock_verified) = (100_000, true);
+    key.apply(&in_session(1, 100_000));
+    assert!(key.register.object().encoded_len() < 3000, "idle sessions should be evicted");
+}
+
+#[test]
+fn opaque_id_limits_client_retries_but_not_failovers() {
+    let mut key = TestRegister::new(true);
+    let opaque = |number| Change { request: make_request_id(number, 0), ..in_session(1, number) };
+    let limit = (WRITES_MAX + EVICTED_CLIENTS_MAX) as u64;
+    key.apply_all(&Vec::from_iter((1..=limit).map(opaque)));
+    let evicted = Change { request: opaque(1).request, ..in_session(2, 1) };
+    assert_eq!(key.apply(&make_retry(&evicted)), Outcome::Evicted);
+    assert_eq!(key.apply_increment(&make_retry(&opaque(limit + 1))), Ok(limit as i64 + 1));
+    assert_eq!(key.apply(&make_retry(&opaque(limit + 2))), Outcome::Evicted);
+    assert_eq!(key.apply_increment(&make_failover(&opaque(limit + 3))), Ok(limit as i64 + 2));
+}
+
+/// Timestamps and the proposer's clock are arbitrary, and a first attempt can arrive after its retries.
+#[test]
+fn session_request_takes_effect_at_most_once_with_any_clocks() {
+    let attempt = (0..200_u64, 1..4_u64, any::<bool>());
+    let round = (prop::collection::vec(attempt, 0..60), 0..5 * RETRY_WINDOW_MS);
+    proptest!(|(rounds in prop::collection::vec(round, 1..20))| {
+        let mut key = TestRegister::new(true);
+        let (mut firsts, mut sums) = (BTreeSet::new(), BTreeMap::new());
+        for (attempts, now_ms) in rounds {
+            (key.proposer.now_ms, key.proposer.is_clock_verified) = (now_ms, true);
+            let changes = Vec::from_iter(attempts.into_iter().map(|(session, step, is_first)| {
+                let change = in_session(session, step * RETRY_WINDOW_MS + session);
+                if is_first && firsts.insert(change.request) { change } else { make_retry(&change) }
+            }));
+            for (change, outcome) in changes.iter().zip(key.apply_all(&changes)) {
+                if let Outcome::Added(_, sum) = outcome {
+                    prop_assert_eq!(*sums.entry(change.request).or_insert(sum), sum);
+                }
+            }
+        }
+        prop_assert_eq!(read_integer_value(&key.register), Some(sums.len() as i64));
+    });
+}
+
+#[test]
+fn repeated_program_returns_its_first_reply_or_none() {
+    for length in [REPLY_BYTES_MAX, REPLY_BYTES_MAX + 1] {
+        let (mut key, reply) = (TestRegister::new(true), Bytes::from(vec![1; length]));
+        let program = |value, reply| {
+            let change = in_session(1, 1);
+            let Operation::Write(record) =
+                make_write(change.request, Some(value), Condition::None).operation
+            else {
+                unreachable!()
+            };
+            let output = ProgramOutput { record: Some(record), keeps_lease: false, reply };
+            Change { operation: Operation::Program(output), ..change }
+        };
+        key.apply(&program("1", reply.clone()));
+        let Outcome::Computed(recorded) = key.apply(&make_failover(&program("2", "other".into())))
+        else {
+            panic!()
+        };
+        assert_eq!(
+            recorded.recover(&["other".into()]),
+            (length <= REPLY_BYTES_MAX).then(|| reply.clone())
+        );
+        assert_eq!(recorded.recover(std::slice::from_ref(&reply)), Some(reply));
+        assert_eq!(read_integer_value(&key.register), Some(1));
+    }
+}
+
+#[test]
+fn client_with_a_clock_that_is_ahead_does_not_block_other_sessions() {
+    let mut key = TestRegister::new(true);
+    (key.proposer.now_ms, key.proposer.is_clock_verified) = (5000, true);
+    let outcomes =
+        key.apply_all(&Vec::from_iter((0..2000).map(|it| make_retry(&in_session(it, 86_400_000)))));
+    assert!(outcomes[FUTURE_SESSIONS_MAX..].iter().all(|it| *it == Outcome::TimestampAhead));
+    key.apply_all(&Vec::from_iter((2000..4000).map(|it| make_retry(&in_session(it, it)))));
+    assert_eq!(
+        key.apply_increment(&make_retry(&in_session(5000, 5000))),
+        Ok(FUTURE_SESSIONS_MAX as i64 + 2001)
+    );
 }

@@ -1,0 +1,124 @@
+//! Read-modify-write programs, which run at a key's proposer so that no other write can starve them.
+
+use crate::{ttl, value};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use kvd_cluster::node::Cluster;
+use kvd_cluster::proposer::Program;
+use kvd_core::id::RequestId;
+use kvd_core::key::Key;
+use kvd_core::paxos::change::{ProgramOutput, encode_ttl};
+use kvd_core::paxos::{Lease, Register};
+use kvd_core::version::object::Record;
+use kvd_net::errors::Failure;
+use kvd_storage::record::compute_value_checksum;
+use proto::v1::ProgramCall;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Runs the body of a [`ProgramCall`], which is opaque to the coordinator.
+pub trait Interpreter: Send + Sync {
+    /// Runs `body` on a key's state, without side effects. Returns `None`, after a brief wait, if
+    /// it lacks the resources to start.
+    fn run<'a>(&'a self, body: &'a [u8], state: KeyState) -> BoxFuture<'a, Option<ProgramResult>>;
+}
+
+/// The input of a program.
+pub struct KeyState {
+    pub value: Option<Bytes>,
+    pub expires_at_ms: Option<u64>,
+    /// The context that a get would return, if the call needs it.
+    pub context: Bytes,
+}
+
+/// The output of a program.
+pub struct ProgramResult {
+    pub write: Option<ProgramWrite>,
+    /// The reply for the client, which must not be empty.
+    pub reply: Bytes,
+}
+
+/// The change that a program makes to its key.
+pub enum ProgramWrite {
+    /// Stores a value with a new TTL; 0 means no expiry.
+    Put {
+        value: Bytes,
+        ttl_ms: u64,
+    },
+    /// Stores a value and keeps the expiry time.
+    Update(Bytes),
+    Delete,
+}
+
+/// A call together with everything that it needs to run on a register.
+pub(super) struct BoundProgram {
+    pub(super) call: ProgramCall,
+    pub(super) interpreter: Arc<dyn Interpreter>,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) key: Key,
+    pub(super) request: RequestId,
+    /// Whether there is space for a value. Without it, the program may still read and delete.
+    pub(super) space: Result<(), Failure>,
+    pub(super) until: Instant,
+}
+
+impl Program for BoundProgram {
+    fn may_be_slow(&self) -> bool {
+        self.call.may_be_slow
+    }
+
+    fn run<'a>(
+        &'a self,
+        current: &'a Register,
+    ) -> BoxFuture<'a, Result<Option<ProgramOutput>, Failure>> {
+        Box::pin(async move {
+            let seal = || self.cluster.sealer.seal(&self.key, &current.context()).into();
+            let state = KeyState {
+                value: current
+                    .value()
+                    .map(|it| value::decode_verified(&self.key, it))
+                    .transpose()?,
+                expires_at_ms: current.lease().map(Lease::expires_at_ms),
+                context: self.call.needs_context.then(seal).unwrap_or_default(),
+            };
+            let Some(ProgramResult { write, reply }) =
+                self.interpreter.run(&self.call.body, state).await
+            else {
+                return Ok(None);
+            };
+            let keeps_lease = matches!(write, Some(ProgramWrite::Update(_)));
+            let record = match write {
+                Some(write) => Some(self.build_record(write).await?),
+                None => None,
+            };
+            Ok(Some(ProgramOutput { record, keeps_lease, reply }))
+        })
+    }
+}
+
+impl BoundProgram {
+    async fn build_record(&self, write: ProgramWrite) -> Result<Record, Failure> {
+        let keyspace = self.cluster.keyspace(&self.call.keyspace)?;
+        let (plain, ttl_ms) = match write {
+            ProgramWrite::Put { value, ttl_ms } => {
+                (Some(value), ttl::resolve_ttl_ms(keyspace, Some(ttl_ms))?)
+            }
+            ProgramWrite::Update(value) => (Some(value), None),
+            ProgramWrite::Delete => (None, None),
+        };
+        let checksum = compute_value_checksum(self.key.bytes(), plain.as_deref());
+        let mut value = None;
+        if let Some(plain) = plain {
+            self.space.clone()?;
+            value = Some(value::encode_for_storage(keyspace.compression, plain, self.until).await?);
+        }
+        Ok(Record {
+            value,
+            request: self.request,
+            checksum,
+            rank: None,
+            expires_at_ms: ttl_ms.map(encode_ttl),
+            attempt_tag: None,
+        })
+    }
+}

@@ -1,0 +1,189 @@
+//! Programs: sequences of steps that read, modify and write one key. In a linearizable keyspace, a
+//! program is sent to the key's proposer and runs there, in order with the key's other writes.
+//!
+//! Programs and their replies are encoded with postcard, which identifies a field or a variant by its
+//! position. A new variant must therefore be added last, and needs a new protocol level.
+
+use crate::backend::{Database, Entry, Write};
+use crate::error::{Error, ErrorKind};
+use crate::operation::{Change, Operation, Slot};
+use crate::reply::{Reply, check_reply_size};
+use crate::script::{self, Invocation};
+use crate::server::Server;
+use bytes::Bytes;
+use kvd_runtime::clock;
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The time for which a program waits for a script thread, during which it blocks its key.
+const THREAD_WAIT_MAX: Duration = Duration::from_millis(50);
+
+/// An operation or a script that applies to one key.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Step {
+    Operation(Operation),
+    Script(Arc<Invocation>),
+}
+
+/// The state of a key when it was watched.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Watched {
+    version: Bytes,
+    /// In a last-write-wins keyspace, the expiry time can change without a new version.
+    expires_at_ms: Option<u64>,
+}
+
+/// The result of a sequence of steps.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Committed {
+    pub(crate) replies: Vec<Reply>,
+    pub(crate) has_written: bool,
+}
+
+impl Step {
+    pub(crate) fn operation(&self) -> Option<&Operation> {
+        match self {
+            Self::Operation(operation) => Some(operation),
+            Self::Script(_) => None,
+        }
+    }
+}
+
+impl Watched {
+    pub(crate) fn new(entry: &Entry) -> Self {
+        Self { version: entry.version.clone(), expires_at_ms: entry.expires_at_ms }
+    }
+}
+
+/// The steps for one key, with the settings of the connection that sent them.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Program<'a> {
+    pub(crate) steps: Cow<'a, [Step]>,
+    pub(crate) watched: Option<Watched>,
+    pub(crate) may_write: bool,
+    pub(crate) default_ttl_ms: u64,
+    pub(crate) value_bytes_max: usize,
+}
+
+/// The result of a program, which is `None` if the watched key had changed.
+pub(crate) type ProgramReply = Result<Option<Committed>, Error>;
+
+/// The effect of a program and its encoded reply.
+pub struct ProgramOutput {
+    /// The write to apply, whose key is empty.
+    pub write: Option<Write>,
+    /// The reply for the node that sent the program.
+    pub reply: Bytes,
+}
+
+pub(crate) fn encode(message: &impl Serialize) -> Bytes {
+    postcard::to_allocvec(message)
+        .expect("programs and their replies should be serializable")
+        .into()
+}
+
+pub(crate) fn decode_reply(reply: &[u8]) -> ProgramReply {
+    postcard::from_bytes(reply).unwrap_or_else(|error| {
+        Err(Error::new(
+            ErrorKind::OutcomeUnknown,
+            format!("the command ran, but its reply is malformed: {error}"),
+        ))
+    })
+}
+
+impl Server {
+    /// Runs an encoded program on the state of its key. Returns `None` if all script threads are busy.
+    pub async fn run_program(&self, body: &[u8], entry: Entry) -> Option<ProgramOutput> {
+        let mut write = None;
+        let run = async {
+            let Program { steps, watched, may_write, default_ttl_ms, value_bytes_max } =
+                postcard::from_bytes(body)
+                    .map_err(|error| Error::invalid(format!("malformed program: {error}")))?;
+            if watched.is_some_and(|watched| watched != Watched::new(&entry)) {
+                return Ok(None);
+            }
+            let database = Database { default_ttl_ms, value_bytes_max, ..Database::default() };
+            let (slot, replies) = self.evaluate(&database, &entry, &steps, THREAD_WAIT_MAX).await?;
+            let has_written =
+                slot.change() != Change::None && (entry.value.is_some() || slot.exists());
+            if has_written && !may_write {
+                return Err(Error::new(
+                    ErrorKind::NoPermission,
+                    "the client may not write to this database",
+                ));
+            }
+            write = has_written.then(|| slot.to_write(&Bytes::new()));
+            ProgramReply::Ok(Some(Committed { replies, has_written }))
+        };
+        match run.await {
+            Err(error) if error.kind == ErrorKind::TryAgain => None,
+            reply => Some(ProgramOutput { write, reply: encode(&reply) }),
+        }
+    }
+
+    /// Applies `steps` to `entry`, and returns the state to write and the reply of each step.
+    pub(crate) async fn evaluate(
+        &self,
+        database: &Database,
+        entry: &Entry,
+        steps: &[Step],
+        thread_wait_max: Duration,
+    ) -> Result<(Slot, Vec<Reply>), Error> {
+        let slot = Slot::new(entry, database, clock::now_ms());
+        let (mut slot, replies) = if has_script(steps) {
+            let steps = steps.to_vec();
+            Box::pin(self.scripts.run_on_thread(thread_wait_max, move || apply_steps(slot, &steps)))
+                .await?
+        } else {
+            apply_steps(slot, steps)?
+        };
+        slot.advance_to(clock::now_ms());
+        Ok((slot, replies))
+    }
+}
+
+pub(crate) fn has_script(steps: &[Step]) -> bool {
+    steps.iter().any(|step| step.operation().is_none())
+}
+
+fn apply_steps(mut slot: Slot, steps: &[Step]) -> Result<(Slot, Vec<Reply>), Error> {
+    let (mut replies, mut bytes) = (Vec::with_capacity(steps.len()), 0);
+    let mut budget = None;
+    for step in steps {
+        let reply = match step {
+            Step::Operation(operation) => operation.apply(&mut slot),
+            Step::Script(invocation) => {
+                let deadline = *budget.get_or_insert_with(script::compute_deadline);
+                script::run(invocation, &mut slot, deadline)?
+            }
+        };
+        bytes += reply.size();
+        check_reply_size(bytes)?;
+        replies.push(reply);
+    }
+    Ok((slot, replies))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Uses the last variant of each enum, whose number changes if another one is inserted or removed.
+    #[test]
+    fn encoding_is_stable() {
+        let steps = [Step::Operation(Operation::IncrementFloat("1".into()))];
+        let program = Program {
+            steps: steps[..].into(),
+            watched: None,
+            may_write: true,
+            default_ttl_ms: 5,
+            value_bytes_max: 6,
+        };
+        assert_eq!(encode(&program)[..], [1, 0, 13, 1, b'1', 0, 1, 5, 6]);
+        let replies = decode_reply(&[0, 1, 1, 6, 1, 2, 4, 1]).unwrap().unwrap().replies;
+        assert_eq!(replies, [Reply::Array(vec![Reply::Integer(2)])]);
+        assert_eq!(decode_reply(&[1, 9, 0]).err(), Some(Error::new(ErrorKind::ExecAbort, "")));
+    }
+}

@@ -1,0 +1,28 @@
+//! Runs Redis programs for the proposer. Every node does this, even if it has no Redis port.
+
+use futures_util::future::BoxFuture;
+use kvd_coordinator::register::{Interpreter, KeyState, ProgramResult, ProgramWrite};
+use kvd_redis::{Entry, ProgramOutput, Server, Write};
+use std::sync::Arc;
+
+struct RedisInterpreter(Arc<Server>);
+
+pub(super) fn create_interpreter(server: &Arc<Server>) -> Arc<dyn Interpreter> {
+    Arc::new(RedisInterpreter(Arc::clone(server)))
+}
+
+impl Interpreter for RedisInterpreter {
+    fn run<'a>(&'a self, body: &'a [u8], state: KeyState) -> BoxFuture<'a, Option<ProgramResult>> {
+        let KeyState { value, expires_at_ms, context } = state;
+        Box::pin(async move {
+            let ProgramOutput { write, reply } =
+                self.0.run_program(body, Entry { value, expires_at_ms, version: context }).await?;
+            let write = write.map(|Write { value, ttl_ms, keeps_ttl, .. }| match value {
+                None => ProgramWrite::Delete,
+                Some(value) if keeps_ttl => ProgramWrite::Update(value),
+                Some(value) => ProgramWrite::Put { value, ttl_ms },
+            });
+            Some(ProgramResult { write, reply })
+        })
+    }
+}
