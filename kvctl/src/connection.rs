@@ -23,7 +23,7 @@ use proto::format::hex;
 use proto::natural;
 use proto::rpc::Rpc;
 use proto::shell;
-use proto::v1::{AddReply, AddRequest, ClusterView, ErrorCode, ErrorDetail};
+use proto::v1::{AddReply, AddRequest, ClusterView, ErrorCode, ErrorDetail, Mode};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -204,8 +204,8 @@ impl Connection {
         }
     }
 
-    /// Increments a counter. After a lost connection, the increment is sent again unless the
-    /// keyspace is regional, where another region would not recognize the request ID.
+    /// Increments a counter. After a lost connection, the increment is sent again only in a
+    /// linearizable keyspace. Elsewhere, a replica that missed the first attempt would count it twice.
     pub(crate) async fn increment(
         &self,
         action: &str,
@@ -234,7 +234,8 @@ impl Connection {
         let link = link.map_err(|failure| connect_error(&failure).with_unknown_outcome())?;
         let limit = connect_timeout(self.settings());
         let view = fetch_page_within(link.client(), select_no_nodes(), limit).await;
-        if view.map_or(true, |it| crate::region::find_regional(&it, &request.keyspace).is_some()) {
+        let mut keyspaces = view.iter().flat_map(|it| &it.keyspaces).flat_map(|it| &it.keyspace);
+        if !keyspaces.any(|it| it.name == request.keyspace && it.mode() == Mode::Linearizable) {
             return Err(first);
         }
         let reply = send(RetryPolicy::Once, true).await;

@@ -116,6 +116,15 @@ fn increment_with_ttl_fails_if_node_does_not_support_it() {
 }
 
 #[test]
+fn increment_is_retried_only_in_a_linearizable_keyspace() {
+    let node = StubNode::start(1);
+    let lost = run_kvctl(&node.address, &["incr", "k"]);
+    assert!(!lost.status.success() && as_utf8(&lost.stderr).contains("unknown"), "{lost:?}");
+    node.plans.lock().unwrap().keyspace.set_mode(proto::v1::Mode::Linearizable);
+    assert_exit(&run_kvctl(&node.address, &["incr", "k"]), 0);
+}
+
+#[test]
 fn edit_command_requires_a_terminal() {
     let node = start_node_with_siblings(&["one"]);
     assert_failure(&run_kvctl(&node.address, &["edit", "k"]), 9);

@@ -241,11 +241,12 @@ impl Kv for StubService {
         }))
     }
 
-    async fn add(&self, _: Request<AddRequest>) -> Result<Response<AddReply>, Status> {
-        Err(error_status(
-            ErrorCode::ArgumentInvalid,
-            "this operation requires a linearizable keyspace",
-        ))
+    /// Simulates a lost connection, unless the request is a retry.
+    async fn add(&self, request: Request<AddRequest>) -> Result<Response<AddReply>, Status> {
+        if !request.get_ref().retry {
+            return Err(Status::unavailable("connection lost"));
+        }
+        Ok(Response::new(AddReply::default()))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<WriteReply>, Status> {
