@@ -73,7 +73,8 @@ impl Proposal {
 
 /// The result of a proposal.
 pub struct Decision {
-    /// The key's value, version and lease immediately after the request.
+    /// The key's value, version and lease immediately after the request. Its request history may be
+    /// incomplete, so it must never be stored.
     pub register: Register,
     pub done: Outcome,
     /// The replies that the request's program produced on this node.
@@ -82,8 +83,8 @@ pub struct Decision {
     pub holders: Arc<[Uid]>,
 }
 
-/// The right to determine a request's fate. Either a round takes it to propose the request, or the
-/// caller takes it to withdraw the request.
+/// Exclusive ownership of a request. Either a round takes it to propose the request, or the caller
+/// takes it to withdraw the request.
 #[derive(Clone, Default)]
 pub(crate) struct Claim(Arc<AtomicBool>);
 

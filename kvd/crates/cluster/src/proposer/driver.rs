@@ -141,9 +141,9 @@ impl Driver {
         // A cached promise was probably broken long ago, so there is no competitor to wait for.
         let is_immediate = attempt.has_skipped_prepare && self.commit_time.is_none();
         let resumes_at = clock::now() + if is_immediate { Duration::ZERO } else { backoff / 2 };
-        let is_hopeless = !attempt.has_skipped_prepare && attempt.is_quorum_unreachable();
+        let is_unreachable = !attempt.has_skipped_prepare && attempt.is_quorum_unreachable();
         for request in
-            self.requests.extract_if(.., |it| is_hopeless || resumes_at >= it.proposal.until)
+            self.requests.extract_if(.., |it| is_unreachable || resumes_at >= it.proposal.until)
         {
             let failure = attempt.quorum_error(&request);
             request.fail(failure);

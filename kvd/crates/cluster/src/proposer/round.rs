@@ -112,9 +112,9 @@ impl RoundAttempt {
     pub(super) fn continue_from(&mut self, last: LastDecision) {
         // Without a majority, a failed accept would leave the outcome unknown, unlike a failed prepare.
         if last.known == self.scope.known && last.promises.keys().all(|uid| self.is_up(*uid)) {
-            for uid in last.promises.keys() {
-                self.round.record_promise(*uid, Register::default());
-            }
+            let acceptors = Vec::from_iter(last.promises.keys().copied());
+            self.round =
+                Round::continue_from(self.replica_sets.write.clone(), &acceptors, &last.decided);
             (self.ballot, self.promises, self.current) = (last.next, last.promises, last.decided);
             self.has_skipped_prepare = true;
         }

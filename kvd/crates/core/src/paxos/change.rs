@@ -183,15 +183,6 @@ impl Change {
         }
     }
 
-    /// Returns the stored size of the value in the request, in bytes.
-    pub fn value_size(&self) -> usize {
-        match &self.operation {
-            Operation::Write(Record { value: Some(value), .. })
-            | Operation::Update(Record { value: Some(value), .. }) => value.stored_bytes().len(),
-            _ => 0,
-        }
-    }
-
     /// Returns whether the request ID is recorded in the lists of the request history.
     pub(super) fn has_opaque_id(&self) -> bool {
         self.session != Some(self.request)
