@@ -170,7 +170,14 @@ pub struct DataDirectory {
     /// Whether a data loss has been detected since this process started. It remains set after the
     /// data has been recovered.
     knows_loss: bool,
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for DataDirectory {
+    fn drop(&mut self) {
+        // Closing the file is not sufficient, because a child process shares the lock until it calls exec.
+        let _ = self.lock.unlock();
+    }
 }
 
 impl DataDirectory {
@@ -200,7 +207,7 @@ impl DataDirectory {
             incarnation,
             new_incarnation: incarnation,
             resumable: None,
-            _lock: lock,
+            lock,
         };
         if directory.is_new() {
             directory.write_identity()?; // must be durable before a database refers to this node
@@ -673,6 +680,13 @@ mod tests {
         let v6 = include_str!("../../../tests/formats/identity-v6.toml");
         assert_eq!(fs::read_to_string(&file).unwrap(), v6);
         assert_eq!(simulate_start(dir.path(), None).protocol_level(), Level(4));
+    }
+
+    #[test]
+    fn inherited_descriptor_does_not_keep_the_directory_locked() {
+        let dir = tempfile::tempdir().unwrap();
+        let _inherited = simulate_start(dir.path(), None).lock.try_clone().unwrap();
+        assert!(DataDirectory::open(dir.path()).is_ok());
     }
 
     #[test]
