@@ -49,6 +49,12 @@ pub(crate) enum Change {
         ttl_ms: u64,
         #[serde(default)]
         ttl_max_ms: u64,
+        /// The maximum number of requests per second, where 0 means no limit.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        rate_max: Option<u32>,
+        /// The size limit, where 0 means no limit.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        size_max_bytes: Option<u64>,
         #[serde(default)]
         group_by: String,
         /// Number of replicas in each region.
@@ -77,6 +83,12 @@ pub(crate) enum Change {
         ttl_ms: Option<u64>,
         compression: Option<i32>,
         value_bytes_max: Option<u32>,
+        /// The maximum number of requests per second, where 0 means no limit.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        rate_max: Option<u32>,
+        /// The size limit, where 0 means no limit.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        size_max_bytes: Option<u64>,
     },
     /// Deletes all data in a keyspace.
     TruncateKeyspace {
@@ -183,6 +195,8 @@ impl Change {
                 conflicts,
                 ttl_ms,
                 ttl_max_ms,
+                rate_max,
+                size_max_bytes,
                 group_by,
                 regions,
                 scope,
@@ -199,6 +213,8 @@ impl Change {
                     conflicts,
                     ttl_ms,
                     ttl_max_ms,
+                    rate_max: rate_max.unwrap_or(0),
+                    size_max_bytes: size_max_bytes.unwrap_or(0),
                     group_by,
                     regions: regions_to_wire(&regions),
                     scope: scope_to_wire(scope.as_deref()).map_err(Failure::usage)?,
@@ -213,14 +229,21 @@ impl Change {
                 let mode = mode.map(|mode| mode as i32);
                 ChangeKind::SetKeyspace(SetKeyspace { name, n, r, w, mode, regions, scope })
             }
-            Self::ConfigureKeyspace { name, ttl_ms, compression, value_bytes_max } => {
-                ChangeKind::ConfigureKeyspace(ConfigureKeyspace {
-                    name,
-                    ttl_ms,
-                    compression,
-                    value_bytes_max,
-                })
-            }
+            Self::ConfigureKeyspace {
+                name,
+                ttl_ms,
+                compression,
+                value_bytes_max,
+                rate_max,
+                size_max_bytes,
+            } => ChangeKind::ConfigureKeyspace(ConfigureKeyspace {
+                name,
+                ttl_ms,
+                compression,
+                value_bytes_max,
+                rate_max,
+                size_max_bytes,
+            }),
             Self::TruncateKeyspace { name } => ChangeKind::TruncateKeyspace(name),
             Self::DropKeyspace { name } => ChangeKind::DropKeyspace(name),
             Self::RenameRegion { region, name } => {
@@ -282,6 +305,8 @@ impl Change {
                 conflicts: keyspace.conflicts,
                 ttl_ms: keyspace.ttl_ms,
                 ttl_max_ms: keyspace.ttl_max_ms,
+                rate_max: Some(keyspace.rate_max).filter(|it| *it > 0),
+                size_max_bytes: Some(keyspace.size_max_bytes).filter(|it| *it > 0),
                 group_by: keyspace.group_by,
             },
             ChangeKind::SetKeyspace(set) => Self::SetKeyspace {
@@ -298,7 +323,16 @@ impl Change {
                 ttl_ms,
                 compression,
                 value_bytes_max,
-            }) => Self::ConfigureKeyspace { name, ttl_ms, compression, value_bytes_max },
+                rate_max,
+                size_max_bytes,
+            }) => Self::ConfigureKeyspace {
+                name,
+                ttl_ms,
+                compression,
+                value_bytes_max,
+                rate_max,
+                size_max_bytes,
+            },
             ChangeKind::TruncateKeyspace(name) => Self::TruncateKeyspace { name },
             ChangeKind::DropKeyspace(name) => Self::DropKeyspace { name },
             ChangeKind::RenameRegion(v1::RenameRegion { region, name }) => {
@@ -358,6 +392,8 @@ mod tests {
             conflicts: 2,
             ttl_ms: 5,
             ttl_max_ms: 6,
+            rate_max: 7,
+            size_max_bytes: 8,
             group_by: "/".into(),
             ..Default::default()
         };
@@ -376,6 +412,8 @@ mod tests {
             ChangeKind::ConfigureKeyspace(ConfigureKeyspace {
                 name: name(),
                 ttl_ms: Some(0),
+                rate_max: Some(0),
+                size_max_bytes: Some(9),
                 ..Default::default()
             }),
             ChangeKind::TruncateKeyspace(name()),

@@ -36,6 +36,9 @@ pub(crate) use kvd_client::cluster::{RetryPolicy, Route, server_timeout_ms};
 /// Timeout for fetching the member list when it is needed only to refresh the seed cache.
 const SEED_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The pause before a bulk command repeats a call that a rate limit rejected until its timeout.
+const RATE_LIMIT_PAUSE: Duration = Duration::from_millis(100);
+
 /// A lazily established connection to a cluster, with failover between nodes.
 pub(crate) struct Connection {
     cluster: Cluster,
@@ -190,8 +193,15 @@ impl Connection {
             learn_clock(link.client(), connect_timeout(self.settings()).min(*timeout / 2)).await;
         }
         let timeout = timeout.saturating_sub(started.elapsed());
-        let reply = self.cluster.call_in(log, Call { route, policy, timeout }, request).await;
-        reply.map_err(|error| call_error(&error, action))
+        loop {
+            match self.cluster.call_in(log, Call { route, policy, timeout }, &request).await {
+                // A bulk command slows down to the keyspace's rate limit instead of failing.
+                Err(error) if self.routing.initialized() && is_rate_limited(&error) => {
+                    tokio::time::sleep(RATE_LIMIT_PAUSE).await
+                }
+                reply => return reply.map_err(|error| call_error(&error, action)),
+            }
+        }
     }
 
     /// Returns the retry policy for puts and deletes. In a last-write-wins keyspace, no context
@@ -362,6 +372,12 @@ pub(crate) async fn find_member_endpoints(settings: &Settings, view: &ClusterVie
         });
     }
     join_all(checks).await.into_iter().flatten().collect()
+}
+
+/// Returns whether a call had no effect because of its keyspace's rate limit.
+fn is_rate_limited(error: &CallError) -> bool {
+    let Cause::Status(status) = &error.cause else { return false };
+    !error.is_in_doubt && proto::error::detail(status).is_some_and(|it| it.retry_after_ms > 0)
 }
 
 /// Converts the error of a call into a user-facing error. `action` describes the call.

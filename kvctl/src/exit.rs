@@ -85,6 +85,7 @@ impl Exit {
             ErrorCode::Draining | ErrorCode::NodeUnreachable => Self::Unreachable,
             ErrorCode::Blank
             | ErrorCode::ObjectTooLarge
+            | ErrorCode::KeyspaceFull
             | ErrorCode::PlanRefused
             | ErrorCode::UpgradeRequired => Self::Refused,
             ErrorCode::Stranger

@@ -36,6 +36,8 @@ pub(crate) fn keyspace_from_options(
         w: policy.w.unwrap_or(majority),
         mode: mode as i32,
         value_bytes_max: 0,
+        rate_max: 0,
+        size_max_bytes: 0,
         compression: compression as i32,
         conflicts: conflicts as i32,
         ttl_ms: policy.ttl.unwrap_or(0),
@@ -110,6 +112,12 @@ pub(crate) struct KeyspaceJson {
     ttl_ms: String,
     /// The maximum TTL in milliseconds, where 0 means no limit.
     ttl_max_ms: String,
+    /// The maximum number of requests per second. Omitted if there is no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rate_max: Option<u32>,
+    /// The size of one copy of the live keys at which puts are rejected. Omitted if there is no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    size_max_bytes: Option<String>,
     /// The delimiter that separates a key's group prefix from the rest of the key.
     group_by: Option<String>,
     /// Number of replicas in each region. Omitted if the cluster has never named a region.
@@ -141,6 +149,10 @@ struct UsageJson {
     estimated: bool,
     reads_per_second: Option<f64>,
     writes_per_second: Option<f64>,
+    /// Whether the size limit is rejecting puts.
+    full: bool,
+    /// Whether the rate limit has recently rejected requests.
+    throttled: bool,
 }
 
 impl KeyspaceJson {
@@ -153,6 +165,8 @@ impl KeyspaceJson {
                 estimated: usage.is_estimate,
                 reads_per_second: usage.reads_per_second,
                 writes_per_second: usage.writes_per_second,
+                full: usage.is_full,
+                throttled: usage.is_throttled,
             }),
             partitions: Some(view.partitions),
             gets_fail: Some(view.gets_fail),
@@ -177,6 +191,9 @@ impl KeyspaceJson {
             conflicts: conflicts_name(keyspace.conflicts()),
             ttl_ms: keyspace.ttl_ms.to_string(),
             ttl_max_ms: keyspace.ttl_max_ms.to_string(),
+            rate_max: Some(keyspace.rate_max).filter(|it| *it > 0),
+            size_max_bytes: (keyspace.size_max_bytes > 0)
+                .then(|| keyspace.size_max_bytes.to_string()),
             group_by: Some(keyspace.group_by.clone()).filter(|mark| !mark.is_empty()),
             regions: regions_from_wire(&keyspace.regions),
             scope: scope_from_wire(keyspace.scope()),

@@ -397,6 +397,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     }
     let usage = UsageTracker::new(node);
     node.spawn(Arc::clone(&usage).run());
+    node.spawn(Arc::clone(&usage).run_quotas());
     node.spawn(clock_monitor::run(Arc::clone(node)));
     node.spawn(link::run(Arc::clone(node)));
     node.spawn(Arc::clone(&detector).run());

@@ -156,7 +156,9 @@ pub fn grpc_code(code: ErrorCode) -> Code {
         | ErrorCode::LayoutStale
         | ErrorCode::ReplicaClosed
         | ErrorCode::RecordBad => Code::Unavailable,
-        ErrorCode::Overloaded | ErrorCode::DiskFull => Code::ResourceExhausted,
+        ErrorCode::Overloaded | ErrorCode::DiskFull | ErrorCode::KeyspaceFull => {
+            Code::ResourceExhausted
+        }
         ErrorCode::Stranger | ErrorCode::Removed | ErrorCode::NotPermitted => {
             Code::PermissionDenied
         }
@@ -196,6 +198,7 @@ pub fn http_status(detail: &ErrorDetail) -> u16 {
         ErrorCode::ConditionFailed => 412,
         ErrorCode::ValueTooLarge | ErrorCode::ObjectTooLarge => 413,
         ErrorCode::Overloaded => 429,
+        ErrorCode::KeyspaceFull => 507,
         ErrorCode::Blank
         | ErrorCode::QuorumUnmet
         | ErrorCode::StorageFailed
@@ -267,7 +270,7 @@ mod tests {
                    context: vec![1; context].into(),
                    request_id: vec![2; 16].into(),
                    current: None,
-    min_rank: 0,
+    retry_after_ms: 0,min_rank: 0,
                };
                let status = status(&sent);
                prop_assert!(compute_header_list_size(&status) <= HEADERS_BYTES_MAX, "{}", compute_header_list_size(&status));

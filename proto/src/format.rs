@@ -1,5 +1,7 @@
 //! Human-readable formatting of sizes, counts, rates and times, and hexadecimal encoding.
 
+use crate::v1::{Keyspace, KeyspaceUsage};
+
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 
 const SIZE_UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
@@ -36,6 +38,31 @@ pub fn size_progress(done: u64, total: u64) -> String {
 /// Formats completed and total bytes for a narrow column, such as `57.1/91.6GiB`.
 pub fn size_progress_compact(done: u64, total: u64) -> String {
     format_byte_progress(done, total, COMPACT_ROLLOVER, "")
+}
+
+/// Formats a keyspace's rate limit, where 0 means no limit.
+pub fn rate_limit(per_second: u32) -> String {
+    if per_second == 0 { "none".into() } else { format!("{per_second}/s") }
+}
+
+/// Formats a keyspace's size limit without rounding, where 0 means no limit.
+pub fn size_limit(bytes: u64) -> String {
+    let binary = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+    let decimal = [("TB", 4), ("GB", 3), ("MB", 2), ("KB", 1)]
+        .map(|(unit, power)| (unit, 1000_u64.pow(power)));
+    let units = binary.into_iter().chain(decimal).filter(|(_, scale)| bytes.is_multiple_of(*scale));
+    let (unit, scale) = units.max_by_key(|(_, scale)| *scale).unwrap_or(("B", 1));
+    if bytes == 0 { "none".into() } else { format!("{}{unit}", bytes / scale) }
+}
+
+/// Formats a keyspace's limits and their state, such as `100/s, 1GiB (full)`. The result is empty if
+/// the keyspace has no limits.
+pub fn limits(keyspace: &Keyspace, usage: Option<&KeyspaceUsage>) -> String {
+    let throttled = if usage.is_some_and(|it| it.is_throttled) { " (throttled)" } else { "" };
+    let full = if usage.is_some_and(|it| it.is_full) { " (full)" } else { "" };
+    let rate = (keyspace.rate_max > 0).then(|| rate_limit(keyspace.rate_max) + throttled);
+    let size = (keyspace.size_max_bytes > 0).then(|| size_limit(keyspace.size_max_bytes) + full);
+    Vec::from_iter(rate.into_iter().chain(size)).join(", ")
 }
 
 /// Formats a count followed by a singular or plural noun, such as `1 partition` or `2 partitions`.

@@ -1,5 +1,6 @@
 //! Command-line arguments for `kvctl keyspaces`.
 
+use super::units::{parse_rate_limit, parse_size_limit};
 use super::{ProposeOptions, parse_ttl};
 use clap::{Args, Subcommand, ValueEnum};
 
@@ -30,10 +31,17 @@ pub(crate) enum KeyspacesCommand {
         /// Maximum value size in bytes [default: 8 MiB]
         #[arg(long, value_name = "BYTES")]
         value_bytes_max: Option<u32>,
+        /// Maximum number of requests per second in the whole cluster, or `none`. Each key of a batch
+        /// counts as one request
+        #[arg(long, value_name = "N", value_parser = parse_rate_limit)]
+        rate_max: Option<u32>,
+        /// Size of one copy of the data at which puts are rejected, such as 10GiB, or `none`
+        #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
+        size_max: Option<u64>,
     },
-    /// Change a keyspace's default TTL, compression or maximum value size
+    /// Change a keyspace's default TTL, compression or limits
     #[command(
-        after_help = "Existing values are not affected.\n\nExamples:\n  kvctl keyspaces set default --ttl 7d --dry-run\n  kvctl keyspaces set default --compression zstd --yes"
+        after_help = "Existing values are not affected.\n\nExamples:\n  kvctl keyspaces set default --ttl 7d --dry-run\n  kvctl keyspaces set default --compression zstd --yes\n  kvctl keyspaces set default --rate-max 50000 --size-max 10GiB --dry-run"
     )]
     Set {
         /// Name of the keyspace
@@ -82,6 +90,13 @@ pub(crate) struct ValueOptions {
     /// Maximum size of new values, in bytes
     #[arg(long, value_name = "BYTES")]
     pub value_bytes_max: Option<u32>,
+    /// Maximum number of requests per second in the whole cluster, or `none`. Each key of a batch
+    /// counts as one request
+    #[arg(long, value_name = "N", value_parser = parse_rate_limit)]
+    pub rate_max: Option<u32>,
+    /// Size of one copy of the data at which puts are rejected, such as 10GiB, or `none`
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
+    pub size_max: Option<u64>,
 }
 
 /// Settings for a new keyspace.

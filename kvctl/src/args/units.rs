@@ -24,6 +24,25 @@ pub(crate) fn parse_rate(text: &str) -> Result<u64, String> {
         .map_err(|reason| format!("{reason}, such as 60MiB/s, or `none` for no limit"))
 }
 
+/// Parses a limit on requests per second. The inputs `0` and `none` mean no limit.
+pub(crate) fn parse_rate_limit(text: &str) -> Result<u32, String> {
+    if text == "none" {
+        return Ok(0);
+    }
+    let number = text.strip_suffix("/s").unwrap_or(text).parse();
+    number.map_err(|_| {
+        format!("expected a whole number of requests per second up to {}, or `none`", u32::MAX)
+    })
+}
+
+/// Parses a size limit. The inputs `0` and `none` mean no limit.
+pub(crate) fn parse_size_limit(text: &str) -> Result<u64, String> {
+    if matches!(text, "0" | "none") {
+        return Ok(0);
+    }
+    parse_size(text).map_err(|reason| format!("{reason}, such as 10GiB, or `none`"))
+}
+
 /// Parses a fraction written as `5%` or `0.05`.
 pub(crate) fn parse_ratio(text: &str) -> Result<f64, String> {
     let ratio = match text.strip_suffix('%') {
@@ -45,10 +64,16 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
         "KB" | "kB" => 1_000,
         "MB" => 1_000_000,
         "GB" => 1_000_000_000,
+        "TB" => 1_000_000_000_000,
         "KiB" => 1 << 10,
         "MiB" => 1 << 20,
         "GiB" => 1 << 30,
-        _ => return Err("expected a size with a unit (B, KB, MB, GB, KiB, MiB or GiB)".to_owned()),
+        "TiB" => 1 << 40,
+        _ => {
+            return Err(
+                "expected a size with a unit (B, KB, MB, GB, TB, KiB, MiB, GiB or TiB)".to_owned()
+            );
+        }
     };
     number
         .parse::<u64>()

@@ -21,6 +21,7 @@ use crate::config::{DEFAULT_TIMEOUT, Settings};
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::keyspace::keyspace_from_options;
 use crate::region::Locality;
 use bulk::{backup, bench, dump, load};
 use clap::ValueEnum;
@@ -32,6 +33,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use maintenance::jobs::{self, JobAction};
 use maintenance::{certs, hints};
+use proto::v1::Keyspace;
 use proto::v1::{CompactView, GcView, HintAction, RepairView, ScrubView};
 use topology::{cluster_settings, init, keyspaces, members, ops, plan, quorum};
 
@@ -323,8 +325,14 @@ fn dispatch_keyspaces_command<'a>(
         KeyspacesCommand::Show { name } => {
             async move { keyspaces::show(settings, connection, &name).await }.boxed()
         }
-        KeyspacesCommand::Create { name, policy, value_bytes_max } => {
-            keyspaces::create(settings, connection, name, policy, value_bytes_max).boxed()
+        KeyspacesCommand::Create { name, policy, value_bytes_max, rate_max, size_max } => {
+            let keyspace = Keyspace {
+                value_bytes_max: value_bytes_max.unwrap_or(0),
+                rate_max: rate_max.unwrap_or(0),
+                size_max_bytes: size_max.unwrap_or(0),
+                ..keyspace_from_options(&name, &policy, keyspaces::DEFAULT_N)
+            };
+            keyspaces::create(settings, connection, keyspace).boxed()
         }
         KeyspacesCommand::Set { name, values, propose } => {
             keyspaces::set(settings, connection, name, values, propose).boxed()

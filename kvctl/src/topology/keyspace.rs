@@ -1,6 +1,7 @@
 //! The keyspace entries of a topology file.
 
 use super::{Difference, describe_change};
+use crate::args::units::{parse_rate_limit, parse_size_limit};
 use crate::args::{KeyspaceOptions, RegionOptions};
 use crate::error::Failure;
 use crate::keyspace::{
@@ -8,6 +9,7 @@ use crate::keyspace::{
 };
 use crate::region::scope_from_wire;
 use clap::ValueEnum;
+use proto::format::{rate_limit, size_limit};
 use proto::region::{format_counts, parse_count, parse_scope, quorum_n};
 use proto::ttl;
 use proto::v1::change::Change as ChangeKind;
@@ -38,12 +40,16 @@ pub(super) struct DeclaredKeyspace {
     ttl_max: Option<toml::Value>,
     group_by: Option<char>,
     value_bytes_max: Option<NonZeroU32>,
+    rate_max: Option<toml::Value>,
+    size_max: Option<toml::Value>,
 }
 
 impl DeclaredKeyspace {
     /// Parses the entry into the equivalent flags of `keyspaces create`.
     pub(super) fn options(&self) -> Result<KeyspaceOptions, String> {
         let parse = || {
+            self.rate_max()?;
+            self.size_max()?;
             Ok(KeyspaceOptions {
                 n: self.n,
                 r: self.r,
@@ -98,6 +104,14 @@ impl DeclaredKeyspace {
         replication.into_iter().chain(self.diff_value_settings(&declared, current)).collect()
     }
 
+    fn rate_max(&self) -> Result<Option<u32>, String> {
+        parse_limit("rate_max", self.rate_max.as_ref(), parse_rate_limit)
+    }
+
+    fn size_max(&self) -> Result<Option<u64>, String> {
+        parse_limit("size_max", self.size_max.as_ref(), parse_size_limit)
+    }
+
     fn find_in<'a>(&self, keyspaces: &'a [Keyspace]) -> Option<&'a Keyspace> {
         keyspaces.iter().find(|keyspace| keyspace.name == self.name)
     }
@@ -106,7 +120,12 @@ impl DeclaredKeyspace {
     fn settings(&self) -> Keyspace {
         let options = self.options().unwrap_or_default(); // validated when the file was read
         let value_bytes_max = self.value_bytes_max.map_or(0, NonZeroU32::get);
-        Keyspace { value_bytes_max, ..keyspace_from_options(&self.name, &options, DEFAULT_N) }
+        Keyspace {
+            value_bytes_max,
+            rate_max: self.rate_max().unwrap_or_default().unwrap_or(0),
+            size_max_bytes: self.size_max().unwrap_or_default().unwrap_or(0),
+            ..keyspace_from_options(&self.name, &options, DEFAULT_N)
+        }
     }
 
     /// Parses the declared regions and scope.
@@ -139,6 +158,8 @@ impl DeclaredKeyspace {
             ("ttl_max", self.ttl_max.as_ref().map(|_| format_ttl(declared.ttl_max_ms))),
             ("group_by", self.group_by.map(String::from)),
             ("value_bytes_max", self.value_bytes_max.map(|bytes| bytes.to_string())),
+            ("rate_max", self.rate_max.as_ref().map(|_| rate_limit(declared.rate_max))),
+            ("size_max", self.size_max.as_ref().map(|_| size_limit(declared.size_max_bytes))),
         ] {
             description.extend(value.map(|value| format!(" {setting} {value}")));
         }
@@ -187,12 +208,26 @@ impl DeclaredKeyspace {
             compression: (self.compression.is_some() && codec != new_codec)
                 .then_some(declared.compression),
             value_bytes_max: self.value_bytes_max.map(NonZeroU32::get).filter(|it| *it != limit),
+            rate_max: self
+                .rate_max
+                .as_ref()
+                .map(|_| declared.rate_max)
+                .filter(|it| *it != current.rate_max),
+            size_max_bytes: self
+                .size_max
+                .as_ref()
+                .map(|_| declared.size_max_bytes)
+                .filter(|it| *it != current.size_max_bytes),
         };
         let mut description = format!("~ keyspace {name}");
         let ttl = set.ttl_ms.map(format_ttl);
         description += &describe_change("ttl", &format_ttl(current.ttl_ms), ttl.as_ref());
         description += &describe_change("compression", &codec, set.compression.map(|_| &new_codec));
         description += &describe_change("value_bytes_max", &limit, set.value_bytes_max.as_ref());
+        let (rate, size) = (set.rate_max.map(rate_limit), set.size_max_bytes.map(size_limit));
+        description += &describe_change("rate_max", &rate_limit(current.rate_max), rate.as_ref());
+        description +=
+            &describe_change("size_max", &size_limit(current.size_max_bytes), size.as_ref());
         let same = set == ConfigureKeyspace { name, ..Default::default() };
         (!same).then(|| Difference::new(ChangeKind::ConfigureKeyspace(set), description))
     }
@@ -206,6 +241,17 @@ fn parse_choice<T: ValueEnum>(setting: &str, text: Option<&str>) -> Result<Optio
         let choices = Vec::from_iter(choices.map(|choice| choice.get_name().to_owned()));
         format!("invalid {setting} {text}: expected one of {}", choices.join(", "))
     })
+}
+
+/// Parses a limit, which is a number or the same text as its command-line flag.
+fn parse_limit<T>(
+    setting: &str,
+    value: Option<&toml::Value>,
+    parse: fn(&str) -> Result<T, String>,
+) -> Result<Option<T>, String> {
+    let text = value.map(|it| it.as_str().map_or_else(|| it.to_string(), str::to_owned));
+    text.map(|text| parse(&text).map_err(|reason| format!("invalid {setting} {text}: {reason}")))
+        .transpose()
 }
 
 /// Parses a TTL, which is a duration or the number 0.

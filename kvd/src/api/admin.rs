@@ -24,6 +24,7 @@ use kvd_maintenance::change::{ops, plans};
 use kvd_maintenance::repair::partitions;
 use kvd_net::access::Permission;
 use kvd_net::errors::{self, Failure};
+use kvd_net::listener::flows::Flow;
 use kvd_net::listener::timeout::effective_timeout_ms;
 use prost::Message;
 use proto::token::Token;
@@ -363,7 +364,7 @@ impl Admin for AdminService {
             .daemon
             .node
             .admission
-            .admit()
+            .admit(Flow::new(&request.get_ref().keyspace, ()))
             .map_err(|refused| proto::error::status(&errors::into_read_failure(refused)))?;
         let deadline_at =
             compute_deadline(admitted.since, effective_timeout_ms(request.extensions(), 0));

@@ -4,19 +4,17 @@
 //! Each request future is boxed once to keep the enclosing futures small. If they were stored
 //! inline, every request would use as much memory as the largest request type.
 
-use super::caller::{get_credentials, get_session};
+use super::admission::{self, Demand, RequestPermits, check_size};
 use super::daemon::Daemon;
 use super::interpreter::create_interpreter;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvd_cluster::node::Node;
+use kvd_coordinator::batch::check_batch_size;
 use kvd_coordinator::{get, put};
 use kvd_maintenance::admin::hot;
 use kvd_net::access::Permission;
 use kvd_net::errors::{self, Failure};
-use kvd_net::listener::admission::AdmissionPermit;
-use kvd_net::listener::memory::MemoryLease;
-use kvd_net::listener::timeout::effective_timeout_ms;
 use kvd_net::listener::window::WriteWindow;
 use kvd_net::listener::{failures, trace};
 use kvd_net::stats::requests::RequestKind;
@@ -26,11 +24,11 @@ use proto::v1::{
     ProgramCall, PutOutcome, PutRequest, ScanReply, ScanRequest, TouchRequest, WriteReply,
     batch_write, get_outcome, put_outcome,
 };
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::runtime::Handle;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tonic::Extensions;
 
@@ -41,8 +39,7 @@ pub(super) async fn handle_get(
     mut request: GetRequest,
 ) -> Result<GetReply, Failure> {
     let tracker = RequestTracker::new(&daemon.node, RequestKind::Get, &request.keyspace);
-    let permits = tracker.admit(extensions, &request.key).await?;
-    request.timeout_ms = effective_timeout_ms(extensions, request.timeout_ms);
+    let permits = tracker.admit(extensions, &request.key, &mut request.timeout_ms).await?;
     tracker.record_outcome(get::get(&daemon.node, request, permits.admitted.since).await)
 }
 
@@ -55,8 +52,9 @@ pub(super) fn handle_put(
     let node = Arc::clone(&daemon.node);
     run_to_completion(async move {
         let tracker = RequestTracker::new(&node, RequestKind::Put, &request.keyspace);
-        let permits = tracker.admit(&extensions, &request.key).await?;
-        request.timeout_ms = effective_timeout_ms(&extensions, request.timeout_ms);
+        let tracker = RequestTracker { bytes: request.value.len(), ..tracker };
+        let permits = tracker.admit(&extensions, &request.key, &mut request.timeout_ms).await?;
+        tracker.check_size()?;
         let window = WriteWindow::from_extensions(&extensions);
         tracker.record_outcome(put::put(&node, request, window, permits.admitted.since).await)
     })
@@ -71,8 +69,8 @@ pub(super) fn handle_add(
     let node = Arc::clone(&daemon.node);
     run_to_completion(async move {
         let tracker = RequestTracker::new(&node, RequestKind::Put, &request.keyspace);
-        let permits = tracker.admit(&extensions, &request.key).await?;
-        request.timeout_ms = effective_timeout_ms(&extensions, request.timeout_ms);
+        let permits = tracker.admit(&extensions, &request.key, &mut request.timeout_ms).await?;
+        tracker.check_size()?;
         tracker.record_outcome(put::add(&node, request, permits.admitted.since).await)
     })
 }
@@ -81,13 +79,14 @@ pub(super) fn handle_add(
 pub(super) fn handle_program(
     daemon: &Daemon,
     extensions: Extensions,
-    call: ProgramCall,
+    mut call: ProgramCall,
     kind: RequestKind,
 ) -> impl Future<Output = Result<Bytes, Failure>> {
     let (node, interpreter) = (Arc::clone(&daemon.node), create_interpreter(&daemon.redis));
     run_to_completion(async move {
         let tracker = RequestTracker::new(&node, kind, &call.keyspace);
-        let permits = tracker.admit(&extensions, &call.key).await?;
+        let tracker = RequestTracker { bytes: call.body.len(), ..tracker };
+        let permits = tracker.admit(&extensions, &call.key, &mut call.timeout_ms).await?;
         tracker.record_outcome(
             put::run_program(&node, call, interpreter, permits.admitted.since).await,
         )
@@ -103,8 +102,7 @@ pub(super) fn handle_touch(
     let node = Arc::clone(&daemon.node);
     run_to_completion(async move {
         let tracker = RequestTracker::new(&node, RequestKind::Put, &request.keyspace);
-        let permits = tracker.admit(&extensions, &request.key).await?;
-        request.timeout_ms = effective_timeout_ms(&extensions, request.timeout_ms);
+        let permits = tracker.admit(&extensions, &request.key, &mut request.timeout_ms).await?;
         let window = WriteWindow::from_extensions(&extensions);
         tracker.record_outcome(put::touch(&node, request, window, permits.admitted.since).await)
     })
@@ -119,9 +117,16 @@ pub(super) async fn handle_get_many(
     let (node, keyspace) = (&daemon.node, request.keyspace.clone());
     let began = clock::now();
     let outcome = async {
-        let permits = admit_request(node, extensions, Permission::Read, &keyspace).await?;
+        check_batch_size(request.keys.len())?;
+        let demand = Demand {
+            right: Permission::Read,
+            keys: &[(&keyspace, request.keys.len())],
+            bytes: 0,
+            timeout_ms: request.timeout_ms,
+        };
+        let permits = admission::admit(node, extensions, demand).await?;
         request.keys.iter().for_each(|key| record_key_access(node, &keyspace, key));
-        let timeout_ms = effective_timeout_ms(extensions, request.timeout_ms);
+        let timeout_ms = permits.timeout_ms;
         Box::pin(
             daemon.batches.get(GetManyRequest { timeout_ms, ..request }, permits.admitted.since),
         )
@@ -131,6 +136,7 @@ pub(super) async fn handle_get_many(
     let count =
         |error| node.stats.requests.record(&keyspace, RequestKind::Get, error, began.elapsed());
     match &outcome {
+        Err(failure) if is_throttled(failure) => {}
         Err(failure) => count(Some(failure.code())),
         Ok(reply) => reply.outcomes.iter().for_each(|outcome| match &outcome.outcome {
             Some(get_outcome::Outcome::Failed(failure)) => count(Some(failure.code())),
@@ -144,7 +150,7 @@ pub(super) async fn handle_get_many(
 pub(super) async fn handle_write_many(
     daemon: &Daemon,
     extensions: Extensions,
-    writes: Vec<batch_write::Write>,
+    mut writes: Vec<batch_write::Write>,
     timeout_ms: u32,
 ) -> Result<Vec<PutOutcome>, Failure> {
     let (node, batches) = (Arc::clone(&daemon.node), Arc::clone(&daemon.batches));
@@ -155,39 +161,44 @@ pub(super) async fn handle_write_many(
             .map(describe_write)
             .map(|(kind, keyspace, _)| (kind, keyspace.to_owned()))
             .unzip();
-        let permits = admit_request(
-            &node,
-            &extensions,
-            Permission::Write,
-            keyspaces.first().map_or("", |it| it),
-        )
-        .await?;
-        for (number, keyspace) in keyspaces.iter().enumerate().skip(1) {
-            if *keyspace != keyspaces[number - 1] {
-                check_right(&node, &extensions, Permission::Write, keyspace)?;
-            }
-        }
-        for (_, keyspace, key) in writes.iter().map(describe_write) {
+        check_batch_size(writes.len())?;
+        let mut keys = BTreeMap::new();
+        keyspaces.iter().for_each(|it| *keys.entry(it.as_str()).or_default() += 1);
+        // An empty batch still requires a permission.
+        let keys = if keys.is_empty() { vec![("", 0)] } else { Vec::from_iter(keys) };
+        let bytes = writes.iter().map(|it| it.encoded_len()).sum();
+        let demand = Demand { right: Permission::Write, keys: &keys, bytes, timeout_ms };
+        let permits = admission::admit(&node, &extensions, demand).await?;
+        let mut rejections = Vec::with_capacity(writes.len());
+        writes.retain(|write| {
+            let (kind, keyspace, key) = describe_write(write);
             record_key_access(&node, keyspace, key);
-        }
-        let timeout_ms = effective_timeout_ms(&extensions, timeout_ms);
+            let rejection = check_size(&node, keyspace).err().filter(|_| kind == RequestKind::Put);
+            let is_accepted = rejection.is_none();
+            rejections.push(rejection);
+            is_accepted
+        });
         let window = WriteWindow::from_extensions(&extensions);
-        let ended = batches.write(writes, timeout_ms, window, permits.admitted.since).await?;
-        let outcomes =
-            ended.into_iter().zip(kinds).zip(keyspaces).map(|((outcome, kind), keyspace)| {
-                let error = outcome.as_ref().err().map(|failure| failure.code());
-                node.stats.requests.record(&keyspace, kind, error, began.elapsed());
-                let outcome = match outcome {
-                    Ok(reply) => put_outcome::Outcome::Stored(WriteReply {
-                        quorum: None,
-                        replicas: Vec::new(),
-                        coordinator: String::new(),
-                        ..reply
-                    }),
-                    Err(failure) => put_outcome::Outcome::Failed(*failure),
-                };
-                PutOutcome { outcome: Some(outcome) }
-            });
+        let mut results = batches
+            .write(writes, permits.timeout_ms, window, permits.admitted.since)
+            .await?
+            .into_iter();
+        let results =
+            rejections.into_iter().filter_map(|it| it.map(Err).or_else(|| results.next()));
+        let outcomes = results.zip(kinds).zip(keyspaces).map(|((outcome, kind), keyspace)| {
+            let error = outcome.as_ref().err().map(|failure| failure.code());
+            node.stats.requests.record(&keyspace, kind, error, began.elapsed());
+            let outcome = match outcome {
+                Ok(reply) => put_outcome::Outcome::Stored(WriteReply {
+                    quorum: None,
+                    replicas: Vec::new(),
+                    coordinator: String::new(),
+                    ..reply
+                }),
+                Err(failure) => put_outcome::Outcome::Failed(*failure),
+            };
+            PutOutcome { outcome: Some(outcome) }
+        });
         Ok(outcomes.collect())
     })
     .await
@@ -210,8 +221,7 @@ pub(super) fn handle_delete(
     let node = Arc::clone(&daemon.node);
     run_to_completion(async move {
         let tracker = RequestTracker::new(&node, RequestKind::Delete, &request.keyspace);
-        let permits = tracker.admit(&extensions, &request.key).await?;
-        request.timeout_ms = effective_timeout_ms(&extensions, request.timeout_ms);
+        let permits = tracker.admit(&extensions, &request.key, &mut request.timeout_ms).await?;
         let window = WriteWindow::from_extensions(&extensions);
         tracker.record_outcome(put::delete(&node, request, window, permits.admitted.since).await)
     })
@@ -224,9 +234,14 @@ pub(super) async fn handle_scan(
     mut request: ScanRequest,
 ) -> Result<ScanReply, Failure> {
     let tracker = RequestTracker::new(&daemon.node, RequestKind::Scan, &request.keyspace);
-    let permits = tracker.admit(extensions, &request.prefix).await?;
-    request.timeout_ms = effective_timeout_ms(extensions, request.timeout_ms);
+    let permits = tracker.admit(extensions, &request.prefix, &mut request.timeout_ms).await?;
     tracker.record_outcome(daemon.scans.scan(request, permits.admitted.since).await)
+}
+
+/// Returns whether a rate limit rejected a request. Such requests have their own metric, because they must
+/// not trigger the alerts for an overloaded node.
+fn is_throttled(failure: &Failure) -> bool {
+    failure.retry_after_ms > 0
 }
 
 /// Records an access to a key or key prefix for hot-key tracking.
@@ -241,29 +256,45 @@ struct RequestTracker<'a> {
     node: &'a Node,
     kind: RequestKind,
     keyspace: String,
+    /// The size of the value to write.
+    bytes: usize,
     started_at: Instant,
 }
 
 impl<'a> RequestTracker<'a> {
     fn new(node: &'a Node, kind: RequestKind, keyspace: &str) -> Self {
-        Self { node, kind, keyspace: keyspace.to_owned(), started_at: clock::now() }
+        Self { node, kind, keyspace: keyspace.to_owned(), bytes: 0, started_at: clock::now() }
     }
 
-    /// Applies access control and admission control to the request. A rejection is recorded in the
-    /// request statistics.
+    /// Admits the request, and reduces `timeout_ms` to the transport's deadline. A rejection is recorded in
+    /// the request statistics.
     async fn admit(
         &self,
         extensions: &Extensions,
         key: &Bytes,
+        timeout_ms: &mut u32,
     ) -> Result<RequestPermits<'a>, Failure> {
         let right = match self.kind {
             RequestKind::Get | RequestKind::Scan => Permission::Read,
             RequestKind::Put | RequestKind::Delete => Permission::Write,
         };
-        let permits = admit_request(self.node, extensions, right, &self.keyspace).await;
-        let permits = permits.or_else(|refused| self.record_outcome(Err(refused)))?;
+        let demand = Demand {
+            right,
+            keys: &[(&self.keyspace, 1)],
+            bytes: self.bytes,
+            timeout_ms: *timeout_ms,
+        };
+        let permits = match admission::admit(self.node, extensions, demand).await {
+            Err(failure) if !is_throttled(&failure) => self.record_outcome(Err(failure))?,
+            result => result?,
+        };
+        *timeout_ms = permits.timeout_ms;
         record_key_access(self.node, &self.keyspace, key);
         Ok(permits)
+    }
+
+    fn check_size(&self) -> Result<(), Failure> {
+        check_size(self.node, &self.keyspace).or_else(|full| self.record_outcome(Err(full)))
     }
 
     fn record_outcome<T>(&self, outcome: Result<T, Failure>) -> Result<T, Failure> {
@@ -276,53 +307,6 @@ impl<'a> RequestTracker<'a> {
         );
         outcome
     }
-}
-
-/// The admission permits and memory reservation that a request holds while it is in flight.
-struct RequestPermits<'a> {
-    admitted: AdmissionPermit<'a>,
-    _connection_permit: Option<OwnedSemaphorePermit>,
-    _memory: Option<Arc<MemoryLease>>,
-}
-
-/// Checks that the client has the permission `right` on `keyspace`.
-fn check_right(
-    node: &Node,
-    extensions: &Extensions,
-    right: Permission,
-    keyspace: &str,
-) -> Result<(), Failure> {
-    node.security.access.load().check(get_credentials(extensions), right, keyspace)
-}
-
-/// Checks the client's rights and applies admission control. An admitted request may then wait
-/// briefly behind earlier requests on the same connection.
-async fn admit_request<'a>(
-    node: &'a Node,
-    extensions: &Extensions,
-    right: Permission,
-    keyspace: &str,
-) -> Result<RequestPermits<'a>, Failure> {
-    check_right(node, extensions, right, keyspace)?;
-    let unfenced = node.fence().admit_client().await;
-    let unfenced = unfenced.and_then(|()| node.duplicates.check_not_suspected());
-    let admitted = unfenced.and_then(|()| node.admission.admit()).map_err(|failure| {
-        node.stats.count_failure(&failure);
-        if right == Permission::Read { errors::into_read_failure(failure) } else { failure }
-    })?;
-    let turn = match get_session(extensions) {
-        Some(session) => session.acquire_permit().await,
-        None => None,
-    };
-    if right == Permission::Write {
-        node.check_not_removed()?;
-        WriteWindow::from_extensions(extensions).check()?;
-    }
-    let memory = extensions.get::<Arc<MemoryLease>>().cloned();
-    if let (Some(memory), Permission::Write) = (&memory, right) {
-        memory.begin_write();
-    }
-    Ok(RequestPermits { admitted, _connection_permit: turn, _memory: memory })
 }
 
 /// A write future that continues in a background task if it is dropped before completion.

@@ -2,6 +2,7 @@
 //! encodes the response. It contains no routing or retry logic.
 
 mod admin;
+mod admission;
 mod caller;
 mod client;
 mod daemon;

@@ -6,6 +6,7 @@ use super::interpreter::create_interpreter;
 use super::reply::respond;
 use bytes::Bytes;
 use futures_util::Stream;
+use futures_util::future::BoxFuture;
 use kvd_cluster::link::inbound::{self, CallHandler, InboundConnection, record_peer_call};
 use kvd_cluster::link::messages::{LinkReceiver, LinkSender};
 use kvd_cluster::membership::{claims, consensus, exchange, forming, levels};
@@ -15,6 +16,7 @@ use kvd_cluster::node::{Cluster, Node};
 use kvd_cluster::proposer;
 use kvd_cluster::replica::{acceptor, corrupt, handlers, many};
 use kvd_coordinator::{put, scan};
+use kvd_core::admission::SMALL_BYTES_MAX;
 use kvd_core::id::KeyspaceId;
 use kvd_core::membership::peer_clock;
 use kvd_maintenance::admin::{certs, compact, drain, events, hot};
@@ -117,7 +119,10 @@ impl CallHandler for Daemon {
                 continue;
             }
             match call {
-                Call { id, deadline_ms, body: Some(call::Body::Merge(request)), .. } => {
+                // A large object gets its own storage job, which the small ones can overtake.
+                Call { id, deadline_ms, body: Some(call::Body::Merge(request)), .. }
+                    if request.object.len() <= SMALL_BYTES_MAX =>
+                {
                     merges.push((id, request));
                     timeout_ms = deadline_ms.max(timeout_ms);
                 }
@@ -167,7 +172,7 @@ impl Daemon {
         }));
         let fail_all =
             |_| ids.into_iter().map(|id| (id, Err(failures::handler_panicked()))).collect();
-        let work = async move { work.await.unwrap_or_else(fail_all) };
+        let work = Box::pin(async move { work.await.unwrap_or_else(fail_all) });
         link.spawn_calls(calls, Duration::from_millis(timeout_ms.into()), part, work).await;
     }
 
@@ -404,13 +409,15 @@ impl Daemon {
                     let done = put::coordinate(&node, *request, interpreter, sent_at).await;
                     done.map(|reply| answer::Body::Coordinate(Box::new(reply)))
                 };
-                coordinate_forwarded_writes(link, (id, timeout), sent_at, part, work).await;
+                coordinate_forwarded_writes(link, (id, timeout), sent_at, part, Box::pin(work))
+                    .await;
             }
             Some(call::Body::CoordinateMany(request)) => {
                 let (batches, sent_at) =
                     (Arc::clone(&self.batches), estimate_send_time(&node, stamp));
                 let work = async move { batches.coordinate(request, sent_at).await };
-                coordinate_forwarded_writes(link, (id, timeout), sent_at, part, work).await;
+                coordinate_forwarded_writes(link, (id, timeout), sent_at, part, Box::pin(work))
+                    .await;
             }
             Some(call::Body::Scan(request)) => {
                 let (from, scans) = (link.from, Arc::clone(&self.scans));
@@ -560,7 +567,7 @@ async fn coordinate_forwarded_writes(
     (id, timeout): (u64, Duration),
     sent_at: Instant,
     part: Option<PeerCallSummary>,
-    writes: impl Future<Output = Result<answer::Body, Failure>> + Send + 'static,
+    writes: BoxFuture<'static, Result<answer::Body, Failure>>,
 ) {
     let Ok(permit) = Arc::clone(&link.coordinating).try_acquire_owned() else {
         let refused =

@@ -417,6 +417,7 @@ fn make_keyspace(name: &str, n: u8, mode: Mode, compression: Option<Codec>) -> K
         group_by: None,
         ttl_ms: 0,
         ttl_max_ms: 0,
+        quota: Default::default(),
         value_bytes_max,
         stamp,
         generation,

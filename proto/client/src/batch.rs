@@ -26,6 +26,9 @@ const REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Maximum number of concurrent requests of one batch.
 const REQUESTS_MAX: usize = 8;
 
+/// The part of a rate limit, in keys per second, for which a batch sends one more concurrent request.
+const RATE_PER_REQUEST: u32 = 4096;
+
 /// Maximum number of failed items of one request that are retried concurrently.
 const RETRIES_MAX: usize = 16;
 
@@ -43,7 +46,7 @@ impl Keyspace {
         let requests = self.split(keys.collect(), |key| (key, key.len()));
         let requests = requests.into_iter().map(|(node, keys)| self.get_chunk(node, keys).boxed());
         let requests = stream::iter(Vec::from_iter(requests));
-        sort_results(requests.buffer_unordered(REQUESTS_MAX).concat().await)
+        sort_results(requests.buffer_unordered(self.requests_max()).concat().await)
     }
 
     /// Performs any number of puts and deletes. Returns one result per write, in order.
@@ -76,7 +79,7 @@ impl Keyspace {
             let requests = self.split(prepared, |write| (write.key(), write.size())).into_iter();
             let requests = requests.map(|(node, writes)| self.write_chunk(node, writes).boxed());
             let requests = stream::iter(Vec::from_iter(requests));
-            for (index, result) in requests.buffer_unordered(REQUESTS_MAX).concat().await {
+            for (index, result) in requests.buffer_unordered(self.requests_max()).concat().await {
                 if let Some((key, may_replace)) = keys.remove(&index)
                     && blocks_key(&result, may_replace)
                 {
@@ -86,6 +89,16 @@ impl Keyspace {
             }
         }
         sort_results(results)
+    }
+
+    /// Returns the number of concurrent requests. Under a low rate limit, they would starve each other.
+    fn requests_max(&self) -> usize {
+        let rate_max =
+            self.cluster.ring().and_then(|it| Some(it.placement(&self.name)?.keyspace().rate_max));
+        match rate_max {
+            None | Some(0) => REQUESTS_MAX,
+            Some(rate_max) => REQUESTS_MAX.min(rate_max.div_ceil(RATE_PER_REQUEST) as usize),
+        }
     }
 
     /// Groups items into requests. `describe` returns an item's key and size.

@@ -1,9 +1,10 @@
 //! The errors of the key-value API.
 
 use crate::cluster::{CallError, Cause, ConnectFailure, Rejection};
-use crate::retry::{Fault, classify, classify_detail};
+use crate::retry::{Fault, classify, classify_detail, retry_after};
 use proto::v1::{self, ErrorCode, ErrorDetail};
 use std::fmt;
+use std::time::Duration;
 use tonic::{Code, Status};
 
 /// A failed operation.
@@ -52,6 +53,8 @@ pub enum ErrorKind {
     LockLost,
     /// A node failed unexpectedly, or returned an invalid response.
     Internal,
+    /// The keyspace has reached its size limit.
+    KeyspaceFull,
 }
 
 impl Error {
@@ -68,6 +71,11 @@ impl Error {
     /// Returns the error code, if a node reported the error.
     pub fn code(&self) -> Option<ErrorCode> {
         self.detail().map(ErrorDetail::code)
+    }
+
+    /// Returns the time to wait before a retry if the keyspace's rate limit rejected the last attempt.
+    pub fn retry_after(&self) -> Option<Duration> {
+        self.detail().and_then(retry_after)
     }
 
     /// Returns whether a write with its own key's context failed because the key has changed. After a
@@ -106,6 +114,7 @@ impl Error {
             ErrorCode::ConditionFailed => ErrorKind::ConditionFailed,
             ErrorCode::TooManySiblings | ErrorCode::ObjectTooLarge => ErrorKind::Conflict,
             ErrorCode::NotANumber => ErrorKind::InvalidArgument,
+            ErrorCode::KeyspaceFull => ErrorKind::KeyspaceFull,
             ErrorCode::UpgradeRequired => ErrorKind::Unsupported,
             ErrorCode::Internal | ErrorCode::Unspecified => ErrorKind::Internal,
             _ if matches!(classify_detail(&detail), Fault::Transient | Fault::Rejecting(_)) => {

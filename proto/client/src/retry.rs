@@ -12,6 +12,9 @@ const BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// The maximum backoff between two attempts of a call.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
+/// The pause after a rejection by a rate limit, in addition to the delay that the node requested.
+const THROTTLED_PAUSE: Duration = Duration::from_millis(100);
+
 /// Maximum number of attempts of one call for which a node reports an unknown outcome. A node that
 /// can no longer determine the outcome of a request ID reports an unknown outcome for every retry.
 const UNKNOWN_RESPONSES_MAX: u32 = 6;
@@ -168,6 +171,18 @@ pub(crate) fn classify_detail(detail: &ErrorDetail) -> Fault {
         _ if matches!(proto::error::http_status(detail), 429 | 503 | 504) => Fault::Transient,
         _ => Fault::Permanent,
     }
+}
+
+/// Returns the delay that a node requested, if `detail` is a rejection by a keyspace's rate limit.
+pub(crate) fn retry_after(detail: &ErrorDetail) -> Option<Duration> {
+    (detail.retry_after_ms > 0).then(|| Duration::from_millis(detail.retry_after_ms.into()))
+}
+
+/// Returns the pause after a rejection by a rate limit. It can be shorter than `retry_after`, because
+/// the node's share of the limit may grow in the meantime. It does not grow with each
+/// attempt, because newer calls would then starve older ones.
+pub(crate) fn throttled_backoff(retry_after: Duration, random: u32) -> Duration {
+    retry_after.min(BACKOFF_MAX) + jitter(THROTTLED_PAUSE, random)
 }
 
 /// Returns whether an item of a batch that failed with `detail` may succeed on another node.

@@ -208,7 +208,13 @@ impl Placement {
 
     /// Returns the maximum number of keys to send in one batch request.
     pub fn batch_keys_max(&self) -> usize {
-        if self.is_linearizable() { LINEARIZABLE_BATCH_KEYS_MAX } else { BATCH_KEYS_MAX }
+        let keys_max =
+            if self.is_linearizable() { LINEARIZABLE_BATCH_KEYS_MAX } else { BATCH_KEYS_MAX };
+        match self.keyspace.rate_max {
+            0 => keys_max,
+            // A node rejects other requests until a batch has been paid for.
+            rate_max => keys_max.min(rate_max.div_ceil(16) as usize),
+        }
     }
 
     /// Returns the nodes to which this client routes the keyspace's requests.

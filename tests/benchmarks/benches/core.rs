@@ -46,6 +46,7 @@ fn make_layout(nodes: u128) -> Layout {
         group_by: None,
         ttl_ms: 0,
         ttl_max_ms: 0,
+        quota: Default::default(),
         value_bytes_max: proto::VALUE_BYTES_MAX,
         stamp: 1,
         generation: 0,

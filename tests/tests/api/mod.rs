@@ -25,6 +25,7 @@ mod otlp;
 mod prefix_deletes;
 mod python_client;
 pub(crate) mod python_library;
+mod quotas;
 #[cfg(target_os = "linux")]
 mod read_memory;
 mod redis;

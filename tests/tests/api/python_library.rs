@@ -51,18 +51,20 @@ fn python_unit_tests_pass() {
 #[test(long, needs(PYTHON, PROCFS))]
 fn python_library_works_in_a_cluster_with_regions() {
     let cluster = Cluster::start_in_regions(&["eu", "eu", "eu", "eu", "us", "us"], |_| {});
+    wait_until_protocol_level_active(&cluster);
     for args in [
         &["plain", "--regions", "eu=3,us=1"][..],
         &["groups", "--regions", "eu=2,us=1", "--group-by", "/"],
         &["remote", "--regions", "us=1", "--r", "1", "--w", "1"],
         &["newest", "--regions", "eu=3", "--conflicts", "newest", "--compression", "lz4"],
         &["locks", "--regions", "eu=3", "--mode", "linearizable"],
+        &["slow", "--regions", "eu=3", "--rate-max", "40"],
+        &["small", "--regions", "eu=3", "--size-max", "1B"],
     ] {
         run_ok(cluster.kvctl(&[&["keyspaces", "create"], args].concat()));
     }
     run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
     wait_until_all_up(&cluster);
-    wait_until_protocol_level_active(&cluster);
     assert_tests_pass(&mut system_test_command(&cluster, "test_*.py"));
 }
 

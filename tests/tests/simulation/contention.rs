@@ -134,3 +134,32 @@ fn failed_condition_has_a_known_outcome_after_a_failover() {
         proto::error::detail(&simulation.block_on(client.kv().put(put)).unwrap_err()).unwrap();
     assert_eq!((error.code(), error.outcome()), (ErrorCode::ConditionFailed, Outcome::NotApplied));
 }
+
+#[test]
+fn request_that_times_out_in_the_queue_is_never_proposed() {
+    let (simulation, nodes) = start();
+    let client = simulation.client(nodes[0]);
+    // A request that arrives during a round cannot wait for the next one with this timeout.
+    let add = async |timeout_ms| {
+        let add = AddRequest {
+            keyspace: "hot".into(),
+            key: "k".into(),
+            by: 1,
+            timeout_ms,
+            ..Default::default()
+        };
+        client
+            .kv()
+            .add(add)
+            .await
+            .map(|it| it.get_ref().number)
+            .map_err(|it| proto::error::detail(&it).unwrap().outcome())
+    };
+    let impatient = async {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        join_all((0..20).map(|_| add(8))).await
+    };
+    let (first, rejected) = simulation.block_on(async { tokio::join!(add(0), impatient) });
+    assert_eq!((first, rejected), (Ok(1), vec![Err(Outcome::NotApplied); 20]));
+    assert_eq!(simulation.block_on(add(0)), Ok(2));
+}

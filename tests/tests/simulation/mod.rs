@@ -10,7 +10,9 @@ mod cleanup;
 mod clients;
 mod consensus;
 mod contention;
+mod cost;
 mod disk;
+mod fairness;
 mod fallbacks;
 mod forwarding;
 mod holders;
@@ -21,6 +23,7 @@ mod node_down;
 mod page;
 mod pipe;
 mod provisional;
+mod quotas;
 mod ranks;
 mod regions;
 mod rereplication;
@@ -42,6 +45,7 @@ use proto::v1::{
     Change, ClusterSettings, CreateKeyspaceRequest, InitClusterRequest, Keyspace, LocateRequest,
     Mode, NewMember, RegionReplicas, change,
 };
+use stats_alloc::StatsAlloc;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
@@ -52,7 +56,7 @@ use tokio::runtime::{Builder, Runtime};
 
 /// Simulated nodes use the daemon's allocator, which is faster than that of the system.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: StatsAlloc<mimalloc::MiMalloc> = StatsAlloc::new(mimalloc::MiMalloc);
 
 /// A simulated cluster. Node `i` is named `n{i + 1}`.
 pub(crate) struct Simulation {

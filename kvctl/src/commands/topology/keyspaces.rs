@@ -2,20 +2,20 @@
 
 use super::propose;
 use crate::args::format::Format;
-use crate::args::{ApplyOptions, KeyspaceOptions, ProposeOptions, ValueOptions};
+use crate::args::{ApplyOptions, ProposeOptions, ValueOptions};
 use crate::config::Settings;
 use crate::confirm::confirm_if_protected;
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::{
-    KeyspaceJson, compression_from_arg, compression_name, conflicts_name, keyspace_from_options,
-    max_value_bytes, mode_name,
+    KeyspaceJson, compression_from_arg, compression_name, conflicts_name, max_value_bytes,
+    mode_name,
 };
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{CommandResult, Envelope, print_note};
 use proto::duration;
-use proto::format::{rate, size};
+use proto::format::{limits, rate, size};
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
     ConfigureKeyspace, Conflicts, CreateKeyspaceRequest, GetKeyspaceUsageRequest, Keyspace,
@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The default replication factor.
-const DEFAULT_N: u32 = 3;
+pub(crate) const DEFAULT_N: u32 = 3;
 
 pub(crate) async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = connection.fetch_overview().await?;
@@ -76,15 +76,9 @@ pub(crate) async fn show(
 pub(crate) async fn create(
     settings: &Settings,
     connection: &Connection,
-    name: String,
-    policy: KeyspaceOptions,
-    value_bytes_max: Option<u32>,
+    keyspace: Keyspace,
 ) -> Result<Exit, Failure> {
-    let keyspace = Keyspace {
-        value_bytes_max: value_bytes_max.unwrap_or_default(),
-        ..keyspace_from_options(&name, &policy, DEFAULT_N)
-    };
-    let action = format!("creating keyspace {name}");
+    let action = format!("creating keyspace {}", keyspace.name);
     confirm_if_protected(settings, &action).await?;
     let created = create_keyspace(connection, &keyspace).await?;
     let answer = CommandResult {
@@ -111,6 +105,8 @@ pub(crate) async fn create_keyspace(
     if !keyspace.regions.is_empty() {
         super::regions::require_region_support(connection).await?;
     }
+    propose::require_limit_support(connection, [&ChangeKind::CreateKeyspace(keyspace.clone())])
+        .await?;
     let created = connection
         .call(&action, RetryPolicy::Once, |_| {
             let keyspace = Some(keyspace.clone());
@@ -145,6 +141,8 @@ pub(crate) async fn set(
         ttl_ms: values.ttl,
         compression: values.compression.map(|codec| compression_from_arg(codec).into()),
         value_bytes_max: values.value_bytes_max,
+        rate_max: values.rate_max,
+        size_max_bytes: values.size_max,
     });
     propose::propose(settings, connection, vec![change], propose).await
 }
@@ -247,6 +245,7 @@ fn build_policy_table(keyspace: &Keyspace) -> Table {
             .collect(),
     );
     add_region_column(&mut table, [keyspace]);
+    table.append_column_unless_empty("LIMITS", vec![limits(keyspace, None)]);
     table
 }
 
@@ -324,5 +323,9 @@ fn build_keyspace_table(
         &mut table,
         &Vec::from_iter(keyspaces.iter().map(|it| usage.get(keyspace_name(it)))),
     );
+    let format = |view: &KeyspaceView| {
+        view.keyspace.as_ref().map(|it| limits(it, usage.get(&it.name))).unwrap_or_default()
+    };
+    table.append_column_unless_empty("LIMITS", keyspaces.iter().map(format).collect());
     table
 }

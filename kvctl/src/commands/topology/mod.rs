@@ -9,7 +9,7 @@ mod op_output;
 pub(super) mod ops;
 pub(super) mod plan;
 mod plan_view;
-mod propose;
+pub(crate) mod propose;
 pub(super) mod quorum;
 pub(super) mod redis;
 pub(super) mod regions;

@@ -14,6 +14,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::print_note;
 use crate::plan_file::{Plan, SavedPlan};
+use crate::poller::Poller;
 use proto::env::filled;
 use proto::format::hex;
 use proto::shell::quoted;
@@ -25,6 +26,8 @@ use std::io::{self, Write};
 const BY_BYTES_MAX: usize = 64;
 /// The lowest protocol level that supports automatic re-replication.
 const REREPLICATION_LEVEL: u32 = 10;
+/// The lowest protocol level that supports rate limits and size limits.
+const LIMITS_LEVEL: u32 = 10;
 /// Maximum number of times that a plan is recreated because another change was decided first.
 const REPLANS_MAX: usize = 8;
 
@@ -55,6 +58,22 @@ pub(super) async fn require_protocol_level(
             "upgrade the nodes that are below that level, or raise their --protocol-level-max\n\
              kvctl nodes list -o wide",
         ))
+}
+
+/// Fails if a change sets a rate limit or a size limit that an older node would silently ignore.
+pub(super) async fn require_limit_support(
+    connection: &Connection,
+    changes: impl IntoIterator<Item = &ChangeKind>,
+) -> Result<(), Failure> {
+    let sets_limit = changes.into_iter().any(|change| match change {
+        ChangeKind::CreateKeyspace(it) => it.rate_max > 0 || it.size_max_bytes > 0,
+        ChangeKind::ConfigureKeyspace(it) => it.rate_max() > 0 || it.size_max_bytes() > 0,
+        _ => false,
+    });
+    if sets_limit {
+        require_protocol_level(connection, LIMITS_LEVEL, "keyspace limits").await?;
+    }
+    Ok(())
 }
 
 /// Plans the changes and applies the plan if the user confirms it.
@@ -133,9 +152,40 @@ pub(crate) async fn create_plan(
         require_protocol_level(connection, REREPLICATION_LEVEL, "out_after and maintenance holds")
             .await?;
     }
+    let kinds = Vec::from_iter(changes.iter().flat_map(|it| &it.change));
+    require_limit_support(connection, kinds).await?;
     let request = MakePlanRequest { changes };
     let plan = connection.call("creating a plan", RetryPolicy::Read, |_| request.clone()).await?;
     Plan::from_wire(&plan)
+}
+
+/// Applies a plan that is part of a command that the user has already confirmed.
+pub(crate) async fn apply_unattended(connection: &Connection, plan: &Plan) -> Result<(), Failure> {
+    let apply = ApplyOptions {
+        dry_run: false,
+        force: Vec::new(),
+        op_id: None,
+        no_wait: true,
+        stall_timeout: std::time::Duration::ZERO,
+    };
+    apply_or_replan(connection, plan, &apply).await.map(drop)
+}
+
+/// Repeats a refused change until the timeout. The previous layout may still be propagating, and a new
+/// cluster may not have activated its protocol level yet.
+pub(crate) async fn retry_while_unsettled<F: Future<Output = Result<(), Failure>>>(
+    connection: &Connection,
+    change: impl Fn() -> F,
+) -> Result<(), Failure> {
+    let mut poller = Poller::new(Some(connection.settings().timeout));
+    loop {
+        let Err(failure) = change().await else { return Ok(()) };
+        let may_be_transient =
+            matches!(failure.code(), "PLAN_REFUSED" | "PLAN_STALE" | "UPGRADE_REQUIRED");
+        if !may_be_transient || !poller.sleep_until_next_poll().await {
+            return Err(failure);
+        }
+    }
 }
 
 /// Shows a plan and applies it if the user confirms.

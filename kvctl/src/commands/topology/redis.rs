@@ -1,7 +1,9 @@
 //! `redis list`, `redis map` and `redis unmap`.
 
-use super::propose::{apply_or_replan, create_plan, propose, require_protocol_level};
-use crate::args::{ApplyOptions, RedisCommand, RedisMapArgs};
+use super::propose::{
+    apply_unattended, create_plan, propose, require_protocol_level, retry_while_unsettled,
+};
+use crate::args::{RedisCommand, RedisMapArgs};
 use crate::commands::cluster::ring::fetch_layout;
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -9,7 +11,6 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
 use crate::output::{CommandResult, Envelope};
-use crate::poller::Poller;
 use proto::shell::quoted;
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{Change, RedisDatabase};
@@ -69,17 +70,7 @@ pub(crate) async fn map_if_free(
     connection: &Connection,
     mapping: &RedisDatabase,
 ) -> Result<(), Failure> {
-    let mut poller = Poller::new(Some(connection.settings().timeout));
-    loop {
-        let Err(failure) = try_map_if_free(connection, mapping).await else { return Ok(()) };
-        // The previous layout may still be propagating, and a new cluster may not have activated its
-        // protocol level yet.
-        let may_be_transient =
-            matches!(failure.code(), "PLAN_REFUSED" | "PLAN_STALE" | "UPGRADE_REQUIRED");
-        if !may_be_transient || !poller.sleep_until_next_poll().await {
-            return Err(failure);
-        }
-    }
+    retry_while_unsettled(connection, || try_map_if_free(connection, mapping)).await
 }
 
 async fn try_map_if_free(connection: &Connection, mapping: &RedisDatabase) -> Result<(), Failure> {
@@ -93,16 +84,7 @@ async fn try_map_if_free(connection: &Connection, mapping: &RedisDatabase) -> Re
             let what = format!("the database is mapped to keyspace {}", current.keyspace);
             Err(Failure::usage(what))
         }
-        None => {
-            let apply = ApplyOptions {
-                dry_run: false,
-                force: Vec::new(),
-                op_id: None,
-                no_wait: true,
-                stall_timeout: std::time::Duration::ZERO,
-            };
-            apply_or_replan(connection, &plan, &apply).await.map(drop)
-        }
+        None => apply_unattended(connection, &plan).await,
     }
 }
 

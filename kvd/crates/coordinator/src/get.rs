@@ -303,7 +303,7 @@ impl GetAttempt {
         let n = keyspace.quorum_n_at(&consistency);
         let quorum = Quorum::new(n, "R", request.r, keyspace.r.min(n));
         let quorum = quorum.map_err(|error| errors::invalid_quorum(&error))?;
-        let place = (keyspace.id(), key.token());
+        let place = (key.keyspace(), key.token());
         let replica_sets =
             preference::compute_replica_sets_at(&cluster.history, place, None, &consistency);
         let mut replica_sets = replica_sets.ok_or_else(errors::keyspace_dropped)?;
@@ -316,7 +316,7 @@ impl GetAttempt {
         }
         let mode = if durable_on.is_some() { Mode::Strict } else { keyspace.mode };
         let spec = route::build_read_spec(
-            (&cluster.layout, keyspace.id(), key.token()),
+            (&cluster.layout, key.keyspace(), key.token()),
             (n, request.r.map(|_| quorum.needed)),
             (&replica_sets, mode),
             |uid| rank_node(node, &cluster, uid, Peer::read_latency_us),
@@ -565,39 +565,37 @@ impl GetAttempt {
             (Arc::clone(&self.node), Arc::clone(&self.cluster), self.key.clone());
         let (deadline, is_primary) = (self.deadline, self.primaries.contains(&target));
         let read_layout = Some(self.read_layout);
+        if !is_primary {
+            return Box::pin(async move {
+                let sent_at = clock::now();
+                let copy = read_hints(&node, &cluster, target, &key, deadline).await;
+                ReplicaEvent::Copy(target, copy, sent_at.elapsed())
+            });
+        }
+        if for_values || target == node.uid {
+            return Box::pin(async move {
+                let (sent_at, to) = (clock::now(), (Lane::Requests, target));
+                let copy = read_with_repair(&node, &cluster, to, &key, read_layout, deadline).await;
+                ReplicaEvent::Copy(target, copy, sent_at.elapsed())
+            });
+        }
         Box::pin(async move {
             let sent_at = clock::now();
-            if is_primary && !for_values && target != node.uid {
-                let copy = match read_outline(&cluster, target, &key, read_layout, deadline).await {
-                    Ok(OutlineOrCopy::Outline(outline, counts_for_quorum)) => {
-                        let took_us = sent_at.elapsed().as_micros() as u64;
-                        return ReplicaEvent::Outlined(OutlineResponse {
-                            from: target,
-                            outline,
-                            is_eligible: counts_for_quorum,
-                            latency_us: took_us,
-                        });
-                    }
-                    Ok(OutlineOrCopy::Copy(copy)) => Ok(copy),
-                    Err(error) => Err(error),
-                };
-                return ReplicaEvent::Copy(target, copy, sent_at.elapsed());
-            }
-            let copy = match is_primary {
-                true => {
-                    read_with_repair(
-                        &node,
-                        &cluster,
-                        (Lane::Requests, target),
-                        &key,
-                        read_layout,
-                        deadline,
-                    )
-                    .await
+            match read_outline(&cluster, target, &key, read_layout, deadline).await {
+                Ok(OutlineOrCopy::Outline(outline, is_eligible)) => {
+                    let latency_us = sent_at.elapsed().as_micros() as u64;
+                    ReplicaEvent::Outlined(OutlineResponse {
+                        from: target,
+                        outline,
+                        is_eligible,
+                        latency_us,
+                    })
                 }
-                false => read_hints(&node, &cluster, target, &key, deadline).await,
-            };
-            ReplicaEvent::Copy(target, copy, sent_at.elapsed())
+                Ok(OutlineOrCopy::Copy(copy)) => {
+                    ReplicaEvent::Copy(target, Ok(copy), sent_at.elapsed())
+                }
+                Err(error) => ReplicaEvent::Copy(target, Err(error), sent_at.elapsed()),
+            }
         })
     }
 

@@ -10,6 +10,7 @@ use super::write::{ClientWrite, Precedence, ValidatedWrite, too_few_replicas_err
 use super::{get, register, value};
 use bytes::Bytes;
 use kvd_cluster::node::Node;
+use kvd_cluster::node::call_flow::forwarded_flow;
 use kvd_cluster::store_errors::store_error_to_failure;
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
@@ -181,7 +182,7 @@ pub async fn coordinate(
     interpreter: Arc<dyn Interpreter>,
     sent_at: Instant,
 ) -> Result<WriteReply, Failure> {
-    let _admitted = node.admission.admit()?;
+    let _admitted = node.admission.admit(forwarded_flow(Some(&call)))?;
     let (request, precedence) = ClientWrite::accept_call(node, call, sent_at)?;
     if let ClientWrite::Program(_) = request {
         let origin = WriteOrigin {

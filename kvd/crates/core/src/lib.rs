@@ -22,7 +22,7 @@
 //! | [`repair`] | Anti-entropy, corrupt copies and tombstone collection |
 //! | [`health`] | Replica lag, availability and the health summary |
 //! | [`watch`] | Subscriptions, change lists and watch cursors |
-//! | [`admission`] | The adaptive concurrency limit |
+//! | [`admission`] | The concurrency limit, fair sharing and keyspace limits |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod admission;

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use kvd_net::listener::admission::AdmissionControl;
+use kvd_net::listener::flows::Flow;
 use kvd_runtime::preemption;
 use rustix::process::{getpriority_process, setpriority_process};
 use std::sync::Arc;
@@ -21,11 +22,11 @@ async fn batch_scheduling_applies_only_under_load_and_preserves_niceness() {
         thread_schedule_policy().unwrap()
     };
     let (admission, usual) = (Arc::new(AdmissionControl::default()), policy());
-    let send_requests = || (0..1000).for_each(|_| drop(admission.admit().unwrap()));
+    let send_requests = || (0..1000).for_each(|_| drop(admission.admit(Flow::new("", 0)).unwrap()));
     send_requests();
     assert_eq!(policy(), usual, "sequential requests must not count as load");
 
-    let _in_flight: Vec<_> = (0..8).map(|_| admission.admit().unwrap()).collect();
+    let _in_flight: Vec<_> = (0..8).map(|_| admission.admit(Flow::new("", 0)).unwrap()).collect();
     assert_eq!(policy(), usual, "a few stalled requests must not count as load");
     send_requests();
     assert_eq!(policy(), if usual == Normal(Other) { Normal(Batch) } else { usual });

@@ -38,6 +38,8 @@ pub enum ErrorKind {
     NoProtocol,
     /// A transaction was discarded.
     ExecAbort,
+    /// The keyspace has reached its size limit, which corresponds to `maxmemory` in Redis.
+    OutOfMemory,
 }
 
 impl Error {
@@ -80,6 +82,7 @@ impl fmt::Display for Error {
         let code = match self.kind {
             ErrorKind::Invalid => "ERR",
             ErrorKind::TryAgain => "TRYAGAIN",
+            ErrorKind::OutOfMemory => "OOM",
             ErrorKind::OutcomeUnknown => "OUTCOMEUNKNOWN",
             ErrorKind::Partial => "PARTIAL",
             ErrorKind::NoAuth => "NOAUTH",

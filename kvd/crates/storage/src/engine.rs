@@ -15,6 +15,7 @@ mod batch;
 mod bounded;
 mod changes;
 mod checkpoint;
+mod commit_queue;
 mod compaction;
 mod compactor;
 mod hint_arcs;

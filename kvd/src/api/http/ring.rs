@@ -77,7 +77,12 @@ fn ring_to_json(view: &LayoutView) -> Value {
         };
         let is_used = |table: &Table| table.n == it.n && table.regions == it.regions;
         let table = view.tables.iter().position(is_used);
-        json!({ "name": it.name, "kind": kind, "group_by": it.group_by, "table": table })
+        let mut entry =
+            json!({ "name": it.name, "kind": kind, "group_by": it.group_by, "table": table });
+        if it.rate_max > 0 {
+            entry["rate_max"] = json!(it.rate_max);
+        }
+        entry
     };
     let region = |it: &RegionReplicas| json!({ "region": it.region, "n": it.n });
     let table = |it: &Table| {

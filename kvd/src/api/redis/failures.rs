@@ -9,6 +9,7 @@ pub(super) fn to_error(failure: &ErrorDetail) -> Error {
         ErrorCode::CertificateWanted => {
             return Error::new(ErrorKind::NoAuth, "Authentication required.");
         }
+        ErrorCode::KeyspaceFull => ErrorKind::OutOfMemory,
         ErrorCode::TokenInvalid => ErrorKind::NoAuth,
         ErrorCode::NotPermitted => ErrorKind::NoPermission,
         ErrorCode::QuorumUnmet

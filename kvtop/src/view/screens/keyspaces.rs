@@ -15,7 +15,8 @@ use crate::view::widgets::table::{Column, RenderContext, RowTable};
 use proto::v1::{KeyspaceUsage, KeyspaceView, QuorumMeaning};
 use ratatui_core::layout::Rect;
 
-const KEYSPACE_COLUMNS: [Column<KeyspaceView>; 12] = [
+/// The last column is shown only if a keyspace has a limit.
+const KEYSPACE_COLUMNS: [Column<KeyspaceView>; 13] = [
     Column { title: "name", rank: 0, min_width: 10, align_right: false, cell: format_name_cell },
     Column {
         title: "N",
@@ -46,13 +47,7 @@ const KEYSPACE_COLUMNS: [Column<KeyspaceView>; 12] = [
         align_right: false,
         cell: |it, _| format_availability_cell(it, it.gets_fail),
     },
-    Column {
-        title: "puts",
-        rank: 0,
-        min_width: 9,
-        align_right: false,
-        cell: |it, _| format_availability_cell(it, it.puts_fail),
-    },
+    Column { title: "puts", rank: 0, min_width: 9, align_right: false, cell: format_puts_cell },
     Column {
         title: "one more failure",
         rank: 1,
@@ -92,6 +87,7 @@ const KEYSPACE_COLUMNS: [Column<KeyspaceView>; 12] = [
         align_right: true,
         cell: |view, context| format_usage_cell(view, context, |it| it.writes_per_second.map(rate)),
     },
+    Column { title: "limits", rank: 1, min_width: 6, align_right: false, cell: format_limits_cell },
 ];
 
 const QUORUM_COLUMNS: [Column<QuorumMeaning>; 8] = [
@@ -201,7 +197,9 @@ fn draw_keyspaces(
     buf: &mut Canvas<'_>,
 ) {
     let (rows, chosen) = (&context.cluster.view.keyspaces, Some(app.selected_keyspace_row()));
-    RowTable { rows, from: 0, selected: chosen, noun: "keyspaces", columns: &KEYSPACE_COLUMNS }
+    let has_limits = rows.iter().any(|view| !format_limits_cell(view, context).0.is_empty());
+    let columns = &KEYSPACE_COLUMNS[..KEYSPACE_COLUMNS.len() - usize::from(!has_limits)];
+    RowTable { rows, from: 0, selected: chosen, noun: "keyspaces", columns }
         .draw(context, theme, area, buf);
 }
 
@@ -249,9 +247,30 @@ fn format_usage_cell(
     context: &RenderContext<'_>,
     format: fn(&KeyspaceUsage) -> Option<String>,
 ) -> (String, Severity) {
-    let name = view.keyspace.as_ref().map_or("", |keyspace| &keyspace.name);
-    let text = context.cluster.keyspace_usage(name, context.local_now).and_then(format);
+    let text = find_usage(view, context).and_then(format);
     text.map_or_else(|| (UNKNOWN.into(), Severity::Unknown), |text| (text, Severity::Ok))
+}
+
+fn find_usage<'a>(
+    view: &KeyspaceView,
+    context: &'a RenderContext<'_>,
+) -> Option<&'a KeyspaceUsage> {
+    context.cluster.keyspace_usage(&view.keyspace.as_ref()?.name, context.local_now)
+}
+
+fn format_puts_cell(view: &KeyspaceView, context: &RenderContext<'_>) -> (String, Severity) {
+    match view.puts_fail == 0 && find_usage(view, context).is_some_and(|it| it.is_full) {
+        true => (format!("{} full", severity_symbol(Severity::Warn)), Severity::Warn),
+        false => format_availability_cell(view, view.puts_fail),
+    }
+}
+
+fn format_limits_cell(view: &KeyspaceView, context: &RenderContext<'_>) -> (String, Severity) {
+    let usage = find_usage(view, context);
+    let text =
+        view.keyspace.as_ref().map(|it| proto::format::limits(it, usage)).unwrap_or_default();
+    let is_reached = usage.is_some_and(|it| it.is_full || it.is_throttled);
+    (text, if is_reached { Severity::Warn } else { Severity::Ok })
 }
 
 fn mark_if_estimate(usage: &KeyspaceUsage, text: String) -> String {

@@ -4,7 +4,10 @@ use super::link::Link;
 use super::seed::{ConnectFailure, SeedSource};
 use super::window::AttemptLog;
 use super::{Cluster, REFRESH_INTERVAL_MIN};
-use crate::retry::{Decision, Fault, Retries, RetryMode, RetryPolicy, backoff, classify};
+use crate::retry::{
+    Decision, Fault, Retries, RetryMode, RetryPolicy, backoff, classify, retry_after,
+    throttled_backoff,
+};
 use crate::ring::Route;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -91,6 +94,8 @@ pub(super) struct Runner<'a> {
     rejection: Option<Status>,
     /// The seed that rejected the previous attempt.
     rejected_by: Option<String>,
+    /// The requested delay, if a rate limit rejected the previous attempt.
+    retry_after: Option<Duration>,
     log: Option<&'a AttemptLog>,
 }
 
@@ -111,6 +116,7 @@ impl<'a> Runner<'a> {
             rejecting: Vec::new(),
             rejection: None,
             rejected_by: None,
+            retry_after: None,
             log: None,
         }
     }
@@ -301,6 +307,12 @@ impl<'a> Runner<'a> {
                 self.context.get_or_insert_with(|| detail.context.clone());
             }
         }
+        self.retry_after = detail.as_ref().and_then(retry_after);
+        if self.retry_after.is_some() {
+            // The node is healthy, and the other nodes enforce the same limit.
+            self.rejected_by = None;
+            return true;
+        }
         if let Some(log) = self.log {
             if is_unknown {
                 log.record_unknown_outcome(detail.as_ref());
@@ -360,10 +372,11 @@ impl<'a> Runner<'a> {
     /// Pauses before the next attempt. Returns false if too little time is left for one.
     async fn back_off(&mut self) -> bool {
         self.failures += 1;
-        if !self.persists {
-            return Instant::now() < self.deadline;
-        }
-        let pause = backoff(self.failures, crate::random::number());
+        let pause = match self.retry_after.take() {
+            Some(delay) => throttled_backoff(delay, crate::random::number()),
+            None if self.persists => backoff(self.failures, crate::random::number()),
+            None => return Instant::now() < self.deadline,
+        };
         // An attempt that is likely to time out would turn a known outcome into an unknown one.
         if Instant::now() + pause + (self.call.timeout / 10).min(PROBE_INTERVAL_MAX)
             >= self.deadline

@@ -134,9 +134,12 @@ class Batch:
             if item.is_write:
                 stages[seen[item.key]].append(item)
                 seen[item.key] += 1
+        ring, items_max = self._scope.cluster.ring, REQUEST_ITEMS_MAX
+        if ring is not None:
+            items_max = ring.batch_items_max(self._scope.keyspace, items_max)
         for stage in [*stages.values(), [item for item in items if not item.is_write]]:
             for group in self._group_by_node(stage):
-                for chunk in _split_into_requests(group):
+                for chunk in _split_into_requests(group, items_max):
                     self._run_chunk(chunk)
 
     def _group_by_node(self, items: list[_Item]) -> list[list[_Item]]:
@@ -244,9 +247,9 @@ def _is_retryable(error: Error) -> bool:
     return isinstance(error, Unavailable | OutcomeUnknown) and error.outcome is not Outcome.APPLIED
 
 
-def _split_into_requests(items: list[_Item]) -> Iterator[list[_Item]]:
+def _split_into_requests(items: list[_Item], items_max: int) -> Iterator[list[_Item]]:
     """Isolates large items, because a request that is too large fails as a whole."""
-    for part in _split(items, REQUEST_ITEMS_MAX, REQUEST_BYTES_MAX):
+    for part in _split(items, items_max, REQUEST_BYTES_MAX):
         is_last_large = len(part) > 1 and part[-1].size > REQUEST_BYTES_MAX // 2
         yield from [part[:-1], part[-1:]] if is_last_large else [part]
 

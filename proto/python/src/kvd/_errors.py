@@ -85,6 +85,10 @@ class SiblingsError(Conflict):
     """A single value was requested, but the key has concurrent values."""
 
 
+class KeyspaceFull(Error):
+    """The keyspace has reached its size limit. Reads and deletes still work."""
+
+
 class BatchError(Error):
     """Some writes of `put_many` or `delete_many` failed.
 
@@ -125,6 +129,7 @@ _CODES: dict[type[Error], str] = {
     NotFound: "KEY_UNKNOWN KEYSPACE_UNKNOWN",
     Conflict: "TOO_MANY_SIBLINGS OBJECT_TOO_LARGE NOT_A_NUMBER",
     ConditionFailed: "CONDITION_FAILED",
+    KeyspaceFull: "KEYSPACE_FULL",
     Unavailable: "QUORUM_UNMET OVERLOADED DISK_FULL DRAINING BLANK NODE_UNREACHABLE LAYOUT_STALE"
     " REPLICA_CLOSED RECORD_BAD STORAGE_FAILED REMOVED",
 }

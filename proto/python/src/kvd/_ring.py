@@ -30,6 +30,7 @@ class _Placement:
     kind: str
     separator: bytes
     table: _Table
+    rate_max: int
 
 
 class Ring:
@@ -45,7 +46,7 @@ class Ring:
             raise ValueError("the number of partitions is out of range")
         tables = [self._parse_table(table) for table in document["tables"]]
         self._placements = {
-            it["name"]: _Placement(it["kind"], it["group_by"].encode(), tables[it["table"]])
+            it["name"]: _Placement(it["kind"], it["group_by"].encode(), tables[it["table"]], int(it.get("rate_max", 0)))
             for it in document["keyspaces"]
         }
 
@@ -78,6 +79,13 @@ class Ring:
         if placement is not None and "" not in placement.table.columns:
             return list(placement.table.columns)
         return sorted({member.region for member in self.members})
+
+    def batch_items_max(self, keyspace: str, default: int) -> int:
+        """Limits a batch, because a node rejects other requests until it has been paid for."""
+        placement = self._placements.get(keyspace)
+        if placement is None or placement.rate_max <= 0:
+            return default
+        return min(default, -(-placement.rate_max // 16))
 
     def is_linearizable(self, keyspace: str) -> bool:
         placement = self._placements.get(keyspace)

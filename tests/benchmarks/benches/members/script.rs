@@ -123,6 +123,7 @@ impl Script {
             protocol_level: Level::NEWEST.0,
             commit: COMMIT.into(),
             announcements_digest: self.announcements_digest.load(Relaxed),
+            quotas: Vec::new(),
             accepts_compact: true,
             brief,
             interval_ms: self.heartbeat_interval.as_millis() as u32,

@@ -13,8 +13,8 @@ use tonic_prost::ProstCodec;
 
 /// A persistent connection to a store.
 pub(crate) enum Connection {
-    /// A connection to kvd over gRPC or HTTP.
-    Kvd(Box<Transport>),
+    /// A connection to kvd over gRPC or HTTP, and the keyspace to use.
+    Kvd(Box<Transport>, &'static str),
     /// A gRPC connection to etcd.
     Etcd(Grpc<Channel>),
     /// Connections to the three masters of a Redis Cluster, in hash slot order.
@@ -74,9 +74,9 @@ impl Connection {
     /// has synced the write and a replica has received it.
     pub(crate) async fn put(&mut self, key: &str, value: &Bytes, context: &mut Bytes) {
         match self {
-            Self::Kvd(transport) => {
+            Self::Kvd(transport, keyspace) => {
                 let put = PutRequest {
-                    keyspace: "default".into(),
+                    keyspace: (*keyspace).into(),
                     key: key.to_owned().into(),
                     value: value.clone(),
                     context: context.clone(),
@@ -108,8 +108,8 @@ impl Connection {
     /// Reads a value and checks its size.
     pub(crate) async fn get(&mut self, key: &str, value_bytes: usize) {
         match self {
-            Self::Kvd(transport) => {
-                let (keyspace, key) = ("default".into(), key.to_owned().into());
+            Self::Kvd(transport, keyspace) => {
+                let (keyspace, key) = ((*keyspace).into(), key.to_owned().into());
                 let get = GetRequest { keyspace, key, ..Default::default() };
                 let Ok(Reply::Get(got)) = transport.send(&Request::Get(get)).await else {
                     panic!("get failed")

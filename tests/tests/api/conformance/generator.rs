@@ -27,7 +27,7 @@ const WEIGHTS: [(Op, usize); 21] = [
     (Op::Resend, 900),
     (Op::Collect, 8),
     (Op::Truncate, 40),
-    (Op::Recompress, 20),
+    (Op::Reconfigure, 20),
     (Op::Sadd, 6),
     (Op::Srem, 6),
     (Op::Smembers, 4),

@@ -152,11 +152,19 @@ impl<'a> SequenceRun<'a> {
                 (0..KEYS).try_for_each(|key| self.verify_replicas(key, &KeyState::default()))?;
                 None
             }
-            Op::Recompress => {
+            Op::Reconfigure => {
                 let codec =
                     [Compression::Off, Compression::Lz4, Compression::Zstd][step.variant % 3];
                 let (name, compression) = (self.keyspace.name.clone(), Some(codec.into()));
-                let change = ConfigureKeyspace { name, compression, ..Default::default() };
+                let rate_max = Some([0, 1_000_000][step.variant / 3 % 2]);
+                let size_max_bytes = Some([0, 1 << 40][step.variant / 6 % 2]);
+                let change = ConfigureKeyspace {
+                    name,
+                    compression,
+                    rate_max,
+                    size_max_bytes,
+                    ..Default::default()
+                };
                 self.clients
                     .apply_change(self.choose_node(step), &Change::ConfigureKeyspace(change));
                 None
@@ -379,7 +387,7 @@ impl<'a> SequenceRun<'a> {
             Op::List | Op::Smembers | Op::Dump | Op::Backup => {
                 (0..KEYS).map(|key| RequestItem { key, action: Action::Read }).collect()
             }
-            Op::Resend | Op::Collect | Op::Truncate | Op::Recompress => {
+            Op::Resend | Op::Collect | Op::Truncate | Op::Reconfigure => {
                 unreachable!("these steps have no request of their own")
             }
         }

@@ -45,7 +45,7 @@ fn every_response_of_a_simulated_sparse_cluster_matches_the_reference_model() {
     simulation.crash(last);
     simulation.wait_until_connected();
     // Layout changes wait for every node, and tombstone collection waits for every holder.
-    let blocked = [Op::Truncate, Op::Recompress, Op::Collect];
+    let blocked = [Op::Truncate, Op::Reconfigure, Op::Collect];
     run_sequences(&simulation.addresses()[..last], &all, rounds, &blocked, &mut rng);
 }
 

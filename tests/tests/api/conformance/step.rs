@@ -200,8 +200,9 @@ pub(crate) enum Op {
     Collect,
     /// Truncates the keyspace.
     Truncate,
-    /// Changes the keyspace's compression, which must not affect any response.
-    Recompress,
+    /// Changes the keyspace's compression and sets limits that are not reached. Neither may affect any
+    /// response.
+    Reconfigure,
 }
 
 impl Op {

@@ -57,3 +57,19 @@ fn commands_transactions_and_scripts_each_take_effect_once() {
     lengths.sort_unstable();
     assert!(lengths.into_iter().eq(1..=20 * CLIENTS as i64));
 }
+
+#[test]
+fn slow_script_fails_no_other_command() {
+    run_clients(|number, client| {
+        if number == 0 {
+            let reply = client.call(&["EVAL", "while true do end", "1", "slow"]);
+            assert!(reply.text().contains("it exceeded the"), "{reply:?}");
+            return client.check("SET done 1", "OK");
+        }
+        let key = if number % 2 == 0 { "slow" } else { "other" };
+        while client.run("EXISTS done") == "0" {
+            let reply = client.call(&["INCR", key]);
+            assert!(matches!(reply, Reply::Integer(_)), "{key}: {reply:?}");
+        }
+    });
+}

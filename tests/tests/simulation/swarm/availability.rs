@@ -174,6 +174,9 @@ impl Probe {
             return false;
         }
         let keyspace = cluster.keyspace(&self.workload.keyspace.name).unwrap();
+        if keyspace.quota.is_limited() {
+            return false;
+        }
         let token = Key::new(keyspace.id(), self.key.clone().into()).unwrap().token();
         let configs = cluster.history.configs(keyspace.id(), token);
         let region_of = |uid: Uid| self.world.plan.cluster.regions[self.world.index_of(uid)];

@@ -8,6 +8,7 @@ use super::plan::{
     Workload, WorkloadKind,
 };
 use crate::simulation::{Simulation, make_keyspace, parse_regions};
+use kvd_core::placement::layout::Quota;
 use proto::v1::{Compression, Conflicts, Consistency, Mode, Scope};
 use tests::rng::Rng;
 
@@ -69,6 +70,9 @@ pub(super) fn generate_plan(seed: u64) -> Plan {
         generator.add_long_outage();
     }
     generator.plan.has_busy_keys = generator.rng.percent_chance(30);
+    if generator.rng.percent_chance(25) {
+        generator.add_limit();
+    }
     let mut plan = generator.plan;
     postpone_undetectable_rollbacks(&mut plan);
     plan.events.sort_by_key(|event| event.at_ms);
@@ -279,6 +283,15 @@ impl Generator {
         if kind == FaultKind::Isolate && self.rng.percent_chance(40) {
             self.schedule(Change::ForceWeight { node });
         }
+    }
+
+    fn add_limit(&mut self) {
+        let quota = self.rng.pick(&[
+            Quota { rate_max: 3, size_max_bytes: 0 },
+            Quota { rate_max: 0, size_max_bytes: 500 },
+        ]);
+        let workload = self.rng.below(self.plan.workloads.len());
+        self.schedule(Change::Limit { workload, quota });
     }
 
     fn add_rolling_restart(&mut self) {

@@ -5,6 +5,7 @@ use super::plan::{ADMIN_NODE, Change};
 use super::report::{self, Milestone, now_ms};
 use super::world::{Truncation, World, is_running, sleep_ms};
 use crate::simulation::{address_of, name_of};
+use kvd_core::placement::layout::Quota;
 use proto::client::Client;
 use proto::v1::change::Change as Request;
 use proto::v1::{
@@ -50,6 +51,7 @@ pub(super) async fn run(world: Arc<World>) {
         }
     }
     operator.revive_members().await;
+    operator.raise_limits().await;
     world.wait_until_healed().await;
     operator.check().await;
 }
@@ -122,7 +124,33 @@ impl Operator {
                 let set = SetNode { node: name_of(node), weight: Some(3), ..Default::default() };
                 submit(node, Request::Set(set), &["minority"]).await;
             }
+            Change::Limit { workload, quota } => _ = self.set_limits(workload, quota).await,
             Change::Truncate { workload } => truncate(&world, keyspace(workload).name).await,
+        }
+    }
+
+    async fn set_limits(&self, workload: usize, quota: Quota) -> Submission {
+        let set = v1::ConfigureKeyspace {
+            name: self.world.plan.workloads[workload].keyspace.name.clone(),
+            rate_max: Some(quota.rate_max),
+            size_max_bytes: Some(quota.size_max_bytes),
+            ..Default::default()
+        };
+        submit(ADMIN_NODE, Request::ConfigureKeyspace(set), &[]).await
+    }
+
+    /// Raises the limits for the final checks. The values differ each time, so that every attempt is a change.
+    async fn raise_limits(&self) {
+        for (_, change) in Vec::from_iter(self.world.plan.changes()) {
+            let Change::Limit { workload, .. } = change else { continue };
+            for rate_max in 1_000_000.. {
+                if let Submission::Accepted(_) =
+                    self.set_limits(workload, Quota { rate_max, size_max_bytes: 0 }).await
+                {
+                    break;
+                }
+                sleep_ms(RETRY_DELAY_MS).await;
+            }
         }
     }
 

@@ -1,5 +1,6 @@
 //! The description of one run. Nodes are identified by index, and times are in milliseconds.
 
+use kvd_core::placement::layout::Quota;
 use proto::v1::{Conflicts, Consistency, Keyspace, Mode, Scope};
 use std::fmt;
 
@@ -15,7 +16,7 @@ pub(super) struct Plan {
     pub workloads: Vec<Workload>,
     pub events: Vec<Event>,
     /// Whether the availability checker writes the same key repeatedly, and linearizable counters have
-    /// many clients.
+    /// many clients. Some values are then large enough to be overtaken in the nodes' queues.
     pub has_busy_keys: bool,
 }
 
@@ -141,6 +142,11 @@ pub(super) enum Change {
     /// Raises R and W through two different nodes concurrently.
     RaceQuorums {
         workload: usize,
+    },
+    /// Sets a limit that the workload exceeds, until the faults end.
+    Limit {
+        workload: usize,
+        quota: Quota,
     },
     Truncate {
         workload: usize,

@@ -31,10 +31,12 @@ pub(super) enum Milestone {
     ProbeDuringFault,
     Rereplication,
     ProvisionalChange,
+    Throttled,
+    KeyspaceFull,
 }
 
 impl Milestone {
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const ALL: [Self; 14] = [
         Self::UnknownOutcome,
         Self::Hint,
         Self::TombstoneCollected,
@@ -47,6 +49,8 @@ impl Milestone {
         Self::ProbeDuringFault,
         Self::Rereplication,
         Self::ProvisionalChange,
+        Self::Throttled,
+        Self::KeyspaceFull,
     ];
 
     pub(super) fn reach(self) {

@@ -110,6 +110,10 @@ pub(super) struct KeyspaceSettings {
     pub conflicts: String,
     pub ttl_ms: u64,
     pub ttl_max_ms: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rate_max: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_max_bytes: Option<u64>,
     pub group_by: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub regions: Vec<RegionReplicas>,
@@ -263,6 +267,8 @@ impl KeyspaceSettings {
             conflicts: keyspace.conflicts().as_str_name().to_owned(),
             ttl_ms: keyspace.ttl_ms,
             ttl_max_ms: keyspace.ttl_max_ms,
+            rate_max: Some(keyspace.rate_max).filter(|it| *it > 0),
+            size_max_bytes: Some(keyspace.size_max_bytes).filter(|it| *it > 0),
             group_by: keyspace.group_by.clone(),
             regions: regions_from_wire(&keyspace.regions),
             scope: scope_from_wire(keyspace.scope()),
@@ -311,6 +317,9 @@ impl KeyspaceSettings {
             conflicts: conflicts.into(),
             ttl_ms: self.ttl_ms,
             ttl_max_ms: self.ttl_max_ms,
+            // A restore sets the limits after it has loaded the values.
+            rate_max: 0,
+            size_max_bytes: 0,
             group_by: self.group_by.clone(),
             regions: regions_to_wire(&self.regions),
             scope: scope_to_wire(self.scope.as_deref()).map_err(|why| unknown(&why))?,

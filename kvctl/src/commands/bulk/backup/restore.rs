@@ -7,6 +7,7 @@
 mod changes;
 mod compare;
 mod delete;
+mod limits;
 mod mappings;
 mod selection;
 mod spool;
@@ -442,6 +443,9 @@ impl Restore<'_> {
             let settings = self.switch_to(target);
             let exit = load::load_source(&settings, self.connection, &self.options, source).await?;
             exits.push(exit);
+            if !target.exists {
+                limits::restore(&settings, self.connection, &target.backup.policy).await;
+            }
             // Mapping the databases last prevents Redis clients from using the keyspace during the load.
             target.mappings.apply(self.settings, self.connection, exit == Exit::Ok).await;
         }

@@ -7,7 +7,7 @@
 
 use super::messages::{self, FrameError, LinkReceiver, LinkSender};
 use crate::membership::{claims, forming, levels, witness};
-use crate::node::lane::{CallReceiver, Lane, PendingCalls, PendingSummary};
+use crate::node::lane::{BATCH_CALLS_MAX, CallReceiver, Lane, PendingCalls, PendingSummary};
 use crate::node::links::BACKGROUND_IDLE_TIMEOUT;
 use crate::node::peer::Peer;
 use crate::node::wire::start_from_wire;
@@ -32,7 +32,7 @@ use tonic::transport::Endpoint;
 
 /// Size, in bytes, at which a batch of calls is considered full and is sent. Limiting the batch
 /// size bounds the number of calls that one large value can delay.
-const BATCH_BYTES: usize = 1024 * 1024;
+const BATCH_BYTES: usize = 256 * 1024;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -395,15 +395,12 @@ impl Link {
                 }
             }
             let mut bytes = 0;
-            while let Some(outgoing) = call_queue.take() {
+            while bytes < BATCH_BYTES
+                && batch.len() < BATCH_CALLS_MAX
+                && let Some(outgoing) = call_queue.take()
+            {
                 bytes += outgoing.bytes;
                 batch.extend(self.sent.register(outgoing));
-                if bytes >= BATCH_BYTES {
-                    bytes = 0;
-                    if !self.send(requests, std::mem::take(&mut batch)).await {
-                        return;
-                    }
-                }
             }
             if !batch.is_empty() && !self.send(requests, batch).await {
                 return;

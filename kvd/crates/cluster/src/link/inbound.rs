@@ -3,8 +3,11 @@
 
 use super::messages::{self, LinkReceiver, LinkSender};
 use crate::membership::{claims, levels, unknown_layouts, witness};
+use crate::node::lane::SCHEDULED_MAX;
 use crate::node::wire::{is_same_start, start_from_wire};
 use crate::node::{Cluster, Node, fence};
+use futures_util::future::{BoxFuture, FutureExt};
+use kvd_core::admission::fair_queue::{FairQueue, FlowId};
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::membership::start::StartCheck;
 use kvd_net::errors::{self, Failure};
@@ -46,7 +49,7 @@ const COORDINATED_MAX: usize = 1024;
 const BATCH_RESPONSES_MAX: usize = 64;
 
 /// Size threshold, in bytes, at which a batch of responses is sent without adding more.
-const BATCH_BYTES: usize = 1024 * 1024;
+const BATCH_BYTES: usize = 256 * 1024;
 
 /// Maximum total size, in KiB, of the responses queued for one peer. When the limit is reached, the
 /// node stops reading new calls from that peer.
@@ -187,42 +190,50 @@ async fn reject_peer(rejection: Failure, replies: &mut LinkSender<LinkReply>) {
 
 /// A queued response and its shares of the link's and the node's memory budgets. It is boxed because
 /// even an empty channel allocates space for 32 entries.
-type QueuedResponse = (Box<Answer>, (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>));
+struct QueuedResponse {
+    answer: Box<Answer>,
+    bytes: usize,
+    _memory: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
+}
 
-/// Sends queued responses, batching those that are ready at the same time.
+/// Sends queued responses, batching those that are ready at the same time. Small responses do not wait
+/// for a backlog of large ones.
 async fn send_responses(
     node: &Node,
     from: Uid,
     mut waiting: mpsc::Receiver<QueuedResponse>,
     replies: &mut LinkSender<LinkReply>,
 ) {
-    let mut ready = Vec::new();
-    while waiting.recv_many(&mut ready, BATCH_RESPONSES_MAX).await > 0 {
-        // Yield so that responses that are almost ready join this batch, because a message costs
-        // more than a response.
-        tokio::task::yield_now().await;
-        while ready.len() < BATCH_RESPONSES_MAX
-            && let Ok(answer) = waiting.try_recv()
-        {
-            ready.push(answer);
+    let mut ready = FairQueue::default();
+    loop {
+        let mut first = None;
+        if ready.is_empty() {
+            let Some(response) = waiting.recv().await else { return };
+            first = Some(response);
+            // Yield so that responses that are almost ready join this batch, because a message costs
+            // more than a response.
+            tokio::task::yield_now().await;
         }
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        let mut rest = ready.drain(..).peekable();
-        while let Some((answer, _memory)) = rest.next() {
-            bytes += answer.encoded_len();
-            batch.push(*answer);
-            if bytes < BATCH_BYTES && rest.peek().is_some() {
-                continue;
-            }
-            bytes = 0;
-            let Ok(cluster) = node.cluster() else { return };
-            let stamp = Some(node.build_stamp(&cluster, from));
-            let reply = LinkReply { stamp, answers: std::mem::take(&mut batch) };
-            // A peer that stops reading is also considered gone.
-            let sent = tokio::time::timeout(SILENT_AFTER, replies.send(reply)).await;
-            if sent != Ok(true) {
-                return;
-            }
+        while ready.len() < SCHEDULED_MAX
+            && let Some(response) = first.take().or_else(|| waiting.try_recv().ok())
+        {
+            ready.push(FlowId::default().for_size(response.bytes), response.bytes, response);
+        }
+        let (mut answers, mut bytes) =
+            (Vec::with_capacity(ready.len().min(BATCH_RESPONSES_MAX)), 0);
+        while bytes < BATCH_BYTES
+            && answers.len() < BATCH_RESPONSES_MAX
+            && let Some(response) = ready.pop()
+        {
+            bytes += response.bytes;
+            answers.push(*response.answer);
+        }
+        let stamp = node.cluster().map(|cluster| node.build_stamp(&cluster, from));
+        let Ok(stamp) = stamp else { return };
+        // A peer that stops reading is also considered gone.
+        let reply = replies.send(LinkReply { stamp: Some(stamp), answers });
+        if tokio::time::timeout(SILENT_AFTER, reply).await != Ok(true) {
+            return;
         }
     }
 }
@@ -343,26 +354,27 @@ impl InboundConnection {
     }
 
     /// Runs a call in its own task and sends its response. The work is cancelled after `timeout`.
-    pub async fn spawn_call(
+    pub fn spawn_call(
         &self,
         id: u64,
         timeout: Duration,
         work: impl Future<Output = Result<answer::Body, Failure>> + Send + 'static,
-    ) {
-        self.spawn_calls(1, timeout, None, async move { vec![(id, work.await)] }).await;
+    ) -> impl Future<Output = ()> {
+        self.spawn_tracked_call(id, timeout, None, work)
     }
 
     /// Handles a peer's call in its own task and sends the response, as [`Self::spawn_call`] does.
     /// Also logs the call if it is slow. Use this method for calls that are part of a client
     /// request.
-    pub async fn spawn_tracked_call(
+    pub fn spawn_tracked_call(
         &self,
         id: u64,
         timeout: Duration,
         summary: Option<PeerCallSummary>,
         work: impl Future<Output = Result<answer::Body, Failure>> + Send + 'static,
-    ) {
-        self.spawn_calls(1, timeout, summary, async move { vec![(id, work.await)] }).await;
+    ) -> impl Future<Output = ()> {
+        // Boxing `work` first keeps it out of the dispatcher's future, which is allocated for every call.
+        self.spawn_calls(1, timeout, summary, work.map(move |outcome| vec![(id, outcome)]).boxed())
     }
 
     /// Handles several calls from a peer in a single task and sends a separate response for each.
@@ -372,7 +384,7 @@ impl InboundConnection {
         calls: usize,
         timeout: Duration,
         summary: Option<PeerCallSummary>,
-        work: impl Future<Output = Vec<(u64, Result<answer::Body, Failure>)>> + Send + 'static,
+        work: BoxFuture<'static, Vec<(u64, Result<answer::Body, Failure>)>>,
     ) {
         let permits = calls.min(self.calls_max) as u32;
         let Ok(permits) = Arc::clone(&self.call_permits).acquire_many_owned(permits).await else {
@@ -426,14 +438,16 @@ impl ResponseQueue {
     async fn push(&self, id: u64, outcome: Result<answer::Body, Failure>) {
         let body = Some(outcome.unwrap_or_else(answer::Body::Refused));
         let answer = Box::new(Answer { id, body });
-        let kib = (answer.encoded_len() / 1024 + 1).min(self.link_kib_max) as u32;
+        let bytes = answer.encoded_len();
+        let kib = (bytes / 1024 + 1).min(self.link_kib_max) as u32;
         let Ok(on_link) = Arc::clone(&self.link_kib).acquire_many_owned(kib).await else { return };
         // Small responses are exempt, so that stalled peers cannot delay the heartbeats of others.
         let on_node = match kib > 1 {
             true => Arc::clone(&self.node_kib).acquire_many_owned(kib).await.ok(),
             false => None,
         };
-        let _ = self.answers.send((answer, (on_link, on_node))).await; // the link may have closed
+        let response = QueuedResponse { answer, bytes, _memory: (on_link, on_node) };
+        let _ = self.answers.send(response).await; // the link may have closed
     }
 }
 

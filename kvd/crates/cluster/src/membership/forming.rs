@@ -49,6 +49,11 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
     let members = identify_candidates(node, &request.members).await;
     let members = members.map_err(|failure| suggest_replacement(node, failure))?;
     let level = members.iter().map(|it| it.level).fold(node.features.supported, Ord::min);
+    let require = |feature: feature::Feature| {
+        members.iter().try_for_each(|it| {
+            require_compatible_level(|| it.member.name.clone(), it.level, feature.level())
+        })
+    };
     if request.members.iter().any(|member| !member.region.is_empty()) {
         if let Some(unplaced) = request.members.iter().find(|member| member.region.is_empty()) {
             let what = format!("{} has no region", unplaced.name);
@@ -57,16 +62,14 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
                 "give either every node a region, or none",
             ));
         }
-        let required = feature::Feature::Regions.level();
-        for it in &members {
-            require_compatible_level(|| it.member.name.clone(), it.level, required)?;
-        }
+        require(feature::Feature::Regions)?;
     }
     if members.len() > MEMBERS_UNGATED_MAX {
-        let required = feature::Feature::LargeClusters.level();
-        for it in &members {
-            require_compatible_level(|| it.member.name.clone(), it.level, required)?;
-        }
+        require(feature::Feature::LargeClusters)?;
+    }
+    if request.default_keyspace.as_ref().is_some_and(|it| it.rate_max > 0 || it.size_max_bytes > 0)
+    {
+        require(feature::Feature::Quotas)?;
     }
     let members: Vec<Member> = members.into_iter().map(|it| it.member).collect();
     if !members.iter().any(|member| member.uid == node.uid) {

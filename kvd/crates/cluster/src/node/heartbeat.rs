@@ -89,6 +89,7 @@ impl Node {
             announcements_digest: self.features.digest(),
             accepts_compact: true,
             brief: false,
+            quotas: self.quotas.reports(),
             interval_ms: self.heartbeat_interval().as_millis() as u32,
         }
     }

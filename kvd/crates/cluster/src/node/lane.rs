@@ -3,12 +3,16 @@
 //! Calls are divided into two traffic classes, called lanes: latency-sensitive requests and
 //! background work. Each lane has its own connection, bounded queue and memory budget, so requests
 //! never wait behind background traffic. The queues of all peers also share one budget per lane.
+//! Within a lane, the keyspaces get equal shares of the bandwidth.
 
+use super::call_flow::flow_of;
+use kvd_core::admission::fair_queue::FairQueue;
+use kvd_core::admission::has_queue_space;
 use kvd_net::listener::trace::Trace;
 use kvd_runtime::task;
 use kvd_runtime::{clock, threads};
 use proto::v1::{self, Answer, Call, ErrorCode, ErrorDetail, Outcome, answer, call};
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,6 +22,9 @@ use tokio::time::timeout_at;
 
 /// Maximum number of calls that are batched into one message to a peer.
 pub const BATCH_CALLS_MAX: usize = 64;
+
+/// Maximum number of queued calls or responses among which a link chooses the next one to send.
+pub(crate) const SCHEDULED_MAX: usize = 512;
 
 /// The traffic class of a call, which selects its queue and connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -128,7 +135,7 @@ pub struct CallQueue {
 #[derive(Debug)]
 pub struct CallReceiver {
     calls: mpsc::Receiver<Box<OutgoingCall>>,
-    batch: VecDeque<Box<OutgoingCall>>,
+    scheduled: FairQueue<Box<OutgoingCall>>,
     wakeup: Arc<LinkWaker>,
 }
 
@@ -171,8 +178,11 @@ impl CallQueue {
         let limits = lane.limits();
         let (calls, waiting) = mpsc::channel(limits.calls);
         let memory = [Arc::new(Semaphore::new(limits.kib)), Arc::clone(node_kib)];
-        let waiting =
-            CallReceiver { calls: waiting, batch: VecDeque::new(), wakeup: Arc::default() };
+        let waiting = CallReceiver {
+            calls: waiting,
+            scheduled: FairQueue::default(),
+            wakeup: Arc::default(),
+        };
         (Self { limits, calls, memory, wakeup: Arc::clone(&waiting.wakeup) }, waiting)
     }
 
@@ -213,6 +223,9 @@ impl CallQueue {
     ) -> Option<ResponseReceiver> {
         let (reply, answer) = oneshot::channel();
         let ([peer, node], kib) = (self.memory.clone(), self.memory_permits_for(bytes));
+        if !has_queue_space(kib as usize, peer.available_permits(), self.limits.kib) {
+            return None;
+        }
         let memory =
             [peer.try_acquire_many_owned(kib).ok()?, node.try_acquire_many_owned(kib).ok()?];
         let call =
@@ -251,27 +264,32 @@ impl CallQueue {
 impl CallReceiver {
     /// Waits until at least one call is ready to send.
     pub async fn wait_for_calls(&mut self) {
-        while self.batch.is_empty() {
-            let Ok(first) = self.calls.try_recv() else {
-                self.wakeup.link.notified().await;
-                continue;
-            };
-            self.batch.push_back(first);
-            // Yield so that calls that are about to be queued join this batch, because a message
-            // costs more than a call.
-            tokio::task::yield_now().await;
-            while self.batch.len() < BATCH_CALLS_MAX
-                && let Ok(call) = self.calls.try_recv()
-            {
-                self.batch.push_back(call);
+        while self.scheduled.is_empty() {
+            match self.calls.is_empty() {
+                true => self.wakeup.link.notified().await,
+                // Yield so that calls that are about to be queued join this batch, because a message
+                // costs more than a call.
+                false => {
+                    tokio::task::yield_now().await;
+                    self.schedule();
+                }
             }
+        }
+        self.schedule();
+    }
+
+    fn schedule(&mut self) {
+        while self.scheduled.len() < SCHEDULED_MAX
+            && let Ok(call) = self.calls.try_recv()
+        {
+            self.scheduled.push(flow_of(&call.body), call.bytes, call);
         }
     }
 
-    /// Takes the next call from the current batch of up to [`BATCH_CALLS_MAX`] calls. If the
-    /// connection fails, the calls that have not been taken remain queued for the next connection.
+    /// Takes the next of the calls that [`Self::wait_for_calls`] found. If the connection fails, the calls
+    /// that have not been taken remain queued for the next connection.
     pub fn take(&mut self) -> Option<OutgoingCall> {
-        self.batch.pop_front().map(|call| *call)
+        self.scheduled.pop().map(|call| *call)
     }
 
     /// Fails all queued calls with [`CallError::NotSent`].
@@ -279,7 +297,7 @@ impl CallReceiver {
         let refuse = |call: Box<OutgoingCall>| {
             let _ = call.reply.send(Err(CallError::NotSent(reason.to_owned()))); // the caller may have been cancelled
         };
-        self.batch.drain(..).for_each(refuse);
+        std::iter::from_fn(|| self.scheduled.pop()).for_each(refuse);
         while let Ok(call) = self.calls.try_recv() {
             refuse(call);
         }
@@ -406,6 +424,19 @@ mod tests {
         assert!(is_accepted(&first) && !is_accepted(&second));
         waiting.fail_all("is down");
         assert!(is_accepted(&second));
+    }
+
+    #[tokio::test]
+    async fn small_call_overtakes_a_keyspace_that_has_filled_the_queue() {
+        let (queue, mut waiting) = make_queue(Lane::Requests);
+        let enqueue = |keyspace, bytes| {
+            let merge = call::Body::Merge(v1::MergeCall { keyspace, ..Default::default() });
+            queue.try_enqueue(merge, bytes, deadline_after_ms(60_000)).is_some()
+        };
+        while enqueue(1, 255 << 10) {}
+        assert!(enqueue(2, 1024));
+        waiting.wait_for_calls().await;
+        assert_eq!(waiting.take().unwrap().bytes, 1024);
     }
 
     fn deadline_after_ms(ms: u64) -> Instant {

@@ -1,6 +1,7 @@
 //! The shared state of this node: its identity, its store and its view of the cluster. The other
 //! modules of this crate build on it.
 
+pub mod call_flow;
 pub mod clock_monitor;
 mod cluster;
 pub(crate) mod decisions;
@@ -20,6 +21,7 @@ pub mod peer;
 mod predecessor;
 pub mod presence;
 pub mod proposals;
+pub mod quotas;
 mod read_eligibility;
 pub mod rejoin;
 mod security;
@@ -113,6 +115,8 @@ pub struct Node {
     pub security: Security,
     /// Admission control for client requests.
     pub admission: Arc<AdmissionControl>,
+    /// The state of the keyspaces' rate limits and size limits.
+    pub quotas: quotas::Quotas,
     /// Statistics about client requests.
     pub stats: Arc<Stats>,
     /// The log of recent events, for operators.
@@ -183,6 +187,7 @@ impl Node {
             predecessor: Predecessor::default(),
             security,
             admission: Arc::default(),
+            quotas: quotas::Quotas::default(),
             stats: Arc::default(),
             events: EventLog::default(),
             proposals: proposals::ProposalQueues::default(),

@@ -16,7 +16,7 @@ use kvd_core::membership::round_trip::RoundTripFilter;
 use kvd_core::membership::start::RecordedStart;
 use kvd_core::placement::region::RegionId;
 use kvd_runtime::clock;
-use proto::v1::{Beat, LayoutRef, NodeStats, Stamp, answer, call};
+use proto::v1::{Beat, LayoutRef, NodeStats, QuotaReport, Stamp, answer, call};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -436,6 +436,13 @@ impl Peer {
         let health = lock_ignoring_poison(&self.health);
         let (beat, at_ms) = health.beat.as_deref()?;
         Some(beat.announcements_digest).filter(|it| *it != 0 && self.is_fresh(beat, *at_ms))
+    }
+
+    /// Returns the quota reports in the peer's last heartbeat, or `None` if that is not recent.
+    pub(super) fn quota_reports(&self) -> Option<Vec<QuotaReport>> {
+        let health = lock_ignoring_poison(&self.health);
+        let (beat, at_ms) = health.beat.as_deref()?;
+        self.is_fresh(beat, *at_ms).then(|| beat.quotas.clone())
     }
 
     /// Records a heartbeat that this node obtained by polling the peer.

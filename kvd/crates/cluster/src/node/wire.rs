@@ -6,8 +6,8 @@ use kvd_core::key::Key;
 use kvd_core::membership::start::StartAnnouncement;
 use kvd_core::paxos::Ballot;
 use kvd_core::placement::layout::{
-    ConflictPolicy, DEFAULT_KEYSPACE, Keyspace, Layout, LayoutError, Mode, RegionCounts, RegionId,
-    TableKey,
+    ConflictPolicy, DEFAULT_KEYSPACE, Keyspace, Layout, LayoutError, Mode, Quota, RegionCounts,
+    RegionId, TableKey,
 };
 use kvd_core::value::Codec;
 use kvd_net::errors::{self, Failure};
@@ -85,6 +85,8 @@ pub fn keyspace_to_wire(keyspace: &Keyspace, layout: &Layout) -> v1::Keyspace {
         conflicts: conflicts.into(),
         ttl_ms: keyspace.ttl_ms,
         ttl_max_ms: keyspace.ttl_max_ms,
+        rate_max: keyspace.quota.rate_max,
+        size_max_bytes: keyspace.quota.size_max_bytes,
         group_by: keyspace.group_by.map(|byte| char::from(byte).to_string()).unwrap_or_default(),
         regions: regions_to_wire(&keyspace.table(), layout),
         scope: match (keyspace.is_global, keyspace.is_regional()) {
@@ -223,6 +225,7 @@ pub fn keyspace_from_wire(
         conflicts,
         ttl_ms: requested.ttl_ms,
         ttl_max_ms: requested.ttl_max_ms,
+        quota: Quota { rate_max: requested.rate_max, size_max_bytes: requested.size_max_bytes },
         group_by: match requested.group_by.as_bytes() {
             [] => None,
             [byte] => Some(*byte),

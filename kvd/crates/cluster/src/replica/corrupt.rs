@@ -111,7 +111,7 @@ pub async fn read_with_repair(
 ) -> Result<ReplicaCopy, CallError> {
     if target != node.uid {
         let request = ReadCall { heal: true, ..build_read_call(key, read_layout) };
-        return read_remote(node, cluster, (lane, target), request, deadline).await;
+        return Box::pin(read_remote(node, cluster, (lane, target), request, deadline)).await;
     }
     let held = read_copy(node, cluster, (lane, target), key, read_layout, deadline).await;
     let is_intact = match &held {

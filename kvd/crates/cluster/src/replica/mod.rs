@@ -108,7 +108,15 @@ pub async fn read_copy(
             was_eligible && node.read_eligibility.is_eligible() && !object.is_partial();
         return Ok(ReplicaCopy { object, counts_for_quorum });
     }
-    read_remote(node, cluster, (lane, target), build_read_call(key, read_layout), deadline).await
+    // Boxed to keep the future of a local read small.
+    Box::pin(read_remote(
+        node,
+        cluster,
+        (lane, target),
+        build_read_call(key, read_layout),
+        deadline,
+    ))
+    .await
 }
 
 /// Reads the local copy of a key in encoded form, unless it exceeds `bytes_max`. `as_outline`

@@ -10,6 +10,7 @@ mod writes;
 
 use crate::response::ReadPurpose;
 use crate::write::ClientWrite;
+use kvd_cluster::node::call_flow::forwarded_flow;
 use kvd_cluster::node::{Node, compute_deadline};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::window::WriteWindow;
@@ -57,7 +58,6 @@ impl BatchExecutor {
         window: WriteWindow,
         started: Instant,
     ) -> Result<Vec<Result<WriteReply, Failure>>, Failure> {
-        check_batch_size(writes.len())?;
         let _permit = self.acquire_permit(compute_deadline(started, timeout_ms)).await?;
         window.check()?;
         let items = writes.into_iter().enumerate().map(|(index, write)| {
@@ -82,7 +82,7 @@ impl BatchExecutor {
         sent_at: Instant,
     ) -> Result<answer::Body, Failure> {
         check_batch_size(call.writes.len())?;
-        let _admitted = self.node.admission.admit()?;
+        let _admitted = self.node.admission.admit(forwarded_flow(call.writes.first()))?;
         let mut items = Vec::with_capacity(call.writes.len());
         for (index, write) in call.writes.into_iter().enumerate() {
             let (request @ (ClientWrite::Put(_) | ClientWrite::Delete(_)), precedence) =
@@ -117,7 +117,6 @@ impl BatchExecutor {
         request: GetManyRequest,
         started: Instant,
     ) -> Result<GetManyReply, Failure> {
-        check_batch_size(request.keys.len())?;
         let _permit = self.acquire_permit(compute_deadline(started, request.timeout_ms)).await?;
         gets::get_all(ReadPurpose::ReturnValues, &self.node, request, started).await
     }
@@ -129,7 +128,8 @@ impl BatchExecutor {
     }
 }
 
-fn check_batch_size(keys: usize) -> Result<(), Failure> {
+/// Fails if a batch has more than [`KEYS_MAX`] keys.
+pub fn check_batch_size(keys: usize) -> Result<(), Failure> {
     match keys {
         ..=KEYS_MAX => Ok(()),
         _ => Err(errors::invalid_argument(

@@ -169,6 +169,7 @@ async fn forward_or_propose(
             key: key.clone(),
             request: change.request,
             space: check_space(),
+            quota: node.quotas.check_size(keyspace),
             until,
         }));
     }

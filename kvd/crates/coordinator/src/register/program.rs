@@ -59,6 +59,8 @@ pub(super) struct BoundProgram {
     pub(super) request: RequestId,
     /// Whether there is space for a value. Without it, the program may still read and delete.
     pub(super) space: Result<(), Failure>,
+    /// Whether the keyspace is below its size limit. If not, the program may also change the TTL.
+    pub(super) quota: Result<(), Failure>,
     pub(super) until: Instant,
 }
 
@@ -81,11 +83,17 @@ impl Program for BoundProgram {
                 expires_at_ms: current.lease().map(Lease::expires_at_ms),
                 context: self.call.needs_context.then(seal).unwrap_or_default(),
             };
+            let previous = self.quota.is_err().then(|| state.value.clone());
             let Some(ProgramResult { write, reply }) =
                 self.interpreter.run(&self.call.body, state).await
             else {
                 return Ok(None);
             };
+            if let Some(ProgramWrite::Put { value, .. } | ProgramWrite::Update(value)) = &write
+                && previous.is_some_and(|it| it.as_ref() != Some(value))
+            {
+                self.quota.clone()?;
+            }
             let keeps_lease = matches!(write, Some(ProgramWrite::Update(_)));
             let record = match write {
                 Some(write) => Some(self.build_record(write).await?),

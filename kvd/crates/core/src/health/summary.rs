@@ -256,6 +256,7 @@ mod tests {
             group_by: None,
             ttl_ms: 0,
             ttl_max_ms: 0,
+            quota: Default::default(),
             value_bytes_max: 1024,
             stamp: 1,
             generation: 0,

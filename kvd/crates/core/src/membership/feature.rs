@@ -109,6 +109,8 @@ pub enum Feature {
     OrderedLayouts,
     /// Session tables in registers, batched Paxos rounds, and forwarded read-modify-write programs.
     Sessions,
+    /// Rate limits and size limits of keyspaces.
+    Quotas,
 }
 
 impl Feature {
@@ -120,7 +122,7 @@ impl Feature {
             Self::ObjectMetadata | Self::CounterTtl => Level(4),
             Self::RetryRecords | Self::LongHistory | Self::SparseMarks => Level(5),
             Self::Regions => Level(6),
-            Self::ReceiptsAndHoles => Level(10),
+            Self::ReceiptsAndHoles | Self::Quotas => Level(10),
             Self::Sessions => Level(proto_base::session::PROTOCOL_LEVEL),
             Self::Truncation => Level(7),
             Self::RedisDatabases | Self::KeepTtl => Level(8),
@@ -145,6 +147,7 @@ impl Feature {
             Self::LongHistory => "creating more keyspaces while earlier operations are pending",
             Self::OrderedLayouts => "automatic re-replication",
             Self::Sessions => "a session request ID",
+            Self::Quotas => "a rate limit or size limit",
             Self::Regions => "a named region",
             Self::Truncation => "truncating a keyspace",
             Self::RedisDatabases => "mapping a Redis database",

@@ -2,10 +2,11 @@
 //!
 //! Keys are counted on demand from a sample of bounded size, so the write path does no extra work.
 
+use kvd_cluster::node::quotas::QuotaStatus;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::health::usage::{Usage, fraction_through};
 use kvd_core::id::{KeyspaceId, Uid};
-use kvd_core::placement::layout::Keyspace;
+use kvd_core::placement::layout::{Keyspace, Quota};
 use kvd_net::errors::{self, Failure};
 use kvd_net::stats::requests::{NAMED_MAX, RequestKind};
 use kvd_runtime::{blocking, clock};
@@ -18,6 +19,12 @@ use tokio::time::Instant;
 
 /// Interval between snapshots of the request counters. A rate covers one to two intervals.
 const RATE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Interval between updates of the rate shares and size estimates of keyspaces with limits.
+const QUOTA_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The minimum number of records from which a sample of a token range is extrapolated.
+const SAMPLED_RECORDS_MIN: u64 = 64;
 
 /// The number of storage pages that the samples of all keyspaces share.
 const SAMPLED_PAGES: usize = 256;
@@ -64,6 +71,30 @@ impl UsageTracker {
         }
     }
 
+    /// Keeps the state of the keyspaces' limits up to date until the node stops.
+    pub async fn run_quotas(self: Arc<Self>) {
+        let mut changes = self.node.layouts.subscribe();
+        loop {
+            let mut is_limited = false;
+            if let Ok(cluster) = self.node.cluster() {
+                let quotas = || cluster.layout.keyspaces().values().map(|it| it.quota);
+                is_limited = quotas().any(Quota::is_limited);
+                let mut local = BTreeMap::new();
+                if quotas().any(|it| it.size_max_bytes > 0) {
+                    let (this, cluster) = (Arc::clone(&self), Arc::clone(&cluster));
+                    local = blocking::spawn(move || this.sample_all(&cluster))
+                        .await
+                        .unwrap_or_default();
+                }
+                self.node.quotas.refresh(&cluster, self.node.uid, &local);
+            }
+            match is_limited {
+                true => clock::sleep_until_tick(QUOTA_INTERVAL).await,
+                false => _ = changes.changed().await,
+            }
+        }
+    }
+
     /// Polls the nodes, and returns the usage of one copy of each keyspace.
     pub async fn collect(self: &Arc<Self>) -> Result<KeyspaceUsageReply, Failure> {
         let (node, cluster) = (&self.node, self.node.cluster()?);
@@ -106,8 +137,11 @@ impl UsageTracker {
         Ok(KeyspaceUsageReply { keyspaces })
     }
 
-    /// Returns the usage of each keyspace on this node. The call may block on disk reads.
-    pub fn measure(&self, cluster: &Cluster) -> Vec<KeyspaceUsage> {
+    fn sample_all(&self, cluster: &Cluster) -> BTreeMap<KeyspaceId, Usage> {
+        // A node that lost data would understate the size of the keyspace.
+        if !self.node.read_eligibility.is_eligible() {
+            return BTreeMap::new();
+        }
         let keyspaces = cluster.layout.keyspaces();
         let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         let started = clock::now();
@@ -117,14 +151,17 @@ impl UsageTracker {
             samples.1 = keyspaces.values().filter_map(sample).collect();
             samples.0 = clock::now() + started.elapsed() * REUSE_FACTOR;
         }
+        samples.1.clone()
+    }
+
+    /// Returns the usage of each keyspace on this node. The call may block on disk reads.
+    pub fn measure(&self, cluster: &Cluster) -> Vec<KeyspaceUsage> {
+        let (keyspaces, samples) = (cluster.layout.keyspaces(), self.sample_all(cluster));
         let (now, current) = count_requests(&self.node);
         let (then, earlier) =
             self.request_counts.lock().unwrap_or_else(PoisonError::into_inner)[0].clone();
         let seconds = (now - then).as_secs_f64().max(1.0);
         let report = |keyspace: &Keyspace| {
-            // A node that lost data would understate the size of the keyspace.
-            let usage =
-                samples.1.get(&keyspace.id()).filter(|_| self.node.read_eligibility.is_eligible());
             let is_tracked = current.contains_key(&keyspace.name) || current.len() < NAMED_MAX;
             let rates = [0, 1].map(|kind| {
                 let count = |all: &BTreeMap<String, [u64; 2]>| {
@@ -132,7 +169,12 @@ impl UsageTracker {
                 };
                 is_tracked.then(|| count(&current).saturating_sub(count(&earlier)) as f64 / seconds)
             });
-            usage_to_wire(keyspace, usage.copied(), rates)
+            let QuotaStatus { is_full, is_throttled, .. } = self.node.quotas.status(keyspace);
+            KeyspaceUsage {
+                is_full,
+                is_throttled,
+                ..usage_to_wire(keyspace, samples.get(&keyspace.id()).copied(), rates)
+            }
         };
         keyspaces.values().map(report).collect()
     }
@@ -146,6 +188,15 @@ impl UsageTracker {
         let (store, layout) = (&self.node.store, &cluster.layout);
         let sample = store.sample_keyspace(keyspace.id(), pages, clock::now_ms())?;
         let Some(through) = sample.through else { return Ok(sample.usage) };
+        if sample.records < SAMPLED_RECORDS_MIN {
+            let usage = store.estimate_rare_keyspace(keyspace.id(), pages, clock::now_ms())?;
+            // The sample includes recent writes, and is a lower bound.
+            return Ok(if usage.keys < sample.usage.keys {
+                sample.usage.extrapolate(1.0)
+            } else {
+                usage
+            });
+        }
         // All keys in a group share one token, so they cannot be extrapolated from the token range.
         if keyspace.group_by.is_some() {
             let records = store.merkle_record_count(keyspace.id())?.max(sample.records).max(1);
@@ -204,7 +255,12 @@ fn combine_reports(
         reports.iter().map(|(_, it)| it.reads_per_second).sum(),
         reports.iter().map(|(_, it)| it.writes_per_second).sum(),
     ];
-    usage_to_wire(keyspace, Usage::combine(&sizes, cluster.layout.partitions(), keyspace.n), rates)
+    let usage = Usage::combine(&sizes, cluster.layout.partitions(), keyspace.n);
+    KeyspaceUsage {
+        is_full: reports.iter().any(|(_, it)| it.is_full),
+        is_throttled: reports.iter().any(|(_, it)| it.is_throttled),
+        ..usage_to_wire(keyspace, usage, rates)
+    }
 }
 
 fn usage_to_wire(
@@ -220,5 +276,6 @@ fn usage_to_wire(
         is_estimate: usage.is_some_and(|it| it.is_estimate),
         reads_per_second,
         writes_per_second,
+        ..KeyspaceUsage::default()
     }
 }

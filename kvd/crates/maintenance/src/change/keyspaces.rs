@@ -9,7 +9,7 @@ use kvd_cluster::node::wire::{
 };
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::membership::feature::Feature;
-use kvd_core::placement::layout::{Change, ConflictPolicy, Keyspace, Layout, Mode};
+use kvd_core::placement::layout::{Change, ConflictPolicy, Keyspace, Layout, Mode, Quota};
 use kvd_core::value::Codec;
 use kvd_net::errors::{self, Failure};
 use proto::v1::{self, ConfigureKeyspace, SetKeyspace, change};
@@ -17,6 +17,9 @@ use proto::v1::{self, ConfigureKeyspace, SetKeyspace, change};
 /// Checks that every member supports the options that `keyspace` uses. A member that lacks support
 /// for an option could not decode the new layout.
 pub(super) fn require_keyspace_features(node: &Node, keyspace: &Keyspace) -> Result<(), Failure> {
+    if keyspace.quota.is_limited() {
+        node.require_feature(Feature::Quotas)?;
+    }
     let has_options = keyspace.conflicts != ConflictPolicy::Siblings
         || keyspace.ttl_ms > 0
         || keyspace.ttl_max_ms > 0
@@ -70,7 +73,7 @@ pub(super) fn resolve_replication(
     Ok(())
 }
 
-/// Resolves a change to a keyspace's default TTL, compression or maximum value size.
+/// Resolves a change to a keyspace's default TTL, compression or limits.
 pub(super) fn resolve_value_settings(
     node: &Node,
     cluster: &Cluster,
@@ -82,6 +85,10 @@ pub(super) fn resolve_value_settings(
         ttl_ms: requested.ttl_ms.unwrap_or(before.ttl_ms),
         compression: requested.compression.map_or(Ok(before.compression), compression_from_wire)?,
         value_bytes_max: requested.value_bytes_max.unwrap_or(before.value_bytes_max),
+        quota: Quota {
+            rate_max: requested.rate_max.unwrap_or(before.quota.rate_max),
+            size_max_bytes: requested.size_max_bytes.unwrap_or(before.quota.size_max_bytes),
+        },
         ..before.clone()
     };
     after.validate().map_err(|error| errors::layout_rejected(&error))?;
@@ -100,6 +107,8 @@ pub(super) fn resolve_value_settings(
         ttl_ms: requested.ttl_ms.map(|_| before.ttl_ms),
         compression: requested.compression.map(|_| compression),
         value_bytes_max: requested.value_bytes_max.map(|_| before.value_bytes_max),
+        rate_max: requested.rate_max.map(|_| before.quota.rate_max),
+        size_max_bytes: requested.size_max_bytes.map(|_| before.quota.size_max_bytes),
     })));
     intent.changes.push(Change::SetKeyspace(after));
     Ok(())
@@ -162,7 +171,7 @@ fn find_planned_keyspace(
 
 /// Describes a new keyspace, including each setting that differs from its default.
 pub(super) fn describe_creation(keyspace: &Keyspace, layout: &Layout) -> String {
-    let [ttl, compression, limit] =
+    let [ttl, compression, limit, rate, size] =
         format_value_settings(keyspace).map(|(name, value)| format!("{name} {value}"));
     let settings = [
         (keyspace.conflicts == ConflictPolicy::LastWriteWins).then(|| "last-write-wins".to_owned()),
@@ -172,12 +181,14 @@ pub(super) fn describe_creation(keyspace: &Keyspace, layout: &Layout) -> String 
             .then(|| format!("maximum TTL {}", proto::ttl::text(keyspace.ttl_max_ms))),
         keyspace.compression.map(|_| compression),
         (keyspace.value_bytes_max != proto::VALUE_BYTES_MAX).then_some(limit),
+        (keyspace.quota.rate_max > 0).then_some(rate),
+        (keyspace.quota.size_max_bytes > 0).then_some(size),
     ];
     let settings = String::from_iter(settings.into_iter().flatten().map(|it| format!(", {it}")));
     format!("+ keyspace {}{settings}", format_quorum_settings(keyspace, layout))
 }
 
-fn format_value_settings(keyspace: &Keyspace) -> [(&'static str, String); 3] {
+fn format_value_settings(keyspace: &Keyspace) -> [(&'static str, String); 5] {
     let ttl = match (keyspace.ttl_ms, keyspace.ttl_max_ms) {
         (0, 0) => "none".into(),
         (0, maximum) => format!("{} (the maximum)", proto::ttl::text(maximum)),
@@ -189,7 +200,13 @@ fn format_value_settings(keyspace: &Keyspace) -> [(&'static str, String); 3] {
         Some(Codec::Zstd) => "zstd",
     };
     let limit = proto::format::counted(keyspace.value_bytes_max.into(), "byte");
-    [("default TTL", ttl), ("compression", compression.into()), ("maximum value size", limit)]
+    [
+        ("default TTL", ttl),
+        ("compression", compression.into()),
+        ("maximum value size", limit),
+        ("rate limit", proto::format::rate_limit(keyspace.quota.rate_max)),
+        ("size limit", proto::format::size_limit(keyspace.quota.size_max_bytes)),
+    ]
 }
 
 /// Formats a keyspace's name, quorum settings and mode for display.

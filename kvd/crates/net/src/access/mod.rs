@@ -54,7 +54,7 @@ pub struct Access {
 }
 
 /// The credentials that a client presented, by any protocol.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Hash, Debug, Default)]
 pub struct Credentials<'a> {
     /// The common name in the client's certificate.
     pub certificate: Option<&'a str>,

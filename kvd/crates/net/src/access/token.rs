@@ -10,13 +10,13 @@ use std::fmt;
 
 /// The SHA-256 hash of a token. Tokens are long and random, so unlike passwords they need neither a
 /// salt nor a slow hash function.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Deserialize)]
 #[serde(try_from = "String")]
 pub struct TokenHash([u8; 32]);
 
 /// A token that a client presented. It does not contain the secret, so a connection can keep it and
 /// have it checked again after the access file is reloaded.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum PresentedToken {
     /// The token is well-formed and has this hash.
     Hashed(TokenHash),

@@ -1,9 +1,12 @@
 //! Errors that report the state of the node or of its storage.
 
 use super::{Failure, mark_not_applied, new_failure};
+use kvd_core::placement::layout::Keyspace;
+use proto::format::{counted, size, size_limit};
 use proto::shell;
 use proto::shell::quoted;
 use proto::v1::{ErrorCode, Outcome};
+use std::time::Duration;
 
 /// Returns the error for a node that does not belong to a cluster yet.
 pub fn node_not_initialized() -> Failure {
@@ -170,6 +173,37 @@ pub fn disk_full(name: &str) -> Failure {
         "use another node and free disk space on this one; it resumes accepting puts automatically"
             .into();
     mark_not_applied(full)
+}
+
+/// Returns the error for a request above its keyspace's rate limit. It has the code of an overload,
+/// because every released client backs off after that code.
+pub fn rate_limited(keyspace: &Keyspace, retry_after: Duration) -> Failure {
+    let (name, limit) = (&keyspace.name, counted(keyspace.quota.rate_max.into(), "request"));
+    let mut failure = new_failure(
+        ErrorCode::Overloaded,
+        format!("keyspace {name} has exceeded its rate limit"),
+        format!("the limit is {limit} per second"),
+    );
+    failure.retry_after_ms = retry_after.as_millis().clamp(1, u32::MAX.into()) as u32;
+    failure.advice =
+        format!("retry after a delay, or raise the limit\nkvctl keyspaces set {name} --rate-max N");
+    mark_not_applied(failure)
+}
+
+/// Returns the error for a put to a keyspace that has reached its size limit.
+pub fn keyspace_full(keyspace: &Keyspace, live_bytes: u64) -> Failure {
+    let (name, limit) = (&keyspace.name, size_limit(keyspace.quota.size_max_bytes));
+    let mut failure = new_failure(
+        ErrorCode::KeyspaceFull,
+        format!("keyspace {name} is full"),
+        format!(
+            "it stores about {}, and its limit is {limit}; reads and deletes still work",
+            size(live_bytes)
+        ),
+    );
+    failure.advice =
+        format!("delete keys, or raise the limit\nkvctl keyspaces set {name} --size-max SIZE");
+    mark_not_applied(failure)
 }
 
 /// Returns the error for an unexpected condition that indicates a bug.

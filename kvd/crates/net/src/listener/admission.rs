@@ -6,11 +6,13 @@
 //! a rejected request is never decoded. The second runs when the body is complete. Only the second
 //! check acquires a permit, because slow senders could otherwise hold all permits.
 
+use super::flows::{Flow, FlowCounts};
+use super::large_writes::LargeWrites;
 use super::read_memory::ReadMemory;
 use super::slow::SlowRequestLog;
 use crate::errors::{self, Failure};
 use arc_swap::ArcSwapOption;
-use kvd_core::admission::{self, Admission};
+use kvd_core::admission::{self, Admission, InFlight};
 use kvd_runtime::{clock, preemption};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -18,8 +20,11 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-/// Hard upper bound on in-flight client requests. The adaptive concurrency limit is usually lower.
+/// Upper bound on the adaptive concurrency limit.
 const REQUESTS_MAX: usize = 4096;
+
+/// Hard upper bound on the in-flight requests of all clients together.
+const PERMITS: usize = InFlight::capacity(REQUESTS_MAX);
 
 /// Number of in-flight client requests at which the node is considered busy. Background work backs
 /// off while the node is busy.
@@ -48,6 +53,9 @@ const LOADED_RESET_INTERVALS: u64 = 8;
 /// The admission controller, which decides whether the node accepts a client request.
 pub struct AdmissionControl {
     permits: Semaphore,
+    flows: FlowCounts,
+    /// The limit on the bytes of large writes in flight.
+    pub large_writes: LargeWrites,
     /// The current limit on in-flight requests.
     limit: AtomicUsize,
     /// The total number of completed requests.
@@ -77,11 +85,13 @@ pub struct AdmissionPermit<'a> {
     /// The time at which the request was admitted.
     pub since: Instant,
     control: &'a AdmissionControl,
+    flow: Flow,
     _permit: SemaphorePermit<'a>,
 }
 
 impl Drop for AdmissionPermit<'_> {
     fn drop(&mut self) {
+        self.control.flows.remove(self.flow);
         self.control.completed.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -89,7 +99,9 @@ impl Drop for AdmissionPermit<'_> {
 impl Default for AdmissionControl {
     fn default() -> Self {
         Self {
-            permits: Semaphore::new(REQUESTS_MAX),
+            permits: Semaphore::new(PERMITS),
+            flows: FlowCounts::new(),
+            large_writes: LargeWrites::new(),
             limit: AtomicUsize::new(admission::MIN_LIMIT),
             completed: AtomicU64::new(0),
             contended: AtomicU64::new(0),
@@ -106,23 +118,25 @@ impl Default for AdmissionControl {
 
 impl AdmissionControl {
     /// Admits a request, or returns an error if the node is overloaded, drained or shutting down.
-    pub fn admit(&self) -> Result<AdmissionPermit<'_>, Failure> {
-        self.check_capacity()?;
+    pub fn admit(&self, flow: Flow) -> Result<AdmissionPermit<'_>, Failure> {
+        self.check_capacity(Some(flow))?;
         let permit = self.permits.try_acquire().map_err(|_| overload_error())?;
         if self.in_flight() > LOADED_CONCURRENCY
             && self.contended.fetch_add(1, Ordering::Relaxed) + 1 == LOADED_REQUESTS
         {
             preemption::set_loaded(true);
         }
-        Ok(AdmissionPermit { since: clock::now(), control: self, _permit: permit })
+        self.flows.add(flow);
+        Ok(AdmissionPermit { since: clock::now(), control: self, flow, _permit: permit })
     }
 
     /// Checks whether a request would be admitted now, without taking a permit.
-    pub fn check_capacity(&self) -> Result<(), Failure> {
+    pub fn check_capacity(&self, flow: Option<Flow>) -> Result<(), Failure> {
         self.check_accepting()?;
-        match self.in_flight() as usize >= self.limit.load(Ordering::Relaxed) {
-            true => Err(overload_error()),
-            false => Ok(()),
+        let in_flight = self.flows.in_flight(flow, self.in_flight() as usize);
+        match in_flight.admits_another(self.limit.load(Ordering::Relaxed)) {
+            true => Ok(()),
+            false => Err(overload_error()),
         }
     }
 
@@ -139,7 +153,7 @@ impl AdmissionControl {
 
     /// Returns the number of in-flight requests.
     pub fn in_flight(&self) -> u32 {
-        (REQUESTS_MAX - self.permits.available_permits()) as u32
+        (PERMITS - self.permits.available_permits()) as u32
     }
 
     /// Returns whether the node is shutting down.
@@ -182,7 +196,7 @@ impl AdmissionControl {
 
     /// Waits up to `timeout` for in-flight requests to finish.
     pub async fn wait_for_in_flight(&self, timeout: Duration) {
-        let all = self.permits.acquire_many(REQUESTS_MAX as u32);
+        let all = self.permits.acquire_many(PERMITS as u32);
         if tokio::time::timeout(timeout, all).await.is_err() {
             tracing::warn!("timed out waiting for in-flight requests; aborting them");
         }
@@ -220,7 +234,9 @@ impl AdmissionControl {
             }
             let is_loaded = self.contended.swap(0, Ordering::Relaxed) >= LOADED_REQUESTS;
             preemption::set_loaded(is_loaded && ticks % LOADED_RESET_INTERVALS != 0);
-            admission.set_round_trip(self.round_trip_ms.load(Ordering::Relaxed));
+            let round_trip_ms = self.round_trip_ms.load(Ordering::Relaxed);
+            self.large_writes.tick(round_trip_ms);
+            admission.set_round_trip(round_trip_ms);
             admission.record_completed(now.saturating_sub(before), ms);
             self.limit.store(admission.limit(), Ordering::Relaxed);
             (before, last_tick) = (now, clock::now());

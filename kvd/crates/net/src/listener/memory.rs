@@ -14,6 +14,7 @@ use crate::stats::Stats;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use kvd_core::admission::SMALL_BYTES_MAX;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -33,6 +34,15 @@ const SLOW_READERS: &str =
 #[derive(Clone, Copy, Debug)]
 pub struct ResponseBytes(pub usize);
 
+/// The amount by which a charge may exceed the limits.
+#[derive(Clone, Copy)]
+enum Overdraft {
+    None,
+    /// 1/32 of the budget, so that large requests cannot lock out small ones.
+    SmallRequest,
+    Unlimited,
+}
+
 /// The memory budget shared by all clients.
 pub struct ClientMemory {
     bytes_max: usize,
@@ -47,15 +57,20 @@ impl ClientMemory {
     }
 
     /// Charges `bytes` to `address` and returns `true`, or returns `false` if the charge would
-    /// exceed a limit. The limits are ignored if `overdraw` is set.
-    fn try_charge(&self, address: IpAddr, bytes: usize, overdraw: bool) -> bool {
+    /// exceed a limit.
+    fn try_charge(&self, address: IpAddr, bytes: usize, overdraft: Overdraft) -> bool {
+        let extra = match overdraft {
+            Overdraft::None => 0,
+            Overdraft::SmallRequest => self.bytes_max / 32,
+            Overdraft::Unlimited => usize::MAX - self.bytes_max,
+        };
         let mut by_address = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
         let charged = self.used.load(Ordering::Relaxed);
         let address_bytes = by_address.entry(address).or_default();
         // An address's first charge is exempt from the per-address limit, because request size is
         // limited separately.
-        let fits = *address_bytes == 0 || *address_bytes + bytes <= self.bytes_max / 2;
-        if !overdraw && (charged + bytes > self.bytes_max || !fits) {
+        let fits = *address_bytes == 0 || *address_bytes + bytes <= self.bytes_max / 2 + extra;
+        if charged + bytes > self.bytes_max + extra || !fits {
             if *address_bytes == 0 {
                 by_address.remove(&address);
             }
@@ -106,10 +121,11 @@ impl BufferLease {
     /// would exceed a limit. The limits are ignored if `overdraw` is set.
     pub fn resize(&mut self, bytes: usize, overdraw: bool) -> bool {
         let bytes = bytes.saturating_sub(UNCHARGED_BYTES);
+        let overdraft = if overdraw { Overdraft::Unlimited } else { Overdraft::None };
         if bytes < self.charged {
             self.memory.release(self.address, self.charged - bytes);
         } else if bytes > self.charged
-            && !self.memory.try_charge(self.address, bytes - self.charged, overdraw)
+            && !self.memory.try_charge(self.address, bytes - self.charged, overdraft)
         {
             return false;
         }
@@ -175,8 +191,12 @@ impl MemoryLease {
     }
 
     fn try_charge(&self, bytes: usize) -> bool {
-        let overdraw = self.is_write.load(Ordering::Relaxed);
-        let taken = bytes == 0 || self.memory.try_charge(self.session.ip(), bytes, overdraw);
+        let overdraft = match self.bytes.load(Ordering::Relaxed) + bytes {
+            _ if self.is_write.load(Ordering::Relaxed) => Overdraft::Unlimited,
+            ..=SMALL_BYTES_MAX => Overdraft::SmallRequest,
+            _ => Overdraft::None,
+        };
+        let taken = bytes == 0 || self.memory.try_charge(self.session.ip(), bytes, overdraft);
         if taken {
             self.session.add_pending_bytes(bytes);
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -282,7 +302,7 @@ where
         // Keep rejections cheap under overload: the request body is neither buffered nor decoded.
         let can_drain = protocol.can_drain_body(&request);
         if let Some(client) = client
-            && let Err(rejection) = self.admission.check_capacity()
+            && let Err(rejection) = self.admission.check_capacity(session.expected_flow())
         {
             self.stats.count_failure(&rejection);
             self.stats.refused.increment();
@@ -504,18 +524,26 @@ mod tests {
     fn per_address_and_total_limits_are_enforced() {
         let memory = ClientMemory::new(100);
         let [a, b, c] = [1, 2, 3].map(|last| IpAddr::from([10, 0, 0, last]));
-        assert!(memory.try_charge(a, 30, false) && memory.try_charge(a, 20, false));
-        assert!(!memory.try_charge(a, 1, false), "one address may use at most half of the budget");
-        assert!(memory.try_charge(b, 50, false));
-        assert!(!memory.try_charge(c, 1, false), "the budget is exhausted");
+        assert!(
+            memory.try_charge(a, 30, Overdraft::None) && memory.try_charge(a, 20, Overdraft::None)
+        );
+        assert!(
+            !memory.try_charge(a, 1, Overdraft::None),
+            "one address may use at most half of the budget"
+        );
+        assert!(memory.try_charge(b, 50, Overdraft::None));
+        assert!(!memory.try_charge(c, 1, Overdraft::None), "the budget is exhausted");
+        assert!(memory.try_charge(a, 3, Overdraft::SmallRequest));
+        assert!(!memory.try_charge(c, 1, Overdraft::SmallRequest));
+        memory.release(a, 3);
         memory.release(a, 50);
-        assert!(memory.try_charge(c, 50, false));
+        assert!(memory.try_charge(c, 50, Overdraft::None));
         memory.release(c, 50);
-        assert!(memory.try_charge(a, 50, false), "released memory is available again");
+        assert!(memory.try_charge(a, 50, Overdraft::None), "released memory is available again");
         memory.release(a, 50);
         memory.release(b, 50);
         assert!(
-            memory.try_charge(a, 80, false),
+            memory.try_charge(a, 80, Overdraft::None),
             "a single request may exceed the per-address limit"
         );
         assert_eq!(memory.by_address.lock().unwrap().len(), 1);

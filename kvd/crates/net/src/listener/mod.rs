@@ -28,6 +28,8 @@ pub mod coalesce;
 pub mod connect_rate;
 pub mod failures;
 pub mod fair_share;
+pub mod flows;
+pub mod large_writes;
 pub mod memory;
 pub mod protocol;
 pub mod read_memory;

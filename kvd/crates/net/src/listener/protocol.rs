@@ -123,6 +123,9 @@ fn build_http_error_response(failure: &Failure) -> Response<Body> {
         let challenge = HeaderValue::from_static("Bearer realm=\"kvd\", error=\"invalid_token\"");
         headers.insert(WWW_AUTHENTICATE, challenge);
     }
+    if failure.retry_after_ms > 0 {
+        headers.insert(http::header::RETRY_AFTER, failure.retry_after_ms.div_ceil(1000).into());
+    }
     if !failure.request_id.is_empty() {
         for (name, text) in build_retry_headers(failure) {
             if let Ok(value) = text.parse() {
@@ -174,6 +177,9 @@ pub fn error_to_json(failure: &ErrorDetail) -> Value {
     };
     if let Some(outcome) = outcome {
         add("outcome", json!(outcome));
+    }
+    if failure.retry_after_ms > 0 {
+        add("retry_after_ms", json!(failure.retry_after_ms));
     }
     if failure.needed > 0 {
         add("acks", json!(failure.acks));

@@ -2,6 +2,7 @@
 //! connection, and the timeouts that close it.
 
 use super::fair_share::ConnectionShare;
+use super::flows::Flow;
 use super::{LINK_GREETING, ThrottledLog};
 use kvd_runtime::clock;
 use proto::dial::{PREFACE, sending_away};
@@ -11,7 +12,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -86,6 +87,8 @@ pub struct Session {
     /// Whether the connection uses the Redis protocol, which has no preface and no headers.
     is_redis: AtomicBool,
     share: ConnectionShare,
+    first_flow: OnceLock<Flow>,
+    has_several_flows: AtomicBool,
 }
 
 struct Identity {
@@ -127,6 +130,8 @@ impl Session {
             close_reason: Mutex::new(None),
             is_link: AtomicBool::new(false),
             is_redis: AtomicBool::new(false),
+            first_flow: OnceLock::new(),
+            has_several_flows: AtomicBool::new(false),
             share,
         }))
     }
@@ -175,6 +180,18 @@ impl Session {
     /// zero, the stall timeout applies.
     pub fn set_pending_bytes(&self, bytes: usize) {
         self.pending_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Records the flow of a decoded request.
+    pub fn record_flow(&self, flow: Flow) {
+        if *self.first_flow.get_or_init(|| flow) != flow {
+            self.has_several_flows.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Predicts the flow of a request that has not been decoded, if all earlier requests had the same one.
+    pub(super) fn expected_flow(&self) -> Option<Flow> {
+        self.first_flow.get().copied().filter(|_| !self.has_several_flows.load(Ordering::Relaxed))
     }
 
     /// Acquires a fair-share permit for one request. Returns `None` if the request may proceed

@@ -17,6 +17,7 @@ use crate::segments::Segments;
 use crate::shards::{DatabaseError, SHARDS, Shards, shard_file_name};
 use crate::wal::{Namespace, SparePool};
 use bytes::Bytes;
+use kvd_core::admission::has_queue_space;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::key::Key;
 use kvd_core::quorum::scan::Order;
@@ -178,7 +179,10 @@ impl StoreInner {
             return job.reject(error);
         }
         let kib = (bytes / 1024 + 1).min(QUEUE_KIB_MAX) as u32;
-        let Ok(permit) = Arc::clone(&self.queue_permits).try_acquire_many_owned(kib) else {
+        let has_space =
+            has_queue_space(kib as usize, self.queue_permits.available_permits(), QUEUE_KIB_MAX);
+        let permit = has_space.then(|| Arc::clone(&self.queue_permits).try_acquire_many_owned(kib));
+        let Some(Ok(permit)) = permit else {
             return job.reject(StoreError::Overloaded);
         };
         let jobs = lock(&self.jobs).clone();

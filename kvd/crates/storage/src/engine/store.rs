@@ -236,7 +236,7 @@ impl Store {
     /// rejected key stores nothing and fails with [`StoreError::NotHolder`]. Existing records can
     /// still be read, repaired and removed. The filter is not persisted.
     ///
-    /// The writer thread applies the filter in queue order. Once a job that was submitted after
+    /// The writer thread applies the filter when it runs a job. Once a job that was submitted after
     /// this call has been reported as durable, no write that the filter rejects can still become
     /// visible. A job that fails is not such a barrier, because it does not wait for its commit
     /// group.

@@ -78,6 +78,44 @@ impl Throttle {
     }
 }
 
+/// The bounds on the bytes of large writes in one commit group.
+const GROUP_BYTES_MIN: usize = 256 * 1024;
+pub(super) const GROUP_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// The target duration of a commit group, as a multiple of the disk's sync latency.
+const GROUP_SYNC_LATENCIES: u32 = 5;
+
+/// Limits the large writes in a commit group while small writes are arriving, because those wait for the
+/// group in progress. A disk with slow syncs needs larger groups to keep 80% of its throughput.
+pub(super) struct GroupSizer {
+    bytes: usize,
+    sync_latency: Duration,
+}
+
+impl GroupSizer {
+    pub(super) fn new() -> Self {
+        Self { bytes: GROUP_BYTES_MIN, sync_latency: Duration::MAX }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Records that writing and syncing a group of `bytes` bytes took `elapsed`.
+    pub(super) fn record(&mut self, bytes: usize, elapsed: Duration) {
+        if bytes < GROUP_BYTES_MIN / 4 {
+            // The estimate rises slowly, in case the disk has become slower.
+            self.sync_latency = self.sync_latency.saturating_add(self.sync_latency / 256);
+        }
+        self.sync_latency = self.sync_latency.min(elapsed);
+        if bytes >= self.bytes {
+            let is_fast = elapsed < self.sync_latency * GROUP_SYNC_LATENCIES;
+            let next = if is_fast { self.bytes / 8 * 9 } else { self.bytes / 8 * 7 };
+            self.bytes = next.clamp(GROUP_BYTES_MIN, GROUP_BYTES_MAX);
+        }
+    }
+}
+
 fn consumed_fraction(consumed: usize, remaining: usize) -> f64 {
     consumed as f64 / (consumed + remaining).max(1) as f64
 }
@@ -132,6 +170,19 @@ mod tests {
             (compute_linger_time(64, quick), compute_linger_time(64, slow)),
             (quick, LINGER_MAX)
         );
+    }
+
+    #[test]
+    fn group_size_follows_the_sync_latency() {
+        for (sync_us, expected) in [(100, GROUP_BYTES_MIN), (5000, 4_000_000)] {
+            let mut sizer = GroupSizer::new();
+            sizer.record(100, Duration::from_micros(sync_us));
+            for _ in 0..100 {
+                let transfer_us = sizer.bytes() as u64 / 200;
+                sizer.record(sizer.bytes(), Duration::from_micros(sync_us + transfer_us));
+            }
+            assert!(sizer.bytes().abs_diff(expected) <= expected / 8, "{}", sizer.bytes());
+        }
     }
 
     #[test]

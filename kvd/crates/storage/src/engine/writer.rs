@@ -6,6 +6,7 @@ use super::apply::{
     raise_ballot_floor, relocate_record, remove_if_unchanged, store_hint,
 };
 use super::batch::Batch;
+use super::commit_queue::{CommitQueue, GroupSpace};
 use super::job::{CompletionSender, Job, PreparedWrite, QueuedJob, notify_all};
 use super::state::StoreInner;
 use super::{hint_totals, retire, throttle};
@@ -58,6 +59,7 @@ pub(super) struct Writer {
     /// The time at which the writer resumed after the previous throttling pause.
     resumed_at: Instant,
     throttle: throttle::Throttle,
+    sizer: throttle::GroupSizer,
     /// How long the next commit group waits for more writes before it is committed.
     linger: Duration,
 }
@@ -73,14 +75,23 @@ impl Writer {
             checkpoint_began: clock::now(),
             resumed_at: clock::now(),
             throttle: throttle::Throttle::default(),
+            sizer: throttle::GroupSizer::new(),
             linger: Duration::ZERO,
         }
     }
 
-    pub(super) async fn run(mut self, mut waiting: mpsc::Receiver<QueuedJob>) {
+    pub(super) async fn run(mut self, jobs: mpsc::Receiver<QueuedJob>) {
+        let mut waiting = CommitQueue::new(jobs);
         let (mut group, mut buffer) = (Vec::new(), CommitGroup::default());
-        while waiting.recv_many(&mut group, GROUP_WRITES_MAX).await > 0 {
+        while waiting.wait().await {
             preemption::apply_policy();
+            let large_bytes = if waiting.expects_small_writes() {
+                self.sizer.bytes()
+            } else {
+                throttle::GROUP_BYTES_MAX
+            };
+            let mut space = GroupSpace { jobs: GROUP_WRITES_MAX, large_bytes };
+            waiting.fill(&mut group, &mut space);
             let Some(store) = self.store.upgrade() else { return };
             let stopped = store.stopped.borrow().clone();
             if let Some(reason) = stopped {
@@ -89,7 +100,8 @@ impl Writer {
                 continue;
             }
             let mut batch = Batch { log: buffer, ..Batch::default() };
-            let gathered = self.gather_group(&store, (&mut group, &mut waiting), &mut batch).await;
+            let gathered =
+                self.gather_group(&store, &mut group, &mut waiting, space, &mut batch).await;
             let linger_helped = matches!(gathered, Ok(true));
             // A write is replicated before it is durable, and is durable before it is acknowledged.
             // A simulated crash can fall into either interval.
@@ -124,15 +136,16 @@ impl Writer {
     async fn gather_group(
         &mut self,
         store: &StoreInner,
-        (group, waiting): (&mut Vec<QueuedJob>, &mut mpsc::Receiver<QueuedJob>),
+        group: &mut Vec<QueuedJob>,
+        waiting: &mut CommitQueue,
+        mut space: GroupSpace,
         batch: &mut Batch,
     ) -> Result<bool, StoreError> {
-        let (mut free_slots, mut linger_helped) = (GROUP_WRITES_MAX, false);
+        let mut linger_helped = false;
         let mut linger = std::mem::take(&mut self.linger);
         while !group.is_empty() {
-            free_slots -= group.len();
             store.stop_on_panic(THREAD, || self.apply_jobs(store, group, batch))?;
-            if batch.log.bytes() >= GATHERED_BYTES_MAX || free_slots == 0 {
+            if batch.log.bytes() >= GATHERED_BYTES_MAX || space.jobs == 0 {
                 break;
             }
             if waiting.is_empty() && !linger.is_zero() {
@@ -140,7 +153,7 @@ impl Writer {
                 worker::sleep(std::mem::take(&mut linger)).await;
                 linger_helped = !waiting.is_empty();
             }
-            group.extend(std::iter::from_fn(|| waiting.try_recv().ok()).take(free_slots));
+            waiting.fill(group, &mut space);
         }
         Ok(linger_helped)
     }
@@ -307,7 +320,7 @@ impl Writer {
         }
         store.ensure_space_for_log(self.log.space_for_append(&batch.log))?;
         let writing = store.reserve.lock_log();
-        let began = clock::now();
+        let (began, bytes) = (clock::now(), batch.log.bytes());
         let written = self.log.append(&mut batch.log).and_then(|written| {
             store.segments.set_written(written.0, self.log.active_bytes())?;
             Ok(written)
@@ -315,6 +328,7 @@ impl Writer {
         let (segment, offset) = written.map_err(|error| store.stop(&error))?;
         let elapsed = began.elapsed();
         store.metrics.log.record(elapsed);
+        self.sizer.record(bytes, elapsed);
         self.linger = throttle::compute_linger_time(batch.written.len(), elapsed);
         store.metrics.writes.increment_by(batch.written.len() as u64);
         drop(writing);

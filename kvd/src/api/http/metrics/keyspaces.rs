@@ -1,7 +1,8 @@
-//! Metrics on the live keys that this node stores in each keyspace.
+//! Metrics on the live keys that this node stores in each keyspace, and on the keyspaces' limits.
 
 use super::{EncodeResult, MetricWriter};
 use crate::api::daemon::Daemon;
+use kvd_cluster::node::{Cluster, Node};
 use kvd_net::stats::requests::NAMED_MAX;
 use kvd_runtime::blocking;
 use proto::v1::KeyspaceUsage;
@@ -9,6 +10,7 @@ use std::cmp::Reverse;
 
 pub(super) fn encode(writer: &mut MetricWriter<'_>, daemon: &Daemon) -> EncodeResult {
     let Ok(cluster) = daemon.node.cluster() else { return Ok(()) };
+    encode_limits(writer, &daemon.node, &cluster)?;
     let mut largest = blocking::run_in_place(|| daemon.usage.measure(&cluster));
     largest.retain(|usage| usage.live_keys.is_some());
     largest.sort_by_key(|usage| Reverse(usage.live_bytes));
@@ -23,4 +25,31 @@ pub(super) fn encode(writer: &mut MetricWriter<'_>, daemon: &Daemon) -> EncodeRe
     write("kvd_keyspace_live_bytes", help, KeyspaceUsage::live_bytes)?;
     let help = "Whether the live keys and bytes are extrapolated from a sample";
     write("kvd_keyspace_usage_estimated", help, |usage| usage.is_estimate.into())
+}
+
+fn encode_limits(writer: &mut MetricWriter<'_>, node: &Node, cluster: &Cluster) -> EncodeResult {
+    let limited = cluster.layout.keyspaces().values().filter(|it| it.quota.is_limited());
+    let limited = limited.map(|it| ([("keyspace", it.name.as_str())], it));
+    let by_rate = limited.clone().filter(|(_, it)| it.quota.rate_max > 0);
+    let by_size = limited.filter(|(_, it)| it.quota.size_max_bytes > 0);
+    writer.write_gauges(
+        "kvd_keyspace_rate_max",
+        "Cluster-wide limit on requests per second",
+        by_rate.clone().map(|(labels, it)| (labels, it.quota.rate_max.into())),
+    )?;
+    writer.write_counters(
+        "kvd_keyspace_throttled",
+        "Requests that this node rejected because of the rate limit",
+        by_rate.map(|(labels, it)| (labels, node.quotas.status(it).throttled)),
+    )?;
+    writer.write_gauges(
+        "kvd_keyspace_size_max_bytes",
+        "Limit on the size of one copy of the live keys",
+        by_size.clone().map(|(labels, it)| (labels, it.quota.size_max_bytes as f64)),
+    )?;
+    writer.write_gauges(
+        "kvd_keyspace_full",
+        "Whether this node rejects puts because of the size limit",
+        by_size.map(|(labels, it)| (labels, u8::from(node.quotas.status(it).is_full).into())),
+    )
 }

@@ -67,7 +67,7 @@ fn build_arguments(dir: &Path, request: &Request) -> Vec<String> {
             &["backup", "restore", backups, "--exact", "--force=local", "--prefix", &prefix]
         }
         Op::Restore => &["backup", "restore", backups],
-        Op::Batch | Op::BatchDelete | Op::Resend | Op::Collect | Op::Truncate | Op::Recompress => {
+        Op::Batch | Op::BatchDelete | Op::Resend | Op::Collect | Op::Truncate | Op::Reconfigure => {
             unreachable!("kvctl has no such command")
         }
     };

@@ -63,7 +63,9 @@ async fn exchange(connection: &mut Connection, command: &[&str]) -> Reply {
         ("$", "-1") => Ok(None),
         ("$", _) => read_line(connection).await.map(Some),
         ("+" | ":", text) => Ok(Some(text.into())),
-        ("-", error) if error.starts_with("TRYAGAIN") => Err(Failure::NotApplied),
+        ("-", error) if error.starts_with("TRYAGAIN") || error.starts_with("OOM") => {
+            Err(Failure::NotApplied)
+        }
         ("-", error) if error.starts_with("OUTCOMEUNKNOWN") => Err(Failure::Unknown),
         _ => report::fail("request validity", format!("{command:?}: {line}")),
     }

@@ -140,6 +140,14 @@ impl Session<'_> {
             (_, Some(ErrorCode::ConditionFailed | ErrorCode::KeyUnknown)) => {
                 Failure::ConditionFailed
             }
+            (_, Some(ErrorCode::KeyspaceFull)) => {
+                Milestone::KeyspaceFull.reach();
+                Failure::NotApplied
+            }
+            _ if error.retry_after().is_some() => {
+                Milestone::Throttled.reach();
+                Failure::NotApplied
+            }
             _ if error.is_transient() => Failure::NotApplied,
             _ => {
                 let keyspace = &self.workload.keyspace.name;

@@ -155,7 +155,8 @@ impl Client<'_> {
             let is_delete = !covers.is_empty() && session.rng.percent_chance(35);
             let value = (!is_delete).then(|| format!("v{}", self.recorder.len()));
             // Large values are stored in the value log, and are replicated and read differently.
-            let width = session.rng.pick(&[0, 0, 300, 2500]);
+            let widest = if session.world.plan.has_busy_keys { 17_000 } else { 2500 };
+            let width = session.rng.pick(&[0, 0, 300, widest]);
             let (write, action) = match value.clone() {
                 Some(value) => (
                     Write::put(key, value.clone() + &" ".repeat(width)),

@@ -29,7 +29,8 @@
 //!             ttl_ms u64 (since version 5),
 //!             ttl_max_ms u64, group_by u8 (0: none), original name text (empty: not renamed;
 //!             these three since version 6),
-//!             is global u8, region count u8, each name text, n u8 (since version 7)
+//!             is global u8, region count u8, each name text, n u8 (since version 7),
+//!             rate_max u32, size_max_bytes u64 (both since version 10)
 //!                                                 ascending by id
 //! dropped     count u16, each name text, stamp u64, generation u32 (since version 4),
 //!             group_by u8, was linearizable u8 (both since version 6)
@@ -58,8 +59,8 @@ use super::outages::{NodeOutage, Outages};
 use super::redis::{RedisEntry, RedisOptions, RedisState};
 use super::settings::Settings;
 use super::{
-    ConflictPolicy, Keyspace, LEGACY_SPREAD, Layout, LayoutError, Mode, RemovedNode, STAMP_FIRST,
-    hash_layout,
+    ConflictPolicy, Keyspace, LEGACY_SPREAD, Layout, LayoutError, Mode, Quota, RemovedNode,
+    STAMP_FIRST, hash_layout,
 };
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::member::Member;
@@ -159,6 +160,10 @@ impl Keyspace {
                 out.push(*n);
             }
         }
+        if version >= VERSION {
+            out.extend(self.quota.rate_max.to_be_bytes());
+            out.extend(self.quota.size_max_bytes.to_be_bytes());
+        }
     }
 
     fn decode(bytes: &mut Reader<'_>, version: u8) -> Result<Self, LayoutError> {
@@ -193,8 +198,14 @@ impl Keyspace {
         let [is_global, count] =
             if version >= VERSION_REGIONS { bytes.read_array()? } else { [0, 0] };
         let counts = (0..count).map(|_| Ok((read_region(bytes)?, bytes.read_u8()?)));
+        let regions = RegionCounts::new(counts.collect::<Result<_, LayoutError>>()?);
+        let quota = match version {
+            VERSION.. => Quota { rate_max: bytes.read_u32()?, size_max_bytes: bytes.read_u64()? },
+            _ => Quota::default(),
+        };
         Ok(Self {
-            regions: RegionCounts::new(counts.collect::<Result<_, LayoutError>>()?),
+            regions,
+            quota,
             is_global: is_global == 1,
             name,
             n,
@@ -452,6 +463,7 @@ impl Layout {
         let compressed = self.keyspaces.values().any(|keyspace| keyspace.compression.is_some());
         match () {
             () if self.chain != Chain::default() || self.outages != Outages::default() => VERSION,
+            () if self.keyspaces.values().any(|it| it.quota.is_limited()) => VERSION,
             () if self.settings != Settings::INITIAL => VERSION_SETTINGS,
             () if !self.redis.is_empty() => VERSION_REDIS,
             () if self.uses_regions() => VERSION_REGIONS,

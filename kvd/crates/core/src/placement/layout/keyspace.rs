@@ -33,6 +33,22 @@ pub enum ConflictPolicy {
     Linearizable,
 }
 
+/// The limits on a keyspace's use of the cluster. See [`crate::admission::quota`].
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Quota {
+    /// The maximum number of requests per second in the whole cluster; 0 means no limit.
+    pub rate_max: u32,
+    /// The size of one copy of the live keys at which puts are rejected; 0 means no limit.
+    pub size_max_bytes: u64,
+}
+
+impl Quota {
+    /// Returns whether either limit is set.
+    pub fn is_limited(self) -> bool {
+        self != Self::default()
+    }
+}
+
 /// A named set of keys with its own replication and storage settings.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Keyspace {
@@ -64,6 +80,8 @@ pub struct Keyspace {
     pub ttl_max_ms: u64,
     /// The maximum value size, from 1 to [`VALUE_BYTES_MAX`] bytes.
     pub value_bytes_max: u32,
+    /// The rate limit and the size limit.
+    pub quota: Quota,
     /// The version of this keyspace definition, equal to the depth of the layout that last changed
     /// it. It is assigned automatically, overwriting any value set by the caller.
     pub stamp: u64,

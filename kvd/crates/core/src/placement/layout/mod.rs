@@ -33,7 +33,7 @@ pub use crate::placement::region::{RegionCounts, RegionId, TableKey};
 pub use crate::placement::table::Table;
 pub use change::Change;
 pub use error::LayoutError;
-pub use keyspace::{ConflictPolicy, Keyspace, Mode};
+pub use keyspace::{ConflictPolicy, Keyspace, Mode, Quota};
 pub use limits::{
     ADDRESS_BYTES_MAX, DEFAULT_KEYSPACE, FALLBACKS_MAX, FULL_MESH_DEFAULT, FULL_MESH_MAX,
     FULL_MESH_MIN, KEYSPACES_MAX, KEYSPACES_MERGED_MAX, MEMBERS_MAX, MEMBERS_UNGATED_MAX, N_MAX,
@@ -308,8 +308,9 @@ impl Layout {
 
     /// Returns the keyspace with the given name.
     pub fn keyspace(&self, name: &str) -> Option<&Keyspace> {
-        // Another name may hash to the same id.
-        let first = self.keyspace_by_id(KeyspaceId::from_name(name)).filter(|it| it.name == name);
+        // A short linear search is faster than hashing the name. Another name may hash to the same ID.
+        let id = (self.keyspaces.len() > 32).then(|| KeyspaceId::from_name(name));
+        let first = id.and_then(|id| self.keyspace_by_id(id)).filter(|it| it.name == name);
         first.or_else(|| self.keyspaces.values().find(|it| it.name == name))
     }
 

@@ -101,9 +101,16 @@ impl Layout {
             }
             for updated in &change.updated {
                 if let Some(keyspace) = layout.keyspaces.get_mut(&updated.id()) {
-                    let Keyspace { mode, compression, ttl_ms, value_bytes_max, .. } = *updated;
-                    *keyspace =
-                        Keyspace { mode, compression, ttl_ms, value_bytes_max, ..keyspace.clone() };
+                    let Keyspace { mode, compression, ttl_ms, value_bytes_max, quota, .. } =
+                        *updated;
+                    *keyspace = Keyspace {
+                        mode,
+                        compression,
+                        ttl_ms,
+                        value_bytes_max,
+                        quota,
+                        ..keyspace.clone()
+                    };
                 }
             }
         }

@@ -41,6 +41,7 @@ pub fn sample_keyspace(name: &str, n: u8) -> Keyspace {
         group_by: None,
         ttl_ms,
         ttl_max_ms: 0,
+        quota: Default::default(),
         value_bytes_max,
         stamp,
         generation,

@@ -359,6 +359,7 @@ pub(crate) fn build_initial_layout(spec: ClusterSpec) -> Layout {
         group_by: None,
         ttl_ms: 0,
         ttl_max_ms: 0,
+        quota: Default::default(),
         value_bytes_max: VALUE_BYTES_MAX,
         stamp: 0,
         generation: 0,

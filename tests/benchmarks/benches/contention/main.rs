@@ -1,11 +1,23 @@
-//! Measures one linearizable key under many clients, on three nodes. It needs `redis-server`.
+//! Measures hot keys, a noisy neighbor and the CPU time per request, on three nodes. It needs
+//! `redis-server` and `etcd`.
 //!
 //! `cargo build --release --workspace && cargo bench -p benchmarks --bench contention`
 //!
-//! `KVD_BENCH_SECONDS` is the duration of each measurement.
+//! `KVD_BENCH_SECONDS` is the duration of each measurement. The arguments `hot`, `neighbor` and `cpu`
+//! select parts. The last two also measure the kvd binaries in `KVD_BENCH_BESIDE`.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
+#[path = "../measure/mod.rs"]
 pub mod measure;
+#[allow(dead_code, reason = "only the `peers` benchmark uses Redis Cluster")]
+#[path = "../peers"]
+mod peers {
+    pub(crate) mod connection;
+    pub(crate) mod load;
+    pub(crate) mod servers;
+}
+mod cpu;
+mod neighbor;
 
 use futures_util::future::join_all;
 use measure::{describe_machine, number_from_env, settle};
@@ -130,6 +142,20 @@ impl Tally {
 fn main() {
     println!("{}", describe_machine());
     let seconds = number_from_env("KVD_BENCH_SECONDS", 5);
+    let parts = Vec::from_iter(std::env::args().skip(1).filter(|it| !it.starts_with('-')));
+    let is_selected = |name| parts.is_empty() || parts.iter().any(|it| it == name);
+    if is_selected("hot") {
+        measure_hot_key(seconds);
+    }
+    if is_selected("neighbor") {
+        measure::programs().iter().for_each(|it| neighbor::run(it, seconds));
+    }
+    if is_selected("cpu") {
+        cpu::run(seconds);
+    }
+}
+
+fn measure_hot_key(seconds: u64) {
     let cluster = Cluster::start_with(3, enable_redis);
     create_database(&cluster, 0, "--mode linearizable", "");
     settle(&cluster);

@@ -1,0 +1,147 @@
+//! Enforces the rate limits and size limits of keyspaces, using the reports in the neighbors'
+//! heartbeats. A request never waits for another node to check a limit.
+
+use super::cluster::Cluster;
+use kvd_core::admission::quota::{RateLimiter, fair_share};
+use kvd_core::health::usage::Usage;
+use kvd_core::id::{KeyspaceId, Uid};
+use kvd_core::placement::layout::Keyspace;
+use kvd_net::errors::{self, Failure};
+use kvd_runtime::clock;
+use proto::v1::QuotaReport;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The time for which a keyspace is reported as throttled after a rejection.
+const THROTTLED_FOR: Duration = Duration::from_secs(5);
+
+/// The state of every keyspace that has a limit.
+#[derive(Default)]
+pub struct Quotas(Mutex<BTreeMap<KeyspaceId, QuotaState>>);
+
+struct QuotaState {
+    created_at: Instant,
+    /// The limit for which `limiter` was created.
+    rate_max: u32,
+    limiter: RateLimiter,
+    throttled: u64,
+    throttled_at: Option<Instant>,
+    /// The estimated size of one copy of the keyspace.
+    live_bytes: u64,
+    report: QuotaReport,
+}
+
+/// The effect of a keyspace's limits on this node.
+#[derive(Clone, Copy, Default)]
+pub struct QuotaStatus {
+    pub is_full: bool,
+    pub is_throttled: bool,
+    /// The number of keys in the requests that the rate limit has rejected.
+    pub throttled: u64,
+}
+
+impl Quotas {
+    /// Counts a request for `keys` keys against the keyspace's rate limit, or rejects it.
+    pub fn check_rate(&self, keyspace: &Keyspace, keys: usize) -> Result<(), Failure> {
+        if keyspace.quota.rate_max == 0 {
+            return Ok(());
+        }
+        let admitted = self.update(keyspace, |state| {
+            state.limiter.admit(keys, state.created_at.elapsed()).inspect_err(|_| {
+                state.throttled += keys as u64;
+                state.throttled_at = Some(clock::now());
+            })
+        });
+        admitted.map_err(|retry_after| errors::rate_limited(keyspace, retry_after))
+    }
+
+    /// Fails if the keyspace has reached its size limit.
+    pub fn check_size(&self, keyspace: &Keyspace) -> Result<(), Failure> {
+        let limit = keyspace.quota.size_max_bytes;
+        match (limit > 0).then(|| self.update(keyspace, |state| state.live_bytes)) {
+            Some(live_bytes) if live_bytes >= limit => {
+                Err(errors::keyspace_full(keyspace, live_bytes))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the effect of the keyspace's limits on this node.
+    pub fn status(&self, keyspace: &Keyspace) -> QuotaStatus {
+        let is_full = self.check_size(keyspace).is_err();
+        self.lock().get(&keyspace.id()).map_or_else(QuotaStatus::default, |state| QuotaStatus {
+            is_full,
+            is_throttled: state.throttled_at.is_some_and(|at| at.elapsed() < THROTTLED_FOR),
+            throttled: state.throttled,
+        })
+    }
+
+    /// Recomputes the rate shares and the size estimates. `local` is the usage on this node, `own`.
+    pub fn refresh(&self, cluster: &Cluster, own: Uid, local: &BTreeMap<KeyspaceId, Usage>) {
+        let layout = &cluster.layout;
+        self.lock()
+            .retain(|id, _| layout.keyspace_by_id(*id).is_some_and(|it| it.quota.is_limited()));
+        let peers = Vec::from_iter(
+            cluster.neighbor_peers().filter_map(|peer| Some((peer.uid, peer.quota_reports()?))),
+        );
+        let unobserved = cluster.peers.len().saturating_sub(cluster.neighbors.len());
+        let mut copies_by_table = BTreeMap::new();
+        for (id, keyspace) in layout.keyspaces().iter().filter(|(_, it)| it.quota.is_limited()) {
+            let reports = peers.iter().map(|(uid, reports)| {
+                let index = reports.binary_search_by_key(&id.0, |it| it.keyspace);
+                (*uid, index.map(|index| reports[index]).unwrap_or_default())
+            });
+            let demands = reports.clone().map(|(_, it)| it.demand.max(0.0)).collect();
+            let share = fair_share(keyspace.quota.rate_max, demands, unobserved);
+            let own_bytes = local.get(id).map(|it| it.bytes);
+            let sizes = reports.map(|(uid, it)| (uid, it.live_bytes)).chain([(own, own_bytes)]);
+            let sizes = Vec::from_iter(sizes.filter_map(|(uid, bytes)| {
+                let usage = Usage { bytes: bytes?, ..Usage::default() };
+                let copies = copies_by_table
+                    .entry(keyspace.table())
+                    .or_insert_with_key(|it| layout.copies_by_slot(it));
+                Some((usage, copies[usize::from(layout.slot(uid)?)]))
+            }));
+            let usage = Usage::combine(&sizes, layout.partitions(), keyspace.n);
+            self.update(keyspace, |state| {
+                let demand = state.limiter.adjust(share, state.created_at.elapsed());
+                state.report = QuotaReport { keyspace: id.0, demand, live_bytes: own_bytes };
+                state.live_bytes = usage.map_or(0, |it| it.bytes);
+            });
+        }
+    }
+
+    /// Returns the reports for this node's heartbeats, sorted by keyspace.
+    pub(super) fn reports(&self) -> Vec<QuotaReport> {
+        self.lock()
+            .values()
+            .map(|state| state.report)
+            .filter(|it| it.demand > 0.0 || it.live_bytes.is_some())
+            .collect()
+    }
+
+    fn update<T>(&self, keyspace: &Keyspace, update: impl FnOnce(&mut QuotaState) -> T) -> T {
+        let (id, rate_max) = (keyspace.id(), keyspace.quota.rate_max);
+        let mut states = self.lock();
+        let state = states.entry(id).or_insert_with(|| QuotaState {
+            created_at: clock::now(),
+            rate_max,
+            limiter: RateLimiter::new(rate_max, Duration::ZERO),
+            throttled: 0,
+            throttled_at: None,
+            live_bytes: 0,
+            report: QuotaReport::default(),
+        });
+        if std::mem::replace(&mut state.rate_max, rate_max) != rate_max {
+            state.limiter = RateLimiter::new(rate_max, state.created_at.elapsed());
+            state.throttled_at = None;
+        }
+        update(state)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<KeyspaceId, QuotaState>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,163 @@
+//! Tests the rate limit and the size limit of a keyspace through every transport and tool.
+
+use serde_json::{Value, json};
+use std::process::Command;
+use tests::eventually;
+use tests::http::send_request;
+use tests::process::{Cluster, Kvctl, binary_path, run, run_ok, to_string_lossy};
+use tests::redis::{RedisClient, create_database, enable_redis};
+use tests::topology::{assert_exit_code, parse_json_output, wait_until_protocol_level_active};
+
+fn kvctl(cluster: &Cluster, command: &str) -> Kvctl {
+    cluster.kvctl(&Vec::from_iter(command.split(' ')))
+}
+
+fn show(cluster: &Cluster, name: &str) -> Value {
+    parse_json_output(&run_ok(kvctl(cluster, &format!("keyspaces show {name} -o json"))))["data"]
+        .clone()
+}
+
+fn limits(cluster: &Cluster, name: &str) -> Value {
+    let shown = show(cluster, name);
+    json!([shown["rate_max"], shown["size_max_bytes"]])
+}
+
+fn metrics(address: &str) -> String {
+    to_string_lossy(&send_request(address, ("GET", "/metrics"), &[], b"").body)
+}
+
+#[test]
+fn full_keyspace_rejects_only_new_data_and_can_be_restored() {
+    let cluster = Cluster::start_with(4, enable_redis);
+    create_database(&cluster, 0, "--mode linearizable", "--scripts");
+    create_database(&cluster, 1, "--conflicts newest", "");
+    wait_until_protocol_level_active(&cluster);
+    for name in ["default", "db0", "db1"] {
+        run_ok(kvctl(&cluster, &format!("-k {name} put large {}", "x".repeat(9000))));
+        run_ok(kvctl(&cluster, &format!("keyspaces set {name} --size-max 1KiB --yes")));
+        for node in &cluster.nodes {
+            let line = format!("kvd_keyspace_full{{keyspace=\"{name}\"}} 1");
+            eventually("the keyspace to be full", || {
+                metrics(&node.address).contains(&line).then_some(())
+            });
+            let response =
+                send_request(&node.address, ("PUT", &format!("/v1/kv/{name}/k")), &[], b"v");
+            assert_eq!(
+                (response.status, &response.json()["outcome"]),
+                (507, &json!("not_applied"))
+            );
+        }
+        assert_exit_code(&run(kvctl(&cluster, &format!("-k {name} put k v"))), 8);
+        let batch = ["{'key':'k','value':'v'}", "{'key':'j','delete':true}", "{'key':'large'}"]
+            .join("\n")
+            .replace('\'', "\"");
+        let response = send_request(
+            &cluster.nodes[0].address,
+            ("POST", &format!("/v1/kv/{name}")),
+            &[],
+            batch.as_bytes(),
+        );
+        let codes = Vec::from_iter(
+            to_string_lossy(&response.body)
+                .lines()
+                .map(|it| parse_json_output(it.as_bytes())["error"]["code"].clone()),
+        );
+        assert_eq!(json!(codes), json!(["KEYSPACE_FULL", null, null]));
+    }
+    assert_exit_code(&run(kvctl(&cluster, "incr n")), 8);
+    for (database, commands) in
+        [(0, &["SET k v", "INCR n", "APPEND large x"][..]), (1, &["SET k v"])]
+    {
+        let mut redis = RedisClient::select(&cluster.nodes[3], database);
+        commands.iter().for_each(|command| redis.check_error(command, "OOM keyspace"));
+        redis.check("EXPIRE large 3600", "1");
+        redis.check("STRLEN large", "9000");
+    }
+    let mut kvtop = Command::new(binary_path("kvtop"));
+    kvtop.env("HOME", cluster.dir()).args(["--endpoint", &cluster.nodes[0].address]);
+    let frame = to_string_lossy(
+        &kvtop.args(["--once", "--view", "keyspaces", "--size", "120x30"]).output().unwrap().stdout,
+    );
+    assert!(frame.contains("1KiB (full)"), "{frame}");
+
+    let backups = cluster.dir().join("backups").display().to_string();
+    run_ok(kvctl(&cluster, &format!("-k default backup create {backups}")));
+    run_ok(kvctl(&cluster, &format!("-k default backup restore {backups} --into copy --yes")));
+    assert_eq!(run_ok(kvctl(&cluster, "-k copy get large")).len(), 9000);
+    assert_eq!(limits(&cluster, "copy"), json!([null, "1024"]));
+
+    let mut redis = RedisClient::select(&cluster.nodes[3], 0);
+    redis.check("DEL large", "1");
+    eventually("a delete to free space", || (redis.run("SET k v") == "OK").then_some(()));
+    run_ok(kvctl(&cluster, "keyspaces truncate default --yes --force=data-loss"));
+    run_ok(kvctl(&cluster, "put k v"));
+    assert_eq!(limits(&cluster, "default"), json!([null, "1024"]));
+}
+
+#[test]
+fn rate_limit_rejects_excess_requests_and_slows_down_bulk_commands() {
+    let cluster = Cluster::start_with(3, enable_redis);
+    wait_until_protocol_level_active(&cluster);
+    create_database(&cluster, 0, "--conflicts newest --rate-max 1", "");
+    let address = &cluster.nodes[0].address;
+    // This batch uses up the node's share for many minutes.
+    let batch = "{\"key\":\"k\"}\n".repeat(1000);
+    assert_eq!(send_request(address, ("POST", "/v1/kv/db0"), &[], batch.as_bytes()).status, 200);
+    let response = send_request(address, ("PUT", "/v1/kv/db0/k"), &[], b"v");
+    assert_eq!((response.status, &response.json()["outcome"]), (429, &json!("not_applied")));
+    assert!(response.header("retry-after").parse::<u32>().unwrap() > 500, "{response:?}");
+    RedisClient::select(&cluster.nodes[0], 0)
+        .check_error("GET k", "TRYAGAIN keyspace db0 has exceeded");
+    let metrics = metrics(address);
+    assert!(
+        metrics.contains("kvd_keyspace_throttled_total{keyspace=\"db0\"} 2")
+            && !metrics.contains("code=\"OVERLOADED\""),
+        "{metrics}"
+    );
+    run_ok(kvctl(&cluster, "put k unaffected"));
+
+    run_ok(kvctl(&cluster, "keyspaces set db0 --rate-max 100 --yes"));
+    let rows = cluster.dir().join("rows.csv");
+    std::fs::write(&rows, String::from_iter((0..=800).map(|it| format!("k{it},v\n")))).unwrap();
+    run_ok(kvctl(&cluster, &format!("-k db0 load {} --key k0", rows.display())));
+    assert_eq!(to_string_lossy(&run_ok(kvctl(&cluster, "-k db0 dump"))).lines().count(), 800);
+}
+
+#[test]
+fn limits_can_be_declared_and_undone() {
+    let cluster = Cluster::start(3);
+    wait_until_protocol_level_active(&cluster);
+    let [file, plan] =
+        ["topology.toml", "plan.json"].map(|it| cluster.dir().join(it).display().to_string());
+    let write = |settings: &str| {
+        std::fs::write(&file, format!("[[keyspaces]]\nname = 'logs'\n{settings}")).unwrap()
+    };
+    let first = json!([500, "2000000000000"]);
+    for (id, settings, expected) in [
+        ("a", "rate_max = 500\nsize_max = '2TB'", &first),
+        ("b", "rate_max = 'none'", &json!([null, "2000000000000"])),
+    ] {
+        write(settings);
+        run_ok(kvctl(&cluster, &format!("plan create --file {file} --out {plan}")));
+        run_ok(kvctl(&cluster, &format!("plan apply {plan} --yes --op-id {id}")));
+        run_ok(kvctl(&cluster, &format!("plan diff --file {file} --exit-code")));
+        assert_eq!(limits(&cluster, "logs"), *expected);
+    }
+    run_ok(kvctl(&cluster, &format!("plan create --undo b --out {plan}")));
+    run_ok(kvctl(&cluster, &format!("plan apply {plan} --yes")));
+    assert!(to_string_lossy(&run_ok(kvctl(&cluster, "keyspaces list"))).contains("500/s, 2TB"));
+    for invalid in ["rate_max = -1", "rate_max = 1.5", "size_max = 100", "size_max = true"] {
+        write(invalid);
+        assert_exit_code(&run(kvctl(&cluster, &format!("plan diff --file {file}"))), 2);
+    }
+}
+
+#[test]
+fn limits_require_the_newest_protocol_level() {
+    let cluster =
+        Cluster::start_with(1, |node| node.env.push(("KVD_PROTOCOL_LEVEL_MAX", "9".into())));
+    for command in ["set default --rate-max 5 --yes", "create new --n 1 --size-max 1MB"] {
+        assert_exit_code(&run(kvctl(&cluster, &format!("keyspaces {command}"))), 8);
+    }
+    assert_eq!(limits(&cluster, "default"), json!([null, null]));
+}
