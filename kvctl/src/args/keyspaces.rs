@@ -35,7 +35,8 @@ pub(crate) enum KeyspacesCommand {
         /// counts as one request
         #[arg(long, value_name = "N", value_parser = parse_rate_limit)]
         rate_max: Option<u32>,
-        /// Size of one copy of the data at which puts are rejected, such as 10GiB, or `none`
+        /// Maximum size of the live data before replication, such as 10GiB, or `none`. Puts are
+        /// rejected at this limit
         #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
         size_max: Option<u64>,
     },
@@ -94,7 +95,8 @@ pub(crate) struct ValueOptions {
     /// counts as one request
     #[arg(long, value_name = "N", value_parser = parse_rate_limit)]
     pub rate_max: Option<u32>,
-    /// Size of one copy of the data at which puts are rejected, such as 10GiB, or `none`
+    /// Maximum size of the live data before replication, such as 10GiB, or `none`. Puts are
+    /// rejected at this limit
     #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
     pub size_max: Option<u64>,
 }

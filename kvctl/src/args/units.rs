@@ -71,7 +71,8 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
         "TiB" => 1 << 40,
         _ => {
             return Err(
-                "expected a size with a unit (B, KB, MB, GB, TB, KiB, MiB, GiB or TiB)".to_owned()
+                "expected a whole number with a unit (B, KB, MB, GB, TB, KiB, MiB, GiB or TiB)"
+                    .to_owned(),
             );
         }
     };

@@ -17,8 +17,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Extensions;
 
 /// The properties of a request that decide its admission.
-pub(super) struct Demand<'a> {
-    pub(super) right: Permission,
+pub(super) struct AdmissionRequest<'a> {
+    pub(super) permission: Permission,
     /// The request's keyspaces, each with its number of keys.
     pub(super) keys: &'a [(&'a str, usize)],
     /// The size of the values to write.
@@ -42,19 +42,19 @@ pub(super) struct RequestPermits<'a> {
 pub(super) async fn admit<'a>(
     node: &'a Node,
     extensions: &Extensions,
-    demand: Demand<'_>,
+    properties: AdmissionRequest<'_>,
 ) -> Result<RequestPermits<'a>, Failure> {
-    let Demand { right, keys, bytes, timeout_ms } = demand;
+    let AdmissionRequest { permission, keys, bytes, timeout_ms } = properties;
     let (credentials, session) = (get_credentials(extensions), get_session(extensions));
     for (keyspace, _) in keys {
-        node.security.access.load().check(credentials, right, keyspace)?;
+        node.security.access.load().check(credentials, permission, keyspace)?;
     }
-    let qualify = |failure| {
-        if right == Permission::Read { errors::into_read_failure(failure) } else { failure }
+    let map_read_failure = |failure| {
+        if permission == Permission::Read { errors::into_read_failure(failure) } else { failure }
     };
     let reject = |failure: Failure| {
         node.stats.count_failure(&failure);
-        qualify(failure)
+        map_read_failure(failure)
     };
     let flow = Flow::new(
         keys.first().map_or("", |(keyspace, _)| keyspace),
@@ -66,7 +66,8 @@ pub(super) async fn admit<'a>(
     node.admission.check_capacity(Some(flow)).map_err(reject)?;
     // This precedes the permit, because fast rejections would inflate the measured throughput.
     for (name, count) in keys {
-        check_keyspace(node, name, |it| node.quotas.check_rate(it, *count)).map_err(qualify)?;
+        check_keyspace(node, name, |it| node.quotas.check_rate(it, *count))
+            .map_err(map_read_failure)?;
     }
     let admitted = node.admission.admit(flow).map_err(reject)?;
     let timeout_ms = effective_timeout_ms(extensions, timeout_ms);
@@ -79,7 +80,7 @@ pub(super) async fn admit<'a>(
         connection_permit = session.acquire_permit().await;
     }
     let memory = extensions.get::<Arc<MemoryLease>>().cloned();
-    if right == Permission::Write {
+    if permission == Permission::Write {
         node.check_not_removed()?;
         WriteWindow::from_extensions(extensions).check()?;
         memory.iter().for_each(|it| it.begin_write());

@@ -4,7 +4,7 @@
 //! Each request future is boxed once to keep the enclosing futures small. If they were stored
 //! inline, every request would use as much memory as the largest request type.
 
-use super::admission::{self, Demand, RequestPermits, check_size};
+use super::admission::{self, AdmissionRequest, RequestPermits, check_size};
 use super::daemon::Daemon;
 use super::interpreter::create_interpreter;
 use bytes::Bytes;
@@ -118,13 +118,13 @@ pub(super) async fn handle_get_many(
     let began = clock::now();
     let outcome = async {
         check_batch_size(request.keys.len())?;
-        let demand = Demand {
-            right: Permission::Read,
+        let properties = AdmissionRequest {
+            permission: Permission::Read,
             keys: &[(&keyspace, request.keys.len())],
             bytes: 0,
             timeout_ms: request.timeout_ms,
         };
-        let permits = admission::admit(node, extensions, demand).await?;
+        let permits = admission::admit(node, extensions, properties).await?;
         request.keys.iter().for_each(|key| record_key_access(node, &keyspace, key));
         let timeout_ms = permits.timeout_ms;
         Box::pin(
@@ -167,8 +167,9 @@ pub(super) async fn handle_write_many(
         // An empty batch still requires a permission.
         let keys = if keys.is_empty() { vec![("", 0)] } else { Vec::from_iter(keys) };
         let bytes = writes.iter().map(|it| it.encoded_len()).sum();
-        let demand = Demand { right: Permission::Write, keys: &keys, bytes, timeout_ms };
-        let permits = admission::admit(&node, &extensions, demand).await?;
+        let properties =
+            AdmissionRequest { permission: Permission::Write, keys: &keys, bytes, timeout_ms };
+        let permits = admission::admit(&node, &extensions, properties).await?;
         let mut rejections = Vec::with_capacity(writes.len());
         writes.retain(|write| {
             let (kind, keyspace, key) = describe_write(write);
@@ -274,17 +275,17 @@ impl<'a> RequestTracker<'a> {
         key: &Bytes,
         timeout_ms: &mut u32,
     ) -> Result<RequestPermits<'a>, Failure> {
-        let right = match self.kind {
+        let permission = match self.kind {
             RequestKind::Get | RequestKind::Scan => Permission::Read,
             RequestKind::Put | RequestKind::Delete => Permission::Write,
         };
-        let demand = Demand {
-            right,
+        let properties = AdmissionRequest {
+            permission,
             keys: &[(&self.keyspace, 1)],
             bytes: self.bytes,
             timeout_ms: *timeout_ms,
         };
-        let permits = match admission::admit(self.node, extensions, demand).await {
+        let permits = match admission::admit(self.node, extensions, properties).await {
             Err(failure) if !is_throttled(&failure) => self.record_outcome(Err(failure))?,
             result => result?,
         };

@@ -26,7 +26,7 @@ const REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Maximum number of concurrent requests of one batch.
 const REQUESTS_MAX: usize = 8;
 
-/// The part of a rate limit, in keys per second, for which a batch sends one more concurrent request.
+/// The rate limit that each concurrent request of a batch requires, in keys per second.
 const RATE_PER_REQUEST: u32 = 4096;
 
 /// Maximum number of failed items of one request that are retried concurrently.

@@ -12,7 +12,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// The maximum backoff between two attempts of a call.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// The pause after a rejection by a rate limit, in addition to the delay that the node requested.
+/// The upper bound of the random part of the pause after a rejection by a rate limit.
 const THROTTLED_PAUSE: Duration = Duration::from_millis(100);
 
 /// Maximum number of attempts of one call for which a node reports an unknown outcome. A node that

@@ -212,7 +212,7 @@ impl Placement {
             if self.is_linearizable() { LINEARIZABLE_BATCH_KEYS_MAX } else { BATCH_KEYS_MAX };
         match self.keyspace.rate_max {
             0 => keys_max,
-            // A node rejects other requests until a batch has been paid for.
+            // After a batch, a node rejects other requests until its token bucket has refilled.
             rate_max => keys_max.min(rate_max.div_ceil(16) as usize),
         }
     }

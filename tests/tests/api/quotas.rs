@@ -64,6 +64,10 @@ fn full_keyspace_rejects_only_new_data_and_can_be_restored() {
         );
         assert_eq!(json!(codes), json!(["KEYSPACE_FULL", null, null]));
     }
+    let rows = cluster.dir().join("rows.csv");
+    std::fs::write(&rows, String::from_iter((0..50_000).map(|it| format!("k{it},v\n")))).unwrap();
+    let output = run(kvctl(&cluster, &format!("load {} --key k0 --parallel 8", rows.display())));
+    assert!(!output.status.success() && to_string_lossy(&output.stdout).lines().count() <= 8);
     assert_exit_code(&run(kvctl(&cluster, "incr n")), 8);
     for (database, commands) in
         [(0, &["SET k v", "INCR n", "APPEND large x"][..]), (1, &["SET k v"])]

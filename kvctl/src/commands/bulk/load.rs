@@ -339,6 +339,13 @@ impl Loader<'_> {
                 },
                 Some(loaded) = loading.next() => {
                     loading.extend(queues.finish_and_dequeue(&loaded.key).map(|item| self.load_item(item)));
+                    if let Err(failure) = &loaded.outcome
+                        && failure.code() == "KEYSPACE_FULL"
+                        && !at_end
+                    {
+                        stopped = Some(failure.clone().state("the rest of the source was not loaded"));
+                        at_end = true;
+                    }
                     if let Some(failed) = totals.record(&loaded) {
                         let line = output::to_json_line(&failed)?;
                         progress.suspend(|| output::write(line.as_bytes()))?;

@@ -171,7 +171,7 @@ pub(crate) async fn apply_unattended(connection: &Connection, plan: &Plan) -> Re
     apply_or_replan(connection, plan, &apply).await.map(drop)
 }
 
-/// Repeats a refused change until the timeout. The previous layout may still be propagating, and a new
+/// Retries a rejected change until the timeout. The previous layout may still be propagating, and a new
 /// cluster may not have activated its protocol level yet.
 pub(crate) async fn retry_while_unsettled<F: Future<Output = Result<(), Failure>>>(
     connection: &Connection,

@@ -308,8 +308,12 @@ impl<'a> Runner<'a> {
             }
         }
         self.retry_after = detail.as_ref().and_then(retry_after);
-        if self.retry_after.is_some() {
-            // The node is healthy, and the other nodes enforce the same limit.
+        if let Some(delay) = self.retry_after {
+            // The node is healthy. Another replica is a better choice only if a batch has used up this
+            // node's share for a long time.
+            if delay > self.call.timeout / 4 {
+                self.tried.push(endpoint);
+            }
             self.rejected_by = None;
             return true;
         }

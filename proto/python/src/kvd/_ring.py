@@ -46,7 +46,9 @@ class Ring:
             raise ValueError("the number of partitions is out of range")
         tables = [self._parse_table(table) for table in document["tables"]]
         self._placements = {
-            it["name"]: _Placement(it["kind"], it["group_by"].encode(), tables[it["table"]], int(it.get("rate_max", 0)))
+            it["name"]: _Placement(
+                it["kind"], it["group_by"].encode(), tables[it["table"]], int(it.get("rate_max", 0))
+            )
             for it in document["keyspaces"]
         }
 
@@ -81,7 +83,7 @@ class Ring:
         return sorted({member.region for member in self.members})
 
     def batch_items_max(self, keyspace: str, default: int) -> int:
-        """Limits a batch, because a node rejects other requests until it has been paid for."""
+        """Limits a batch, because a node then rejects requests until its token bucket refills."""
         placement = self._placements.get(keyspace)
         if placement is None or placement.rate_max <= 0:
             return default

@@ -1,8 +1,7 @@
 """The library waits for a rate limit, and does not retry in a full keyspace."""
 
-from cluster import NODES, ClusterTest, eventually, fetch
-
 import kvd
+from cluster import NODES, ClusterTest, eventually, fetch
 
 
 class LimitTest(ClusterTest):

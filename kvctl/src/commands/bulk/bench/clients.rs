@@ -219,7 +219,7 @@ impl Client {
             }
             let started = Instant::now();
             while let Err(failure) = self.run_task(task, key).await {
-                if started.elapsed() > RETRY_TIMEOUT {
+                if started.elapsed() > RETRY_TIMEOUT || failure.code() == "KEYSPACE_FULL" {
                     next.store(keys, Relaxed);
                     return (self, Err(failure));
                 }

@@ -78,7 +78,8 @@ impl Quotas {
         })
     }
 
-    /// Recomputes the rate shares and the size estimates. `local` is the usage on this node, `own`.
+    /// Recomputes the rate shares and the size estimates. `own` is this node's UID, and `local` is its
+    /// usage.
     pub fn refresh(&self, cluster: &Cluster, own: Uid, local: &BTreeMap<KeyspaceId, Usage>) {
         let layout = &cluster.layout;
         self.lock()

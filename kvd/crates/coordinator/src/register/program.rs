@@ -59,7 +59,8 @@ pub(super) struct BoundProgram {
     pub(super) request: RequestId,
     /// Whether there is space for a value. Without it, the program may still read and delete.
     pub(super) space: Result<(), Failure>,
-    /// Whether the keyspace is below its size limit. If not, the program may also change the TTL.
+    /// Whether the keyspace is below its size limit. If it is full, the program can only read, delete
+    /// or change the TTL.
     pub(super) quota: Result<(), Failure>,
     pub(super) until: Instant,
 }

@@ -17,8 +17,7 @@ impl FlowId {
     }
 }
 
-/// A queue whose items are sorted by the virtual time at which their flow has paid for them. The caller
-/// bounds its length.
+/// A queue whose items are sorted by their virtual finish times. The caller bounds its length.
 #[derive(Debug)]
 pub struct FairQueue<T> {
     items: VecDeque<(u64, T)>,

@@ -1,7 +1,7 @@
 //! Limits the bytes that one keyspace's large writes have in flight on a node.
 //!
-//! The excess waits before it is replicated. There it delays no other keyspace, clients take turns, and a
-//! write can still be rejected with a known outcome.
+//! Writes above the limit are queued before replication. Queued writes do not delay other keyspaces,
+//! are scheduled fairly among clients, and can still be rejected with a known outcome.
 
 use super::fair_queue::{FairQueue, FlowId};
 

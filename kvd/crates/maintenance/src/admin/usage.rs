@@ -23,10 +23,7 @@ const RATE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between updates of the rate shares and size estimates of keyspaces with limits.
 const QUOTA_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The minimum number of records from which a sample of a token range is extrapolated.
-const SAMPLED_RECORDS_MIN: u64 = 64;
-
-/// The number of storage pages that the samples of all keyspaces share.
+/// The number of storage pages that the samples of the keyspaces without a size limit share.
 const SAMPLED_PAGES: usize = 256;
 
 /// The approximate number of nodes that a sparse cluster polls. The results are extrapolated.
@@ -39,13 +36,40 @@ const REUSE_FACTOR: u32 = 50;
 /// The numbers of reads and writes in each keyspace at one point in time.
 type RequestCounts = (Instant, BTreeMap<String, [u64; 2]>);
 
-/// The usage of each keyspace on this node, and the time until which it is reused.
-type Samples = (Instant, BTreeMap<KeyspaceId, Usage>);
+/// The cost and freshness of the samples of a set of keyspaces.
+struct SamplePolicy {
+    includes: fn(&Keyspace) -> bool,
+    pages: usize,
+    reuse_factor: u32,
+    reuse_max: Duration,
+}
+
+const UNLIMITED: SamplePolicy = SamplePolicy {
+    includes: |it| it.quota.size_max_bytes == 0,
+    pages: SAMPLED_PAGES,
+    reuse_factor: REUSE_FACTOR,
+    reuse_max: Duration::MAX,
+};
+
+/// A size limit needs recent figures, so these keyspaces get smaller and more frequent samples.
+const SIZE_LIMITED: SamplePolicy = SamplePolicy {
+    includes: |it| it.quota.size_max_bytes > 0,
+    pages: SAMPLED_PAGES / 4,
+    reuse_factor: 10,
+    reuse_max: Duration::from_secs(5),
+};
+
+struct SampleCache {
+    policy: SamplePolicy,
+    expires_at: Instant,
+    usage: BTreeMap<KeyspaceId, Usage>,
+}
 
 /// Measures the usage of each keyspace on one node, and combines the reports of all nodes.
 pub struct UsageTracker {
     node: Arc<Node>,
-    samples: Mutex<Samples>,
+    unlimited: Mutex<SampleCache>,
+    size_limited: Mutex<SampleCache>,
     /// The last two snapshots, oldest first.
     request_counts: Mutex<[RequestCounts; 2]>,
 }
@@ -54,9 +78,13 @@ impl UsageTracker {
     /// Creates the tracker for a node.
     pub fn new(node: &Arc<Node>) -> Arc<Self> {
         let counts = count_requests(node);
+        let cache = |policy| {
+            Mutex::new(SampleCache { policy, expires_at: clock::now(), usage: BTreeMap::new() })
+        };
         Arc::new(Self {
             node: Arc::clone(node),
-            samples: Mutex::new((clock::now(), BTreeMap::new())),
+            unlimited: cache(UNLIMITED),
+            size_limited: cache(SIZE_LIMITED),
             request_counts: Mutex::new([counts.clone(), counts]),
         })
     }
@@ -82,7 +110,7 @@ impl UsageTracker {
                 let mut local = BTreeMap::new();
                 if quotas().any(|it| it.size_max_bytes > 0) {
                     let (this, cluster) = (Arc::clone(&self), Arc::clone(&cluster));
-                    local = blocking::spawn(move || this.sample_all(&cluster))
+                    local = blocking::spawn(move || this.sample_all(&cluster, &this.size_limited))
                         .await
                         .unwrap_or_default();
                 }
@@ -137,26 +165,35 @@ impl UsageTracker {
         Ok(KeyspaceUsageReply { keyspaces })
     }
 
-    fn sample_all(&self, cluster: &Cluster) -> BTreeMap<KeyspaceId, Usage> {
+    fn sample_all(
+        &self,
+        cluster: &Cluster,
+        cache: &Mutex<SampleCache>,
+    ) -> BTreeMap<KeyspaceId, Usage> {
         // A node that lost data would understate the size of the keyspace.
         if !self.node.read_eligibility.is_eligible() {
             return BTreeMap::new();
         }
-        let keyspaces = cluster.layout.keyspaces();
-        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let SampleCache { policy, expires_at, usage } =
+            &mut *cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let keyspaces = cluster.layout.keyspaces().iter().filter(|(_, it)| (policy.includes)(it));
         let started = clock::now();
-        if started >= samples.0 || !samples.1.keys().eq(keyspaces.keys()) {
-            let pages = (SAMPLED_PAGES / keyspaces.len().max(1)).clamp(2, SAMPLED_PAGES / 4);
-            let sample = |it: &Keyspace| Some((it.id(), self.sample(cluster, it, pages).ok()?));
-            samples.1 = keyspaces.values().filter_map(sample).collect();
-            samples.0 = clock::now() + started.elapsed() * REUSE_FACTOR;
+        if started >= *expires_at || !usage.keys().eq(keyspaces.clone().map(|(id, _)| id)) {
+            let pages = (policy.pages / keyspaces.clone().count().max(4)).max(2);
+            *usage = keyspaces
+                .filter_map(|(id, it)| Some((*id, self.sample(cluster, it, pages).ok()?)))
+                .collect();
+            *expires_at =
+                clock::now() + (started.elapsed() * policy.reuse_factor).min(policy.reuse_max);
         }
-        samples.1.clone()
+        usage.clone()
     }
 
     /// Returns the usage of each keyspace on this node. The call may block on disk reads.
     pub fn measure(&self, cluster: &Cluster) -> Vec<KeyspaceUsage> {
-        let (keyspaces, samples) = (cluster.layout.keyspaces(), self.sample_all(cluster));
+        let keyspaces = cluster.layout.keyspaces();
+        let mut samples = self.sample_all(cluster, &self.unlimited);
+        samples.extend(self.sample_all(cluster, &self.size_limited));
         let (now, current) = count_requests(&self.node);
         let (then, earlier) =
             self.request_counts.lock().unwrap_or_else(PoisonError::into_inner)[0].clone();
@@ -188,15 +225,6 @@ impl UsageTracker {
         let (store, layout) = (&self.node.store, &cluster.layout);
         let sample = store.sample_keyspace(keyspace.id(), pages, clock::now_ms())?;
         let Some(through) = sample.through else { return Ok(sample.usage) };
-        if sample.records < SAMPLED_RECORDS_MIN {
-            let usage = store.estimate_rare_keyspace(keyspace.id(), pages, clock::now_ms())?;
-            // The sample includes recent writes, and is a lower bound.
-            return Ok(if usage.keys < sample.usage.keys {
-                sample.usage.extrapolate(1.0)
-            } else {
-                usage
-            });
-        }
         // All keys in a group share one token, so they cannot be extrapolated from the token range.
         if keyspace.group_by.is_some() {
             let records = store.merkle_record_count(keyspace.id())?.max(sample.records).max(1);

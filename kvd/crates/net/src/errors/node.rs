@@ -185,8 +185,10 @@ pub fn rate_limited(keyspace: &Keyspace, retry_after: Duration) -> Failure {
         format!("the limit is {limit} per second"),
     );
     failure.retry_after_ms = retry_after.as_millis().clamp(1, u32::MAX.into()) as u32;
-    failure.advice =
-        format!("retry after a delay, or raise the limit\nkvctl keyspaces set {name} --rate-max N");
+    failure.advice = format!(
+        "retry after {} ms, or raise the limit\nkvctl keyspaces set {name} --rate-max N",
+        failure.retry_after_ms
+    );
     mark_not_applied(failure)
 }
 

@@ -58,7 +58,7 @@ impl LargeWrites {
         match permit.grant {
             Some(_) => Ok(permit),
             None => Err(errors::node_overloaded(
-                "the keyspace has too many large writes queued to complete them in time",
+                "the write timed out in its keyspace's queue of large writes",
             )),
         }
     }

@@ -5,7 +5,6 @@ use super::store::Store;
 use crate::error::StoreError;
 use crate::record;
 use crate::scan_chunk::ScanFilter;
-use bytes::Bytes;
 use kvd_core::health::usage::Usage;
 use kvd_core::id::KeyspaceId;
 use kvd_core::repair::merkle::{LEAVES, Span};
@@ -28,19 +27,6 @@ pub struct KeyspaceSample {
     pub through: Option<Token>,
 }
 
-impl KeyspaceSample {
-    fn add(&mut self, key: &Bytes, entry: &Bytes, now_ms: u64) {
-        if entry.is_empty() {
-            return;
-        }
-        self.records += 1;
-        if !record::summarize(key, entry).is_deleted_or_expired(now_ms) {
-            self.usage.keys += 1;
-            self.usage.bytes += (key.len() + record::full_record_length(key, entry)) as u64;
-        }
-    }
-}
-
 impl Store {
     /// Samples a keyspace by reading at most `pages_max` pages.
     pub fn sample_keyspace(
@@ -56,7 +42,14 @@ impl Store {
                 ((&start[..], Token(u128::MAX)), ScanFilter::Prefix(keyspace, b""));
             let page = self.inner.scan_stored(range, filter, PAGE_RECORDS);
             let page = page.map_err(|error| self.inner.stop(&error))?;
-            page.records.iter().for_each(|(key, entry)| sample.add(key, entry, now_ms));
+            for (key, entry) in page.records.iter().filter(|(_, entry)| !entry.is_empty()) {
+                sample.records += 1;
+                if !record::summarize(key, entry).is_deleted_or_expired(now_ms) {
+                    sample.usage.keys += 1;
+                    sample.usage.bytes +=
+                        (key.len() + record::full_record_length(key, entry)) as u64;
+                }
+            }
             let Some(next) = page.next_start() else {
                 return Ok(KeyspaceSample { through: None, ..sample });
             };
@@ -68,33 +61,6 @@ impl Store {
             }
         }
         Ok(sample)
-    }
-
-    /// Estimates the usage of a keyspace whose keys are too rare for [`Self::sample_keyspace`] to find.
-    /// Reads one page from each of `pages_max` occupied Merkle leaves, which omit recent writes.
-    pub fn estimate_rare_keyspace(
-        &self,
-        keyspace: KeyspaceId,
-        pages_max: usize,
-        now_ms: u64,
-    ) -> Result<Usage, StoreError> {
-        let leaves = self.inner.shards.leaves(keyspace.0, Span { first: 0, leaves: LEAVES });
-        let leaves = leaves.map_err(|error| self.inner.stop(&error))?;
-        let mut sample = KeyspaceSample::default();
-        for (leaf, _) in leaves.iter().take(pages_max) {
-            let (first, last) = Span { first: *leaf, leaves: 1 }.token_range();
-            let page = self.inner.scan_stored(
-                (&first.to_bytes()[..], last),
-                ScanFilter::Prefix(keyspace, b""),
-                PAGE_RECORDS,
-            );
-            let page = page.map_err(|error| self.inner.stop(&error))?;
-            page.records.iter().for_each(|(key, entry)| sample.add(key, entry, now_ms));
-        }
-        let records: u64 = leaves.iter().map(|(_, leaf)| leaf.records).sum();
-        Ok(sample
-            .usage
-            .extrapolate(sample.records as f64 / records.max(sample.records).max(1) as f64))
     }
 
     /// Returns the number of records in a keyspace's Merkle tree, which omits recent writes.

@@ -39,7 +39,7 @@ fn encode_limits(writer: &mut MetricWriter<'_>, node: &Node, cluster: &Cluster) 
     )?;
     writer.write_counters(
         "kvd_keyspace_throttled",
-        "Requests that this node rejected because of the rate limit",
+        "Requests and batch items that this node rejected because of the rate limit",
         by_rate.map(|(labels, it)| (labels, node.quotas.status(it).throttled)),
     )?;
     writer.write_gauges(

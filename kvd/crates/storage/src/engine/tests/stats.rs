@@ -57,15 +57,3 @@ fn stats_report_the_data_size_without_listing_the_directory() {
     let shard_bytes: u64 = (0..SHARDS).map(|i| disk.len(&shard_file_name(i)).unwrap()).sum();
     assert!(data_bytes > shard_bytes, "{data_bytes} must include the log");
 }
-
-#[test]
-fn keyspace_estimate_covers_the_leaves_that_were_not_read() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_directory, store) = super::open_store(dir.path());
-    (10..50).for_each(|number| _ = super::put(&store, &number.to_string(), "value", number));
-    store.checkpoint().blocking_recv().unwrap().unwrap();
-    let keyspace = super::make_key("10").keyspace();
-    let exact = store.sample_keyspace(keyspace, 9, 0).unwrap().usage;
-    assert_eq!(exact.keys, 40);
-    assert_eq!(store.estimate_rare_keyspace(keyspace, 4, 0).unwrap(), exact.extrapolate(1.0));
-}
