@@ -6,8 +6,9 @@ use base64::engine::general_purpose::STANDARD;
 use kvd_cluster::node::Cluster;
 use kvd_coordinator::value::decompress;
 use kvd_core::paxos::{Lease, Register};
+use kvd_core::version::hlc::Counter;
 use kvd_core::version::object::Record;
-use kvd_core::version::vector::Clock;
+use kvd_core::version::vector::{Actor, Clock, Dot};
 use kvd_maintenance::repair::screening::{Quarantine, StaleCopy};
 use kvd_runtime::clock;
 use kvd_runtime::permissions::{create_private_dir, private_file_options};
@@ -69,8 +70,10 @@ impl Quarantine for QuarantineFiles {
 }
 
 fn write_lines(file: &mut File, cluster: &Cluster, copy: &StaleCopy) -> io::Result<()> {
-    // A load treats adjacent lines with the same context as siblings.
-    let context = proto::context::to_text(&cluster.sealer.seal(&copy.key, &Clock::new()));
+    // A load treats adjacent lines with the same context as siblings. Each copy gets its own context,
+    // because the same value can be quarantined both as a hint and as a record.
+    let unique = Clock::from_dots([Dot { actor: Actor(clock::random_u64()), counter: Counter(1) }]);
+    let context = proto::context::to_text(&cluster.sealer.seal(&copy.key, &unique));
     for record in list_live_values(copy) {
         let Some(value) = &record.value else { continue };
         let line = serde_json::json!({
