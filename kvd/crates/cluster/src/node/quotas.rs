@@ -17,6 +17,9 @@ use tokio::time::Instant;
 /// The time for which a keyspace is reported as throttled after a rejection.
 const THROTTLED_FOR: Duration = Duration::from_secs(5);
 
+/// The maximum number of times that a size estimate is relayed, so that an outdated one stops circulating.
+const HOPS_MAX: u32 = 16;
+
 /// The state of every keyspace that has a limit.
 #[derive(Default)]
 pub struct Quotas(Mutex<BTreeMap<KeyspaceId, QuotaState>>);
@@ -96,6 +99,11 @@ impl Quotas {
             });
             let demands = reports.clone().map(|(_, it)| it.demand.max(0.0)).collect();
             let share = fair_share(keyspace.quota.rate_max, demands, unobserved);
+            let estimates = reports
+                .clone()
+                .map(|(_, it)| it)
+                .filter(|it| it.total_bytes.is_some() && it.hops < HOPS_MAX);
+            let nearest = estimates.min_by_key(|it| it.hops).unwrap_or_default();
             let own_bytes = local.get(id).map(|it| it.bytes);
             let sizes = reports.map(|(uid, it)| (uid, it.live_bytes)).chain([(own, own_bytes)]);
             let sizes = Vec::from_iter(sizes.filter_map(|(uid, bytes)| {
@@ -106,10 +114,19 @@ impl Quotas {
                 Some((usage, copies[usize::from(layout.slot(uid)?)]))
             }));
             let usage = Usage::combine(&sizes, layout.partitions(), keyspace.n);
+            // In a sparse cluster, no neighbor may be a replica.
+            let total_bytes = usage.map(|it| it.bytes).or(nearest.total_bytes);
+            let hops = if usage.is_some() { 0 } else { nearest.hops + 1 };
             self.update(keyspace, |state| {
                 let demand = state.limiter.adjust(share, state.created_at.elapsed());
-                state.report = QuotaReport { keyspace: id.0, demand, live_bytes: own_bytes };
-                state.live_bytes = usage.map_or(0, |it| it.bytes);
+                state.report = QuotaReport {
+                    keyspace: id.0,
+                    demand,
+                    live_bytes: own_bytes,
+                    total_bytes,
+                    hops,
+                };
+                state.live_bytes = total_bytes.unwrap_or(0);
             });
         }
     }
@@ -119,7 +136,7 @@ impl Quotas {
         self.lock()
             .values()
             .map(|state| state.report)
-            .filter(|it| it.demand > 0.0 || it.live_bytes.is_some())
+            .filter(|it| it.demand > 0.0 || it.total_bytes.is_some())
             .collect()
     }
 
