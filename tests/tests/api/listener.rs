@@ -233,27 +233,35 @@ fn slow_request_headers_time_out_but_idle_connections_stay_open() {
 
 #[test]
 fn a_stored_write_is_acknowledged_when_response_memory_is_exhausted() {
+    const SMALL_BYTES: usize = 16 * 1024;
     const VALUE_BYTES: usize = 8 * 1024 * 1024;
     let cluster = Cluster::start_with(1, |node| node.env.push(("KVD_CLIENT_MIB", "64".into())));
     let address = &cluster.nodes[0].address;
     let counter = "/v1/kv/default/counter";
     assert_eq!(send_request(address, ("PUT", KEY_PATH), &[], &[b'v'; 30]).status, 204);
 
-    // Unfinished uploads hold all but 28 bytes of the 32 MiB that one address may use.
-    let upload = |_| {
+    let upload = |sent: usize| {
         let mut stream = connect(address);
         let head = format!(
             "PUT {KEY_PATH} HTTP/1.1\r\nhost: kvd\r\ncontent-length: {VALUE_BYTES}\r\n\r\n"
         );
-        stream.write_all(&[head.into_bytes(), vec![0; VALUE_BYTES - 7]].concat()).unwrap();
+        stream.write_all(&[head.into_bytes(), vec![0; sent]].concat()).unwrap();
         stream
     };
-    let mut uploads = [0; 4].map(upload);
     let wait_until_refused = |path| {
         eventually("a read to be rejected", || {
             (send_get(address, path).status == 429).then_some(())
         });
     };
+    let large = "/v1/kv/default/large";
+    assert_eq!(send_request(address, ("PUT", large), &[], &[b'v'; SMALL_BYTES + 1]).status, 204);
+
+    // Unfinished uploads hold all but 28 bytes of the 32 MiB that one address may use, and of the 2 MiB
+    // that is reserved for small requests.
+    let _large_uploads = [VALUE_BYTES - 1; 4].map(upload);
+    wait_until_refused(large);
+    let _small_uploads = [SMALL_BYTES; 124].map(upload);
+    let mut uploads = [SMALL_BYTES - 6; 4].map(upload);
     wait_until_refused(KEY_PATH);
 
     // The request fits, and its response does not.

@@ -186,8 +186,9 @@ pub fn rate_limited(keyspace: &Keyspace, retry_after: Duration) -> Failure {
     );
     failure.retry_after_ms = retry_after.as_millis().clamp(1, u32::MAX.into()) as u32;
     failure.advice = format!(
-        "retry after {} ms, or raise the limit\nkvctl keyspaces set {name} --rate-max N",
-        failure.retry_after_ms
+        "retry after {} ms, or raise the limit\nkvctl keyspaces set {name} --rate-max {}",
+        failure.retry_after_ms,
+        keyspace.quota.rate_max.saturating_mul(2)
     );
     mark_not_applied(failure)
 }
@@ -203,8 +204,10 @@ pub fn keyspace_full(keyspace: &Keyspace, live_bytes: u64) -> Failure {
             size(live_bytes)
         ),
     );
-    failure.advice =
-        format!("delete keys, or raise the limit\nkvctl keyspaces set {name} --size-max SIZE");
+    failure.advice = format!(
+        "delete keys, or raise the limit\nkvctl keyspaces set {name} --size-max {}MiB",
+        live_bytes.div_ceil(1 << 20) * 2
+    );
     mark_not_applied(failure)
 }
 

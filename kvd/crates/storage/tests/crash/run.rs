@@ -72,7 +72,10 @@ struct CrashRun {
     /// clean shutdown.
     minted_since_stop: bool,
     dots: BTreeSet<Dot>,
+    /// The highest counter that was acknowledged before the writes in flight were submitted.
     counter_acked: Counter,
+    /// The last acknowledged counter of each key. Concurrent writes are ordered only within a key.
+    key_counters: BTreeMap<Key, Counter>,
     now_ms: u64,
     requests: u128,
     crashes: u64,
@@ -119,6 +122,7 @@ impl CrashRun {
             minted_since_stop: false,
             dots: BTreeSet::new(),
             counter_acked: Counter::default(),
+            key_counters: BTreeMap::new(),
             now_ms: 1_000_000,
             requests: 0,
             crashes: 0,

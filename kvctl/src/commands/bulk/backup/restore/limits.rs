@@ -36,7 +36,7 @@ pub(super) async fn restore(
         Ok(()) => print_note(settings, &format!("restored the limits: {flags}")),
         Err(failure) => {
             let warning = format!(
-                "warning: failed to restore the limits: {}; to set them: kvctl keyspaces set {name} {flags}",
+                "warning: failed to restore the limits: {}; to set them, pass {flags} to `keyspaces set {name}`",
                 failure.summary()
             );
             print_note(&Settings { quiet: false, ..settings.clone() }, &warning);

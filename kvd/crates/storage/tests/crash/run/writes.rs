@@ -201,6 +201,7 @@ impl CrashRun {
     /// Waits for the in-flight writes in order and records their results in the model. Returns
     /// `false` if the store has stopped.
     pub(super) fn wait_for_writes(&mut self, pending: Vec<PendingWrite>) -> Result<bool, Failure> {
+        self.counter_acked = self.key_counters.values().copied().max().unwrap_or_default();
         let mut failed = false;
         let mut written = BTreeSet::new();
         for pending in pending {
@@ -314,13 +315,14 @@ impl CrashRun {
             if dot.actor != actor {
                 return fail(format!("{dot:?} does not use this incarnation's actor {actor:?}"));
             }
-            if dot.counter <= self.counter_acked {
-                let least = self.counter_acked;
+            let least =
+                self.key_counters.get(&key).copied().unwrap_or_default().max(self.counter_acked);
+            if dot.counter <= least {
                 return fail(format!("{dot:?} is not above the acknowledged counter {least:?}"));
             }
         }
         if let (Some(dot), true) = (dot, acked) {
-            self.counter_acked = dot.counter;
+            self.key_counters.insert(key.clone(), dot.counter);
         }
         let write = ModelWrite::Coordinate(intent);
         if let Some(prepared) = prepared {
