@@ -15,7 +15,10 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Sets", &["sadd", "srem", "smembers"]),
     ("Siblings", &["siblings", "resolve"]),
     ("Bulk data and backups", &["load", "dump", "backup"]),
-    ("Monitoring", &["status", "check", "events", "hot", "ring", "locate", "debug"]),
+    (
+        "Monitoring",
+        &["status", "check", "doctor", "events", "clients", "hot", "ring", "locate", "debug"],
+    ),
     (
         "Cluster topology",
         &[

@@ -6,6 +6,7 @@ use crate::value::{from_base64, from_hex};
 use bytes::Bytes;
 use proto::KEY_BYTES_MAX;
 use proto::format::hex;
+pub(crate) use proto::format::key as to_display_string;
 use proto::shell::quoted;
 use sha2::{Digest, Sha256};
 use std::ffi::OsString;
@@ -54,25 +55,6 @@ pub(crate) fn validate(key: Vec<u8>) -> Result<Bytes, Failure> {
     }
 }
 
-/// Formats a key for display. Non-printable bytes become `\xNN`, and a backslash becomes `\\`.
-pub(crate) fn to_display_string(key: &[u8]) -> String {
-    let mut output = String::with_capacity(key.len());
-    for chunk in key.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '\\' => output.push_str("\\\\"),
-                c if c.is_control() => c
-                    .encode_utf8(&mut [0; 4])
-                    .bytes()
-                    .for_each(|byte| push_escaped_byte(&mut output, byte)),
-                c => output.push(c),
-            }
-        }
-        chunk.invalid().iter().for_each(|byte| push_escaped_byte(&mut output, *byte));
-    }
-    output
-}
-
 /// Formats a key as a command-line argument, quoted or encoded as needed for use in a shell.
 pub(crate) fn to_shell_argument(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
@@ -99,10 +81,6 @@ pub(crate) fn to_file_name(key: &[u8]) -> String {
         return format!("sha256-{}", proto::format::hex(&Sha256::digest(key)));
     }
     name
-}
-
-fn push_escaped_byte(output: &mut String, byte: u8) {
-    let _ = write!(output, "\\x{byte:02x}");
 }
 
 #[cfg(test)]

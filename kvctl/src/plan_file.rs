@@ -39,6 +39,11 @@ pub(crate) struct Plan {
     #[serde(with = "text")]
     #[schemars(with = "String")]
     pub copies_total: u64,
+    /// Like `copies_moved`, but counted once for each keyspace, as operations do.
+    #[serde(default)]
+    pub keyspace_copies_moved: u64,
+    #[serde(default)]
+    pub keyspace_copies_total: u64,
     #[serde(with = "text")]
     #[schemars(with = "String")]
     pub bytes_moved: u64,
@@ -168,6 +173,8 @@ impl Plan {
             nodes,
             copies_moved: plan.copies_moved,
             copies_total: plan.copies_total,
+            keyspace_copies_moved: plan.keyspace_copies_moved,
+            keyspace_copies_total: plan.keyspace_copies_total,
             bytes_moved: plan.bytes_moved,
             duration_s: plan.seconds,
             bytes_per_second: plan.bytes_per_second,
@@ -198,6 +205,8 @@ impl Plan {
             partition_bits_after: self.partition_bits_after,
             copies_moved: self.copies_moved,
             copies_total: self.copies_total,
+            keyspace_copies_moved: self.keyspace_copies_moved,
+            keyspace_copies_total: self.keyspace_copies_total,
             bytes_moved: self.bytes_moved,
             bytes_per_second: self.bytes_per_second,
             min_live_copies: self.min_live_copies,
@@ -370,7 +379,8 @@ impl Loss {
 /// Serde helpers that encode 64-bit totals as JSON strings, because some JSON parsers cannot
 /// represent integers above 2^53.
 mod text {
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
 
     #[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature serde calls")]
     pub(super) fn serialize<S: Serializer>(value: &u64, to: S) -> Result<S::Ok, S::Error> {

@@ -1,6 +1,7 @@
 //! `kvd dev`: runs a local cluster for experiments. Each node is a separate process. The nodes are
 //! stopped together and are never restarted automatically.
 
+mod logs;
 mod redis;
 mod wan;
 
@@ -9,6 +10,7 @@ use crate::config::DevFlags;
 use anyhow::{Context, anyhow, bail};
 use kvd_core::placement::layout::{REGIONS_MAX, is_valid_name};
 use kvd_runtime::stderr::print_line;
+use logs::NodeLogs;
 use proto::client::Client;
 use proto::dial::Dial;
 use proto::shell::quoted;
@@ -119,6 +121,7 @@ pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
         wan::start(&settings.regions, routes.collect(), delays, flags.dir.join(CUT_FILE)).await?;
     }
     let (exit_sender, mut exits) = mpsc::channel(usize::from(settings.nodes));
+    let logs = NodeLogs::new();
     let mut stops = Vec::new();
     for index in 0..settings.nodes {
         stops.push(start_node(
@@ -127,6 +130,7 @@ pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
             index,
             cert_dir.as_ref(),
             exit_sender.clone(),
+            logs.clone(),
         )?);
     }
     drop(exit_sender);
@@ -144,6 +148,7 @@ pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
     let outcome = match came_up {
         Ok(true) => {
             print_instructions(&flags.dir, &settings, cert_dir.as_ref());
+            logs.release();
             let mut left = stops.len();
             loop {
                 tokio::select! {
@@ -165,6 +170,7 @@ pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
         }
         stopped_or_failed => stopped_or_failed.map(|_| ()),
     };
+    logs.release();
     drop(stops); // closing their standard input makes the nodes drain and exit
     let all_ended = async { while exits.recv().await.is_some() {} };
     if tokio::time::timeout(STOP_TIMEOUT, all_ended).await.is_err() {
@@ -291,6 +297,7 @@ fn start_node(
     index: u16,
     cert_dir: Option<&CertDir>,
     exit_sender: mpsc::Sender<NodeExit>,
+    logs: NodeLogs,
 ) -> anyhow::Result<tokio::process::ChildStdin> {
     let mut child = Command::new(std::env::current_exe()?)
         .arg("--stop-with-stdin")
@@ -298,6 +305,10 @@ fn start_node(
         .arg("--data-dir")
         .arg(dir.join(format_node_name(index)))
         .args(cert_dir.map(|it| it.build_tls_args(&format_node_name(index))).unwrap_or_default())
+        .env(
+            "KVD_LOG",
+            std::env::var_os("KVD_LOG").filter(|it| !it.is_empty()).unwrap_or("warn".into()),
+        )
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
@@ -312,7 +323,7 @@ fn start_node(
     tokio::spawn(async move {
         let mut lines = BufReader::new(log).split(b'\n');
         while let Ok(Some(line)) = lines.next_segment().await {
-            print_line(&format!("{label} {}", String::from_utf8_lossy(&line)));
+            logs.forward(format!("{label} {}", String::from_utf8_lossy(&line)));
         }
         let exit_description = wait_for_exit(&mut child).await;
         let _ = exit_sender.send((format_node_name(index), exit_description)).await; // the receiver may have been dropped

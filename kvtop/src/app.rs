@@ -3,6 +3,7 @@
 mod choices;
 mod command;
 mod dialog;
+mod drill_down;
 mod intake;
 mod order;
 mod paging;
@@ -12,6 +13,7 @@ mod travel;
 
 pub use choices::{Choice, NextStep};
 pub use dialog::{Confirmation, Dialog, DialogStep};
+pub use drill_down::DrillDown;
 pub use paging::Paging;
 pub use shell::{CommandOutput, ScrollPosition, Shell};
 
@@ -36,6 +38,9 @@ const SPANS: [Millis; 3] = [2 * 60_000, 10 * 60_000, 30 * 60_000];
 
 /// Maximum scroll offset of the help screen, in lines.
 const HELP_SCROLL_MAX: u16 = 60;
+
+/// The largest sparse cluster whose details are polled like those of a full mesh. It fits on one page.
+const UNPACED_NODES_MAX: usize = 100;
 
 /// Number of rows that Page Up and Page Down scroll by.
 const PAGE_ROWS: isize = 10;
@@ -87,6 +92,9 @@ pub enum Screen {
     Moves,
     Log,
     Regions,
+    /// The zones of the selected region.
+    Zones,
+    Traffic,
     /// The detail view of the selected node.
     Node,
 }
@@ -98,7 +106,8 @@ impl Screen {
         let none = DetailQuery::default();
         match self {
             Self::Overview | Self::Nodes => DetailQuery { safety: true, ..none },
-            Self::Requests | Self::Regions => none,
+            Self::Requests | Self::Regions | Self::Zones => none,
+            Self::Traffic => DetailQuery { traffic: true, ..none },
             Self::Keyspaces => DetailQuery { usage: true, ..none },
             Self::Log => DetailQuery { events: true, ..none },
             Self::Ring => DetailQuery { layout: true, ops: true, safety: true, ..none },
@@ -108,15 +117,13 @@ impl Screen {
         }
     }
 
-    /// Returns the query for a sparse cluster, in which most details cost a call to every member or
+    /// Returns the query for a large sparse cluster, in which most details cost a call to every member or
     /// a scan of every partition.
     fn required_sparse_details(self) -> DetailQuery {
-        let details = match self {
-            Self::Overview | Self::Lag | Self::Log => DetailQuery::default(),
-            Self::Ring => DetailQuery { safety: false, ..self.required_details() },
+        match self {
+            Self::Lag | Self::Log => DetailQuery::default(),
             _ => self.required_details(),
-        };
-        DetailQuery { sparse: true, ..details }
+        }
     }
 }
 
@@ -161,8 +168,11 @@ pub struct App {
     pub moves_scroll: usize,
     /// Scroll offset of the log view.
     pub log_scroll: usize,
-    /// The index of the first visible row in the table of links between regions.
-    pub links_scroll: usize,
+    /// Scroll offset of the tables in the Traffic view.
+    pub traffic_scroll: usize,
+    pub drill_down: DrillDown,
+    /// The reason why a node rejected the credentials, until the next sample arrives.
+    pub denial: Option<String>,
     /// The name of the selected keyspace. If it is `None` or the keyspace no longer exists, the
     /// first keyspace is selected.
     keyspace: Option<String>,
@@ -225,7 +235,9 @@ impl App {
             help: None,
             moves_scroll: 0,
             log_scroll: 0,
-            links_scroll: 0,
+            traffic_scroll: 0,
+            drill_down: DrillDown::default(),
+            denial: None,
             keyspace: None,
             samples: 0,
             filter: Filter::default(),
@@ -343,8 +355,20 @@ impl App {
     /// cluster samples. The cluster layout is large, so it is requested only if its ID differs from
     /// that of the cached layout.
     pub fn required_details(&self) -> DetailQuery {
-        let details = if self.is_sparse() {
-            DetailQuery { page: self.required_page(), ..self.screen.required_sparse_details() }
+        let details = if let Some(live) = self.live.as_ref().filter(|it| it.view.sparse) {
+            let is_paced = live.node_count() > UNPACED_NODES_MAX;
+            let details = if is_paced {
+                self.screen.required_sparse_details()
+            } else {
+                self.screen.required_details()
+            };
+            DetailQuery {
+                page: self.required_page(),
+                sparse: true,
+                is_paced,
+                health_changes: live.health_changes,
+                ..details
+            }
         } else {
             self.screen.required_details()
         };
@@ -368,6 +392,7 @@ impl App {
             safety: true,
             events: true,
             usage: true,
+            traffic: true,
             keyspace: self.selected_keyspace().map(str::to_owned),
             ..DetailQuery::default()
         }
@@ -422,6 +447,14 @@ impl App {
             Action::Escape if self.help.is_some() => self.help = None,
             Action::Escape if self.range.is_some() => self.range = None,
             Action::Escape if self.screen == Screen::Node => self.show_screen(self.previous_screen),
+            Action::Escape if self.screen == Screen::Zones => self.show_screen(Screen::Regions),
+            Action::Escape
+                if self.screen == Screen::Nodes
+                    && self.filter.is_empty()
+                    && !self.paging.query.zone.is_empty() =>
+            {
+                self.close_zone()
+            }
             Action::Escape if self.selected.is_none() => self.set_filter(""),
             Action::Escape => self.select_node(None),
             Action::Down => self.move_cursor(1),
@@ -448,6 +481,13 @@ impl App {
             Action::Moves => self.show_screen(Screen::Moves),
             Action::Log => self.show_screen(Screen::Log),
             Action::Regions => self.show_screen(Screen::Regions),
+            Action::Traffic => self.show_screen(Screen::Traffic),
+            Action::Enter
+                if self.help.is_none()
+                    && matches!(self.screen, Screen::Regions | Screen::Zones) =>
+            {
+                self.open_location()
+            }
             Action::Enter => self.open_node_details(),
             Action::Pause => self.toggle_pause(),
             Action::Back => self.step_back(),

@@ -102,7 +102,7 @@ pub struct Args {
     pub sampling: Duration,
 }
 
-const EXIT_CODES: &str = "Exit codes with --once: 0 healthy, 11 unhealthy, 6 no node reachable, 2 usage \
+const EXIT_CODES: &str = "Exit codes with --once: 0 healthy, 11 unhealthy, 6 no node reachable,\n10 access denied, 2 usage \
      error.\nWithout --once, quitting with q exits with 0. Set NO_COLOR to disable color.";
 
 /// A view that can be selected with `--view`.
@@ -117,6 +117,7 @@ pub enum View {
     Moves,
     Log,
     Regions,
+    Traffic,
 }
 
 impl View {
@@ -132,6 +133,7 @@ impl View {
             Self::Moves => Screen::Moves,
             Self::Log => Screen::Log,
             Self::Regions => Screen::Regions,
+            Self::Traffic => Screen::Traffic,
         }
     }
 }

@@ -86,6 +86,10 @@ pub enum FeedEvent {
     Repair(Box<RepairReply>),
     /// The size and request rates of each keyspace. They are fetched only while a view needs them.
     Usage(Box<KeyspaceUsageReply>),
+    /// The sources of load. They are fetched only while a view needs them.
+    Traffic(Box<proto::v1::TrafficReply>),
+    /// A node is reachable, but rejected the credentials for the given reason.
+    Denied(String),
     /// The cluster layout. It is fetched only while a view needs it.
     Layout(Box<LayoutView>),
     /// The list of running and finished operations. It is fetched only while a view needs it.

@@ -214,9 +214,7 @@ impl ClusterWatcher {
             match outcome {
                 Some(Ok(found)) if self.is_monitored_cluster(&found.view) => return Some(found),
                 Some(Ok(found)) => foreign_node = foreign_node.or(Some(found)),
-                Some(Err((endpoint, why))) => {
-                    self.emit_event(FeedEvent::Failed { endpoint, reason: why }).await
-                }
+                Some(Err(failure)) => self.emit_event(failure).await,
                 None => {}
             }
         }
@@ -339,23 +337,20 @@ async fn connect_to_node(
     tls: &ClientFiles,
     token: Option<&TokenSource>,
     page: &PageQuery,
-) -> Result<NodeConnection, (String, String)> {
+) -> Result<NodeConnection, FeedEvent> {
+    let failed = |reason| FeedEvent::Failed { endpoint: endpoint.clone(), reason };
     let dial = match ClientTls::load(tls) {
         Ok(tls) => Dial { tls, from: None },
         Err(error) => {
-            return Err((
-                endpoint,
-                format!("was skipped because the TLS files failed to load: {error}"),
-            ));
+            return Err(failed(format!(
+                "was skipped because the TLS files failed to load: {error}"
+            )));
         }
     };
     let token = match token.map(TokenSource::load).transpose() {
         Ok(token) => token,
         Err(error) => {
-            return Err((
-                endpoint,
-                format!("was skipped because the token failed to load: {error}"),
-            ));
+            return Err(failed(format!("was skipped because the token failed to load: {error}")));
         }
     };
     let (at, any) = (std::slice::from_ref(&endpoint), |_| std::future::ready(Ok(())));
@@ -365,16 +360,19 @@ async fn connect_to_node(
         Err(unreachable) => {
             let reason =
                 unreachable.tried.into_iter().map(|(_, reason)| reason).next().unwrap_or_default();
-            return Err((endpoint, reason));
+            return Err(failed(reason));
         }
     };
     let response = timeout(RESPONSE_TIMEOUT, fetch_first_sample(&client, page)).await;
     match response {
         Ok(Ok(view)) => Ok(NodeConnection { endpoint, client, view }),
-        Ok(Err(status)) => Err((endpoint, status.message().to_owned())),
-        Err(_) => {
-            Err((endpoint, format!("did not respond within {} s", RESPONSE_TIMEOUT.as_secs())))
+        Ok(Err(status))
+            if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) =>
+        {
+            Err(FeedEvent::Denied(format!("{endpoint}: {}", status.message())))
         }
+        Ok(Err(status)) => Err(failed(status.message().to_owned())),
+        Err(_) => Err(failed(format!("did not respond within {} s", RESPONSE_TIMEOUT.as_secs()))),
     }
 }
 

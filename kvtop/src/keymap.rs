@@ -21,6 +21,7 @@ pub enum Action {
     Moves,
     Log,
     Regions,
+    Traffic,
     PageDown,
     PageUp,
     NextProblem,
@@ -107,7 +108,7 @@ pub struct Binding {
 }
 
 /// The table of key bindings. Ctrl-C is handled separately and also maps to [`Action::Quit`].
-pub const BINDINGS: [Binding; 35] = [
+pub const BINDINGS: [Binding; 36] = [
     Binding {
         action: Action::Down,
         keys: "↓ j",
@@ -160,7 +161,7 @@ pub const BINDINGS: [Binding; 35] = [
     Binding {
         action: Action::Enter,
         keys: "Enter",
-        description: "open the details of the selected node",
+        description: "open the selected region, zone or node",
         hint: "Enter open",
         codes: &[KeyCode::Enter],
     },
@@ -254,6 +255,13 @@ pub const BINDINGS: [Binding; 35] = [
         description: "regions: round trips, lag, backlog and throughput between regions",
         hint: "9 regions",
         codes: &[KeyCode::Char('9')],
+    },
+    Binding {
+        action: Action::Traffic,
+        keys: "t",
+        description: "traffic: top clients, hot keys, large values and slow requests",
+        hint: "t traffic",
+        codes: &[KeyCode::Char('t')],
     },
     Binding {
         action: Action::Pause,

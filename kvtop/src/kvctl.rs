@@ -4,7 +4,10 @@ pub use proto::shell::split as words;
 
 /// The allowlist of read-only kvctl commands. Any other command is treated as mutating, because a
 /// newer kvctl may have commands that this version of kvtop does not know about.
-pub const READ_ONLY_COMMANDS: [&str; 30] = [
+pub const READ_ONLY_COMMANDS: [&str; 33] = [
+    "clients",
+    "doctor",
+    "hot",
     "certs list",
     "check",
     "compact status",

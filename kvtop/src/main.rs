@@ -9,10 +9,11 @@ use kvtop::event::{ClickTarget, Event};
 use kvtop::keymap::Action;
 use kvtop::record::Recorder;
 use kvtop::run::CommandRunner;
+use kvtop::state::Millis;
 use kvtop::terminal::TerminalSession;
 use kvtop::view::ClickMap;
 use kvtop::view::theme::Theme;
-use kvtop::{feed, once, state::Millis, terminal, view};
+use kvtop::{feed, once, terminal, view};
 use std::fs::File;
 use std::io::{ErrorKind, IsTerminal, Write, stderr, stdout};
 use std::process::ExitCode;
@@ -28,6 +29,7 @@ const BATCH_DELAY_MAX: Duration = Duration::from_millis(50);
 
 const EXIT_USAGE: u8 = 2;
 const EXIT_UNREACHABLE: u8 = 6;
+const EXIT_DENIED: u8 = 10;
 const EXIT_NOT_OK: u8 = 11;
 
 fn main() -> ExitCode {
@@ -78,7 +80,11 @@ async fn print_one_frame(args: Args, options: ConnectOptions, theme: Theme) -> R
         .await
     {
         Ok(app) => app,
-        Err(reason) => {
+        Err(once::NoSample::Denied(reason)) => {
+            print_error(&reason);
+            return Ok(EXIT_DENIED);
+        }
+        Err(once::NoSample::Unreachable(reason)) => {
             print_error(&reason);
             return Ok(EXIT_UNREACHABLE);
         }

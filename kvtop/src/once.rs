@@ -4,7 +4,8 @@ use crate::app::App;
 use crate::event::{Event, FeedEvent};
 use crate::feed;
 use crate::state::{Cluster, Lag, Millis, Node, Severity, compute_worst_lags, mode_name};
-use crate::view::{self, theme::Theme};
+use crate::view::theme::Theme;
+use crate::view::{self};
 use proto::format::hex;
 use proto::op::progress;
 use proto::v1::{KeyspaceView, Membership, NodeState, Op, OpSummary};
@@ -24,20 +25,19 @@ const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// be computed.
 const EXTRA_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// Collects cluster samples for the duration given by `sampling`. Returns an error message if no
-/// node is reachable.
+/// Collects cluster samples for the duration given by `sampling`. Fails if no node returns a sample.
 pub async fn collect_samples(
     mut app: App,
     mut feed: feed::FeedHandle,
     sampling: Duration,
     clock: impl Fn() -> Millis,
-) -> Result<App, String> {
+) -> Result<App, NoSample> {
     let mut until = Instant::now() + FIRST_SAMPLE_TIMEOUT;
     let mut rates_until = until;
     loop {
         let event = match timeout_at(until, feed.events.recv()).await {
             Ok(Some(event)) => event,
-            Ok(None) | Err(_) if app.samples == 0 => return Err(format_unreachable_message(&app)),
+            Ok(None) | Err(_) if app.samples == 0 => return Err(explain_no_sample(&app)),
             Ok(None) => return Ok(app),
             Err(_) if !has_all_frame_data(&app) && Instant::now() < rates_until => {
                 until = rates_until;
@@ -51,7 +51,7 @@ pub async fn collect_samples(
         // The selected keyspace is known only after the first sample.
         feed.set_details(app.required_details());
         if exhausted && first {
-            return Err(format_unreachable_message(&app));
+            return Err(explain_no_sample(&app));
         }
         if first && app.samples > 0 {
             until = Instant::now() + sampling;
@@ -156,11 +156,26 @@ pub fn render_json(app: &App) -> Value {
             "seen_by": entry.seen_by,
         })).collect::<Vec<_>>(),
     });
+    if let Some(traffic) = cluster.traffic(app.now) {
+        frame["clients"] = traffic.clients.iter().map(client_to_json).collect();
+    }
     if view.sparse {
         frame["sparse"] = json!(true);
         frame["zones"] = view.zones.iter().map(zone_to_json).collect();
     }
     frame
+}
+
+fn client_to_json(client: &proto::v1::ClientTraffic) -> Value {
+    json!({
+        "client": client.client,
+        "keyspace": client.keyspace,
+        "requests_per_s": client.requests_per_second,
+        "bytes_in_per_s": client.bytes_in_per_second,
+        "bytes_out_per_s": client.bytes_out_per_second,
+        "errors_per_s": client.errors_per_second,
+        "throttled_per_s": client.throttled_per_second,
+    })
 }
 
 fn zone_to_json(zone: &proto::v1::ZoneView) -> Value {
@@ -191,16 +206,27 @@ fn has_all_frame_data(app: &App) -> bool {
                 .keyspace
                 .as_ref()
                 .is_none_or(|it| cluster.quorum_options(it, app.now).is_some())
+            && (!needed.traffic || cluster.traffic(app.now).is_some())
             && (!needed.ops || cluster.operations(app.now).is_some())
             && (!needed.partitions || cluster.partitions(app.now).is_some())
             && (!needed.repair || cluster.repair_status(app.now).is_some())
     })
 }
 
-fn format_unreachable_message(app: &App) -> String {
-    match &app.failure {
-        Some((endpoint, reason)) => format!("no node reachable: {endpoint} {reason}"),
-        None => "no node reachable".into(),
+/// The reason why no node returned a sample, with the message for the user.
+#[derive(Debug)]
+pub enum NoSample {
+    Unreachable(String),
+    Denied(String),
+}
+
+fn explain_no_sample(app: &App) -> NoSample {
+    match (&app.denial, &app.failure) {
+        (Some(reason), _) => NoSample::Denied(format!("access denied by {reason}")),
+        (None, Some((endpoint, reason))) => {
+            NoSample::Unreachable(format!("no node reachable: {endpoint} {reason}"))
+        }
+        (None, None) => NoSample::Unreachable("no node reachable".into()),
     }
 }
 
@@ -321,6 +347,7 @@ fn node_to_json(app: &App, cluster: &Cluster, node: &Node) -> Value {
         "uid": hex(&seen.uid),
         "address": seen.address,
         "zone": seen.zone,
+        "region": seen.region,
         "weight": seen.weight,
         "state": match node.state() {
             NodeState::Up => "up",

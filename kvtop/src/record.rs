@@ -135,6 +135,8 @@ fn encode_event(feed: &FeedEvent) -> (u8, Vec<u8>) {
         FeedEvent::Exhausted => (10, Vec::new()),
         FeedEvent::Lost { endpoint, reason: why } => (11, text(json!([endpoint, why]))),
         FeedEvent::Usage(reply) => (12, reply.encode_to_vec()),
+        FeedEvent::Traffic(reply) => (13, reply.encode_to_vec()),
+        FeedEvent::Denied(reason) => (14, text(json!(reason))),
     }
 }
 
@@ -165,6 +167,8 @@ fn decode_event(kind: u8, body: &[u8]) -> Option<FeedEvent> {
         10 => FeedEvent::Exhausted,
         11 => two().map(|(endpoint, why)| FeedEvent::Lost { endpoint, reason: why })?,
         12 => FeedEvent::Usage(decode_message(body)?),
+        13 => FeedEvent::Traffic(decode_message(body)?),
+        14 => FeedEvent::Denied(serde_json::from_slice(body).ok()?),
         _ => return None,
     })
 }

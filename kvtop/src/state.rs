@@ -35,6 +35,7 @@ pub use moves::{Operations, is_affected_by_operation, is_moving, is_transfer_com
 pub use node_series::{NodeMetric, NodeSeries};
 pub use page::PageQuery;
 use proto::natural;
+use proto::v1::Ownership;
 pub use rates::{Load, Rates};
 pub use ring::{Member, Ring};
 pub use sample_history::SampleHistory;
@@ -117,6 +118,8 @@ pub struct Cluster {
     details: Details,
     /// The throughput between regions.
     pub link_rates: LinkRates,
+    /// The number of times that a change in node health has outdated the stop safety report.
+    pub health_changes: u64,
 }
 
 /// A cluster member and its request rates.
@@ -148,6 +151,7 @@ impl Cluster {
             node_series: BTreeMap::new(),
             details: Details::default(),
             link_rates: LinkRates::default(),
+            health_changes: 0,
         };
         cluster.view.id.clone_from(&view.id);
         cluster.apply_sample(view, now, 0);
@@ -175,6 +179,7 @@ impl Cluster {
             // Stop safety is polled rarely, and an outdated "yes" could cause an outage.
             if view.zones != self.view.zones || view.live_copies != self.view.live_copies {
                 self.details.safety = None;
+                self.health_changes += 1;
             }
         }
         self.counters.retain(|uid, _| members.contains(uid));
@@ -325,12 +330,18 @@ impl Node {
         state.max(ring).max(records).max(self.share_severity()).max(self.disk_severity())
     }
 
+    /// Returns the node's share of all placement tables. An older release reports only the default keyspace.
+    pub fn ownership(&self) -> Ownership {
+        let NodeView { copies, share_ratio, fair_ratio, ownership, .. } = self.view;
+        ownership.unwrap_or(Ownership { copies, share_ratio, fair_ratio, deviation_max: 0.0 })
+    }
+
     /// Returns how far the node's share of the data deviates from its fair share, as a fraction of
     /// the fair share. For example, -0.12 means 12% below the fair share. Returns `None` if the
     /// fair share is zero or undefined.
     pub fn share_deviation(&self) -> Option<f64> {
-        let fair = self.view.fair_ratio;
-        (fair > 0.0 && fair.is_finite()).then(|| self.view.share_ratio / fair - 1.0)
+        let fair = self.ownership().fair_ratio;
+        (fair > 0.0 && fair.is_finite()).then(|| self.ownership().share_ratio / fair - 1.0)
     }
 
     /// Returns the node's sort key for the ring view. Nodes that are not up rank highest, followed

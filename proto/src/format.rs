@@ -117,6 +117,25 @@ pub fn clock(unix_ms: u64) -> String {
     format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
+/// Formats a key for display. Non-printable bytes become `\xNN`, and a backslash becomes `\\`.
+pub fn key(key: &[u8]) -> String {
+    let mut output = String::with_capacity(key.len());
+    let escape = |byte: u8| format!("\\x{byte:02x}");
+    for chunk in key.utf8_chunks() {
+        for c in chunk.valid().chars() {
+            match c {
+                '\\' => output.push_str("\\\\"),
+                c if c.is_control() => {
+                    output.extend(c.encode_utf8(&mut [0; 4]).bytes().map(escape))
+                }
+                c => output.push(c),
+            }
+        }
+        output.extend(chunk.invalid().iter().copied().map(escape));
+    }
+    output
+}
+
 /// Encodes bytes as lowercase hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     HEXLOWER.encode(bytes)

@@ -19,8 +19,8 @@
 //! - [`page`] requests one page of the nodes of a large cluster.
 //! - [`window`] limits how late a node may accept a write.
 //! - [`duration`] parses and formats durations.
-//! - [`mod@format`], [`plan`], [`natural`] and [`sort`] are the presentation code that kvctl and
-//!   kvtop share.
+//! - [`mod@format`], [`plan`], [`traffic`], [`natural`] and [`sort`] are the presentation code that
+//!   kvctl and kvtop share.
 
 pub mod bearer;
 pub mod build;
@@ -41,6 +41,7 @@ pub mod rpc;
 pub mod shell;
 pub mod sort;
 pub mod tls;
+pub mod traffic;
 pub mod window;
 
 pub use proto_base::{

@@ -7,6 +7,11 @@ pub fn is_over(op: &Op) -> bool {
     matches!(op.state(), OpState::Done | OpState::Cancelled)
 }
 
+/// Returns whether the operation ended without adding all of its nodes.
+pub fn has_failed(op: &Op) -> bool {
+    is_over(op) && !op.failure.is_empty()
+}
+
 /// Returns the operation's progress, from 0 to 1. Only a completed operation reaches 1.
 pub fn progress(op: &Op) -> f64 {
     if op.state() == OpState::Done {

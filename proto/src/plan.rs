@@ -66,6 +66,12 @@ pub fn facts(plan: &Plan, ascii: bool) -> Vec<(&'static str, String)> {
 pub fn moves(plan: &Plan) -> String {
     match plan.copies_moved {
         0 => "nothing".to_owned(),
+        _ if plan.keyspace_copies_total > 0 => format!(
+            "{} of {} copies, {}",
+            plan.keyspace_copies_moved,
+            plan.keyspace_copies_total,
+            size(plan.bytes_moved)
+        ),
         moved => format!("{moved} of {} copies, {}", plan.copies_total, size(plan.bytes_moved)),
     }
 }

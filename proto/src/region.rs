@@ -30,6 +30,11 @@ pub fn parse_scope(name: &str) -> Result<Scope, String> {
         .ok_or_else(|| "expected regional or global".into())
 }
 
+/// Formats a zone as `eu/a`, or as `a` if the cluster has no named regions.
+pub fn format_zone(region: &str, zone: &str) -> String {
+    if region.is_empty() { zone.to_owned() } else { format!("{region}/{zone}") }
+}
+
 /// Formats replica counts as `eu=3,us=3`.
 pub fn format_counts(counts: &[RegionReplicas]) -> String {
     Vec::from_iter(counts.iter().map(|it| format!("{}={}", it.region, it.n))).join(",")

@@ -97,7 +97,9 @@ methods! {
     "Admin/Ops": OpsRequest => OpsReply,
     "Admin/Drain": DrainRequest => DrainReply,
     "Admin/GetSafety": GetSafetyRequest => SafetyReply,
+    "Admin/RecordBackup": RecordBackupRequest => RecordBackupReply,
     "Usage/GetKeyspaceUsage": GetKeyspaceUsageRequest => KeyspaceUsageReply,
+    "Usage/GetTraffic": GetTrafficRequest => TrafficReply,
 }
 
 /// Sends a unary request and returns the reply without decoding it. `timeout` is passed to the

@@ -2,8 +2,10 @@
 
 mod backup;
 mod bench;
+mod clients;
 mod cluster;
 mod data;
+mod doctor;
 mod events;
 pub(crate) mod format;
 mod hot;
@@ -23,8 +25,10 @@ mod watch;
 use crate::args::units::parse_duration;
 pub(crate) use backup::*;
 pub(crate) use bench::*;
+pub(crate) use clients::*;
 pub(crate) use cluster::*;
 pub(crate) use data::*;
+pub(crate) use doctor::*;
 pub(crate) use events::*;
 pub(crate) use hot::*;
 pub(crate) use keyspaces::*;
@@ -190,8 +194,12 @@ pub(crate) enum Command {
     Events(EventsArgs),
     /// Show the most frequently requested keys and key groups
     Hot(HotArgs),
+    /// Show the clients and keys that cause the load
+    Clients(ClientsArgs),
     /// Check cluster health conditions (exit code 11 if any fail)
     Check(CheckArgs),
+    /// Review the cluster for production use, and suggest fixes
+    Doctor(DoctorArgs),
     /// Inspect, add, remove and reconfigure nodes
     #[command(subcommand)]
     Nodes(NodesCommand),

@@ -41,6 +41,43 @@ pub(crate) enum NodesCommand {
     },
     /// Wait until a node is up, is in sync, or has left the cluster
     Wait(WaitNodeArgs),
+    /// Perform a rolling restart or upgrade
+    Restart(RestartNodesArgs),
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+For each node, waits until it is safe to stop, holds and drains it, runs the command, and
+waits until a new process has caught up. --timeout limits each step (default: 10m).
+The command receives KVD_NODE_NAME, KVD_NODE_HOST, KVD_NODE_ADDRESS, KVD_NODE_REGION and
+KVD_NODE_ZONE in its environment.
+
+Examples:
+  kvctl nodes restart --all --exec 'ssh \"$KVD_NODE_HOST\" sudo systemctl restart kvd'
+  kvctl nodes restart --all --by-zone --dry-run
+  kvctl nodes restart --resume --exec ./upgrade-node")]
+pub(crate) struct RestartNodesArgs {
+    /// Names of the nodes to restart
+    #[arg(value_name = "NODE", required_unless_present_any = ["all", "resume"], conflicts_with = "all")]
+    pub nodes: Vec<String>,
+    /// Restart every node that is up
+    #[arg(long)]
+    pub all: bool,
+    /// Shell command that restarts one node
+    #[arg(long, value_name = "COMMAND", required_unless_present = "dry_run")]
+    pub exec: Option<String>,
+    /// Restart the nodes of each zone at the same time
+    #[arg(long)]
+    pub by_zone: bool,
+    /// Show the order of the restarts and whether each is safe, without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Continue a rolling restart that failed or was interrupted
+    #[arg(long)]
+    pub resume: bool,
+    /// File that records the progress [default: a file in $XDG_STATE_HOME/kvctl]
+    #[arg(long, value_name = "FILE")]
+    pub state_file: Option<std::path::PathBuf>,
 }
 
 #[derive(Debug, Args)]

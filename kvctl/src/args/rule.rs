@@ -6,7 +6,9 @@ use std::fmt;
 use std::time::Duration;
 
 /// The list of valid rules, shown in the error for an unknown rule.
-const RULES: &str = "healthy, ring-agreed, margin>=N, lag<TIME, checked<TIME, no-ops, safe-to-stop:NODE, safe-to-lose:REGION";
+const RULES: &str = "healthy, ring-agreed, margin>=N, lag<TIME, checked<TIME, no-ops, safe-to-stop:NODE, safe-to-lose:REGION, \
+    fault-tolerant, zone-spread, disk-headroom, clocks-agreed, certs>TIME, trust-agreed, same-version, \
+    gc-unblocked, backup<TIME";
 
 /// A cluster health condition that `kvctl check` evaluates.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,11 +21,55 @@ pub(crate) enum Rule {
     NoOps,
     SafeToStop(String),
     SafeToLose(String),
+    Production(ProductionRule),
+}
+
+/// A condition that a cluster should meet before it is used in production.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ProductionRule {
+    FaultTolerant,
+    ZoneSpread,
+    DiskHeadroom,
+    ClocksAgreed,
+    Certs(Duration),
+    TrustAgreed,
+    SameVersion,
+    GcUnblocked,
+    Backup(Duration),
+}
+
+impl ProductionRule {
+    pub(crate) const WITHOUT_ARGUMENT: [Self; 7] = [
+        Self::FaultTolerant,
+        Self::ZoneSpread,
+        Self::DiskHeadroom,
+        Self::ClocksAgreed,
+        Self::TrustAgreed,
+        Self::SameVersion,
+        Self::GcUnblocked,
+    ];
+}
+
+impl fmt::Display for ProductionRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::FaultTolerant => f.write_str("fault-tolerant"),
+            Self::ZoneSpread => f.write_str("zone-spread"),
+            Self::DiskHeadroom => f.write_str("disk-headroom"),
+            Self::ClocksAgreed => f.write_str("clocks-agreed"),
+            Self::Certs(limit) => write!(f, "certs>{}", duration::format(*limit)),
+            Self::TrustAgreed => f.write_str("trust-agreed"),
+            Self::SameVersion => f.write_str("same-version"),
+            Self::GcUnblocked => f.write_str("gc-unblocked"),
+            Self::Backup(limit) => write!(f, "backup<{}", duration::format(*limit)),
+        }
+    }
 }
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Production(rule) => rule.fmt(f),
             Self::Healthy => f.write_str("healthy"),
             Self::RingAgreed => f.write_str("ring-agreed"),
             Self::Margin(nodes) => write!(f, "margin>={nodes}"),
@@ -45,6 +91,17 @@ pub(crate) fn parse_rule(text: &str) -> Result<Rule, String> {
         "ring-agreed" => return Ok(Rule::RingAgreed),
         "no-ops" => return Ok(Rule::NoOps),
         _ => {}
+    }
+    if let Some(rule) =
+        ProductionRule::WITHOUT_ARGUMENT.into_iter().find(|it| it.to_string() == text)
+    {
+        return Ok(Rule::Production(rule));
+    }
+    if let Some(limit) = text.strip_prefix("certs>") {
+        return parse_duration(limit).map(ProductionRule::Certs).map(Rule::Production);
+    }
+    if let Some(limit) = text.strip_prefix("backup<") {
+        return parse_duration(limit).map(ProductionRule::Backup).map(Rule::Production);
     }
     if let Some(nodes) = text.strip_prefix("margin>=") {
         return nodes.parse().map(Rule::Margin).map_err(|_| unknown());

@@ -432,6 +432,15 @@ Exits 0 if every rule holds, and 11 otherwise. Rules:
   no-ops               no operation is moving data
   safe-to-lose:REGION  the other regions keep their quorums without REGION
   safe-to-stop:NODE    stopping NODE would not cause requests to fail
+  fault-tolerant       every keyspace's R and W tolerate the loss of a replica
+  zone-spread          every such keyspace also tolerates the loss of a zone
+  disk-headroom        no disk would be over 85% full after the loss of a node
+  clocks-agreed        no node's clock differs from those of its peers
+  certs>TIME           no node certificate or CA expires within TIME
+  trust-agreed         all nodes have the same CAs and access rules
+  same-version         all nodes run the same build, and its features are active
+  gc-unblocked         nothing blocks tombstone collection
+  backup<TIME          every keyspace has a complete backup newer than TIME
 
 Examples:
   kvctl check

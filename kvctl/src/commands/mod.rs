@@ -33,8 +33,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use maintenance::jobs::{self, JobAction};
 use maintenance::{certs, hints};
-use proto::v1::Keyspace;
-use proto::v1::{CompactView, GcView, HintAction, RepairView, ScrubView};
+use proto::v1::{CompactView, GcView, HintAction, Keyspace, RepairView, ScrubView};
 use topology::{cluster_settings, init, keyspaces, members, ops, plan, quorum};
 
 type CommandFuture<'a> = BoxFuture<'a, Result<Exit, Failure>>;
@@ -211,6 +210,8 @@ fn dispatch<'a>(
             watch::watch_status(settings, connection, every).boxed()
         }
         Command::Events(args) => events::run(settings, connection, args).boxed(),
+        Command::Clients(args) => cluster::clients::run(settings, connection, args).boxed(),
+        Command::Doctor(args) => cluster::doctor::run(settings, connection, args).boxed(),
         Command::Hot(args) => hot::run(settings, connection, args).boxed(),
         Command::Check(args) => check::run(settings, connection, args).boxed(),
         Command::Nodes(command) => dispatch_nodes_command(settings, connection, command),
@@ -311,6 +312,7 @@ fn dispatch_nodes_command<'a>(
         NodesCommand::Hold(args) => cluster_settings::hold(settings, connection, args).boxed(),
         NodesCommand::Drain(args) => members::drain(settings, connection, args).boxed(),
         NodesCommand::Undrain { node } => members::undrain(settings, connection, node).boxed(),
+        NodesCommand::Restart(args) => topology::restart::run(settings, connection, args).boxed(),
         NodesCommand::Wait(args) => members::wait(settings, connection, args).boxed(),
     }
 }

@@ -2,8 +2,8 @@
 
 use super::bulk::{backup, bench, dump, load};
 use super::cluster::{
-    check, debug, events, export, history, hot, locate, node_json, op_view, regions, ring, status,
-    views,
+    check, clients, debug, events, export, history, hot, locate, node_json, op_view, regions, ring,
+    status, views,
 };
 use super::data::{delete, exists, get, incr, ls, put, sets, siblings, watch};
 use super::maintenance::{certs, compact, gc, hints, repair, scrub};
@@ -205,6 +205,12 @@ fn all_document_types() -> Vec<DocumentType> {
         describe_enveloped_document::<Vec<redis::Database>>("kvctl.redis.list/v1", &["redis list"]),
         describe_enveloped_document::<Vec<hot::HotEntry>>("kvctl.hot/v1", &["hot"]),
         describe_enveloped_document::<check::Report>("kvctl.check/v1", &["check"]),
+        describe_enveloped_document::<check::Report>("kvctl.doctor/v1", &["doctor"]),
+        describe_enveloped_document::<clients::TrafficJson>("kvctl.clients/v1", &["clients"]),
+        describe_enveloped_document::<Vec<super::topology::restart::RestartJson>>(
+            "kvctl.nodes.restart/v1",
+            &["nodes restart"],
+        ),
         describe_enveloped_document::<Vec<node_json::Node>>("kvctl.nodes.list/v1", &["nodes list"]),
         describe_enveloped_document::<node_json::Node>("kvctl.nodes.show/v1", &["nodes show"]),
         describe_enveloped_document::<members::DrainStatus>(

@@ -151,3 +151,9 @@ groups:
         annotations:
           summary: "Nodes have loaded different {{ $labels.file }} files, so a revoked credential may still work"
           description: "kvctl certs list"
+      - alert: KvdBackupOverdue
+        expr: time() - max by (job, keyspace) (kvd_keyspace_backup_timestamp_seconds) > 36 * 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "The last complete backup of keyspace {{ $labels.keyspace }} is {{ $value | humanizeDuration }} old"
+          description: "kvctl doctor"

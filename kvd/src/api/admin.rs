@@ -18,6 +18,7 @@ use kvd_coordinator::{dot_to_wire, value};
 use kvd_core::key::Key;
 use kvd_core::placement::preference::build_preference_list;
 use kvd_core::version::object::Object;
+use kvd_maintenance::admin::backups::BackupRecorder;
 use kvd_maintenance::admin::page::check_page;
 use kvd_maintenance::admin::{certs, compact, drain, events, rollcall, safety, view};
 use kvd_maintenance::change::{ops, plans};
@@ -35,8 +36,8 @@ use proto::v1::{
     GcRequest, GetClusterRequest, GetLayoutRequest, GetPartitionsRequest, GetSafetyRequest,
     HintAction, HintsReply, HintsRequest, InitClusterRequest, Keyspace, LayoutView, LocateReply,
     LocateRequest, LocatedNode, MakePlanRequest, NodePage, Op, OpsAction, OpsReply, OpsRequest,
-    PartitionsReply, Plan, ReadCopyReply, ReadCopyRequest, RepairReply, RepairRequest, SafetyReply,
-    ScrubReply, ScrubRequest, WatchClusterRequest,
+    PartitionsReply, Plan, ReadCopyReply, ReadCopyRequest, RecordBackupReply, RecordBackupRequest,
+    RepairReply, RepairRequest, SafetyReply, ScrubReply, ScrubRequest, WatchClusterRequest,
 };
 use sha2::{Digest, Sha256};
 use std::pin::Pin;
@@ -52,6 +53,7 @@ use tonic::{Request, Response, Status};
 pub struct AdminService {
     daemon: Arc<Daemon>,
     watches: Arc<Semaphore>,
+    backups: BackupRecorder,
 }
 
 /// Maximum number of concurrent cluster watch streams. Further watch requests are rejected.
@@ -60,7 +62,11 @@ const WATCHES_MAX: usize = 256;
 impl AdminService {
     /// Creates the admin service for a node.
     pub fn new(daemon: Arc<Daemon>) -> Self {
-        Self { daemon, watches: Arc::new(Semaphore::new(WATCHES_MAX)) }
+        Self {
+            daemon,
+            backups: BackupRecorder::default(),
+            watches: Arc::new(Semaphore::new(WATCHES_MAX)),
+        }
     }
 
     /// Runs a mutating admin request and records it in the audit log, whether it succeeds or fails.
@@ -348,6 +354,18 @@ impl Admin for AdminService {
         check_status_access(&self.daemon.node, &request)?;
         let node = &self.daemon.node;
         respond_to_read(node.offload(|| safety::build_safety_report(node, request.get_ref())))
+    }
+
+    async fn record_backup(
+        &self,
+        request: Request<RecordBackupRequest>,
+    ) -> Result<Response<RecordBackupReply>, Status> {
+        let node = &self.daemon.node;
+        check_status_access(node, &request)?;
+        for keyspace in &request.get_ref().keyspaces {
+            check_keyspace_right(node, &request, Permission::Read, keyspace)?;
+        }
+        respond(self.backups.record(node, request.into_inner()).await)
     }
 
     async fn read_copy(

@@ -1,5 +1,6 @@
 //! The key-value gRPC service, which applications call.
 
+mod meter;
 pub(super) mod traced;
 
 use super::daemon::Daemon;

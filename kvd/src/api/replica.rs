@@ -19,7 +19,7 @@ use kvd_coordinator::{put, scan};
 use kvd_core::admission::SMALL_BYTES_MAX;
 use kvd_core::id::KeyspaceId;
 use kvd_core::membership::peer_clock;
-use kvd_maintenance::admin::{certs, compact, drain, events, hot};
+use kvd_maintenance::admin::{certs, compact, drain, events, hot, traffic};
 use kvd_maintenance::change::{automatic, sizes_here};
 use kvd_maintenance::rebalance::check_sync_allowed;
 use kvd_maintenance::repair::partitions;
@@ -323,6 +323,10 @@ impl Daemon {
             Some(call::Body::Sizes(_)) => {
                 let work = async move { Ok(answer::Body::Sizes(sizes_here(&node).await)) };
                 link.spawn_call(id, timeout, work).await;
+            }
+            Some(call::Body::Traffic(_)) => {
+                link.respond(id, Ok(answer::Body::Traffic(traffic::report_local(&node, cluster))))
+                    .await;
             }
             Some(call::Body::Usage(_)) => {
                 let usage = Arc::clone(&self.usage);

@@ -1,10 +1,12 @@
 //! The gRPC service that reports the size and load of each keyspace.
 
-use super::caller::check_status_access;
+use super::caller::{check_keyspace_right, check_status_access};
 use super::daemon::Daemon;
 use super::reply::respond_to_read;
+use kvd_maintenance::admin::traffic;
+use kvd_net::access::{ANY_KEYSPACE, Permission};
 use proto::v1::usage_server::Usage;
-use proto::v1::{GetKeyspaceUsageRequest, KeyspaceUsageReply};
+use proto::v1::{GetKeyspaceUsageRequest, GetTrafficRequest, KeyspaceUsageReply, TrafficReply};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -22,5 +24,18 @@ impl Usage for UsageService {
     ) -> Result<Response<KeyspaceUsageReply>, Status> {
         check_status_access(&self.daemon.node, &request)?;
         respond_to_read(self.daemon.usage.collect().await)
+    }
+
+    async fn get_traffic(
+        &self,
+        request: Request<GetTrafficRequest>,
+    ) -> Result<Response<TrafficReply>, Status> {
+        let node = &self.daemon.node;
+        check_status_access(node, &request)?;
+        let may_read = |keyspace: &str| {
+            let keyspace = if keyspace.is_empty() { ANY_KEYSPACE } else { keyspace };
+            check_keyspace_right(node, &request, Permission::Read, keyspace).is_ok()
+        };
+        respond_to_read(traffic::collect(node, request.get_ref(), may_read).await)
     }
 }

@@ -34,6 +34,8 @@ impl App {
         match (self.screen, node, op) {
             (Screen::Ring, Some(node), _) => format!("kvctl ring show --node {node}"),
             (Screen::Ring, None, _) => "kvctl ring show --by node".into(),
+            (Screen::Traffic, _, _) => "kvctl clients".into(),
+            (Screen::Regions, _, _) => "kvctl regions list".into(),
             (Screen::Lag, _, _) => "kvctl ring show --lagging".into(),
             (Screen::Keyspaces, _, _) => match self.selected_keyspace() {
                 Some(name) => format!("kvctl quorum show -k {}", quoted(name)),

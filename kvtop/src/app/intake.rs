@@ -25,6 +25,12 @@ impl App {
                     cluster.set_repair(*reply, self.now);
                 }
             }
+            FeedEvent::Traffic(reply) => {
+                if let Some(cluster) = &mut self.live {
+                    cluster.set_traffic(*reply, self.now);
+                }
+            }
+            FeedEvent::Denied(reason) => self.denial = Some(reason),
             FeedEvent::Usage(reply) => {
                 if let Some(cluster) = &mut self.live {
                     cluster.set_usage(*reply, self.now);
@@ -57,6 +63,7 @@ impl App {
             }
             FeedEvent::Sample(mut view) => {
                 self.connection = ConnectionState::Live;
+                self.denial = None;
                 self.samples += 1;
                 if self.live.as_ref().is_some_and(|live| live.view.id != view.id) {
                     self.past = SampleHistory::default(); // The history belongs to another cluster.

@@ -21,8 +21,10 @@ impl App {
     /// Returns whether a node matches the filter.
     pub fn matches_filter(&self, node: &Node) -> bool {
         let now = self.cluster().map_or(0, |cluster| cluster.view.observed_at_ms);
-        self.filter.is_empty()
-            || self.filter.matches(&node.search_text(), |name| node.numeric_field(name, now))
+        // A sparse cluster returns only the nodes in the chosen region and zone.
+        (self.is_sparse() || self.paging.query.covers(&node.view))
+            && (self.filter.is_empty()
+                || self.filter.matches(&node.search_text(), |name| node.numeric_field(name, now)))
     }
 
     pub(super) fn sort_by(&mut self, sort: Option<SortColumn>, reversed: bool) {

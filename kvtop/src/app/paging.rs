@@ -81,8 +81,12 @@ impl App {
     }
 
     pub(super) fn change_page(&mut self, action: PageAction) {
-        let Some(live) = self.live.as_mut().filter(|live| live.view.sparse) else { return };
-        if self.permissions == Permissions::None {
+        let Some(live) =
+            self.live.as_mut().filter(|live| live.view.sparse || action == PageAction::Reset)
+        else {
+            return;
+        };
+        if self.permissions == Permissions::None && live.view.sparse {
             self.notice = Some(("a replay shows only the recorded pages".into(), self.now));
             return;
         }

@@ -19,9 +19,21 @@ impl App {
                 self.moves_scroll = scrolled(self.moves_scroll, self.transfer_pair_count())
             }
             Screen::Regions => {
-                let regions = self.cluster().into_iter().flat_map(|it| &it.view.regions);
-                self.links_scroll =
-                    scrolled(self.links_scroll, regions.map(|it| it.links.len()).sum())
+                let regions = self.cluster().map_or(0, |it| it.view.regions.len());
+                self.drill_down.region_row = scrolled(self.drill_down.region_row, regions);
+            }
+            Screen::Zones => {
+                self.drill_down.zone_row =
+                    scrolled(self.drill_down.zone_row, self.zones_of_selected_region().len())
+            }
+            Screen::Traffic => {
+                let report = self.cluster().and_then(|it| it.traffic(self.displayed_time()));
+                let rows = report
+                    .into_iter()
+                    .flat_map(proto::traffic::sections)
+                    .map(|it| it.rows.len())
+                    .max();
+                self.traffic_scroll = scrolled(self.traffic_scroll, rows.unwrap_or(0));
             }
             Screen::Log => {
                 self.log_scroll = scrolled(self.log_scroll, self.visible_log_entries().len())
@@ -76,7 +88,7 @@ impl App {
     /// Opens the node detail view and saves the current screen so that the user can return to it.
     pub(super) fn open_node_details(&mut self) {
         let elsewhere =
-            [Screen::Node, Screen::Moves, Screen::Keyspaces, Screen::Log, Screen::Regions];
+            [Screen::Node, Screen::Moves, Screen::Keyspaces, Screen::Log, Screen::Traffic];
         if self.help.is_some() || elsewhere.contains(&self.screen) {
             return;
         }

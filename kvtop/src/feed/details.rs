@@ -44,12 +44,12 @@ pub(super) async fn poll_details(
     loop {
         let mut now = details.borrow_and_update().clone();
         let is_polling = now.is_any_requested();
-        let (interval, limit) = match now.sparse {
+        let (interval, limit) = match now.is_paced {
             true => (SPARSE_POLL_INTERVAL, SPARSE_RESPONSE_TIMEOUT),
             false => (POLL_INTERVAL, RESPONSE_TIMEOUT),
         };
         // In a sparse cluster, switching views or pages must not repeat this round's requests.
-        let is_new_round = !now.sparse || Instant::now() >= next_round;
+        let is_new_round = !now.is_paced || Instant::now() >= next_round;
         if is_new_round {
             fetched = DetailQuery::default();
         }
@@ -72,6 +72,11 @@ pub(super) async fn poll_details(
             updates.extend(
                 fetch_quorum_options(&client, limit, keyspace).await.map(FeedEvent::QuorumOptions),
             );
+        }
+        if now.traffic {
+            let response =
+                call_with_timeout(&client, limit, proto::v1::GetTrafficRequest::default()).await;
+            updates.extend(response.map(|reply| FeedEvent::Traffic(Box::new(reply))));
         }
         if now.ops {
             let request = OpsRequest { action: OpsAction::List.into(), ..Default::default() };

@@ -5,7 +5,7 @@
 use super::{Cluster, Lag, Millis, Operations, PageQuery, QuorumOptions, Ring};
 use proto::v1::{
     KeyspaceUsage, KeyspaceUsageReply, NodeSafety, PairView, PartitionView, PartitionsReply,
-    RepairReply, SafetyReply,
+    RepairReply, SafetyReply, TrafficReply,
 };
 use std::collections::BTreeMap;
 use std::mem::replace;
@@ -27,10 +27,15 @@ pub struct DetailQuery {
     pub safety: bool,
     pub events: bool,
     pub usage: bool,
+    pub traffic: bool,
     /// The keyspace for which to evaluate alternative quorum settings.
     pub keyspace: Option<String>,
     /// Whether the query is meant for a sparse cluster.
     pub sparse: bool,
+    /// Whether the cluster is so large that it must be polled less often.
+    pub is_paced: bool,
+    /// See [`Cluster::health_changes`].
+    pub health_changes: u64,
     /// The nodes to sample. If the page names a node, only that node's partitions are requested.
     pub page: PageQuery,
 }
@@ -38,7 +43,14 @@ pub struct DetailQuery {
 impl DetailQuery {
     /// Returns whether the query requests any additional data.
     pub fn is_any_requested(&self) -> bool {
-        *self != Self { sparse: self.sparse, page: self.page.clone(), ..Self::default() }
+        *self
+            != Self {
+                sparse: self.sparse,
+                is_paced: self.is_paced,
+                health_changes: self.health_changes,
+                page: self.page.clone(),
+                ..Self::default()
+            }
     }
 
     /// Removes the requests that `fetched` lists, and adds the remaining ones to `fetched`.
@@ -47,6 +59,8 @@ impl DetailQuery {
             fetched.partitions = false;
             fetched.page.clone_from(&self.page);
         }
+        fetched.safety &=
+            replace(&mut fetched.health_changes, self.health_changes) == self.health_changes;
         for (is_due, is_fetched) in [
             (&mut self.partitions, &mut fetched.partitions),
             (&mut self.repair, &mut fetched.repair),
@@ -55,6 +69,7 @@ impl DetailQuery {
             (&mut self.safety, &mut fetched.safety),
             (&mut self.events, &mut fetched.events),
             (&mut self.usage, &mut fetched.usage),
+            (&mut self.traffic, &mut fetched.traffic),
         ] {
             *is_due = *is_due && !replace(is_fetched, true);
         }
@@ -72,7 +87,9 @@ pub(super) struct Details {
     /// The partitions, with the worst replica lag of each.
     pub(super) partitions: Option<((PartitionsReply, Vec<Lag>), Millis)>,
     pub(super) repair: Option<(RepairReply, Millis)>,
-    pub(super) ring: Option<Ring>,
+    /// The placement tables, starting with that of the keyspace "default".
+    pub(super) rings: Vec<Ring>,
+    traffic: Option<(TrafficReply, Millis)>,
     pub(super) moves: Option<(Operations, Millis)>,
     pub(super) quorum_options: Option<(QuorumOptions, Millis)>,
     /// The usage of each keyspace, keyed by name.
@@ -88,6 +105,16 @@ impl Cluster {
         // scan in every frame.
         let lags = compute_worst_lags(&reply, reply.observed_at_ms);
         self.details.partitions = Some(((reply, lags), now));
+    }
+
+    /// Stores the sources of load.
+    pub fn set_traffic(&mut self, reply: TrafficReply, now: Millis) {
+        self.details.traffic = Some((reply, now));
+    }
+
+    /// Returns the sources of load, unless they are missing or stale.
+    pub fn traffic(&self, now: Millis) -> Option<&TrafficReply> {
+        self.if_fresh(self.details.traffic.as_ref(), now)
     }
 
     /// Stores the anti-entropy status.

@@ -23,6 +23,12 @@ impl PageQuery {
         NodePage { limit: 0, after, region, zone, unhealthy, names: Vec::from_iter(node) }
     }
 
+    /// Returns whether a node is in the chosen region and zone.
+    pub fn covers(&self, node: &proto::v1::NodeView) -> bool {
+        (self.region.is_empty() || self.region == node.region)
+            && (self.zone.is_empty() || self.zone == node.zone)
+    }
+
     /// Returns whether the query is narrowed to this row of [`Cluster::zone_summary`].
     pub fn is_narrowed_to(&self, row: &ZoneView) -> bool {
         self.region == row.region && self.zone == row.zone
@@ -73,5 +79,6 @@ fn sum_zones(region: &str, zones: &[ZoneView]) -> ZoneView {
         nodes_disk_full: sum(|it| it.nodes_disk_full),
         nodes_lost_data: sum(|it| it.nodes_lost_data),
         share_ratio: zones.iter().map(|it| it.share_ratio).sum(),
+        owned_ratio: zones.iter().map(|it| it.owned_ratio).sum(),
     }
 }

@@ -1,4 +1,4 @@
-//! Replica placement for the keyspace "default". Each layout is validated and analyzed once, when
+//! Replica placement. Each layout is validated and analyzed once, when
 //! it is received.
 
 use super::{Cluster, Uid};
@@ -17,14 +17,17 @@ pub struct Member {
     pub uid: Uid,
     pub name: String,
     pub zone: String,
+    pub region: String,
 }
 
-/// The partition table of the keyspace "default".
+/// A placement table.
 #[derive(Clone, Debug)]
 pub struct Ring {
     /// The layout ID.
     pub id: Vec<u8>,
     pub depth: u64,
+    /// The name of a keyspace that uses the table.
+    pub keyspace: String,
     pub members: Vec<Member>,
     /// The replication factor.
     pub n: usize,
@@ -41,6 +44,10 @@ impl Ring {
     /// keyspace "default" yet.
     pub fn from_layout(view: &LayoutView) -> Option<Self> {
         let keyspace = view.keyspaces.iter().find(|keyspace| keyspace.name == "default")?;
+        Self::for_keyspace(view, keyspace)
+    }
+
+    fn for_keyspace(view: &LayoutView, keyspace: &proto::v1::Keyspace) -> Option<Self> {
         let table = view
             .tables
             .iter()
@@ -57,11 +64,13 @@ impl Ring {
             uid: if it.uid.is_empty() { it.name.clone().into_bytes() } else { it.uid.to_vec() },
             name: it.name.clone(),
             zone: it.zone.clone(),
+            region: it.region.clone(),
         };
         let layout = view.layout.clone().unwrap_or_default();
         let mut ring = Self {
             id: layout.id.to_vec(),
             depth: layout.depth,
+            keyspace: keyspace.name.clone(),
             members: view.members.iter().map(member).collect(),
             n,
             required_zones: 0,
@@ -82,15 +91,23 @@ impl Ring {
         &self.slots[partition * self.n..(partition + 1) * self.n]
     }
 
+    /// Returns the number of replicas that each partition has in a region.
+    pub fn count_replicas_in(&self, region: &str) -> usize {
+        self.replica_slots(0).iter().filter(|slot| self.members[**slot].region == region).count()
+    }
+
     pub fn find_slot(&self, uid: &[u8]) -> Option<usize> {
         self.members.iter().position(|member| member.uid == uid)
     }
 
-    /// Returns a member's zero-based position in the preference list of each partition. `slot` is
+    /// Returns a member's zero-based position among its region's replicas of each partition. `slot` is
     /// the member's index. An entry is `None` if the member does not replicate that partition.
     pub fn replica_positions(&self, slot: usize) -> Vec<Option<usize>> {
         let rows = self.slots.chunks(self.n);
-        rows.map(|row| row.iter().position(|holder| *holder == slot)).collect()
+        let is_local =
+            Vec::from_iter(self.members.iter().map(|it| it.region == self.members[slot].region));
+        rows.map(|row| row.iter().filter(|it| is_local[**it]).position(|holder| *holder == slot))
+            .collect()
     }
 
     /// Counts the partitions that the member at index `slot` shares with each other member. Returns
@@ -117,11 +134,16 @@ impl Ring {
     }
 
     fn count_zones(&mut self, spread: usize) {
-        let zones: BTreeSet<&str> = self.members.iter().map(|it| it.zone.as_str()).collect();
-        let zones = Vec::from_iter(zones);
-        let zone_index = |member: &Member| zones.binary_search(&member.zone.as_str()).ok();
-        let zone_of: Vec<Option<usize>> = self.members.iter().map(zone_index).collect();
-        self.required_zones = spread.max(1).min(self.n).min(zones.len());
+        let zones = Vec::from_iter(BTreeSet::from_iter(
+            self.members.iter().map(|it| (&it.region, &it.zone)),
+        ));
+        let zone_of = Vec::from_iter(
+            self.members.iter().map(|it| zones.binary_search(&(&it.region, &it.zone))),
+        );
+        let by_region = zones.chunk_by(|a, b| a.0 == b.0);
+        self.required_zones = by_region
+            .map(|zones| spread.max(1).min(zones.len()).min(self.count_replicas_in(zones[0].0)))
+            .sum();
         let touched = |row: &&[usize]| {
             let first = |at: usize| !row[..at].iter().any(|it| zone_of[*it] == zone_of[row[at]]);
             (0..row.len()).filter(|at| first(*at)).count() < self.required_zones
@@ -134,12 +156,36 @@ impl Cluster {
     /// Validates and caches the cluster layout. An invalid layout is not cached, which causes kvtop
     /// to request the layout again.
     pub fn set_layout(&mut self, view: &LayoutView) {
-        self.details.ring = Ring::from_layout(view).or(self.details.ring.take());
+        let Some(default) = Ring::from_layout(view) else { return };
+        let keyspaces = view.tables.iter().filter_map(|table| {
+            view.keyspaces.iter().find(|it| it.n == table.n && it.regions == table.regions)
+        });
+        // Further tables are needed only for the regions that the earlier ones do not cover.
+        let mut rings = vec![default];
+        for keyspace in keyspaces {
+            if keyspace
+                .regions
+                .iter()
+                .any(|it| !rings.iter().any(|ring| ring.count_replicas_in(&it.region) > 0))
+            {
+                rings.extend(Ring::for_keyspace(view, keyspace));
+            }
+        }
+        self.details.rings = rings;
+    }
+
+    /// Returns the first placement table with replicas in a node's region, or otherwise the default one.
+    pub fn ring_of(&self, node: Option<&super::Node>) -> Option<&Ring> {
+        self.details
+            .rings
+            .iter()
+            .find(|ring| node.is_some_and(|it| ring.count_replicas_in(&it.view.region) > 0))
+            .or(self.ring())
     }
 
     /// Returns the most recently fetched partition table, which may be outdated.
     pub fn ring(&self) -> Option<&Ring> {
-        self.details.ring.as_ref()
+        self.details.rings.first()
     }
 
     /// Returns whether the stored layout's ID differs from the layout ID in the latest cluster

@@ -128,7 +128,7 @@ impl Cluster {
         self.lags.clone_from(&now.lags);
         self.node_series.clone_from(&now.node_series);
         self.log = now.log.snapshot_until(self.view.observed_at_ms);
-        self.details.ring.clone_from(&now.details.ring);
+        self.details.rings.clone_from(&now.details.rings);
     }
 }
 

@@ -71,7 +71,7 @@ impl SortColumn {
     pub fn compare(self, a: &Node, b: &Node, now: Millis) -> Ordering {
         match self {
             Self::Name => Ordering::Equal, // The caller breaks ties by name.
-            Self::Zone => a.view.zone.cmp(&b.view.zone),
+            Self::Zone => (&a.view.region, &a.view.zone).cmp(&(&b.view.region, &b.view.zone)),
             Self::Lag => b.lag().rank(now).cmp(&a.lag().rank(now)),
             _ => {
                 let value =
@@ -92,7 +92,7 @@ impl SortColumn {
             Self::PutP99 => load.and_then(|load| load.put_p99()).map(|micros| micros as f64),
             Self::Failures => load.map(|load| load.rates.failures),
             Self::Disk => node.disk_used_ratio(),
-            Self::Share => Some(node.view.share_ratio),
+            Self::Share => Some(node.ownership().share_ratio),
             Self::Checked => node.last_verified_at().map(|at| now.saturating_sub(at) as f64),
             Self::RoundTrip => Some(node.view.latency_us as f64),
             Self::Data => stats.map(|stats| stats.data_bytes as f64),
@@ -122,7 +122,10 @@ impl Node {
             _ => "",
         };
         let (name, zone, address, version) = (&seen.name, &seen.zone, &seen.address, &seen.version);
-        format!("node:{name} zone:{zone} state:{state}{membership} addr:{address} kvd:{version}")
+        format!(
+            "node:{name} zone:{zone} state:{state}{membership} addr:{address} kvd:{version} region:{}",
+            seen.region
+        )
     }
 
     /// Returns the value of the named numeric field, for use in filter comparisons. Durations are
@@ -131,7 +134,7 @@ impl Node {
         match name {
             "lag" => self.lag().age(now).map(|age| age as f64 / 1000.0),
             "checked" => SortColumn::Checked.numeric_value(self, now).map(|age| age / 1000.0),
-            "share" => Some(self.view.share_ratio * 100.0),
+            "share" => Some(self.ownership().share_ratio * 100.0),
             "dev" => self.share_deviation().map(|by| by * 100.0),
             "disk" => self.disk_used_ratio().map(|used| used * 100.0),
             "get" => SortColumn::Gets.numeric_value(self, now),

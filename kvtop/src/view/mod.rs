@@ -40,6 +40,8 @@ pub fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> ClickMa
             Screen::Requests => requests::render(app, theme, body, on),
             Screen::Log => log::render(app, theme, body, on),
             Screen::Regions => screens::regions::render(app, theme, body, on),
+            Screen::Zones => screens::regions::render_zones(app, theme, body, on),
+            Screen::Traffic => screens::traffic::render(app, theme, body, on),
             Screen::Moves => moves::render(app, theme, body, on),
             Screen::Node => node::render(app, theme, body, on),
         },

@@ -53,12 +53,74 @@ fn make_view_apps() -> Vec<(String, App)> {
     let mut app = connecting();
     press_keys(&mut app, &[Action::Lag]);
     views.push(("lag-connecting".into(), app));
+    views.push(("traffic-degraded-12".into(), make_traffic_app(troubled.clone())));
     views.extend(make_ring_and_moves_apps());
     for (scene, mut app) in [("cut-9", make_cut_region_app()), ("none-12", troubled)] {
         press_keys(&mut app, &[Action::Regions]);
         views.push((format!("regions-{scene}"), app));
     }
     views
+}
+
+fn make_traffic_app(mut app: App) -> App {
+    use proto::v1::{ClientTraffic, HotKey, RedisRejection, TrafficReply};
+    let client = |rank: u32| ClientTraffic {
+        client: format!("token:app{rank}"),
+        keyspace: "sessions".into(),
+        requests_per_second: (9000 / rank).into(),
+        ..Default::default()
+    };
+    let report = TrafficReply {
+        clients: (1..30).map(client).collect(),
+        hot_keys: vec![HotKey {
+            node: "n2".into(),
+            keyspace: "sessions".into(),
+            key: "user\x1b[2J".into(),
+            share_ratio: 0.6,
+            requests_per_second: 5400.0,
+            is_group: false,
+        }],
+        redis_rejections: vec![RedisRejection {
+            count: 150,
+            client: "10.0.0.7".into(),
+            message: "scripts are disabled; to enable them: kvctl redis map 0 sessions --scripts"
+                .into(),
+            ..Default::default()
+        }],
+        nodes: 12,
+        nodes_reporting: 11,
+        ..Default::default()
+    };
+    app.update(Event::Feed(kvtop::event::FeedEvent::Traffic(Box::new(report))), app.now);
+    press_keys(&mut app, &[Action::Traffic]);
+    app
+}
+
+#[test]
+fn enter_leads_from_a_region_to_a_zone_to_its_nodes_and_escape_leads_back() {
+    let (mut view, mut app) = (Scene::new(4, &[]).view(0), connecting());
+    view.regions =
+        ["eu", "us"].map(|name| RegionView { name: name.into(), ..Default::default() }).into();
+    view.zones.clear();
+    for (node, (region, zone)) in
+        view.nodes.iter_mut().zip([("eu", "a"), ("eu", "b"), ("us", "a"), ("us", "b")])
+    {
+        (node.region, node.zone) = (region.into(), zone.into());
+        view.zones.push(proto::v1::ZoneView {
+            region: region.into(),
+            zone: zone.into(),
+            ..Default::default()
+        });
+    }
+    let now = view.observed_at_ms;
+    sample(&mut app, view, now);
+    press_keys(
+        &mut app,
+        &[Action::Regions, Action::Down, Action::Enter, Action::Down, Action::Enter],
+    );
+    assert_eq!(Vec::from_iter(app.visible_nodes().iter().map(|it| &it.view.name)), ["n4"]);
+    press_keys(&mut app, &[Action::Escape, Action::Escape]);
+    assert_eq!((app.screen, app.visible_nodes().len()), (kvtop::app::Screen::Regions, 4));
 }
 
 /// Builds a dashboard for three regions, of which `ap` has been cut off for 90 seconds.

@@ -123,7 +123,8 @@ fn history_is_dropped_when_the_page_changes() {
 #[test]
 fn views_and_recordings_do_not_request_all_partitions_or_logs() {
     let mut app = app_with_page(0..4);
-    assert!(!app.required_details().is_any_requested());
+    let mut query = app.required_details();
+    assert!(std::mem::take(&mut query.safety) && !query.is_any_requested());
     for screen in SCREENS {
         app.show_screen(screen);
         let query = app.all_details();

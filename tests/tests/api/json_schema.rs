@@ -48,6 +48,9 @@ const COMMANDS: &str = "
     hot
     check
     11 check --require margin>=9
+    clients
+    11 doctor
+    nodes restart --all --dry-run
     nodes list
     nodes show n2
     nodes wait n2 --for up

@@ -65,7 +65,7 @@ impl Tokens {
     }
 
     /// Builds a kvctl command that connects to n1 with a token and without a certificate.
-    fn kvctl(&self, cluster: &Cluster, name: &str, args: &[&str]) -> Kvctl {
+    pub(super) fn kvctl(&self, cluster: &Cluster, name: &str, args: &[&str]) -> Kvctl {
         let flag = format!("--token-file={}", self.path(name).display());
         cluster.kvctl_via(0, args).with_tls(&without_certificate(cluster)).with_args(&[flag])
     }

@@ -16,6 +16,7 @@ mod rebalancing;
 mod regions;
 mod replication;
 mod rollback;
+mod rolling_restart;
 mod settings;
 mod sparse_rebalancing;
 mod sparse_status;

@@ -356,7 +356,7 @@ fn read_documented_restart_script() -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let text = std::fs::read_to_string(root.join("docs/operations/rolling-restart.md")).unwrap();
     let mut blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
-    blocks.find(|block| block.contains("systemctl restart kvd")).unwrap().to_owned()
+    blocks.find(|block| block.starts_with("for node in")).unwrap().to_owned()
 }
 
 /// A mock `ssh` executable that signals the test to restart the node named in its arguments. The

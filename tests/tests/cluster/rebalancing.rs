@@ -32,7 +32,7 @@ fn cluster_grows_from_three_to_five_nodes_in_one_plan() {
     let changes = [a, b].map(|at| make_add_change(&scenario.cluster.nodes[at], "", 0));
     let op = apply_changes(&scenario.cluster, &client, changes.to_vec());
     let op = wait_until_op_done(&scenario.cluster, &client, &op.id);
-    assert_eq!(op.copies_total, 0, "a finished operation reports no progress: {op:#?}");
+    assert!(op.copies_total > 0 && op.copies_done == op.copies_total, "{op:#?}");
     scenario.run_operations(200);
     assert_no_failed_requests(&scenario.finish());
 }

@@ -94,6 +94,16 @@ const FAILURES: &[(&str, u8, &str)] = &[
     ("kvctl ops cancel op-7f3a1b2c", 8, "deploy-812 has already completed"),
     ("kvctl cluster init --name try n1=127.0.0.1:7400 --yes", 4, "CLUSTER_EXISTS"),
     ("kvctl plan diff -f topology.toml --exit-code", 11, ""),
+    ("kvctl doctor", 11, ""),
+    ("kvctl doctor --skip zone-spread --backup-age 8d", 11, ""),
+    ("kvctl doctor -o json | jq '.data.rules[] | select(.ok | not)'", 11, ""),
+    (
+        "kvctl nodes restart --all --exec 'ssh \"$KVD_NODE_HOST\" sudo systemctl restart kvd'",
+        9,
+        "CONFIRMATION_NEEDED",
+    ),
+    ("kvctl nodes restart --all --by-zone --dry-run", 11, ""),
+    ("kvctl nodes restart --resume --exec ./upgrade-node", 2, "no rolling restart to resume"),
 ];
 
 const JQ: Requirement =

@@ -26,6 +26,7 @@ mod provisional;
 mod quotas;
 mod ranks;
 mod regions;
+mod reports;
 mod rereplication;
 mod scale;
 mod scans;

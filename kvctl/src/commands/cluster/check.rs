@@ -1,7 +1,9 @@
 //! `check`: evaluates health rules and reports the result through the exit code.
 
-use super::ring;
-use super::safety;
+mod placement;
+mod production;
+
+use super::{ring, safety};
 use crate::args::CheckArgs;
 use crate::args::rule::Rule;
 use crate::commands::cluster::{fresh_view, lag, nodes};
@@ -26,10 +28,12 @@ const DETAILED_NODES_MAX: usize = 4;
 
 /// The JSON output for one evaluated health rule.
 #[derive(Debug, JsonSchema, Serialize)]
-struct RuleResult {
-    rule: String,
-    ok: bool,
-    reason: String,
+pub(super) struct RuleResult {
+    pub(super) rule: String,
+    pub(super) ok: bool,
+    pub(super) reason: String,
+    /// How to satisfy the rule, or null if it holds.
+    pub(super) fix: Option<String>,
 }
 
 #[derive(Debug, JsonSchema, Serialize)]
@@ -38,10 +42,30 @@ pub(crate) struct Report {
     rules: Vec<RuleResult>,
 }
 
+/// The reason why a production rule does not hold.
+struct Finding {
+    problem: String,
+    fix: String,
+}
+
+impl Finding {
+    /// Lists the first few problems. Returns `None` if there are none.
+    fn from_problems(problems: impl IntoIterator<Item = String>, fix: &str) -> Option<Self> {
+        let mut problems = problems.into_iter().fuse();
+        let mut listed = Vec::from_iter(problems.by_ref().take(3));
+        listed.extend(
+            Some(problems.count()).filter(|more| *more > 0).map(|more| format!("and {more} more")),
+        );
+        (!listed.is_empty()).then(|| Self { problem: listed.join("; "), fix: fix.into() })
+    }
+}
+
 /// The cluster state that the rules are evaluated against. Only the parts that the rules need are
 /// fetched.
-struct CheckInputs {
-    view: ClusterView,
+pub(super) struct CheckInputs {
+    pub(super) view: ClusterView,
+    /// The finding of each production rule that does not hold, keyed by rule.
+    findings: BTreeMap<String, Finding>,
     safety: Vec<NodeSafety>,
     margins: Vec<Margin>,
     /// In a sparse cluster, the first violation of each per-node rule, keyed by rule.
@@ -76,7 +100,9 @@ pub(crate) async fn run(
             continue;
         }
         return match (inputs, findings) {
-            (Some(inputs), Some(findings)) => print_results(settings, &inputs.view, findings),
+            (Some(inputs), Some(findings)) => {
+                print_results(settings, "kvctl.check/v1", &inputs.view, findings)
+            }
             _ => Err(Failure::new(
                 Exit::TimedOut,
                 "WAIT_TIMED_OUT",
@@ -87,7 +113,10 @@ pub(crate) async fn run(
     }
 }
 
-async fn fetch_inputs(connection: &Connection, rules: &[Rule]) -> Result<CheckInputs, Failure> {
+pub(super) async fn fetch_inputs(
+    connection: &Connection,
+    rules: &[Rule],
+) -> Result<CheckInputs, Failure> {
     let targets = list_stop_targets(rules);
     let view = if targets.is_empty() {
         fresh_view::fetch(connection).await?
@@ -113,7 +142,17 @@ async fn fetch_inputs(connection: &Connection, rules: &[Rule]) -> Result<CheckIn
         true => fetch_margins(connection, &view).await?,
         false => Vec::new(),
     };
-    Ok(CheckInputs { view, safety, margins, violations })
+    let mut findings = BTreeMap::new();
+    for rule in rules {
+        if let Rule::Production(rule) = rule {
+            findings.extend(
+                production::review(connection, &view, *rule)
+                    .await?
+                    .map(|it| (rule.to_string(), it)),
+            );
+        }
+    }
+    Ok(CheckInputs { view, findings, safety, margins, violations })
 }
 
 /// Returns the nodes of the `safe-to-stop` rules, or nothing if another rule needs every node.
@@ -137,7 +176,12 @@ async fn confirm_first_violation(
     rule: &Rule,
 ) -> Result<Option<String>, Failure> {
     let mut candidates = Vec::new();
-    for node in &view.nodes {
+    // A node that is down makes the lag of its peers unknown, so it must be reported before them.
+    let mut nodes = Vec::from_iter(&view.nodes);
+    proto::sort::by_key(&mut nodes, |node| {
+        (node.state() == NodeState::Up, node.lag.as_ref().is_none_or(|lag| lag.since_ms == 0))
+    });
+    for node in nodes {
         let is_known = node.lag.as_ref().is_some_and(lag::is_known);
         if !is_known || find_violation(view, node, rule).is_some() {
             candidates.push(node.name.as_str());
@@ -145,7 +189,9 @@ async fn confirm_first_violation(
     }
     for names in candidates.chunks(DETAILED_NODES_MAX) {
         let page = fresh_view::fetch_nodes(connection, names).await?;
-        if let Some(found) = page.nodes.iter().find_map(|node| find_violation(&page, node, rule)) {
+        let mut nodes =
+            names.iter().filter_map(|name| page.nodes.iter().find(|node| node.name == *name));
+        if let Some(found) = nodes.find_map(|node| find_violation(&page, node, rule)) {
             return Ok(Some(found));
         }
     }
@@ -192,12 +238,39 @@ fn compute_margin(keyspace: &Keyspace, live: &[u32]) -> Option<Margin> {
     })
 }
 
-fn evaluate_rules(inputs: &CheckInputs, rules: &[Rule]) -> Result<Vec<RuleResult>, Failure> {
+pub(super) fn evaluate_rules(
+    inputs: &CheckInputs,
+    rules: &[Rule],
+) -> Result<Vec<RuleResult>, Failure> {
     let finding = |rule: &Rule| {
         let (ok, reason) = evaluate(inputs, rule)?;
-        Ok(RuleResult { rule: rule.to_string(), ok, reason })
+        Ok(RuleResult {
+            rule: rule.to_string(),
+            ok,
+            reason,
+            fix: (!ok).then(|| suggest_fix(inputs, rule)),
+        })
     };
     rules.iter().map(finding).collect()
+}
+
+fn suggest_fix(inputs: &CheckInputs, rule: &Rule) -> String {
+    let next = inputs.view.verdict.as_ref().map_or("", |it| &it.next);
+    match rule {
+        Rule::Production(_) => inputs.findings.get(&rule.to_string()).map_or("", |it| &it.fix),
+        Rule::Healthy if !next.is_empty() && next != "kvctl doctor" => next,
+        Rule::Healthy => "resolve the conditions that the health summary lists: kvctl status",
+        Rule::RingAgreed => "find the nodes that use another layout: kvctl ring views",
+        Rule::Lag(_) => "start the nodes that are down, and check hint delivery: kvctl hints list",
+        Rule::Checked(_) => {
+            "start the nodes that are down, and run anti-entropy: kvctl repair start"
+        }
+        Rule::NoOps => "wait for the operations: kvctl ops list",
+        Rule::Margin(_) | Rule::SafeToStop(_) | Rule::SafeToLose(_) => {
+            "start the nodes that are down, or change the replication: kvctl keyspaces list"
+        }
+    }
+    .to_owned()
 }
 
 fn evaluate(inputs: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure> {
@@ -206,12 +279,16 @@ fn evaluate(inputs: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure
         nodes::find_node(view, node)?;
     }
     // All other rules depend on an accurate list of the nodes that are up.
-    if !matches!(rule, Rule::RingAgreed | Rule::NoOps)
+    if !matches!(rule, Rule::RingAgreed | Rule::NoOps | Rule::Production(_))
         && let Some(doubt) = fresh_view::describe_unreliable_nodes(view)
     {
         return Ok((false, doubt));
     }
     Ok(match rule {
+        Rule::Production(it) => match inputs.findings.get(&rule.to_string()) {
+            Some(finding) => (false, finding.problem.clone()),
+            None => (true, production::describe_success(*it).into()),
+        },
         Rule::Healthy => check_health(view),
         Rule::RingAgreed => {
             let (agreed, up) = (count_agreeing_nodes(view), count_live_nodes(view));
@@ -283,7 +360,14 @@ fn check_each_node(inputs: &CheckInputs, rule: &Rule, pass_reason: &str) -> (boo
     let view = &inputs.view;
     let violations: Vec<String> = match view.sparse {
         true => inputs.violations.get(&rule.to_string()).cloned().into_iter().collect(),
-        false => view.nodes.iter().filter_map(|node| find_violation(view, node, rule)).collect(),
+        false => {
+            let find = |is_up: bool| {
+                let nodes =
+                    view.nodes.iter().filter(|node| (node.state() == NodeState::Up) == is_up);
+                Vec::from_iter(nodes.filter_map(|node| find_violation(view, node, rule)))
+            };
+            [find(false), find(true)].concat()
+        }
     };
     match violations.is_empty() {
         true => (true, pass_reason.to_owned()),
@@ -308,7 +392,10 @@ fn find_lag_violation(view: &ClusterView, node: &NodeView, limit: Duration) -> O
     match lag::compute_lag_ms(since_ms, known, view.observed_at_ms).map(Duration::from_millis) {
         Some(age) if age >= limit => Some(format!("lags by {}", duration::format(age))),
         Some(_) if known => None,
-        _ => Some("may be missing writes".to_owned()),
+        _ => Some(match node.lag.as_ref().and_then(|lag| lag.unheard.first()) {
+            Some(other) => format!("may be missing writes because {other} has not reported"),
+            None => "may be missing writes".to_owned(),
+        }),
     }
 }
 
@@ -345,8 +432,9 @@ fn check_safe_to_stop(inputs: &CheckInputs, name: &str) -> Result<(bool, String)
     })
 }
 
-fn print_results(
+pub(super) fn print_results(
     settings: &Settings,
+    schema: &'static str,
     view: &ClusterView,
     rules: Vec<RuleResult>,
 ) -> Result<Exit, Failure> {
@@ -359,7 +447,7 @@ fn print_results(
     let failed = rules.iter().filter(|finding| !finding.ok);
     let answer = CommandResult {
         names: failed.map(|finding| finding.rule.clone()).collect(),
-        envelope: &Envelope::from_view("kvctl.check/v1", view, Report { ok, rules }),
+        envelope: &Envelope::from_view(schema, view, Report { ok, rules }),
         heading: String::new(),
         table,
     };
@@ -391,7 +479,13 @@ mod tests {
             }),
             ..Default::default()
         };
-        CheckInputs { view, safety: Vec::new(), margins: Vec::new(), violations: BTreeMap::new() }
+        CheckInputs {
+            findings: BTreeMap::new(),
+            view,
+            safety: Vec::new(),
+            margins: Vec::new(),
+            violations: BTreeMap::new(),
+        }
     }
 
     #[test]

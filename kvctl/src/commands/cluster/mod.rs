@@ -1,8 +1,10 @@
 //! Read-only commands that inspect the cluster.
 
 pub(super) mod check;
+pub(super) mod clients;
 pub(super) mod debug;
 mod differences;
+pub(super) mod doctor;
 pub(super) mod events;
 pub(super) mod export;
 pub(super) mod fresh_view;

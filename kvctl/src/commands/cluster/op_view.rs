@@ -7,7 +7,7 @@ use crate::printable::escape_control_chars;
 use crate::time::format_rfc3339;
 use proto::duration;
 use proto::format::{counted, size, size_progress};
-use proto::op::{is_over, progress, stuck_count};
+use proto::op::{has_failed, is_over, progress, stuck_count};
 use proto::v1::{MoveNode, MovePair, Moving, Op, OpState, Stuck};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -33,6 +33,8 @@ pub(crate) struct OpJson {
     /// The reason why the cluster cancelled a provisional change.
     #[serde(skip_serializing_if = "Option::is_none")]
     cancel_reason: Option<String>,
+    /// The reason why some joining nodes did not receive their data.
+    failure: Option<String>,
     lines: Vec<String>,
     at: String,
     ended_at: Option<String>,
@@ -117,6 +119,7 @@ impl OpJson {
             state: state_name(op.state()),
             provisional: op.provisional,
             cancel_reason: Some(op.cancel_reason.clone()).filter(|it| !it.is_empty()),
+            failure: Some(op.failure.clone()).filter(|it| !it.is_empty()),
             lines: op.lines.clone(),
             at: format_rfc3339(op.at_ms),
             ended_at: (op.ended_at_ms > 0).then(|| format_rfc3339(op.ended_at_ms)),
@@ -319,7 +322,9 @@ pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> Strin
     let age = duration::format(Duration::from_millis(until.saturating_sub(op.at_ms)));
     let mut head = match op.state() {
         // The end time is recorded only when all pending layout changes have completed.
-        OpState::Done if op.ended_at_ms == 0 => format!("{}  done, started {age} ago", op.id),
+        OpState::Done if op.ended_at_ms == 0 && !has_failed(op) => {
+            format!("{}  done, started {age} ago", op.id)
+        }
         _ => format!("{}  {} {age}", op.id, describe_state(op)),
     };
     if !op.by.is_empty() {
@@ -336,7 +341,10 @@ pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> Strin
     if !op.cancel_reason.is_empty() {
         lines.push(format!("  reason  {}", op.cancel_reason));
     }
-    if op.state() != OpState::Cancelled {
+    if !op.failure.is_empty() {
+        lines.push(format!("  failure  {}", op.failure));
+    }
+    if op.state() != OpState::Cancelled && !has_failed(op) {
         let done = format!("  {}%  {}", progress_percent(op), format_progress_details(op));
         lines.push(done.trim_end().to_owned());
     }
@@ -410,6 +418,7 @@ pub(crate) fn user_given_name(op: &Op) -> Option<&str> {
 
 fn describe_state(op: &Op) -> &'static str {
     match op.state() {
+        _ if has_failed(op) => "failed after",
         OpState::Done => "done in",
         OpState::Cancelled => "cancelled after",
         OpState::Running if op.provisional => "provisional for",

@@ -79,7 +79,7 @@ pub(crate) async fn fetch_quorum_safety(
     let mode = mode.map(|mode| mode_to_proto(mode).into());
     fetch_safety_report(
         connection,
-        GetSafetyRequest { keyspace: keyspace.to_owned(), n, r, w, mode },
+        GetSafetyRequest { keyspace: keyspace.to_owned(), n, r, w, mode, stop: Vec::new() },
     )
     .await
 }

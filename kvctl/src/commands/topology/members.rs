@@ -165,9 +165,11 @@ async fn print_empty_plan(
 /// Returns a message stating that the cluster is balanced, or `None` if any node deviates from its
 /// fair share by more than `threshold`.
 fn describe_if_balanced(view: &ClusterView, threshold: f64) -> Option<String> {
-    let far = |node: &NodeView| match node.fair_ratio {
-        fair if fair > 0.0 => (node.share_ratio / fair - 1.0).abs(),
-        _ => 0.0,
+    let far = |node: &NodeView| match node.ownership {
+        Some(ownership) => ownership.deviation_max,
+        // An older release reports only the default keyspace.
+        None if node.fair_ratio > 0.0 => (node.share_ratio / node.fair_ratio - 1.0).abs(),
+        None => 0.0,
     };
     let worst = view.nodes.iter().max_by(|a, b| far(a).total_cmp(&far(b)))?;
     let off = far(worst);
@@ -232,7 +234,7 @@ pub(crate) async fn undrain(
     print_drain_status(settings, &view, "kvctl.nodes.undrain/v1", node, false, requests)
 }
 
-async fn set_draining(
+pub(super) async fn set_draining(
     connection: &Connection,
     node: &str,
     on: bool,
@@ -354,6 +356,11 @@ fn explain_not_up(node: &NodeView) -> Option<String> {
         return Some(format!("is {}", node_json::state_name(node.state())));
     }
     fresh_view::describe_unreliability(node)
+}
+
+/// Returns the reason why a node has not caught up, as a sentence.
+pub(super) fn describe_catch_up(view: &ClusterView, node: &NodeView) -> Option<String> {
+    explain_not_in_sync(view, node).map(|reason| reason.to_sentence(&node.name))
 }
 
 fn explain_not_in_sync(view: &ClusterView, node: &NodeView) -> Option<WaitReason> {

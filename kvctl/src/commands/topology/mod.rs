@@ -13,4 +13,5 @@ pub(crate) mod propose;
 pub(super) mod quorum;
 pub(super) mod redis;
 pub(super) mod regions;
+pub(super) mod restart;
 mod wait;

@@ -9,7 +9,7 @@ use crate::output::{self, CommandResult, Envelope};
 use crate::time::now_ms;
 use proto::duration;
 use proto::format::{size, size_progress};
-use proto::op::{is_over, stuck_count};
+use proto::op::{has_failed, is_over, stuck_count};
 use proto::v1::{ClusterView, Op, OpState};
 use std::time::Duration;
 
@@ -65,16 +65,25 @@ pub(crate) fn build_op_table(settings: &Settings, ops: &[Op]) -> Table {
         let for_ms = |ms: u64| duration::format(Duration::from_millis(ms));
         let eta = if op.eta_ms > 0 { for_ms(op.eta_ms) } else { "-".to_owned() };
         let rate = if over { "-".to_owned() } else { format!("{}/s", size(op.bytes_per_second)) };
+        let is_aborted = op.state() == OpState::Cancelled || has_failed(op);
+        let amount = |text: String| {
+            if is_aborted || op.copies_total == 0 {
+                Cell::from("-").with_tsv_text(&text)
+            } else {
+                text.into()
+            }
+        };
         table.add_row(vec![
             op.id.as_str().into(),
             format_state_cell(settings, op),
             summarize_changes(op).into(),
-            match op.state() {
-                OpState::Cancelled => "-".into(),
-                _ => format!("{}%", op_view::progress_percent(op)).into(),
+            if is_aborted {
+                "-".into()
+            } else {
+                format!("{}%", op_view::progress_percent(op)).into()
             },
-            format!("{}/{}", op.copies_done, op.copies_total).into(),
-            size_progress(op.bytes_done, op.bytes_total).into(),
+            amount(format!("{}/{}", op.copies_done, op.copies_total)),
+            amount(size_progress(op.bytes_done, op.bytes_total)),
             rate.into(),
             eta.into(),
             format_stall_count_cell(op),
@@ -99,6 +108,7 @@ fn summarize_changes(op: &Op) -> String {
 fn format_state_cell(settings: &Settings, op: &Op) -> Cell {
     let name = op_view::state_name(op.state());
     match op.state() {
+        _ if has_failed(op) => Cell::with_tone("failed", Tone::Warning).with_tsv_text(name),
         OpState::Running if op.provisional => {
             Cell::with_tone("provisional", Tone::Warning).with_tsv_text(name)
         }

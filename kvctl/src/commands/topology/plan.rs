@@ -124,6 +124,14 @@ async fn run_diff(
     let layout = ring::fetch_layout(connection).await?;
     declared.check_fixed_settings(&layout)?;
     let found = declared.diff(&layout);
+    match build_plan(connection, &view, found.iter().map(|it| it.change.clone()).collect()).await {
+        // The file may list a node that has not been started yet.
+        Err(failure) if failure.code() == "NODE_UNREACHABLE" => print_note(
+            settings,
+            &format!("warning: the changes cannot be planned yet: {}", failure.summary()),
+        ),
+        plan => _ = plan?,
+    }
     let json = |difference: &Difference| DifferenceJson {
         words: difference.description.clone(),
         change: Change::from_wire(&difference.change),

@@ -385,7 +385,11 @@ async fn wait_and_print_op(
 
 /// Returns the exit code for a command that waited for an operation.
 pub(crate) fn exit_code_for_op(ended: &Op) -> Exit {
-    if ended.state() == OpState::Cancelled { Exit::NegativeResult } else { Exit::Ok }
+    if ended.state() == OpState::Cancelled || proto::op::has_failed(ended) {
+        Exit::NegativeResult
+    } else {
+        Exit::Ok
+    }
 }
 
 fn generate_op_name() -> Result<String, Failure> {

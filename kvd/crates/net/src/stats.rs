@@ -1,6 +1,7 @@
 //! Statistics about client requests.
 
 pub mod requests;
+pub mod traffic;
 
 use kvd_runtime::metrics::{AtomicCounter, LatencyHistogram};
 use proto::v1::{ErrorCode, ErrorDetail};
@@ -22,6 +23,8 @@ pub struct Stats {
     pub refused: AtomicCounter,
     /// Request counts and latencies by keyspace.
     pub requests: RequestStats,
+    /// The clients and keys that cause the load.
+    pub traffic: traffic::TrafficTracker,
     /// The number of read repairs sent to stale replicas.
     pub read_repairs: AtomicCounter,
     /// The number of gets that returned siblings (multiple concurrent values).

@@ -91,6 +91,9 @@ pub trait Backend: Send + Sync {
     /// Checks that the node accepts client requests.
     fn check_accepting(&self) -> Result<(), Error>;
 
+    /// Reports an unsupported command to operators, because many client libraries ignore the error.
+    fn record_rejection(&self, database: u8, message: &str);
+
     /// Checks that the client has valid credentials, or needs none.
     fn check_authenticated(&self) -> Result<(), Error>;
 

@@ -18,7 +18,7 @@ pub struct Error {
 /// The class of an error. Unless stated otherwise, the command had no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ErrorKind {
-    /// The command is invalid or unsupported.
+    /// The command is invalid.
     Invalid,
     /// The command may succeed later or on another node.
     TryAgain,
@@ -40,6 +40,8 @@ pub enum ErrorKind {
     ExecAbort,
     /// The keyspace has reached its size limit, which corresponds to `maxmemory` in Redis.
     OutOfMemory,
+    /// kvd or the database's mapping does not support the command. Such errors are reported to operators.
+    Unsupported,
 }
 
 impl Error {
@@ -51,6 +53,10 @@ impl Error {
     /// Creates an `ERR` error.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Invalid, message)
+    }
+
+    pub(crate) fn unsupported(message: String) -> Self {
+        Self::new(ErrorKind::Unsupported, message)
     }
 
     pub(crate) fn syntax() -> Self {
@@ -80,7 +86,7 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let code = match self.kind {
-            ErrorKind::Invalid => "ERR",
+            ErrorKind::Invalid | ErrorKind::Unsupported => "ERR",
             ErrorKind::TryAgain => "TRYAGAIN",
             ErrorKind::OutOfMemory => "OOM",
             ErrorKind::OutcomeUnknown => "OUTCOMEUNKNOWN",

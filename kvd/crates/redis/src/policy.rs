@@ -15,7 +15,7 @@ pub(crate) fn check_operation(
     let is_conditional = match operation {
         _ if database.is_linearizable => false,
         Operation::Append(_) | Operation::Increment(_) | Operation::IncrementFloat(_) => {
-            return Err(Error::invalid(format!(
+            return Err(Error::unsupported(format!(
                 "'{name}' requires a linearizable keyspace, because concurrent updates would be \
                  lost in last-write-wins keyspace {}",
                 database.keyspace
@@ -38,7 +38,7 @@ pub(crate) fn check_conditions(database: &Database, subject: &str) -> Result<(),
     if database.is_linearizable || database.weak_conditions {
         return Ok(());
     }
-    Err(Error::invalid(format!(
+    Err(Error::unsupported(format!(
         "{subject} depends on the key's current state, which last-write-wins keyspace {} cannot \
          check atomically; use a linearizable keyspace, or allow weak conditions, which suit session \
          IDs but are unsafe for locks: {}",
@@ -52,7 +52,7 @@ pub(crate) fn check_several_keys(database: &Database, subject: &str) -> Result<(
     if database.non_atomic_multi {
         return Ok(());
     }
-    Err(Error::invalid(format!(
+    Err(Error::unsupported(format!(
         "{subject} with several keys cannot be atomic; to run it one key at a time: {}",
         format_map_command(&Database { non_atomic_multi: true, ..database.clone() })
     )))
@@ -62,11 +62,11 @@ pub(crate) fn check_several_keys(database: &Database, subject: &str) -> Result<(
 pub(crate) fn check_scripts(database: &Database) -> Result<(), Error> {
     match database.scripts {
         true => Ok(()),
-        false if database.is_linearizable => Err(Error::invalid(format!(
+        false if database.is_linearizable => Err(Error::unsupported(format!(
             "scripts are disabled; to enable them: {}",
             format_map_command(&Database { scripts: true, ..database.clone() })
         ))),
-        false => Err(Error::invalid(format!(
+        false => Err(Error::unsupported(format!(
             "scripts are disabled; map database {} to a linearizable keyspace with --scripts",
             database.number
         ))),

@@ -139,7 +139,12 @@ impl<B: Backend> Session<B> {
             };
             let is_immediate = matches!(command, Command::Constant(_) | Command::Rejected(_))
                 || (self.transaction.is_some() && !matches!(command, Command::Other { .. }));
-            let reply = self.dispatch(command, bytes).await.unwrap_or_else(Reply::from);
+            let reply = self.dispatch(command, bytes).await.unwrap_or_else(|error| {
+                if error.kind == ErrorKind::Unsupported {
+                    self.backend.record_rejection(self.selected, &error.message);
+                }
+                error.into()
+            });
             self.reply(&reply, output);
             if !is_immediate {
                 return;
@@ -184,8 +189,7 @@ impl<B: Backend> Session<B> {
 
     fn find_database(&self, number: u8) -> Result<Database, Error> {
         self.backend.database(number)?.ok_or_else(|| {
-            Error::invalid(format!(
-                "database {number} is not mapped to a keyspace; run: kvctl redis map {number} KEYSPACE"
+            Error::unsupported(format!( "database {number} is not mapped to a keyspace; run: kvctl redis map {number} KEYSPACE"
             ))
         })
     }

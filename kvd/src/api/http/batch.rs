@@ -7,6 +7,7 @@ use super::query::QueryParameters;
 use crate::api::caller::check_http_right;
 use crate::api::client;
 use crate::api::daemon::Daemon;
+use crate::api::kv::traced;
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Response, StatusCode};
@@ -151,9 +152,7 @@ async fn execute_batch(
     let has_writes = !writes.is_empty();
     let writes = match has_writes {
         false => Vec::new(),
-        true => {
-            client::handle_write_many(daemon, head.extensions.clone(), writes, timeout_ms).await?
-        }
+        true => traced::handle_writes(daemon, head.extensions.clone(), writes, timeout_ms).await?,
     };
     let mut not_read = errors::into_read_failure(errors::node_overloaded(
         "the key was not read because the batch response would exceed its size limit",
@@ -162,7 +161,7 @@ async fn execute_batch(
     if !gets.is_empty() {
         let request =
             GetManyRequest { keyspace, keys: gets.clone(), r, timeout_ms, consistency, region };
-        match client::handle_get_many(daemon, &head.extensions, request).await {
+        match traced::handle_get_many(daemon, &head.extensions, request).await {
             Ok(reply) => got = reply.outcomes,
             Err(failure) if has_writes => not_read = failure,
             Err(failure) => return Err(failure),

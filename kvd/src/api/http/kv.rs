@@ -22,7 +22,6 @@ use kvd_net::access::Permission;
 use kvd_net::errors::{self, Failure, format_key};
 use kvd_net::listener::memory::ResponseBytes;
 use kvd_net::listener::protocol::{CONTEXT, KV_PATH, Protocol, build_json_response};
-use kvd_net::listener::slow::RequestSummary;
 use proto::v1::{
     AddRequest, DeleteRequest, GetRequest, OnlyIf, PutRequest, ScanItem, ScanRequest, Sibling,
     TouchRequest, WriteReply,
@@ -77,10 +76,7 @@ pub(super) async fn handle_kv_request(
         }
         (&(Method::GET | Method::HEAD), None) => handle_scan(daemon, &head, target.keyspace).await,
         (&Method::POST, None) => {
-            let (trace, keyspace) = (traced::get_trace(&head.extensions), target.keyspace.clone());
-            let params = RequestSummary { verb: "batch", keyspace, key: Bytes::new() };
-            let work = Box::pin(batch::handle_batch_request(daemon, head, body, target.keyspace));
-            traced::instrument(daemon, trace, params, work, traced::no_participants).await
+            Box::pin(batch::handle_batch_request(daemon, head, body, target.keyspace)).await
         }
         (_, None) => Ok(build_method_not_allowed_response("GET, HEAD, POST")),
     }

@@ -1,17 +1,18 @@
 //! Instrumented wrappers for the request handlers in `client`. Each wrapper attaches the request's
-//! trace context to log events, and logs the request if it is slow.
+//! trace context to log events, counts the traffic, and logs the request if it is slow.
 
+use super::meter::RequestMeter;
 use crate::api::client;
 use crate::api::daemon::Daemon;
 use bytes::Bytes;
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::slow::{Participants, RequestSummary};
-use kvd_net::listener::trace::Trace;
 use kvd_net::stats::requests::RequestKind;
 use proto::v1::{
     AddReply, AddRequest, DeleteRequest, GetManyReply, GetManyRequest, GetReply, GetRequest,
-    ProgramCall, PutManyReply, PutManyRequest, PutRequest, ScanReply, ScanRequest, TouchRequest,
-    WriteManyReply, WriteManyRequest, WriteReply, batch_write,
+    ProgramCall, PutManyReply, PutManyRequest, PutOutcome, PutRequest, ScanReply, ScanRequest,
+    TouchRequest, WriteManyReply, WriteManyRequest, WriteReply, batch_write, get_outcome,
+    put_outcome,
 };
 use tonic::Extensions;
 
@@ -23,8 +24,9 @@ pub(in crate::api) async fn handle_get(
     let summary = describe_request("get", &request.keyspace, &request.key);
     let explain = request.explain;
     let work = Box::pin(client::handle_get(daemon, extensions, request));
-    let mut reply =
-        instrument(daemon, get_trace(extensions), summary, work, get_read_participants).await?;
+    let mut meter = RequestMeter::start(&daemon.node, extensions, summary);
+    let mut reply = meter.run(work, get_read_participants).await?;
+    meter.count_read(&meter.summary.key.clone(), &reply.siblings);
     reply.replicas.retain(|_| explain);
     Ok(reply)
 }
@@ -36,8 +38,10 @@ pub(in crate::api) async fn handle_put(
 ) -> Result<WriteReply, Failure> {
     let summary = describe_request("put", &request.keyspace, &request.key);
     let explain = request.explain;
-    let (trace, work) = (get_trace(&extensions), client::handle_put(daemon, extensions, request));
-    let mut reply = instrument(daemon, trace, summary, work, get_write_participants).await?;
+    let mut meter = RequestMeter::start(&daemon.node, &extensions, summary);
+    meter.count_written(&request.keyspace, &request.key, &request.value);
+    let work = client::handle_put(daemon, extensions, request);
+    let mut reply = meter.run(work, get_write_participants).await?;
     reply.replicas.retain(|_| explain);
     Ok(reply)
 }
@@ -49,9 +53,9 @@ pub(in crate::api) async fn handle_delete(
 ) -> Result<WriteReply, Failure> {
     let summary = describe_request("delete", &request.keyspace, &request.key);
     let explain = request.explain;
-    let (trace, work) =
-        (get_trace(&extensions), client::handle_delete(daemon, extensions, request));
-    let mut reply = instrument(daemon, trace, summary, work, get_write_participants).await?;
+    let mut meter = RequestMeter::start(&daemon.node, &extensions, summary);
+    let work = client::handle_delete(daemon, extensions, request);
+    let mut reply = meter.run(work, get_write_participants).await?;
     reply.replicas.retain(|_| explain);
     Ok(reply)
 }
@@ -62,8 +66,9 @@ pub(in crate::api) async fn handle_add(
     request: AddRequest,
 ) -> Result<AddReply, Failure> {
     let summary = describe_request("add", &request.keyspace, &request.key);
-    let (trace, work) = (get_trace(&extensions), client::handle_add(daemon, extensions, request));
-    instrument(daemon, trace, summary, work, no_participants).await
+    let mut meter = RequestMeter::start(&daemon.node, &extensions, summary);
+    let work = client::handle_add(daemon, extensions, request);
+    meter.run(work, no_participants).await
 }
 
 pub(in crate::api) async fn handle_program(
@@ -73,9 +78,13 @@ pub(in crate::api) async fn handle_program(
     kind: RequestKind,
 ) -> Result<Bytes, Failure> {
     let summary = describe_request("read-modify-write", &call.keyspace, &call.key);
-    let (trace, work) =
-        (get_trace(&extensions), client::handle_program(daemon, extensions, call, kind));
-    instrument(daemon, trace, summary, work, no_participants).await
+    let mut meter = RequestMeter::start(&daemon.node, &extensions, summary);
+    meter.counts.bytes_in = call.body.len() as u64;
+    let work = client::handle_program(daemon, extensions, call, kind);
+    meter
+        .run(work, no_participants)
+        .await
+        .inspect(|reply| meter.counts.bytes_out = reply.len() as u64)
 }
 
 pub(in crate::api) async fn handle_touch(
@@ -84,8 +93,9 @@ pub(in crate::api) async fn handle_touch(
     request: TouchRequest,
 ) -> Result<WriteReply, Failure> {
     let summary = describe_request("touch", &request.keyspace, &request.key);
-    let (trace, work) = (get_trace(&extensions), client::handle_touch(daemon, extensions, request));
-    instrument(daemon, trace, summary, work, no_participants).await
+    let mut meter = RequestMeter::start(&daemon.node, &extensions, summary);
+    let work = client::handle_touch(daemon, extensions, request);
+    meter.run(work, no_participants).await
 }
 
 pub(in crate::api) async fn handle_scan(
@@ -94,14 +104,12 @@ pub(in crate::api) async fn handle_scan(
     request: ScanRequest,
 ) -> Result<ScanReply, Failure> {
     let summary = describe_request("scan", &request.keyspace, &request.prefix);
-    instrument(
-        daemon,
-        get_trace(extensions),
-        summary,
-        Box::pin(client::handle_scan(daemon, extensions, request)),
-        no_participants,
-    )
-    .await
+    let mut meter = RequestMeter::start(&daemon.node, extensions, summary);
+    let reply = meter
+        .run(Box::pin(client::handle_scan(daemon, extensions, request)), no_participants)
+        .await?;
+    reply.items.iter().for_each(|item| meter.count_read(&item.key, &item.siblings));
+    Ok(reply)
 }
 
 pub(in crate::api) async fn handle_get_many(
@@ -110,14 +118,19 @@ pub(in crate::api) async fn handle_get_many(
     request: GetManyRequest,
 ) -> Result<GetManyReply, Failure> {
     let summary = describe_request("batch of gets", &request.keyspace, &Bytes::new());
-    instrument(
-        daemon,
-        get_trace(extensions),
-        summary,
-        Box::pin(client::handle_get_many(daemon, extensions, request)),
-        no_participants,
-    )
-    .await
+    let mut meter = RequestMeter::start(&daemon.node, extensions, summary);
+    let keys = request.keys.clone();
+    meter.counts.requests = keys.len() as u64;
+    let reply = meter
+        .run(Box::pin(client::handle_get_many(daemon, extensions, request)), no_participants)
+        .await?;
+    for (key, outcome) in keys.iter().zip(reply.outcomes.iter().flat_map(|it| &it.outcome)) {
+        match outcome {
+            get_outcome::Outcome::Found(found) => meter.count_read(key, &found.siblings),
+            get_outcome::Outcome::Failed(failure) => meter.count_failures(failure.code(), 1),
+        }
+    }
+    Ok(reply)
 }
 
 pub(in crate::api) async fn handle_put_many(
@@ -125,13 +138,10 @@ pub(in crate::api) async fn handle_put_many(
     extensions: Extensions,
     request: PutManyRequest,
 ) -> Result<PutManyReply, Failure> {
-    let keyspace = request.puts.first().map_or("", |put| &put.keyspace);
-    let summary = describe_request("batch of puts", keyspace, &Bytes::new());
     let writes = request.puts.into_iter().map(batch_write::Write::Put).collect();
-    let trace = get_trace(&extensions);
-    let work = client::handle_write_many(daemon, extensions, writes, request.timeout_ms);
-    let outcomes = instrument(daemon, trace, summary, work, no_participants).await?;
-    Ok(PutManyReply { outcomes })
+    Ok(PutManyReply {
+        outcomes: handle_writes(daemon, extensions, writes, request.timeout_ms).await?,
+    })
 }
 
 pub(in crate::api) async fn handle_write_many(
@@ -148,37 +158,39 @@ pub(in crate::api) async fn handle_write_many(
         })
     });
     let writes = writes.collect::<Result<Vec<_>, Failure>>()?;
+    Ok(WriteManyReply {
+        outcomes: handle_writes(daemon, extensions, writes, request.timeout_ms).await?,
+    })
+}
+
+pub(in crate::api) async fn handle_writes(
+    daemon: &Daemon,
+    extensions: Extensions,
+    writes: Vec<batch_write::Write>,
+    timeout_ms: u32,
+) -> Result<Vec<PutOutcome>, Failure> {
     let keyspace = writes.first().map_or("", |write| client::describe_write(write).1);
     let summary = describe_request("batch of writes", keyspace, &Bytes::new());
-    let trace = get_trace(&extensions);
-    let work = client::handle_write_many(daemon, extensions, writes, request.timeout_ms);
-    let outcomes = instrument(daemon, trace, summary, work, no_participants).await?;
-    Ok(WriteManyReply { outcomes })
+    let mut meter = RequestMeter::start(&daemon.node, &extensions, summary);
+    meter.counts.requests = writes.len() as u64;
+    for write in &writes {
+        if let batch_write::Write::Put(put) = write {
+            meter.count_written(&put.keyspace, &put.key, &put.value);
+        }
+    }
+    let outcomes = meter
+        .run(client::handle_write_many(daemon, extensions, writes, timeout_ms), no_participants)
+        .await?;
+    for outcome in &outcomes {
+        if let Some(put_outcome::Outcome::Failed(failure)) = &outcome.outcome {
+            meter.count_failures(failure.code(), 1);
+        }
+    }
+    Ok(outcomes)
 }
 
 fn describe_request(verb: &'static str, keyspace: &str, key: &Bytes) -> RequestSummary {
     RequestSummary { verb, keyspace: keyspace.to_owned(), key: key.clone() }
-}
-
-pub(in crate::api) fn get_trace(extensions: &Extensions) -> Option<Trace> {
-    extensions.get().copied()
-}
-
-/// Runs `work` in the request's trace context, if there is one, and logs the request if it is slow.
-/// See [`kvd_net::listener::slow::SlowRequestLog::track`].
-pub(in crate::api) async fn instrument<T>(
-    daemon: &Daemon,
-    trace: Option<Trace>,
-    summary: RequestSummary,
-    work: impl Future<Output = Result<T, Failure>>,
-    get_participants: impl Fn(&T) -> Participants<'_>,
-) -> Result<T, Failure> {
-    let own_name = || daemon.node.name();
-    let work = daemon.node.admission.slow.track(summary, own_name, work, get_participants);
-    match trace {
-        None => work.await,
-        Some(trace) => trace.run_traced(Box::pin(work)).await, // boxed so that it does not enlarge the futures of untraced requests
-    }
 }
 
 fn get_read_participants(reply: &GetReply) -> Participants<'_> {
@@ -191,6 +203,6 @@ fn get_write_participants(reply: &WriteReply) -> Participants<'_> {
 
 /// Returns an empty list of participating replicas for the slow request log. Used for reply types
 /// that do not identify the replicas involved.
-pub(in crate::api) fn no_participants<T>(_: &T) -> Participants<'_> {
+fn no_participants<T>(_: &T) -> Participants<'_> {
     (&[], "")
 }

@@ -2,7 +2,7 @@
 
 use super::failures::{is_rejected_with, outcome_unknown_error, to_error, to_write_error};
 use super::truncate::truncate_keyspace;
-use crate::api::caller::get_credentials;
+use crate::api::caller::{get_credentials, get_session};
 use crate::api::daemon::Daemon;
 use crate::api::kv::traced;
 use bytes::Bytes;
@@ -15,13 +15,14 @@ use kvd_net::errors::{self, Failure};
 use kvd_net::listener::memory::BufferLease;
 use kvd_net::listener::session::Session;
 use kvd_net::stats::requests::RequestKind;
+use kvd_net::stats::traffic::Sender;
 use kvd_redis::{
     Backend, Condition, Database, EncodedProgram, Entry, Error, ErrorKind, ScanPage, Write,
 };
 use proto::v1::{
     AddRequest, BatchWrite, DeleteRequest, ErrorCode, ErrorDetail, GetManyRequest, GetReply,
-    GetRequest, OnlyIf, ProgramCall, PutRequest, ScanRequest, TouchRequest, WriteManyRequest,
-    batch_write, get_outcome, put_outcome,
+    GetRequest, OnlyIf, ProgramCall, PutRequest, RedisRejection, ScanRequest, TouchRequest,
+    WriteManyRequest, batch_write, get_outcome, put_outcome,
 };
 use std::sync::{Arc, Mutex, PoisonError};
 use tonic::Extensions;
@@ -64,6 +65,26 @@ impl NodeBackend {
 impl Backend for NodeBackend {
     fn check_accepting(&self) -> Result<(), Error> {
         self.daemon.node.admission.check_accepting().map_err(read_error)
+    }
+
+    fn record_rejection(&self, database: u8, message: &str) {
+        let node = &self.daemon.node;
+        let sender = Sender {
+            credentials: get_credentials(&self.extensions),
+            address: get_session(&self.extensions).map(|it| it.ip()),
+        };
+        node.stats.traffic.record_rejection(RedisRejection {
+            keyspace: self
+                .database(database)
+                .ok()
+                .flatten()
+                .map(|it| it.keyspace)
+                .unwrap_or_default(),
+            database: database.into(),
+            message: message.into(),
+            client: sender.name(&node.security.access.load()),
+            ..RedisRejection::default()
+        });
     }
 
     fn check_authenticated(&self) -> Result<(), Error> {

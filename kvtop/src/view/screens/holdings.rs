@@ -58,8 +58,13 @@ pub(crate) fn build_node_summary(
     let (state, level) = format_state_cell(node, context.now);
     let seen = &node.view;
     let name = truncate_to_width(&seen.name, 16);
-    let mut summary =
-        vec![(format!("{name}  zone {}   {state}", truncate_to_width(&seen.zone, 12)), level)];
+    let mut summary = vec![(
+        format!(
+            "{name}  zone {}   {state}",
+            truncate_to_width(&proto::region::format_zone(&seen.region, &seen.zone), 20)
+        ),
+        level,
+    )];
     if let Some(change) = context.cluster.share_change(&seen.name, context.local_now) {
         summary.push((describe_share_change(change, context), Severity::Ok));
     }
@@ -68,7 +73,7 @@ pub(crate) fn build_node_summary(
         let holds =
             if context.cluster.is_moving(node, context.local_now) { "will hold" } else { "holds" };
         summary.push((
-            format!("{holds:<10}{}", describe_replica_positions(ring, positions)),
+            format!("{holds:<10}{}", describe_replica_positions(ring, &seen.region, positions)),
             Severity::Ok,
         ));
         let names = ring.shared_partition_counts(slot);
@@ -80,14 +85,16 @@ pub(crate) fn build_node_summary(
         }
     }
     let by = node.share_deviation().map_or_else(|| UNKNOWN.into(), format_deviation);
-    let (share, fair) =
-        (format_share(seen.share_ratio, context), format_share(seen.fair_ratio, context));
+    let (share, fair) = (
+        format_share(node.ownership().share_ratio, context),
+        format_share(node.ownership().fair_ratio, context),
+    );
     let text = format!("share     {share}   fair {fair}   dev {by}");
     summary.push((text, node.share_severity()));
     summary
 }
 
-fn describe_replica_positions(ring: &Ring, positions: &[Option<usize>]) -> String {
+fn describe_replica_positions(ring: &Ring, region: &str, positions: &[Option<usize>]) -> String {
     let held = positions.iter().flatten().count();
     let ordinal = |order: usize| match order {
         0 => "1st".to_owned(),
@@ -96,7 +103,8 @@ fn describe_replica_positions(ring: &Ring, positions: &[Option<usize>]) -> Strin
         order => format!("{}th", order + 1),
     };
     let count = |order: usize| positions.iter().filter(|it| **it == Some(order)).count();
-    let by_order = (0..ring.n).map(|order| format!("{} {}", ordinal(order), count(order)));
+    let by_order = (0..ring.count_replicas_in(region))
+        .map(|order| format!("{} {}", ordinal(order), count(order)));
     let by_order: Vec<String> = by_order.collect();
     format!("{held} of {}: {}", ring.partition_count(), by_order.join("  "))
 }
@@ -125,8 +133,8 @@ pub(crate) fn format_share(ratio: f64, context: &RenderContext<'_>) -> String {
 /// Formats a node's current share. One decimal place would round it to 0 in a sparse cluster.
 pub(crate) fn format_node_share(node: &Node, context: &RenderContext<'_>) -> String {
     match context.cluster.view.sparse {
-        true => format_share(node.view.share_ratio, context),
-        false => number::format_percentage(node.view.share_ratio),
+        true => format_share(node.ownership().share_ratio, context),
+        false => number::format_percentage(node.ownership().share_ratio),
     }
 }
 
@@ -152,8 +160,9 @@ pub(crate) fn draw_partitions(
     // no data yet, while the previous replicas still serve. Prefer the connected node's counts,
     // which cover the replicas that serve now.
     let live_counts = &context.cluster.view.live_copies;
-    let live_counts =
-        Some(live_counts).filter(|live_counts| live_counts.len() == ring.partition_count());
+    let live_counts = Some(live_counts).filter(|live_counts| {
+        live_counts.len() == ring.partition_count() && ring.keyspace == "default"
+    });
     let holder = |slot: &usize| {
         let mark = match member(slot).map(Node::state) {
             Some(NodeState::Up) if joins(slot) => MOVING,

@@ -287,7 +287,7 @@ fn format_availability_cell(view: &KeyspaceView, partitions: u32) -> (String, Se
     match partitions {
         0 => ("ok".into(), Severity::Ok),
         some => (
-            format!("{} {some}/{}", severity_symbol(Severity::Critical), view.partitions),
+            format!("{} {some}/{} fail", severity_symbol(Severity::Critical), view.partitions),
             Severity::Critical,
         ),
     }
@@ -296,6 +296,10 @@ fn format_availability_cell(view: &KeyspaceView, partitions: u32) -> (String, Se
 /// Formats the table cell that shows how one more node failure would affect the keyspace.
 fn format_failure_margin_cell(view: &KeyspaceView, _: &RenderContext<'_>) -> (String, Severity) {
     match (view.no_margin, view.by_fallbacks) {
+        _ if view.gets_fail > 0 || view.puts_fail > 0 => {
+            ("already failing".into(), Severity::Critical)
+        }
+        (0, 0) if view.margin == Some(0) => ("no spare replica".into(), Severity::Warn),
         (0, 0) => ("no impact".into(), Severity::Ok),
         (0, by) => {
             (format!("{} {by} use fallbacks", severity_symbol(Severity::Warn)), Severity::Warn)

@@ -10,7 +10,7 @@ use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, bytes, count, format_millis, rate};
 use crate::view::text::{area_below, draw_text, truncate_to_width, width};
 use crate::view::theme::{Theme, severity_symbol};
-use crate::view::widgets::cells::{format_lag_cell, format_last_verified_cell};
+use crate::view::widgets::cells::{REGION_COLUMN, format_lag_cell, format_last_verified_cell};
 use crate::view::widgets::chrome::{
     self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines, draw_panes,
 };
@@ -29,7 +29,7 @@ const SPARKLINE_CELLS: usize = 12;
 /// Height of the hints and anti-entropy panes, in lines.
 const PANE_HEIGHT: u16 = 4;
 
-const COLUMNS: [Column; 10] = [
+const COLUMNS: [Column; 11] = [
     Column {
         title: "node",
         rank: 0,
@@ -37,6 +37,7 @@ const COLUMNS: [Column; 10] = [
         align_right: false,
         cell: |node, _| (truncate_to_width(&node.view.name, 20), Severity::Ok),
     },
+    REGION_COLUMN,
     Column {
         title: "zone",
         rank: 7,
@@ -235,7 +236,7 @@ pub(crate) fn build_hint_lines(cluster: &Cluster, node: &Node, area_width: u16) 
         let names = truncate_to_width(&reported.unheard.join(" "), max_width.saturating_sub(10));
         rows_of_text.push((format!("? no reply from {names}"), Severity::Unknown));
     }
-    if cluster.view.sparse && cluster.nodes.len() > 1 {
+    if (2..cluster.node_count()).contains(&cluster.nodes.len()) {
         rows_of_text.push(("? incomplete; Enter polls all peers".into(), Severity::Unknown));
     } else if reported.more {
         rows_of_text.push((
@@ -312,7 +313,7 @@ fn build_anti_entropy_lines(
         _ => format!("{matched}; {} unknown", never.len()),
     };
     let mut rows_of_text = vec![(matched, Severity::Ok)];
-    if cluster.view.sparse {
+    if app.required_details().is_paced {
         rows_of_text.push(("running       ? not polled".into(), Severity::Unknown));
         return rows_of_text;
     }
@@ -360,7 +361,7 @@ fn format_strip_title(partitions_per_cell: usize, max_width: usize) -> String {
 /// represents one partition or a group of adjacent partitions.
 fn draw_lag_strip(app: &App, cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let now = cluster.connected_node_time(app.displayed_time());
-    if cluster.view.sparse {
+    if app.required_details().is_paced {
         let text = "? not polled in a sparse cluster; open a node for its complete lag";
         draw_text(buf, area, area.x + 1, area.y, text, theme.dim());
         return;

@@ -18,3 +18,4 @@ pub(super) mod requests;
 pub(super) mod ring;
 mod share_table;
 mod shares;
+pub(super) mod traffic;

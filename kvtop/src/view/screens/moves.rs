@@ -79,7 +79,13 @@ const FINISHED_COLUMNS: [Column<Op>; 6] = [
         rank: 0,
         min_width: 4,
         align_right: false,
-        cell: |op, _| (op_state_name(op.state()).into(), Severity::Ok),
+        cell: |op, _| {
+            if proto::op::has_failed(op) {
+                ("failed".into(), Severity::Warn)
+            } else {
+                (op_state_name(op.state()).into(), Severity::Ok)
+            }
+        },
     },
     Column {
         title: "ended",

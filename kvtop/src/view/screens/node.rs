@@ -233,7 +233,8 @@ fn build_metric_lines(node: &Node, at: &RenderContext<'_>) -> TextLines {
         (format_lag_cell(node.lag(), now), format_last_verified_cell(node, at));
     let keys = node.view.lag.as_ref().filter(|lag| lag.keys > 0);
     let missing = keys.map(|lag| format!(", {} keys, {}", count(lag.keys), bytes(lag.bytes)));
-    let copies = format!("replicas {}, share {}", node.view.copies, format_node_share(node, at));
+    let copies =
+        format!("replicas {}, share {}", node.ownership().copies, format_node_share(node, at));
     let mut text_lines = vec![
         (format!("lag      {lag}{}", missing.unwrap_or_default()), level),
         (format!("checked  {checked}{}", ago_suffix(&checked)), checked_level),
@@ -343,7 +344,7 @@ fn build_load_lines(node: &Node, now: Millis) -> TextLines {
 }
 
 fn format_replicas_title(node: &Node, at: &RenderContext<'_>) -> String {
-    format!("Replicas: {}, {} of total", node.view.copies, format_node_share(node, at))
+    format!("Replicas: {}, {} of total", node.ownership().copies, format_node_share(node, at))
 }
 
 /// Computes a histogram of the node's partitions by the number of live replicas on other nodes.

@@ -9,8 +9,9 @@ use crate::view::number::{UNKNOWN, bytes, count, format_millis, latency, rate};
 use crate::view::text::{draw_text, truncate_to_width, width};
 use crate::view::theme::Theme;
 use crate::view::widgets::cells::{
-    BAR_HALF, STOP_COLUMN, append_severity_symbol, count_hints, format_deviation_bar,
-    format_deviation_cell, format_lag_cell, format_last_verified_cell, format_state_cell,
+    BAR_HALF, REGION_COLUMN, STOP_COLUMN, append_severity_symbol, count_hints,
+    format_deviation_bar, format_deviation_cell, format_lag_cell, format_last_verified_cell,
+    format_state_cell,
 };
 use crate::view::widgets::chrome;
 use crate::view::widgets::frame::PaneRow;
@@ -22,9 +23,9 @@ use ratatui_core::layout::Rect;
 const NAME_MAX: usize = 20;
 
 /// Number of leading entries of [`COLUMNS`] that the overview screen shows.
-const OVERVIEW_COLUMNS: usize = 18;
+const OVERVIEW_COLUMNS: usize = 19;
 
-const COLUMNS: [Column; 23] = [
+const COLUMNS: [Column; 24] = [
     Column {
         title: "node",
         rank: 0,
@@ -32,6 +33,7 @@ const COLUMNS: [Column; 23] = [
         align_right: false,
         cell: |node, _| (truncate_to_width(&node.view.name, NAME_MAX), Severity::Ok),
     },
+    REGION_COLUMN,
     Column {
         title: "zone",
         rank: 10,
@@ -145,7 +147,7 @@ const COLUMNS: [Column; 23] = [
         rank: 17,
         min_width: 6,
         align_right: true,
-        cell: |node, _| (node.view.copies.to_string(), Severity::Ok),
+        cell: |node, _| (node.ownership().copies.to_string(), Severity::Ok),
     },
     Column {
         title: "weight",
@@ -211,7 +213,7 @@ pub(crate) fn render_list(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas
         _ => {}
     }
     let roomy = area.width >= 72 && area.height >= 20;
-    let lines = if roomy { [2, 3, 2] } else { [1, 0, 0] };
+    let lines = if roomy { [2, 6, 2] } else { [1, 0, 0] };
     let Some((cluster, body)) = chrome::draw_header_and_health(app, theme, area, roomy, lines, buf)
     else {
         return;
@@ -230,9 +232,9 @@ fn format_detail_line(node: &Node, now: Millis, max_width: usize) -> String {
     let up = node.state() == NodeState::Up;
     let parts = [
         if up { format!("up for {since}") } else { seen.why.clone() },
-        format!("zone {}", seen.zone),
+        format!("zone {}", proto::region::format_zone(&seen.region, &seen.zone)),
         format!("weight {}", seen.weight),
-        format!("{} replicas", seen.copies),
+        format!("{} replicas", node.ownership().copies),
         format!("kvd {}", if seen.version.is_empty() { UNKNOWN } else { &seen.version }),
     ];
     let mut text = format!("{}  {}", seen.name, seen.address);

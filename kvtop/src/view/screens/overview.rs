@@ -33,6 +33,12 @@ const CHARTS_MIN: u16 = 5;
 /// Minimum terminal width at which the node table may show all its columns.
 const ALL_COLUMNS_WIDTH: u16 = 150;
 
+/// Maximum number of lines for the headline, the impact and the next step.
+const HEALTH_LINES: [usize; 3] = [3, 7, 2];
+
+/// Number of node rows that take priority over the histogram and the charts, if the screen has space for them.
+const PRIORITY_NODES: u16 = 12;
+
 /// Draws the overview.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     match (area.width, area.height) {
@@ -107,7 +113,7 @@ fn draw_summary_and_table(
 }
 
 fn draw_standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, [2, 3, 2], buf)
+    let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, HEALTH_LINES, buf)
     else {
         return;
     };
@@ -115,8 +121,13 @@ fn draw_standard(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     draw_standard_panes(app, cluster, theme, body, buf);
 }
 
-fn min_table_height(cluster: &Cluster) -> u16 {
-    if cluster.view.sparse { SPARSE_TABLE_MIN } else { TABLE_MIN }
+/// Returns the height of the node table. During an incident, the nodes matter more than the other panes.
+fn min_table_height(app: &App, cluster: &Cluster) -> u16 {
+    if cluster.view.sparse || cluster.severity() > crate::state::Severity::Ok {
+        nodes::preferred_height(app).clamp(TABLE_MIN, PRIORITY_NODES + 2)
+    } else {
+        TABLE_MIN
+    }
 }
 
 fn draw_standard_panes(
@@ -126,8 +137,8 @@ fn draw_standard_panes(
     body: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let copies = ring_health::replicas_pane_height(cluster).clamp(4, 6);
-    let (strip, table_min) = (1, min_table_height(cluster));
+    let copies = 4;
+    let (strip, table_min) = (1, min_table_height(app, cluster));
     // The log pane is excluded, because the zone table takes priority.
     let fixed = 4 + copies + strip;
     let spare_min = if cluster.view.sparse { ZONES_MIN } else { 1 };
@@ -165,17 +176,18 @@ fn draw_standard_panes(
 }
 
 fn draw_with_charts(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, [2, 3, 2], buf)
+    let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, HEALTH_LINES, buf)
     else {
         return;
     };
     let body = draw_operations_line(app, cluster, theme, body, buf);
-    let copies = ring_health::replicas_pane_height(cluster).clamp(4, 8);
-    let strip = ring_health::strip_height(cluster, body.width.saturating_sub(2)).min(8);
+    let copies = 4;
+    let strip = ring_health::strip_height(cluster, body.width.saturating_sub(2))
+        .min(if cluster.view.sparse { 2 } else { 8 });
     // Include the borders of all panes except the charts.
-    let (fixed, table_min) = (4 + copies + strip, min_table_height(cluster));
+    let (fixed, table_min) = (4 + copies + strip, min_table_height(app, cluster));
     let reserved = fixed + table_min + CHARTS_MIN;
-    if cluster.view.sparse && body.height < reserved + ZONES_MIN {
+    if body.height < reserved + if cluster.view.sparse { ZONES_MIN } else { 0 } {
         return draw_standard_panes(app, cluster, theme, body, buf);
     }
     let body = zones::draw(app, cluster, theme, reserved, body, buf);

@@ -13,6 +13,7 @@ use crate::view::widgets::chrome::{
 };
 use crate::view::widgets::frame::PaneRow;
 use crate::view::widgets::table::{Column, RenderContext, RowTable};
+use crate::view::widgets::zones;
 use proto::format::size;
 use proto::v1::{RegionLink, RegionView};
 use ratatui_core::layout::Rect;
@@ -54,6 +55,7 @@ const REGION_COLUMNS: [Column<RegionView>; 4] = [
     }),
     column("requests", 0, 16, |it, _| format_requests_cell(it)),
     column("safe to lose", 1, 16, |it, _| match &it.needed_by[..] {
+        [] if it.nodes_up == 0 => ("-".into(), Severity::Ok),
         [] => ("yes".into(), Severity::Ok),
         keyspaces => (format!("no: {}", keyspaces.join(" ")), Severity::Ok),
     }),
@@ -117,6 +119,33 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
     }
 }
 
+/// Draws the zones of the selected region.
+pub(crate) fn render_zones(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    let rows = app.zones_of_selected_region();
+    let table = RowTable {
+        rows: &rows,
+        from: 0,
+        selected: Some(app.drill_down.zone_row),
+        noun: "zones",
+        columns: &zones::COLUMNS,
+    };
+    let paint = |context: &RenderContext<'_>, inside: Rect, buf: &mut Canvas<'_>| {
+        table.draw(context, theme, inside, buf)
+    };
+    match SizeClass::from_area(area) {
+        SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, build_tiny_lines),
+        SizeClass::Brief => chrome::draw_brief(app, theme, area, true, buf, paint),
+        SizeClass::Pane | SizeClass::Full => chrome::draw_single_pane(
+            app,
+            theme,
+            area,
+            "Zones (Enter shows the nodes, Esc the regions)",
+            buf,
+            paint,
+        ),
+    }
+}
+
 fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, [1, 0, 0], buf)
     else {
@@ -126,12 +155,18 @@ fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let free = body.height.saturating_sub(3);
     let upper = (rows.len() as u16 + 1).min(free / 2);
     let panes = [
-        PaneRow::single("Regions", upper),
+        PaneRow::single("Regions (Enter shows the zones)", upper),
         PaneRow::single("Replication between regions", free - upper),
     ];
     let inside = draw_panes(app, &panes, true, body, theme, buf);
-    RowTable { rows, from: 0, selected: None, noun: "regions", columns: &REGION_COLUMNS }
-        .draw(&context, theme, inside[0], buf);
+    RowTable {
+        rows,
+        from: 0,
+        selected: Some(app.drill_down.region_row),
+        noun: "regions",
+        columns: &REGION_COLUMNS,
+    }
+    .draw(&context, theme, inside[0], buf);
     draw_links(app, &context, theme, inside[1], buf);
     dim_if_stale(app, body, buf);
 }
@@ -172,7 +207,7 @@ fn draw_links(
     if fits_matrix {
         return draw_matrix(&rows, context, theme, area, buf);
     }
-    let from = app.links_scroll.min(rows.len() - 1);
+    let from = (app.drill_down.region_row * (regions - 1)).min(rows.len() - 1);
     RowTable { rows: &rows, from, selected: None, noun: "links", columns: &LINK_COLUMNS }
         .draw(context, theme, area, buf);
 }

@@ -7,6 +7,7 @@ use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, latency, rate};
 use crate::view::text::truncate_to_width;
 use crate::view::theme::{Theme, severity_symbol};
+use crate::view::widgets::cells::REGION_COLUMN;
 use crate::view::widgets::chart::format_window_label;
 use crate::view::widgets::chrome::{
     self, SizeClass, dim_if_stale, draw_header_and_health, draw_panes,
@@ -20,7 +21,7 @@ use ratatui_core::layout::Rect;
 /// Minimum and maximum height of the latency heatmaps.
 const HEATMAP_HEIGHT: (u16, u16) = (5, 14);
 
-const COLUMNS: [Column; 11] = [
+const COLUMNS: [Column; 12] = [
     Column {
         title: "node",
         rank: 0,
@@ -91,6 +92,7 @@ const COLUMNS: [Column; 11] = [
         align_right: true,
         cell: |it, _| format_load_cell(it, format_read_repair_rate),
     },
+    REGION_COLUMN,
     Column {
         title: "zone",
         rank: 8,

@@ -119,13 +119,20 @@ fn draw_standard(
     let name = subject.map_or("", |node| node.view.name.as_str());
     let shares = if is_rebalancing(context) { "Share in %" } else { "Replica share" };
     let bands = [
-        PaneRow::pair(format!("default: replicas on {name}, clockwise from 00"), shares, upper)
-            .with_left_width(left),
+        PaneRow::pair(
+            format!(
+                "{}: replicas on {name}, clockwise from 00",
+                context.cluster.ring_of(subject).map_or("default", |it| &it.keyspace)
+            ),
+            shares,
+            upper,
+        )
+        .with_left_width(left),
         PaneRow::single(format!("Partitions on {name}, fewest live replicas first"), free - upper),
     ];
     let inside = draw_panes(app, &bands, true, body, theme, buf);
     draw_share_table(app, context, theme, inside[1], buf);
-    let (Some(ring), Some(node)) = (context.cluster.ring(), subject) else {
+    let (Some(ring), Some(node)) = (context.cluster.ring_of(subject), subject) else {
         return draw_layout_pending(theme, inside[0], buf);
     };
     draw_replica_ring(node, ring, circle, context, theme, inside[0], buf);
@@ -143,14 +150,18 @@ fn draw_with_diagram(
     let height = body.height - 2;
     // The diagram is square (a cell is twice as tall as it is wide), with a legend line below it.
     let left = (2 * (height - LEGEND_HEIGHT)).min(body.width / 2 + 6) + 2;
-    let title = "Replica placement: 1st replica innermost";
+    let keyspace = context.cluster.ring_of(focused_node(app)).map_or("default", |it| &it.keyspace);
+    let title = format!("Replica placement of {keyspace}: 1st replica innermost");
     let shares = chrome::format_list_title(app, "Nodes", "most unbalanced first");
     let band = PaneRow::pair(title, shares, height).with_left_width(left);
     let inside = draw_panes(app, &[band], true, body, theme, buf);
     let (left, right) = (inside[0], inside[1]);
     let table = Rect { height: table::preferred_height(app).min(height / 2 + 2), ..right };
     draw_share_table_with_colors(app, context, theme, table, buf);
-    let (Some(ring), Some(node)) = (context.cluster.ring(), focused_node(app)) else { return };
+    let (Some(ring), Some(node)) = (context.cluster.ring_of(focused_node(app)), focused_node(app))
+    else {
+        return;
+    };
     let rest = area_below(right, table.height + 1);
     let title = format!("Partitions on {}, fewest live replicas first", node.view.name);
     let available = usize::from(rest.width).saturating_sub(2);
@@ -191,11 +202,11 @@ fn draw_center_summary(
         .map(|slot| ring.shared_partition_counts(slot))
         .unwrap_or_default();
     let most: Vec<&str> = shared.iter().take(3).map(|(name, _)| *name).collect();
-    let share = format_share(node.view.share_ratio, context);
+    let share = format_share(node.ownership().share_ratio, context);
     let text_lines = [
         (node.view.name.clone(), theme.severity_style(level).patch(theme.bold())),
         (state, theme.severity_style(level)),
-        (format!("{} replicas, {share}", node.view.copies), Style::new()),
+        (format!("{} replicas, {share}", node.ownership().copies), Style::new()),
         ("top peers".to_owned(), theme.dim()),
         (most.join(" "), Style::new()),
     ];

@@ -9,7 +9,8 @@ use crate::view::number;
 use crate::view::text::truncate_to_width;
 use crate::view::theme::{MOVING, Theme, severity_symbol};
 use crate::view::widgets::cells::{
-    BAR_HALF, STOP_COLUMN, format_deviation_bar, format_deviation_cell, format_lag_cell,
+    BAR_HALF, REGION_COLUMN, STOP_COLUMN, format_deviation_bar, format_deviation_cell,
+    format_lag_cell,
 };
 use crate::view::widgets::ring_diagram::color_for_node;
 use crate::view::widgets::table::{self, Column, RenderContext};
@@ -19,16 +20,17 @@ use ratatui_core::style::{Modifier, Style};
 
 /// The columns of the share table. The first column is a color swatch, which is shown only next to
 /// the ring diagram.
-const COLUMNS: [Column; 9] = [
+const COLUMNS: [Column; 10] = [
     SWATCH,
     NAME,
+    Column { rank: 2, ..REGION_COLUMN },
     Column { title: "zone", rank: 2, min_width: 4, align_right: false, cell: format_zone_cell },
     Column {
         title: "share",
         rank: 1,
         min_width: 5,
         align_right: true,
-        cell: |node, at| (format_share(node.view.share_ratio, at), Severity::Ok),
+        cell: |node, at| (format_share(node.ownership().share_ratio, at), Severity::Ok),
     },
     Column {
         title: "dev  ",
@@ -49,7 +51,7 @@ const COLUMNS: [Column; 9] = [
         rank: 5,
         min_width: 6,
         align_right: true,
-        cell: |node, _| (node.view.copies.to_string(), Severity::Ok),
+        cell: |node, _| (node.ownership().copies.to_string(), Severity::Ok),
     },
     Column {
         title: "lag",
@@ -63,7 +65,7 @@ const COLUMNS: [Column; 9] = [
 
 /// The columns of the data share table during rebalancing. They show how each node's share is
 /// changing, instead of its deviation from the fair share.
-const CHANGE_COLUMNS: [Column; 8] = [
+const CHANGE_COLUMNS: [Column; 9] = [
     SWATCH,
     NAME,
     Column {
@@ -94,6 +96,7 @@ const CHANGE_COLUMNS: [Column; 8] = [
         align_right: true,
         cell: format_pending_replicas_cell,
     },
+    Column { rank: 2, ..REGION_COLUMN },
     Column { title: "zone", rank: 2, min_width: 4, align_right: false, cell: format_zone_cell },
     Column {
         title: "dev  ",
@@ -209,7 +212,7 @@ fn format_share_cell(
     select: fn(&MoveNode) -> f64,
 ) -> (String, Severity) {
     let change = context.cluster.share_change(&node.view.name, context.local_now);
-    let ratio = change.map_or(node.view.share_ratio, select);
+    let ratio = change.map_or(node.ownership().share_ratio, select);
     (number::format_share_value(ratio, context.cluster.node_count()), Severity::Ok)
 }
 

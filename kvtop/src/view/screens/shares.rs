@@ -50,7 +50,7 @@ pub(crate) fn render(
     let inner = body.width.saturating_sub(2);
     let strip = if tall { ring_health::strip_height(context.cluster, inner).min(8) } else { 0 };
     let free = body.height.saturating_sub(if tall { 5 } else { 4 } + strip);
-    let grid = NodeGrid::fit(context, usize::from(inner), if tall { 8 } else { 4 });
+    let grid = NodeGrid::fit(context, usize::from(inner), if tall { 9 } else { 4 });
     let rows = (grid.row_count() as u16).min(free.saturating_sub(HISTOGRAM_HEIGHT + 2));
     let list =
         if tall { HISTOGRAM_HEIGHT + 2 } else { HISTOGRAM_HEIGHT }.min(free.saturating_sub(rows));
@@ -73,7 +73,7 @@ pub(crate) fn render(
     if strip > 0 {
         ring_health::draw_strip(context.cluster, theme, inside[3], buf);
     }
-    let (Some(ring), Some(node)) = (context.cluster.ring(), subject) else {
+    let (Some(ring), Some(node)) = (context.cluster.ring_of(subject), subject) else {
         return draw_layout_pending(theme, last, buf);
     };
     let positions =
@@ -87,7 +87,7 @@ pub(crate) fn render(
 
 /// A grid with one symbol per node or group of nodes. Each zone starts on a new line.
 struct NodeGrid<'a> {
-    zones: BTreeMap<&'a str, Vec<&'a Node>>,
+    zones: BTreeMap<String, Vec<&'a Node>>,
     /// Number of nodes per symbol.
     nodes_per_cell: usize,
     /// Number of symbols per line.
@@ -99,9 +99,12 @@ struct NodeGrid<'a> {
 impl<'a> NodeGrid<'a> {
     /// Builds a node grid that fits in `lines` lines, using as few nodes per cell as possible.
     fn fit(context: &RenderContext<'a>, max_width: usize, lines: usize) -> Self {
-        let mut zones: BTreeMap<&str, Vec<&Node>> = BTreeMap::new();
+        let mut zones: BTreeMap<String, Vec<&Node>> = BTreeMap::new();
+        let view = &context.cluster.view;
+        let by_region = view.regions.len() > 1 && view.zones.len() > lines;
         for node in &context.cluster.nodes {
-            zones.entry(&node.view.zone).or_default().push(node);
+            let (region, zone) = (&node.view.region, if by_region { "*" } else { &node.view.zone });
+            zones.entry(proto::region::format_zone(region, zone)).or_default().push(node);
         }
         let mut grid = Self { zones, nodes_per_cell: 1, per_line: GROUP_SIZE, label: 0 };
         let labels =
@@ -122,11 +125,11 @@ impl<'a> NodeGrid<'a> {
     }
 
     fn format_zone_label(zone: &str, nodes: &[&Node]) -> String {
-        let share: f64 = nodes.iter().map(|node| node.view.share_ratio).sum();
+        let share: f64 = nodes.iter().map(|node| node.ownership().share_ratio).sum();
         let up = nodes.iter().filter(|node| node.state() == NodeState::Up).count();
         format!(
             "{} {:>5} {up}/{} up",
-            truncate_to_width(zone, 12),
+            truncate_to_width(zone, 24),
             format_percentage(share),
             nodes.len()
         )

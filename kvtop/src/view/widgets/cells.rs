@@ -103,6 +103,15 @@ pub(crate) fn count_hints(stats: &proto::v1::NodeStats) -> u64 {
     stats.hints.iter().map(|hints| hints.keys).fold(0, u64::saturating_add)
 }
 
+/// The column that shows a node's region, if the cluster has regions.
+pub(crate) const REGION_COLUMN: super::table::Column = super::table::Column {
+    title: "region",
+    rank: 1,
+    min_width: 0,
+    align_right: false,
+    cell: |node, _| (crate::view::text::truncate_to_width(&node.view.region, 16), Severity::Ok),
+};
+
 /// The column that shows whether a node is safe to stop.
 pub(crate) const STOP_COLUMN: super::table::Column = super::table::Column {
     title: "stop?",

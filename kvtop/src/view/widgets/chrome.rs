@@ -115,6 +115,13 @@ pub(crate) fn format_list_title(app: &App, subject: &str, default_order: &str) -
         (None, true) => format!("{default_order} (reversed)"),
         (Some(sort), _) => format!("by {}", sort.header()),
     };
+    let subject = match &app.paging.query {
+        query if query.zone.is_empty() => subject.to_owned(),
+        query => format!(
+            "{subject} in {} (0 shows all)",
+            proto::region::format_zone(&query.region, &query.zone)
+        ),
+    };
     let all = app.cluster().map_or(0, |cluster| cluster.nodes.len());
     match app.filter.is_empty() {
         true => format!("{subject}, {order}"),
@@ -207,17 +214,27 @@ pub(crate) fn draw_tabs(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'
         ("6Requests", Action::Requests, open(&[Screen::Requests])),
         ("7Moves", Action::Moves, open(&[Screen::Moves])),
         ("8Log", Action::Log, open(&[Screen::Log])),
-        ("9Regions", Action::Regions, open(&[Screen::Regions])),
+        ("9Regions", Action::Regions, open(&[Screen::Regions, Screen::Zones])),
+        ("t:Traffic", Action::Traffic, open(&[Screen::Traffic])),
         ("?", Action::Help, false),
     ];
     let mut x = area.x;
     let is_shown = |(_, action, open): &(_, Action, bool)| {
         *open || *action != Action::Regions || has_regions(app)
     };
-    let views = Vec::from_iter(views.into_iter().filter(is_shown));
+    let mut views = Vec::from_iter(views.into_iter().filter(is_shown));
+    if views.iter().map(|(name, ..)| name.len() + 1).sum::<usize>() + 1 > usize::from(area.width) {
+        for (name, ..) in &mut views {
+            *name = match *name {
+                "5Keyspaces" => "5Keysp",
+                "6Requests" => "6Reqs",
+                name => name,
+            };
+        }
+    }
     let width = |gap: usize| views.iter().map(|(name, ..)| name.len() + 2 + gap).sum::<usize>();
-    // The regions tab fits in 80 columns only if the tabs have no padding.
-    let is_tight = views.len() > 9 && width(1) > usize::from(area.width);
+    // The tabs fit in 80 columns only without padding.
+    let is_tight = width(1) > usize::from(area.width);
     for &(name, action, open) in &views {
         let (text, style) = match open {
             true => (format!("[{name}]"), theme.bold()),
@@ -256,6 +273,7 @@ pub(crate) fn format_key_hints(app: &App, max_width: usize, with_tabs: bool) -> 
             (Action::Moves, Screen::Moves),
             (Action::Log, Screen::Log),
             (Action::Regions, Screen::Regions),
+            (Action::Traffic, Screen::Traffic),
         ];
         views.into_iter().find(|(view, _)| *view == action).map(|(_, it)| it == app.screen)
     };
@@ -266,9 +284,23 @@ pub(crate) fn format_key_hints(app: &App, max_width: usize, with_tabs: bool) -> 
             Action::Regions if !has_regions(app) => continue,
             action if is_open(action).is_some_and(|open| open || with_tabs) => continue,
             Action::Enter if app.screen == Screen::Node => "Esc back".to_owned(),
-            Action::Enter if app.screen == Screen::Moves => continue,
-            Action::Down if app.screen == Screen::Moves => "↑↓ scroll".to_owned(),
-            Action::Filter | Action::Sort if matches!(app.screen, Screen::Moves | Screen::Node) => {
+            Action::Down if matches!(app.screen, Screen::Regions | Screen::Zones) => {
+                "↑↓ select".to_owned()
+            }
+            Action::Enter if matches!(app.screen, Screen::Moves | Screen::Traffic) => continue,
+            Action::Down if matches!(app.screen, Screen::Moves | Screen::Traffic) => {
+                "↑↓ scroll".to_owned()
+            }
+            Action::Filter | Action::Sort
+                if matches!(
+                    app.screen,
+                    Screen::Moves
+                        | Screen::Node
+                        | Screen::Traffic
+                        | Screen::Regions
+                        | Screen::Zones
+                ) =>
+            {
                 continue;
             }
             Action::Pause if app.paused_since().is_some() => "Space resume".to_owned(),

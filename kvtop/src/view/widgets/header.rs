@@ -134,8 +134,9 @@ fn format_connection_status(app: &App, max_width: usize) -> (String, bool) {
         }
         ConnectionState::Lost { endpoint, .. } => {
             let name = app.endpoint_display_name(endpoint);
+            let state = if app.denial.is_some() { "denied access" } else { "unreachable" };
             let forms = [
-                format!("STALE {age}, {name} unreachable{}", trying(false)),
+                format!("STALE {age}, {name} {state}{}", trying(false)),
                 format!("STALE {age}{}", trying(false)),
                 format!("STALE {age}{}", trying(true)),
                 format!("STALE {age}"),

@@ -71,6 +71,15 @@ struct HealthText {
 }
 
 fn build_health_text(app: &App) -> HealthText {
+    if let Some(reason) = &app.denial {
+        return HealthText {
+            severity: Severity::Unknown,
+            headline: "UNKNOWN  access denied".into(),
+            label: WHY,
+            impact: reason.clone(),
+            next: "replace the token or the client certificate".into(),
+        };
+    }
     match (app.cluster(), &app.connection) {
         (None, _) => build_connecting_text(app),
         (Some(cluster), ConnectionState::Lost { endpoint, reason: why }) => {

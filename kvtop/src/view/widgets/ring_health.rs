@@ -19,11 +19,6 @@ pub(crate) fn format_replicas_title(cluster: &Cluster) -> String {
     }
 }
 
-/// Returns the preferred height of the live replicas pane.
-pub(crate) fn replicas_pane_height(cluster: &Cluster) -> u16 {
-    cluster.live_replicas().map_or(1, |replicas| replicas.n as u16 + 1)
-}
-
 /// Draws a histogram of the partitions by number of live replicas, starting with the fully
 /// replicated ones.
 pub(crate) fn draw_replica_histogram(
@@ -164,18 +159,21 @@ struct ReplicaCountRange {
 }
 
 /// Groups the live replica counts into at most `lines` histogram bars. Each replica count normally
-/// gets its own bar. If there are too few lines, the last bar combines the lowest counts.
+/// gets its own bar. If there are too few lines, empty bars are omitted and the last bar
+/// combines the lowest counts.
 fn group_replica_counts(replicas: &LiveReplicas, lines: usize) -> Vec<ReplicaCountRange> {
     if lines == 0 {
         return Vec::new();
     }
-    let single = if replicas.n < lines { replicas.n + 1 } else { lines - 1 };
-    let mut groups: Vec<ReplicaCountRange> = (0..=replicas.n)
-        .rev()
-        .take(single)
-        .map(|live| ReplicaCountRange { from: live, to: live, count: replicas.count[live] })
-        .collect();
-    if let Some(to) = (replicas.n + 1).checked_sub(single + 1) {
+    let all = (0..=replicas.n).rev().map(|live| ReplicaCountRange {
+        from: live,
+        to: live,
+        count: replicas.count[live],
+    });
+    let mut groups = Vec::from_iter(all.filter(|group| replicas.n < lines || group.count > 0));
+    if groups.len() > lines {
+        let to = groups[lines - 1].to;
+        groups.truncate(lines - 1);
         groups.push(ReplicaCountRange { from: 0, to, count: replicas.count[..=to].iter().sum() });
     }
     groups

@@ -38,7 +38,7 @@ pub(crate) struct Column<Row = Node> {
     /// dropped first. Columns with rank 0 are never dropped.
     pub(crate) rank: u8,
     /// The minimum width of the column, which keeps the layout from shifting as cell contents
-    /// change.
+    /// change. If it is 0, the column is hidden while all its cells are empty.
     pub(crate) min_width: usize,
     pub(crate) align_right: bool,
     pub(crate) cell: fn(&Row, &RenderContext<'_>) -> (String, Severity),
@@ -177,6 +177,9 @@ fn fit_columns<Row>(
         cells.max().unwrap_or(0).max(column.min_width).max(width(column.title))
     };
     let mut columns: Vec<_> = columns.iter().map(|column| (column, measured(column))).collect();
+    columns.retain(|(column, _)| {
+        column.min_width > 0 || rows.iter().any(|row| !(column.cell)(row, context).0.is_empty())
+    });
     let total = |columns: &[(&Column<Row>, usize)]| {
         columns.iter().map(|(_, width)| width + GAP).sum::<usize>()
     };

@@ -16,7 +16,7 @@ type Cell = (String, Severity);
 /// The height of the header, one row and the line that counts the omitted rows.
 const HEIGHT_MIN: u16 = 3;
 
-const COLUMNS: [Column<ZoneView>; 10] = [
+pub(crate) const COLUMNS: [Column<ZoneView>; 10] = [
     column("region", 0, |it, _| format_name(&it.region)),
     column("zone", 0, |it, _| format_name(&it.zone)),
     column("nodes", 0, |it, _| (it.nodes.to_string(), Severity::Ok)),
@@ -26,7 +26,9 @@ const COLUMNS: [Column<ZoneView>; 10] = [
     column("drained", 3, |it, _| (it.nodes_drained.to_string(), Severity::Ok)),
     column("joining", 4, |it, _| (it.nodes_joining.to_string(), Severity::Ok)),
     column("leaving", 4, |it, _| (it.nodes_leaving.to_string(), Severity::Ok)),
-    column("share", 5, |it, _| (format_percentage(it.share_ratio), Severity::Ok)),
+    column("share", 5, |it, _| {
+        (format_percentage(it.owned_ratio.unwrap_or(it.share_ratio)), Severity::Ok)
+    }),
 ];
 
 const fn column(
@@ -67,6 +69,14 @@ pub(crate) fn draw(
         return body;
     }
     let mut rows = cluster.zone_summary();
+    // The healthy zones of other regions are summarized by their region's row.
+    rows.retain(|row| {
+        cluster.view.regions.len() <= 1
+            || row.zone.is_empty()
+            || row.region == app.paging.query.region
+            || !is_healthy(row)
+    });
+
     // Keep the rows in navigation order while a region or zone is selected.
     if rows.len() >= usize::from(height_max) && app.paging.query.is_narrowed_to(&rows[0]) {
         proto::sort::by_key(&mut rows, is_healthy);

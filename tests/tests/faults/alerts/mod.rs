@@ -258,3 +258,17 @@ fn stalled_rebalancing_raises_an_alert() {
     try_apply_plan(&cluster, &client, &plan, &[]).unwrap();
     prometheus.expect(&[("KvdMovesStuck", "Rebalancing is stalled")]);
 }
+
+#[test(needs(PROMETHEUS))]
+fn old_backup_raises_an_alert_until_the_next_one() {
+    let (cluster, dir) = (Cluster::start(2), tempfile::tempdir().unwrap());
+    let prometheus = Prometheus::watch(&cluster);
+    let old = proto::v1::RecordBackupRequest {
+        keyspaces: vec!["default".into()],
+        duration_ms: 48 * 3_600_000,
+    };
+    cluster.block_on(cluster.client(0).call(old, None)).unwrap();
+    prometheus.expect(&[("KvdBackupOverdue", "keyspace default")]);
+    run_ok(cluster.kvctl(&["backup", "create", dir.path().to_str().unwrap()]));
+    prometheus.wait_until_quiet();
+}

@@ -47,6 +47,9 @@ const GET_KEYS: usize = 256;
 /// in full instead of incrementally.
 const FILES_MAX: usize = 8;
 
+/// The lowest protocol level at which the cluster records backups.
+const RECORD_LEVEL: u32 = 10;
+
 pub(super) async fn run(
     settings: &Settings,
     connection: &Connection,
@@ -132,6 +135,9 @@ pub(super) async fn run(
     manifest.complete = manifest.coverage() == Coverage::Complete;
     manifest.finished_at_ms = Some(now_ms().max(manifest.made_at_ms));
     let manifest = run_blocking(move || new.commit(&manifest).map(|()| manifest)).await?;
+    if view.protocol_level >= RECORD_LEVEL {
+        record_backup(settings, connection, &manifest).await;
+    }
     let id = format_backup_id(manifest.made_at_ms);
     let files = BackupFiles::new(&storage, &id);
     let found = StoredBackup { id, files, manifest, corrupt_manifest: None, skipped: Vec::new() };
@@ -151,6 +157,27 @@ pub(super) async fn run(
     );
     failures.extend(pages.incomplete_error("backup"));
     Ok(failures.iter().map(|it| it.report(settings.error_format())).max().unwrap_or(Exit::Ok))
+}
+
+/// Reports the completely covered keyspaces to the cluster. The backup is valid even if this fails.
+async fn record_backup(settings: &Settings, connection: &Connection, manifest: &Manifest) {
+    let complete = manifest.keyspaces.iter().filter(|it| it.coverage == Some(Coverage::Complete));
+    let request = proto::v1::RecordBackupRequest {
+        keyspaces: complete.map(|it| it.policy.name.clone()).collect(),
+        duration_ms: now_ms().saturating_sub(manifest.made_at_ms),
+    };
+    if !request.keyspaces.is_empty()
+        && let Err(failure) =
+            connection.call("recording the backup", RetryPolicy::Read, |_| request.clone()).await
+    {
+        print_note(
+            settings,
+            &format!(
+                "warning: the backup was created, but the cluster did not record it: {}",
+                failure.summary()
+            ),
+        );
+    }
 }
 
 fn incomplete_keyspace_error(keyspace: &str, why: String) -> Failure {

@@ -6,8 +6,8 @@ use crate::node::wire;
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::placement::history::{
-    AddressRecord, History, HistoryError, PastLayout, ProgressDelta, RebalanceControl,
-    SettledLayout, TransitionMark, TransitionMarks, Undecided,
+    AddressRecord, BackupRecord, History, HistoryError, PastLayout, ProgressDelta,
+    RebalanceControl, SettledLayout, TransitionMark, TransitionMarks, Undecided,
 };
 use kvd_core::placement::layout::{Keyspace, Layout, ProvisionalChange};
 use prost::Message;
@@ -63,6 +63,9 @@ fn to_wire_ids_only(history: &History, encoding: MarkEncoding) -> v1::History {
             .iter()
             .map(|(uid, it)| address_to_wire(*uid, it))
             .collect(),
+        backups: Vec::from_iter(history.undecided().backups.iter().map(|(keyspace, it)| {
+            v1::BackupRecord { keyspace: keyspace.clone(), version: it.version, at_ms: it.at_ms }
+        })),
         provisional: history.undecided().changes.iter().map(provisional_to_wire).collect(),
         ..encode_progress(history.marks(), reports, history.control(), encoding)
     }
@@ -262,6 +265,9 @@ fn provisional_to_wire(change: &ProvisionalChange) -> v1::ProvisionalChange {
 
 fn undecided_from_wire(wire: &v1::History) -> Result<Undecided, String> {
     let mut undecided = Undecided::default();
+    for v1::BackupRecord { keyspace, version, at_ms } in wire.backups.clone() {
+        undecided.backups.insert(keyspace, BackupRecord { version, at_ms });
+    }
     for v1::AddressRecord { uid, epoch, version, address } in wire.addresses.clone() {
         undecided.addresses.insert(decode_uid(&uid)?, AddressRecord { epoch, version, address });
     }

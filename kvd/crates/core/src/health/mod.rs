@@ -10,10 +10,12 @@
 //! | [`rereplication`] | When a node that is down is marked out |
 //! | [`safety`] | Whether a node can be stopped safely |
 //! | [`summary`] | The health summary: severity, impact and next step |
+//! | [`heavy_hitters`] | The most frequent keys and clients |
 //! | [`usage`] | The number and size of a keyspace's live keys |
 
 pub mod arc;
 pub mod availability;
+pub mod heavy_hitters;
 pub mod holders;
 pub mod lag;
 pub mod rereplication;

@@ -88,6 +88,38 @@ pub fn compute_stop_impact_by_node(
     node_states.up.iter().map(safety).collect()
 }
 
+/// Computes the impact of stopping several nodes at the same time. Partitions that none of them replicates are
+/// ignored, even if they are already below quorum.
+pub fn compute_joint_stop_impact(
+    history: &History,
+    node_states: &NodeStates,
+    stopped: &BTreeSet<Uid>,
+) -> StopImpact {
+    let mut left = node_states.clone();
+    left.up.retain(|uid| !stopped.contains(uid));
+    let nodes = NodeStatesView::new(&left);
+    let is_affected = |view: &PartitionView<'_>| {
+        view.is_below_quorum(&nodes)
+            && view
+                .primaries()
+                .iter()
+                .any(|uid| stopped.contains(uid) && node_states.up.contains(uid))
+    };
+    let mut below = PartitionsBelowQuorum::default();
+    for keyspace in history.head().keyspaces().values() {
+        let candidates = map_partitions(history, keyspace, &left, |partition, nodes| {
+            partition.views().iter().any(|view| view.is_below_quorum(nodes))
+        });
+        for (at, is_candidate) in (0..).zip(candidates) {
+            if is_candidate && Partition::new(history, keyspace, at).views().iter().any(is_affected)
+            {
+                record_below_quorum(&mut below, at, keyspace);
+            }
+        }
+    }
+    StopImpact { partitions: below.0.len() as u32, keyspaces: below.1 }
+}
+
 /// Returns the replicas without which a partition would lose the quorum that it has now.
 fn find_critical_replicas(view: &PartitionView<'_>, nodes: &NodeStatesView<'_>) -> Vec<Uid> {
     if view.is_below_quorum(nodes) {

@@ -161,11 +161,18 @@ pub fn format_names(names: &[String], singular: &str, plural: &str) -> Option<St
     }
 }
 
-/// Maximum number of keyspaces that the summary names for one condition. Above this number, the
-/// summary counts them instead.
+/// Maximum number of keyspaces that the summary describes separately for one condition.
 const NAMED_KEYSPACES_MAX: usize = 3;
 
+/// The length above which the impact is abbreviated, so that it fits on a small terminal.
+const IMPACT_CHARS_MAX: usize = 260;
+
 fn format_impact(keyspaces: &[(&Keyspace, QuorumMargins)]) -> String {
+    let detailed = list_conditions(keyspaces, NAMED_KEYSPACES_MAX);
+    if detailed.len() <= IMPACT_CHARS_MAX { detailed } else { list_conditions(keyspaces, 1) }
+}
+
+fn list_conditions(keyspaces: &[(&Keyspace, QuorumMargins)], detailed_max: usize) -> String {
     let word = |failing: fn(&QuorumMargins) -> u32| {
         let all = keyspaces.iter().all(|(_, m)| failing(m) == m.partitions);
         match keyspaces.iter().any(|(_, m)| failing(m) > 0) {
@@ -190,16 +197,16 @@ fn format_impact(keyspaces: &[(&Keyspace, QuorumMargins)]) -> String {
     for (count, condition, consequence) in conditions {
         let affected: Vec<_> = keyspaces.iter().filter(|(_, margins)| count(margins) > 0).collect();
         let fraction = |m: &QuorumMargins| format!("{}/{} partitions", count(m), m.partitions);
-        if affected.len() <= NAMED_KEYSPACES_MAX {
+        if affected.len() <= detailed_max {
             parts.extend(affected.iter().map(|(keyspace, margins)| {
                 let (fraction, keyspace) = (fraction(margins), format_quorum(keyspace));
                 format!("{condition} {fraction} of {keyspace}{consequence}")
             }));
         } else if let Some((_, worst)) = affected.iter().max_by_key(|(_, margins)| count(margins)) {
-            let (fraction, keyspaces) = (fraction(worst), affected.len());
-            parts.push(format!(
-                "{condition} up to {fraction} of {keyspaces} keyspaces{consequence}"
-            ));
+            let fraction = fraction(worst);
+            let names = Vec::from_iter(affected.iter().map(|(keyspace, _)| keyspace.name.clone()));
+            let names = format_names(&names, "", "").unwrap_or_default();
+            parts.push(format!("{condition} up to {fraction} of keyspaces {names}{consequence}"));
         }
     }
     parts.join("; ")
@@ -306,14 +313,14 @@ mod tests {
     }
 
     #[test]
-    fn many_keyspaces_with_the_same_condition_are_counted_instead_of_named() {
+    fn many_keyspaces_with_the_same_condition_are_abbreviated() {
         let keyspaces: Vec<_> = (0..16).map(|i| make_keyspace(&format!("k{i}"), 2, 2)).collect();
         let strict = make_keyspace("billing", 2, 3);
         let with_margins = |it| (it, make_margins(it, &[3, 2, 2, 3], &[3, 2, 2, 3]));
         let margins: Vec<_> = keyspaces.iter().chain([&strict]).map(with_margins).collect();
         let summary = summarize_health(&make_health_with_missing_members(&[("n2", 1)]), &margins);
         let impact = "reads ok, writes FAIL for some keys; writes fail in 2/4 partitions of billing \
-                      (N3 R2 W3 strict); no spare replica in up to 2/4 partitions of 16 keyspaces";
+                      (N3 R2 W3 strict); no spare replica in up to 2/4 partitions of keyspaces k0, k1 and 14 more";
         assert_eq!(summary.impact, impact);
     }
 

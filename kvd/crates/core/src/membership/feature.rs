@@ -111,6 +111,8 @@ pub enum Feature {
     Sessions,
     /// Rate limits and size limits of keyspaces.
     Quotas,
+    /// Backup times in the layout history.
+    BackupRecords,
 }
 
 impl Feature {
@@ -122,7 +124,7 @@ impl Feature {
             Self::ObjectMetadata | Self::CounterTtl => Level(4),
             Self::RetryRecords | Self::LongHistory | Self::SparseMarks => Level(5),
             Self::Regions => Level(6),
-            Self::ReceiptsAndHoles | Self::Quotas => Level(10),
+            Self::ReceiptsAndHoles | Self::Quotas | Self::BackupRecords => Level(10),
             Self::Sessions => Level(proto_base::session::PROTOCOL_LEVEL),
             Self::Truncation => Level(7),
             Self::RedisDatabases | Self::KeepTtl => Level(8),
@@ -148,6 +150,7 @@ impl Feature {
             Self::OrderedLayouts => "automatic re-replication",
             Self::Sessions => "a session request ID",
             Self::Quotas => "a rate limit or size limit",
+            Self::BackupRecords => "recording a backup",
             Self::Regions => "a named region",
             Self::Truncation => "truncating a keyspace",
             Self::RedisDatabases => "mapping a Redis database",

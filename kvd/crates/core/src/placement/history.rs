@@ -58,10 +58,10 @@ pub use delta::ProgressDelta;
 pub use fencing::ConfigCoverage;
 pub use group::QuorumGroup;
 pub use marks::{PartitionSet, TransitionMark, TransitionMarks};
-pub use progress::TransitionProgress;
+pub use progress::{FetchReport, InboundProgress, KeyspaceSizes, TransitionProgress, Volume};
 pub use settlement::Exemptions;
 pub use steps::{SyncSource, SyncTask};
-pub use undecided::{AddressRecord, PROVISIONAL_CHANGES_MAX, Undecided};
+pub use undecided::{AddressRecord, BackupRecord, PROVISIONAL_CHANGES_MAX, Undecided};
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::layout::{Layout, LayoutError, Member, RegionId};

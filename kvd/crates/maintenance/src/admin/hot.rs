@@ -3,9 +3,9 @@
 //!
 //! A key or key group is stored only on its replicas, so adding nodes does not relieve a hot spot.
 
-use super::heavy_hitters::HeavyHitters;
 use bytes::Bytes;
 use kvd_cluster::node::Cluster;
+use kvd_core::health::heavy_hitters::HeavyHitters;
 use kvd_core::id::KeyspaceId;
 use kvd_core::key;
 use kvd_runtime::{clock, platform};

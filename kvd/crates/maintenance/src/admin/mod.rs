@@ -14,17 +14,19 @@
 //! | `compact` | Reclaiming free space in the database |
 //! | `events` | Recent events on each node |
 //! | `hot` | Detection of hot keys and key groups |
-//! | `heavy_hitters` | The counting algorithm behind `hot` |
+//! | `traffic` | The clients and keys that cause the load |
+//! | `backups` | The time of the last complete backup |
+//! | `warnings` | Additions to the health summary |
 //! | `usage` | The size and request rates of each keyspace |
 //! | `certs` | Certificate status and reloading |
 //! | `trust` | Differences between the CAs and access rules of nodes |
 
+pub mod backups;
 pub mod certs;
 pub mod compact;
 pub mod disk;
 pub mod drain;
 pub mod events;
-pub mod heavy_hitters;
 pub mod hot;
 mod observations;
 pub mod page;
@@ -32,7 +34,9 @@ pub mod regions;
 pub mod rollcall;
 pub mod safety;
 pub mod status;
+pub mod traffic;
 pub mod trust;
 pub mod usage;
 pub mod view;
+mod warnings;
 mod zones;

@@ -6,11 +6,14 @@ use kvd_cluster::node::wire::{
 };
 use kvd_cluster::node::{Node, presence};
 use kvd_core::health::availability::NodeStates;
-use kvd_core::health::safety::{compute_quorum_availability, compute_stop_impact_by_node};
+use kvd_core::health::safety::{
+    compute_joint_stop_impact, compute_quorum_availability, compute_stop_impact_by_node,
+};
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Keyspace, Layout, Mode};
 use kvd_net::errors::{self, Failure};
 use proto::v1::{GetSafetyRequest, NodeSafety, QuorumMeaning, SafetyReply, SetKeyspace};
+use std::collections::BTreeMap;
 
 /// Reports which nodes are safe to stop. If the request names a keyspace, also compares its current
 /// and proposed quorum settings.
@@ -22,7 +25,30 @@ pub fn build_safety_report(
     let history = &cluster.history;
     let present =
         presence::classify_members(node, &cluster, presence::list_up_members(node, &cluster));
-    let without = compute_stop_impact_by_node(history, &present);
+    let together = (!request.stop.is_empty())
+        .then(|| evaluate_joint_stop(history, &present, &request.stop))
+        .transpose()?;
+    let nodes = if together.is_some() { Vec::new() } else { evaluate_each_node(history, &present) };
+    let (mut now, mut then) = (None, None);
+    if !request.keyspace.is_empty() {
+        let keyspace = cluster.keyspace(&request.keyspace)?;
+        let other = apply_proposed_settings(keyspace, request, &cluster.layout)?;
+        now = Some(evaluate_quorum_settings(history, keyspace, &present)?);
+        then = Some(evaluate_quorum_settings(history, &other, &present)?);
+    }
+    Ok(SafetyReply {
+        viewpoint: node.name(),
+        layout: Some(layout_to_ref(&cluster.layout)),
+        nodes,
+        together,
+        now,
+        then,
+        partitions: 1 << history.partition_bits(),
+    })
+}
+
+fn evaluate_each_node(history: &History, present: &NodeStates) -> Vec<NodeSafety> {
+    let without = compute_stop_impact_by_node(history, present);
     let members = history.members();
     let nodes = members.iter().map(|member| match without.get(&member.uid) {
         Some(safety) => NodeSafety {
@@ -36,20 +62,24 @@ pub fn build_safety_report(
     });
     let mut nodes: Vec<NodeSafety> = nodes.collect();
     nodes.sort_by(|a, b| a.node.cmp(&b.node));
-    let (mut now, mut then) = (None, None);
-    if !request.keyspace.is_empty() {
-        let keyspace = cluster.keyspace(&request.keyspace)?;
-        let other = apply_proposed_settings(keyspace, request, &cluster.layout)?;
-        now = Some(evaluate_quorum_settings(history, keyspace, &present)?);
-        then = Some(evaluate_quorum_settings(history, &other, &present)?);
-    }
-    Ok(SafetyReply {
-        viewpoint: node.name(),
-        layout: Some(layout_to_ref(&cluster.layout)),
-        nodes,
-        now,
-        then,
-        partitions: 1 << history.partition_bits(),
+    nodes
+}
+
+fn evaluate_joint_stop(
+    history: &History,
+    present: &NodeStates,
+    names: &[String],
+) -> Result<NodeSafety, Failure> {
+    let uids = BTreeMap::from_iter(history.iter_members().map(|it| (&it.name, it.uid)));
+    let stopped = names
+        .iter()
+        .map(|name| uids.get(name).copied().ok_or_else(|| errors::node_not_found(name)));
+    let impact = compute_joint_stop_impact(history, present, &stopped.collect::<Result<_, _>>()?);
+    Ok(NodeSafety {
+        safe: impact.is_safe(),
+        partitions: impact.partitions,
+        keyspaces: impact.keyspaces.into_iter().collect(),
+        ..NodeSafety::default()
     })
 }
 

@@ -45,6 +45,8 @@ pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> 
         quarantine_bytes: node.quarantine_bytes.load(Ordering::Relaxed),
         screening: node.fence().check().is_err(),
         clock_offset_ms: node.clock.offset_ms(),
+        throttling: stats.traffic.is_throttling(),
+        rejects_redis_commands: stats.traffic.is_rejecting_commands(),
         fetched: rebalancer.fetch_progress(),
         region_traffic: cluster.as_deref().map(super::regions::collect_traffic).unwrap_or_default(),
         stuck: rebalancer.prolonged_stall(),

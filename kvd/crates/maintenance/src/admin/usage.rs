@@ -239,7 +239,7 @@ impl UsageTracker {
 
 /// Returns the members to poll, and the number of members that each of them represents. Every region
 /// is sampled, because a keyspace may be stored in only one.
-fn sample_members(cluster: &Cluster) -> (BTreeSet<Uid>, f64) {
+pub(super) fn sample_members(cluster: &Cluster) -> (BTreeSet<Uid>, f64) {
     let mut members = cluster.history.members();
     members.retain(|member| cluster.is_usable(member.uid));
     let step = if cluster.is_sparse { members.len().div_ceil(POLLED_NODES).max(1) } else { 1 };

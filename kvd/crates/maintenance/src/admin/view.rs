@@ -2,11 +2,11 @@
 
 use super::observations::{add_observations, estimate_local_lag};
 use super::page::Selection;
-use super::regions::{add_unreachable_regions, build_region_views};
-use super::trust::Differences;
+use super::regions::{add_affected_regions, build_region_views};
+use super::warnings;
 use super::zones::build_zone_views;
 use crate::change::{ops, outages};
-use kvd_cluster::membership::{claims, levels};
+use kvd_cluster::membership::levels;
 use kvd_cluster::node::liveness::state_to_wire;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::wire::{keyspace_to_wire, kvd_version, layout_to_ref, regions_to_wire};
@@ -20,18 +20,13 @@ use kvd_core::membership::liveness::State;
 use kvd_core::placement::layout::{Keyspace, Layout, Member, TableKey};
 use kvd_runtime::clock;
 use proto::v1::{
-    self, ClusterView, KeyspaceView, LayoutView, Membership, NodeState, NodeView, OpSummary,
+    self, ClusterView, KeyspaceView, LayoutView, Membership, NodeState, NodeView, Ownership,
     Verdict,
 };
 use std::collections::BTreeSet;
 
 /// The keyspace whose replica placement is used for the cluster-wide ring statistics.
 const REFERENCE_KEYSPACE: &str = "default";
-/// The downtime after which the health summary suggests automatic re-replication.
-const LONG_OUTAGE_MS: u64 = 30 * 60_000;
-/// The maximum number of nodes whose re-replication state the health summary describes.
-const OUTAGES_SHOWN_MAX: usize = 2;
-
 /// Builds this node's view of the cluster. The view includes the events whose sequence numbers are
 /// greater than `events_since`.
 pub fn build_cluster_view(node: &Node, events_since: u64) -> ClusterView {
@@ -93,12 +88,8 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     let ops = ops::summarize_operations(node, cluster, stuck.min_by_key(|stuck| stuck.since_ms));
     let regions = build_region_views(cluster, &nodes, &present, detail);
     let verdict = health_summary_to_wire(summary::summarize_health(&members, &keyspaces));
-    let verdict = add_screening_notices(add_duplicate_warning(verdict, &nodes), &nodes);
-    let verdict = add_clock_warning(verdict, cluster, &nodes);
-    let verdict = add_outage_notices(verdict, cluster, &nodes);
-    let verdict = add_removal_warning(verdict, node, cluster);
-    let verdict = add_unreachable_regions(verdict, &regions);
-    let verdict = Differences::in_view(&nodes).add_warning(verdict);
+    let verdict =
+        warnings::add_node_warnings(add_affected_regions(verdict, &regions), node, cluster, &nodes);
     ClusterView {
         name: layout.cluster_name().to_owned(),
         id: cluster.id.to_bytes().to_vec().into(),
@@ -106,7 +97,7 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
         observed_at_ms: clock::now_ms(),
         layout_agreed: agreed.count() as u32,
         layout: Some(ours),
-        verdict: Some(add_hot_key_warning(add_stalled_operation_warning(verdict, &ops), &nodes)),
+        verdict: Some(warnings::add_stalled_operation_warning(verdict, &ops)),
         live_copies: match detail {
             Detail::Status => count_live_copies(history, reference, &present.up).into(),
             Detail::Metrics => Default::default(),
@@ -115,7 +106,7 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
             Detail::Status => find_failing_partitions(history, &keyspaces, &present).into(),
             Detail::Metrics => Default::default(),
         },
-        keyspaces: build_keyspace_views(&keyspaces, layout),
+        keyspaces: build_keyspace_views(&keyspaces, cluster),
         regions,
         zones: build_zone_views(&nodes, &present),
         nodes,
@@ -202,6 +193,7 @@ fn build_node_views(node: &Node, cluster: &Cluster, table: &TableKey) -> Vec<Nod
     let all = f64::from(layout.partitions()) * f64::from(table.n);
     let is_named = cluster.history.layouts().iter().any(|layout| layout.uses_regions());
     let countdowns = outages::list_countdowns(node, cluster);
+    let ownership = compute_ownership(layout);
     // A leaving node holds no copies in the newest layout.
     let fair = fair.into_iter().map(|fair| fair.num as f64 / fair.den as f64);
     let base_view = copies.into_iter().zip(fair).chain(std::iter::repeat((0, 0.0)));
@@ -228,6 +220,12 @@ fn build_node_views(node: &Node, cluster: &Cluster, table: &TableKey) -> Vec<Nod
                 weight: member.weight,
                 share_ratio: f64::from(copies) / all,
                 fair_ratio: fair / all,
+                ownership: Some(
+                    layout
+                        .slot(member.uid)
+                        .map(|slot| ownership[usize::from(slot)])
+                        .unwrap_or_default(),
+                ),
                 copies,
                 ..Default::default()
             };
@@ -240,6 +238,28 @@ fn build_node_views(node: &Node, cluster: &Cluster, table: &TableKey) -> Vec<Nod
             NodeView { membership, draining, ..view }
         })
         .collect()
+}
+
+/// Returns each member's copies in all placement tables, in member list order.
+fn compute_ownership(layout: &Layout) -> Vec<Ownership> {
+    let total: f64 =
+        layout.tables().keys().map(|key| f64::from(key.n) * f64::from(layout.partitions())).sum();
+    let mut members = vec![Ownership::default(); layout.members().len()];
+    for key in layout.tables().keys() {
+        for ((member, copies), fair) in
+            members.iter_mut().zip(layout.copies_by_slot(key)).zip(layout.fair_shares(key))
+        {
+            let fair = fair.num as f64 / fair.den as f64;
+            member.copies += copies;
+            member.share_ratio += f64::from(copies) / total;
+            member.fair_ratio += fair / total;
+            if fair > 0.0 {
+                member.deviation_max =
+                    member.deviation_max.max((f64::from(copies) / fair - 1.0).abs());
+            }
+        }
+    }
+    members
 }
 
 /// Returns the members of the newest layout, followed by the nodes that are still leaving the
@@ -304,7 +324,10 @@ fn build_peer_view(node: &Node, cluster: &Cluster, peer: &Peer, base_view: NodeV
         draining: peer.is_draining(),
         stats: beat.stats,
         stats_at_ms: stats_at_ms.unwrap_or(0),
-        latency_us: peer.latency_us(),
+        latency_us: match peer.latency_us() {
+            0 => peer.round_trip().as_micros() as u64,
+            of_requests => of_requests,
+        },
         version,
         protocol_level,
         commit,
@@ -356,10 +379,16 @@ fn to_missing_member(view: &NodeView, is_sparse: bool) -> MissingMember {
 
 fn build_keyspace_views(
     keyspaces: &[(&Keyspace, QuorumMargins)],
-    layout: &Layout,
+    cluster: &Cluster,
 ) -> Vec<KeyspaceView> {
     let view = |(keyspace, margins): &(&Keyspace, QuorumMargins)| KeyspaceView {
-        keyspace: Some(keyspace_to_wire(keyspace, layout)),
+        keyspace: Some(keyspace_to_wire(keyspace, &cluster.layout)),
+        backup_at_ms: cluster
+            .history
+            .undecided()
+            .backups
+            .get(&keyspace.name)
+            .map_or(0, |it| it.at_ms),
         partitions: margins.partitions,
         gets_fail: margins.gets_fail,
         puts_fail: margins.puts_fail,
@@ -375,145 +404,6 @@ fn build_keyspace_views(
     views
 }
 
-/// Adds a warning to the health summary if an admin operation is stalled. The warning downgrades a
-/// healthy cluster to degraded, even though the cluster still serves requests.
-fn add_stalled_operation_warning(mut verdict: Verdict, ops: &[OpSummary]) -> Verdict {
-    let Some(op) = ops.iter().find(|op| op.stuck.is_some()) else { return verdict };
-    verdict.headline += &format!("; {} is stalled", op.id);
-    if verdict.level() == v1::Level::Ok {
-        verdict.set_level(v1::Level::Degraded);
-    }
-    if verdict.next.is_empty() {
-        verdict.next = format!("kvctl ops show {}", op.id);
-    }
-    verdict
-}
-
-/// Adds a warning to the health summary if a hot key or key group is a bottleneck on some node. The
-/// warning downgrades a healthy cluster to degraded, because adding nodes would not relieve the
-/// load.
-fn add_hot_key_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
-    let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
-    let mut hot = up.filter_map(|node| {
-        let hot = node.stats.as_ref()?.hot.as_ref()?;
-        Some((&node.name, hot.groups.first().filter(|_| hot.limits)?))
-    });
-    let Some((name, hot)) = hot.next() else { return verdict };
-    let noun = if hot.is_group { "group" } else { "key" };
-    let percent = hot.share_ratio * 100.0;
-    verdict.headline +=
-        &format!("; {name} has a hot {noun} in {}: {percent:.0}% of its requests", hot.keyspace);
-    if verdict.level() == v1::Level::Ok {
-        verdict.set_level(v1::Level::Degraded);
-    }
-    if verdict.next.is_empty() {
-        verdict.next = "kvctl hot".into();
-    }
-    verdict
-}
-
-/// Adds a warning to the health summary if a node has recently rejected a copy of a member.
-fn add_duplicate_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
-    let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
-    let duplicates = up.flat_map(|node| &node.stats).flat_map(|stats| &stats.duplicates);
-    let descriptions = BTreeSet::from_iter(duplicates.map(claims::describe_duplicate));
-    if let Some(text) = summary::format_names(&Vec::from_iter(descriptions), "", "") {
-        verdict.headline += &format!("; {text}");
-        verdict.set_level(verdict.level().max(v1::Level::Degraded));
-        verdict.next = "kvctl events".into();
-    }
-    verdict
-}
-
-/// Adds a warning to the health summary if a node's system clock is wrong.
-fn add_clock_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]) -> Verdict {
-    let describe = |node: &NodeView| {
-        let offset = match node.stats.as_ref().map(|stats| stats.clock_offset_ms) {
-            Some(0) => return None,
-            Some(offset_ms) => summary::describe_clock_offset(offset_ms),
-            None => {
-                let peer = cluster.peers.get(&Uid::from_slice(&node.uid)?)?;
-                peer.is_clock_skewed().then(|| "wrong".to_owned())?
-            }
-        };
-        Some(format!("the clock of {} is {offset}", node.name))
-    };
-    let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
-    if let Some(text) = summary::format_names(&Vec::from_iter(up.filter_map(describe)), "", "") {
-        verdict.headline += &format!("; {text}");
-        verdict.set_level(verdict.level().max(v1::Level::Degraded));
-        if verdict.next.is_empty() {
-            verdict.next = "kvctl events".into();
-        }
-    }
-    verdict
-}
-
-/// Warns if members have removed this node, but too few of them for the node to shut down.
-fn add_removal_warning(mut verdict: Verdict, node: &Node, cluster: &Cluster) -> Verdict {
-    let mut reporters = node.layouts.removed_by();
-    reporters.retain(|uid| cluster.peers.contains_key(uid) && !node.is_leaving());
-    if let Some(subject) = summary::format_names(&cluster.names_of(&reporters), " has", " have") {
-        verdict.headline += &format!(
-            "; {subject} removed this node from the cluster, and will not receive its writes"
-        );
-        verdict.set_level(v1::Level::Critical);
-    }
-    verdict
-}
-
-/// Adds the state of automatic re-replication, or suggests enabling it after a long outage.
-fn add_outage_notices(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]) -> Verdict {
-    let described =
-        nodes.iter().filter_map(|it| Some(format!("{} {}", it.name, it.outage.as_ref()?.summary)));
-    let mut notices = Vec::from_iter(described);
-    if notices.len() > OUTAGES_SHOWN_MAX {
-        notices.truncate(OUTAGES_SHOWN_MAX);
-        let others = nodes.iter().filter(|it| it.outage.is_some()).skip(OUTAGES_SHOWN_MAX);
-        let others =
-            summary::format_names(&Vec::from_iter(others.map(|it| it.name.clone())), "", "");
-        notices.extend(others.map(|names| format!("details for {names} are omitted")));
-    }
-    let is_long = |it: &NodeView| {
-        it.state() == NodeState::Down
-            && clock::now_ms().saturating_sub(it.since_ms) >= LONG_OUTAGE_MS
-    };
-    if cluster.history.is_ordered()
-        && cluster.layout.out_after_ms().is_none()
-        && nodes.iter().any(is_long)
-    {
-        notices.push(
-            "to restore redundancy automatically, run kvctl cluster set --out-after 30m".into(),
-        );
-    }
-    // kvtop truncates a long impact, so only failing requests are described before the notices.
-    let is_failing = verdict.level() == v1::Level::Critical;
-    let at = verdict.impact.find("; ").filter(|_| !is_failing).unwrap_or(verdict.impact.len());
-    verdict.impact.insert_str(at, &String::from_iter(notices.iter().map(|it| format!("; {it}"))));
-    verdict
-}
-
-/// Lists the nodes that are screening their records or have quarantined values. The severity already
-/// reflects the data loss, and a quarantine does not make a node unhealthy.
-fn add_screening_notices(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
-    let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
-    let screening = up.filter(|node| node.stats.iter().any(|it| it.screening));
-    let names = Vec::from_iter(screening.map(|node| node.name.clone()));
-    if let Some(subject) = summary::format_names(&names, " rejects", " reject") {
-        verdict.impact += &format!(
-            "; {subject} client requests until the check for deleted values completes, which \
-             requires an intact replica of each partition"
-        );
-    }
-    let affected = nodes.iter().filter(|node| node.stats.iter().any(|it| it.quarantine_bytes > 0));
-    let names = Vec::from_iter(affected.map(|node| node.name.clone()));
-    if let Some(subject) = summary::format_names(&names, " has", " have") {
-        verdict.headline +=
-            &format!("; {subject} quarantined values to review in DATA_DIR/quarantine");
-    }
-    verdict
-}
-
 fn health_summary_to_wire(verdict: summary::HealthSummary) -> Verdict {
     let level = match verdict.severity {
         Severity::Ok => v1::Level::Ok,
@@ -525,51 +415,5 @@ fn health_summary_to_wire(verdict: summary::HealthSummary) -> Verdict {
         headline: verdict.headline,
         impact: verdict.impact,
         next: verdict.next,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use proto::v1::NodeStats;
-
-    #[test]
-    fn stalled_operation_degrades_the_health_summary() {
-        let ok = || Verdict {
-            level: v1::Level::Ok.into(),
-            headline: "all 4 nodes up".into(),
-            ..Verdict::default()
-        };
-        let op = |stuck| OpSummary { id: "op-1".into(), stuck, ..OpSummary::default() };
-        assert_eq!(add_stalled_operation_warning(ok(), &[op(None)]), ok());
-        let verdict = add_stalled_operation_warning(ok(), &[op(Some(v1::Stuck::default()))]);
-        assert_eq!(verdict.level(), v1::Level::Degraded);
-        assert_eq!(verdict.headline, "all 4 nodes up; op-1 is stalled");
-        assert!(verdict.next.contains("kvctl ops show op-1"));
-    }
-    #[test]
-    fn hot_key_group_degrades_the_health_summary() {
-        let ok = || Verdict { level: v1::Level::Ok.into(), ..Verdict::default() };
-        let group = v1::HotGroup {
-            keyspace: "events".into(),
-            name: "ann/".into(),
-            is_group: true,
-            share_ratio: 0.714,
-        };
-        let node = |state: NodeState, limits| NodeView {
-            name: "n3".into(),
-            state: state.into(),
-            stats: Some(NodeStats {
-                hot: Some(v1::Hot { groups: vec![group.clone()], limits, ..v1::Hot::default() }),
-                ..NodeStats::default()
-            }),
-            ..NodeView::default()
-        };
-        assert_eq!(add_hot_key_warning(ok(), &[node(NodeState::Up, false)]), ok());
-        assert_eq!(add_hot_key_warning(ok(), &[node(NodeState::Down, true)]), ok());
-        let verdict = add_hot_key_warning(ok(), &[node(NodeState::Up, true)]);
-        assert_eq!(verdict.level(), v1::Level::Degraded);
-        let reported = "; n3 has a hot group in events: 71% of its requests";
-        assert_eq!((verdict.headline.as_str(), verdict.next.as_str()), (reported, "kvctl hot"));
     }
 }

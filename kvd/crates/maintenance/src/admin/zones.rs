@@ -16,6 +16,7 @@ pub(super) fn build_zone_views(nodes: &[NodeView], states: &NodeStates) -> Vec<Z
         });
         zone.nodes += 1;
         zone.share_ratio += node.share_ratio;
+        *zone.owned_ratio.get_or_insert_default() += node.ownership.unwrap_or_default().share_ratio;
         zone.nodes_joining += u32::from(node.membership() == Membership::Joining);
         zone.nodes_leaving += u32::from(node.membership() == Membership::Leaving);
         if let Some(uid) = Uid::from_slice(&node.uid).filter(|uid| states.up.contains(uid)) {

@@ -2,16 +2,18 @@
 
 use super::resolved::ResolvedChanges;
 use super::sizes::SizeEstimates;
-use super::{Planner, effects};
+use super::{Planner, effects, ops};
 use kvd_cluster::membership::commit::{self, CommitError, CommitOptions};
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::{Cluster, Node, presence};
+use kvd_core::health::summary::format_names;
 use kvd_core::id::LayoutId;
-use kvd_core::placement::history::History;
-use kvd_core::placement::layout::{Change, Layout, LayoutError};
+use kvd_core::placement::history::{History, KeyspaceSizes};
+use kvd_core::placement::layout::{Change, Layout, LayoutError, OutageChange};
 use kvd_net::errors::{self, Failure};
 use prost::Message;
-use proto::v1::{self, Note, Plan};
+use proto::v1::{self, FailedJoin, KeyspaceSize, Note, Plan};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// A change that is ready to be committed on top of the newest layout in `cluster`.
@@ -19,6 +21,7 @@ pub(super) struct Draft {
     pub(super) cluster: Arc<Cluster>,
     pub(super) intent: ResolvedChanges,
     pub(super) plan: Plan,
+    moving_sizes: Vec<KeyspaceSize>,
 }
 
 impl Draft {
@@ -40,10 +43,11 @@ impl Draft {
         }
         let child = node.offload(|| build_child_layout(&cluster.history, &intent, Vec::new()))?;
         let sizes = SizeEstimates::collect(node, &cluster).await;
+        let moving_sizes = node.offload(|| sizes.list_moving(&cluster.layout, &child));
         let plan = node.offload(|| {
             effects::build_plan(planner, (&cluster, sizes), &intent, requested, &child)
         })?;
-        Ok(Self { cluster, intent, plan })
+        Ok(Self { cluster, intent, plan, moving_sizes })
     }
 
     /// Fails if the plan does not pass a safety check that `force` leaves in place.
@@ -65,6 +69,13 @@ impl Draft {
         options: CommitOptions,
     ) -> Result<LayoutId, CommitError> {
         let is_cancellation = self.intent.base.is_some();
+        let note = Note {
+            copies: self.plan.keyspace_copies_moved,
+            bytes: self.plan.bytes_moved,
+            sizes: self.moving_sizes.clone(),
+            failed_joins: node.offload(|| find_failed_joins(&self.cluster, &self.intent)),
+            ..note.clone()
+        };
         let build_child = |history: &History| {
             if history.head().id() != self.cluster.layout.id() {
                 return Err(errors::plan_stale("another change was applied first"));
@@ -126,4 +137,36 @@ fn format_lower_n_advice(layout: &Layout, keyspace: &str, nodes: u8) -> String {
         }
     }
     advice
+}
+
+/// Finds the operations with a joining node that `intent` removes or marks out before it has all of its data.
+/// The new operation records them, because the progress of a transition is discarded when it settles.
+fn find_failed_joins(cluster: &Cluster, intent: &ResolvedChanges) -> Vec<FailedJoin> {
+    let (mut removed, mut out) = (BTreeSet::new(), BTreeSet::new());
+    for change in &intent.changes {
+        match change {
+            Change::Remove { uid, .. } | Change::Replace { uid, .. } => _ = removed.insert(*uid),
+            Change::Outage(OutageChange::MarkOut { uid, .. }) => _ = out.insert(*uid),
+            _ => {}
+        }
+    }
+    if !intent.cancels.is_empty() || (removed.is_empty() && out.is_empty()) {
+        return Vec::new();
+    }
+    let progress = cluster.history.compute_progress(|_| KeyspaceSizes::new());
+    let transitions = cluster.history.layouts().windows(2).zip(&progress[1..]);
+    Vec::from_iter(transitions.filter_map(|(pair, progress)| {
+        let mut joining =
+            progress.by_node.iter().filter(|(uid, _)| pair[0].member(**uid).is_none());
+        let failed = joining.clone().filter(|(uid, inbound)| {
+            inbound.copies_left() > 0 && (removed.contains(uid) || out.contains(uid))
+        });
+        let subject = format_names(&cluster.names_of(failed.map(|(uid, _)| uid)), " was", " were")?;
+        let action = if removed.is_empty() { "marked out" } else { "removed" };
+        Some(FailedJoin {
+            op: ops::operation_id(pair[1].id(), &ops::decode_operation_note(pair[1].note())),
+            reason: format!("{subject} {action} before the transfer was complete"),
+            is_reverted: joining.all(|(uid, _)| removed.contains(uid)),
+        })
+    }))
 }

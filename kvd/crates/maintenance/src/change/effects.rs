@@ -31,7 +31,7 @@ use std::ops::Range;
 pub(super) const DISK_HIGH_RATIO: f64 = 0.85;
 
 /// The minimum time that a layout transition takes, in seconds.
-const TRANSITION_SECONDS: u64 = 5;
+pub(super) const TRANSITION_SECONDS: u64 = 5;
 
 /// Maximum number of out-of-sync nodes listed in the data loss warning for a dead node.
 const GAPS_SHOWN: usize = 3;
@@ -184,6 +184,12 @@ pub(super) fn build_plan(
             .tables()
             .values()
             .map(|it| it.partitions() as u64 * u64::from(it.n()))
+            .sum(),
+        keyspace_copies_moved: moved.keyspace_copies,
+        keyspace_copies_total: child
+            .keyspaces()
+            .values()
+            .map(|it| u64::from(it.n) * u64::from(child.partitions()))
             .sum(),
         bytes_moved,
         seconds,

@@ -35,6 +35,7 @@ pub mod regions;
 mod resolved;
 mod settings;
 mod sizes;
+mod transfers;
 
 pub use settings::settings_to_wire;
 pub use sizes::collect_local_sizes as sizes_here;

@@ -2,26 +2,24 @@
 //! compute an operation's progress from its own layout history and the transfer status of the
 //! members.
 
-use crate::rebalance::{ATTENTION_AFTER, Rebalancer};
+use super::transfers;
+use crate::rebalance::{ATTENTION_AFTER, Rebalancer, planned_sizes};
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::wire::{layout_to_ref, parse_layout_id};
-use kvd_cluster::node::{Cluster, Node, presence, survey};
+use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::summary::format_names;
-use kvd_core::id::{LayoutId, Uid};
+use kvd_core::id::LayoutId;
 use kvd_core::placement::history::{History, TransitionProgress};
 use kvd_core::placement::layout::{Layout, ProvisionalChange};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
 use prost::Message;
 use proto::v1::{
-    Fetched, LayoutRef, Level, MoveNode, MovePair, MovesCall, Moving, NodeMoves, Note, Op, OpState,
-    OpSummary, OpsAction, OpsReply, OpsRequest, ProvisionalRequest, Stuck, answer, call,
+    LayoutRef, Level, NodeMoves, Note, Op, OpState, OpSummary, OpsAction, OpsReply, OpsRequest,
+    ProvisionalRequest, Stuck,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-/// Maximum number of nodes that are queried for their transfer status in a sparse cluster.
-const QUERIED_NODES_MAX: usize = 128;
 
 /// How long an operation must have been idle before a pending handoff is reported, in milliseconds.
 const HANDOFF_REPORTED_AFTER_MS: u64 = 10_000;
@@ -166,7 +164,7 @@ fn is_in_progress(history: &History, name: &str) -> bool {
 
 /// Returns whether the transition to the layout `id` is still in progress.
 fn is_transition_in_progress(history: &History, id: LayoutId) -> bool {
-    let layouts = history.layouts().iter().zip(history.compute_progress(|_, _| 0.0));
+    let layouts = history.layouts().iter().zip(history.compute_progress(planned_sizes));
     let mut this = layouts.filter(|(layout, _)| layout.id() == id);
     this.any(|(_, progress)| !is_transition_complete(history, id, &progress))
 }
@@ -197,44 +195,18 @@ fn is_operation_complete(
             }))
 }
 
-/// The number of partition replicas that each node last reported as fetched, keyed by layout and
-/// node.
-type FetchedCopies = BTreeMap<(LayoutId, Uid), f64>;
-
-fn collect_fetched_copies(node: &Node, cluster: &Cluster) -> FetchedCopies {
-    let own = [(node.uid, node.status().fetched)];
-    let others = cluster.neighbors.iter().filter_map(|uid| {
-        // Use the last heartbeat regardless of its age, because fetched copies stay fetched.
-        let beat = cluster.peers.get(uid)?.health().beat?;
-        Some((*uid, beat.0.stats.as_ref()?.fetched.clone()))
-    });
-    let reports = own.into_iter().chain(others).flat_map(|(uid, fetched)| {
-        let one = move |it: Fetched| Some(((parse_layout_id(&it.layout_id)?, uid), it.copies));
-        fetched.into_iter().filter_map(one)
-    });
-    reports.collect()
-}
-
-fn compute_transition_progress(
-    history: &History,
-    fetched: &FetchedCopies,
-) -> Vec<TransitionProgress> {
-    history.compute_progress(|layout, uid| fetched.get(&(layout, uid)).copied().unwrap_or(0.0))
-}
-
 async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply, Failure> {
     let node = &moves.node;
     let cluster = node.cluster()?;
     let history = Arc::clone(&cluster.history);
-    let fetched = collect_fetched_copies(node, &cluster);
-    let all = blocking::spawn(move || compute_transition_progress(&history, &fetched));
-    let all = all
+    let mut all = blocking::spawn(move || history.compute_progress(planned_sizes))
         .await
         .map_err(|_| errors::internal_error("failed to compute the progress of operations"))?;
     let transfer_statuses = match cluster.history.is_settled() {
         true => Vec::new(),
-        false => collect_transfer_status(moves, &cluster, &all).await,
+        false => transfers::collect_transfer_status(moves, &cluster, &all).await,
     };
+    transfers::add_reports(node, &cluster, &mut all);
     let mut ops: Vec<Op> = Vec::new();
     let cancelled = collect_cancellation_times(&cluster.history);
     for (layout, counts) in cluster.history.layouts().iter().zip(&all) {
@@ -279,6 +251,17 @@ async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply
         ops.insert(0, op);
     }
     ops.dedup_by(|a, b| a.id == b.id);
+    for failed in collect_operation_notes(&cluster.history)
+        .into_iter()
+        .flat_map(|(_, note)| note.failed_joins)
+    {
+        if let Some(op) = ops.iter_mut().find(|op| op.id == failed.op) {
+            op.failure = failed.reason;
+            if op.state() == OpState::Done {
+                (op.copies_done, op.bytes_done) = (0, 0);
+            }
+        }
+    }
     if !name.is_empty() {
         ops.retain(|op| op.id == name || op.op_id == name);
     }
@@ -292,9 +275,14 @@ async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply
 
 /// Returns a map from the ID of each cancelled operation to its cancellation time.
 fn collect_cancellation_times(history: &History) -> BTreeMap<String, u64> {
-    let notes =
-        collect_operation_notes(history).into_iter().filter(|(_, note)| !note.cancels.is_empty());
-    notes.map(|(_, note)| (note.cancels, note.at_ms)).collect()
+    let mut times = BTreeMap::new();
+    for (_, note) in collect_operation_notes(history) {
+        let reverted = note.failed_joins.into_iter().filter(|it| it.is_reverted).map(|it| it.op);
+        times.extend(
+            reverted.chain([note.cancels]).filter(|op| !op.is_empty()).map(|op| (op, note.at_ms)),
+        );
+    }
+    times
 }
 
 fn op_from_note(
@@ -313,6 +301,10 @@ fn op_from_note(
         cancel_reason: note.cancel_reason.clone(),
         ended_at_ms: cancelled_at_ms.copied().unwrap_or(0),
         progress_ratio: progress,
+        copies_total: note.copies,
+        copies_done: if state == OpState::Done { note.copies } else { 0 },
+        bytes_total: note.bytes,
+        bytes_done: if state == OpState::Done { note.bytes } else { 0 },
         op_id: note.op_id.clone(),
         by: note.by.clone(),
         at_ms: note.at_ms,
@@ -322,49 +314,6 @@ fn op_from_note(
         throttle: moves.rate_limit(),
         ..Op::default()
     }
-}
-
-async fn collect_transfer_status(
-    moves: &Rebalancer,
-    cluster: &Cluster,
-    progress: &[TransitionProgress],
-) -> Vec<(String, Result<NodeMoves, String>)> {
-    let extract = |answer| match answer {
-        answer::Body::Moves(moves) => Some(moves),
-        _ => None,
-    };
-    let body = call::Body::Moves(MovesCall {});
-    let (node, local) = (&moves.node, || moves.local_status());
-    if !cluster.is_sparse {
-        return survey::call_all_members(node, cluster, body, local, extract).await;
-    }
-    let selected = select_involved_nodes(node.uid, &cluster.history, progress);
-    survey::call_selected(node, cluster, &selected, body, local, extract).await
-}
-
-/// Returns this node and a bounded number of the nodes that take part in the transitions. The nodes
-/// that the transitions are most likely to be waiting for are preferred.
-fn select_involved_nodes(
-    me: Uid,
-    history: &History,
-    progress: &[TransitionProgress],
-) -> BTreeSet<Uid> {
-    let rank = |uid: Uid| {
-        let copies = || progress.iter().filter_map(|it| it.by_node.get(&uid));
-        let is_leaving = history.head().member(uid).is_none();
-        match () {
-            () if copies().any(|(all, done)| done < all) => Some(0),
-            () if is_leaving && !history.has_acknowledged_head(uid) => Some(1),
-            () if is_leaving => None,
-            () if copies().next().is_some() => Some(2),
-            () if !history.partitions_in_transition_of(uid).is_empty() => Some(3),
-            () => None,
-        }
-    };
-    let mut ranked: Vec<(u8, Uid)> =
-        history.members().iter().filter_map(|it| Some((rank(it.uid)?, it.uid))).collect();
-    ranked.sort_unstable();
-    ranked.into_iter().take(QUERIED_NODES_MAX).map(|(_, uid)| uid).chain([me]).collect()
 }
 
 /// Describes the members that delay settlement because they may still store data that the fallback
@@ -396,7 +345,6 @@ fn fill_progress(
     transfer_statuses: &[(String, Result<NodeMoves, String>)],
     op: &mut Op,
 ) {
-    (op.copies_total, op.copies_done) = (counts.copies, counts.copies_done);
     op.transitions_total = counts.transitions;
     (op.transitions_flipped, op.transitions_closed) = (counts.flipped, counts.closed);
     if op.state() == OpState::Cancelled {
@@ -412,6 +360,7 @@ fn fill_progress(
     if is_done {
         return;
     }
+    (op.copies_total, op.copies_done) = (counts.copies, counts.copies_done);
     op.progress_ratio = Some(counts.ratio());
     let responses = || transfer_statuses.iter().filter_map(|(_, moves)| moves.as_ref().ok());
     op.unheard = transfer_statuses
@@ -419,8 +368,7 @@ fn fill_progress(
         .filter(|(_, moves)| moves.is_err())
         .map(|(name, _)| name.clone())
         .collect();
-    op.stuck = responses().flat_map(|moves| moves.stuck.clone()).collect();
-    dedup_stalls(&mut op.stuck);
+    op.stuck = transfers::merge_stalls(cluster, counts, responses());
     let moved_at = responses().map(|it| it.moved_at_ms).max().unwrap_or(0).max(op.at_ms);
     let idle_ms = clock::now_ms().saturating_sub(moved_at);
     if counts.is_complete() && idle_ms >= HANDOFF_REPORTED_AFTER_MS {
@@ -429,131 +377,16 @@ fn fill_progress(
     }
     let attention_after_ms = ATTENTION_AFTER.as_millis() as u64;
     op.needs_attention = !op.stuck.is_empty() && idle_ms > attention_after_ms;
-    op.nodes = compute_node_shares(cluster, layout, counts);
-    if counts.transitions == 0 {
-        return; // any transfers belong to other operations
+    op.nodes = transfers::compute_node_shares(cluster, layout, counts);
+    op.bytes_done = counts.by_node.values().map(|it| it.bytes_done()).sum();
+    op.bytes_total = op.bytes_done + counts.by_node.values().map(|it| it.bytes_left()).sum::<u64>();
+    if counts.copies > 0 {
+        // Without a cluster-wide limit, each receiving node uses its own configuration.
+        let limits = responses().filter(|it| !it.moves.is_empty()).filter_map(|it| it.rate_limit);
+        op.throttle = limits.max_by_key(|limit| (*limit == 0, *limit)).unwrap_or(op.throttle);
+        op.pairs = transfers::group_transfers_by_node_pair(cluster, layout.id(), responses());
+        transfers::fill_rate_and_eta(cluster, counts, op);
     }
-    op.bytes_per_second = responses().map(|moves| moves.bytes_per_second).sum();
-    op.bytes_done = responses().flat_map(|it| &it.moves).map(|it| it.bytes_done).sum();
-    let begun = responses().flat_map(|it| &it.moves).filter(|it| it.progress_ratio > 0.0);
-    let (whole, copies) = begun.fold((0.0, 0.0), |(bytes, copies), it| {
-        (bytes + it.bytes_done as f64, copies + it.progress_ratio)
-    });
-    let bytes_per_copy = if copies > 0.0 { whole / copies } else { 0.0 };
-    if cluster.is_sparse && counts.by_node.len() > QUERIED_NODES_MAX {
-        // Only some of the receiving nodes were queried, so extrapolate to the others.
-        let receiving = counts.by_node.values().filter(|(all, done)| done < all).count();
-        let scale = (receiving as f64 / QUERIED_NODES_MAX as f64).max(1.0);
-        op.bytes_per_second = (op.bytes_per_second as f64 * scale) as u64;
-        op.bytes_done = op.bytes_done.max((bytes_per_copy * counts.copies_done as f64) as u64);
-    }
-    let total = |copies: u64, copies_done: u64, bytes_done: u64| match copies_done < copies {
-        true => bytes_done.max((bytes_per_copy * copies as f64) as u64),
-        false => bytes_done,
-    };
-    op.bytes_total = total(counts.copies, counts.copies_done, op.bytes_done);
-    op.eta_ms = estimate_remaining_ms(op.bytes_total - op.bytes_done, op.bytes_per_second);
-    op.pairs = group_transfers_by_node_pair(cluster, responses());
-    for pair in &mut op.pairs {
-        pair.bytes_total = total(pair.copies_total, pair.copies_done, pair.bytes_done);
-        pair.eta_ms =
-            estimate_remaining_ms(pair.bytes_total - pair.bytes_done, pair.bytes_per_second);
-    }
-}
-
-/// Returns the estimated time to transfer `bytes`, in milliseconds, or 0 if it is unknown.
-fn estimate_remaining_ms(bytes: u64, per_second: u64) -> u64 {
-    bytes.saturating_mul(1000).checked_div(per_second).unwrap_or(0)
-}
-
-/// Removes duplicate stall reports. Duplicates occur when several nodes are waiting for the same
-/// down node.
-fn dedup_stalls(stuck: &mut Vec<Stuck>) {
-    let mut seen = BTreeSet::new();
-    stuck.retain(|it| {
-        seen.insert((it.node.clone(), it.from.clone(), it.step.clone(), it.why.clone()))
-    });
-}
-
-fn group_transfers_by_node_pair<'a>(
-    cluster: &Cluster,
-    responses: impl Iterator<Item = &'a NodeMoves>,
-) -> Vec<MovePair> {
-    let mut pairs: BTreeMap<(String, String), MovePair> = BTreeMap::new();
-    let name = |uid: &[u8]| Uid::from_slice(uid).map(|uid| cluster.name_of(uid));
-    for moves in responses {
-        for it in &moves.moves {
-            let (from, to) = (name(&it.from_uid).unwrap_or_default(), moves.node.clone());
-            let pair = pairs.entry((from.clone(), to.clone())).or_insert_with(|| MovePair {
-                from,
-                to,
-                ..MovePair::default()
-            });
-            pair.copies_total += 1;
-            pair.copies_done += u64::from(it.done);
-            pair.bytes_done += it.bytes_done;
-            if !it.why.is_empty() {
-                pair.why.clone_from(&it.why);
-            }
-            if it.begun && !it.done {
-                pair.moving.push(Moving {
-                    keyspace: it.keyspace.clone(),
-                    partition: it.partition,
-                    bytes_done: it.bytes_done,
-                    progress_ratio: it.progress_ratio,
-                    state: it.state.clone(),
-                });
-            }
-        }
-        for rate in &moves.rates {
-            let from = name(&rate.from_uid).unwrap_or_default();
-            if let Some(pair) = pairs.get_mut(&(from, moves.node.clone())) {
-                pair.bytes_per_second = rate.bytes_per_second;
-            }
-        }
-    }
-    pairs.into_values().collect()
-}
-
-fn compute_node_shares(
-    cluster: &Cluster,
-    layout: &Layout,
-    counts: &TransitionProgress,
-) -> Vec<MoveNode> {
-    let parent = layout.parents().first();
-    let before =
-        parent.and_then(|id| cluster.history.layouts().iter().find(|layout| layout.id() == *id));
-    let share = |layout: &Layout, copies: &[u32], uid: Uid| -> f64 {
-        let Some(slot) = layout.slot(uid) else { return 0.0 };
-        let copies = copies[usize::from(slot)];
-        let total: usize =
-            layout.tables().values().map(|it| it.partitions() * usize::from(it.n())).sum();
-        f64::from(copies) / total as f64
-    };
-    // The previous layout is no longer known if the operation ended long ago.
-    let Some(before) = before else { return Vec::new() };
-    let (copies_before, copies) = (before.total_copies_by_slot(), layout.total_copies_by_slot());
-    let mut nodes: Vec<MoveNode> = Vec::new();
-    for member in cluster.history.members() {
-        let uid = member.uid;
-        let (was, will) = (share(before, &copies_before, uid), share(layout, &copies, uid));
-        let (all, arrived) = counts.by_node.get(&uid).copied().unwrap_or((0, 0));
-        let done = if counts.transitions == 0 {
-            1.0
-        } else {
-            counts.closed as f64 / counts.transitions as f64
-        };
-        let got = if all == 0 { done } else { arrived as f64 / all as f64 };
-        nodes.push(MoveNode {
-            node: member.name,
-            share_before: was,
-            share_now: was + (will - was) * got,
-            share_after: will,
-            waiting: all - arrived,
-        });
-    }
-    nodes.sort_by(|a, b| a.node.cmp(&b.node));
-    nodes
 }
 
 /// Summarizes the in-progress operations for the cluster view. A cancelled operation is replaced in
@@ -570,7 +403,8 @@ pub fn summarize_operations(
     }
     let (paused, cancelled) = (history.control().paused, collect_cancellation_times(history));
     let (mut all, mut newest_moving) = (Vec::new(), None);
-    let progress = compute_transition_progress(history, &collect_fetched_copies(node, cluster));
+    let mut progress = history.compute_progress(planned_sizes);
+    transfers::add_reports(node, cluster, &mut progress);
     for (layout, counts) in history.layouts().iter().zip(progress) {
         let Some(note) = note_from_layout(layout) else { continue };
         let id = operation_id(layout.id(), &note);
@@ -592,12 +426,12 @@ pub fn summarize_operations(
             paused,
             more_lines: note.lines.len().saturating_sub(1) as u32,
             progress_ratio: Some(counts.ratio()),
-            stuck: None,
+            stuck: transfers::find_down_receiver(node, cluster, &counts),
         });
     }
     // All operations wait on the same stall, so it is reported only once.
     let stalled = newest_moving.unwrap_or(all.len().saturating_sub(1));
-    all.get_mut(stalled).into_iter().for_each(|op| op.stuck = stuck.cloned());
+    all.get_mut(stalled).into_iter().for_each(|op| op.stuck = stuck.cloned().or(op.stuck.take()));
     for change in history.undecided().changes.iter().filter(|it| it.cancels.is_none()) {
         let (id, note) = (format_operation_id(change.id), provisional_note(change));
         all.extend((!cancelled.contains_key(&id)).then(|| OpSummary {

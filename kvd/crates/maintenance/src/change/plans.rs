@@ -102,7 +102,7 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
         legacy::exchange_layouts_with_majority(node).await?;
     }
     let draft = create_draft(planner, request.changes).await?;
-    let Draft { cluster, intent, plan } = &draft;
+    let Draft { cluster, intent, plan, .. } = &draft;
     if plan.digest != request.digest {
         let ring = cluster.layout.depth();
         return Err(errors::plan_stale(format!(

@@ -38,7 +38,7 @@ pub(super) fn list_affected_keyspaces(base: &Layout, changes: &[Change]) -> Vec<
 /// Records `draft` as a provisional change, and returns the change's ID.
 pub(super) async fn queue(
     node: &Arc<Node>,
-    Draft { cluster, intent, plan }: &Draft,
+    Draft { cluster, intent, plan, .. }: &Draft,
     note: Note,
     force: Vec<String>,
 ) -> Result<LayoutId, Failure> {

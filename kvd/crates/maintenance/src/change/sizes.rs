@@ -19,6 +19,9 @@ const SPACE_AMPLIFICATION_MAX: f64 = 2.5;
 /// so a sample is representative.
 const SAMPLED_NODES: usize = 64;
 
+/// The maximum number of keyspace sizes in the metadata of an operation, which every node stores.
+const RECORDED_SIZES_MAX: usize = 256;
+
 /// Estimates of the data sizes and disk usage in the cluster.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SizeEstimates {
@@ -64,6 +67,23 @@ impl SizeEstimates {
             disks: disks.collect(),
             space_amplification: on_disk,
         }
+    }
+
+    /// Returns the sizes of the largest keyspaces whose placement differs between two layouts.
+    pub(super) fn list_moving(&self, before: &Layout, after: &Layout) -> Vec<KeyspaceSize> {
+        let is_moving = |id: KeyspaceId| {
+            let [old, new] = [before, after]
+                .map(|it| it.keyspace_by_id(id).map(|keyspace| &it.tables()[&keyspace.table()]));
+            before.members() != after.members() || old != new
+        };
+        let moving =
+            self.keyspace_bytes.iter().filter(|(id, bytes)| **bytes > 0 && is_moving(**id));
+        let mut sizes = Vec::from_iter(
+            moving.map(|(id, bytes)| KeyspaceSize { keyspace: id.0, bytes: *bytes }),
+        );
+        sizes.sort_by_key(|it| std::cmp::Reverse(it.bytes));
+        sizes.truncate(RECORDED_SIZES_MAX);
+        sizes
     }
 
     /// Adds the disk usage of the joining nodes to the estimates.
@@ -171,6 +191,8 @@ pub(super) struct DataMovement {
     pub bytes: BTreeMap<Uid, u64>,
     /// The number of (keyspace, partition) pairs whose replicas or quorums change.
     pub transitions: u64,
+    /// The number of partition replicas that move, counted once for each keyspace.
+    pub keyspace_copies: u64,
     /// The estimated number of bytes that are copied from one region to another.
     pub between_regions: BTreeMap<(RegionId, RegionId), u64>,
 }
@@ -195,6 +217,7 @@ impl DataMovement {
             let total_bytes = sizes.keyspace_bytes.get(id).copied().unwrap_or(0);
             for (&uid, &copies) in &difference.arriving {
                 let bytes = estimate_partition_bytes(total_bytes, copies, bits);
+                moved.keyspace_copies += u64::from(copies);
                 *moved.bytes.entry(uid).or_default() += bytes;
                 // A new replica fetches from its own region if it can, and otherwise from the first
                 // region that has nodes left.

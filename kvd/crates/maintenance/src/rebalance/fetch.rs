@@ -152,7 +152,7 @@ async fn fetch_partition(
         };
         match page {
             Ok((bytes, through)) => {
-                rebalancer.record_received(from, bytes);
+                lock_ignoring_poison(&rebalancer.received).record(task.origin, from, bytes);
                 rebalancer.record_progress();
                 rebalancer.with_transfer(id, |copy| {
                     copy.bytes += bytes;

@@ -11,10 +11,12 @@ mod cleanup;
 mod departure;
 mod fetch;
 mod progress;
+mod rates;
 mod synchronize;
 mod throttle;
 mod verify;
 
+pub(crate) use progress::planned_sizes;
 pub use synchronize::check_sync_allowed;
 
 use crate::repair::hints::HintedHandoff;
@@ -31,6 +33,7 @@ use kvd_net::errors::{self, Failure};
 use kvd_runtime::{blocking, clock};
 use progress::StallTracker;
 use proto::token::Token;
+use rates::RateMeter;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -75,9 +78,6 @@ pub const ATTENTION_AFTER: Duration = Duration::from_secs(60);
 
 /// How long settlement waits for handoff reports while a member is down, which can block them.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(10);
-/// The window over which transfer rates are averaged.
-const RATE_WINDOW: Duration = Duration::from_secs(5);
-
 /// The identifier of a partition transfer: the keyspace, the base-2 logarithm of the partition
 /// count, the partition index, and the layout that requires the transfer.
 type TransferId = (KeyspaceId, u32, u32, LayoutId);
@@ -102,8 +102,7 @@ pub struct Rebalancer {
     outbound_permits: Arc<Semaphore>,
     transfers: Mutex<BTreeMap<TransferId, Transfer>>,
     stalls: Mutex<StallTracker>,
-    /// The arrival time, source node and size in bytes of each recently received transfer page.
-    received: Mutex<Vec<(Instant, Uid, u64)>>,
+    received: Mutex<RateMeter>,
     throttle: Mutex<AdaptiveThrottle>,
     /// Dropped keyspaces whose data has been completely removed from this node.
     dropped: Mutex<BTreeSet<KeyspaceId>>,
@@ -192,25 +191,6 @@ impl Rebalancer {
 
     fn with_transfer<T>(&self, id: TransferId, work: impl FnOnce(&mut Transfer) -> T) -> T {
         work(lock_ignoring_poison(&self.transfers).entry(id).or_default())
-    }
-
-    fn record_received(&self, from: Uid, bytes: u64) {
-        let mut received = lock_ignoring_poison(&self.received);
-        let now = clock::now();
-        received.retain(|(at, ..)| now.duration_since(*at) < RATE_WINDOW);
-        received.push((now, from, bytes));
-    }
-
-    /// Returns the recent inbound transfer rate from each source, in bytes per second.
-    fn inbound_rates(&self) -> BTreeMap<Uid, u64> {
-        let (now, received) = (clock::now(), lock_ignoring_poison(&self.received));
-        let mut rates: BTreeMap<Uid, u64> = BTreeMap::new();
-        for (_, from, bytes) in received.iter().filter(|it| now.duration_since(it.0) < RATE_WINDOW)
-        {
-            *rates.entry(*from).or_default() += bytes;
-        }
-        rates.values_mut().for_each(|bytes| *bytes /= RATE_WINDOW.as_secs());
-        rates
     }
 }
 
@@ -416,6 +396,8 @@ async fn fetch_and_sync_partitions(
         }
     }
     if !control.paused && !to_fetch.is_empty() {
+        // Keyspaces transfer at different rates. Interleaving them makes the recent rate predict the rest.
+        to_fetch.sort_by_key(|(_, task)| task.partition);
         fetch::spawn_fetch_task(rebalancer, to_fetch);
     }
     let done = synchronize::run_sync_tasks(rebalancer, cluster, &ready).await;

@@ -4,10 +4,12 @@ use super::{ATTENTION_AFTER, Rebalancer, Transfer, TransferId, lock_ignoring_poi
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, presence};
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
-use kvd_core::placement::history::SyncTask;
+use kvd_core::placement::history::{FetchReport, KeyspaceSizes, SyncTask, Volume};
+use kvd_core::placement::layout::Layout;
 use kvd_runtime::clock;
+use prost::Message;
 use proto::token::Token;
-use proto::v1::{Fetched, Move, MoveRate, NodeMoves, Stuck};
+use proto::v1::{Fetched, Move, NodeMoves, Note, Stuck};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -172,48 +174,79 @@ fn compute_fetched_ratio(copy: &Transfer, bits: u32, partition: u32) -> f64 {
     walked as f64 / (last.0 - first.0) as f64
 }
 
+/// Returns the keyspace sizes with which a layout was planned.
+pub(crate) fn planned_sizes(layout: &Layout) -> KeyspaceSizes {
+    let note = Note::decode(layout.note()).unwrap_or_default();
+    note.sizes.iter().map(|it| (KeyspaceId(it.keyspace), it.bytes)).collect()
+}
+
+/// Returns a function that looks up the planned size of a transfer.
+fn index_planned_bytes(cluster: &Cluster) -> impl Fn(&TransferId) -> f64 {
+    let sizes = BTreeMap::from_iter(
+        cluster.history.layouts().iter().map(|it| (it.id(), planned_sizes(it))),
+    );
+    move |(keyspace, bits, _, origin)| {
+        let size = sizes.get(origin).and_then(|it| it.get(keyspace));
+        size.map_or(0.0, |size| *size as f64 / f64::from(1_u32 << bits))
+    }
+}
+
 impl Rebalancer {
     /// Returns the number of partitions that this node has fetched for each layout. Partly fetched
     /// partitions count as fractions.
     pub fn fetch_progress(&self) -> Vec<Fetched> {
-        let mut all: BTreeMap<LayoutId, f64> = BTreeMap::new();
-        for ((_, bits, partition, origin), copy) in lock_ignoring_poison(&self.transfers).iter() {
-            *all.entry(*origin).or_default() += compute_fetched_ratio(copy, *bits, *partition);
-        }
-        let one = |(id, copies): (LayoutId, f64)| {
-            let layout_id = id.to_bytes().to_vec().into();
-            Fetched { layout_id, copies }
+        let Some(cluster) = self.node.layouts.cluster().filter(|it| !it.history.is_settled())
+        else {
+            return Vec::new();
         };
-        all.into_iter().map(one).collect()
+        let planned_bytes = index_planned_bytes(&cluster);
+        let mut all: BTreeMap<LayoutId, FetchReport> = BTreeMap::new();
+        for (id @ (_, bits, partition, origin), copy) in
+            lock_ignoring_poison(&self.transfers).iter()
+        {
+            let copies = compute_fetched_ratio(copy, *bits, *partition);
+            let report = all.entry(*origin).or_default();
+            report.fetched += Volume { copies, bytes: copies * planned_bytes(id) };
+            report.received_bytes += copy.bytes;
+        }
+        Vec::from_iter(all.into_iter().map(|(id, report)| Fetched {
+            layout_id: id.to_bytes().to_vec().into(),
+            copies: report.fetched.copies,
+            bytes: report.received_bytes,
+            planned_bytes: report.fetched.bytes.ceil() as u64,
+        }))
     }
 
     /// Returns the status of this node's partition transfers.
     pub fn local_status(&self) -> NodeMoves {
         let Ok(cluster) = self.node.cluster() else { return NodeMoves::default() };
         let now_ms = clock::now_ms();
-        let one = |((keyspace, bits, partition, _), copy): (&TransferId, &Transfer)| Move {
-            keyspace: lookup_keyspace_name(&cluster, *keyspace),
-            partition: *partition,
-            from_uid: copy.from.map(|uid| uid.to_bytes().to_vec().into()).unwrap_or_default(),
-            done: copy.synced,
-            begun: copy.running || copy.cursor.is_some() || copy.is_fetched,
-            bytes_done: copy.bytes,
-            progress_ratio: compute_fetched_ratio(copy, *bits, *partition),
-            state: if copy.is_fetched { "comparing" } else { "copying" }.into(),
-            why: get_stall_reason(copy, now_ms),
-        };
+        let planned_bytes = index_planned_bytes(&cluster);
+        let one =
+            |(id @ (keyspace, bits, partition, origin), copy): (&TransferId, &Transfer)| Move {
+                layout_id: origin.to_bytes().to_vec().into(),
+                bytes_left: (planned_bytes(id)
+                    * (1.0 - compute_fetched_ratio(copy, *bits, *partition)))
+                    as u64,
+                keyspace: lookup_keyspace_name(&cluster, *keyspace),
+                partition: *partition,
+                from_uid: copy.from.map(|uid| uid.to_bytes().to_vec().into()).unwrap_or_default(),
+                done: copy.synced,
+                begun: copy.running || copy.cursor.is_some() || copy.is_fetched,
+                bytes_done: copy.bytes,
+                progress_ratio: compute_fetched_ratio(copy, *bits, *partition),
+                state: if copy.is_fetched { "comparing" } else { "copying" }.into(),
+                why: get_stall_reason(copy, now_ms),
+            };
         let moves = lock_ignoring_poison(&self.transfers).iter().map(one).collect();
-        let rates = self.inbound_rates();
-        let rate_of = |from: Uid, bytes_per_second| {
-            let from_uid = from.to_bytes().to_vec().into();
-            MoveRate { from_uid, bytes_per_second }
-        };
+        let rates = lock_ignoring_poison(&self.received).rates();
         NodeMoves {
             node: self.node.name(),
             moves,
-            bytes_per_second: rates.values().sum(),
+            bytes_per_second: rates.iter().map(|it| it.bytes_per_second).sum(),
+            rate_limit: Some(self.rate_limit()),
             stuck: self.collect_stalls(&cluster),
-            rates: rates.into_iter().map(|(from, rate)| rate_of(from, rate)).collect(),
+            rates,
             moved_at_ms: self.moved_at_ms.load(Ordering::Relaxed),
         }
     }

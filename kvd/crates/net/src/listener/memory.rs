@@ -9,8 +9,10 @@ use super::protocol::{ClientRequestKind, Protocol};
 use super::session::Session;
 use super::timeout::ResponseDeadline;
 use super::trace::Trace;
+use crate::access::Credentials;
 use crate::errors::{self, Failure};
 use crate::stats::Stats;
+use crate::stats::traffic::{Counts, FinishedRequest, Sender};
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::{Body as HttpBody, Frame, SizeHint};
@@ -306,6 +308,20 @@ where
         {
             self.stats.count_failure(&rejection);
             self.stats.refused.increment();
+            if rejection.code() == proto::v1::ErrorCode::Overloaded {
+                let credentials = Credentials {
+                    certificate: session.name(),
+                    token: request.extensions().get().copied(),
+                };
+                let throttled = FinishedRequest {
+                    sender: Sender { credentials, address: Some(session.ip()) },
+                    flow: session.expected_flow().map(|it| it.keyspace).unwrap_or_default(),
+                    keyspace: "",
+                    counts: Counts { requests: 1, throttled: 1, ..Counts::default() },
+                    largest: None,
+                };
+                self.stats.traffic.record(&throttled, kvd_runtime::clock::now());
+            }
             let is_read = client == ClientRequestKind::Read;
             let rejection = if is_read { errors::into_read_failure(rejection) } else { rejection };
             let charged = MemoryLease::new(&self.memory, &session, None);

@@ -120,7 +120,8 @@ impl SlowRequestLog {
         self.exceeds_threshold(began.elapsed())
     }
 
-    fn exceeds_threshold(&self, took: Duration) -> bool {
+    /// Returns whether a request that took this long is slow.
+    pub fn exceeds_threshold(&self, took: Duration) -> bool {
         let threshold_ms = self.threshold_ms.load(Ordering::Relaxed);
         threshold_ms > 0 && took.as_millis() > threshold_ms.into()
     }
@@ -169,7 +170,7 @@ impl SlowRequestLog {
     /// replicas and the coordinator from the reply, and `own_name` returns this node's name.
     pub async fn track<T>(
         &self,
-        summary: RequestSummary,
+        summary: &RequestSummary,
         own_name: impl Fn() -> String,
         work: impl Future<Output = Result<T, Failure>>,
         parts: impl Fn(&T) -> Participants<'_>,
@@ -191,7 +192,7 @@ impl SlowRequestLog {
                 Err(failure) => (&failure.replicas[..], ""),
             };
             let RequestSummary { verb, keyspace, key } = summary;
-            let key = (!key.is_empty()).then(|| format_key(&key));
+            let key = (!key.is_empty()).then(|| format_key(key));
             let went = format_time_breakdown(queue_wait, replicas, coordinator, &own_name());
             let took_ms = took.as_millis() as u64;
             tracing::warn!(took_ms, keyspace, key, failed, left_out, "slow {verb}: {went}");

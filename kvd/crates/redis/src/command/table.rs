@@ -141,11 +141,16 @@ pub(super) fn look_up(request: &[Bytes]) -> Result<&'static Spec, Error> {
 fn unknown_command_error(name: &[u8]) -> Error {
     let lists_name =
         |names: &str| names.split(' ').any(|it| name.eq_ignore_ascii_case(it.as_bytes()));
-    Error::invalid(match OUT_OF_SCOPE.iter().find(|(_, names)| lists_name(names)) {
-        Some((feature, _)) => format!(
+    match OUT_OF_SCOPE.iter().find(|(_, names)| lists_name(names)) {
+        Some((feature, _)) => Error::unsupported(format!(
             "unsupported command '{}': {feature} are out of scope; the Redis port supports only strings",
             quote(name)
-        ),
-        None => format!("unknown command '{}'; see COMMAND LIST", quote(name)),
-    })
+        )),
+        None => {
+            let message = format!("unknown command '{}'; see COMMAND LIST", quote(name));
+            // Other text may be a misplaced value or secret, which must not be shown to operators.
+            let is_word = name.len() <= 20 && name.iter().all(u8::is_ascii_alphabetic);
+            if is_word { Error::unsupported(message) } else { Error::invalid(message) }
+        }
+    }
 }

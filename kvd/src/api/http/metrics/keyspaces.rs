@@ -11,6 +11,16 @@ use std::cmp::Reverse;
 pub(super) fn encode(writer: &mut MetricWriter<'_>, daemon: &Daemon) -> EncodeResult {
     let Ok(cluster) = daemon.node.cluster() else { return Ok(()) };
     encode_limits(writer, &daemon.node, &cluster)?;
+    writer.write_gauges(
+        "kvd_keyspace_backup_timestamp_seconds",
+        "Start of the last complete backup, in Unix seconds",
+        cluster
+            .history
+            .undecided()
+            .backups
+            .iter()
+            .map(|(name, it)| ([("keyspace", name.as_str())], (it.at_ms / 1000) as f64)),
+    )?;
     let mut largest = blocking::run_in_place(|| daemon.usage.measure(&cluster));
     largest.retain(|usage| usage.live_keys.is_some());
     largest.sort_by_key(|usage| Reverse(usage.live_bytes));

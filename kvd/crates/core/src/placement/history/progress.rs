@@ -1,21 +1,82 @@
 //! Computes the progress of each layout transition as a single ratio. All nodes report the same
 //! ratio, because they compute it from the shared layout history.
 
-use super::{History, LayoutId, ReplicaConfig, Uid};
+use super::{History, ReplicaConfig, Uid};
+use crate::id::KeyspaceId;
+use crate::placement::layout::Layout;
 use std::collections::BTreeMap;
 
-/// Weights of the layout transition steps in the progress ratio, based on how long each step takes.
-/// A new replica must first fetch the partition's data and then compare it with the other replicas.
-const FETCH_WEIGHT: u64 = 6;
-const COMPARE_WEIGHT: u64 = 2;
+/// The part of the progress ratio that fetching accounts for. The rest is for the later steps: comparing
+/// replicas, closing the old replica sets and handing off.
+const FETCH_SHARE: f64 = 0.95;
 
-/// Progress weights for synchronizing the existing replicas of a changed replica set and for
-/// closing the old replica set.
-const SYNC_WEIGHT: u64 = 1;
-const CLOSE_WEIGHT: u64 = 1;
+/// The estimated size of one copy of each keyspace, in bytes.
+pub type KeyspaceSizes = BTreeMap<KeyspaceId, u64>;
 
-/// The percentage of the total progress that is reserved for the final handoff by leaving nodes.
-const LEAVE_PERCENT: u64 = 10;
+/// A number of partition copies and their estimated size. Transfers in progress count as fractions.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub struct Volume {
+    pub copies: f64,
+    pub bytes: f64,
+}
+
+impl std::ops::AddAssign for Volume {
+    fn add_assign(&mut self, other: Self) {
+        self.copies += other.copies;
+        self.bytes += other.bytes;
+    }
+}
+
+/// What a node has reported about its transfers for one layout.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub struct FetchReport {
+    pub fetched: Volume,
+    /// The actual size of `fetched`.
+    pub received_bytes: u64,
+}
+
+/// The transfers to one node.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub struct InboundProgress {
+    planned: Volume,
+    synced: Volume,
+    pub report: FetchReport,
+}
+
+impl InboundProgress {
+    /// Returns the number of copies that the node receives.
+    pub fn copies(&self) -> u64 {
+        self.planned.copies as u64
+    }
+
+    /// Returns the number of copies that are not in sync yet.
+    pub fn copies_left(&self) -> u64 {
+        self.copies() - self.synced.copies as u64
+    }
+
+    /// Returns the bytes received. Synced copies that the report does not cover count with their estimated size.
+    pub fn bytes_done(&self) -> u64 {
+        self.report.received_bytes + (self.fetched().bytes - self.report.fetched.bytes) as u64
+    }
+
+    /// Returns the estimated number of bytes that the node has yet to fetch.
+    pub fn bytes_left(&self) -> u64 {
+        let fetched = self.fetched();
+        if self.planned.bytes == 0.0 && fetched.copies > 0.0 {
+            // An older release made the plan, or the data was written after planning.
+            return (self.bytes_done() as f64 * (self.planned.copies / fetched.copies - 1.0))
+                as u64;
+        }
+        (self.planned.bytes - fetched.bytes) as u64
+    }
+
+    fn fetched(&self) -> Volume {
+        Volume {
+            copies: self.report.fetched.copies.max(self.synced.copies).min(self.planned.copies),
+            bytes: self.report.fetched.bytes.max(self.synced.bytes).min(self.planned.bytes),
+        }
+    }
+}
 
 /// The progress of the transition to one layout.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -30,14 +91,16 @@ pub struct TransitionProgress {
     pub copies: u64,
     /// The number of completed partition transfers to new replicas.
     pub copies_done: u64,
-    /// The number of partition transfers to each node, as `(total, completed)`.
-    pub by_node: BTreeMap<Uid, (u64, u64)>,
+    /// The transfers to each new replica.
+    pub by_node: BTreeMap<Uid, InboundProgress>,
     /// The number of nodes that this layout removes, and the number of those that have finished
     /// handing off their data.
     pub leaving_nodes: (u64, u64),
-    /// The total weight of all transition steps.
-    work: u64,
-    done: f64,
+    /// The transfers that a later change has made unnecessary.
+    abandoned: Volume,
+    /// The number of steps other than fetching.
+    steps: u64,
+    steps_done: u64,
 }
 
 impl TransitionProgress {
@@ -53,64 +116,80 @@ impl TransitionProgress {
         self.is_transfer_complete() && self.leaving_nodes.0 == self.leaving_nodes.1
     }
 
-    /// Returns the transition progress as a fraction, including the steps that follow the data
-    /// transfer. The value never decreases. It is capped at 0.99, because the operation is not
-    /// finished until its layout has settled.
+    /// Returns the progress as a fraction that follows the fetched bytes. It is capped at 0.99, because the
+    /// operation is not finished until its layout has settled.
     pub fn ratio(&self) -> f64 {
-        let part = |done: f64, all: u64| if all == 0 { 1.0 } else { done / all as f64 };
-        let (leave, gone) = self.leaving_nodes;
-        let leaving = if leave == 0 { 0.0 } else { LEAVE_PERCENT as f64 / 100.0 };
-        let moved = part(self.done, self.work);
-        let ratio = moved * (1.0 - leaving) + part(gone as f64, leave) * leaving;
+        let steps = if self.steps == 0 { 1.0 } else { self.steps_done as f64 / self.steps as f64 };
+        // Omitting the abandoned transfers could make the ratio decrease.
+        let (mut planned, mut fetched) = (self.abandoned, self.abandoned);
+        for inbound in self.by_node.values() {
+            planned += inbound.planned;
+            fetched += inbound.fetched();
+        }
+        let ratio = if planned.copies == 0.0 {
+            steps
+        } else if fetched.copies >= planned.copies {
+            // These steps count only now, because they also advance while a receiving node is down.
+            FETCH_SHARE + (0.99 - FETCH_SHARE) * steps
+        } else if planned.bytes > 0.0 {
+            FETCH_SHARE * fetched.bytes / planned.bytes
+        } else {
+            FETCH_SHARE * fetched.copies / planned.copies
+        };
         ratio.min(0.99)
     }
 
-    fn add_config(&mut self, config: &ReplicaConfig, configs: &[ReplicaConfig]) {
+    fn add_config(&mut self, config: &ReplicaConfig, configs: &[ReplicaConfig], copy: Volume) {
         let below = configs.iter().filter(|other| other.precedes(config, configs));
         let below: Vec<&ReplicaConfig> = below.collect();
         let is_closed = below.iter().all(|below| below.is_retired);
         self.transitions += 1;
         self.flipped += u64::from(config.is_readable);
         self.closed += u64::from(is_closed);
-        self.add_step(CLOSE_WEIGHT, is_closed);
+        self.add_step(is_closed);
         for uid in &config.members {
-            let is_new = !below.iter().any(|below| below.members.contains(uid));
-            let is_lost = config.lost.contains(uid);
-            // No more data is fetched for a retired config.
-            let is_done = config.synced.contains(uid) || config.is_retired;
-            // Count a lost node's steps as done. Removing them from the total could make the ratio
-            // decrease.
-            self.add_step(if is_new { COMPARE_WEIGHT } else { SYNC_WEIGHT }, is_done || is_lost);
-            if is_new {
-                self.add_step(FETCH_WEIGHT, is_done || is_lost);
+            let is_synced = config.synced.contains(uid);
+            let is_abandoned = config.lost.contains(uid) || (config.is_retired && !is_synced);
+            self.add_step(is_synced || is_abandoned);
+            if below.iter().any(|below| below.members.contains(uid)) {
+                continue;
             }
-            if is_new && !is_lost {
-                let (all, received) = self.by_node.entry(*uid).or_default();
-                (*all, *received) = (*all + 1, *received + u64::from(is_done));
-                (self.copies, self.copies_done) =
-                    (self.copies + 1, self.copies_done + u64::from(is_done));
+            if is_abandoned {
+                self.abandoned += copy;
+                continue;
+            }
+            let inbound = self.by_node.entry(*uid).or_default();
+            inbound.planned += copy;
+            self.copies += 1;
+            if is_synced {
+                inbound.synced += copy;
+                self.copies_done += 1;
             }
         }
     }
 
-    fn add_step(&mut self, weight: u64, is_done: bool) {
-        self.work += weight;
-        self.done += if is_done { weight as f64 } else { 0.0 };
+    fn add_step(&mut self, is_done: bool) {
+        self.steps += 1;
+        self.steps_done += u64::from(is_done);
     }
 }
 
 impl History {
-    /// Returns the transition progress of each active layout, in layout order. The `fetched`
-    /// callback returns the number of partitions that a node has reported as fetched for a layout.
+    /// Returns the transition progress of each active layout, in layout order and without the nodes' reports.
+    /// `sizes` returns the estimates with which a layout was planned.
     pub fn compute_progress(
         &self,
-        fetched: impl Fn(LayoutId, Uid) -> f64,
+        sizes: impl Fn(&Layout) -> KeyspaceSizes,
     ) -> Vec<TransitionProgress> {
+        let sizes = Vec::from_iter(self.layouts.iter().map(|layout| sizes(layout)));
+        let partitions = f64::from(1_u32 << self.partition_bits());
         let mut all = vec![TransitionProgress::default(); self.layouts.len()];
-        self.for_each_in_transition(|_, _, configs| {
+        self.for_each_in_transition(|keyspace, _, configs| {
             for config in configs.iter().filter(|config| !config.is_initial()) {
                 if let Some(at) = self.position(config.origin) {
-                    all[at].add_config(config, configs);
+                    let bytes =
+                        sizes[at].get(&keyspace).map_or(0.0, |size| *size as f64 / partitions);
+                    all[at].add_config(config, configs, Volume { copies: 1.0, bytes });
                 }
             }
         });
@@ -121,12 +200,8 @@ impl History {
             };
             progress.leaving_nodes =
                 (leavers.len() as u64, leavers.iter().filter(gone).count() as u64);
-            // Add the copies that are fetched but not yet synced. Synced copies are already
-            // counted.
-            for (uid, (all, received)) in &progress.by_node {
-                let fetched = fetched(self.layouts[at].id(), *uid).min(*all as f64);
-                progress.done += (fetched - *received as f64).max(0.0) * FETCH_WEIGHT as f64;
-            }
+            progress.steps += progress.leaving_nodes.0;
+            progress.steps_done += progress.leaving_nodes.1;
         }
         all
     }

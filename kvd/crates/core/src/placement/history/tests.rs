@@ -552,7 +552,7 @@ fn progress_is_monotonic_and_continues_after_the_transfer() {
             return true;
         }
         let at = history.layouts().iter().position(|layout| layout.id() == op).unwrap();
-        let progress = &history.compute_progress(|_, _| 0.0)[at];
+        let progress = &history.compute_progress(|_| KeyspaceSizes::new())[at];
         let (ratio, last) = (progress.ratio(), *seen.last().unwrap());
         assert!(ratio >= last && ratio < 1.0, "{ratio} after {last}: {progress:?}");
         assert_eq!((progress.copies, progress.leaving_nodes.0), (256, 1));
@@ -574,13 +574,21 @@ fn progress_is_monotonic_and_continues_after_the_transfer() {
     }
     assert!(observe(&now));
     // Copies that are fetched but not yet synced count too, and are never counted twice.
-    let ratio =
-        |history: &History, fetched: f64| history.compute_progress(|_, _| fetched)[1].ratio();
-    assert!(ratio(&open, 12.5) > ratio(&open, 0.0) && ratio(&open, 999.0) < 0.8);
+    let ratio = |history: &History, fetched: f64| {
+        let mut progress = history.compute_progress(|_| KeyspaceSizes::new()).remove(1);
+        progress.by_node.get_mut(&fourth.uid).unwrap().report.fetched.copies = fetched;
+        progress.ratio()
+    };
+    assert_eq!([0.0, 128.0, 999.0].map(|fetched| ratio(&open, fetched)), [0.0, 0.475, 0.95]);
     let all = open.with_synced(fourth.uid, &open.sync_tasks(fourth.uid));
     assert_eq!(ratio(&all, 256.0), ratio(&all, 0.0));
     let steps = seen.windows(2).filter(|pair| pair[0] < pair[1]).count();
-    assert!(steps > 20 && copied < 0.8, "{steps} steps, with the last copy at ratio {copied}");
+    assert_eq!(steps, 256 / 32, "each batch of copies should advance the ratio: {seen:?}");
+    assert!(
+        (0.951..0.989).contains(seen.last().unwrap()),
+        "the later steps should count: {seen:?}"
+    );
+    assert_eq!(copied, 0.95 * 224.0 / 256.0);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! The state that spreads with the layout history but needs no majority: new addresses and
-//! provisional changes. Each record is dropped once a decided layout covers it.
+//! The state that spreads with the layout history but needs no majority: new addresses,
+//! provisional changes and backup times. Each record is dropped once a decided layout supersedes it.
 
 use super::History;
 use crate::id::Uid;
@@ -21,6 +21,15 @@ pub struct AddressRecord {
     pub address: String,
 }
 
+/// The last complete backup of a keyspace. The greatest record wins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct BackupRecord {
+    /// Orders the records, so that a time from a wrong clock does not hide later backups.
+    pub version: u64,
+    /// The start of the backup, in Unix milliseconds.
+    pub at_ms: u64,
+}
+
 /// The records that no decided layout covers yet.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Undecided {
@@ -28,6 +37,8 @@ pub struct Undecided {
     pub addresses: BTreeMap<Uid, AddressRecord>,
     /// The provisional changes, in the order in which they are proposed.
     pub changes: Vec<ProvisionalChange>,
+    /// The backups by keyspace name, which a truncation does not change.
+    pub backups: BTreeMap<String, BackupRecord>,
 }
 
 impl History {
@@ -38,7 +49,8 @@ impl History {
 
     /// Adds the records in `other`, and drops those that the newest layout covers.
     pub fn with_undecided(mut self, other: &Undecided) -> Self {
-        let Undecided { mut addresses, mut changes } = Undecided::clone(&self.undecided);
+        let Undecided { mut addresses, mut changes, mut backups } =
+            Undecided::clone(&self.undecided);
         for (uid, record) in &other.addresses {
             if addresses.get(uid) < Some(record) {
                 addresses.insert(*uid, record.clone());
@@ -52,8 +64,23 @@ impl History {
         changes.retain(|change| !self.head().has_resolved(change));
         changes.sort_by_key(|change| (change.sequence, change.id));
         changes.dedup_by_key(|change| change.id);
-        self.undecided = Arc::new(Undecided { addresses, changes });
+        for (keyspace, record) in &other.backups {
+            if backups.get(keyspace) < Some(record) {
+                backups.insert(keyspace.clone(), *record);
+            }
+        }
+        backups.retain(|keyspace, _| self.head().keyspace(keyspace).is_some());
+        self.undecided = Arc::new(Undecided { addresses, changes, backups });
         self
+    }
+
+    /// Records a complete backup of `keyspaces` that started at `at_ms`.
+    pub fn with_backup(self, keyspaces: &[String], at_ms: u64) -> Self {
+        let backups = BTreeMap::from_iter(keyspaces.iter().map(|keyspace| {
+            let version = self.undecided.backups.get(keyspace).map_or(0, |it| it.version + 1);
+            (keyspace.clone(), BackupRecord { version, at_ms })
+        }));
+        self.with_undecided(&Undecided { backups, ..Undecided::default() })
     }
 
     /// Returns the current address of a member.
@@ -66,7 +93,7 @@ impl History {
         let version = self.undecided.addresses.get(&uid).map_or(0, |it| it.version + 1);
         let addresses =
             [(uid, AddressRecord { epoch: self.head().depth(), version, address })].into();
-        self.with_undecided(&Undecided { addresses, changes: Vec::new() })
+        self.with_undecided(&Undecided { addresses, ..Undecided::default() })
     }
 
     /// Returns the members whose new addresses can be copied into the layout. An address is omitted
@@ -93,7 +120,7 @@ impl History {
     pub fn with_provisional(self, change: ProvisionalChange) -> Self {
         let sequence = self.undecided.changes.last().map_or(0, |it| it.sequence + 1);
         let changes = vec![ProvisionalChange { sequence, ..change }];
-        self.with_undecided(&Undecided { addresses: BTreeMap::new(), changes })
+        self.with_undecided(&Undecided { changes, ..Undecided::default() })
     }
 
     /// Returns the history that requests use, in which the provisional changes are in effect. It must

@@ -33,28 +33,46 @@ impl<N> ItemCount<N> {
     }
 }
 
-impl<N: PartialEq> HeavyHitters<N> {
+impl<N> HeavyHitters<N> {
     /// Creates a counter that tracks at most `capacity` items.
     pub fn new(capacity: usize) -> Self {
         Self { capacity, counts: Vec::with_capacity(capacity), total: 0.0, seconds: 0.0 }
     }
 
     /// Records one occurrence of an item.
-    pub fn add(&mut self, name: N) {
-        self.total += 1.0;
-        if let Some(count) = self.counts.iter_mut().find(|count| count.name == name) {
-            count.upper_bound += 1.0;
-        } else if self.counts.len() < self.capacity {
-            self.counts.push(ItemCount { name, upper_bound: 1.0, max_error: 0.0 });
-        } else if let Some(least) =
-            self.counts.iter_mut().min_by(|a, b| a.upper_bound.total_cmp(&b.upper_bound))
-        {
-            *least = ItemCount {
-                name,
-                upper_bound: least.upper_bound + 1.0,
-                max_error: least.upper_bound,
-            };
-        }
+    pub fn add(&mut self, name: N)
+    where
+        N: PartialEq + Clone,
+    {
+        self.add_weighted(1.0, |it| *it == name, || name.clone());
+    }
+
+    /// Adds `weight` to the item that `is_same` selects, and returns the item. If it is not tracked, `create` builds it.
+    pub fn add_weighted(
+        &mut self,
+        weight: f64,
+        is_same: impl Fn(&N) -> bool,
+        create: impl FnOnce() -> N,
+    ) -> &mut N {
+        self.total += weight;
+        let at = self.counts.iter().position(|count| is_same(&count.name)).unwrap_or_else(|| {
+            let inherited =
+                if self.counts.len() < self.capacity { 0.0 } else { self.evict_least() };
+            self.counts.push(ItemCount {
+                name: create(),
+                upper_bound: inherited,
+                max_error: inherited,
+            });
+            self.counts.len() - 1
+        });
+        self.counts[at].upper_bound += weight;
+        &mut self.counts[at].name
+    }
+
+    fn evict_least(&mut self) -> f64 {
+        let least = (0..self.counts.len())
+            .min_by(|a, b| self.counts[*a].upper_bound.total_cmp(&self.counts[*b].upper_bound));
+        least.map_or(0.0, |at| self.counts.swap_remove(at).upper_bound)
     }
 
     /// Decays all counts exponentially to account for `seconds` of elapsed time. A count halves

@@ -1,0 +1,202 @@
+//! Evaluates the rules that a cluster should meet in production.
+
+use super::{Finding, placement};
+use crate::args::rule::ProductionRule;
+use crate::commands::cluster::ring::fetch_layout;
+use crate::connection::{Connection, RetryPolicy};
+use crate::error::Failure;
+use proto::duration::format_seconds;
+use proto::format::counted;
+use proto::v1::{CertsRequest, CertsView, ClusterView, GcRequest, GcView, NodeState, NodeView};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Fetches the data for `rule`, and returns a finding unless the rule holds.
+pub(super) async fn review(
+    connection: &Connection,
+    view: &ClusterView,
+    rule: ProductionRule,
+) -> Result<Option<Finding>, Failure> {
+    let certs = || {
+        connection.call("listing the certificates", RetryPolicy::Read, |_| CertsRequest::default())
+    };
+    let gc = || {
+        connection
+            .call("fetching the collection status", RetryPolicy::Read, |_| GcRequest::default())
+    };
+    Ok(match rule {
+        ProductionRule::FaultTolerant => placement::review_quorums(view),
+        ProductionRule::ZoneSpread => placement::review_zones(&fetch_layout(connection).await?),
+        ProductionRule::DiskHeadroom => {
+            placement::review_disks(view, &fetch_layout(connection).await?)
+        }
+        ProductionRule::ClocksAgreed => review_clocks(view),
+        ProductionRule::Certs(limit) => review_expiry(view, &certs().await?.nodes, limit),
+        ProductionRule::TrustAgreed => review_trust(&certs().await?.nodes),
+        ProductionRule::SameVersion => review_versions(view),
+        ProductionRule::GcUnblocked => review_collection(view, &gc().await?.nodes),
+        ProductionRule::Backup(limit) => review_backups(view, limit),
+    })
+}
+
+pub(super) fn describe_success(rule: ProductionRule) -> &'static str {
+    match rule {
+        ProductionRule::FaultTolerant => "every keyspace tolerates the loss of a replica",
+        ProductionRule::ZoneSpread => "no fault-tolerant keyspace depends on one zone",
+        ProductionRule::DiskHeadroom => "the disks have enough space after the loss of a node",
+        ProductionRule::ClocksAgreed => "no live node reports clock skew",
+        ProductionRule::Certs(_) => "no live node has an expiring certificate",
+        ProductionRule::TrustAgreed => "the live nodes have the same CAs and access rules",
+        ProductionRule::SameVersion => "the live nodes run the same build",
+        ProductionRule::GcUnblocked => "nothing blocks tombstone collection",
+        ProductionRule::Backup(_) => "every keyspace has a recent complete backup",
+    }
+}
+
+fn live_nodes(view: &ClusterView) -> impl Iterator<Item = &NodeView> {
+    view.nodes.iter().filter(|it| it.state() == NodeState::Up)
+}
+
+fn review_clocks(view: &ClusterView) -> Option<Finding> {
+    let problems = live_nodes(view).filter_map(|node| {
+        let offset_ms = node.stats.as_ref()?.clock_offset_ms;
+        let offset = format_seconds((offset_ms.unsigned_abs() + 500) / 1000);
+        let direction = if offset_ms > 0 { "ahead" } else { "behind" };
+        (offset_ms != 0).then(|| format!("the clock of {} is {offset} {direction}", node.name))
+    });
+    Finding::from_problems(
+        problems,
+        "synchronize the host's clock with NTP; no restart is required",
+    )
+}
+
+fn review_expiry(view: &ClusterView, certs: &[CertsView], limit: Duration) -> Option<Finding> {
+    let problems = certs.iter().filter(|it| it.tls).filter_map(|it| {
+        let left = (it.not_after.max(0) as u64).saturating_sub(view.observed_at_ms / 1000);
+        let subject = if it.expiring_ca.is_empty() {
+            "the certificate".into()
+        } else {
+            format!("the CA {}", it.expiring_ca)
+        };
+        let state = if left == 0 {
+            "has expired".into()
+        } else {
+            format!("expires in {}", format_seconds(left))
+        };
+        (left <= limit.as_secs()).then(|| format!("{subject} of {} {state}", it.node))
+    });
+    Finding::from_problems(problems, "install new certificates, and load them: kvctl certs reload")
+}
+
+fn review_trust(certs: &[CertsView]) -> Option<Finding> {
+    let cas = certs
+        .iter()
+        .filter(|it| it.cas_differ)
+        .map(|it| format!("{} trusts different CAs", it.node));
+    let access = certs
+        .iter()
+        .filter(|it| it.access_differs)
+        .map(|it| format!("{} has different access rules", it.node));
+    Finding::from_problems(
+        cas.chain(access),
+        "copy the same files to every node, and load them: kvctl certs reload",
+    )
+}
+
+fn review_versions(view: &ClusterView) -> Option<Finding> {
+    let mut builds = BTreeMap::<_, u64>::new();
+    for node in live_nodes(view).filter(|it| !it.version.is_empty()) {
+        *builds.entry((&node.version, &node.commit)).or_default() += 1;
+    }
+    if builds.len() > 1 {
+        let problems = builds.iter().map(|((version, commit), nodes)| {
+            format!("{version} {commit} on {}", counted(*nodes, "node"))
+        });
+        return Finding::from_problems(
+            problems,
+            "upgrade the older nodes, which this command shows: kvctl nodes list -o wide",
+        );
+    }
+    let supported =
+        live_nodes(view).map(|it| it.protocol_level).max().filter(|it| *it > view.protocol_level);
+    let problem = supported.map(|level| {
+        format!(
+            "the cluster uses protocol level {}, but some nodes support {level}",
+            view.protocol_level
+        )
+    });
+    Finding::from_problems(
+        problem,
+        "start the nodes that are down, and unset --protocol-level-max: kvctl nodes list -o wide",
+    )
+}
+
+fn review_collection(view: &ClusterView, passes: &[GcView]) -> Option<Finding> {
+    let down = view.nodes.iter().filter(|it| it.state() != NodeState::Up);
+    let problems = down.map(|it| format!("{} is down and blocks collection", it.name));
+    Finding::from_problems(problems, "start or reconnect the nodes, and remove only those that are permanently lost: kvctl nodes list --unhealthy")
+        .or_else(|| {
+            let problems = passes.iter().filter_map(|it| {
+                let reason = it.stays.first().unwrap_or(&it.error);
+                (!reason.is_empty()).then(|| format!("in the last pass on {}, {reason}", it.node))
+            });
+            Finding::from_problems(
+                problems,
+                "repair the replicas, and collect again: kvctl repair start; kvctl gc run",
+            )
+        })
+}
+
+fn review_backups(view: &ClusterView, limit: Duration) -> Option<Finding> {
+    let problems = view.keyspaces.iter().filter_map(|it| {
+        let name = &it.keyspace.as_ref()?.name;
+        let age = Duration::from_millis(view.observed_at_ms.saturating_sub(it.backup_at_ms));
+        match it.backup_at_ms {
+            0 => Some(format!("{name} has no recorded backup")),
+            _ => (age >= limit).then(|| {
+                format!("{name} was last backed up {} ago", format_seconds(age.as_secs()))
+            }),
+        }
+    });
+    Finding::from_problems(
+        problems,
+        "schedule this command, for example with kvd-backup.timer: kvctl backup create DIR",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::v1::NodeStats;
+
+    #[test]
+    fn findings_name_the_node_and_the_amount() {
+        let node = |name: &str, version: &str, clock_offset_ms| NodeView {
+            name: name.into(),
+            version: version.into(),
+            commit: "c".into(),
+            state: NodeState::Up.into(),
+            stats: Some(NodeStats { clock_offset_ms, ..Default::default() }),
+            ..Default::default()
+        };
+        let view = ClusterView {
+            nodes: vec![node("n1", "1", 0), node("n2", "2", -45_000)],
+            ..Default::default()
+        };
+        assert_eq!(review_clocks(&view).unwrap().problem, "the clock of n2 is 45s behind");
+        assert_eq!(review_versions(&view).unwrap().problem, "1 c on 1 node; 2 c on 1 node");
+        let certs = [CertsView {
+            node: "n1".into(),
+            tls: true,
+            not_after: 30,
+            access_differs: true,
+            ..Default::default()
+        }];
+        assert!(review_expiry(&view, &certs, Duration::from_secs(29)).is_none());
+        assert_eq!(
+            review_expiry(&view, &certs, Duration::from_secs(31)).unwrap().problem,
+            "the certificate of n1 expires in 30s"
+        );
+        assert_eq!(review_trust(&certs).unwrap().problem, "n1 has different access rules");
+    }
+}

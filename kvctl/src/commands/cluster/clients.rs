@@ -1,0 +1,204 @@
+//! `clients`: shows the clients and keys that cause the load.
+
+use crate::args::ClientsArgs;
+use crate::args::format::Format;
+use crate::config::Settings;
+use crate::connection::{Connection, RetryPolicy};
+use crate::error::Failure;
+use crate::exit::Exit;
+use crate::output::table::{Cell, Table};
+use crate::output::{self, CommandResult, Envelope, print_note};
+use crate::{key, value};
+use proto::traffic::{self, Section};
+use proto::v1::{GetTrafficRequest, TrafficReply};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+#[derive(Debug, JsonSchema, Serialize)]
+pub(crate) struct TrafficJson {
+    nodes: u32,
+    /// The number of nodes that the figures cover.
+    nodes_reporting: u32,
+    clients: Vec<ClientJson>,
+    hot_keys: Vec<HotKeyJson>,
+    large_keys: Vec<LargeKeyJson>,
+    slow_requests: Vec<SlowRequestJson>,
+    redis_rejections: Vec<RejectionJson>,
+}
+
+#[derive(Debug, JsonSchema, Serialize)]
+struct ClientJson {
+    /// `token:NAME`, `cert:NAME` or an IP address.
+    client: String,
+    /// One of the client's IP addresses.
+    address: String,
+    keyspace: String,
+    requests_per_second: f64,
+    bytes_in_per_second: f64,
+    bytes_out_per_second: f64,
+    errors_per_second: f64,
+    throttled_per_second: f64,
+}
+
+#[derive(Debug, JsonSchema, Serialize)]
+struct KeyJson {
+    keyspace: String,
+    key: String,
+    key_b64: String,
+}
+
+#[derive(Debug, JsonSchema, Serialize)]
+struct HotKeyJson {
+    #[serde(flatten)]
+    key: KeyJson,
+    is_group: bool,
+    node: String,
+    share_ratio: f64,
+    requests_per_second: f64,
+}
+
+#[derive(Debug, JsonSchema, Serialize)]
+struct LargeKeyJson {
+    #[serde(flatten)]
+    key: KeyJson,
+    bytes: u64,
+}
+
+#[derive(Debug, JsonSchema, Serialize)]
+struct SlowRequestJson {
+    #[serde(flatten)]
+    key: KeyJson,
+    operation: String,
+    client: String,
+    node: String,
+    ago_ms: u64,
+    duration_us: u64,
+    error: Option<String>,
+}
+
+#[derive(Debug, JsonSchema, Serialize)]
+struct RejectionJson {
+    database: u32,
+    keyspace: String,
+    message: String,
+    count: u64,
+    client: String,
+    ago_ms: u64,
+}
+
+pub(crate) async fn run(
+    settings: &Settings,
+    connection: &Connection,
+    args: ClientsArgs,
+) -> Result<Exit, Failure> {
+    let view = connection.fetch_metadata().await?;
+    let keyspace =
+        if settings.has_keyspace_flag { settings.keyspace.clone() } else { String::new() };
+    let mut report =
+        fetch(connection, GetTrafficRequest { node: args.node.unwrap_or_default(), keyspace })
+            .await?;
+    let limit = usize::from(args.limit);
+    report.clients.truncate(limit);
+    report.hot_keys.truncate(limit);
+    report.large_keys.truncate(limit);
+    report.slow_requests.truncate(limit);
+    report.redis_rejections.truncate(limit);
+    let sections = traffic::sections(&report);
+    traffic::describe_coverage(&report).inspect(|note| print_note(settings, note));
+    let names =
+        std::collections::BTreeSet::from_iter(sections[0].rows.iter().map(|row| row[0].clone()));
+    let envelope = &Envelope::from_view("kvctl.clients/v1", &view, to_json(report));
+    CommandResult {
+        envelope,
+        heading: String::new(),
+        table: build_table(&sections[0]),
+        names: names.into_iter().collect(),
+    }
+    .print(settings)?;
+    if matches!(settings.format, Format::Table | Format::Wide) {
+        for section in &sections[1..] {
+            let table = build_table(section).render_aligned(true, false);
+            output::write(format!("\n{}:\n{table}", section.title).as_bytes())?;
+        }
+    }
+    Ok(Exit::Ok)
+}
+
+async fn fetch(
+    connection: &Connection,
+    request: GetTrafficRequest,
+) -> Result<TrafficReply, Failure> {
+    match connection.call("fetching the traffic", RetryPolicy::Read, |_| request.clone()).await {
+        Err(failure) if failure.is_unimplemented() => Err(Failure::new(
+            Exit::Refused,
+            "UPGRADE_REQUIRED",
+            "the node does not track its clients",
+        )
+        .why("it runs an older release")
+        .advice("upgrade the node\nkvctl hot")),
+        result => result,
+    }
+}
+
+fn build_table(section: &Section) -> Table {
+    let mut table = Table::new(section.columns);
+    for row in &section.rows {
+        table.add_row(row.iter().map(|text| Cell::from(text.as_str())).collect());
+    }
+    table
+}
+
+fn to_json(report: TrafficReply) -> TrafficJson {
+    let key = |keyspace, bytes: &[u8]| KeyJson {
+        keyspace,
+        key: key::to_display_string(bytes),
+        key_b64: value::to_base64(bytes),
+    };
+    let clients = report.clients.into_iter().map(|it| ClientJson {
+        client: it.client,
+        address: it.address,
+        keyspace: it.keyspace,
+        requests_per_second: it.requests_per_second,
+        bytes_in_per_second: it.bytes_in_per_second,
+        bytes_out_per_second: it.bytes_out_per_second,
+        errors_per_second: it.errors_per_second,
+        throttled_per_second: it.throttled_per_second,
+    });
+    let hot = report.hot_keys.into_iter().map(|it| HotKeyJson {
+        key: key(it.keyspace, &it.key),
+        is_group: it.is_group,
+        node: it.node,
+        share_ratio: it.share_ratio,
+        requests_per_second: it.requests_per_second,
+    });
+    let large = report
+        .large_keys
+        .into_iter()
+        .map(|it| LargeKeyJson { key: key(it.keyspace, &it.key), bytes: it.bytes });
+    let slow = report.slow_requests.into_iter().map(|it| SlowRequestJson {
+        key: key(it.keyspace, &it.key),
+        operation: it.operation,
+        client: it.client,
+        node: it.node,
+        ago_ms: it.ago_ms,
+        duration_us: it.duration_us,
+        error: Some(it.error).filter(|it| !it.is_empty()),
+    });
+    let rejections = report.redis_rejections.into_iter().map(|it| RejectionJson {
+        database: it.database,
+        keyspace: it.keyspace,
+        message: it.message,
+        count: it.count,
+        client: it.client,
+        ago_ms: it.ago_ms,
+    });
+    TrafficJson {
+        nodes: report.nodes,
+        nodes_reporting: report.nodes_reporting,
+        clients: clients.collect(),
+        hot_keys: hot.collect(),
+        large_keys: large.collect(),
+        slow_requests: slow.collect(),
+        redis_rejections: rejections.collect(),
+    }
+}

@@ -1,0 +1,69 @@
+//! `doctor`: evaluates the rules of `check` that matter in production, and prints the fix for each finding.
+
+use super::check;
+use crate::advice::add_current_flags;
+use crate::args::DoctorArgs;
+use crate::args::format::Format;
+use crate::args::rule::{ProductionRule, Rule};
+use crate::config::Settings;
+use crate::connection::Connection;
+use crate::error::Failure;
+use crate::exit::Exit;
+use crate::output;
+use crate::printable::escape_control_chars;
+use std::time::Duration;
+
+/// The time without a successful anti-entropy round after which repair is overdue.
+const REPAIR_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// The remaining validity at which certificates should be replaced.
+const CERT_VALIDITY_MIN: Duration = Duration::from_secs(14 * 24 * 3600);
+
+pub(crate) async fn run(
+    settings: &Settings,
+    connection: &Connection,
+    args: DoctorArgs,
+) -> Result<Exit, Failure> {
+    let rules = select_rules(&args)?;
+    let inputs = check::fetch_inputs(connection, &rules).await?;
+    let mut results = check::evaluate_rules(&inputs, &rules)?;
+    if !matches!(settings.format, Format::Table | Format::Wide) {
+        return check::print_results(settings, "kvctl.doctor/v1", &inputs.view, results);
+    }
+    // Findings come last, so that they stay on the screen.
+    proto::sort::by_key(&mut results, |it| !it.ok);
+    let mut text = String::new();
+    for result in &results {
+        let (name, reason) = (rule_name(&result.rule), escape_control_chars(&result.reason));
+        text += &match &result.fix {
+            None => format!("ok    {name:<14}  {reason}\n"),
+            Some(fix) => format!(
+                "\nFAIL  {name}\n  why  {reason}\n  fix  {}\n",
+                escape_control_chars(&add_current_flags(fix))
+            ),
+        };
+    }
+    output::write(text.as_bytes())?;
+    Ok(if results.iter().all(|it| it.ok) { Exit::Ok } else { Exit::NegativeResult })
+}
+
+fn rule_name(rule: &str) -> &str {
+    rule.split(['<', '>']).next().unwrap_or(rule)
+}
+
+fn select_rules(args: &DoctorArgs) -> Result<Vec<Rule>, Failure> {
+    let mut rules = vec![Rule::Healthy, Rule::Checked(REPAIR_AGE_MAX)];
+    rules.extend(ProductionRule::WITHOUT_ARGUMENT.map(Rule::Production));
+    rules.extend(
+        [ProductionRule::Certs(CERT_VALIDITY_MIN), ProductionRule::Backup(args.backup_age)]
+            .map(Rule::Production),
+    );
+    let name = |rule: &Rule| rule_name(&rule.to_string()).to_owned();
+    let names = Vec::from_iter(rules.iter().map(name));
+    if let Some(unknown) = args.skip.iter().find(|it| !names.contains(it)) {
+        return Err(Failure::usage(format!("cannot skip unknown rule {unknown:?}"))
+            .why(format!("the rules are {}", names.join(", "))));
+    }
+    rules.retain(|rule| !args.skip.contains(&name(rule)));
+    Ok(rules)
+}

@@ -1,0 +1,171 @@
+//! `nodes restart`: restarts nodes one at a time, or one zone at a time.
+
+mod journal;
+mod steps;
+
+use crate::advice::format_rerun_command;
+use crate::args::RestartNodesArgs;
+use crate::commands::cluster::{fresh_view, nodes};
+use crate::config::Settings;
+use crate::confirm::{ConfirmationPrompt, confirm};
+use crate::connection::Connection;
+use crate::error::Failure;
+use crate::exit::Exit;
+use crate::output::table::Table;
+use crate::output::{CommandResult, Envelope};
+use journal::{Entry, Journal, Stage};
+use proto::format::counted;
+use proto::region::format_zone;
+use proto::v1::{ClusterView, NodeState, NodeView};
+use schemars::JsonSchema;
+use serde::Serialize;
+use steps::Batch;
+
+/// The JSON output for one node of a rolling restart.
+#[derive(Debug, JsonSchema, Serialize)]
+pub(crate) struct RestartJson {
+    node: String,
+    region: String,
+    zone: String,
+    /// `restarted` or `skipped`. With `--dry-run`, also `ready` or `blocked`.
+    state: &'static str,
+    /// The reason why the node is skipped or blocked.
+    reason: Option<String>,
+}
+
+pub(crate) async fn run(
+    settings: &Settings,
+    connection: &Connection,
+    args: RestartNodesArgs,
+) -> Result<Exit, Failure> {
+    let view = fresh_view::fetch(connection).await?;
+    let mut journal = Journal::open(settings, &view, &args)?;
+    let mut results = Vec::new();
+    let selected = select_nodes(&view, &args, &mut journal, &mut results)?;
+    let batches = Vec::from_iter(
+        selected.chunk_by(|a, b| args.by_zone && a.region == b.region && a.zone == b.zone),
+    );
+    let Some(command) = args.exec.as_deref().filter(|_| !args.dry_run) else {
+        for nodes in batches {
+            let risk = steps::find_risk(connection, nodes).await?;
+            let state = if risk.is_some() { "blocked" } else { "ready" };
+            results.extend(nodes.iter().map(|node| describe(node, state, risk.clone())));
+        }
+        return print_results(settings, &view, results);
+    };
+    for skipped in results.iter().filter(|it| it.state == "skipped") {
+        crate::output::print_note(
+            settings,
+            &format!("warning: skipping {}, which is down", skipped.node),
+        );
+    }
+    let count = counted(selected.len() as u64, "node");
+    confirm(
+        settings,
+        ConfirmationPrompt {
+            action: format!("restarting {count}"),
+            details: vec![format!("  command  {command}")],
+            prompt: format!("Restart {count} of cluster {}?", view.name),
+        },
+    )
+    .await?;
+    let resume = format_rerun_command(if args.resume { "" } else { "--resume" });
+    journal.save()?;
+    settings.interrupt_notice.set(format!("a node may still be drained; to continue: {resume}"));
+    for (index, nodes) in batches.iter().enumerate() {
+        let subject = if args.by_zone {
+            format!("zone {}", format_zone(&nodes[0].region, &nodes[0].zone))
+        } else {
+            nodes[0].name.clone()
+        };
+        let batch = Batch {
+            settings,
+            connection,
+            nodes,
+            command,
+            label: format!("[{}/{}] {subject}", index + 1, batches.len()),
+        };
+        if let Err(failure) = batch.restart(&mut journal).await {
+            let left = batches[index..].iter().map(|it| it.len() as u64).sum();
+            let state =
+                format!("stopped at {subject}, with {} left to restart", counted(left, "node"));
+            return Err(failure
+                .state(state)
+                .advice(format!("fix the cause, and then continue\n{}", resume.trim_end())));
+        }
+        results.extend(nodes.iter().map(|node| describe(node, "restarted", None)));
+    }
+    journal.remove()?;
+    print_results(settings, &view, results)
+}
+
+/// Returns the nodes to restart, in order, and adds the other requested nodes to `results`.
+fn select_nodes<'a>(
+    view: &'a ClusterView,
+    args: &RestartNodesArgs,
+    journal: &mut Journal,
+    results: &mut Vec<RestartJson>,
+) -> Result<Vec<&'a NodeView>, Failure> {
+    args.nodes.iter().try_for_each(|name| nodes::find_node(view, name).map(drop))?;
+    let mut selected = Vec::new();
+    for node in &view.nodes {
+        let is_named = args.nodes.contains(&node.name);
+        if args.all || is_named {
+            journal.entries.entry(node.name.clone()).or_default();
+        }
+        match journal.entries.get(&node.name).map(|it: &Entry| it.stage) {
+            None => {}
+            Some(Stage::Done) => results.push(describe(node, "restarted", None)),
+            Some(Stage::Pending) if node.state() != NodeState::Up && !is_named => {
+                results.push(describe(node, "skipped", Some("node is down".into())))
+            }
+            Some(_) => selected.push(node),
+        }
+    }
+    // An interrupted node goes first, because the others may not be safe to stop without it.
+    proto::sort::by_key(&mut selected, |node| {
+        (
+            journal.entries[&node.name].stage == Stage::Pending,
+            node.region.clone(),
+            node.zone.clone(),
+        )
+    });
+    Ok(selected)
+}
+
+fn describe(node: &NodeView, state: &'static str, reason: Option<String>) -> RestartJson {
+    RestartJson {
+        node: node.name.clone(),
+        region: node.region.clone(),
+        zone: node.zone.clone(),
+        state,
+        reason,
+    }
+}
+
+fn print_results(
+    settings: &Settings,
+    view: &ClusterView,
+    results: Vec<RestartJson>,
+) -> Result<Exit, Failure> {
+    let mut table = Table::new(&["NODE", "ZONE", "STATE", "REASON"]);
+    for it in &results {
+        table.add_row(vec![
+            it.node.as_str().into(),
+            format_zone(&it.region, &it.zone).into(),
+            it.state.into(),
+            it.reason.as_deref().unwrap_or("-").into(),
+        ]);
+    }
+    let is_blocked = results.iter().any(|it| it.state == "blocked");
+    let names =
+        results.iter().filter(|it| it.state != "skipped").map(|it| it.node.clone()).collect();
+    CommandResult {
+        envelope: &Envelope::from_view("kvctl.nodes.restart/v1", view, results),
+        heading: String::new(),
+        table,
+        names,
+    }
+    .print(settings)?;
+    Ok(if is_blocked { Exit::NegativeResult } else { Exit::Ok })
+}

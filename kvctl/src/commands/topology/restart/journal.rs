@@ -1,0 +1,112 @@
+//! Records the progress of a rolling restart in a file, so that it can be resumed.
+
+use crate::advice::format_rerun_command;
+use crate::args::RestartNodesArgs;
+use crate::config::Settings;
+use crate::error::Failure;
+use crate::exit::Exit;
+use proto::format::hex;
+use proto::v1::ClusterView;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Journal {
+    #[serde(skip)]
+    path: PathBuf,
+    cluster_id: String,
+    /// The selected nodes, by name.
+    pub(super) entries: BTreeMap<String, Entry>,
+}
+
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Entry {
+    pub(super) stage: Stage,
+    /// The start time of the process to replace, or 0 if the node was down.
+    pub(super) started_at_ms: u64,
+    /// The end of the hold that this restart has placed, or 0.
+    pub(super) held_until_ms: u64,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Stage {
+    #[default]
+    Pending,
+    /// The node may be held or drained, and the command has not succeeded yet.
+    Started,
+    /// The command has succeeded.
+    Executed,
+    Done,
+}
+
+impl Journal {
+    /// Loads the journal for `--resume`, and otherwise creates an empty one in memory.
+    pub(super) fn open(
+        settings: &Settings,
+        view: &ClusterView,
+        args: &RestartNodesArgs,
+    ) -> Result<Self, Failure> {
+        let cluster_id = hex(&view.id);
+        let directory = settings.seeds.as_deref().and_then(Path::parent).unwrap_or(Path::new("."));
+        let path = args
+            .state_file
+            .clone()
+            .unwrap_or_else(|| directory.join(format!("restart-{cluster_id}.json")));
+        let saved =
+            match fs::read(&path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => None,
+                Err(error) => return Err(Failure::file(&path, &error)),
+                Ok(bytes) => {
+                    let saved = serde_json::from_slice::<Self>(&bytes)
+                        .ok()
+                        .filter(|it| it.cluster_id == cluster_id);
+                    let what =
+                        format!("{} is not a state file for cluster {}", path.display(), view.name);
+                    Some(saved.ok_or_else(|| {
+                        Failure::usage(what).advice("choose another --state-file")
+                    })?)
+                }
+            };
+        match saved {
+            Some(saved) if args.resume => Ok(Self { path, ..saved }),
+            None if args.resume => Err(Failure::usage("there is no rolling restart to resume")
+                .why(format!("{} does not exist", path.display()))),
+            Some(saved)
+                if !args.dry_run && saved.entries.values().any(|it| it.stage != Stage::Pending) =>
+            {
+                Err(Failure::new(
+                    Exit::Conflict,
+                    "RESTART_UNFINISHED",
+                    "an earlier rolling restart has not finished",
+                )
+                .state("nothing was changed")
+                .advice(format!(
+                    "resume it, or delete {} to start again\n{}",
+                    path.display(),
+                    format_rerun_command("--resume")
+                )))
+            }
+            _ => Ok(Self { path, cluster_id, entries: BTreeMap::new() }),
+        }
+    }
+
+    pub(super) fn entry(&mut self, node: &str) -> &mut Entry {
+        self.entries.entry(node.to_owned()).or_default()
+    }
+
+    pub(super) fn save(&self) -> Result<(), Failure> {
+        let write = || {
+            self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
+            proto::file::write(&self.path, &serde_json::to_vec(self)?, 0o600)
+        };
+        write().map_err(|error| Failure::file(&self.path, &error))
+    }
+
+    pub(super) fn remove(self) -> Result<(), Failure> {
+        fs::remove_file(&self.path).map_err(|error| Failure::file(&self.path, &error))
+    }
+}

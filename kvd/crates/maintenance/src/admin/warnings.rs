@@ -1,0 +1,252 @@
+//! Adds the conditions other than quorum availability to the health summary.
+
+use super::trust::Differences;
+use kvd_cluster::membership::claims;
+use kvd_cluster::node::{Cluster, Node};
+use kvd_core::health::summary;
+use kvd_core::id::Uid;
+use kvd_runtime::clock;
+use proto::v1::{self, NodeState, NodeView, OpSummary, Verdict};
+use std::collections::BTreeSet;
+
+/// The downtime after which the health summary suggests automatic re-replication.
+const LONG_OUTAGE_MS: u64 = 30 * 60_000;
+/// The maximum number of nodes whose re-replication state the health summary describes.
+const OUTAGES_SHOWN_MAX: usize = 2;
+
+/// Adds the conditions that the nodes report. An earlier condition takes precedence for the next step.
+pub(super) fn add_node_warnings(
+    verdict: Verdict,
+    node: &Node,
+    cluster: &Cluster,
+    nodes: &[NodeView],
+) -> Verdict {
+    let verdict = add_screening_notices(add_duplicate_warning(verdict, nodes), nodes);
+    let verdict = add_clock_warning(verdict, cluster, nodes);
+    let verdict = add_outage_notices(verdict, cluster, nodes);
+    let verdict = add_removal_warning(verdict, node, cluster);
+    let verdict = Differences::in_view(nodes).add_warning(verdict);
+    let verdict = add_full_keyspace_warning(verdict, node, cluster);
+    add_traffic_notices(add_hot_key_warning(verdict, nodes), nodes)
+}
+
+fn add_full_keyspace_warning(mut verdict: Verdict, node: &Node, cluster: &Cluster) -> Verdict {
+    let full = cluster.layout.keyspaces().values().filter(|it| node.quotas.status(it).is_full);
+    if let Some(names) =
+        summary::format_names(&Vec::from_iter(full.map(|it| it.name.clone())), "", "")
+    {
+        verdict.headline += &format!("; size limit reached in {names}");
+        verdict.impact = verdict.impact.replacen(
+            "writes ok",
+            &format!("writes ok except for puts to {names}"),
+            1,
+        );
+        verdict.set_level(verdict.level().max(v1::Level::Degraded));
+        if verdict.next.is_empty() {
+            verdict.next = "kvctl keyspaces list".into();
+        }
+    }
+    verdict
+}
+
+/// Reports rejected requests. The severity stays the same, so that a client cannot fail a health check.
+fn add_traffic_notices(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+    let stats = || nodes.iter().filter(|it| it.state() == NodeState::Up).flat_map(|it| &it.stats);
+    let notices = [
+        stats().any(|it| it.throttling).then_some("; some clients are being throttled"),
+        stats()
+            .any(|it| it.rejects_redis_commands)
+            .then_some("; some Redis commands are being rejected"),
+    ];
+    for notice in notices.into_iter().flatten() {
+        verdict.impact += notice;
+        if verdict.next.is_empty() {
+            verdict.next = "kvctl clients".into();
+        }
+    }
+    verdict
+}
+
+/// Adds a warning to the health summary if an admin operation is stalled. The warning downgrades a
+/// healthy cluster to degraded, even though the cluster still serves requests.
+pub(super) fn add_stalled_operation_warning(mut verdict: Verdict, ops: &[OpSummary]) -> Verdict {
+    let Some(op) = ops.iter().find(|op| op.stuck.is_some()) else { return verdict };
+    verdict.headline += &format!("; {} is stalled", op.id);
+    if verdict.level() == v1::Level::Ok {
+        verdict.set_level(v1::Level::Degraded);
+    }
+    if verdict.next.is_empty() || verdict.level() != v1::Level::Critical {
+        verdict.next = format!("kvctl ops show {}", op.id);
+    }
+    verdict
+}
+
+/// Adds a warning to the health summary if a hot key or key group is a bottleneck on some node. The
+/// warning downgrades a healthy cluster to degraded, because adding nodes would not relieve the
+/// load.
+fn add_hot_key_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+    let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
+    let mut hot = up.filter_map(|node| {
+        let hot = node.stats.as_ref()?.hot.as_ref()?;
+        Some((&node.name, hot.groups.first().filter(|_| hot.limits)?))
+    });
+    let Some((name, hot)) = hot.next() else { return verdict };
+    let noun = if hot.is_group { "group" } else { "key" };
+    let percent = hot.share_ratio * 100.0;
+    verdict.headline +=
+        &format!("; {name} has a hot {noun} in {}: {percent:.0}% of its requests", hot.keyspace);
+    if verdict.level() == v1::Level::Ok {
+        verdict.set_level(v1::Level::Degraded);
+    }
+    if verdict.next.is_empty() {
+        verdict.next = "kvctl hot".into();
+    }
+    verdict
+}
+
+/// Adds a warning to the health summary if a node has recently rejected a copy of a member.
+fn add_duplicate_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+    let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
+    let duplicates = up.flat_map(|node| &node.stats).flat_map(|stats| &stats.duplicates);
+    let descriptions = BTreeSet::from_iter(duplicates.map(claims::describe_duplicate));
+    if let Some(text) = summary::format_names(&Vec::from_iter(descriptions), "", "") {
+        verdict.headline += &format!("; {text}");
+        verdict.set_level(verdict.level().max(v1::Level::Degraded));
+        verdict.next = "kvctl events".into();
+    }
+    verdict
+}
+
+/// Adds a warning to the health summary if a node's system clock is wrong.
+fn add_clock_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]) -> Verdict {
+    let describe = |node: &NodeView| {
+        let offset = match node.stats.as_ref().map(|stats| stats.clock_offset_ms) {
+            Some(0) => return None,
+            Some(offset_ms) => summary::describe_clock_offset(offset_ms),
+            None => {
+                let peer = cluster.peers.get(&Uid::from_slice(&node.uid)?)?;
+                peer.is_clock_skewed().then(|| "wrong".to_owned())?
+            }
+        };
+        Some(format!("the clock of {} is {offset}", node.name))
+    };
+    let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
+    if let Some(text) = summary::format_names(&Vec::from_iter(up.filter_map(describe)), "", "") {
+        verdict.headline += &format!("; {text}");
+        verdict.set_level(verdict.level().max(v1::Level::Degraded));
+        if verdict.next.is_empty() {
+            verdict.next = "kvctl doctor".into();
+        }
+    }
+    verdict
+}
+
+/// Warns if members have removed this node, but too few of them for the node to shut down.
+fn add_removal_warning(mut verdict: Verdict, node: &Node, cluster: &Cluster) -> Verdict {
+    let mut reporters = node.layouts.removed_by();
+    reporters.retain(|uid| cluster.peers.contains_key(uid) && !node.is_leaving());
+    if let Some(subject) = summary::format_names(&cluster.names_of(&reporters), " has", " have") {
+        verdict.headline += &format!(
+            "; {subject} removed this node from the cluster, and will not receive its writes"
+        );
+        verdict.set_level(v1::Level::Critical);
+    }
+    verdict
+}
+
+/// Adds the state of automatic re-replication, or suggests enabling it after a long outage.
+fn add_outage_notices(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]) -> Verdict {
+    let described =
+        nodes.iter().filter_map(|it| Some(format!("{} {}", it.name, it.outage.as_ref()?.summary)));
+    let mut notices = Vec::from_iter(described);
+    if notices.len() > OUTAGES_SHOWN_MAX {
+        notices.truncate(OUTAGES_SHOWN_MAX);
+        let others = nodes.iter().filter(|it| it.outage.is_some()).skip(OUTAGES_SHOWN_MAX);
+        let others =
+            summary::format_names(&Vec::from_iter(others.map(|it| it.name.clone())), "", "");
+        notices.extend(others.map(|names| format!("details for {names} are omitted")));
+    }
+    let is_long = |it: &NodeView| {
+        it.state() == NodeState::Down
+            && clock::now_ms().saturating_sub(it.since_ms) >= LONG_OUTAGE_MS
+    };
+    if cluster.history.is_ordered()
+        && cluster.layout.out_after_ms().is_none()
+        && nodes.iter().any(is_long)
+    {
+        notices.push(
+            "to restore redundancy automatically, run kvctl cluster set --out-after 30m".into(),
+        );
+    }
+    // kvtop truncates a long impact, so only failing requests are described before the notices.
+    let is_failing = verdict.level() == v1::Level::Critical;
+    let at = verdict.impact.find("; ").filter(|_| !is_failing).unwrap_or(verdict.impact.len());
+    verdict.impact.insert_str(at, &String::from_iter(notices.iter().map(|it| format!("; {it}"))));
+    verdict
+}
+
+/// Lists the nodes that are screening their records or have quarantined values. The severity already
+/// reflects the data loss, and a quarantine does not make a node unhealthy.
+fn add_screening_notices(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+    let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
+    let screening = up.filter(|node| node.stats.iter().any(|it| it.screening));
+    let names = Vec::from_iter(screening.map(|node| node.name.clone()));
+    if let Some(subject) = summary::format_names(&names, " rejects", " reject") {
+        verdict.impact += &format!(
+            "; {subject} client requests until the check for deleted values completes, which \
+             requires an intact replica of each partition"
+        );
+    }
+    let affected = nodes.iter().filter(|node| node.stats.iter().any(|it| it.quarantine_bytes > 0));
+    let names = Vec::from_iter(affected.map(|node| node.name.clone()));
+    if let Some(subject) = summary::format_names(&names, " has", " have") {
+        verdict.headline +=
+            &format!("; {subject} quarantined values to review in DATA_DIR/quarantine");
+    }
+    verdict
+}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::v1::NodeStats;
+
+    #[test]
+    fn stalled_operation_degrades_the_health_summary() {
+        let ok = || Verdict {
+            level: v1::Level::Ok.into(),
+            headline: "all 4 nodes up".into(),
+            ..Verdict::default()
+        };
+        let op = |stuck| OpSummary { id: "op-1".into(), stuck, ..OpSummary::default() };
+        assert_eq!(add_stalled_operation_warning(ok(), &[op(None)]), ok());
+        let verdict = add_stalled_operation_warning(ok(), &[op(Some(v1::Stuck::default()))]);
+        assert_eq!(verdict.level(), v1::Level::Degraded);
+        assert_eq!(verdict.headline, "all 4 nodes up; op-1 is stalled");
+        assert!(verdict.next.contains("kvctl ops show op-1"));
+    }
+    #[test]
+    fn hot_key_group_degrades_the_health_summary() {
+        let ok = || Verdict { level: v1::Level::Ok.into(), ..Verdict::default() };
+        let group = v1::HotGroup {
+            keyspace: "events".into(),
+            name: "ann/".into(),
+            is_group: true,
+            share_ratio: 0.714,
+        };
+        let node = |state: NodeState, limits| NodeView {
+            name: "n3".into(),
+            state: state.into(),
+            stats: Some(NodeStats {
+                hot: Some(v1::Hot { groups: vec![group.clone()], limits, ..v1::Hot::default() }),
+                ..NodeStats::default()
+            }),
+            ..NodeView::default()
+        };
+        assert_eq!(add_hot_key_warning(ok(), &[node(NodeState::Up, false)]), ok());
+        assert_eq!(add_hot_key_warning(ok(), &[node(NodeState::Down, true)]), ok());
+        let verdict = add_hot_key_warning(ok(), &[node(NodeState::Up, true)]);
+        assert_eq!(verdict.level(), v1::Level::Degraded);
+        let reported = "; n3 has a hot group in events: 71% of its requests";
+        assert_eq!((verdict.headline.as_str(), verdict.next.as_str()), (reported, "kvctl hot"));
+    }
+}

@@ -1,0 +1,51 @@
+//! Tests `kvctl doctor` and the record of the last backup.
+
+use tests::eventually;
+use tests::http::send_request;
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
+use tests::topology::{assert_exit_code, parse_json_output, wait_until_protocol_level_active};
+
+fn wait_for_findings(cluster: &Cluster, via: usize, expected: &[&str]) {
+    eventually(&format!("the findings {expected:?}"), || {
+        let output = run(cluster.kvctl_via(via, &["doctor", "--skip", "checked", "-o", "json"]));
+        let report = parse_json_output(&output.stdout);
+        let findings =
+            report["data"]["rules"].as_array().unwrap().iter().filter(|it| it["fix"].is_string());
+        let names = Vec::from_iter(findings.flat_map(|it| it["rule"].as_str()?.split('<').next()));
+        assert_exit_code(&output, if names.is_empty() { 0 } else { 11 });
+        // The free space of the test machine is unknown.
+        names.iter().filter(|it| **it != "disk-headroom").eq(expected).then_some(())
+    });
+}
+
+#[test]
+fn findings_clear_when_they_are_fixed_and_only_complete_backups_count() {
+    let mut cluster = Cluster::start(3);
+    wait_until_protocol_level_active(&cluster);
+    let kvctl =
+        |cluster: &Cluster, line: &str| run(cluster.kvctl(&Vec::from_iter(line.split(' '))));
+    let backup = format!("backup create {}/backups", cluster.dir().display());
+    assert_exit_code(&kvctl(&cluster, "keyspaces create all --w 3"), 0);
+    wait_for_findings(&cluster, 0, &["fault-tolerant", "zone-spread", "backup"]);
+    for line in [
+        "quorum set -k all --w 2 --yes",
+        "nodes set n1 --zone a --yes",
+        "nodes set n2 --zone b --yes",
+        &backup,
+        "keyspaces truncate all --yes --force=data-loss",
+    ] {
+        assert_exit_code(&kvctl(&cluster, line), 0);
+    }
+    wait_for_findings(&cluster, 2, &[]);
+    assert_exit_code(&kvctl(&cluster, "check --require backup<1ms"), 11);
+
+    run_ok(cluster.kvctl(&["keyspaces", "create", "new"]));
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    cluster.nodes[0].start();
+    assert!(!kvctl(&cluster, &backup).status.success());
+    wait_for_findings(&cluster, 0, &["healthy", "gc-unblocked", "backup"]);
+    let metrics = to_string_lossy(
+        &send_request(&cluster.nodes[0].address, ("GET", "/metrics"), &[], b"").body,
+    );
+    assert_eq!(metrics.matches("kvd_keyspace_backup_timestamp_seconds{").count(), 2);
+}

@@ -1,0 +1,132 @@
+//! Tests `kvctl nodes restart` on real processes.
+
+use std::process::Output;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fs, thread};
+use tests::eventually;
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
+use tests::topology::{assert_exit_code, parse_json_output, wait_until_protocol_level_active};
+
+/// Asks the test to restart the node, and returns before the old process has stopped.
+const REQUEST: &str = r#"touch "$REQUESTS/$KVD_NODE_NAME.restart""#;
+
+/// Runs a rolling restart while acting as the nodes' supervisor. Returns the restarted nodes in order.
+fn supervise(cluster: &mut Cluster, flags: &[&str], command: &str) -> (Output, String) {
+    let dir = cluster.dir().to_owned();
+    let kvctl = cluster
+        .kvctl(&[&["nodes", "restart", "--yes", "--exec", command], flags].concat())
+        .with_env("REQUESTS", dir.to_str().unwrap());
+    let kvctl = thread::spawn(|| run(kvctl));
+    let mut restarted = Vec::new();
+    while let Some(at) = eventually("a restart request or the end", || {
+        let requested = cluster
+            .nodes
+            .iter()
+            .position(|node| fs::remove_file(dir.join(format!("{}.restart", node.name))).is_ok());
+        (requested.is_some() || kvctl.is_finished()).then_some(requested)
+    }) {
+        cluster.nodes[at].stop();
+        cluster.nodes[at].start();
+        restarted.push(cluster.nodes[at].name.clone());
+    }
+    (kvctl.join().unwrap(), restarted.join(" "))
+}
+
+/// Writes and verifies values until `stop` is set. Any failed request panics.
+async fn run_checked_load(endpoints: Vec<String>, stop: Arc<AtomicBool>) -> i64 {
+    let client = kvd_client::Client::connect(endpoints).await.unwrap();
+    let (strict, counters) = (client.keyspace("strict"), client.keyspace("counters"));
+    let mut rounds = 0;
+    while !stop.load(Ordering::Relaxed) {
+        let key = rounds.to_string();
+        strict.put(&key, key.clone()).await.unwrap();
+        assert_eq!(strict.get(&key).await.unwrap().value().unwrap().unwrap(), &key);
+        assert_eq!(counters.incr((rounds % 8).to_string(), 1).await.unwrap(), rounds / 8 + 1);
+        rounds += 1;
+    }
+    rounds
+}
+
+#[test(long)]
+fn restart_stops_at_a_failure_and_resumes_without_a_failed_request() {
+    let mut cluster = Cluster::start(3);
+    wait_until_protocol_level_active(&cluster);
+    run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
+    run_ok(cluster.kvctl(&["keyspaces", "create", "counters", "--mode", "linearizable"]));
+    eventually("re-replication to be enabled", || {
+        run(cluster.kvctl(&["cluster", "set", "--out-after", "1m", "--yes"]))
+            .status
+            .success()
+            .then_some(())
+    });
+    let (runtime, stop) =
+        (tokio::runtime::Runtime::new().unwrap(), Arc::new(AtomicBool::new(false)));
+    let load = runtime.spawn(run_checked_load(
+        cluster.nodes.iter().map(|it| it.address.clone()).collect(),
+        Arc::clone(&stop),
+    ));
+    let status = |cluster: &Cluster| to_string_lossy(&run_ok(cluster.kvctl_via(1, &["status"])));
+
+    let (output, restarted) =
+        supervise(&mut cluster, &["--all"], &format!("[ $KVD_NODE_NAME != n2 ] && {REQUEST}"));
+    assert_exit_code(&output, 12);
+    assert_eq!(restarted, "n1");
+    let text = status(&cluster);
+    assert!(text.contains("n2 is on a maintenance hold") && !text.contains("drained"), "{text}");
+    assert_exit_code(&supervise(&mut cluster, &["--all"], REQUEST).0, 4);
+
+    let (output, _) = supervise(&mut cluster, &["--resume", "--timeout", "5s"], "true");
+    assert_exit_code(&output, 7);
+    assert!(
+        to_string_lossy(&output.stderr).contains("the old process of n2 is still running"),
+        "{output:?}"
+    );
+
+    let (output, restarted) = supervise(&mut cluster, &["--resume"], REQUEST);
+    assert_exit_code(&output, 0);
+    assert_eq!(restarted, "n2 n3");
+    eventually("the holds to be released", || (!status(&cluster).contains("hold")).then_some(()));
+    stop.store(true, Ordering::Relaxed);
+    assert!(runtime.block_on(load).unwrap() > 8);
+}
+
+#[test(long)]
+fn dead_node_blocks_only_the_nodes_that_its_partitions_need() {
+    let mut cluster = Cluster::start_blank(5).init_with(&["--zone", "a,a,a,b,c"]);
+    let topology = cluster.dir().join("topology.toml");
+    fs::write(&topology, "spread = 9").unwrap();
+    assert_exit_code(
+        &run(cluster.kvctl(&["plan", "diff", "--file", topology.to_str().unwrap()])),
+        8,
+    );
+    tests::topology::apply_changes(
+        &cluster,
+        &cluster.client(0),
+        vec![tests::topology::make_zone_spread_change(3)],
+    );
+    run_ok(cluster.kvctl(&[
+        "check",
+        "--require",
+        "no-ops,zone-spread",
+        "--wait",
+        "--timeout",
+        "60s",
+    ]));
+    cluster.nodes[2].kill();
+    cluster.wait_until_up(0, &["n1", "n2", "n4", "n5"]);
+    let (output, restarted) =
+        supervise(&mut cluster, &["--all", "--by-zone", "--dry-run", "-o", "json"], REQUEST);
+    assert_exit_code(&output, 11);
+    let nodes = parse_json_output(&output.stdout)["data"].clone();
+    let states =
+        Vec::from_iter(nodes.as_array().unwrap().iter().map(|it| it["state"].as_str().unwrap()));
+    assert_eq!(
+        (states.join(" ").as_str(), restarted.as_str()),
+        ("skipped ready ready blocked blocked", "")
+    );
+    assert_exit_code(&supervise(&mut cluster, &["n4", "--timeout", "1s"], "false").0, 7);
+    let (output, restarted) = supervise(&mut cluster, &["n1", "n2", "--by-zone"], REQUEST);
+    assert_exit_code(&output, 0);
+    assert!(["n1 n2", "n2 n1"].contains(&restarted.as_str()));
+}

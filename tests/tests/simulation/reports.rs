@@ -1,0 +1,244 @@
+//! Compares the reports for operators with what really happens in the cluster.
+
+use super::admin::wrap;
+use super::{Simulation, make_keyspace, name_of, parse_regions};
+use proto::v1::change::Change;
+use proto::v1::{
+    Keyspace, Level, MakePlanRequest, Mode, NodeState, Op, OpState, OpsAction, OpsRequest,
+    PutManyRequest, PutRequest,
+};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tests::rng::{Rng, choose_test_seed};
+use tests::topology::make_remove_change;
+use tests::{eventually, time};
+
+/// The keyspaces that have data, each with its number of keys and its value size.
+const DATA: [(&str, usize, usize); 2] = [("large", 1000, 8000), ("small", 2000, 500)];
+
+/// Starts three nodes with five keyspaces, three of them empty, and slow transfers.
+fn start_with_data() -> Simulation {
+    let simulation = Simulation::start(3, choose_test_seed(), &[]);
+    simulation.create_keyspaces(
+        ["large", "small", "a", "z"].map(|name| make_keyspace(name, Mode::Strict)),
+    );
+    for (keyspace, keys, size) in DATA {
+        let puts = Vec::from_iter((0..keys).map(|key| PutRequest {
+            keyspace: keyspace.into(),
+            key: key.to_string().into(),
+            value: vec![7; size].into(),
+            w: Some(3),
+            ..Default::default()
+        }));
+        for puts in puts.chunks(50) {
+            simulation
+                .block_on(
+                    simulation
+                        .client(0)
+                        .call(PutManyRequest { puts: puts.to_vec(), timeout_ms: 0 }, None),
+                )
+                .unwrap();
+        }
+    }
+    simulation.wait_until_settled();
+    let throttle = OpsRequest {
+        action: OpsAction::Throttle.into(),
+        bytes_per_second: Some(100_000),
+        op: String::new(),
+    };
+    simulation.block_on(simulation.client(0).call(throttle, None)).unwrap();
+    simulation
+}
+
+/// Returns the size of the records in a node's store.
+fn stored_bytes(simulation: &Simulation, index: usize) -> f64 {
+    let keys = DATA.iter().flat_map(|(keyspace, keys, _)| {
+        (0..*keys).map(|key| simulation.stored_key(keyspace, &key.to_string()))
+    });
+    keys.filter_map(|key| {
+        Some(
+            (simulation.node(index).store.read(&key).unwrap()?.encoded_len() + key.bytes().len())
+                as f64,
+        )
+    })
+    .sum()
+}
+
+fn wait_for(simulation: &Simulation, id: &str, condition: impl Fn(&Op) -> bool) -> Op {
+    eventually("the operation to advance", || {
+        simulation.list_ops(0).into_iter().find(|op| op.id == id && condition(op))
+    })
+}
+
+#[track_caller]
+fn assert_close(reported: f64, actual: f64, tolerance: f64) {
+    assert!((reported / actual - 1.0).abs() <= tolerance, "reported {reported}, actual {actual}");
+}
+
+#[test]
+fn plan_progress_and_eta_match_the_bytes_that_move() {
+    let mut simulation = start_with_data();
+    let changes = vec![wrap(Change::Add(simulation.start_blank_node()))];
+    let plan = simulation
+        .block_on(simulation.client(0).call(MakePlanRequest { changes: changes.clone() }, None))
+        .unwrap();
+    let id = simulation.apply(changes, &[]).unwrap();
+    let samples = [0.25, 0.5, 0.75].map(|ratio| {
+        (
+            wait_for(&simulation, &id, |op| op.progress_ratio() >= ratio),
+            stored_bytes(&simulation, 3),
+            time::now(),
+        )
+    });
+    let done = simulation.wait_for_op(0, &id, OpState::Done);
+    let total = stored_bytes(&simulation, 3);
+    assert_close(plan.bytes_moved as f64, total, 0.15);
+    assert_close(done.bytes_done as f64, total, 0.15);
+    assert_eq!(done.copies_done, plan.keyspace_copies_moved);
+    for (op, stored, _) in &samples {
+        assert_eq!(op.copies_total, plan.keyspace_copies_moved);
+        assert_close(op.bytes_done as f64, *stored, 0.1);
+        assert_close(op.bytes_total as f64, total, 0.15);
+        assert!((op.progress_ratio() - stored / total).abs() < 0.1, "{stored} of {total}: {op:?}");
+    }
+    for (op, _, at) in &samples[..2] {
+        assert_close(op.eta_ms as f64, (time::now() - *at).as_millis() as f64, 0.3);
+    }
+}
+
+#[test]
+fn failed_join_stops_advancing_and_is_not_listed_as_done() {
+    let mut simulation = start_with_data();
+    let [first, second] = [(); 2].map(|()| vec![wrap(Change::Add(simulation.start_blank_node()))]);
+    let id = simulation.apply(first, &[]).unwrap();
+    let alive = wait_for(&simulation, &id, |op| op.progress_ratio() >= 0.3);
+    simulation.crash(3);
+    let stalled = wait_for(&simulation, &id, |op| !op.stuck.is_empty());
+    assert!(
+        (stalled.progress_ratio() - alive.progress_ratio()).abs() < 0.02
+            && stalled.bytes_done >= alive.bytes_done,
+        "{stalled:?}"
+    );
+    assert_eq!(
+        (stalled.eta_ms, proto::op::stuck_count(&stalled)),
+        (0, stalled.copies_total - stalled.copies_done),
+        "{stalled:?}"
+    );
+    assert_eq!(simulation.view(0).verdict.unwrap().next, format!("kvctl ops show {id}"));
+    let next = simulation.apply_via(0, second, &[]).unwrap();
+    assert!(next.bytes_done < alive.bytes_done / 4, "{next:?}");
+    simulation.apply(vec![make_remove_change("n4", true)], &["data-loss"]).unwrap();
+    let unlimited = OpsRequest { action: OpsAction::Throttle.into(), ..Default::default() };
+    simulation.block_on(simulation.client(0).call(unlimited, None)).unwrap();
+    simulation.wait_until_settled();
+    assert_eq!(
+        simulation.wait_for_op(1, &id, OpState::Cancelled).failure,
+        "n4 was removed before the transfer was complete"
+    );
+    assert_eq!(simulation.wait_for_op(1, &next.id, OpState::Done).failure, "");
+}
+
+fn start_sparse() -> Simulation {
+    let simulation = Simulation::start_in_regions(
+        &Simulation::SPARSE_REGIONS,
+        Duration::from_millis(20),
+        choose_test_seed(),
+        &[],
+    );
+    let keyspace = |name, mode, regions| Keyspace {
+        n: 0,
+        regions: parse_regions(regions),
+        ..make_keyspace(name, mode)
+    };
+    simulation.create_keyspaces([
+        keyspace("strict", Mode::Strict, "ap=3,us=3,eu=3"),
+        keyspace("locks", Mode::Linearizable, "eu=3"),
+    ]);
+    simulation.make_sparse();
+    simulation
+}
+
+fn crash_and_detect(simulation: &mut Simulation, index: usize) {
+    let uid = simulation.node(index).uid;
+    simulation.crash(index);
+    eventually("the crash to be detected", || {
+        let is_down = simulation
+            .view(0)
+            .nodes
+            .iter()
+            .any(|it| it.name == name_of(index) && it.state() == NodeState::Down);
+        (is_down
+            && simulation.running_nodes().iter().all(|it| !it.cluster().unwrap().is_usable(uid)))
+        .then_some(())
+    });
+}
+
+#[test]
+fn health_summary_names_the_regions_and_keyspaces_in_which_requests_fail() {
+    let mut simulation = start_sparse();
+    let (mut rng, mut victims) = (Rng::new(choose_test_seed()), vec![1, 2, 4, 5, 7, 8, 9]);
+    for _ in 0..4 {
+        crash_and_detect(&mut simulation, victims.swap_remove(rng.below(victims.len())));
+        let (view, mut failing) = (simulation.view(0), BTreeSet::new());
+        for (region, via) in view.regions.iter().zip([0, 6, 3]) {
+            for keyspace in ["default", "strict", "locks"] {
+                let mut keys = (0..60).map(|key| format!("{via}-{key}"));
+                let fails = keys.any(|key| {
+                    simulation.put(via, keyspace, &key, None).is_err()
+                        || simulation.exists(via, keyspace, &key, None).is_err()
+                });
+                assert_eq!(
+                    region.failing_keyspaces.iter().any(|it| it == keyspace),
+                    fails,
+                    "{keyspace} in {}: {:?}",
+                    region.name,
+                    view.verdict
+                );
+                failing.extend(fails.then_some(region.name.as_str()));
+            }
+        }
+        let verdict = view.verdict.as_ref().unwrap();
+        assert_eq!(verdict.level() == Level::Critical, !failing.is_empty());
+        let named = verdict
+            .impact
+            .split_once("for clients in ")
+            .and_then(|(_, rest)| rest.split(';').next());
+        let named = ["ap", "eu", "us"]
+            .into_iter()
+            .filter(|region| named.is_some_and(|it| it.contains(region)));
+        assert_eq!(BTreeSet::from_iter(named), failing);
+    }
+}
+
+#[test]
+fn lag_matches_the_writes_that_are_missing() {
+    const DOWN: usize = 8;
+    let mut simulation = start_sparse();
+    crash_and_detect(&mut simulation, DOWN);
+    let (mut missing, mut first_at_ms) = (Vec::new(), None);
+    for key in (0..60).map(|key| key.to_string()) {
+        if simulation.preference_list("strict", &key)[..9].contains(&DOWN) {
+            first_at_ms.get_or_insert(time::now_ms());
+            missing.push(simulation.stored_key("strict", &key));
+        }
+        simulation.put(6, "strict", &key, None).unwrap();
+    }
+    let lagging = |simulation: &Simulation| {
+        Vec::from_iter(
+            simulation
+                .view(0)
+                .nodes
+                .into_iter()
+                .filter_map(|it| Some((it.name, it.lag.filter(|lag| lag.since_ms > 0)?))),
+        )
+    };
+    let (name, lag) = eventually("every missing write to be reported", || {
+        let mut nodes = lagging(&simulation);
+        nodes.pop().filter(|(_, lag)| nodes.is_empty() && lag.keys == missing.len() as u64)
+    });
+    assert_eq!(name, name_of(DOWN));
+    assert!(lag.since_ms.abs_diff(first_at_ms.unwrap()) < 1000, "{lag:?}");
+    simulation.restart(DOWN);
+    eventually("the lag to clear", || lagging(&simulation).is_empty().then_some(()));
+    assert!(missing.iter().all(|key| simulation.node(DOWN).store.read(key).unwrap().is_some()));
+}
