@@ -113,7 +113,9 @@ fn failed_join_stops_advancing_and_is_not_listed_as_done() {
     let id = simulation.apply(first, &[]).unwrap();
     let alive = wait_for(&simulation, &id, |op| op.progress_ratio() >= 0.3);
     simulation.crash(3);
-    let stalled = wait_for(&simulation, &id, |op| !op.stuck.is_empty());
+    let mut stalled = wait_for(&simulation, &id, |op| op.stuck.iter().any(|it| it.node == "n4"));
+    // An existing replica can also be waiting to compare its own copy with the dead node.
+    stalled.stuck.retain(|it| it.node == "n4");
     assert!(
         (stalled.progress_ratio() - alive.progress_ratio()).abs() < 0.02
             && stalled.bytes_done >= alive.bytes_done,
