@@ -330,10 +330,9 @@ impl Node {
         state.max(ring).max(records).max(self.share_severity()).max(self.disk_severity())
     }
 
-    /// Returns the node's share of all placement tables. An older release reports only the default keyspace.
+    /// Returns the node's share of all placement tables.
     pub fn ownership(&self) -> Ownership {
-        let NodeView { copies, share_ratio, fair_ratio, ownership, .. } = self.view;
-        ownership.unwrap_or(Ownership { copies, share_ratio, fair_ratio, deviation_max: 0.0 })
+        proto::ownership::of(&self.view)
     }
 
     /// Returns how far the node's share of the data deviates from its fair share, as a fraction of

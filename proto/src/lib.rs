@@ -33,6 +33,7 @@ pub mod format;
 pub mod histogram;
 pub mod natural;
 pub mod op;
+pub mod ownership;
 pub mod page;
 pub mod plan;
 pub mod profile;

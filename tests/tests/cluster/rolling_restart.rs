@@ -26,6 +26,10 @@ fn supervise(cluster: &mut Cluster, flags: &[&str], command: &str) -> (Output, S
             .position(|node| fs::remove_file(dir.join(format!("{}.restart", node.name))).is_ok());
         (requested.is_some() || kvctl.is_finished()).then_some(requested)
     }) {
+        let rival =
+            run(cluster
+                .kvctl_via(at, &["nodes", "restart", "--resume", "--yes", "--exec", "false"]));
+        assert_exit_code(&rival, 4);
         cluster.nodes[at].stop();
         cluster.nodes[at].start();
         restarted.push(cluster.nodes[at].name.clone());
@@ -76,6 +80,8 @@ fn restart_stops_at_a_failure_and_resumes_without_a_failed_request() {
     assert!(text.contains("n2 is on a maintenance hold") && !text.contains("drained"), "{text}");
     assert_exit_code(&supervise(&mut cluster, &["--all"], REQUEST).0, 4);
 
+    // An interrupted run leaves the node drained.
+    assert!(!supervise(&mut cluster, &["--resume"], "kill -KILL $PPID").0.status.success());
     let (output, _) = supervise(&mut cluster, &["--resume", "--timeout", "5s"], "true");
     assert_exit_code(&output, 7);
     assert!(
@@ -83,6 +89,7 @@ fn restart_stops_at_a_failure_and_resumes_without_a_failed_request() {
         "{output:?}"
     );
 
+    eventually("n2 to be undrained", || (!status(&cluster).contains("drained")).then_some(()));
     let (output, restarted) = supervise(&mut cluster, &["--resume"], REQUEST);
     assert_exit_code(&output, 0);
     assert_eq!(restarted, "n2 n3");

@@ -18,6 +18,7 @@ use crate::printable::escape_control_chars;
 use proto::duration;
 use proto::format::{hex, share_percent, size};
 use proto::natural;
+use proto::ownership;
 use proto::v1::{ClusterView, Histogram, NodeState, NodeStats, NodeView, SeenBy};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -116,9 +117,13 @@ pub(crate) fn build_node_table(settings: &Settings, now_ms: u64, nodes: &[NodeVi
             node.name.clone().into(),
             node.zone.clone().into(),
             format_node_state_cell(settings, node),
-            share_percent(node.share_ratio).into(),
-            share_percent(node.fair_ratio).into(),
-            format_deviation_cell(settings, node.share_ratio, node.fair_ratio),
+            share_percent(ownership::of(node).share_ratio).into(),
+            share_percent(ownership::of(node).fair_ratio).into(),
+            format_deviation_cell(
+                settings,
+                ownership::of(node).share_ratio,
+                ownership::of(node).fair_ratio,
+            ),
             lag::format_node_lag_cell(node.lag.as_ref(), now_ms),
             lag::format_age_cell(last_verified_at_ms(node), now_ms),
             known(stats.map(|stats| stats.keys.to_string())),
@@ -227,14 +232,17 @@ fn sort_nodes(nodes: &mut [NodeView], order: NodeOrder) {
     let keys = |node: &NodeView| node.stats.as_ref().map(|stats| stats.keys);
     let disk = |node: &NodeView| node.stats.as_ref().and_then(disk_used_percent);
     let far = |node: &NodeView| {
-        compute_deviation(node.share_ratio, node.fair_ratio).map_or(-1.0, f64::abs)
+        compute_deviation(ownership::of(node).share_ratio, ownership::of(node).fair_ratio)
+            .map_or(-1.0, f64::abs)
     };
     match order {
         NodeOrder::Name => natural::sort_by_name(nodes, |node| &node.name),
         NodeOrder::Zone => natural::sort_by_name(nodes, |node| &node.zone),
         // Nodes that are not up come first, because they are the ones of interest.
         NodeOrder::State => proto::sort::by_key(nodes, |node| std::cmp::Reverse(node.state)),
-        NodeOrder::Share => proto::sort::by(nodes, |a, b| b.share_ratio.total_cmp(&a.share_ratio)),
+        NodeOrder::Share => proto::sort::by(nodes, |a, b| {
+            ownership::of(b).share_ratio.total_cmp(&ownership::of(a).share_ratio)
+        }),
         NodeOrder::Dev => proto::sort::by(nodes, |a, b| far(b).total_cmp(&far(a))),
         // Known lag comes first, oldest first, then unknown lag, then no lag.
         NodeOrder::Lag => proto::sort::by_key(nodes, |node| match node.lag.as_ref() {
@@ -266,9 +274,16 @@ fn build_details_table(settings: &Settings, now_ms: u64, node: &NodeView) -> Tab
         field("outage", format!("{} {}", node.name, outage.summary).into());
     }
     field("seen by", format_peer_views(settings, &node.seen_by, usize::MAX).into());
-    field("share", share_percent(node.share_ratio).into());
-    field("fair", share_percent(node.fair_ratio).into());
-    field("dev", format_deviation_cell(settings, node.share_ratio, node.fair_ratio));
+    field("share", share_percent(ownership::of(node).share_ratio).into());
+    field("fair", share_percent(ownership::of(node).fair_ratio).into());
+    field(
+        "dev",
+        format_deviation_cell(
+            settings,
+            ownership::of(node).share_ratio,
+            ownership::of(node).fair_ratio,
+        ),
+    );
     field("copies", node.copies.to_string().into());
     let ring = node.layout.as_ref().map(|layout| format!("{} ({})", layout.depth, hex(&layout.id)));
     field("ring", ring.unwrap_or_else(|| "?".into()).into());

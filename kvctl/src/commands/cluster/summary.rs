@@ -75,7 +75,7 @@ pub(super) fn build_zone_table(view: &ClusterView) -> Table {
             or(&zone.region, "default"),
             or(&zone.zone, "-"),
             Cell::with_tone(format!("{}/{}", zone.nodes_up, zone.nodes), tone),
-            share_percent(zone.share_ratio).into(),
+            share_percent(zone.owned_ratio.unwrap_or(zone.share_ratio)).into(),
             or(&describe_states(zone).join(", "), "-"),
         ]);
     }

@@ -287,7 +287,7 @@ fn format_availability_cell(view: &KeyspaceView, partitions: u32) -> (String, Se
     match partitions {
         0 => ("ok".into(), Severity::Ok),
         some => (
-            format!("{} {some}/{} fail", severity_symbol(Severity::Critical), view.partitions),
+            format!("{} {some}/{}", severity_symbol(Severity::Critical), view.partitions),
             Severity::Critical,
         ),
     }

@@ -13,8 +13,8 @@ use ratatui_core::layout::Rect;
 
 type Cell = (String, Severity);
 
-/// The height of the header, one row and the line that counts the omitted rows.
-const HEIGHT_MIN: u16 = 3;
+/// The height of the header, the cluster's row, one other row and the line that counts the omitted rows.
+const HEIGHT_MIN: u16 = 4;
 
 pub(crate) const COLUMNS: [Column<ZoneView>; 10] = [
     column("region", 0, |it, _| format_name(&it.region)),

@@ -43,6 +43,7 @@ struct Operator {
 pub(super) async fn run(world: Arc<World>) {
     let mut operator =
         Operator { world: Arc::clone(&world), cancellable: None, quorums: BTreeMap::new() };
+    let backup = tokio::spawn(record_backup());
     for (at_ms, change) in Vec::from_iter(world.plan.changes()) {
         sleep_ms(at_ms.saturating_sub(now_ms())).await;
         if is_running() {
@@ -52,8 +53,12 @@ pub(super) async fn run(world: Arc<World>) {
     }
     operator.revive_members().await;
     operator.raise_limits().await;
+    backup.await.unwrap();
     world.wait_until_healed().await;
     operator.check().await;
+    while !agree_on_backups(&world) {
+        sleep_ms(500).await;
+    }
 }
 
 impl Operator {
@@ -194,6 +199,29 @@ impl Operator {
             }
         }
     }
+}
+
+/// Records a backup during the faults, and retries until a node has accepted the record.
+async fn record_backup() {
+    sleep_ms(super::plan::RUN_MS / 2).await;
+    let request = v1::RecordBackupRequest { keyspaces: vec!["default".into()], duration_ms: 0 };
+    loop {
+        if let Some(client) = connect(ADMIN_NODE).await
+            && client.admin().record_backup(request.clone()).await.is_ok()
+        {
+            return;
+        }
+        sleep_ms(RETRY_DELAY_MS).await;
+    }
+}
+
+fn agree_on_backups(world: &World) -> bool {
+    let state = world.state();
+    let reference = state.nodes[ADMIN_NODE].running.as_ref().unwrap().cluster().unwrap();
+    let nodes = state.nodes.iter().filter_map(|it| it.running.as_ref());
+    nodes.filter(|node| reference.layout.member(node.uid).is_some()).all(|node| {
+        node.cluster().unwrap().history.undecided().backups == reference.history.undecided().backups
+    })
 }
 
 async fn truncate(world: &Arc<World>, keyspace: String) {

@@ -149,8 +149,8 @@ pub(super) async fn run(
     print_note(
         settings,
         &format!(
-            "backed up {} keys, {} in {seconds:.1} s ({} read from the cluster)",
-            tally.keys,
+            "backed up {}, {} in {seconds:.1} s ({} read from the cluster)",
+            proto::format::counted(tally.keys, "key"),
             size(tally.bytes),
             size(tally.source_bytes)
         ),

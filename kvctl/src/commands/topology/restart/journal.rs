@@ -9,7 +9,7 @@ use proto::format::hex;
 use proto::v1::ClusterView;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, File, TryLockError};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -17,6 +17,9 @@ use std::path::{Path, PathBuf};
 pub(super) struct Journal {
     #[serde(skip)]
     path: PathBuf,
+    /// Excludes other runs that use the same state file.
+    #[serde(skip)]
+    _lock: Option<File>,
     cluster_id: String,
     /// The selected nodes, by name.
     pub(super) entries: BTreeMap<String, Entry>,
@@ -29,6 +32,8 @@ pub(super) struct Entry {
     pub(super) started_at_ms: u64,
     /// The end of the hold that this restart has placed, or 0.
     pub(super) held_until_ms: u64,
+    /// Whether an operator had drained the node before the restart began.
+    pub(super) was_drained: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +61,7 @@ impl Journal {
             .state_file
             .clone()
             .unwrap_or_else(|| directory.join(format!("restart-{cluster_id}.json")));
+        let _lock = if args.dry_run { None } else { Some(lock(&path)?) };
         let saved =
             match fs::read(&path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => None,
@@ -72,7 +78,7 @@ impl Journal {
                 }
             };
         match saved {
-            Some(saved) if args.resume => Ok(Self { path, ..saved }),
+            Some(saved) if args.resume => Ok(Self { path, _lock, ..saved }),
             None if args.resume => Err(Failure::usage("there is no rolling restart to resume")
                 .why(format!("{} does not exist", path.display()))),
             Some(saved)
@@ -90,7 +96,7 @@ impl Journal {
                     format_rerun_command("--resume")
                 )))
             }
-            _ => Ok(Self { path, cluster_id, entries: BTreeMap::new() }),
+            _ => Ok(Self { path, _lock, cluster_id, entries: BTreeMap::new() }),
         }
     }
 
@@ -99,14 +105,34 @@ impl Journal {
     }
 
     pub(super) fn save(&self) -> Result<(), Failure> {
-        let write = || {
-            self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
-            proto::file::write(&self.path, &serde_json::to_vec(self)?, 0o600)
-        };
+        let write = || proto::file::write(&self.path, &serde_json::to_vec(self)?, 0o600);
         write().map_err(|error| Failure::file(&self.path, &error))
     }
 
     pub(super) fn remove(self) -> Result<(), Failure> {
         fs::remove_file(&self.path).map_err(|error| Failure::file(&self.path, &error))
+    }
+}
+
+/// Locks a file next to the journal, because each save replaces the journal itself.
+fn lock(journal: &Path) -> Result<File, Failure> {
+    let mut path = journal.as_os_str().to_owned();
+    path.push(".lock");
+    let failed = |error| Failure::file(Path::new(&path), &error);
+    journal.parent().map_or(Ok(()), fs::create_dir_all).map_err(failed)?;
+    let file = File::options().create(true).append(true).open(&path).map_err(failed)?;
+    match file.try_lock() {
+        Err(TryLockError::WouldBlock) => Err(Failure::new(
+            Exit::Conflict,
+            "RESTART_UNFINISHED",
+            "a rolling restart is in progress",
+        )
+        .why(format!("another process is using {}", journal.display()))
+        .state("nothing was changed")
+        .advice("wait for that process to finish")),
+        Err(TryLockError::Error(error)) if error.kind() != ErrorKind::Unsupported => {
+            Err(failed(error))
+        }
+        _ => Ok(file),
     }
 }

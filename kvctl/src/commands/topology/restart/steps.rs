@@ -53,6 +53,7 @@ impl Batch<'_> {
         for node in self.nodes {
             let (node, entry) = (find_node(&view, &node.name)?, journal.entry(&node.name));
             absent.extend(node.lag.iter().flat_map(|lag| lag.unheard.clone()));
+            entry.was_drained |= entry.stage == Stage::Pending && node.draining;
             if entry.stage != Stage::Executed
                 || running_since(node).is_none_or(|at_ms| at_ms == entry.started_at_ms)
             {
@@ -70,7 +71,7 @@ impl Batch<'_> {
         );
         self.hold(&view, &due, journal).await?;
         if let Err(failure) = self.replace_processes(&due, journal).await {
-            self.undrain(&due).await;
+            self.undrain(&due, journal).await;
             return Err(failure);
         }
         self.wait_for("replication to catch up", || self.find_lag(&absent)).await?;
@@ -121,8 +122,18 @@ impl Batch<'_> {
         self.apply_holds("placing a maintenance hold", holds).await
     }
 
+    /// Releases the holds that this restart has placed, unless an operator has replaced them.
     async fn release(&self, journal: &Journal) -> Result<(), Failure> {
-        let held = self.nodes.iter().filter(|node| journal.entries[&node.name].held_until_ms > 0);
+        let view = probe(self.connection, self.nodes).await?;
+        let nodes = self
+            .nodes
+            .iter()
+            .map(|it| find_node(&view, &it.name))
+            .collect::<Result<Vec<_>, _>>()?;
+        let held = nodes.into_iter().filter(|node| {
+            let placed = journal.entries[&node.name].held_until_ms;
+            placed > 0 && [0, placed].contains(&held_until_ms(node))
+        });
         self.apply_holds(
             "releasing the hold",
             held.map(|node| HoldNode { node: node.name.clone(), until_ms: 0 }).collect(),
@@ -161,8 +172,8 @@ impl Batch<'_> {
         }
     }
 
-    async fn undrain(&self, nodes: &[&NodeView]) {
-        for node in nodes.iter().filter(|node| !node.draining) {
+    async fn undrain(&self, nodes: &[&NodeView], journal: &Journal) {
+        for node in nodes.iter().filter(|node| !journal.entries[&node.name].was_drained) {
             match set_draining(self.connection, &node.name, false).await {
                 Ok(_) => self.report(&format!("undrained {}", node.name)),
                 Err(failure) => {
