@@ -104,6 +104,8 @@ pub(crate) enum Change {
         non_atomic_multi: bool,
         weak_conditions: bool,
         scripts: bool,
+        #[serde(default)]
+        concurrent_keys: bool,
     },
     /// Changes the cluster settings. A null setting is unchanged.
     SetCluster {
@@ -255,12 +257,14 @@ impl Change {
                 non_atomic_multi,
                 weak_conditions,
                 scripts,
+                concurrent_keys,
             } => ChangeKind::MapRedisDatabase(RedisDatabase {
                 number,
                 keyspace,
                 non_atomic_multi,
                 weak_conditions,
                 scripts,
+                concurrent_keys,
             }),
             Self::SetCluster { fallbacks_max, full_mesh_max, out_after_ms } => {
                 ChangeKind::SetCluster(ClusterSettings {
@@ -344,6 +348,7 @@ impl Change {
                 non_atomic_multi: mapping.non_atomic_multi,
                 weak_conditions: mapping.weak_conditions,
                 scripts: mapping.scripts,
+                concurrent_keys: mapping.concurrent_keys,
             },
             ChangeKind::SetCluster(ClusterSettings {
                 fallbacks_max,

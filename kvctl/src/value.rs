@@ -121,6 +121,12 @@ pub(crate) fn format_preview(bytes: &[u8]) -> String {
     shown
 }
 
+/// Returns the preview of a value, preceded by its type if it is a collection.
+pub(crate) fn format_typed_preview(sibling: &Sibling) -> String {
+    let label = sibling.stored_type().collection_name().map(|name| format!("({name}) "));
+    label.unwrap_or_default() + &format_preview(&sibling.value)
+}
+
 /// Writes `bytes` to a user-specified path. The file is replaced atomically unless the path is a
 /// link, pipe or device.
 pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), Failure> {

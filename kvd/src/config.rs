@@ -56,6 +56,8 @@ pub struct Config {
     pub metrics_listen: Option<SocketAddr>,
     /// The address that serves the Redis protocol, if any.
     pub redis_listen: Option<SocketAddr>,
+    /// The maximum age of an authenticated Redis connection. Only an explicit setting applies.
+    pub redis_connection_age: Option<Duration>,
     /// The time after which a restarted node is ready even if it has not rejoined its cluster, or
     /// `None` to wait indefinitely.
     pub rejoin_timeout: Option<Duration>,
@@ -154,9 +156,8 @@ impl Config {
         let others = [Some(listen), metrics_listen];
         redis::check_address(redis_listen, &others, tls.is_some() || allows_plaintext)
             .map_err(ConfigError::Combination)?;
-        let age =
-            flags.connection_age.or(file.connection_age).map_or(DEFAULT_CONNECTION_AGE, |it| it.0);
-        let Some(age) = age else {
+        let explicit_age = flags.connection_age.or(file.connection_age).map(|it| it.0);
+        let Some(age) = explicit_age.unwrap_or(DEFAULT_CONNECTION_AGE) else {
             return Err(ConfigError::Combination(
                 "connection_age cannot be off, because existing connections would keep using old \
                  certificates indefinitely",
@@ -189,6 +190,7 @@ impl Config {
             advertise,
             metrics_listen,
             redis_listen,
+            redis_connection_age: explicit_age.flatten(),
             rejoin_timeout: flags.rejoin_timeout.or(file.rejoin_timeout).and_then(|it| it.0),
             tls,
             access,

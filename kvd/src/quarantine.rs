@@ -76,12 +76,15 @@ fn write_lines(file: &mut File, cluster: &Cluster, copy: &StaleCopy) -> io::Resu
     let context = proto::context::to_text(&cluster.sealer.seal(&copy.key, &unique));
     for record in list_live_values(copy) {
         let Some(value) = &record.value else { continue };
-        let line = serde_json::json!({
+        let mut line = serde_json::json!({
             "key_b64": STANDARD.encode(copy.key.bytes()),
             "value_b64": STANDARD.encode(decompress(value).map_err(io::Error::other)?),
             "context": context,
             "expires_at_ms": record.expires_at_ms.unwrap_or(0),
         });
+        if let Some(name) = record.value_type.collection_name() {
+            line["value_type"] = name.into();
+        }
         file.write_all(format!("{line}\n").as_bytes())?;
     }
     Ok(())

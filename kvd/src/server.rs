@@ -41,10 +41,8 @@ use kvd_net::listener::session::InboundLink;
 use kvd_net::listener::{AcceptedConnections, ConnectionSource, Limits, Listener, Stream};
 use kvd_net::spans;
 use kvd_net::tls::Tls;
-use kvd_runtime::blocking;
-use kvd_runtime::task;
 use kvd_runtime::threads::ClientThreads;
-use kvd_runtime::{panics, platform, stderr, systemd};
+use kvd_runtime::{blocking, panics, platform, stderr, systemd, task};
 use kvd_storage::disk::{Disk, RealDisk};
 use kvd_storage::identity::{DataDirectory, STORE_DIR};
 use kvd_storage::wal::SEGMENT_BYTES;
@@ -298,7 +296,7 @@ impl Services {
         let service = RedisService {
             daemon: Arc::clone(&self.daemon),
             memory: Arc::clone(&self.memory),
-            connection_age: config.limits.age,
+            connection_age: config.redis_connection_age,
         };
         self.serving.push(task::spawn_on(threads, service.run(accepted)));
     }

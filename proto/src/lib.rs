@@ -46,8 +46,8 @@ pub mod traffic;
 pub mod window;
 
 pub use proto_base::{
-    KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, VALUE_BYTES_MAX, context, duration,
-    session, token, ttl,
+    KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, VALUE_BYTES_MAX, collection, context,
+    duration, session, token, ttl, value_type,
 };
 
 /// Messages, clients and servers of package `kvd.v1`.
@@ -73,4 +73,11 @@ pub const DEFAULT_PORT: u16 = 7400;
 pub fn disk_used_percent(total_bytes: u64, free_bytes: u64) -> Option<u64> {
     let used = u128::from(total_bytes.saturating_sub(free_bytes));
     (total_bytes > 0).then(|| (used * 100).div_ceil(total_bytes.into()) as u64)
+}
+
+impl v1::Sibling {
+    /// Returns the type of the value. A type from a later release is treated as opaque bytes.
+    pub fn stored_type(&self) -> value_type::ValueType {
+        value_type::ValueType::from_number(self.value_type).unwrap_or_default()
+    }
 }

@@ -1,10 +1,9 @@
 //! TLS support: loading PEM certificates and keys, building client configurations, and describing
 //! TLS errors. The daemon also uses this module for its outgoing peer connections.
 
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, io};
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};

@@ -47,16 +47,22 @@ pub enum Reply {
     Null(char),
     /// An array, or the alternating keys and values of a map.
     Array(Vec<Reply>),
+    /// A RESP3 double.
+    Double(String),
+    /// A RESP3 set, sorted.
+    Set(Vec<Reply>),
 }
 
 impl Reply {
     /// Formats the reply for comparison with a literal, as in `[OK, 1, (nil)]`.
     pub fn text(&self) -> String {
         match self {
-            Self::Status(text) | Self::Error(text) | Self::Bulk(text) => text.clone(),
+            Self::Status(text) | Self::Error(text) | Self::Bulk(text) | Self::Double(text) => {
+                text.clone()
+            }
             Self::Integer(number) => number.to_string(),
             Self::Null(_) => "(nil)".into(),
-            Self::Array(items) => {
+            Self::Array(items) | Self::Set(items) => {
                 format!("[{}]", Vec::from_iter(items.iter().map(Self::text)).join(", "))
             }
         }
@@ -148,6 +154,14 @@ impl<S: Read + Write> RedisClient<S> {
             ("+", _) => Reply::Status(text.into()),
             ("-", _) => Reply::Error(text.into()),
             (":", _) => Reply::Integer(text.parse().unwrap()),
+            (",", _) => Reply::Double(text.into()),
+            ("~", _) => {
+                let mut items: Vec<Reply> = (0..text.parse().unwrap())
+                    .map(|_: usize| self.receive())
+                    .collect::<Option<_>>()?;
+                items.sort();
+                Reply::Set(items)
+            }
             ("_", _) | (_, "-1") => Reply::Null(marker.parse().unwrap()),
             ("$" | "=", _) => {
                 let mut bytes = vec![0; text.parse::<usize>().unwrap() + 2];

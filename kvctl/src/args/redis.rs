@@ -5,6 +5,15 @@ use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RedisCommand {
+    /// Create a Redis database for session, cache, lock and rate-limit libraries
+    ///
+    /// Creates a linearizable keyspace, unless it exists, and maps it with --scripts and
+    /// --non-atomic-multi. A command then needs a majority of its key's replicas, and commands with
+    /// several keys are atomic only per key.
+    #[command(
+        after_help = "Examples:\n  kvctl redis create 5 app --dry-run\n  kvctl redis create 5 app --concurrent-keys --dry-run"
+    )]
+    Create(RedisCreateArgs),
     /// List the Redis databases and their keyspaces
     #[command(after_help = "Examples:\n  kvctl redis list\n  kvctl redis list -o json")]
     List,
@@ -44,6 +53,27 @@ pub(crate) struct RedisMapArgs {
     /// Allow Lua scripts with one key in a linearizable keyspace
     #[arg(long)]
     pub scripts: bool,
+    /// Run one connection's pipelined commands for different keys concurrently. Each key's commands and
+    /// all replies stay in order, but writes to different keys can take effect out of order
+    #[arg(long)]
+    pub concurrent_keys: bool,
+
+    #[command(flatten)]
+    pub propose: ProposeOptions,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RedisCreateArgs {
+    /// Database number, from 0 to 255
+    #[arg(value_name = "DATABASE")]
+    pub database: u8,
+    /// Keyspace to create
+    #[arg(value_name = "KEYSPACE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub name: String,
+    /// Run one connection's pipelined commands for different keys concurrently. Each key's commands and
+    /// all replies stay in order, but writes to different keys can take effect out of order
+    #[arg(long)]
+    pub concurrent_keys: bool,
     #[command(flatten)]
     pub propose: ProposeOptions,
 }

@@ -13,15 +13,18 @@ pub(super) fn create_interpreter(server: &Arc<Server>) -> Arc<dyn Interpreter> {
 
 impl Interpreter for RedisInterpreter {
     fn run<'a>(&'a self, body: &'a [u8], state: KeyState) -> BoxFuture<'a, Option<ProgramResult>> {
-        let KeyState { value, expires_at_ms, context } = state;
+        let KeyState { value, value_type, expires_at_ms, context } = state;
         Box::pin(async move {
-            let ProgramOutput { write, reply } =
-                self.0.run_program(body, Entry { value, expires_at_ms, version: context }).await?;
-            let write = write.map(|Write { value, ttl_ms, keeps_ttl, .. }| match value {
-                None => ProgramWrite::Delete,
-                Some(value) if keeps_ttl => ProgramWrite::Update(value),
-                Some(value) => ProgramWrite::Put { value, ttl_ms },
-            });
+            let ProgramOutput { write, reply } = self
+                .0
+                .run_program(body, Entry { value, value_type, expires_at_ms, version: context })
+                .await?;
+            let write =
+                write.map(|Write { value, value_type, ttl_ms, keeps_ttl, .. }| match value {
+                    None => ProgramWrite::Delete,
+                    Some(value) if keeps_ttl => ProgramWrite::Update { value, value_type },
+                    Some(value) => ProgramWrite::Put { value, value_type, ttl_ms },
+                });
             Some(ProgramResult { write, reply })
         })
     }

@@ -328,6 +328,9 @@ impl Daemon {
                 link.respond(id, Ok(answer::Body::Traffic(traffic::report_local(&node, cluster))))
                     .await;
             }
+            Some(call::Body::Script(request)) => {
+                link.respond(id, Ok(super::redis::handle_script_call(&self.redis, request))).await;
+            }
             Some(call::Body::Usage(_)) => {
                 let usage = Arc::clone(&self.usage);
                 let work = async move { usage.report_local().await.map(answer::Body::Usage) };

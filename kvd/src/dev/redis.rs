@@ -85,6 +85,7 @@ async fn map_databases(client: &Client, layout: &LayoutView) -> anyhow::Result<(
             number,
             keyspace,
             scripts,
+            non_atomic_multi: is_linearizable,
             ..Default::default()
         }));
     }

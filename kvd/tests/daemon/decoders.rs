@@ -258,6 +258,7 @@ fn decodes_as_context(bytes: &[u8]) -> bool {
         rank: None,
         expires_at_ms: None,
         attempt_tag: None,
+        value_type: Default::default(),
     };
     let intent =
         WriteIntent { context: Some(seen), uses_metadata: true, ..WriteIntent::new(None, record) };

@@ -59,6 +59,7 @@ fn make_record(value: Option<Value>, request: u128, checksum: u32) -> Record {
         rank: None,
         expires_at_ms: None,
         attempt_tag: None,
+        value_type: Default::default(),
     }
 }
 
@@ -487,7 +488,12 @@ fn layout_v3_matches_golden_file() {
 fn layouts_v8_and_v9_match_golden_files() {
     let (conflicts, keyspace) =
         (ConflictPolicy::LastWriteWins, make_keyspace("cache", 2, Mode::Sloppy, None));
-    let options = RedisOptions { non_atomic_multi: true, weak_conditions: true, scripts: false };
+    let options = RedisOptions {
+        non_atomic_multi: true,
+        weak_conditions: true,
+        scripts: false,
+        concurrent_keys: false,
+    };
     let changes = [
         Change::CreateKeyspace(Keyspace { conflicts, ..keyspace }),
         Change::MapRedisDatabase(0, None),

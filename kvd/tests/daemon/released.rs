@@ -109,6 +109,7 @@ fn overwrite_key(store: &Store, name: &str, text: String, request: u128) {
         rank: None,
         expires_at_ms: None,
         attempt_tag: None,
+        value_type: Default::default(),
     };
     let intent = WriteIntent::new(Some(seen), record);
     let (_, synced) = store.coordinate(make_key(name), intent, None, 1000, Actor(request as u64));

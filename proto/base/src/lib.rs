@@ -4,11 +4,13 @@
 //! tonic.
 
 pub mod buckets;
+pub mod collection;
 pub mod context;
 pub mod duration;
 pub mod session;
 pub mod token;
 pub mod ttl;
+pub mod value_type;
 
 /// The highest protocol level that this build supports. See `docs/operations/upgrades.md`.
 pub const PROTOCOL_LEVEL: u32 = 10;

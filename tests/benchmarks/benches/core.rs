@@ -81,6 +81,7 @@ fn coordinate_put(
         rank: None,
         expires_at_ms: None,
         attempt_tag: None,
+        value_type: Default::default(),
     };
     let minter = DotSource {
         incarnation: Incarnation(u128::from(actor)),

@@ -81,6 +81,7 @@ fn make_object_with_length(version: u64, length: usize) -> Object {
         rank: None,
         expires_at_ms: None,
         attempt_tag: None,
+        value_type: Default::default(),
     };
     Object::from_parts(clock, [(dot, record)])
 }

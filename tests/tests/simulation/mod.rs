@@ -25,6 +25,7 @@ mod pipe;
 mod provisional;
 mod quotas;
 mod ranks;
+mod redis;
 mod regions;
 mod reports;
 mod rereplication;

@@ -2,9 +2,10 @@
 
 use super::clients::start_loads;
 use super::{Simulation, ip_of, make_keyspace};
+use proto::v1::replica_answer::Verdict;
 use proto::v1::{
     GetManyRequest, GetPartitionsRequest, GetRequest, Keyspace, Mode, OpState, OpsRequest,
-    PutManyRequest, PutRequest, replica_answer::Verdict,
+    PutManyRequest, PutRequest,
 };
 use std::time::Duration;
 use tests::check::assert_consistent;

@@ -3,8 +3,7 @@
 use crate::args::DumpArgs;
 use crate::args::format::Format;
 use crate::commands::bulk::gaps::describe_gaps;
-use crate::commands::bulk::sources;
-use crate::commands::bulk::tree;
+use crate::commands::bulk::{sources, tree};
 use crate::commands::cluster::ring::fetch_layout;
 use crate::commands::data::scan::{FullScan, ScanFilter, incomplete_error};
 use crate::config::Settings;
@@ -28,6 +27,9 @@ pub(crate) struct Line {
     /// Expiry time in Unix milliseconds. Absent if the value does not expire.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
+    /// `hash`, `set` or `zset` for a Redis collection. Omitted for other values.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_type: Option<&'static str>,
 }
 
 struct Dumper<'a> {
@@ -38,6 +40,8 @@ struct Dumper<'a> {
     /// Number of values with a TTL that were exported as individual files. The file output format
     /// does not preserve expiry times.
     expiring_files: u64,
+    /// Number of collections that were exported as files, which a load reads as strings.
+    collection_files: u64,
 }
 
 pub(crate) async fn run(
@@ -53,6 +57,7 @@ pub(crate) async fn run(
         prefix: key::parse_prefix(args.prefix.clone()),
         tally: ProgressTotals::default(),
         expiring_files: 0,
+        collection_files: 0,
     };
     let pages = FullScan::new(connection);
     let filter = dumper.build_scan_filter();
@@ -155,6 +160,7 @@ impl Dumper<'_> {
             let relative_path = item.key.strip_prefix(self.prefix.as_ref()).unwrap_or(&item.key);
             tree::write_file(folder, relative_path, &only.value)?;
             self.expiring_files += u64::from(only.expires_at_ms > 0);
+            self.collection_files += u64::from(only.stored_type().is_collection());
         }
         for sibling in &item.siblings {
             let bytes = sibling.value.len() as u64;
@@ -169,6 +175,7 @@ impl Dumper<'_> {
                     key_b64: value::to_base64(&item.key),
                     value_b64: value::to_base64(&sibling.value),
                     context: context::to_text(&item.context),
+                    value_type: sibling.stored_type().collection_name(),
                     expires_at_ms: Some(sibling.expires_at_ms).filter(|at_ms| *at_ms > 0),
                 })?;
             }
@@ -194,6 +201,13 @@ impl Dumper<'_> {
             let count = self.expiring_files;
             let warning = format!("warning: --tree does not record the expiry of {count} values");
             output::print_note(self.settings, &warning);
+        }
+        if self.collection_files > 0 {
+            let count = proto::format::counted(self.collection_files, "Redis collection");
+            output::print_note(
+                self.settings,
+                &format!("warning: --tree does not record the type of {count}"),
+            );
         }
         let is_complete = incomplete.is_none();
         if let Some(failure) = incomplete {

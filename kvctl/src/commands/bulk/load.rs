@@ -168,6 +168,7 @@ pub(crate) async fn run(
     })
     .await;
     let source = opened.map_err(|error| Failure::internal(error.to_string())).flatten()?;
+    omissions.adapt_to_target(connection, &settings.keyspace).await?;
     let options = LoadOptions {
         parallel: args.parallel.map(usize::from),
         on_conflict: args.on_conflict,
@@ -225,6 +226,7 @@ impl LoadOptions {
         target: &TargetKeyspace,
         values: &mut Vec<LoadValue>,
     ) -> Result<bool, Failure> {
+        target.check_types(values)?;
         let is_capped = target.apply_ttl_policy(values, self.cap_ttl)?;
         if self.integers.sum_integers {
             sum_integers(values)?;
@@ -622,12 +624,20 @@ impl Loader<'_> {
         if self.batcher.unsettled_keys().contains(key) {
             return Err(unsettled_key_error(key));
         }
-        let PlannedPut { value, expiry, context, fallback_context: instead, request_id } = put;
+        let PlannedPut {
+            value,
+            value_type,
+            expiry,
+            context,
+            fallback_context: instead,
+            request_id,
+        } = put;
         let put = |context: Bytes| async {
             let (settings, quorum) = (self.settings, &self.options.quorum);
             let (value, request_id) = (value.clone(), request_id.clone());
             let what = (value.clone(), context.clone(), request_id.clone());
-            let request = batcher::build_put_request(settings, key, what, only_if, quorum);
+            let mut request = batcher::build_put_request(settings, key, what, only_if, quorum);
+            request.value_type = value_type as i32;
             let log = match self.batcher.put(request, expiry).await {
                 BatchOutcome::Done(put_outcome::Outcome::Stored(reply)) => return Ok(reply),
                 BatchOutcome::Done(put_outcome::Outcome::Failed(detail)) => {
@@ -643,8 +653,14 @@ impl Loader<'_> {
             let _permit = self.unbatched_permits.acquire().await;
             let write = PutParams::new(key, (value, context), self.target.ttl_ms(expiry))?;
             let retry = log.is_some();
-            let write =
-                PutParams { request_id, only_if, retry, log: log.unwrap_or_default(), ..write };
+            let write = PutParams {
+                value_type,
+                request_id,
+                only_if,
+                retry,
+                log: log.unwrap_or_default(),
+                ..write
+            };
             let reply = Box::pin(send_put(settings, self.connection, write, quorum)).await;
             reply.map_err(|failure| if retry { failure.with_unknown_outcome() } else { failure })
         };

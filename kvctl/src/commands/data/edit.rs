@@ -57,7 +57,8 @@ pub(crate) async fn run(
         check_size(value.len())?;
         let ttl_ms = remaining_ttl(&found.siblings, now_ms());
         let write = PutParams::new(&key, (value, found.context), ttl_ms)?;
-        send_put(settings, connection, write, &args.quorum).await
+        let value_type = found.siblings.first().map(Sibling::stored_type).unwrap_or_default();
+        send_put(settings, connection, PutParams { value_type, ..write }, &args.quorum).await
     };
     match stored.await {
         Ok(reply) => print_write_result(settings, "kvctl.edit/v1", &key, reply).map(|()| Exit::Ok),

@@ -8,10 +8,9 @@ use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output;
 use crate::replica::ReplicaResponse;
 use crate::time::{format_rfc3339, format_time_of_day};
-use crate::{context, key, value};
+use crate::{context, key, output, value};
 use bytes::Bytes;
 use proto::v1::{GetReply, GetRequest, Sibling};
 use schemars::JsonSchema;
@@ -46,6 +45,9 @@ struct SiblingJson {
     /// True if the value is the total of a counter in a siblings keyspace. Omitted otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     is_counter: Option<bool>,
+    /// `hash`, `set` or `zset` for a Redis collection. Omitted for other values.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_type: Option<&'static str>,
     context: String,
 }
 
@@ -286,6 +288,7 @@ fn sibling_to_json(sibling: &Sibling) -> SiblingJson {
         written_at: format_rfc3339(sibling.written_at_ms),
         expires_at: Some(sibling.expires_at_ms).filter(|at_ms| *at_ms > 0).map(format_rfc3339),
         is_counter: sibling.is_counter.then_some(true),
+        value_type: sibling.stored_type().collection_name(),
         context: context::to_text(&sibling.context),
     }
 }

@@ -35,6 +35,9 @@ struct ListedValue {
     written_at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<String>,
+    /// `hash`, `set` or `zset` for a Redis collection. Omitted for other values.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_type: Option<&'static str>,
 }
 
 impl ListedKey {
@@ -57,6 +60,7 @@ impl ListedValue {
         Self {
             value_b64: (!keys_only).then(|| value::to_base64(&sibling.value)),
             size: sibling.size.to_string(),
+            value_type: sibling.stored_type().collection_name(),
             written_at: format_rfc3339(sibling.written_at_ms),
             expires_at: Some(sibling.expires_at_ms).filter(|at_ms| *at_ms > 0).map(format_rfc3339),
         }
@@ -98,7 +102,7 @@ fn print_keys(settings: &Settings, found: &[ScanItem], keys_only: bool) -> Resul
                 format_rfc3339(sibling.written_at_ms).into(),
             ];
             if !keys_only {
-                row.push(value::format_preview(&sibling.value).into());
+                row.push(value::format_typed_preview(sibling).into());
             }
             table.add_row(row);
         }

@@ -12,6 +12,7 @@ use crate::{context, key, output, value};
 use bytes::Bytes;
 use kvd_client::cluster::AttemptLog;
 use proto::v1::{GetReply, OnlyIf, PutRequest, Sibling, WriteReply};
+use proto::value_type::ValueType;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::io::{self, Write};
@@ -43,6 +44,7 @@ pub(crate) struct WriteOutput {
 pub(crate) struct PutParams<'a> {
     pub key: &'a Bytes,
     pub value: Bytes,
+    pub value_type: ValueType,
     pub context: Bytes,
     /// The write's precondition (linearizable keyspaces only).
     pub only_if: OnlyIf,
@@ -76,6 +78,7 @@ impl<'a> PutParams<'a> {
             explain,
             retry: false,
             log: AttemptLog::default(),
+            value_type: Default::default(),
         })
     }
 }
@@ -145,6 +148,7 @@ pub(crate) async fn send_put(
                 keyspace: settings.keyspace.clone(),
                 key: write.key.clone(),
                 value: write.value.clone(),
+                value_type: write.value_type as i32,
                 context: write.context.clone(),
                 w: quorum.w,
                 strict: strict_override(quorum),

@@ -170,7 +170,7 @@ impl Printer<'_> {
             line += &format!("  {}", key::to_display_string(&item.key));
             for sibling in item.siblings.iter().filter(|_| !self.keys_only) {
                 line += &match value::is_text(&sibling.value) {
-                    true => format!("  {}", value::format_preview(&sibling.value)),
+                    true => format!("  {}", value::format_typed_preview(sibling)),
                     false => format!("  ({}, binary)", proto::format::size(sibling.size)),
                 };
             }

@@ -1,24 +1,30 @@
-//! `redis list`, `redis map` and `redis unmap`.
+//! `redis create`, `redis list`, `redis map` and `redis unmap`.
 
 use super::propose::{
     apply_unattended, create_plan, propose, require_protocol_level, retry_while_unsettled,
 };
-use crate::args::{RedisCommand, RedisMapArgs};
+use crate::args::{RedisCommand, RedisCreateArgs, RedisMapArgs};
 use crate::commands::cluster::ring::fetch_layout;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, print_note};
 use proto::shell::quoted;
 use proto::v1::change::Change as ChangeKind;
-use proto::v1::{Change, RedisDatabase};
+use proto::v1::{Change, Keyspace, Mode, RedisDatabase};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 /// The lowest protocol level that supports Redis databases.
 const REDIS_LEVEL: u32 = 8;
+
+/// The lowest protocol level that supports `--concurrent-keys`. Older nodes would ignore the option.
+const CONCURRENT_KEYS_LEVEL: u32 = 10;
+
+const TRADE_OFF: &str = "note: a command needs a majority of its key's replicas, so it fails on the minority side of a \
+    network partition. Commands and transactions with several keys are atomic per key, not as a whole.";
 
 /// The mapping of a Redis database.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -33,6 +39,8 @@ pub(crate) struct Database {
     weak_conditions: bool,
     /// Whether Lua scripts are allowed.
     scripts: bool,
+    /// Whether one connection's commands for different keys run concurrently.
+    concurrent_keys: bool,
 }
 
 pub(crate) async fn run(
@@ -42,6 +50,7 @@ pub(crate) async fn run(
 ) -> Result<Exit, Failure> {
     let (mapping, options) = match command {
         RedisCommand::List => return list(settings, connection).await,
+        RedisCommand::Create(args) => return create(settings, connection, args).await,
         RedisCommand::Map(args) => {
             let RedisMapArgs {
                 database,
@@ -49,11 +58,19 @@ pub(crate) async fn run(
                 non_atomic_multi,
                 weak_conditions,
                 scripts,
+                concurrent_keys,
                 propose,
             } = args;
             let (number, keyspace) = (database.into(), name);
             (
-                RedisDatabase { number, keyspace, non_atomic_multi, weak_conditions, scripts },
+                RedisDatabase {
+                    number,
+                    keyspace,
+                    non_atomic_multi,
+                    weak_conditions,
+                    scripts,
+                    concurrent_keys,
+                },
                 propose,
             )
         }
@@ -61,8 +78,59 @@ pub(crate) async fn run(
             (RedisDatabase { number: database.into(), ..Default::default() }, propose)
         }
     };
-    require_protocol_level(connection, REDIS_LEVEL, "Redis databases").await?;
+    require_support(connection, &mapping).await?;
     propose(settings, connection, vec![ChangeKind::MapRedisDatabase(mapping)], options).await
+}
+
+/// Creates a linearizable keyspace, unless it exists, and maps it with the options that libraries need.
+async fn create(
+    settings: &Settings,
+    connection: &Connection,
+    args: RedisCreateArgs,
+) -> Result<Exit, Failure> {
+    let mapping = RedisDatabase {
+        number: args.database.into(),
+        keyspace: args.name.clone(),
+        non_atomic_multi: true,
+        weak_conditions: false,
+        scripts: true,
+        concurrent_keys: args.concurrent_keys,
+    };
+    require_support(connection, &mapping).await?;
+    let layout = fetch_layout(connection).await?;
+    if let Some(current) =
+        layout.redis_databases.iter().find(|it| it.number == mapping.number && **it != mapping)
+    {
+        return Err(Failure::usage(format!("database {} is already mapped", mapping.number))
+            .why(format!("its mapping is: {}", format_map_command(current)))
+            .state("nothing was changed")
+            .advice("choose another number, or change the mapping with kvctl redis map"));
+    }
+    let mut changes = vec![ChangeKind::MapRedisDatabase(mapping)];
+    if layout.keyspaces.iter().all(|it| it.name != args.name) {
+        let n = layout.members.len().min(3) as u32;
+        changes.insert(
+            0,
+            ChangeKind::CreateKeyspace(Keyspace {
+                name: args.name,
+                n,
+                mode: Mode::Linearizable.into(),
+                ..Keyspace::default()
+            }),
+        );
+    }
+    print_note(settings, TRADE_OFF);
+    propose(settings, connection, changes, args.propose).await
+}
+
+async fn require_support(connection: &Connection, mapping: &RedisDatabase) -> Result<(), Failure> {
+    match mapping.concurrent_keys {
+        true => {
+            require_protocol_level(connection, CONCURRENT_KEYS_LEVEL, "concurrent Redis commands")
+                .await
+        }
+        false => require_protocol_level(connection, REDIS_LEVEL, "Redis databases").await,
+    }
 }
 
 /// Maps a database without confirmation. Fails if the database is mapped to another keyspace.
@@ -70,6 +138,7 @@ pub(crate) async fn map_if_free(
     connection: &Connection,
     mapping: &RedisDatabase,
 ) -> Result<(), Failure> {
+    require_support(connection, mapping).await?;
     retry_while_unsettled(connection, || try_map_if_free(connection, mapping)).await
 }
 
@@ -99,6 +168,7 @@ fn list_flags(mapping: &RedisDatabase) -> Vec<&'static str> {
         mapping.non_atomic_multi.then_some("non-atomic-multi"),
         mapping.weak_conditions.then_some("weak-conditions"),
         mapping.scripts.then_some("scripts"),
+        mapping.concurrent_keys.then_some("concurrent-keys"),
     ];
     flags.into_iter().flatten().collect()
 }
@@ -108,8 +178,14 @@ async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Fail
     let (mut table, mut databases) = (Table::new(&["DATABASE", "KEYSPACE", "OPTIONS"]), Vec::new());
     for mapping in fetch_layout(connection).await?.redis_databases {
         let flags = list_flags(&mapping).join(", ");
-        let RedisDatabase { number, keyspace, non_atomic_multi, weak_conditions, scripts } =
-            mapping;
+        let RedisDatabase {
+            number,
+            keyspace,
+            non_atomic_multi,
+            weak_conditions,
+            scripts,
+            concurrent_keys,
+        } = mapping;
         let flags = if flags.is_empty() { "-".to_owned() } else { flags };
         table.add_row(vec![number.to_string().into(), keyspace.as_str().into(), flags.into()]);
         databases.push(Database {
@@ -118,6 +194,7 @@ async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Fail
             non_atomic_multi,
             weak_conditions,
             scripts,
+            concurrent_keys,
         });
     }
     let answer = CommandResult {

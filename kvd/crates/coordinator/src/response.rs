@@ -53,6 +53,7 @@ pub(super) fn build_sibling(
         size: record.value.as_ref().map_or(0, Value::length) as u64,
         revision: 0,
         is_counter: *is_counter,
+        value_type: record.value_type as i32,
         is_from_put: !is_counter && dot.counter.ms() >= node.features.typed_counters_since_ms(),
     }
 }

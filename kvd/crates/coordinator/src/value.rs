@@ -238,6 +238,7 @@ mod tests {
                 rank: None,
                 expires_at_ms: None,
                 attempt_tag: None,
+                value_type: Default::default(),
             };
             decode_verified(&key, &record).map_err(|failure| failure.code())
         };
@@ -283,6 +284,7 @@ mod tests {
                     rank: None,
                     expires_at_ms: None,
                     attempt_tag: None,
+                    value_type: Default::default(),
                 };
                 let tombstone = Record { value: None, ..record.clone() };
                 let decoded = decode_all(&key, vec![record, tombstone], later).await.unwrap();

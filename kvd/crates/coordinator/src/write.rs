@@ -500,6 +500,12 @@ impl ClientWrite {
         if fields.only_if != 0 || matches!(self, Self::Add(_) | Self::Program(_)) {
             return Err(errors::keyspace_not_linearizable(&keyspace.name));
         }
+        if matches!(self, Self::Put(put) if put.value_type != 0) {
+            return Err(errors::invalid_argument(
+                "a hash, set or sorted set requires a linearizable keyspace",
+                "concurrent updates would be lost in other keyspaces",
+            ));
+        }
         if matches!(self, Self::Put(put) if put.keep_ttl) {
             return Err(errors::invalid_argument(
                 "keep_ttl requires a linearizable keyspace",
@@ -550,6 +556,7 @@ impl ClientWrite {
             rank: is_lww.then(|| fields.choose_rank(precedence)).transpose()?,
             expires_at_ms: ttl.map(|ttl_ms| clock::now_ms() + ttl_ms),
             attempt_tag: tag.filter(|_| is_sibling),
+            value_type: Default::default(),
         };
         let blind_delete = value.is_none() && context.is_empty() && !is_lww;
         let deadline = compute_deadline(started, fields.timeout_ms);

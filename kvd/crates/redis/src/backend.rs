@@ -2,6 +2,7 @@
 
 use crate::error::Error;
 use bytes::Bytes;
+use proto_base::value_type::ValueType;
 
 /// A database number's keyspace and options.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -22,6 +23,12 @@ pub struct Database {
     pub weak_conditions: bool,
     /// Whether Lua scripts are enabled.
     pub scripts: bool,
+    /// Whether pipelined commands for different keys of a linearizable keyspace may overlap.
+    pub concurrent_keys: bool,
+    /// Whether every node supports hashes, sets and sorted sets.
+    pub supports_collections: bool,
+    /// The generation of the keyspace, which a truncation increments.
+    pub generation: u32,
     /// Whether programs run at the key's preferred proposer, instead of competing with it.
     pub forwards_programs: bool,
 }
@@ -31,6 +38,8 @@ pub struct Database {
 pub struct Entry {
     /// The value, or `None` if the key does not exist.
     pub value: Option<Bytes>,
+    /// The type of the value.
+    pub value_type: ValueType,
     /// The expiry time in Unix milliseconds, or `None` if the value never expires.
     pub expires_at_ms: Option<u64>,
     /// An opaque version, which changes whenever the key is written.
@@ -44,6 +53,8 @@ pub struct Write {
     pub key: Bytes,
     /// The new value, or `None` to delete the key.
     pub value: Option<Bytes>,
+    /// The type of the value.
+    pub value_type: ValueType,
     /// The time to live in milliseconds; 0 means no expiry.
     pub ttl_ms: u64,
     /// Whether `ttl_ms` is the remainder of the current value's TTL. A linearizable keyspace then
@@ -68,8 +79,8 @@ pub struct EncodedProgram {
     pub body: Bytes,
     /// Whether the client has the permission to write.
     pub may_write: bool,
-    /// Whether one of the steps is a script.
-    pub has_script: bool,
+    /// Whether the program has a script or many collection commands.
+    pub may_be_slow: bool,
     /// Whether the program depends on [`Entry::version`].
     pub needs_version: bool,
 }
@@ -77,10 +88,32 @@ pub struct EncodedProgram {
 /// One page of a keyspace's keys, in token order.
 #[derive(Debug)]
 pub struct ScanPage {
-    /// The keys, each with its token.
-    pub keys: Vec<(u128, Bytes)>,
+    /// The keys.
+    pub keys: Vec<ScannedKey>,
     /// The token and the key after which the scan continues, or `None` at the end.
     pub next: Option<(u128, Bytes)>,
+}
+
+/// A key in a [`ScanPage`].
+#[derive(Debug)]
+pub struct ScannedKey {
+    /// The position of the key on the ring.
+    pub token: u128,
+    /// The key.
+    pub key: Bytes,
+    /// The type of the key's value.
+    pub value_type: ValueType,
+}
+
+/// The estimated size of a keyspace.
+#[derive(Clone, Debug)]
+pub struct KeyCount {
+    /// The name of the keyspace.
+    pub keyspace: String,
+    /// The number of keys.
+    pub keys: u64,
+    /// The number of keys with a TTL.
+    pub expiring: u64,
 }
 
 /// The operations that Redis commands are built from.
@@ -180,9 +213,17 @@ pub trait Backend: Send + Sync {
         limit: u32,
     ) -> impl Future<Output = Result<ScanPage, Error>> + Send;
 
-    /// Estimates the number of keys from a sample.
-    fn estimate_keys(&self, database: &Database)
-    -> impl Future<Output = Result<u64, Error>> + Send;
+    /// Estimates the size of each keyspace from a sample. Omits those for which no replica responded.
+    fn estimate_keys(&self) -> impl Future<Output = Result<Vec<KeyCount>, Error>> + Send;
+
+    /// Sends a script to the nodes that [`Self::fetch_script`] queries, if they are reachable.
+    fn publish_script(&self, digest: &str, source: &Bytes) -> impl Future<Output = ()> + Send;
+
+    /// Fetches the source of a script that was loaded through another node.
+    fn fetch_script(&self, digest: &str) -> impl Future<Output = Option<Bytes>> + Send;
+
+    /// Empties the script caches of the other nodes that are reachable.
+    fn flush_scripts(&self) -> impl Future<Output = ()> + Send;
 
     /// Deletes all keys, and waits until no node can return them.
     fn truncate(&self, database: &Database) -> impl Future<Output = Result<(), Error>> + Send;

@@ -32,7 +32,7 @@ pub enum ErrorKind {
     WrongPassword,
     /// The client lacks a permission.
     NoPermission,
-    /// The script is not in this node's cache.
+    /// The script is not cached.
     NoScript,
     /// The client requested an unknown protocol version.
     NoProtocol,
@@ -42,6 +42,8 @@ pub enum ErrorKind {
     OutOfMemory,
     /// kvd or the database's mapping does not support the command. Such errors are reported to operators.
     Unsupported,
+    /// The key has a different type than the command requires.
+    WrongType,
 }
 
 impl Error {
@@ -57,6 +59,21 @@ impl Error {
 
     pub(crate) fn unsupported(message: String) -> Self {
         Self::new(ErrorKind::Unsupported, message)
+    }
+
+    pub(crate) fn wrong_type() -> Self {
+        Self::new(ErrorKind::WrongType, "Operation against a key holding the wrong kind of value")
+    }
+
+    pub(crate) fn not_a_float() -> Self {
+        Self::invalid("value is not a valid float")
+    }
+
+    pub(crate) fn collections_unavailable() -> Self {
+        Self::unsupported(
+            "hashes, sets and sorted sets require protocol level 10; finish upgrading the cluster"
+                .into(),
+        )
     }
 
     pub(crate) fn syntax() -> Self {
@@ -88,6 +105,7 @@ impl fmt::Display for Error {
         let code = match self.kind {
             ErrorKind::Invalid | ErrorKind::Unsupported => "ERR",
             ErrorKind::TryAgain => "TRYAGAIN",
+            ErrorKind::WrongType => "WRONGTYPE",
             ErrorKind::OutOfMemory => "OOM",
             ErrorKind::OutcomeUnknown => "OUTCOMEUNKNOWN",
             ErrorKind::Partial => "PARTIAL",

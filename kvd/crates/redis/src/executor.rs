@@ -6,16 +6,17 @@
 
 use crate::backend::{Backend, Condition, Database, EncodedProgram, Entry};
 use crate::error::{Error, ErrorKind};
-use crate::operation::{Change, ExpireFlags, Operation, SetCondition, Slot, add_integer};
+use crate::operation::{ExpireFlags, Operation, SetCondition, add_integer};
 use crate::program::{self, Committed, Program, ProgramReply, Step, Watched};
 use crate::reply::Reply;
 use crate::script::QUEUE_TIME_MAX;
 use crate::server::Server;
+use crate::slot::{Change, Slot};
 use bytes::Bytes;
 use kvd_runtime::clock;
 
 /// The number of times that a command is attempted if its key changes between a read and a write.
-const ATTEMPTS_MAX: usize = 16;
+pub(crate) const ATTEMPTS_MAX: usize = 16;
 
 /// Executes commands in one database, on behalf of one connection.
 pub(crate) struct Executor<'a, B> {
@@ -145,7 +146,7 @@ impl<B: Backend> Executor<'_, B> {
         let (backend, database) = (self.backend, &self.database);
         backend.check_permission(database, false)?;
         let write_permission = backend.check_permission(database, true);
-        let (may_write, &Database { default_ttl_ms, value_bytes_max, .. }) =
+        let (may_write, &Database { default_ttl_ms, value_bytes_max, supports_collections, .. }) =
             (write_permission.is_ok(), database);
         let body = program::encode(&Program {
             steps: steps.into(),
@@ -153,12 +154,13 @@ impl<B: Backend> Executor<'_, B> {
             may_write,
             default_ttl_ms,
             value_bytes_max,
+            supports_collections,
         });
         let _memory = backend.reserve_value(body.len())?;
         let encoded = EncodedProgram {
             body,
             may_write,
-            has_script: program::has_script(steps),
+            may_be_slow: program::may_be_slow(steps),
             needs_version: watched.is_some(),
         };
         let reply = program::decode_reply(&backend.run_program(database, key, encoded).await?);

@@ -6,11 +6,13 @@
 //! | `session` | The state of one connection, and command dispatch |
 //! | `request`, `reply`, `error` | RESP2 and RESP3 framing |
 //! | `command` | The command table and argument parsing |
-//! | `operation` | The effect of each command on one key, without I/O |
+//! | `operation`, `slot` | The effect of each command on one key, without I/O |
+//! | `collection` | The commands for hashes, sets and sorted sets |
 //! | `policy` | The commands that each kind of database accepts |
 //! | `executor` | Execution on one key |
 //! | `program` | Read-modify-write sequences, which run at a key's proposer |
-//! | `batch` | Pipelines and commands with several keys |
+//! | `batch`, `rename` | Last-write-wins pipelines, and commands with several keys |
+//! | `concurrent` | Linearizable pipelines with `--concurrent-keys` |
 //! | `transaction` | `MULTI`, `EXEC` and `WATCH` |
 //! | `scan`, `glob` | `SCAN`, `KEYS` and `DBSIZE` |
 //! | `script` | The Lua sandbox and the script cache |
@@ -19,7 +21,9 @@
 
 mod backend;
 mod batch;
+mod collection;
 mod command;
+mod concurrent;
 mod error;
 mod executor;
 mod glob;
@@ -28,15 +32,19 @@ mod number;
 mod operation;
 mod policy;
 mod program;
+mod rename;
 mod reply;
 mod request;
 mod scan;
 mod script;
 mod server;
 mod session;
+mod slot;
 mod transaction;
 
-pub use backend::{Backend, Condition, Database, EncodedProgram, Entry, ScanPage, Write};
+pub use backend::{
+    Backend, Condition, Database, EncodedProgram, Entry, KeyCount, ScanPage, ScannedKey, Write,
+};
 pub use error::{Error, ErrorKind};
 pub use program::ProgramOutput;
 pub use server::Server;

@@ -20,8 +20,7 @@ pub(crate) fn parse_integer(text: &[u8]) -> Option<i64> {
 /// Adds two numbers for `INCRBYFLOAT`. Redis uses extended precision, in which 0.1 + 0.2 prints as
 /// 0.3, so the sum is computed in decimal whenever it fits.
 pub(crate) fn add_floats(one: &[u8], other: &[u8]) -> Result<String, Error> {
-    let invalid = || Error::invalid("value is not a valid float");
-    let (one, other) = parse_float(one).zip(parse_float(other)).ok_or_else(invalid)?;
+    let (one, other) = parse_float(one).zip(parse_float(other)).ok_or_else(Error::not_a_float)?;
     if !(one.1 + other.1).is_finite() {
         return Err(Error::invalid("increment would produce NaN or Infinity"));
     }
@@ -35,6 +34,15 @@ pub(crate) fn add_floats(one: &[u8], other: &[u8]) -> Result<String, Error> {
     let (whole, fraction) = digits.split_at(digits.len() - DECIMALS);
     let text = format!("{}{whole}.{fraction}", if sum < 0 { "-" } else { "" });
     Ok(text.trim_end_matches('0').trim_end_matches('.').to_owned())
+}
+
+/// Formats a score with the fewest digits that identify it, and with an exponent if `%.17g` uses one.
+pub(crate) fn format_score(score: f64) -> String {
+    let scientific = format!("{score:e}");
+    match scientific.split_once('e').map(|(digits, exponent)| (digits, exponent.parse::<i32>())) {
+        Some((digits, Ok(exponent @ (..-4 | 17..)))) => format!("{digits}e{exponent:+03}"),
+        _ => score.to_string(),
+    }
 }
 
 fn parse_float(text: &[u8]) -> Option<(&str, f64)> {

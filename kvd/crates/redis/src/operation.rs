@@ -2,10 +2,13 @@
 //! to a [`Slot`] in memory, whose final state is then written to the store.
 
 use crate::backend::{Database, Entry, Write};
+use crate::collection::CollectionCommand;
 use crate::error::Error;
 use crate::number::{add_floats, parse_integer};
 use crate::reply::Reply;
+use crate::slot::{Deadline, Slot};
 use bytes::Bytes;
+use proto_base::value_type::ValueType;
 use serde::{Deserialize, Serialize};
 
 /// The part of a command that applies to one key.
@@ -30,6 +33,17 @@ pub(crate) enum Operation {
     Append(Bytes),
     Increment(i64),
     IncrementFloat(Bytes),
+    /// `GET` for one key of an `MGET`, which treats a collection as missing.
+    GetIfString,
+    GetRange {
+        start: i64,
+        end: i64,
+    },
+    SetRange {
+        offset: usize,
+        value: Bytes,
+    },
+    Collection(CollectionCommand),
 }
 
 /// `SET` or one of its variants.
@@ -67,13 +81,6 @@ pub(crate) enum SetReply {
     PreviousValue,
 }
 
-/// An expiry time, as the client specified it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Deadline {
-    AfterMs(i64),
-    AtMs(i64),
-}
-
 /// The conditions `NX`, `XX`, `GT` and `LT` of `EXPIRE`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ExpireFlags {
@@ -83,32 +90,13 @@ pub(crate) struct ExpireFlags {
     pub(crate) if_earlier: bool,
 }
 
-/// The state of a key while operations are applied to it, all at the same instant.
-#[derive(Clone, Debug)]
-pub(crate) struct Slot {
-    value: Option<Bytes>,
-    expires_at_ms: Option<u64>,
-    /// Whether an operation set the expiry time as a duration, which starts at the write.
-    is_expiry_relative: bool,
-    /// Whether the stored value has an expiry time that no operation has replaced.
-    keeps_ttl: bool,
-    now_ms: u64,
-    default_ttl_ms: u64,
-    value_bytes_max: usize,
-    change: Change,
-}
-
-/// The part of a [`Slot`] that must be written to the store.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Change {
-    None,
-    Expiry,
-    Value,
-}
-
 impl Operation {
     pub(crate) fn is_read_only(&self) -> bool {
-        matches!(self, Self::Get | Self::Length | Self::Exists | Self::Type | Self::Ttl { .. })
+        match self {
+            Self::Collection(command) => command.is_read_only,
+            Self::Get | Self::GetIfString | Self::GetRange { .. } | Self::Length => true,
+            _ => matches!(self, Self::Exists | Self::Type | Self::Ttl { .. }),
+        }
     }
 
     /// Returns whether the operation changes at most the expiry time. A deadline that is not after
@@ -146,15 +134,25 @@ impl Operation {
     fn try_apply(&self, slot: &mut Slot) -> Result<Reply, Error> {
         let exists = slot.exists();
         Ok(match self {
-            Self::Get => slot.value.clone().into(),
-            Self::Length => Reply::Integer(slot.value.as_ref().map_or(0, Bytes::len) as i64),
+            Self::Get => slot.string()?.into(),
+            Self::GetIfString => slot.string().unwrap_or(None).into(),
+            Self::GetRange { start, end } => {
+                Reply::Bulk(substring(slot.string()?.unwrap_or_default(), *start, *end))
+            }
+            Self::SetRange { offset, value } if !value.is_empty() => {
+                Reply::count(slot.write_at(*offset, value)?)
+            }
+            Self::Length | Self::SetRange { .. } => {
+                Reply::count(slot.string()?.map_or(0, |it| it.len()))
+            }
+            Self::Collection(command) => command.apply(slot)?,
             Self::Exists => exists.into(),
-            Self::Type => Reply::status(if exists { "string" } else { "none" }),
-            Self::Ttl { unit_ms, is_absolute } => Reply::Integer(match slot.expires_at_ms {
+            Self::Type => Reply::status(slot.value_type().map_or("none", ValueType::name)),
+            Self::Ttl { unit_ms, is_absolute } => Reply::Integer(match slot.expires_at_ms() {
                 _ if !exists => -2,
                 None => -1,
                 Some(at_ms) => {
-                    let ms = if *is_absolute { at_ms } else { at_ms.saturating_sub(slot.now_ms) };
+                    let ms = if *is_absolute { at_ms } else { at_ms.saturating_sub(slot.now_ms()) };
                     ((ms + unit_ms / 2) / unit_ms) as i64
                 }
             }),
@@ -163,46 +161,55 @@ impl Operation {
                 slot.delete();
                 exists.into()
             }
-            Self::GetAndDelete => slot.delete().into(),
+            Self::GetAndDelete => {
+                let value = slot.string()?;
+                slot.delete();
+                value.into()
+            }
             Self::GetAndExpire(deadline) => {
-                let value = slot.value.clone();
+                let value = slot.string()?;
                 slot.set_expiry(*deadline);
                 value.into()
             }
             Self::Expire(deadline, flags) => {
-                let at_ms = deadline.at_ms(slot.now_ms);
-                let is_allowed = exists && flags.allow(slot.expires_at_ms, at_ms);
+                let at_ms = deadline.at_ms(slot.now_ms());
+                let is_allowed = exists && flags.allow(slot.expires_at_ms(), at_ms);
                 if is_allowed || *flags == ExpireFlags::default() {
                     slot.set_expiry(Some(*deadline));
                 }
                 is_allowed.into()
             }
             Self::Persist => {
-                let was_expiring = slot.expires_at_ms.is_some();
+                let was_expiring = slot.expires_at_ms().is_some();
                 slot.set_expiry(None);
                 was_expiring.into()
             }
             Self::Append(suffix) => {
-                let length = slot.value.as_ref().map_or(0, Bytes::len) + suffix.len();
-                slot.check_size(length)?;
-                // The conversion reuses the buffer, so that repeated appends take linear time.
-                let mut value =
-                    slot.value.as_mut().map(std::mem::take).map_or(Vec::new(), Vec::from);
-                value.extend_from_slice(suffix);
-                slot.update(value.into());
-                Reply::Integer(length as i64)
+                let length = slot.string()?.map_or(0, |it| it.len());
+                Reply::count(slot.write_at(length, suffix)?)
             }
             Self::Increment(by) => {
-                let sum = add_integer(slot.value.as_deref(), *by)?;
+                let sum = add_integer(slot.string()?.as_deref(), *by)?;
                 slot.update(sum.to_string().into());
                 Reply::Integer(sum)
             }
             Self::IncrementFloat(by) => {
-                let sum = Bytes::from(add_floats(slot.value.as_deref().unwrap_or(b"0"), by)?);
+                let sum = Bytes::from(add_floats(slot.string()?.as_deref().unwrap_or(b"0"), by)?);
                 slot.update(sum.clone());
                 Reply::Bulk(sum)
             }
         })
+    }
+}
+
+/// Returns the bytes between two inclusive offsets. A negative offset counts from the end.
+fn substring(value: Bytes, start: i64, end: i64) -> Bytes {
+    let length = value.len() as i64;
+    let resolve = |offset: i64| if offset < 0 { (length + offset).max(0) } else { offset };
+    let (first, last) = (resolve(start), resolve(end).min(length - 1));
+    match first > last || (end < start && start < 0) {
+        true => Bytes::new(),
+        false => value.slice(first as usize..=last as usize),
     }
 }
 
@@ -243,11 +250,13 @@ impl Set {
 
     fn apply(&self, slot: &mut Slot) -> Result<Reply, Error> {
         slot.check_size(self.value.len())?;
-        let previous = slot.value.clone();
+        let compares = matches!(self.condition, SetCondition::Equal(_) | SetCondition::NotEqual(_));
+        let previous =
+            if compares || self.reply == SetReply::PreviousValue { slot.string()? } else { None };
         let is_applied = match &self.condition {
             SetCondition::Always => true,
-            SetCondition::Absent => previous.is_none(),
-            SetCondition::Present => previous.is_some(),
+            SetCondition::Absent => !slot.exists(),
+            SetCondition::Present => slot.exists(),
             SetCondition::Equal(expected) => previous.as_ref() == Some(expected),
             SetCondition::NotEqual(unwanted) => previous.as_ref() != Some(unwanted),
         };
@@ -271,16 +280,6 @@ impl Set {
     }
 }
 
-impl Deadline {
-    /// Returns the expiry time in Unix milliseconds.
-    pub(crate) fn at_ms(self, now_ms: u64) -> u64 {
-        match self {
-            Self::AfterMs(ms) => now_ms.saturating_add_signed(ms),
-            Self::AtMs(at_ms) => u64::try_from(at_ms).unwrap_or(0),
-        }
-    }
-}
-
 impl ExpireFlags {
     fn allow(self, current_ms: Option<u64>, new_ms: u64) -> bool {
         match current_ms {
@@ -290,84 +289,6 @@ impl ExpireFlags {
                     && (!self.if_later || new_ms > current_ms)
                     && (!self.if_earlier || new_ms < current_ms)
             }
-        }
-    }
-}
-
-impl Slot {
-    pub(crate) fn new(entry: &Entry, database: &Database, now_ms: u64) -> Self {
-        Self {
-            value: entry.value.clone(),
-            expires_at_ms: entry.expires_at_ms,
-            is_expiry_relative: false,
-            keeps_ttl: entry.expires_at_ms.is_some(),
-            now_ms,
-            default_ttl_ms: database.default_ttl_ms,
-            value_bytes_max: database.value_bytes_max,
-            change: Change::None,
-        }
-    }
-
-    pub(crate) fn exists(&self) -> bool {
-        self.value.is_some()
-    }
-
-    pub(crate) fn now_ms(&self) -> u64 {
-        self.now_ms
-    }
-
-    pub(crate) fn change(&self) -> Change {
-        self.change
-    }
-
-    /// Prepares the slot to be written at `now_ms`. An inherited or absolute expiry time stays fixed,
-    /// so that the time spent on the operations does not extend the TTL. A duration is not shortened.
-    pub(crate) fn advance_to(&mut self, now_ms: u64) {
-        if !self.is_expiry_relative {
-            self.now_ms = now_ms;
-        }
-    }
-
-    /// Returns the write that stores the slot's state.
-    pub(crate) fn to_write(&self, key: &Bytes) -> Write {
-        let ttl_ms = self.expires_at_ms.map_or(0, |at| at.saturating_sub(self.now_ms).max(1));
-        Write { key: key.clone(), value: self.value.clone(), ttl_ms, keeps_ttl: self.keeps_ttl }
-    }
-
-    fn check_size(&self, bytes: usize) -> Result<(), Error> {
-        match bytes <= self.value_bytes_max {
-            true => Ok(()),
-            false => Err(Error::invalid(format!(
-                "the value is too large: {bytes} bytes exceed the keyspace's limit of {}",
-                self.value_bytes_max
-            ))),
-        }
-    }
-
-    /// Replaces the value. An existing key keeps its expiry time, and a new one gets the default.
-    fn update(&mut self, value: Bytes) {
-        if self.value.replace(value).is_none() && self.default_ttl_ms > 0 {
-            self.expires_at_ms = Some(self.now_ms + self.default_ttl_ms);
-            self.is_expiry_relative = true;
-        }
-        self.change = Change::Value;
-    }
-
-    /// Deletes the value. This is a change even if the key appears to be missing, because another
-    /// replica may have a value or a later expiry time.
-    fn delete(&mut self) -> Option<Bytes> {
-        (self.expires_at_ms, self.keeps_ttl, self.change) = (None, false, Change::Value);
-        self.value.take()
-    }
-
-    fn set_expiry(&mut self, deadline: Option<Deadline>) {
-        let at_ms = deadline.map(|it| it.at_ms(self.now_ms));
-        self.keeps_ttl = false;
-        self.is_expiry_relative = matches!(deadline, Some(Deadline::AfterMs(_)));
-        if at_ms.is_some_and(|at_ms| at_ms <= self.now_ms) {
-            self.delete();
-        } else if self.exists() && (at_ms.is_some() || self.expires_at_ms.is_some()) {
-            (self.expires_at_ms, self.change) = (at_ms, self.change.max(Change::Expiry));
         }
     }
 }

@@ -13,14 +13,15 @@ pub(crate) fn check_operation(
     operation: &Operation,
 ) -> Result<(), Error> {
     let is_conditional = match operation {
-        _ if database.is_linearizable => false,
-        Operation::Append(_) | Operation::Increment(_) | Operation::IncrementFloat(_) => {
-            return Err(Error::unsupported(format!(
-                "'{name}' requires a linearizable keyspace, because concurrent updates would be \
-                 lost in last-write-wins keyspace {}",
-                database.keyspace
-            )));
+        Operation::Collection(_) if !database.supports_collections => {
+            return Err(Error::collections_unavailable());
         }
+        _ if database.is_linearizable => false,
+        Operation::Append(_)
+        | Operation::SetRange { .. }
+        | Operation::Increment(_)
+        | Operation::IncrementFloat(_)
+        | Operation::Collection(_) => return check_linearizable(database, name),
         Operation::Set(_) => !operation.is_blind(),
         Operation::Expire(_, flags) => *flags != ExpireFlags::default(),
         Operation::GetAndDelete => true,
@@ -31,6 +32,18 @@ pub(crate) fn check_operation(
         true => check_conditions(database, &format!("this '{name}' command")),
         false => Ok(()),
     }
+}
+
+/// Checks that the database accepts the command `name`, which derives a value from an earlier one.
+pub(crate) fn check_linearizable(database: &Database, name: &str) -> Result<(), Error> {
+    if database.is_linearizable {
+        return Ok(());
+    }
+    Err(Error::unsupported(format!(
+        "'{name}' requires a linearizable keyspace, because concurrent updates would be lost in \
+         last-write-wins keyspace {}; see kvctl redis create --help",
+        database.keyspace
+    )))
 }
 
 /// Checks that the database accepts a write that depends on the key's state.
@@ -79,6 +92,7 @@ fn format_map_command(database: &Database) -> String {
         (database.non_atomic_multi, " --non-atomic-multi"),
         (database.weak_conditions, " --weak-conditions"),
         (database.scripts, " --scripts"),
+        (database.concurrent_keys, " --concurrent-keys"),
     ];
     let flags: String = flags.into_iter().filter_map(|(is_set, it)| is_set.then_some(it)).collect();
     format!("kvctl redis map {} {}{flags}", database.number, database.keyspace)

@@ -6,10 +6,11 @@
 
 use crate::backend::{Database, Entry, Write};
 use crate::error::{Error, ErrorKind};
-use crate::operation::{Change, Operation, Slot};
+use crate::operation::Operation;
 use crate::reply::{Reply, check_reply_size};
 use crate::script::{self, Invocation};
 use crate::server::Server;
+use crate::slot::{Change, Slot};
 use bytes::Bytes;
 use kvd_runtime::clock;
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,9 @@ use std::time::Duration;
 
 /// The time for which a program waits for a script thread, during which it blocks its key.
 const THREAD_WAIT_MAX: Duration = Duration::from_millis(50);
+
+/// The number of collection commands that may run on a request thread. Each can take milliseconds.
+const INLINE_COLLECTION_STEPS_MAX: usize = 8;
 
 /// An operation or a script that applies to one key.
 #[derive(Clone, Serialize, Deserialize)]
@@ -65,6 +69,7 @@ pub(crate) struct Program<'a> {
     pub(crate) may_write: bool,
     pub(crate) default_ttl_ms: u64,
     pub(crate) value_bytes_max: usize,
+    pub(crate) supports_collections: bool,
 }
 
 /// The result of a program, which is `None` if the watched key had changed.
@@ -98,13 +103,24 @@ impl Server {
     pub async fn run_program(&self, body: &[u8], entry: Entry) -> Option<ProgramOutput> {
         let mut write = None;
         let run = async {
-            let Program { steps, watched, may_write, default_ttl_ms, value_bytes_max } =
-                postcard::from_bytes(body)
-                    .map_err(|error| Error::invalid(format!("malformed program: {error}")))?;
+            let Program {
+                steps,
+                watched,
+                may_write,
+                default_ttl_ms,
+                value_bytes_max,
+                supports_collections,
+            } = postcard::from_bytes(body)
+                .map_err(|error| Error::invalid(format!("malformed program: {error}")))?;
             if watched.is_some_and(|watched| watched != Watched::new(&entry)) {
                 return Ok(None);
             }
-            let database = Database { default_ttl_ms, value_bytes_max, ..Database::default() };
+            let database = Database {
+                default_ttl_ms,
+                value_bytes_max,
+                supports_collections,
+                ..Database::default()
+            };
             let (slot, replies) = self.evaluate(&database, &entry, &steps, THREAD_WAIT_MAX).await?;
             let has_written =
                 slot.change() != Change::None && (entry.value.is_some() || slot.exists());
@@ -132,7 +148,7 @@ impl Server {
         thread_wait_max: Duration,
     ) -> Result<(Slot, Vec<Reply>), Error> {
         let slot = Slot::new(entry, database, clock::now_ms());
-        let (mut slot, replies) = if has_script(steps) {
+        let (mut slot, replies) = if may_be_slow(steps) {
             let steps = steps.to_vec();
             Box::pin(self.scripts.run_on_thread(thread_wait_max, move || apply_steps(slot, &steps)))
                 .await?
@@ -144,8 +160,12 @@ impl Server {
     }
 }
 
-pub(crate) fn has_script(steps: &[Step]) -> bool {
+/// Returns whether the steps must run on a script thread.
+pub(crate) fn may_be_slow(steps: &[Step]) -> bool {
+    let collection_steps =
+        steps.iter().filter(|it| matches!(it, Step::Operation(Operation::Collection(_))));
     steps.iter().any(|step| step.operation().is_none())
+        || collection_steps.count() > INLINE_COLLECTION_STEPS_MAX
 }
 
 fn apply_steps(mut slot: Slot, steps: &[Step]) -> Result<(Slot, Vec<Reply>), Error> {
@@ -153,6 +173,14 @@ fn apply_steps(mut slot: Slot, steps: &[Step]) -> Result<(Slot, Vec<Reply>), Err
     let mut budget = None;
     for step in steps {
         let reply = match step {
+            Step::Operation(Operation::Collection(_))
+                if clock::now() > *budget.get_or_insert_with(script::compute_deadline) =>
+            {
+                return Err(Error::invalid(format!(
+                    "the transaction exceeded the time limit of {:?} for one key, which was not changed",
+                    script::RUNNING_TIME_MAX
+                )));
+            }
             Step::Operation(operation) => operation.apply(&mut slot),
             Step::Script(invocation) => {
                 let deadline = *budget.get_or_insert_with(script::compute_deadline);
@@ -175,6 +203,7 @@ mod tests {
     fn encoding_is_stable() {
         let steps = [Step::Operation(Operation::IncrementFloat("1".into()))];
         let program = Program {
+            supports_collections: true,
             steps: steps[..].into(),
             watched: None,
             may_write: true,

@@ -30,9 +30,12 @@ pub(crate) enum Reply {
     /// The reply to an aborted `EXEC`, which differs from [`Self::Null`] only in RESP2.
     NullArray,
     Array(Vec<Reply>),
-    /// No command with a key has this reply, so it is never sent between nodes.
-    #[serde(skip)]
-    Map(Vec<(&'static str, Reply)>),
+    Map(Vec<(Bytes, Reply)>),
+    Set(Vec<Reply>),
+    /// A formatted floating-point number.
+    Double(Bytes),
+    /// An array of pairs in RESP3, and a flat array in RESP2.
+    Pairs(Vec<(Bytes, Reply)>),
 }
 
 impl Reply {
@@ -46,15 +49,25 @@ impl Reply {
         Self::Bulk(text.into().into())
     }
 
+    pub(crate) fn count(count: usize) -> Self {
+        Self::Integer(count as i64)
+    }
+
+    pub(crate) fn map(entries: impl IntoIterator<Item = (&'static str, Self)>) -> Self {
+        Self::Map(entries.into_iter().map(|(name, value)| (name.into(), value)).collect())
+    }
+
     /// Returns the approximate memory that the reply needs, in bytes.
     pub(crate) fn size(&self) -> usize {
         OVERHEAD_BYTES
             + match self {
-                Self::Status(bytes) | Self::Bulk(bytes) => bytes.len(),
+                Self::Status(bytes) | Self::Bulk(bytes) | Self::Double(bytes) => bytes.len(),
                 Self::Error(text) => text.len(),
                 Self::Integer(_) | Self::Null | Self::NullArray => 0,
-                Self::Array(items) => items.iter().map(Self::size).sum(),
-                Self::Map(entries) => entries.iter().map(|(_, value)| value.size()).sum(),
+                Self::Array(items) | Self::Set(items) => items.iter().map(Self::size).sum(),
+                Self::Map(entries) | Self::Pairs(entries) => {
+                    entries.iter().map(|(name, value)| name.len() + value.size()).sum()
+                }
             }
     }
 
@@ -63,21 +76,28 @@ impl Reply {
             Self::Status(text) => write_line(b'+', text, out),
             Self::Error(text) => write_line(b'-', text.as_bytes(), out),
             Self::Integer(number) => write_number(':', *number, out),
-            Self::Bulk(bytes) => write_bulk(bytes, out),
+            Self::Double(text) if protocol == Protocol::Resp3 => write_line(b',', text, out),
+            Self::Bulk(bytes) | Self::Double(bytes) => write_bulk(bytes, out),
             Self::Null | Self::NullArray if protocol == Protocol::Resp3 => out.put_slice(b"_\r\n"),
             Self::Null => out.put_slice(b"$-1\r\n"),
             Self::NullArray => out.put_slice(b"*-1\r\n"),
-            Self::Array(items) => {
-                write_number('*', items.len() as i64, out);
+            Self::Array(items) | Self::Set(items) => {
+                let is_set = protocol == Protocol::Resp3 && matches!(self, Self::Set(_));
+                write_number(if is_set { '~' } else { '*' }, items.len() as i64, out);
                 items.iter().for_each(|item| item.encode(protocol, out));
             }
-            Self::Map(entries) => {
+            Self::Map(entries) | Self::Pairs(entries) => {
+                let is_nested = protocol == Protocol::Resp3 && matches!(self, Self::Pairs(_));
                 match protocol {
+                    _ if is_nested => write_number('*', entries.len() as i64, out),
                     Protocol::Resp2 => write_number('*', 2 * entries.len() as i64, out),
                     Protocol::Resp3 => write_number('%', entries.len() as i64, out),
                 }
                 for (name, value) in entries {
-                    write_bulk(name.as_bytes(), out);
+                    if is_nested {
+                        write_number('*', 2, out);
+                    }
+                    write_bulk(name, out);
                     value.encode(protocol, out);
                 }
             }

@@ -71,7 +71,9 @@ impl Decoder {
                     let Some(count) = take_header(input, INVALID)? else { return Ok(None) };
                     self.missing = usize::try_from(count).unwrap_or(0);
                     if self.missing > ARGUMENTS_MAX {
-                        return Err(FrameError::Malformed(INVALID));
+                        return Err(FrameError::Malformed(
+                            "invalid multibulk length: the limit is 65536 arguments",
+                        ));
                     }
                     self.arguments.reserve(self.missing.min(8));
                 }
@@ -113,12 +115,15 @@ impl Decoder {
         }
         let Some(length) = take_header(input, INVALID)? else { return Ok(None) };
         let length = usize::try_from(length).ok().filter(|it| *it <= ARGUMENT_BYTES_MAX);
-        let length = length.ok_or(FrameError::Malformed(INVALID))?;
+        let length =
+            length.ok_or(FrameError::Malformed("invalid bulk length: the limit is 16 MiB"))?;
         let total = self.held_bytes + length;
         if !is_authenticated && total > SMALL_REQUEST_BYTES_MAX {
-            return Err(FrameError::Malformed("the request is too large to precede AUTH"));
+            return Err(FrameError::Malformed(
+                "the request is too large to precede AUTH: the limit is 16 KiB",
+            ));
         } else if total > REQUEST_BYTES_MAX {
-            return Err(FrameError::Malformed("the request is too large"));
+            return Err(FrameError::Malformed("the request is too large: the limit is 32 MiB"));
         }
         self.next_length = Some(length);
         Ok(self.next_length)
@@ -130,7 +135,7 @@ impl Decoder {
             self.searched += window.len();
             return match self.searched < SMALL_REQUEST_BYTES_MAX {
                 true => Ok(None),
-                false => Err(FrameError::Malformed("too big inline request")),
+                false => Err(FrameError::Malformed("too big inline request: the limit is 16 KiB")),
             };
         };
         let line = input.split_to(std::mem::take(&mut self.searched) + offset + 1);

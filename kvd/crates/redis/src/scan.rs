@@ -3,9 +3,9 @@
 //! A cursor is a position on the token ring, so it needs no state and works on every node. Keys at
 //! the same position, such as the keys of one key group, are always returned by the same call.
 
-use crate::backend::Backend;
+use crate::backend::{Backend, ScannedKey};
 use crate::command::{is_word, to_integer};
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::executor::Executor;
 use crate::glob::Glob;
 use crate::reply::{Reply, check_reply_size};
@@ -38,11 +38,11 @@ impl<B: Backend> Executor<'_, B> {
         let cursor = str::from_utf8(&arguments[0]).ok().and_then(|text| text.parse::<u64>().ok());
         let cursor = cursor.filter(|it| it >> CURSOR_BITS == 0);
         let cursor = cursor.ok_or_else(|| Error::invalid("invalid cursor"))?;
-        let (mut pattern, mut count, mut is_string) = (&b"*"[..], 0, true);
+        let (mut pattern, mut count, mut type_name) = (&b"*"[..], 0, None);
         for option in arguments[1..].chunks(2) {
             match option {
                 [name, value] if is_word(name, "match") => pattern = value,
-                [name, value] if is_word(name, "type") => is_string = is_word(value, "string"),
+                [name, value] if is_word(name, "type") => type_name = Some(value),
                 [name, value] if is_word(name, "count") && to_integer(value)? > 0 => {
                     count = u32::try_from(to_integer(value)?).unwrap_or(u32::MAX);
                 }
@@ -50,15 +50,12 @@ impl<B: Backend> Executor<'_, B> {
             }
         }
         let count = count.clamp(*PAGE_KEYS.start(), *PAGE_KEYS.end());
-        let (next, keys) = match is_string {
-            true => self.list_keys(pattern, cursor, Some(count)).await?,
-            false => (0, Vec::new()),
-        };
+        let (next, keys) = self.list_keys(pattern, type_name, cursor, Some(count)).await?;
         Ok(Reply::Array(vec![Reply::text(next.to_string()), Reply::Array(keys)]))
     }
 
     pub(crate) async fn keys(&self, pattern: &[u8]) -> Result<Reply, Error> {
-        Ok(Reply::Array(self.list_keys(pattern, 0, None).await?.1))
+        Ok(Reply::Array(self.list_keys(pattern, None, 0, None).await?.1))
     }
 
     /// Counts the keys of a small database, and estimates the size of a large one.
@@ -67,7 +64,16 @@ impl<B: Backend> Executor<'_, B> {
         let deadline = clock::now() + LISTING_TIME_MAX;
         while let Some(after) = position {
             if count > COUNTED_KEYS_MAX || clock::now() > deadline {
-                count = count.max(self.backend.estimate_keys(&self.database).await?);
+                let estimate = self
+                    .backend
+                    .estimate_keys()
+                    .await?
+                    .into_iter()
+                    .find(|it| it.keyspace == self.database.keyspace);
+                let unknown = || {
+                    Error::new(ErrorKind::TryAgain, "no replica reported the size of the keyspace")
+                };
+                count = count.max(estimate.ok_or_else(unknown)?.keys);
                 break;
             }
             let page = self.backend.scan(&self.database, &prefix, after, *PAGE_KEYS.end()).await?;
@@ -81,6 +87,7 @@ impl<B: Backend> Executor<'_, B> {
     async fn list_keys(
         &self,
         pattern: &[u8],
+        type_name: Option<&Bytes>,
         cursor: u64,
         count: Option<u32>,
     ) -> Result<(u64, Vec<Reply>), Error> {
@@ -95,14 +102,14 @@ impl<B: Backend> Executor<'_, B> {
         let next = loop {
             let page = self.backend.scan(&self.database, &prefix, after, limit).await?;
             examined += page.keys.len();
-            for (token, key) in page.keys {
+            for ScannedKey { token, key, value_type } in page.keys {
                 first.get_or_insert(to_cursor(token));
                 comparisons += key.len() * pattern.len();
                 if comparisons > COMPARISONS_PER_YIELD {
                     comparisons = 0;
                     tokio::task::yield_now().await;
                 }
-                if glob.matches(&key) {
+                if type_name.is_none_or(|it| is_word(it, value_type.name())) && glob.matches(&key) {
                     let key = Reply::Bulk(key);
                     bytes += key.size();
                     check_reply_size(bytes)?;

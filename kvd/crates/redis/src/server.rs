@@ -1,6 +1,8 @@
 //! The state that all Redis connections of a node share.
 
+use crate::backend::KeyCount;
 use crate::script::Scripts;
+use bytes::Bytes;
 use kvd_runtime::clock;
 use kvd_runtime::metrics::AtomicCounter;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,6 +16,8 @@ pub struct Server {
     pub errors: AtomicCounter,
     pub(crate) scripts: Scripts,
     pub(crate) started_at: Instant,
+    /// The last key counts for `INFO`, and the time at which they were collected.
+    pub(crate) key_counts: tokio::sync::Mutex<Option<(Instant, Vec<KeyCount>)>>,
     last_connection_id: AtomicU64,
     connections: AtomicU64,
 }
@@ -25,6 +29,7 @@ impl Default for Server {
             errors: AtomicCounter::new(),
             scripts: Scripts::default(),
             started_at: clock::now(),
+            key_counts: Default::default(),
             last_connection_id: AtomicU64::new(0),
             connections: AtomicU64::new(0),
         }
@@ -35,6 +40,21 @@ impl Server {
     /// Returns the number of open connections.
     pub fn connections(&self) -> u64 {
         self.connections.load(Ordering::Relaxed)
+    }
+
+    /// Caches a script that another node has loaded.
+    pub fn store_script(&self, source: &[u8]) {
+        let _ = self.scripts.insert(source); // the sender has checked the size
+    }
+
+    /// Returns the source of a script in this node's cache.
+    pub fn find_script(&self, digest: &str) -> Option<Bytes> {
+        self.scripts.find(digest)
+    }
+
+    /// Empties this node's script cache.
+    pub fn flush_scripts(&self) {
+        self.scripts.flush();
     }
 
     /// Counts a new connection and returns its ID.

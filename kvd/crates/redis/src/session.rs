@@ -1,7 +1,9 @@
 //! The state of one connection. A session decodes the connection's input, executes the commands in
 //! order and encodes their replies.
 
-use crate::backend::{Backend, Database};
+mod pipeline;
+
+use crate::backend::{Backend, Condition, Database};
 use crate::command::{Combine, Command, is_word, to_integer};
 use crate::error::{Error, ErrorKind, quote};
 use crate::executor::Executor;
@@ -10,6 +12,7 @@ use crate::number::parse_integer;
 use crate::program::Step;
 use crate::reply::{OVERHEAD_BYTES, Protocol, Reply};
 use crate::request::{Decoder, FrameError};
+use crate::script::Invocation;
 use crate::server::Server;
 use crate::transaction::{Transaction, Watches};
 use crate::{policy, script};
@@ -139,13 +142,8 @@ impl<B: Backend> Session<B> {
             };
             let is_immediate = matches!(command, Command::Constant(_) | Command::Rejected(_))
                 || (self.transaction.is_some() && !matches!(command, Command::Other { .. }));
-            let reply = self.dispatch(command, bytes).await.unwrap_or_else(|error| {
-                if error.kind == ErrorKind::Unsupported {
-                    self.backend.record_rejection(self.selected, &error.message);
-                }
-                error.into()
-            });
-            self.reply(&reply, output);
+            let result = self.dispatch(command, bytes).await;
+            self.finish_command(result, output);
             if !is_immediate {
                 return;
             }
@@ -158,28 +156,19 @@ impl<B: Backend> Session<B> {
         self.is_closed = true;
     }
 
+    fn finish_command(&self, result: Result<Reply, Error>, output: &mut BytesMut) {
+        if let Err(Error { kind: ErrorKind::Unsupported, message }) = &result {
+            self.backend.record_rejection(self.selected, message);
+        }
+        self.reply(&result.unwrap_or_else(Reply::from), output);
+    }
+
     fn reply(&self, reply: &Reply, output: &mut BytesMut) {
         self.server.commands.increment();
         if matches!(reply, Reply::Error(_)) {
             self.server.errors.increment();
         }
         reply.encode(self.protocol, output);
-    }
-
-    /// Executes several pipelined commands together. Returns `false` if that is not possible.
-    async fn execute_batch(&mut self, output: &mut BytesMut) -> bool {
-        let is_batchable = self.transaction.is_none()
-            && self.queue.iter().take(2).all(|it| matches!(it, Command::Key { .. }))
-            && self.check_access().is_ok();
-        let executor = is_batchable.then(|| self.executor().ok()).flatten();
-        let Some(executor) = executor.filter(|it| !it.database.is_linearizable) else {
-            return false;
-        };
-        let replies = Box::pin(executor.run_pipeline(&self.queue)).await;
-        replies.iter().for_each(|reply| self.reply(reply, output));
-        self.queue.drain(..replies.len());
-        self.sizes.drain(..replies.len());
-        !replies.is_empty()
     }
 
     fn check_access(&self) -> Result<(), Error> {
@@ -204,7 +193,7 @@ impl<B: Backend> Session<B> {
         if self.transaction.is_some()
             && !["exec", "discard", "multi", "watch", "quit"].contains(&name)
         {
-            let queued = self.check_access().and_then(|()| self.enqueue(command, bytes));
+            let queued = self.enqueue(command, bytes).await;
             if let (Err(_), Some(transaction)) = (&queued, &mut self.transaction) {
                 transaction.abort();
             }
@@ -230,7 +219,8 @@ impl<B: Backend> Session<B> {
     }
 
     /// Adds a command to the open transaction.
-    fn enqueue(&mut self, command: Command, bytes: usize) -> Result<(), Error> {
+    async fn enqueue(&mut self, command: Command, bytes: usize) -> Result<(), Error> {
+        self.check_access()?;
         let database = self.find_database(self.selected)?;
         let transaction = self.transaction.get_or_insert_default();
         let (name, items, combine) = match command {
@@ -242,12 +232,12 @@ impl<B: Backend> Session<B> {
                 return transaction.push_constant(Reply::OK, bytes);
             }
             Command::Other { name: name @ ("eval" | "evalsha"), arguments } => {
-                self.backend.check_permission(&database, false)?;
-                policy::check_scripts(&database)?;
-                return match self.server.scripts.prepare(name, arguments) {
+                let prepared = self.prepare_script(&database, name, arguments).await;
+                let transaction = self.transaction.get_or_insert_default();
+                return match prepared {
                     Ok(call) => {
                         let bytes = bytes + call.source_bytes();
-                        let step = (call.key.clone(), Step::Script(Arc::new(call)));
+                        let step = (call.key.clone(), Step::Script(call));
                         transaction.push_steps(vec![step], Combine::First, bytes)
                     }
                     Err(error) if error.kind == ErrorKind::NoScript => {
@@ -257,7 +247,7 @@ impl<B: Backend> Session<B> {
                 };
             }
             Command::Other { name, .. } => {
-                return Err(Error::invalid(format!(
+                return Err(Error::unsupported(format!(
                     "'{name}' is not supported inside a transaction"
                 )));
             }
@@ -286,7 +276,25 @@ impl<B: Backend> Session<B> {
         match name {
             "client" => self.client(&arguments),
             "command" => introspection::describe_commands(&arguments),
-            "info" => Ok(introspection::describe_server(&self.server, &arguments)),
+            "info" => {
+                Ok(introspection::describe_server(&self.server, &self.backend, &arguments).await)
+            }
+            "config" => introspection::describe_settings(&arguments),
+            "rename" => self
+                .executor()?
+                .rename(&arguments[0], &arguments[1], Condition::Always)
+                .await
+                .map(|_| Reply::OK),
+            "renamenx" => self
+                .executor()?
+                .rename(&arguments[0], &arguments[1], Condition::Absent)
+                .await
+                .map(Reply::from),
+            "eval" | "evalsha" => {
+                let executor = self.executor()?;
+                let call = self.prepare_script(&executor.database, name, arguments).await?;
+                executor.run_step(call.key.as_ref(), Step::Script(Arc::clone(&call))).await
+            }
             "time" => Ok(script::time_reply(clock::now_ms())),
             "scan" => self.executor()?.scan(&arguments).await,
             "keys" => self.executor()?.keys(&arguments[0]).await,
@@ -298,7 +306,7 @@ impl<B: Backend> Session<B> {
                 }
                 _ => Err(Error::syntax()),
             },
-            _ => self.run_script_command(name, arguments).await,
+            _ => self.manage_scripts(arguments).await,
         }
     }
 
@@ -349,28 +357,40 @@ impl<B: Backend> Session<B> {
         Ok(Reply::OK)
     }
 
-    /// Executes `EVAL`, `EVALSHA` or `SCRIPT`.
-    async fn run_script_command(&self, name: &str, arguments: Vec<Bytes>) -> Result<Reply, Error> {
+    async fn prepare_script(
+        &self,
+        database: &Database,
+        name: &str,
+        arguments: Vec<Bytes>,
+    ) -> Result<Arc<Invocation>, Error> {
+        self.backend.check_permission(database, false)?;
+        policy::check_scripts(database)?;
+        self.server.scripts.prepare(&self.backend, name, arguments).await.map(Arc::new)
+    }
+
+    /// Executes `SCRIPT`.
+    async fn manage_scripts(&self, arguments: Vec<Bytes>) -> Result<Reply, Error> {
         let (executor, scripts) = (self.executor()?, &self.server.scripts);
         self.backend.check_permission(&executor.database, false)?;
         policy::check_scripts(&executor.database)?;
-        if name != "script" {
-            let call = Arc::new(scripts.prepare(name, arguments)?);
-            return executor.run_step(call.key.as_ref(), Step::Script(Arc::clone(&call))).await;
-        }
         match &arguments[..] {
             [name, source] if is_word(name, "load") => {
-                scripts.load(source.clone()).await.map(Reply::text)
+                scripts.load(&self.backend, source.clone()).await.map(Reply::text)
             }
-            [name, digests @ ..] if is_word(name, "exists") && !digests.is_empty() => Ok(
-                Reply::Array(digests.iter().map(|it| scripts.find(it).is_some().into()).collect()),
-            ),
+            [name, digests @ ..] if is_word(name, "exists") && !digests.is_empty() => {
+                let mut found = Vec::new();
+                for digest in digests {
+                    found.push(scripts.resolve(&self.backend, digest).await.is_some().into());
+                }
+                Ok(Reply::Array(found))
+            }
             [name, mode @ ..] if is_word(name, "flush") && mode.len() <= 1 => {
                 if mode.iter().any(|mode| !is_word(mode, "sync") && !is_word(mode, "async")) {
                     return Err(Error::syntax());
                 }
                 self.backend.check_permission(&executor.database, true)?;
                 scripts.flush();
+                self.backend.flush_scripts().await;
                 Ok(Reply::OK)
             }
             _ => Err(unknown_subcommand_error(&arguments[0], "EXISTS, FLUSH and LOAD")),

@@ -61,6 +61,11 @@ impl Transaction {
         self.bytes
     }
 
+    /// Returns the key of a transaction that has exactly one.
+    pub(crate) fn only_key(&self) -> Option<&Bytes> {
+        if let [group] = &self.groups[..] { group.key.as_ref() } else { None }
+    }
+
     /// Makes `EXEC` fail, and frees the queued commands.
     pub(crate) fn abort(&mut self) {
         *self = Self { is_aborted: true, ..Self::default() };
@@ -198,6 +203,11 @@ impl<B: Backend> Executor<'_, B> {
         }
         transaction
             .check(&self.database, &watches)
+            .inspect_err(|it| {
+                if it.kind == ErrorKind::Unsupported {
+                    self.backend.record_rejection(self.database.number, &it.message);
+                }
+            })
             .map_err(|it| discard(&format!(": {}", it.message)))?;
         let Transaction { commands, groups, .. } = transaction;
         // Watched keys run first, so that a conflict on one of them precedes the other writes.

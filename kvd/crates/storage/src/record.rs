@@ -510,6 +510,7 @@ mod tests {
             rank: None,
             expires_at_ms: None,
             attempt_tag: None,
+            value_type: Default::default(),
         };
         let local_actor = LocalActor { incarnation: Incarnation(8), actor: Actor(5) };
         Object::from_parts(clock, [(dot, record)]).with_local_actor(Some(local_actor))
@@ -554,6 +555,7 @@ mod tests {
             rank: None,
             expires_at_ms: None,
             attempt_tag: None,
+            value_type: Default::default(),
         };
         let local_actor = sample_object().local_actor();
         let large = Object::from_parts(sample_object().clock().clone(), [(dot, record)])

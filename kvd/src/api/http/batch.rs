@@ -101,7 +101,8 @@ async fn execute_batch(
                 gets.push(key);
                 continue;
             }
-            BatchOperation::Put { value, context, ttl_ms } => Write::Put(PutRequest {
+            BatchOperation::Put { value, value_type, context, ttl_ms } => Write::Put(PutRequest {
+                value_type: value_type as i32,
                 replace: context.is_none(),
                 context: translate(context, false),
                 keyspace: keyspace.clone(),

@@ -4,6 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use kvd_net::errors::{self, Failure};
+use proto::value_type::ValueType;
 use proto::{context, ttl};
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -27,6 +28,7 @@ pub(super) struct BatchDocument {
     key_b64: Option<String>,
     value: Option<String>,
     value_b64: Option<String>,
+    value_type: Option<ValueType>,
     context: Option<String>,
     ttl: Option<String>,
     delete: Option<bool>,
@@ -36,7 +38,7 @@ pub(super) struct BatchDocument {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum BatchOperation {
     Get,
-    Put { value: Bytes, context: Option<Bytes>, ttl_ms: Option<u64> },
+    Put { value: Bytes, value_type: ValueType, context: Option<Bytes>, ttl_ms: Option<u64> },
     Delete { context: Option<Bytes> },
 }
 
@@ -85,9 +87,17 @@ impl BatchDocument {
         });
         let (context, ttl_ms) = (context.transpose()?, ttl_ms.transpose()?);
         let operation = match (self.delete.unwrap_or(false), value) {
+            (_, None) if self.value_type.is_some() => {
+                return Err("value_type requires a value".into());
+            }
             (true, None) if ttl_ms.is_none() => BatchOperation::Delete { context },
             (true, _) => return Err("a delete cannot have a value or a ttl".into()),
-            (false, Some(value)) => BatchOperation::Put { value, context, ttl_ms },
+            (false, Some(value)) => BatchOperation::Put {
+                value,
+                value_type: self.value_type.unwrap_or_default(),
+                context,
+                ttl_ms,
+            },
             (false, None) if context.is_none() && ttl_ms.is_none() => BatchOperation::Get,
             (false, None) => {
                 return Err("a get cannot have a context or a ttl; add a value field for a put, \
@@ -200,7 +210,12 @@ mod tests {
     #[test]
     fn fields_of_a_document_select_its_operation() {
         use BatchOperation::{Delete, Get, Put};
-        let put = Put { value: "v".into(), context: None, ttl_ms: Some(2000) };
+        let put = Put {
+            value: "v".into(),
+            context: None,
+            ttl_ms: Some(2000),
+            value_type: Default::default(),
+        };
         let parsed = parse_operation(r#"{"key_b64":"/w==","value":"v","ttl":"2s"}"#);
         assert_eq!(parsed, Ok((Bytes::from_static(b"\xff"), put)));
         let with_context = Delete { context: Some(Bytes::new()) };
@@ -233,7 +248,7 @@ mod tests {
         #[test]
         fn arbitrary_keys_and_values_round_trip(key: String, value: Vec<u8>) {
             let document = json!({ "key": key, "value_b64": STANDARD.encode(&value) }).to_string();
-            let put = BatchOperation::Put { value: value.into(), context: None, ttl_ms: None };
+            let put = BatchOperation::Put { value: value.into(), context: None, ttl_ms: None, value_type: Default::default() };
             prop_assert_eq!(parse_operation(&document), Ok((key.into(), put)));
         }
 

@@ -8,6 +8,7 @@ use kvd_net::errors::{self, Failure};
 use kvd_net::listener::protocol::{CONTEXT, REQUEST_ID};
 use kvd_net::listener::window::NOT_AFTER;
 use proto::v1::WriteAttempt;
+use proto::value_type::ValueType;
 use proto::{context, ttl};
 
 /// Request header that marks a write as a retry of an earlier attempt that may or may not have been
@@ -20,12 +21,19 @@ const ATTEMPT: HeaderName = HeaderName::from_static("kvd-attempt");
 /// Request header that sets the TTL of a value.
 const TTL: HeaderName = HeaderName::from_static("kvd-ttl");
 
+/// Request header that makes a put keep the expiry time of the current value.
+const KEEP_TTL: HeaderName = HeaderName::from_static("kvd-keep-ttl");
+
+/// Request and response header with the type of a value that is not a string.
+pub(super) const VALUE_TYPE: HeaderName = HeaderName::from_static("kvd-value-type");
+
 /// The recognized `Kvd-` header names, without the prefix. The list includes response headers,
 /// because a client may copy them into a request. Any other `Kvd-` header is assumed to be
 /// misspelled or to belong to a later release.
-const KNOWN_HEADERS: [&str; 13] = [
+const KNOWN_HEADERS: [&str; 15] = [
     "attempt",
     "context",
+    "keep-ttl",
     "not-after",
     "request-id",
     "retry",
@@ -36,6 +44,7 @@ const KNOWN_HEADERS: [&str; 13] = [
     "next",
     "revision",
     "time",
+    "value-type",
     "values",
 ];
 
@@ -78,6 +87,8 @@ pub(super) struct Options {
     pub(super) if_match: Option<EntityTags>,
     pub(super) if_none_match: Option<EntityTags>,
     pub(super) ttl_ms: Option<u64>,
+    pub(super) keep_ttl: bool,
+    pub(super) value_type: ValueType,
     /// The request ID, or empty if the client sent none.
     pub(super) request_id: Bytes,
     pub(super) is_retry: bool,
@@ -95,8 +106,8 @@ impl Options {
                 .is_some_and(|option| !KNOWN_HEADERS.contains(&option))
         };
         if let Some(name) = headers.keys().find(is_unknown) {
-            let reason = "the supported headers are Kvd-Attempt, Kvd-Context, Kvd-Not-After, \
-                          Kvd-Request-Id, Kvd-Retry and Kvd-Ttl";
+            let reason = "the supported headers are Kvd-Attempt, Kvd-Context, Kvd-Keep-Ttl, \
+                          Kvd-Not-After, Kvd-Request-Id, Kvd-Retry, Kvd-Ttl and Kvd-Value-Type";
             return Err(errors::invalid_argument(&format!("unknown header {name}"), reason));
         }
         let request_id = parse_request_id_header(headers)?;
@@ -107,6 +118,8 @@ impl Options {
             if_match: parse_entity_tags(headers, &IF_MATCH),
             if_none_match: parse_entity_tags(headers, &IF_NONE_MATCH),
             ttl_ms: parse_ttl_header(headers)?,
+            keep_ttl: parse_or_default(headers, &KEEP_TTL)?,
+            value_type: parse_or_default(headers, &VALUE_TYPE)?,
             is_retry,
             attempt: attempt.map(|attempt| WriteAttempt { is_retry, ..attempt }),
             request_id,
@@ -119,6 +132,16 @@ impl Options {
         let takes_ttl = matches!(operation, Put | Add | Touch | Batch);
         let conditions = "conditions apply to GET, HEAD, PUT and DELETE of a single key";
         let unsupported = [
+            (
+                "Kvd-Keep-Ttl",
+                options.keep_ttl && operation != Put,
+                "the header is supported only for PUT",
+            ),
+            (
+                "Kvd-Value-Type",
+                options.value_type.is_collection() && is_write && operation != Put,
+                "the header is supported only for PUT; in a batch, use the value_type field",
+            ),
             (
                 "Kvd-Context",
                 has_context && !matches!(operation, Put | Delete),
@@ -181,6 +204,14 @@ fn get_single_header_value<'a>(
             Err(invalid_header_error(name.as_str(), "the header appears more than once"))
         }
     }
+}
+
+fn parse_or_default<T: std::str::FromStr<Err: ToString> + Default>(
+    headers: &HeaderMap,
+    name: &HeaderName,
+) -> Result<T, Failure> {
+    let parsed = get_single_header_value(headers, name)?.map_or(Ok(T::default()), str::parse::<T>);
+    parsed.map_err(|error| invalid_header_error(name.as_str(), error.to_string()))
 }
 
 fn parse_context_header(headers: &HeaderMap) -> Result<Option<Bytes>, Failure> {

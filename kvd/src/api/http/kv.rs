@@ -1,6 +1,6 @@
 //! The HTTP key-value endpoints under `/v1/kv/KEYSPACE/KEY`.
 
-use super::headers::{EntityTags, Operation, Options};
+use super::headers::{EntityTags, Operation, Options, VALUE_TYPE};
 use super::query::{PathTarget, QueryParameters};
 use super::{batch, build_method_not_allowed_response};
 use crate::api::caller::check_http_right;
@@ -117,11 +117,14 @@ async fn handle_get(
         }
         [only] => {
             let is_cached = options.if_none_match.is_some_and(|tags| tags.matches(&reply.context));
-            let mut response = build_bytes_response(
-                only.value.clone(),
-                "application/octet-stream",
-                is_head || is_cached,
-            );
+            let collection = only.stored_type().collection_name();
+            let content_type =
+                collection.map_or("application/octet-stream", |_| "application/json");
+            let mut response =
+                build_bytes_response(only.value.clone(), content_type, is_head || is_cached);
+            if let Some(name) = collection {
+                response.headers_mut().insert(VALUE_TYPE, HeaderValue::from_static(name));
+            }
             response.headers_mut().insert(CONTENT_LENGTH, only.size.into());
             if is_cached {
                 *response.status_mut() = StatusCode::NOT_MODIFIED;
@@ -180,7 +183,8 @@ async fn handle_put(
         only_if: only_if.into(),
         retry: options.is_retry,
         adds: None,
-        keep_ttl: false,
+        keep_ttl: options.keep_ttl,
+        value_type: options.value_type as i32,
         w: params.parse_number("w")?,
         strict: params.parse_flag("strict")?,
         timeout_ms: params.parse_timeout_ms()?,
@@ -369,6 +373,9 @@ fn sibling_to_json(sibling: &Sibling, as_text: bool) -> Value {
     });
     if sibling.expires_at_ms > 0 {
         fields["expires_at_ms"] = json!(sibling.expires_at_ms);
+    }
+    if let Some(name) = sibling.stored_type().collection_name() {
+        fields["value_type"] = json!(name);
     }
     if sibling.revision > 0 {
         fields["revision"] = json!(sibling.revision.to_string());

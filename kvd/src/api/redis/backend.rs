@@ -1,6 +1,8 @@
 //! Passes the reads and writes of a Redis connection to the shared request path.
 
 use super::failures::{is_rejected_with, outcome_unknown_error, to_error, to_write_error};
+use super::retry::Retry;
+use super::scripts;
 use super::truncate::truncate_keyspace;
 use crate::api::caller::{get_credentials, get_session};
 use crate::api::daemon::Daemon;
@@ -17,12 +19,14 @@ use kvd_net::listener::session::Session;
 use kvd_net::stats::requests::RequestKind;
 use kvd_net::stats::traffic::Sender;
 use kvd_redis::{
-    Backend, Condition, Database, EncodedProgram, Entry, Error, ErrorKind, ScanPage, Write,
+    Backend, Condition, Database, EncodedProgram, Entry, Error, ErrorKind, KeyCount, ScanPage,
+    ScannedKey, Write,
 };
+use proto::v1::script_call::Action;
 use proto::v1::{
     AddRequest, BatchWrite, DeleteRequest, ErrorCode, ErrorDetail, GetManyRequest, GetReply,
-    GetRequest, OnlyIf, ProgramCall, PutRequest, RedisRejection, ScanRequest, TouchRequest,
-    WriteManyRequest, batch_write, get_outcome, put_outcome,
+    GetRequest, OnlyIf, ProgramCall, PutRequest, RedisRejection, ScanRequest, Sibling,
+    TouchRequest, WriteManyRequest, batch_write, get_outcome, put_outcome,
 };
 use std::sync::{Arc, Mutex, PoisonError};
 use tonic::Extensions;
@@ -129,6 +133,9 @@ impl Backend for NodeBackend {
             non_atomic_multi: options.non_atomic_multi,
             weak_conditions: options.weak_conditions,
             scripts: options.scripts,
+            concurrent_keys: options.concurrent_keys,
+            supports_collections: self.daemon.node.has_feature(Feature::Collections),
+            generation: keyspace.generation,
             forwards_programs: self.daemon.node.has_feature(Feature::Sessions),
         }))
     }
@@ -153,15 +160,17 @@ impl Backend for NodeBackend {
         key: &Bytes,
         with_value: bool,
     ) -> Result<Entry, Error> {
-        let (keyspace, key) = (database.keyspace.clone(), key.clone());
-        let request = GetRequest {
-            keyspace,
-            key,
+        let request = || GetRequest {
+            keyspace: database.keyspace.clone(),
+            key: key.clone(),
             without_values: !with_value,
             timeout_ms: timeout_ms(database),
             ..Default::default()
         };
-        match traced::handle_get(&self.daemon, &self.extensions, request).await {
+        match Retry::read(&self.daemon.node, database)
+            .run(|| traced::handle_get(&self.daemon, &self.extensions, request()))
+            .await
+        {
             Ok(reply) => Ok(to_entry(reply)),
             Err(failure) => to_missing_entry(&failure),
         }
@@ -175,21 +184,30 @@ impl Backend for NodeBackend {
         if let [key] = keys {
             return Ok(vec![self.read(database, key, true).await]);
         }
-        let (keyspace, keys) =
-            (database.keyspace.clone(), keys[..keys.len().min(KEYS_MAX)].to_vec());
-        let request = GetManyRequest {
-            keyspace,
-            keys,
+        let request = || GetManyRequest {
+            keyspace: database.keyspace.clone(),
+            keys: keys[..keys.len().min(KEYS_MAX)].to_vec(),
             timeout_ms: timeout_ms(database),
             ..Default::default()
         };
-        let reply = traced::handle_get_many(&self.daemon, &self.extensions, request).await;
-        let outcomes = reply.map_err(read_error)?.outcomes.into_iter().map(|it| match it.outcome {
-            Some(get_outcome::Outcome::Found(reply)) => Ok(to_entry(reply)),
-            Some(get_outcome::Outcome::Failed(failure)) => to_missing_entry(&failure),
-            None => Err(read_error(errors::internal_error("a batched get has no outcome"))),
-        });
-        Ok(outcomes.collect())
+        let retry = || Retry::read(&self.daemon.node, database);
+        let reply = retry()
+            .run(|| traced::handle_get_many(&self.daemon, &self.extensions, request()))
+            .await
+            .map_err(read_error)?;
+        let mut entries = Vec::with_capacity(reply.outcomes.len());
+        for (key, it) in keys.iter().zip(reply.outcomes) {
+            entries.push(match it.outcome {
+                Some(get_outcome::Outcome::Found(reply)) => Ok(to_entry(reply)),
+                Some(get_outcome::Outcome::Failed(failure)) if retry().applies_to(&failure) => {
+                    entries.push(Box::pin(self.read(database, key, true)).await);
+                    break; // the caller reads the remaining keys in a new batch
+                }
+                Some(get_outcome::Outcome::Failed(failure)) => to_missing_entry(&failure),
+                None => Err(read_error(errors::internal_error("a batched get has no outcome"))),
+            });
+        }
+        Ok(entries)
     }
 
     async fn write(
@@ -198,15 +216,17 @@ impl Backend for NodeBackend {
         write: Write,
         condition: Condition,
     ) -> Result<bool, Error> {
-        let (daemon, extensions, is_delete) =
-            (&self.daemon, self.extensions.clone(), write.value.is_none());
-        let result = match to_request(database, write, condition) {
-            batch_write::Write::Put(put) => traced::handle_put(daemon, extensions, put).await,
-            batch_write::Write::Delete(delete) => {
-                traced::handle_delete(daemon, extensions, delete).await
+        let is_delete = write.value.is_none();
+        let attempt = || async {
+            let (daemon, extensions) = (&self.daemon, self.extensions.clone());
+            match to_request(database, write.clone(), condition.clone()) {
+                batch_write::Write::Put(put) => traced::handle_put(daemon, extensions, put).await,
+                batch_write::Write::Delete(delete) => {
+                    traced::handle_delete(daemon, extensions, delete).await
+                }
             }
         };
-        match result {
+        match Retry::write(&self.daemon.node, database).run(attempt).await {
             Ok(_) => Ok(true),
 
             Err(failure)
@@ -223,24 +243,49 @@ impl Backend for NodeBackend {
         if let [write] = &writes[..] {
             return vec![self.write(database, write.clone(), Condition::Always).await.map(drop)];
         }
-        let (mut results, mut writes) = (Vec::with_capacity(writes.len()), writes.into_iter());
-        while writes.len() > 0 {
-            let to_item =
-                |write| BatchWrite { write: Some(to_request(database, write, Condition::Always)) };
-            let batch: Vec<BatchWrite> = writes.by_ref().take(KEYS_MAX).map(to_item).collect();
-            let (count, request) =
-                (batch.len(), WriteManyRequest { writes: batch, timeout_ms: timeout_ms(database) });
-            match traced::handle_write_many(&self.daemon, self.extensions.clone(), request).await {
+        let mut results = Vec::with_capacity(writes.len());
+        let retry = || Retry::write(&self.daemon.node, database);
+        for batch in writes.chunks(KEYS_MAX) {
+            let to_item = |write: &Write| BatchWrite {
+                write: Some(to_request(database, write.clone(), Condition::Always)),
+            };
+            let request = || WriteManyRequest {
+                writes: batch.iter().map(to_item).collect(),
+                timeout_ms: timeout_ms(database),
+            };
+            match retry()
+                .run(|| traced::handle_write_many(&self.daemon, self.extensions.clone(), request()))
+                .await
+            {
                 Ok(reply) => {
-                    results.extend(reply.outcomes.into_iter().map(|it| match it.outcome {
-                        Some(put_outcome::Outcome::Stored(_)) => Ok(()),
-                        Some(put_outcome::Outcome::Failed(failure)) => {
-                            Err(to_write_error(&failure))
-                        }
-                        None => Err(outcome_unknown_error("a batched write has no outcome")),
-                    }))
+                    for (write, it) in batch.iter().zip(reply.outcomes) {
+                        results.push(match it.outcome {
+                            Some(put_outcome::Outcome::Stored(_)) => Ok(()),
+                            Some(put_outcome::Outcome::Failed(failure))
+                                if retry().applies_to(&failure) =>
+                            {
+                                let retried = Box::pin(self.write(
+                                    database,
+                                    write.clone(),
+                                    Condition::Always,
+                                ))
+                                .await;
+                                retried.map(drop).map_err(|it| {
+                                    if it.kind == ErrorKind::OutcomeUnknown {
+                                        it
+                                    } else {
+                                        to_write_error(&failure)
+                                    }
+                                })
+                            }
+                            Some(put_outcome::Outcome::Failed(failure)) => {
+                                Err(to_write_error(&failure))
+                            }
+                            None => Err(outcome_unknown_error("a batched write has no outcome")),
+                        });
+                    }
                 }
-                Err(failure) => results.extend(vec![Err(to_write_error(&failure)); count]),
+                Err(failure) => results.extend(vec![Err(to_write_error(&failure)); batch.len()]),
             }
         }
         results
@@ -264,18 +309,25 @@ impl Backend for NodeBackend {
             body: program.body,
             timeout_ms: timeout_ms(database),
             request_id: Bytes::new(),
-            may_be_slow: program.has_script,
+            may_be_slow: program.may_be_slow,
             needs_context: program.needs_version,
         };
         let kind = if program.may_write { RequestKind::Put } else { RequestKind::Get };
-        let reply = traced::handle_program(&self.daemon, self.extensions.clone(), call, kind).await;
+        let reply = Retry::write(&self.daemon.node, database)
+            .run(|| {
+                traced::handle_program(&self.daemon, self.extensions.clone(), call.clone(), kind)
+            })
+            .await;
         reply.map_err(|it| if program.may_write { to_write_error(&it) } else { to_error(&it) })
     }
 
     async fn touch(&self, database: &Database, key: &Bytes, ttl_ms: u64) -> Result<bool, Error> {
         let (keyspace, key) = (database.keyspace.clone(), key.clone());
         let request = TouchRequest { keyspace, key, ttl_ms: Some(ttl_ms), ..Default::default() };
-        match traced::handle_touch(&self.daemon, self.extensions.clone(), request).await {
+        match Retry::write(&self.daemon.node, database)
+            .run(|| traced::handle_touch(&self.daemon, self.extensions.clone(), request.clone()))
+            .await
+        {
             Ok(_) => Ok(true),
             Err(failure)
                 if is_rejected_with(&failure, ErrorCode::KeyUnknown)
@@ -290,7 +342,10 @@ impl Backend for NodeBackend {
     async fn add(&self, database: &Database, key: &Bytes, by: i64) -> Result<Option<i64>, Error> {
         let (keyspace, key) = (database.keyspace.clone(), key.clone());
         let request = AddRequest { keyspace, key, by, ..Default::default() };
-        match traced::handle_add(&self.daemon, self.extensions.clone(), request).await {
+        match Retry::write(&self.daemon.node, database)
+            .run(|| traced::handle_add(&self.daemon, self.extensions.clone(), request.clone()))
+            .await
+        {
             Ok(reply) => Ok(Some(reply.number)),
             Err(failure) if is_rejected_with(&failure, ErrorCode::NotANumber) => Ok(None),
             Err(failure) => Err(to_write_error(&failure)),
@@ -323,12 +378,16 @@ impl Backend for NodeBackend {
             require_complete: true,
             ..Default::default()
         };
-        let page = traced::handle_scan(&self.daemon, &self.extensions, request)
+        let page = Retry::read(&self.daemon.node, database)
+            .run(|| traced::handle_scan(&self.daemon, &self.extensions, request.clone()))
             .await
             .map_err(read_error)?;
         // A key shares its buffer with the values of its page, which a listing must not retain.
-        let keys = page.items.iter().map(|item| Bytes::copy_from_slice(&item.key));
-        let keys = keys.map(|key| (compute_token(id, &key).0, key));
+        let keys = page.items.iter().map(|item| ScannedKey {
+            token: compute_token(id, &item.key).0,
+            key: Bytes::copy_from_slice(&item.key),
+            value_type: item.siblings.first().map(Sibling::stored_type).unwrap_or_default(),
+        });
         let next = page
             .next
             .first_chunk()
@@ -336,12 +395,29 @@ impl Backend for NodeBackend {
         Ok(ScanPage { keys: keys.collect(), next })
     }
 
-    async fn estimate_keys(&self, database: &Database) -> Result<u64, Error> {
-        let usage = self.daemon.usage.collect().await.map_err(read_error)?;
-        let usage = usage.keyspaces.iter().find(|usage| usage.name == database.keyspace);
-        let unknown =
-            || Error::new(ErrorKind::TryAgain, "no replica reported the size of the keyspace");
-        usage.and_then(|usage| usage.live_keys).ok_or_else(unknown)
+    async fn estimate_keys(&self) -> Result<Vec<KeyCount>, Error> {
+        let usage = self.daemon.usage.collect().await.map_err(read_error)?.keyspaces.into_iter();
+        Ok(usage
+            .filter_map(|it| {
+                Some(KeyCount {
+                    keys: it.live_keys?,
+                    expiring: it.expiring_keys,
+                    keyspace: it.name,
+                })
+            })
+            .collect())
+    }
+
+    async fn publish_script(&self, digest: &str, source: &Bytes) {
+        scripts::call_holders(&self.daemon.node, digest, Action::Store(source.clone())).await;
+    }
+
+    async fn fetch_script(&self, digest: &str) -> Option<Bytes> {
+        scripts::call_holders(&self.daemon.node, digest, Action::Fetch(digest.into())).await
+    }
+
+    async fn flush_scripts(&self) {
+        scripts::flush_peers(&self.daemon.node).await;
     }
 
     async fn truncate(&self, database: &Database) -> Result<(), Error> {
@@ -362,7 +438,8 @@ fn read_error(failure: Failure) -> Error {
 fn to_entry(GetReply { mut siblings, context, .. }: GetReply) -> Entry {
     let sibling = siblings.pop();
     let expires_at_ms = sibling.as_ref().map(|it| it.expires_at_ms).filter(|at_ms| *at_ms > 0);
-    Entry { value: sibling.map(|it| it.value), expires_at_ms, version: context }
+    let value_type = sibling.as_ref().map(Sibling::stored_type).unwrap_or_default();
+    Entry { value_type, value: sibling.map(|it| it.value), expires_at_ms, version: context }
 }
 
 /// Treats a key that the keyspace cannot store as missing.
@@ -379,13 +456,14 @@ fn to_request(database: &Database, write: Write, condition: Condition) -> batch_
         Condition::Absent => OnlyIf::Absent,
         Condition::Present => OnlyIf::Present,
     };
-    let Write { key, value, ttl_ms, .. } = write;
+    let Write { key, value, value_type, ttl_ms, .. } = write;
     let (keyspace, only_if, replace) = (database.keyspace.clone(), only_if.into(), true);
     match value {
         Some(value) => batch_write::Write::Put(PutRequest {
             keyspace,
             key,
             value,
+            value_type: value_type as i32,
             replace,
             ttl_ms: Some(ttl_ms),
             only_if,

@@ -6,8 +6,9 @@ use crate::api::daemon::Daemon;
 use bytes::{Buf, BytesMut};
 use kvd_net::listener::memory::{BufferLease, ClientMemory};
 use kvd_net::listener::redis::RedisConnection;
-use kvd_net::listener::session::{GuardedStream, Session};
+use kvd_net::listener::session::{Exemption, GuardedStream, Session};
 use kvd_net::listener::{Stream, failures};
+use kvd_redis::Backend;
 use kvd_runtime::panics;
 use std::future::poll_fn;
 use std::io;
@@ -34,6 +35,12 @@ const QUIET_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The maximum time for which a closing connection discards input.
 const LINGER_MAX: Duration = Duration::from_secs(1);
 
+/// The interval at which an idle connection checks whether its token has been revoked.
+const REVOCATION_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The maximum input that is read ahead to find commands that can run concurrently, in bytes.
+const READ_AHEAD_BYTES_MAX: usize = 256 * 1024;
+
 struct Connection {
     stream: GuardedStream<Stream>,
     client: Arc<Session>,
@@ -53,7 +60,7 @@ struct Connection {
 pub(super) async fn serve(
     daemon: Arc<Daemon>,
     memory: &Arc<ClientMemory>,
-    age: Duration,
+    age: Option<Duration>,
     RedisConnection { stream, session: client }: RedisConnection,
 ) {
     let lease = || BufferLease::new(memory, client.ip());
@@ -76,9 +83,12 @@ pub(super) async fn serve(
 }
 
 impl Connection {
-    async fn run(&mut self, daemon: &Daemon, age: Duration) -> io::Result<()> {
+    async fn run(&mut self, daemon: &Daemon, age: Option<Duration>) -> io::Result<()> {
         // A child token, because polling the shared one would take a lock that all connections contend for.
         let stop = daemon.node.stop.child_token();
+        let exemption = if age.is_some() { Exemption::IdleTime } else { Exemption::IdleTimeAndAge };
+        let age = age.unwrap_or(Duration::MAX);
+        let mut revocation_timer = pin!(sleep(REVOCATION_INTERVAL));
         let (mut stopped, mut max_age_timer) = (pin!(stop.cancelled()), pin!(sleep(age)));
         let overdue_at = max_age_timer.deadline() + QUIET_WAIT_MAX.min(age / 2);
         loop {
@@ -105,13 +115,16 @@ impl Connection {
                 self.stream.restart_stall_timeout();
             }
             self.client.set_pending_bytes(is_partial.into());
+            let is_authenticated = self.session.backend().check_authenticated().is_ok();
+            self.client.set_exemption(if is_authenticated { exemption } else { Exemption::None });
             let is_past_max_age = max_age_timer.is_elapsed();
             if is_past_max_age && is_between_commands && kvd_runtime::clock::now() > overdue_at {
                 return Ok(());
             }
             tokio::select! {
                 biased;
-                result = poll_fn(|context| self.poll_read(context)) => result?,
+                result = poll_fn(|context| self.poll_read_ahead(context)) => result?,
+                () = &mut revocation_timer => revocation_timer.set(sleep(REVOCATION_INTERVAL)),
                 () = &mut stopped => return Ok(()),
                 () = &mut max_age_timer, if !is_past_max_age => {}
                 () = async { sleep(QUIET_PERIOD).await }, if is_past_max_age && is_between_commands => return Ok(()),
@@ -171,6 +184,18 @@ impl Connection {
         self.input_peak = self.input_peak.max(self.input.len());
         self.is_input_closed = read == 0;
         self.is_over_budget = !self.update_lease(false);
+        Poll::Ready(Ok(()))
+    }
+
+    /// Waits for input. With `--concurrent-keys`, also reads the rest of a pipeline that has already arrived.
+    fn poll_read_ahead(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_read(context))?;
+        while (READ_BYTES_MIN..READ_AHEAD_BYTES_MAX).contains(&self.input.len())
+            && !self.is_input_closed
+            && !self.is_over_budget
+            && self.session.runs_keys_concurrently()
+            && self.poll_read(context)?.is_ready()
+        {}
         Poll::Ready(Ok(()))
     }
 

@@ -4,7 +4,11 @@
 mod backend;
 mod connection;
 mod failures;
+mod retry;
+mod scripts;
 mod truncate;
+
+pub(super) use scripts::handle_script_call;
 
 use super::daemon::Daemon;
 use kvd_net::listener::memory::ClientMemory;
@@ -22,8 +26,8 @@ pub struct RedisService {
     pub daemon: Arc<Daemon>,
     /// The memory budget, which is shared with the main port.
     pub memory: Arc<ClientMemory>,
-    /// The age at which a connection is closed between two commands.
-    pub connection_age: Duration,
+    /// The age at which a connection is closed between two commands, if the operator has set one.
+    pub connection_age: Option<Duration>,
 }
 
 impl RedisService {

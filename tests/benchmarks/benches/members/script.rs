@@ -322,6 +322,7 @@ fn build_object(put: &v1::PutRequest) -> Object {
         rank: None,
         expires_at_ms: None,
         attempt_tag: None,
+        value_type: Default::default(),
     };
     let clock = &mut HybridClock::resume(Counter::default());
     let source =

@@ -10,6 +10,7 @@
 //!   checks the recorded client histories.
 
 mod client;
+mod collections;
 mod coverage;
 mod faults;
 mod generator;

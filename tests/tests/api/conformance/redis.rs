@@ -52,6 +52,11 @@ fn every_redis_reply_matches_the_reference_model() {
     });
     Clients::connect(&addresses).apply_changes(0, &Vec::from_iter(mappings));
     let mut rng = Rng::new(choose_test_seed());
+    for (database, keyspace) in
+        (0..).zip(&keyspaces).filter(|(_, it)| it.kind == KeyspaceKind::Linearizable)
+    {
+        super::collections::run(&cluster, &keyspace.name, database, &mut rng);
+    }
     std::thread::scope(|scope| {
         for worker in 0..WORKERS {
             let (spec, keyspaces, addresses, redis) = (&spec, &keyspaces, &addresses, &redis);

@@ -42,7 +42,7 @@ fn check_weaker_guarantees_need_flags(cluster: &Cluster) {
         client.check("EXISTS a", "1");
         client.check("DEL b b", "0");
         client.check_error("EVAL return 0", "--scripts");
-        client.check_error("HSET h f v", "hashes are out of scope");
+        client.check_error("LPUSH l v", "lists are out of scope");
         client.check_error("SET  v", "invalid key");
         client.check("GET ", "(nil)");
         client.check("DEL ", "0");

@@ -48,8 +48,14 @@ fn input_is_bounded_and_connections_drain() {
 
 fn check_malformed_input(address: &str) {
     for (request, expected) in [
-        ("PING\r\n*1\r\n$999999999\r\n", &["PONG", "ERR Protocol error: invalid bulk length"][..]),
-        ("*999999999\r\n", &["ERR Protocol error: invalid multibulk length"]),
+        (
+            "PING\r\n*1\r\n$999999999\r\n",
+            &["PONG", "ERR Protocol error: invalid bulk length: the limit is 16 MiB"][..],
+        ),
+        (
+            "*999999999\r\n",
+            &["ERR Protocol error: invalid multibulk length: the limit is 65536 arguments"],
+        ),
         ("*1\r\n+PING\r\n", &["ERR Protocol error: expected '$'"]),
         ("POST / HTTP/1.1\r\nHost: x\r\n\r\nSET smuggled 1\r\n", &[]),
         ("GET /key HTTP/1.1\r\n\r\n", &[]),

@@ -1,7 +1,8 @@
 //! Tests read-modify-write commands on a key that other clients keep writing.
 
 use super::{LINEARIZABLE, start_cluster};
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use tests::redis::{RedisClient, Reply};
 
 const CLIENTS: usize = 12;

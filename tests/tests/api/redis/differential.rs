@@ -53,6 +53,7 @@ const COMMANDS: &[&str] = &[
     "MSET KEY VALUE KEY VALUE",
     "MSET KEY VALUE KEY",
     "STRLEN KEY",
+    "GETRANGE KEY INDEX INDEX",
     "DEL KEY",
     "DEL KEY KEY KEY",
     "UNLINK KEY KEY",
@@ -84,6 +85,7 @@ const COMMANDS: &[&str] = &[
 
 const LINEARIZABLE_COMMANDS: &[&str] = &[
     "APPEND KEY VALUE",
+    "SETRANGE KEY INDEX VALUE",
     "INCR KEY",
     "DECR KEY",
     "INCRBY KEY VALUE",
@@ -95,11 +97,82 @@ const LINEARIZABLE_COMMANDS: &[&str] = &[
     "EVAL SCRIPT 1 KEY VALUE",
 ];
 
+const COLLECTION_COMMANDS: &[&str] = &[
+    "HSET HASH NAME VALUE",
+    "HSET HASH NAME VALUE NAME VALUE",
+    "HMSET HASH NAME VALUE",
+    "HSET HASH NAME VALUE NAME",
+    "HSETNX HASH NAME VALUE",
+    "HGET HASH NAME",
+    "HMGET HASH NAME NAME",
+    "HDEL HASH NAME NAME",
+    "HLEN HASH",
+    "HEXISTS HASH NAME",
+    "HSTRLEN HASH NAME",
+    "HINCRBY HASH NAME VALUE",
+    "HINCRBYFLOAT HASH float DECIMAL",
+    "HINCRBYFLOAT HASH NAME x",
+    "SADD MEMBERS NAME NAME",
+    "SREM MEMBERS NAME NAME",
+    "SCARD MEMBERS",
+    "SISMEMBER MEMBERS NAME",
+    "SMISMEMBER MEMBERS NAME NAME",
+    "SPOP MEMBERS -1",
+    "ZADD ZSET SCORE NAME SCORE NAME",
+    "ZADD ZSET SCORE NAME SCORE NAME",
+    "ZADD ZSET MODE SCORE NAME",
+    "ZADD ZSET MODE MODE SCORE NAME",
+    "ZADD ZSET MODE SCORE NAME SCORE NAME",
+    "ZINCRBY ZSET SCORE NAME",
+    "ZREM ZSET NAME",
+    "ZCARD ZSET",
+    "ZSCORE ZSET NAME",
+    "ZMSCORE ZSET NAME NAME",
+    "ZRANK ZSET NAME",
+    "ZREVRANK ZSET NAME",
+    "ZCOUNT ZSET BOUND BOUND",
+    "ZRANGE ZSET 0 -1 withscores",
+    "ZRANGE ZSET INDEX INDEX VIEW",
+    "ZREVRANGE ZSET INDEX INDEX VIEW",
+    "ZRANGE ZSET BOUND BOUND byscore VIEW VIEW",
+    "ZRANGEBYSCORE ZSET BOUND BOUND VIEW",
+    "ZREVRANGEBYSCORE ZSET BOUND BOUND VIEW",
+    "ZREMRANGEBYSCORE ZSET BOUND BOUND",
+    "ZREMRANGEBYRANK ZSET INDEX INDEX",
+    "ZPOPMIN ZSET",
+    "ZPOPMAX ZSET INDEX",
+    "ZADD lex 0 NAME 0 NAME",
+    "ZRANGEBYLEX lex LEX LEX",
+    "ZREVRANGEBYLEX lex LEX LEX VIEW",
+    "ZRANGE lex LEX LEX bylex VIEW",
+    "ZLEXCOUNT lex LEX LEX",
+    "ZREMRANGEBYLEX lex LEX LEX",
+];
+
+/// The linearizable commands that cannot be queued, or whose replies have no defined order.
+const STANDALONE_COMMANDS: &[&str] = &[
+    "RENAME KEY KEY",
+    "RENAME HASH KEY",
+    "RENAMENX KEY KEY",
+    "HGETALL HASH",
+    "HKEYS HASH",
+    "HVALS HASH",
+    "HSCAN HASH 0 match PATTERN",
+    "HRANDFIELD HASH 99 withvalues",
+    "SMEMBERS MEMBERS",
+    "SSCAN MEMBERS 0 count INDEX",
+    "SRANDMEMBER MEMBERS 99",
+    "SPOP MEMBERS 99",
+    "ZSCAN ZSET 0",
+    "ZRANDMEMBER ZSET 99 withscores",
+];
+
 /// The commands that are generated only outside transactions.
 const TOP_LEVEL_COMMANDS: &[&str] = &[
     "KEYS PATTERN",
     "SCAN 0 count 1000 match PATTERN",
     "SCAN x",
+    "SCAN 0 count 1000 type KIND",
     "SCAN 0 count 0",
     "DBSIZE",
     "EXEC",
@@ -129,6 +202,8 @@ const SCRIPTS: &[&str] = &[
     "return redis.error_reply('failure')",
     "return redis.status_reply(1)",
     "redis.call('persist', KEYS[1]) error('stop')",
+    "redis.call('zadd', KEYS[1], 1.5, ARGV[1]) return redis.call('zrange', KEYS[1], 0, -1, 'withscores')",
+    "return {redis.pcall('hincrby', KEYS[1], 'a', ARGV[1]) ~= 0, redis.call('type', KEYS[1])}",
     "return missing",
 ];
 
@@ -137,11 +212,12 @@ fn replies_match_redis() {
     let cluster = start_cluster(&[
         (LINEARIZABLE, "--non-atomic-multi --scripts"),
         (LAST_WRITE_WINS, "--non-atomic-multi --weak-conditions"),
+        (LINEARIZABLE, "--non-atomic-multi --scripts --concurrent-keys"),
     ]);
     let (redis, seed) = (RedisServer::start(&[]), choose_test_seed());
-    for database in [0, 1] {
+    for database in [0, 1, 2] {
         let mut generator =
-            Generator { rng: Rng::new(seed + u64::from(database)), is_linearizable: database == 0 };
+            Generator { rng: Rng::new(seed + u64::from(database)), is_linearizable: database != 1 };
         for (node, protocol) in cluster.nodes.iter().zip(["2", "3", "2"]) {
             let (mut kvd, mut reference) =
                 (RedisClient::select(node, database), RedisClient::connect(&redis.address));
@@ -179,6 +255,13 @@ fn assert_same_values_over_grpc(cluster: &Cluster, database: u8, reference: &mut
             ..Default::default()
         };
         let found = cluster.block_on(client.kv().get(get)).unwrap().into_inner().siblings.pop();
+        assert_eq!(
+            found.as_ref().map_or("none", |it| it.stored_type().name()),
+            reference.call(&["TYPE", key]).text()
+        );
+        if found.as_ref().is_some_and(|it| it.stored_type().is_collection()) {
+            continue;
+        }
         let found = found.map_or("(nil)".into(), |it| String::from_utf8(it.value.into()).unwrap());
         assert_eq!(found, reference.call(&["GET", key]).text(), "{key}");
     }
@@ -189,7 +272,14 @@ fn is_equivalent(command: &Command, found: &Reply, expected: &Reply) -> bool {
     match (found, expected) {
         (Reply::Array(found), Reply::Array(expected)) => {
             let [mut found, mut expected] = [found.clone(), expected.clone()];
-            if matches!(name, "KEYS" | "SCAN") {
+            if name == "HGETALL" {
+                [found, expected] = [found, expected].map(|items| {
+                    items.chunks(2).map(|it| Reply::Bulk(format!("{it:?}"))).collect()
+                });
+            }
+            if matches!(name, "KEYS" | "SCAN")
+                || STANDALONE_COMMANDS.iter().any(|it| it.split(' ').next() == Some(name))
+            {
                 found.sort();
                 expected.sort();
             }
@@ -233,6 +323,10 @@ impl Generator {
                     }
                     pipeline.push(self.expand(template));
                 }
+                3 | 4 if self.is_linearizable => {
+                    let template = self.pick(STANDALONE_COMMANDS);
+                    pipeline.push(self.expand(template));
+                }
                 1 | 2 => pipeline.extend(self.generate_transaction()),
                 _ => pipeline.push(self.generate_command()),
             }
@@ -261,8 +355,12 @@ impl Generator {
     }
 
     fn generate_command(&mut self) -> Command {
-        let is_special = self.is_linearizable && self.rng.percent_chance(30);
-        let template = self.pick(if is_special { LINEARIZABLE_COMMANDS } else { COMMANDS });
+        let templates = match self.rng.below(10) {
+            0..2 if self.is_linearizable => LINEARIZABLE_COMMANDS,
+            2..6 if self.is_linearizable => COLLECTION_COMMANDS,
+            _ => COMMANDS,
+        };
+        let template = self.pick(templates);
         self.expand(template)
     }
 
@@ -282,6 +380,17 @@ impl Generator {
             "TIME" => return vec![(time::now_ms() / 1000 + seconds).to_string()],
             "TIME_MS" => return vec![(time::now_ms() + seconds * 1000).to_string()],
             "PATTERN" => PATTERNS,
+            "HASH" => &["hash", "hash", "KEY"],
+            "MEMBERS" => &["members", "members", "KEY"],
+            "ZSET" => &["zset", "zset", "zset", "KEY"],
+            "NAME" => &["a", "b", "ab", "7", "é", "\u{1}"],
+            "KIND" => &["string", "hash", "zset", "list"],
+            "INDEX" => &["0", "0", "1", "3", "-1", "-1", "-2", "-9", "x"],
+            "SCORE" => &["0", "1", "1", "-2.5", "1e3", "0.25", "inf", "-inf", "nan"],
+            "BOUND" => &["-inf", "+inf", "1", "(1", "(0", "1000", "x"],
+            "LEX" => &["-", "+", "[a", "(a", "[b", "(é", "x"],
+            "MODE" => &["nx", "xx", "gt", "LT", "ch", "incr"],
+            "VIEW" => &["withscores", "withscores", "rev", "limit INDEX INDEX"],
             "DECIMAL" => &["1", "0.25", "-1.5", "2e2", "inf"],
             "BAD" => &["0", "-5", "x", "1.5", "9223372036854775807"],
             "FLAG" => &["nx", "xx", "gt", "LT", "other"],

@@ -1,6 +1,8 @@
 //! Tests for the Redis protocol.
 
+mod administration;
 mod clients;
+mod collections;
 mod commands;
 mod connections;
 mod contention;

@@ -101,6 +101,7 @@ fn start_cluster(plan: &Plan) -> Simulation {
             number,
             keyspace,
             scripts,
+            concurrent_keys: scripts && plan.seed.is_multiple_of(2),
             ..Default::default()
         }))
     });

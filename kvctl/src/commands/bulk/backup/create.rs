@@ -131,6 +131,7 @@ pub(super) async fn run(
     }
     let seconds = progress.finish().as_secs_f64();
     missing.extend(pages.unavailable_nodes().unwrap_or_default());
+    manifest.update_format();
     manifest.missing = missing.into_iter().collect();
     manifest.complete = manifest.coverage() == Coverage::Complete;
     manifest.finished_at_ms = Some(now_ms().max(manifest.made_at_ms));

@@ -18,7 +18,10 @@ pub(super) const NAME: &str = "manifest.json";
 pub(super) const COPY_NAME: &str = "manifest.copy.json";
 
 /// Backup format version. Increment it when an older kvctl would misread new backups.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
+
+/// The format of a backup without collections, which every release can read.
+const FORMAT_WITHOUT_COLLECTIONS: u32 = 1;
 
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub(super) struct Manifest {
@@ -95,6 +98,8 @@ pub(super) struct RedisMapping {
     non_atomic_multi: bool,
     weak_conditions: bool,
     scripts: bool,
+    #[serde(default)]
+    concurrent_keys: bool,
 }
 
 /// The settings of a backed-up keyspace.
@@ -138,6 +143,8 @@ pub(super) struct DataFile {
     pub name: String,
     pub bytes: u64,
     pub sha256: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_collections: bool,
 }
 
 /// A backup file that failed verification.
@@ -150,7 +157,7 @@ pub(super) struct CorruptFile {
 impl Manifest {
     pub(super) fn new(cluster: String, cluster_id: String, made_at_ms: u64) -> Self {
         Self {
-            format: FORMAT,
+            format: FORMAT_WITHOUT_COLLECTIONS,
             cluster,
             cluster_id,
             made_at_ms,
@@ -158,6 +165,13 @@ impl Manifest {
             complete: true,
             missing: Vec::new(),
             keyspaces: Vec::new(),
+        }
+    }
+
+    /// Raises the format version if an older kvctl would restore some values with the wrong type.
+    pub(super) fn update_format(&mut self) {
+        if self.files().any(|file| file.has_collections) {
+            self.format = FORMAT;
         }
     }
 
@@ -243,14 +257,28 @@ impl KeyspaceBackup {
 
 impl RedisMapping {
     pub(super) fn from_wire(database: &RedisDatabase) -> Self {
-        let RedisDatabase { number, non_atomic_multi, weak_conditions, scripts, .. } = *database;
-        Self { number, non_atomic_multi, weak_conditions, scripts }
+        let RedisDatabase {
+            number,
+            non_atomic_multi,
+            weak_conditions,
+            scripts,
+            concurrent_keys,
+            ..
+        } = *database;
+        Self { number, non_atomic_multi, weak_conditions, scripts, concurrent_keys }
     }
 
     pub(super) fn to_wire(self, keyspace: &str) -> RedisDatabase {
-        let Self { number, non_atomic_multi, weak_conditions, scripts } = self;
+        let Self { number, non_atomic_multi, weak_conditions, scripts, concurrent_keys } = self;
         let keyspace = keyspace.to_owned();
-        RedisDatabase { number, keyspace, non_atomic_multi, weak_conditions, scripts }
+        RedisDatabase {
+            number,
+            keyspace,
+            non_atomic_multi,
+            weak_conditions,
+            scripts,
+            concurrent_keys,
+        }
     }
 }
 
@@ -361,7 +389,12 @@ mod tests {
         let newer = Manifest { format: FORMAT + 1, ..manifest.clone() };
         assert!(Manifest::parse(&text(&newer)).unwrap_err().contains("newer"));
         for name in ["../x", "/etc/passwd", "a/b", "..", ""] {
-            let file = DataFile { name: name.to_owned(), bytes: 0, sha256: String::new() };
+            let file = DataFile {
+                name: name.to_owned(),
+                bytes: 0,
+                sha256: String::new(),
+                has_collections: false,
+            };
             let part = PartitionBackup { files: vec![file], ..PartitionBackup::default() };
             let keyspace_backup = KeyspaceBackup {
                 policy: KeyspaceSettings::from_keyspace(&Keyspace::default()),

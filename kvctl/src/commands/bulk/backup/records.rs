@@ -13,6 +13,7 @@ use crate::value::{compute_checksum, from_base64, to_base64};
 use bytes::Bytes;
 use proto::format::hex;
 use proto::v1::Sibling;
+use proto::value_type::ValueType;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::{HashMap, HashSet};
@@ -34,6 +35,8 @@ struct DataFileLine<'a> {
     context: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_type: Option<ValueType>,
 }
 
 /// A hash of a key's state, used to detect whether the key has changed since an earlier backup.
@@ -65,6 +68,7 @@ pub(super) struct DataFileWriter {
     out: write::Encoder<'static, HashingFile>,
     path: PathBuf,
     name: String,
+    has_collections: bool,
 }
 
 /// A file wrapper that counts and hashes the bytes written through it.
@@ -94,7 +98,7 @@ impl DataFileWriter {
         let created =
             write::Encoder::new(HashingFile { file, bytes: 0, hasher: Sha256::new() }, LEVEL);
         let out = created.map_err(|error| Failure::file(&path, &error))?;
-        Ok(Self { out, path, name })
+        Ok(Self { out, path, name, has_collections: false })
     }
 
     /// Appends a key and its values to the data file.
@@ -110,6 +114,7 @@ impl DataFileWriter {
                 key_b64: &key,
                 value_b64: Some(&to_base64(&sibling.value)),
                 context: Some(&context),
+                value_type: Some(sibling.stored_type()).filter(|it| it.is_collection()),
                 expires_at_ms: Some(sibling.expires_at_ms).filter(|at_ms| *at_ms > 0),
             })
         })
@@ -123,10 +128,12 @@ impl DataFileWriter {
             value_b64: None,
             context: None,
             expires_at_ms: None,
+            value_type: None,
         })
     }
 
     fn write_line(&mut self, line: &DataFileLine<'_>) -> Result<(), Failure> {
+        self.has_collections |= line.value_type.is_some();
         let text = crate::output::to_json_line(line)?;
         let written = self.out.write_all(text.as_bytes());
         written.map_err(|error| Failure::file(&self.path, &error))
@@ -136,7 +143,12 @@ impl DataFileWriter {
     pub(super) fn finish(self, draft: &dyn Draft) -> Result<DataFile, Failure> {
         let done = self.out.finish().map_err(|error| Failure::file(&self.path, &error))?;
         let sha256 = hex(&done.hasher.finalize());
-        let file = DataFile { name: self.name, bytes: done.bytes, sha256 };
+        let file = DataFile {
+            name: self.name,
+            bytes: done.bytes,
+            sha256,
+            has_collections: self.has_collections,
+        };
         draft.store_file(done.file, &file)?;
         Ok(file)
     }
@@ -151,6 +163,8 @@ struct KeyRecord {
     context: Bytes,
     /// The expiry time of each value, where 0 means no expiry.
     expiries: Vec<u64>,
+    /// The type of the first value. A collection has no siblings.
+    value_type: ValueType,
 }
 
 /// An iterator over the keys of a data file.
@@ -195,6 +209,7 @@ fn parse_line(text: &str) -> Result<KeyRecord, String> {
     let context = line.context.map_or(Ok(Bytes::new()), context::from_text);
     Ok(KeyRecord {
         key: bytes(line.key_b64)?,
+        value_type: line.value_type.unwrap_or_default(),
         values: line.value_b64.map(bytes).transpose()?.into_iter().collect(),
         context: context.map_err(|failure| failure.summary())?,
         expiries: line.value_b64.map(|_| line.expires_at_ms.unwrap_or(0)).into_iter().collect(),
@@ -246,7 +261,7 @@ pub(super) fn read_fingerprints(
     let mut marks = HashMap::new();
     for file in files {
         for key in KeyReader::open(backup, file)? {
-            let KeyRecord { key, values, context, expiries } = key?;
+            let KeyRecord { key, values, context, expiries, .. } = key?;
             let checksums = values.iter().map(|value| compute_checksum(&key, value));
             let mark = compute_fingerprint(&context, expiries.into_iter().zip(checksums));
             match values.is_empty() {
@@ -308,12 +323,20 @@ impl Iterator for BackupItems {
     type Item = Result<LoadItem, Failure>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let value = |(bytes, at_ms)| LoadValue { bytes, expiry: Expiry::from_timestamp(at_ms) };
+        let value = |(bytes, at_ms), value_type| LoadValue {
+            bytes,
+            value_type,
+            expiry: Expiry::from_timestamp(at_ms),
+        };
         let item = |(key, path): (KeyRecord, PathBuf)| LoadItem {
             source_bytes: key.values.iter().map(|value| value.len() as u64).sum(),
             key: key.key,
             values: ItemValues::InMemory(
-                key.values.into_iter().zip(key.expiries).map(value).collect(),
+                key.values
+                    .into_iter()
+                    .zip(key.expiries)
+                    .map(|it| value(it, key.value_type))
+                    .collect(),
             ),
             is_complete: true,
             context: Some(key.context),
@@ -326,7 +349,8 @@ impl Iterator for BackupItems {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{manifest::Manifest, storage};
+    use super::super::manifest::Manifest;
+    use super::super::storage;
     use super::*;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
@@ -377,8 +401,7 @@ mod tests {
                 for (key, values) in state {
                     let value = |(bytes, at_ms): &(Vec<u8>, u64)| LoadValue {
                         bytes: bytes.clone().into(),
-                        expiry: Expiry::from_timestamp(*at_ms),
-                    };
+                        expiry: Expiry::from_timestamp(*at_ms), value_type: Default::default() };
                     expected.push((*key, values.iter().map(value).collect::<Vec<_>>()));
                 }
             }

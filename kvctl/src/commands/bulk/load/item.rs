@@ -5,6 +5,8 @@ use crate::commands::bulk::tree::TreeFile;
 use crate::error::Failure;
 use crate::value::SENDABLE_BYTES_MAX;
 use bytes::Bytes;
+use proto::v1::Sibling;
+use proto::value_type::ValueType;
 use std::path::PathBuf;
 
 /// Maximum length, in bytes, of the input text for one value. The limit is large enough for a
@@ -39,12 +41,19 @@ pub(crate) enum ItemValues {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LoadValue {
     pub bytes: Bytes,
+    pub value_type: ValueType,
     pub expiry: Expiry,
+}
+
+impl LoadValue {
+    pub(super) fn has_contents_of(&self, sibling: &Sibling) -> bool {
+        self.bytes == sibling.value && self.value_type == sibling.stored_type()
+    }
 }
 
 impl From<Bytes> for LoadValue {
     fn from(bytes: Bytes) -> Self {
-        Self { bytes, expiry: Expiry::Default }
+        Self { bytes, expiry: Expiry::Default, value_type: Default::default() }
     }
 }
 

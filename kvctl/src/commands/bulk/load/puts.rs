@@ -8,6 +8,7 @@ use crate::counter;
 use crate::error::Failure;
 use bytes::Bytes;
 use proto::v1::{GetReply, Sibling};
+use proto::value_type::ValueType;
 use sha2::{Digest, Sha256};
 
 /// The action to take for a key.
@@ -31,6 +32,7 @@ pub(super) enum KeyAction {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PlannedPut {
     pub value: Bytes,
+    pub value_type: ValueType,
     pub expiry: Expiry,
     pub context: Bytes,
     /// The causal context to retry with if the key has reached its sibling limit.
@@ -72,7 +74,7 @@ pub(super) fn plan_key(
     existing.sort_by_key(|sibling| stored_expiry(sibling));
     // An interrupted load leaves some of the desired values and no others.
     let others =
-        existing.iter().any(|it| desired.values.iter().all(|value| value.bytes != it.value));
+        existing.iter().any(|it| desired.values.iter().all(|value| !value.has_contents_of(it)));
     // Equal parts of a counter each count, so they are matched one to one.
     let has_other_part = existing.iter().any(|it| {
         let stored = existing.iter().filter(|other| other.value == it.value).count();
@@ -80,7 +82,8 @@ pub(super) fn plan_key(
         stored > loaded && counter::may_be_counter_part(it)
     });
     let held = |at: usize| {
-        let mut equal = existing.iter().filter(|sibling| sibling.value == desired.values[at].bytes);
+        let mut equal =
+            existing.iter().filter(|sibling| desired.values[at].has_contents_of(sibling));
         equal.nth(desired.count_equal_before(at)).copied()
     };
     let keeps = match policy {
@@ -121,6 +124,7 @@ pub(super) fn plan_key(
     }
     let put = |at: usize, context: &Bytes, seen: &Bytes| PlannedPut {
         value: desired.values[at].bytes.clone(),
+        value_type: desired.values[at].value_type,
         expiry: desired.values[at].expiry,
         context: context.clone(),
         fallback_context: None,
@@ -165,6 +169,7 @@ pub(super) fn plan_key(
 pub(super) fn merge_identical_values(values: &mut Vec<LoadValue>) {
     if let [first, .., last] = &values[..]
         && first.bytes == last.bytes
+        && first.value_type == last.value_type
         && counter::parse_integer(&first.bytes).is_none()
     {
         values.drain(..values.len() - 1);
@@ -190,7 +195,11 @@ pub(super) fn sum_integers(values: &mut Vec<LoadValue>) -> Result<(), Failure> {
     }
     let parts = values.extract_if(.., |value| counter::parse_integer(&value.bytes).is_some());
     let expiry = parts.map(|part| part.expiry).max().unwrap_or(Expiry::Never);
-    values.push(LoadValue { bytes: sum.to_string().into(), expiry });
+    values.push(LoadValue {
+        bytes: sum.to_string().into(),
+        expiry,
+        value_type: Default::default(),
+    });
     Ok(())
 }
 
@@ -258,7 +267,14 @@ mod tests {
         fn put_from_other_client(&mut self, value: &Bytes, context: Bytes) {
             let request_id = Bytes::copy_from_slice(&self.seen.to_le_bytes());
             let (value, expiry) = (value.clone(), Expiry::Never);
-            self.put(&PlannedPut { value, expiry, context, fallback_context: None, request_id });
+            self.put(&PlannedPut {
+                value,
+                expiry,
+                context,
+                fallback_context: None,
+                request_id,
+                value_type: Default::default(),
+            });
         }
 
         fn values(&self) -> Vec<&Bytes> {
@@ -283,7 +299,11 @@ mod tests {
     fn make_permanent_values(values: &[Bytes]) -> Vec<LoadValue> {
         values
             .iter()
-            .map(|bytes| LoadValue { bytes: bytes.clone(), expiry: Expiry::Never })
+            .map(|bytes| LoadValue {
+                bytes: bytes.clone(),
+                expiry: Expiry::Never,
+                value_type: Default::default(),
+            })
             .collect()
     }
 
@@ -455,7 +475,8 @@ mod tests {
             (Skip, true, later, None),
             (Skip, false, later, Some(Expiry::At(stored))),
         ] {
-            let values = [LoadValue { bytes: value.clone(), expiry }];
+            let values =
+                [LoadValue { bytes: value.clone(), expiry, value_type: Default::default() }];
             let put = match plan_key(policy, &found, has_write_quorum, &make_desired_state(&values))
             {
                 KeyAction::Put(puts) => Some(puts[0].expiry),

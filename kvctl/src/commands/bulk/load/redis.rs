@@ -1,4 +1,4 @@
-//! The `redis://` source of `load`, which reads the string keys of one Redis database.
+//! The `redis://` source of `load`, which reads the keys of one Redis database.
 
 mod client;
 mod url;
@@ -6,11 +6,16 @@ mod url;
 use super::expiry::Expiry;
 use super::item::{ItemValues, LoadItem, LoadValue, SourcePosition};
 use super::source::Source;
+use super::target::{COLLECTION_REQUIREMENTS, TargetKeyspace};
 use crate::args::LoadArgs;
 use crate::config::Settings;
+use crate::connection::Connection;
 use crate::error::Failure;
 use crate::{key, output};
+use bytes::Bytes;
 use client::{Client, Reply};
+use proto::collection::{COLLECTION_BYTES_MAX, Collection, ELEMENTS_MAX, Edits};
+use proto::value_type::ValueType;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use url::RedisUrl;
@@ -26,6 +31,9 @@ pub(super) struct Omissions(Arc<Mutex<OmittedData>>);
 struct OmittedData {
     keys_by_type: BTreeMap<String, u64>,
     is_cluster: bool,
+    is_redis_source: bool,
+    /// The size limit for collections, or `None` if the keyspace cannot store them.
+    collection_bytes_max: Option<usize>,
 }
 
 struct RedisItems {
@@ -33,7 +41,7 @@ struct RedisItems {
     /// The cursor of the next page, or `None` after the last page.
     cursor: Option<Vec<u8>>,
     /// The keys whose values and TTLs have been requested but not yet received.
-    requested: VecDeque<Vec<u8>>,
+    requested: VecDeque<(Vec<u8>, ValueType)>,
     omissions: Omissions,
 }
 
@@ -48,6 +56,7 @@ pub(super) fn open_source(
             return Err(Failure::usage("--key and --value do not apply to a Redis source"));
         }
         let mut client = Client::connect(&url)?;
+        omissions.lock().is_redis_source = true;
         client.send(&[&[b"INFO", b"cluster"]])?;
         // The user may lack the permission for INFO, which the load does not need.
         omissions.lock().is_cluster = matches!(client.receive()?, Reply::Text(info)
@@ -59,6 +68,28 @@ pub(super) fn open_source(
 }
 
 impl Omissions {
+    /// Determines which collections the keyspace can store. This must precede the first read from the source.
+    pub(super) async fn adapt_to_target(
+        &self,
+        connection: &Connection,
+        keyspace: &str,
+    ) -> Result<(), Failure> {
+        if self.lock().is_redis_source {
+            let target = TargetKeyspace::fetch(connection, keyspace).await?;
+            self.lock().collection_bytes_max =
+                target.stores_collections().then_some(target.keyspace.value_bytes_max as usize);
+        }
+        Ok(())
+    }
+
+    fn count(&self, description: String) {
+        *self.lock().keys_by_type.entry(description).or_default() += 1;
+    }
+
+    fn count_oversized(&self, value_type: ValueType) {
+        self.count(format!("{} above the size limits", value_type.name()));
+    }
+
     /// Prints a warning for each kind of data that was left out.
     pub(super) fn print(&self, settings: &Settings) {
         let omitted = self.lock();
@@ -67,8 +98,11 @@ impl Omissions {
         if !types.is_empty() {
             output::print_note(
                 settings,
-                &format!("warning: skipped keys that are not strings: {types}"),
+                &format!("warning: skipped keys that the keyspace cannot store: {types}"),
             );
+        }
+        if omitted.keys_by_type.keys().any(|name| name.parse::<ValueType>().is_ok()) {
+            output::print_note(settings, &format!("note: {COLLECTION_REQUIREMENTS}"));
         }
         if omitted.is_cluster {
             let warning = "warning: the source is one node of a Redis Cluster; load every master";
@@ -87,7 +121,7 @@ impl Iterator for RedisItems {
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let item = match self.requested.pop_front() {
-                Some(key) => self.receive_item(key),
+                Some((key, value_type)) => self.receive_item(key, value_type),
                 None => {
                     self.cursor.take().map(|cursor| self.request_page(&cursor).map(|()| None))?
                 }
@@ -100,7 +134,7 @@ impl Iterator for RedisItems {
 }
 
 impl RedisItems {
-    /// Lists one page of keys, and requests the values and TTLs of the strings among them.
+    /// Lists one page of keys, and requests the values and TTLs of those that kvd can store.
     fn request_page(&mut self, cursor: &[u8]) -> Result<(), Failure> {
         self.client.send(&[&[b"SCAN", cursor, b"COUNT", PAGE_KEYS]])?;
         self.client.receive_array()?;
@@ -109,21 +143,80 @@ impl RedisItems {
         let keys = (0..count).map(|_| self.client.receive_text()).collect::<Result<Vec<_>, _>>()?;
         let types: Vec<[&[u8]; 2]> = keys.iter().map(|key| [&b"TYPE"[..], key]).collect();
         self.client.send(&Vec::from_iter(types.iter().map(|it| &it[..])))?;
+        let (mut collections, stores_collections) =
+            (Vec::new(), self.omissions.lock().collection_bytes_max.is_some());
         for key in keys {
-            match &String::from_utf8_lossy(&self.client.receive_text()?)[..] {
-                "string" => self.requested.push_back(key),
-                "none" => {} // deleted since it was listed
-                other => *self.omissions.lock().keys_by_type.entry(other.into()).or_default() += 1,
+            let name = String::from_utf8_lossy(&self.client.receive_text()?).into_owned();
+            match name.parse() {
+                Ok(ValueType::String) => self.requested.push_back((key, ValueType::String)),
+                Ok(value_type) if stores_collections => collections.push((key, value_type)),
+                _ if name == "none" => {} // deleted since it was listed
+                _ => self.omissions.count(name),
             }
         }
-        let reads = self.requested.iter().flat_map(|key| [[&b"GET"[..], key], [b"PTTL", key]]);
-        let reads: Vec<[&[u8]; 2]> = reads.collect();
+        // Reading a huge collection would block the source.
+        let sizes = Vec::from_iter(collections.iter().map(|(key, it)| [size_command(*it), key]));
+        self.client.send(&Vec::from_iter(sizes.iter().map(|it| &it[..])))?;
+        for (key, value_type) in collections {
+            match self.client.receive()? {
+                Reply::Integer(size) if size > ELEMENTS_MAX as i64 => {
+                    self.omissions.count_oversized(value_type)
+                }
+                _ => self.requested.push_back((key, value_type)),
+            }
+        }
+        let reads = Vec::from_iter(
+            self.requested
+                .iter()
+                .flat_map(|(key, it)| [read_command(key, *it), vec![b"PTTL", key]]),
+        );
         self.client.send(&Vec::from_iter(reads.iter().map(|it| &it[..])))
     }
 
-    /// Receives the value and the TTL of `key`. Returns `None` if the key no longer exists.
-    fn receive_item(&mut self, key: Vec<u8>) -> Result<Option<LoadItem>, Failure> {
-        let (value, ttl) = (self.client.receive()?, self.client.receive()?);
+    /// Receives the `items` of an array, and returns the encoded collection. Returns null to skip the key.
+    fn receive_collection(
+        &mut self,
+        value_type: ValueType,
+        items: usize,
+    ) -> Result<Reply, Failure> {
+        let (mut received, mut bytes) = (Vec::new(), 0);
+        for _ in 0..items {
+            match self.client.receive()? {
+                Reply::Text(text) => {
+                    bytes += text.len();
+                    received.extend((bytes <= COLLECTION_BYTES_MAX).then(|| Bytes::from(text)));
+                }
+                Reply::TooLarge(_) => {}
+                other => return Err(self.client.reject(other)),
+            }
+        }
+        let elements = received.chunks(if value_type == ValueType::Set { 1 } else { 2 });
+        let edits = Edits::from_iter(
+            elements.map(|it| (it[0].clone(), Some(it.get(1).cloned().unwrap_or_default()))),
+        );
+        let (mut collection, bytes_max) =
+            (Collection::new(value_type), self.omissions.lock().collection_bytes_max.unwrap_or(0));
+        if received.len() < items || collection.apply(edits, bytes_max).is_err() {
+            self.omissions.count_oversized(value_type);
+        }
+        Ok(if collection.elements().is_empty() {
+            Reply::Null
+        } else {
+            Reply::Text(collection.encode().into())
+        })
+    }
+
+    /// Receives the value and the TTL of `key`. Returns `None` if the key is skipped or no longer exists.
+    fn receive_item(
+        &mut self,
+        key: Vec<u8>,
+        value_type: ValueType,
+    ) -> Result<Option<LoadItem>, Failure> {
+        let value = match self.client.receive()? {
+            Reply::Array(items) => self.receive_collection(value_type, items)?,
+            other => other,
+        };
+        let ttl = self.client.receive()?;
         let source_bytes = match &value {
             Reply::Text(bytes) => (key.len() + bytes.len()) as u64,
             _ => 0,
@@ -134,7 +227,7 @@ impl RedisItems {
                 // A duration is unaffected by a difference between the two servers' clocks.
                 let expiry =
                     u64::try_from(ttl_ms).map_or(Expiry::Never, |ms| Expiry::After(ms.max(1)));
-                Ok(LoadValue { bytes: bytes.into(), expiry })
+                Ok(LoadValue { bytes: bytes.into(), value_type, expiry })
             }
             (Reply::Text(_), other) | (other, _) => Err(self.client.reject(other)),
         };
@@ -151,5 +244,23 @@ impl RedisItems {
             source_bytes,
             unknown_fields: Vec::new(),
         }))
+    }
+}
+
+fn size_command(value_type: ValueType) -> &'static [u8] {
+    match value_type {
+        ValueType::String => b"STRLEN",
+        ValueType::Hash => b"HLEN",
+        ValueType::Set => b"SCARD",
+        ValueType::SortedSet => b"ZCARD",
+    }
+}
+
+fn read_command(key: &[u8], value_type: ValueType) -> Vec<&[u8]> {
+    match value_type {
+        ValueType::String => vec![b"GET", key],
+        ValueType::Hash => vec![b"HGETALL", key],
+        ValueType::Set => vec![b"SMEMBERS", key],
+        ValueType::SortedSet => vec![b"ZRANGE", key, b"0", b"-1", b"WITHSCORES"],
     }
 }

@@ -13,6 +13,7 @@ use crate::{context, key};
 use bytes::Bytes;
 use proto::shell::quoted;
 use proto::ttl;
+use proto::value_type::ValueType;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use std::borrow::Cow;
@@ -278,6 +279,7 @@ struct DumpLine<'a> {
     key_b64: Option<&'a RawValue>,
     value: Option<&'a RawValue>,
     value_b64: Option<&'a RawValue>,
+    value_type: Option<&'a RawValue>,
     context: Option<&'a RawValue>,
     expires_at_ms: Option<&'a RawValue>,
     ttl: Option<&'a RawValue>,
@@ -296,6 +298,7 @@ impl<'a> DumpLine<'a> {
                 key_b64: take("key_b64"),
                 value: take("value"),
                 value_b64: take("value_b64"),
+                value_type: take("value_type"),
                 context: take("context"),
                 expires_at_ms: take("expires_at_ms"),
                 ttl: take("ttl"),
@@ -306,6 +309,13 @@ impl<'a> DumpLine<'a> {
             unknown_fields.extend(fields.into_keys().map(Cow::into_owned));
             Ok(line)
         })
+    }
+
+    fn parse_type(&self) -> Result<ValueType, Failure> {
+        let Some(name) = self.value_type else { return Ok(ValueType::String) };
+        extract_json_text(name)?
+            .parse()
+            .map_err(|reason| Failure::usage(format!("invalid value_type {name}: {reason}")))
     }
 
     fn parse_expiry(&self, has_context: bool) -> Result<Expiry, Failure> {
@@ -368,7 +378,14 @@ fn parse_dump_line(
         Ok(context) => {
             let context = context.filter(|context| !context.is_empty());
             let expiry = line.parse_expiry(context.is_some()).map_err(within);
-            Ok((key, context, value.and_then(|bytes| Ok(LoadValue { bytes, expiry: expiry? }))))
+            let value_type = line.parse_type().map_err(within);
+            Ok((
+                key,
+                context,
+                value.and_then(|bytes| {
+                    Ok(LoadValue { bytes, value_type: value_type?, expiry: expiry? })
+                }),
+            ))
         }
         Err(failure) => Ok((key, None, Err(failure))),
     }

@@ -144,6 +144,7 @@ pub(super) fn build_expiry(key: &Key, origin: Dot) -> Change {
         rank: None,
         expires_at_ms: None,
         attempt_tag: None,
+        value_type: Default::default(),
     };
     Change {
         request,

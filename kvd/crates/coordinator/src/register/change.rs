@@ -15,7 +15,9 @@ use kvd_core::version::object::{Record, WriteAction};
 use kvd_core::version::vector::Clock;
 use kvd_net::errors::{self, Failure};
 use kvd_storage::record::compute_value_checksum;
-use proto::v1::OnlyIf;
+use proto::collection::Collection;
+use proto::v1::{OnlyIf, PutRequest};
+use proto::value_type::ValueType;
 use tokio::time::Instant;
 
 /// Converts a client's write into the change to apply to the key's register.
@@ -31,7 +33,15 @@ pub(super) async fn build_change(
         || Ok::<_, Failure>(ttl::resolve_ttl_ms(keyspace, fields.ttl_ms)?.map(encode_ttl));
     let record = |value, ends_ms| {
         let checksum = compute_value_checksum(key.bytes(), fields.value.map(|value| &value[..]));
-        Record { value, request, checksum, rank: None, expires_at_ms: ends_ms, attempt_tag: None }
+        Record {
+            value,
+            request,
+            checksum,
+            rank: None,
+            expires_at_ms: ends_ms,
+            attempt_tag: None,
+            value_type: Default::default(),
+        }
     };
     let what = match write {
         ClientWrite::Put(put) if put.adds.is_some() => {
@@ -43,7 +53,8 @@ pub(super) async fn build_change(
         ClientWrite::Put(put) => {
             let ends_ms = ends_ms()?;
             let value = value::encode_for_storage(keyspace.compression, put.value.clone(), until);
-            let record = record(Some(value.await?), ends_ms);
+            let value_type = validate_type(node, put)?;
+            let record = Record { value_type, ..record(Some(value.await?), ends_ms) };
             if put.keep_ttl {
                 node.require_feature(Feature::KeepTtl)?;
                 Operation::Update(record)
@@ -82,6 +93,23 @@ pub(super) async fn build_change(
     };
     let attempt = if fields.retry { Attempt::Retry } else { Attempt::First };
     Ok(Change { request, session: None, attempt, condition, operation: what })
+}
+
+/// Returns the type of a put's value, after checking that Redis commands will be able to decode it.
+fn validate_type(node: &Node, put: &PutRequest) -> Result<ValueType, Failure> {
+    let value_type = ValueType::from_number(put.value_type).ok_or_else(|| {
+        errors::invalid_argument("unknown value type", "the request may come from a newer client")
+    })?;
+    if value_type.is_collection() {
+        node.require_feature(Feature::Collections)?;
+        Collection::decode(value_type, &put.value).map_err(|reason| {
+            errors::invalid_argument(
+                &format!("the value is not a valid {}", value_type.name()),
+                reason,
+            )
+        })?;
+    }
+    Ok(value_type)
 }
 
 /// Returns the causal context that a client must send when it retries this write.

@@ -320,6 +320,7 @@ pub(super) fn build_sibling(cluster: &Cluster, key: &Key, register: &Register) -
         revision: name.counter.0,
         is_counter: false,
         is_from_put: false,
+        value_type: record.value_type as i32,
     })
 }
 

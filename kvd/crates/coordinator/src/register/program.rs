@@ -13,6 +13,7 @@ use kvd_core::version::object::Record;
 use kvd_net::errors::Failure;
 use kvd_storage::record::compute_value_checksum;
 use proto::v1::ProgramCall;
+use proto::value_type::ValueType;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -26,6 +27,7 @@ pub trait Interpreter: Send + Sync {
 /// The input of a program.
 pub struct KeyState {
     pub value: Option<Bytes>,
+    pub value_type: ValueType,
     pub expires_at_ms: Option<u64>,
     /// The context that a get would return, if the call needs it.
     pub context: Bytes,
@@ -43,10 +45,14 @@ pub enum ProgramWrite {
     /// Stores a value with a new TTL; 0 means no expiry.
     Put {
         value: Bytes,
+        value_type: ValueType,
         ttl_ms: u64,
     },
     /// Stores a value and keeps the expiry time.
-    Update(Bytes),
+    Update {
+        value: Bytes,
+        value_type: ValueType,
+    },
     Delete,
 }
 
@@ -59,8 +65,8 @@ pub(super) struct BoundProgram {
     pub(super) request: RequestId,
     /// Whether there is space for a value. Without it, the program may still read and delete.
     pub(super) space: Result<(), Failure>,
-    /// Whether the keyspace is below its size limit. If it is full, the program can only read, delete
-    /// or change the TTL.
+    /// Whether the keyspace is below its size limit. If it is full, the program can only read, delete,
+    /// shrink a collection or change the TTL.
     pub(super) quota: Result<(), Failure>,
     pub(super) until: Instant,
 }
@@ -81,6 +87,7 @@ impl Program for BoundProgram {
                     .value()
                     .map(|it| value::decode_verified(&self.key, it))
                     .transpose()?,
+                value_type: current.value().map(|it| it.value_type).unwrap_or_default(),
                 expires_at_ms: current.lease().map(Lease::expires_at_ms),
                 context: self.call.needs_context.then(seal).unwrap_or_default(),
             };
@@ -90,12 +97,18 @@ impl Program for BoundProgram {
             else {
                 return Ok(None);
             };
-            if let Some(ProgramWrite::Put { value, .. } | ProgramWrite::Update(value)) = &write
-                && previous.is_some_and(|it| it.as_ref() != Some(value))
+            if let Some(
+                ProgramWrite::Put { value, value_type, .. }
+                | ProgramWrite::Update { value, value_type },
+            ) = &write
+                && let Some(previous) = previous
+                && !previous.is_some_and(|it| {
+                    it == value || (value_type.is_collection() && value.len() < it.len())
+                })
             {
                 self.quota.clone()?;
             }
-            let keeps_lease = matches!(write, Some(ProgramWrite::Update(_)));
+            let keeps_lease = matches!(write, Some(ProgramWrite::Update { .. }));
             let record = match write {
                 Some(write) => Some(self.build_record(write).await?),
                 None => None,
@@ -108,12 +121,12 @@ impl Program for BoundProgram {
 impl BoundProgram {
     async fn build_record(&self, write: ProgramWrite) -> Result<Record, Failure> {
         let keyspace = self.cluster.keyspace(&self.call.keyspace)?;
-        let (plain, ttl_ms) = match write {
-            ProgramWrite::Put { value, ttl_ms } => {
-                (Some(value), ttl::resolve_ttl_ms(keyspace, Some(ttl_ms))?)
+        let (plain, value_type, ttl_ms) = match write {
+            ProgramWrite::Put { value, value_type, ttl_ms } => {
+                (Some(value), value_type, ttl::resolve_ttl_ms(keyspace, Some(ttl_ms))?)
             }
-            ProgramWrite::Update(value) => (Some(value), None),
-            ProgramWrite::Delete => (None, None),
+            ProgramWrite::Update { value, value_type } => (Some(value), value_type, None),
+            ProgramWrite::Delete => (None, ValueType::default(), None),
         };
         let checksum = compute_value_checksum(self.key.bytes(), plain.as_deref());
         let mut value = None;
@@ -123,6 +136,7 @@ impl BoundProgram {
         }
         Ok(Record {
             value,
+            value_type,
             request: self.request,
             checksum,
             rank: None,

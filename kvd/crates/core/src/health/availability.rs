@@ -11,8 +11,7 @@
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::history::History;
 use crate::placement::layout::{ConflictPolicy, Keyspace, Layout, Mode};
-use crate::placement::preference::WriteSet;
-use crate::placement::preference::{self, FALLBACKS_MAX, ReplicaSets};
+use crate::placement::preference::{self, FALLBACKS_MAX, ReplicaSets, WriteSet};
 use crate::placement::region::{Consistency, RegionId};
 use proto_base::token::Token;
 use std::cell::Cell;
@@ -682,6 +681,7 @@ mod tests {
             rank: None,
             expires_at_ms: None,
             attempt_tag: None,
+            value_type: Default::default(),
         };
         Object::from_parts(clock, [(dot, record)])
     }

@@ -7,7 +7,9 @@ use proto_base::token::Token;
 pub struct Usage {
     /// The number of keys that are neither deleted nor expired.
     pub keys: u64,
-    /// The stored size of those keys, in bytes.
+    /// The number of those keys that have a TTL.
+    pub expiring: u64,
+    /// The stored size of the live keys, in bytes.
     pub bytes: u64,
     /// Whether the figures may be inexact.
     pub is_estimate: bool,
@@ -20,7 +22,12 @@ impl Usage {
             true => (count as f64 / fraction).round() as u64,
             false => count,
         };
-        Self { keys: scale(self.keys), bytes: scale(self.bytes), is_estimate: true }
+        Self {
+            keys: scale(self.keys),
+            expiring: scale(self.expiring),
+            bytes: scale(self.bytes),
+            is_estimate: true,
+        }
     }
 
     /// Combines the nodes' reports into the usage of one copy of the keyspace. Each report is paired
@@ -33,6 +40,7 @@ impl Usage {
         let is_consistent = full_copies.all(|(usage, _)| Some(usage.keys) == first_full_copy);
         let sum = replicas.map(|(usage, _)| *usage).reduce(|sum, usage| Self {
             keys: sum.keys.saturating_add(usage.keys),
+            expiring: sum.expiring.saturating_add(usage.expiring),
             bytes: sum.bytes.saturating_add(usage.bytes),
             is_estimate: sum.is_estimate || usage.is_estimate,
         })?;
@@ -56,7 +64,7 @@ mod tests {
     use super::*;
 
     fn exact(keys: u64) -> Usage {
-        Usage { keys, bytes: 10 * keys, is_estimate: false }
+        Usage { keys, bytes: 10 * keys, is_estimate: false, expiring: 0 }
     }
 
     #[test]

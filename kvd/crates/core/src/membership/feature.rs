@@ -113,6 +113,12 @@ pub enum Feature {
     Quotas,
     /// Backup times in the layout history.
     BackupRecords,
+    /// Hashes, sets and sorted sets.
+    Collections,
+    /// The `concurrent_keys` option of a Redis database.
+    ConcurrentKeys,
+    /// The exchange of Redis scripts between nodes.
+    SharedScripts,
 }
 
 impl Feature {
@@ -126,6 +132,8 @@ impl Feature {
             Self::Regions => Level(6),
             Self::ReceiptsAndHoles | Self::Quotas | Self::BackupRecords => Level(10),
             Self::Sessions => Level(proto_base::session::PROTOCOL_LEVEL),
+            Self::Collections => Level(proto_base::value_type::PROTOCOL_LEVEL),
+            Self::ConcurrentKeys | Self::SharedScripts => Level(10),
             Self::Truncation => Level(7),
             Self::RedisDatabases | Self::KeepTtl => Level(8),
             Self::LargeClusters => Level(9),
@@ -151,6 +159,9 @@ impl Feature {
             Self::Sessions => "a session request ID",
             Self::Quotas => "a rate limit or size limit",
             Self::BackupRecords => "recording a backup",
+            Self::Collections => "a hash, set or sorted set",
+            Self::ConcurrentKeys => "the --concurrent-keys option",
+            Self::SharedScripts => "sharing scripts between nodes",
             Self::Regions => "a named region",
             Self::Truncation => "truncating a keyspace",
             Self::RedisDatabases => "mapping a Redis database",

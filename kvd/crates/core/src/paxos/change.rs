@@ -241,6 +241,7 @@ impl Change {
                     rank: None,
                     expires_at_ms: live.map_or(*ends_ms, |counter| counter.expires_at_ms),
                     attempt_tag: None,
+                    value_type: Default::default(),
                 };
                 (RecordedResult::Added { sum }, Some(record))
             }
@@ -278,7 +279,8 @@ impl Change {
             Operation::Read => Vec::new(),
             Operation::Program(output) => return crc32fast::hash(&output.reply),
             Operation::Write(record) | Operation::Update(record) | Operation::Expire(record) => {
-                [&[u8::from(record.value.is_some())][..], &record.checksum.to_be_bytes()].concat()
+                let kind = (record.value_type as u8) << 4 | u8::from(record.value.is_some());
+                [&[kind][..], &record.checksum.to_be_bytes()].concat()
             }
             Operation::Increment { delta: by, .. } => [&[2][..], &by.to_be_bytes()].concat(),
         };

@@ -325,6 +325,7 @@ impl Register {
             rank: None,
             expires_at_ms: None,
             attempt_tag: None,
+            value_type: Default::default(),
         };
         let record = self.0.siblings().values().next().cloned().unwrap_or(tombstone);
         let version = self.version().unwrap_or(UNWRITTEN);

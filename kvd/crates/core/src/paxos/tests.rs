@@ -134,6 +134,7 @@ fn append_client_number(current: &Register, client: usize, ballot: Ballot) -> Re
         rank: None,
         expires_at_ms: Some(change::encode_ttl(1)),
         attempt_tag: None,
+        value_type: Default::default(),
     };
     // Like an increment, the append keeps the lease that the first write started.
     let mut history = History::default();
@@ -513,6 +514,7 @@ fn learned_state_is_not_replaced_by_an_older_proposal() {
         rank: None,
         expires_at_ms: None,
         attempt_tag: None,
+        value_type: Default::default(),
     };
     let made = |time| Register::default().after_write(record.clone(), None, ballot(time), 0);
     let mut register =

@@ -525,6 +525,7 @@ mod tests {
             rank: None,
             expires_at_ms: None,
             attempt_tag: None,
+            value_type: Default::default(),
         };
         Object::from_parts(clock, [(dot, record)])
     }

@@ -96,6 +96,7 @@ mod tests {
             rank: None,
             expires_at_ms: None,
             attempt_tag: None,
+            value_type: Default::default(),
         };
         Object::from_parts(Clock::from_dots([dot]), [(dot, record)])
     }

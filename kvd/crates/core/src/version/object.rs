@@ -53,6 +53,7 @@ use crate::small_map::SmallMap;
 use crate::value::Value;
 use crate::version::vector::{Actor, Clock, Dot};
 use bytes::Bytes;
+use proto_base::value_type::ValueType;
 
 /// The maximum number of live siblings that a key may have after a client write. A put that would
 /// exceed the limit is rejected. In practice, the limit is reached only if clients never send
@@ -97,6 +98,8 @@ pub struct LocalActor {
 pub struct Record {
     /// The value; `None` for a tombstone.
     pub value: Option<Value>,
+    /// The type of the value. Only a linearizable keyspace stores types other than strings.
+    pub value_type: ValueType,
     /// The request ID of the write. All retries of the write use the same ID.
     pub request: RequestId,
     /// The CRC-32 of the concatenated key and value. The coordinator computes the checksum before

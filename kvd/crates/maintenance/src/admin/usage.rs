@@ -276,7 +276,12 @@ fn combine_reports(
     let current = reports.iter().filter(|(_, it)| it.generation == keyspace.generation);
     let sizes = Vec::from_iter(current.filter_map(|(slot, it)| {
         let is_estimate = it.is_estimate || is_rebalancing;
-        let usage = Usage { keys: it.live_keys?, bytes: it.live_bytes?, is_estimate };
+        let usage = Usage {
+            keys: it.live_keys?,
+            expiring: it.expiring_keys,
+            bytes: it.live_bytes?,
+            is_estimate,
+        };
         Some((usage, copies[usize::from((*slot)?)]))
     }));
     let rates = [
@@ -300,6 +305,7 @@ fn usage_to_wire(
         name: keyspace.name.clone(),
         generation: keyspace.generation,
         live_keys: usage.map(|it| it.keys),
+        expiring_keys: usage.map_or(0, |it| it.expiring),
         live_bytes: usage.map(|it| it.bytes),
         is_estimate: usage.is_some_and(|it| it.is_estimate),
         reads_per_second,

@@ -31,12 +31,21 @@ pub(super) fn resolve_mapping(
     planned: &[Change],
 ) -> Result<Option<MappingChange>, Failure> {
     node.require_feature(Feature::RedisDatabases)?;
-    let RedisDatabase { number, ref keyspace, non_atomic_multi, weak_conditions, scripts } =
-        *requested;
+    let RedisDatabase {
+        number,
+        ref keyspace,
+        non_atomic_multi,
+        weak_conditions,
+        scripts,
+        concurrent_keys,
+    } = *requested;
+    if concurrent_keys {
+        node.require_feature(Feature::ConcurrentKeys)?;
+    }
     let invalid = |reason| errors::invalid_argument("invalid Redis database", reason);
     let number = u8::try_from(number)
         .map_err(|_| invalid(format!("the number must be at most {}, got {number}", u8::MAX)))?;
-    let options = RedisOptions { non_atomic_multi, weak_conditions, scripts };
+    let options = RedisOptions { non_atomic_multi, weak_conditions, scripts, concurrent_keys };
     let is_created =
         |change: &Change| matches!(change, Change::CreateKeyspace(it) if it.name == *keyspace);
     if keyspace.is_empty() && options != RedisOptions::default() {
@@ -93,6 +102,7 @@ fn describe((keyspace, options): &(String, RedisOptions)) -> String {
         (options.non_atomic_multi, " --non-atomic-multi"),
         (options.weak_conditions, " --weak-conditions (unsafe for locks)"),
         (options.scripts, " --scripts"),
+        (options.concurrent_keys, " --concurrent-keys"),
     ];
     let flags = String::from_iter(flags.iter().filter(|(is_set, _)| *is_set).map(|it| it.1));
     format!("keyspace {keyspace}{flags}")
@@ -100,6 +110,13 @@ fn describe((keyspace, options): &(String, RedisOptions)) -> String {
 
 fn to_wire(number: u8, target: Target) -> RedisDatabase {
     let (keyspace, options) = target.unwrap_or_default();
-    let RedisOptions { non_atomic_multi, weak_conditions, scripts } = options;
-    RedisDatabase { number: number.into(), keyspace, non_atomic_multi, weak_conditions, scripts }
+    let RedisOptions { non_atomic_multi, weak_conditions, scripts, concurrent_keys } = options;
+    RedisDatabase {
+        number: number.into(),
+        keyspace,
+        non_atomic_multi,
+        weak_conditions,
+        scripts,
+        concurrent_keys,
+    }
 }

@@ -46,8 +46,7 @@ use crate::tls::Tls;
 use coalesce::CoalescingStream;
 use connect_rate::ConnectRateLimiter;
 use fair_share::FairShare;
-use kvd_runtime::clock;
-use kvd_runtime::task;
+use kvd_runtime::{clock, task};
 use proto::dial::{PREFACE, sending_away};
 use rustls::pki_types::CertificateDer;
 use session::{GuardedStream, InboundLink, ProtocolDetection, Session};
@@ -262,18 +261,27 @@ impl Listener {
     /// Waits for certificate reloads, and after each reload closes the connections whose
     /// certificates are no longer trusted.
     async fn watch_certificates(self: Arc<Self>, mut reloads: watch::Receiver<u64>) {
-        while reloads.changed().await.is_ok() {
-            self.close_untrusted_connections();
+        loop {
+            match tokio::time::timeout(self.limits.age, reloads.changed()).await {
+                Ok(Ok(())) => self.close_untrusted_connections(|_| true),
+                Ok(Err(_)) => return,
+                // Without a maximum age, a connection would outlive its certificate.
+                Err(_) => self.close_untrusted_connections(|it| {
+                    it.is_exempt_from(session::Exemption::IdleTimeAndAge)
+                }),
+            }
         }
     }
 
-    fn close_untrusted_connections(&self) {
+    fn close_untrusted_connections(&self, is_due: fn(&Session) -> bool) {
         let Some(tls) = &self.tls else { return };
         let now = tls.current();
         // Copy the list so that new connections do not wait for the lock during verification.
         let sessions: Vec<_> =
             lock_ignoring_poison(&self.sessions).iter().filter_map(Weak::upgrade).collect();
-        for session in sessions.iter().filter(|session| !now.still_trusts(session.chain())) {
+        for session in
+            sessions.iter().filter(|session| is_due(session) && !now.still_trusts(session.chain()))
+        {
             session.close(NOT_TRUSTED);
         }
     }
@@ -467,6 +475,9 @@ impl Listener {
         // Without `TCP_NODELAY`, a small message would wait up to 40 ms for the ACK of the previous
         // one.
         stream.set_nodelay(true).map_err(|error| error.to_string())?;
+        if is_redis {
+            redis::enable_keepalive(&stream).map_err(|error| error.to_string())?;
+        }
         let (stream, chain) = match &self.tls {
             None => (Either::Left(Either::Left(stream)), None),
             Some(tls) => {

@@ -4,13 +4,23 @@
 use super::session::{GuardedStream, Session};
 use super::{ACCEPTED_MAX, ConnectionSource, EstablishedConnection, Listener, Port, Stream};
 use kvd_runtime::task;
+use socket2::{SockRef, TcpKeepalive};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 /// The reply to a Redis client that connects to a TLS port in plaintext.
 pub(super) const TLS_REQUIRED: &[u8] =
     b"-ERR this port requires TLS: use a rediss:// URL, with the CA that signed its certificate\r\n";
+
+/// The idle time after which TCP starts to probe a client, as in Redis.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
+
+/// Enables TCP keepalives. Without an idle timeout, nothing else detects that a client's host has failed.
+pub(super) fn enable_keepalive(stream: &tokio::net::TcpStream) -> std::io::Result<()> {
+    SockRef::from(stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME))
+}
 
 /// An accepted connection on the Redis port.
 pub struct RedisConnection {

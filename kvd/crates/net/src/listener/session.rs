@@ -11,14 +11,13 @@ use rustls::pki_types::CertificateDer;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tokio::time::Instant;
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 use tonic::transport::server::Connected;
 
 /// Time limit for receiving the first 24 bytes of a connection, which is the length of the HTTP/2
@@ -86,9 +85,21 @@ pub struct Session {
     is_link: AtomicBool,
     /// Whether the connection uses the Redis protocol, which has no preface and no headers.
     is_redis: AtomicBool,
+    exemption: AtomicU8,
     share: ConnectionShare,
     first_flow: OnceLock<Flow>,
     has_several_flows: AtomicBool,
+}
+
+/// The limits that do not apply to a connection. Redis clients expect their connections to stay open.
+#[derive(Clone, Copy)]
+pub enum Exemption {
+    /// All limits apply.
+    None,
+    /// The connection may be idle until it reaches the maximum age.
+    IdleTime,
+    /// The connection may stay open indefinitely.
+    IdleTimeAndAge,
 }
 
 struct Identity {
@@ -130,6 +141,7 @@ impl Session {
             close_reason: Mutex::new(None),
             is_link: AtomicBool::new(false),
             is_redis: AtomicBool::new(false),
+            exemption: AtomicU8::new(Exemption::None as u8),
             first_flow: OnceLock::new(),
             has_several_flows: AtomicBool::new(false),
             share,
@@ -170,6 +182,15 @@ impl Session {
     /// timeouts.
     pub fn mark_as_link(&self) {
         self.is_link.store(true, Ordering::Relaxed);
+    }
+
+    /// Exempts the connection from some limits, or ends an exemption.
+    pub fn set_exemption(&self, exemption: Exemption) {
+        self.exemption.store(exemption as u8, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_exempt_from(&self, limits: Exemption) -> bool {
+        self.exemption.load(Ordering::Relaxed) >= limits as u8
     }
 
     pub(super) fn mark_as_redis(&self) {
@@ -278,7 +299,9 @@ impl Session {
         if has_preface && age > PREFACE_MAX && self.read.load(Ordering::Relaxed) < PREFACE_BYTES {
             return Some("timed out waiting for the first request");
         }
-        if age > self.age_max + GRACE.min(self.age_max) {
+        if age > self.age_max + GRACE.min(self.age_max)
+            && !self.is_exempt_from(Exemption::IdleTimeAndAge)
+        {
             return Some("maximum connection age exceeded");
         }
         if self.is_link.load(Ordering::Relaxed) {
@@ -289,7 +312,10 @@ impl Session {
             return Some("timed out waiting for request headers");
         }
         let active = Duration::from_millis(self.active_ms.load(Ordering::Relaxed));
-        if self.in_flight.load(Ordering::Relaxed) == 0 && age.saturating_sub(active) > IDLE_MAX {
+        if self.in_flight.load(Ordering::Relaxed) == 0
+            && age.saturating_sub(active) > IDLE_MAX
+            && !self.is_exempt_from(Exemption::IdleTime)
+        {
             return Some("idle timeout exceeded");
         }
         let transferred = self.bytes_transferred();

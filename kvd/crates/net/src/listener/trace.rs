@@ -4,8 +4,7 @@
 use crate::spans::{self, Span};
 use futures_util::future::BoxFuture;
 use http::HeaderMap;
-use kvd_runtime::clock;
-use kvd_runtime::task;
+use kvd_runtime::{clock, task};
 use proto::v1;
 use std::pin::Pin;
 use std::time::Duration;

@@ -2,7 +2,8 @@
 
 use super::{is_word, to_integer};
 use crate::error::{Error, quote};
-use crate::operation::{Deadline, ExpireFlags, Operation, Set, SetCondition, SetExpiry, SetReply};
+use crate::operation::{ExpireFlags, Operation, Set, SetCondition, SetExpiry, SetReply};
+use crate::slot::Deadline;
 use bytes::Bytes;
 use kvd_runtime::clock;
 
@@ -26,7 +27,17 @@ pub(super) fn parse_operation(name: &str, arguments: &[Bytes]) -> Result<Operati
         is_absolute,
     };
     Ok(match name {
-        "get" | "mget" => Operation::Get,
+        "get" => Operation::Get,
+        "mget" => Operation::GetIfString,
+        "getrange" => Operation::GetRange {
+            start: to_integer(&arguments[0])?,
+            end: to_integer(&arguments[1])?,
+        },
+        "setrange" => {
+            let offset = usize::try_from(to_integer(&arguments[0])?)
+                .map_err(|_| Error::invalid("offset is out of range"))?;
+            Operation::SetRange { offset, value: arguments[1].clone() }
+        }
         "set" => Operation::Set(parse_set(set(0), &arguments[1..])?),
         "setex" => set_with_ttl(SECONDS)?,
         "psetex" => set_with_ttl(MILLISECONDS)?,

@@ -3,6 +3,7 @@
 mod keys;
 pub(crate) mod table;
 
+use crate::collection::CollectionCommand;
 use crate::error::Error;
 use crate::number::parse_integer;
 use crate::operation::Operation;
@@ -76,12 +77,20 @@ fn parse_arguments(spec: &Spec, mut request: Vec<Bytes>) -> Result<Command, Erro
         ("ping", []) => Command::Constant(Reply::status("PONG")),
         ("ping" | "echo", [text]) => Command::Constant(Reply::Bulk(text.clone())),
         ("ping", _) => return Err(Error::arity(name)),
-        _ if first_key == 0 || name == "watch" => {
+        _ if first_key == 0 || matches!(name, "watch" | "rename" | "renamenx") => {
             request.remove(0);
             Command::Other { name, arguments: request }
         }
         (_, [key, rest @ ..]) if last_key == 1 || (rest.is_empty() && name != "mget") => {
-            let operation = keys::parse_operation(name, rest)?;
+            let operation = match spec.collection {
+                Some(value_type) => Operation::Collection(CollectionCommand {
+                    name: name.into(),
+                    value_type,
+                    is_read_only: spec.flag == "readonly",
+                    arguments: rest.to_vec(),
+                }),
+                None => keys::parse_operation(name, rest)?,
+            };
             Command::Key { name, key: key.clone(), operation }
         }
         (_, arguments) if !arguments.len().is_multiple_of(step as usize) => {
@@ -104,7 +113,7 @@ fn parse_arguments(spec: &Spec, mut request: Vec<Bytes>) -> Result<Command, Erro
 mod tests {
     use super::*;
     use crate::backend::{Database, Entry};
-    use crate::operation::Slot;
+    use crate::slot::Slot;
     use proptest::prelude::*;
 
     const WORDS: [&str; 16] = [

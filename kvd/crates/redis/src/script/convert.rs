@@ -27,8 +27,12 @@ pub(super) fn to_request(values: MultiValue) -> Result<Vec<Bytes>, Error> {
         };
         // Lua's memory limit does not cover the copies of a string that is passed many times.
         bytes += argument.len();
-        check_reply_size(bytes)
-            .map_err(|_| Error::invalid("the command's arguments are too large"))?;
+        check_reply_size(bytes).map_err(|_| {
+            Error::invalid(format!(
+                "the command's arguments are too large: the limit is {} MiB",
+                crate::reply::REPLY_BYTES_MAX >> 20
+            ))
+        })?;
         Ok(argument)
     };
     values.into_iter().map(to_argument).collect()
@@ -42,9 +46,13 @@ pub(super) fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
         Reply::Status(text) => Value::Table(wrap("ok", &text)?),
         Reply::Error(text) => Value::Table(wrap("err", text.as_bytes())?),
         Reply::Integer(number) => Value::Number(number as f64),
-        Reply::Bulk(bytes) => Value::String(lua.create_string(bytes)?),
-        Reply::Null | Reply::NullArray | Reply::Map(_) => Value::Boolean(false),
-        Reply::Array(items) => {
+        Reply::Bulk(bytes) | Reply::Double(bytes) => Value::String(lua.create_string(bytes)?),
+        Reply::Null | Reply::NullArray => Value::Boolean(false),
+        Reply::Map(pairs) | Reply::Pairs(pairs) => {
+            let items = pairs.into_iter().flat_map(|(name, value)| [Reply::Bulk(name), value]);
+            to_lua(lua, Reply::Array(items.collect()))?
+        }
+        Reply::Array(items) | Reply::Set(items) => {
             let table = lua.create_table()?;
             items.into_iter().try_for_each(|item| table.raw_push(to_lua(lua, item)?))?;
             Value::Table(table)

@@ -3,8 +3,9 @@
 mod convert;
 mod sandbox;
 
-pub(crate) use sandbox::{Invocation, compute_deadline, run, time_reply};
+pub(crate) use sandbox::{Invocation, RUNNING_TIME_MAX, compute_deadline, run, time_reply};
 
+use crate::backend::Backend;
 use crate::command::to_integer;
 use crate::error::{Error, ErrorKind};
 use bytes::Bytes;
@@ -51,8 +52,9 @@ impl Default for Scripts {
 
 impl Scripts {
     /// Parses the arguments of `EVAL` or `EVALSHA`.
-    pub(crate) fn prepare(
+    pub(crate) async fn prepare(
         &self,
+        backend: &impl Backend,
         name: &str,
         mut arguments: Vec<Bytes>,
     ) -> Result<Invocation, Error> {
@@ -61,13 +63,20 @@ impl Scripts {
         if keys > arguments.len() - 2 {
             return Err(Error::invalid("Number of keys can't be greater than number of args"));
         } else if keys > 1 {
-            return Err(Error::invalid(format!(
+            return Err(Error::unsupported(format!(
                 "the script has {keys} keys, but only a script with one key can be atomic"
             )));
         }
         let (digest, source) = match name {
-            "eval" => (self.insert(&arguments[0])?, arguments[0].clone()),
-            _ => self.find(&arguments[0]).ok_or_else(|| {
+            "eval" => {
+                check_size(&arguments[0])?;
+                let digest = sandbox::sha1_hex(&arguments[0]);
+                if self.find(&digest).is_none() {
+                    self.publish(backend, &arguments[0]).await?;
+                }
+                (digest, arguments[0].clone())
+            }
+            _ => self.resolve(backend, &arguments[0]).await.ok_or_else(|| {
                 Error::new(ErrorKind::NoScript, "No matching script. Please use EVAL.")
             })?,
         };
@@ -76,18 +85,39 @@ impl Scripts {
     }
 
     /// Compiles and caches a script, and returns its digest.
-    pub(crate) async fn load(&self, source: Bytes) -> Result<String, Error> {
+    pub(crate) async fn load(
+        &self,
+        backend: &impl Backend,
+        source: Bytes,
+    ) -> Result<String, Error> {
         check_size(&source)?;
         let compiled = source.clone();
         self.run_on_thread(QUEUE_TIME_MAX, move || sandbox::check_syntax(&compiled)).await?;
-        self.insert(&source)
+        self.publish(backend, &source).await
     }
 
-    /// Returns the normalized digest and the source of a cached script.
-    pub(crate) fn find(&self, digest: &[u8]) -> Option<(String, Bytes)> {
+    async fn publish(&self, backend: &impl Backend, source: &Bytes) -> Result<String, Error> {
+        let digest = self.insert(source)?;
+        Box::pin(backend.publish_script(&digest, source)).await;
+        Ok(digest)
+    }
+
+    /// Returns the normalized digest and the source of a script that was loaded through any node.
+    pub(crate) async fn resolve(
+        &self,
+        backend: &impl Backend,
+        digest: &[u8],
+    ) -> Option<(String, Bytes)> {
         let digest = str::from_utf8(digest).ok()?.to_ascii_lowercase();
-        let source = self.lock().sources.get(&digest)?.clone();
-        Some((digest, source))
+        if let Some(source) = self.find(&digest) {
+            return Some((digest, source));
+        }
+        let source = Box::pin(backend.fetch_script(&digest)).await?;
+        (self.insert(&source).ok()? == digest).then_some((digest, source))
+    }
+
+    pub(crate) fn find(&self, digest: &str) -> Option<Bytes> {
+        self.lock().sources.get(digest).cloned()
     }
 
     pub(crate) fn flush(&self) {
@@ -122,10 +152,10 @@ impl Scripts {
         })
     }
 
-    fn insert(&self, source: &Bytes) -> Result<String, Error> {
+    pub(crate) fn insert(&self, source: &[u8]) -> Result<String, Error> {
         check_size(source)?;
         let (digest, mut cache) = (sandbox::sha1_hex(source), self.lock());
-        if cache.sources.insert(digest.clone(), source.clone()).is_none() {
+        if cache.sources.insert(digest.clone(), Bytes::copy_from_slice(source)).is_none() {
             cache.order.push_back(digest.clone());
         }
         if cache.order.len() > CACHED_SCRIPTS_MAX

@@ -7,8 +7,8 @@
 use super::convert;
 use crate::command::Command;
 use crate::error::Error;
-use crate::operation::Slot;
 use crate::reply::{Reply, check_reply_size};
+use crate::slot::Slot;
 use bytes::Bytes;
 use kvd_runtime::clock;
 use mlua::chunk::ChunkMode;
@@ -30,7 +30,7 @@ const INSTRUCTIONS_MAX: u32 = 10_000_000;
 
 /// The maximum running time of one command's scripts for one key. It bounds the time in library
 /// functions, which count as one instruction.
-const RUNNING_TIME_MAX: Duration = Duration::from_secs(2);
+pub(crate) const RUNNING_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The number of instructions between two checks of the limits.
 const CHECK_INTERVAL: u32 = 100;

@@ -94,6 +94,7 @@ pub(super) fn put(store: &Store, name: &str, value: &str, request: u128) -> Dot 
         rank: None,
         expires_at_ms: None,
         attempt_tag: None,
+        value_type: Default::default(),
     };
     let intent = WriteIntent::new(Some(Clock::new()), record);
     let (prepared, synced) =
@@ -258,6 +259,7 @@ fn repeated_overwrites_of_one_key_trigger_a_checkpoint() {
             rank: None,
             expires_at_ms: None,
             attempt_tag: None,
+            value_type: Default::default(),
         };
         let intent = WriteIntent::new(context, record);
         let (_, synced) = store.coordinate(make_key("k"), intent, None, 1000, Actor(9));

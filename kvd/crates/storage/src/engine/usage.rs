@@ -44,8 +44,10 @@ impl Store {
             let page = page.map_err(|error| self.inner.stop(&error))?;
             for (key, entry) in page.records.iter().filter(|(_, entry)| !entry.is_empty()) {
                 sample.records += 1;
-                if !record::summarize(key, entry).is_deleted_or_expired(now_ms) {
+                let summary = record::summarize(key, entry);
+                if !summary.is_deleted_or_expired(now_ms) {
                     sample.usage.keys += 1;
+                    sample.usage.expiring += u64::from(summary.is_deleted_or_expired(u64::MAX));
                     sample.usage.bytes +=
                         (key.len() + record::full_record_length(key, entry)) as u64;
                 }

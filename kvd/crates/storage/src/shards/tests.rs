@@ -68,6 +68,7 @@ fn make_database_entry(key: &Bytes, version: u64, length: u16) -> Bytes {
         rank: None,
         expires_at_ms: None,
         attempt_tag: None,
+        value_type: Default::default(),
     };
     let record = record::encode(key, &Object::from_parts(clock, [(dot, record)]));
     record::to_database_entry(key, &record.into(), (version, 4096))

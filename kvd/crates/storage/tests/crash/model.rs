@@ -112,6 +112,7 @@ pub(crate) fn make_touch_intent(expiry_ms: u64) -> WriteIntent {
         rank: None,
         expires_at_ms: expiry_ms,
         attempt_tag: None,
+        value_type: Default::default(),
     };
     WriteIntent {
         action: WriteAction::Touch,

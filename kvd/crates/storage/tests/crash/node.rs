@@ -69,6 +69,7 @@ impl Node {
             rank: None,
             expires_at_ms: None,
             attempt_tag: None,
+            value_type: Default::default(),
         };
         let context = store.read(&key).ok().flatten().map(|copy| copy.clock().clone());
         let intent = WriteIntent::new(Some(context.unwrap_or_default()), record);

@@ -5,6 +5,8 @@ use super::redis::RedisClient;
 use super::session::{Clients, Failure, Session, value_names};
 use crate::simulation::swarm::report;
 use futures_util::future::join_all;
+use proto::collection::Collection;
+use proto::value_type::ValueType;
 use std::sync::Mutex;
 
 const INCREMENTS_PER_KEY: usize = 30;
@@ -15,8 +17,27 @@ pub(super) async fn run(mut clients: Clients<'_>) {
     let outcomes = Mutex::default();
     let is_contended = clients.world.plan.has_busy_keys && clients.workload.is_linearizable();
     let sessions = clients.connect(if is_contended { 14 } else { 3 }).await;
-    join_all(sessions.into_iter().map(|it| run_session(it, &outcomes))).await;
+    let (hash_outcomes, mut hash_sessions) = (Mutex::default(), Vec::new());
+    for _ in 0..if clients.workload.database.is_some() { 2 } else { 0 } {
+        hash_sessions.extend(clients.connect(1).await);
+    }
+    let strings = sessions.into_iter().map(|it| run_session(it, ValueType::String, &outcomes));
+    join_all(strings.chain(
+        hash_sessions.into_iter().map(|it| run_session(it, ValueType::Hash, &hash_outcomes)),
+    ))
+    .await;
     let auditor = clients.wait_until_healed().await;
+    for (number, outcomes) in
+        hash_outcomes.into_inner().unwrap().chunks(INCREMENTS_PER_KEY).enumerate()
+    {
+        let key = format!("hash{number}/");
+        let sum = auditor.audit(&key).await.siblings.first().map_or(0, |it| {
+            assert_eq!(it.stored_type(), ValueType::Hash);
+            let hash = Collection::decode(ValueType::Hash, &it.value).unwrap();
+            str::from_utf8(&hash.elements()[&b"sum"[..]]).unwrap().parse().unwrap()
+        });
+        check_sum(&format!("{} {key}", clients.workload.keyspace.name), sum, outcomes);
+    }
     let outcomes = outcomes.into_inner().unwrap();
     for (number, outcomes) in outcomes.chunks(INCREMENTS_PER_KEY).enumerate() {
         let key = format!("c{number}/");
@@ -28,17 +49,33 @@ pub(super) async fn run(mut clients: Clients<'_>) {
     }
 }
 
-async fn run_session(mut session: Session<'_>, outcomes: &Mutex<Vec<Outcome>>) {
+async fn run_session(
+    mut session: Session<'_>,
+    value_type: ValueType,
+    outcomes: &Mutex<Vec<Outcome>>,
+) {
     let mut redis = RedisClient::for_session(&session);
     while session.proceed().await {
         let index = outcomes.lock().unwrap().len();
-        let (key, digit) =
-            (format!("c{}/", index / INCREMENTS_PER_KEY), index % INCREMENTS_PER_KEY);
+        let (key, digit) = (
+            format!(
+                "{}{}/",
+                value_type.collection_name().unwrap_or("c"),
+                index / INCREMENTS_PER_KEY
+            ),
+            index % INCREMENTS_PER_KEY,
+        );
         let mut earlier = outcomes.lock().unwrap()[index - digit..].to_vec();
         outcomes.lock().unwrap().push(Err(Failure::Unknown));
         let amount = 1_i64 << (2 * digit);
         let result = if let Some(redis) = &mut redis {
-            let reply = redis.call(&mut session, &["INCRBY", &key, &amount.to_string()]).await;
+            let amount = amount.to_string();
+            let command = if value_type == ValueType::Hash {
+                &["HINCRBY", &key, "sum", &amount][..]
+            } else {
+                &["INCRBY", &key, &amount]
+            };
+            let reply = redis.call(&mut session, command).await;
             reply.map(|sum| sum.unwrap().parse().unwrap())
         } else {
             let result = session.keyspace.incr(&key, amount).await;

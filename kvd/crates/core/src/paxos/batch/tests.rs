@@ -70,8 +70,15 @@ fn make_increment(request: RequestId) -> Change {
 fn make_write(request: RequestId, value: Option<&'static str>, condition: Condition) -> Change {
     let checksum = crc32fast::hash(value.unwrap_or_default().as_bytes());
     let value = value.map(|text| Value::Plain(text.into()));
-    let record =
-        Record { value, request, checksum, rank: None, expires_at_ms: None, attempt_tag: None };
+    let record = Record {
+        value,
+        request,
+        checksum,
+        rank: None,
+        expires_at_ms: None,
+        attempt_tag: None,
+        value_type: Default::default(),
+    };
     Change {
         request,
         session: None,
@@ -278,6 +285,7 @@ fn make_expiry(request: RequestId, origin: Dot) -> Change {
         rank: None,
         expires_at_ms: None,
         attempt_tag: None,
+        value_type: Default::default(),
     };
     Change {
         operation: Operation::Expire(tombstone),

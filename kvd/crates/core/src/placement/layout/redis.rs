@@ -17,6 +17,8 @@ pub struct RedisOptions {
     pub weak_conditions: bool,
     /// Whether a linearizable keyspace accepts Lua scripts.
     pub scripts: bool,
+    /// Whether one connection's commands for different keys of a linearizable keyspace may overlap.
+    pub concurrent_keys: bool,
 }
 
 /// The latest change to one database number. The field order is the precedence in a merge.
@@ -44,6 +46,9 @@ impl RedisOptions {
             ),
             ConflictPolicy::LastWriteWins if self.scripts => {
                 Some("--scripts requires a linearizable keyspace")
+            }
+            ConflictPolicy::LastWriteWins if self.concurrent_keys => {
+                Some("--concurrent-keys requires a linearizable keyspace")
             }
             ConflictPolicy::Linearizable if self.weak_conditions => Some(
                 "--weak-conditions applies only to last-write-wins keyspaces, because conditions \

@@ -149,6 +149,7 @@ impl Cluster {
             rank: None,
             expires_at_ms: Some(self.now_ms + ttl_ms),
             attempt_tag: None,
+            value_type: Default::default(),
         };
         let read = Some(Box::new(ReplicaRead { merged, coverage: ReadCoverage::Partial }));
         WriteIntent {

@@ -276,6 +276,7 @@ mod tests {
                 rank: None,
                 expires_at_ms: None,
                 attempt_tag: None,
+                value_type: Default::default(),
             };
             let template = WriteIntent::new(None, template);
             let fresh_actor = Actor(self.incarnation.0 as u64);

@@ -7,7 +7,7 @@
 //! n u32, then n × (actor u64, counter u64)     clock: individual dots, ascending
 //! n u32, then n × sibling, dots ascending:
 //!   actor u64, counter u64, request u128, checksum u32,
-//!   codec u8 (0 none, 1 lz4, 2 zstd)           since version 2
+//!   codec u8 (0 none, 1 lz4, 2 zstd)           since version 2; the high 4 bits are the value type (level 10)
 //!   flags u8                                   since version 3
 //!   rank u64                                   only with flag 2
 //!   expiry u64 (Unix ms)                       only with flag 4
@@ -32,6 +32,7 @@ use crate::value::{Codec, Value};
 use crate::version::hlc::Counter;
 use crate::version::vector::{Actor, Clock, Dot};
 use bytes::{Buf, BufMut, Bytes, TryGetError};
+use proto_base::value_type::ValueType;
 
 /// The latest encoding version, which adds object metadata.
 const VERSION: u8 = 5;
@@ -123,6 +124,9 @@ impl Object {
             () if !self.history.is_empty() => VERSION_HISTORY,
             () if self.siblings.values().any(Record::has_optional_fields) => VERSION_RANK_EXPIRY,
             () if self.values().any(|value| value.codec().is_some()) => VERSION_COMPRESSED,
+            () if self.siblings.values().any(|it| it.value_type.is_collection()) => {
+                VERSION_COMPRESSED
+            }
             () => VERSION_PLAIN,
         }
     }
@@ -259,7 +263,7 @@ fn decode_sibling(bytes: &mut Bytes, version: u8) -> Result<(Dot, Record), Decod
     let dot = decode_dot(bytes)?;
     let request = RequestId(bytes.try_get_u128().map_err(|_| DecodeError::Truncated)?);
     let checksum = bytes.try_get_u32().map_err(|_| DecodeError::Truncated)?;
-    let codec = decode_codec(bytes, version)?;
+    let (value_type, codec) = decode_format(bytes, version)?;
     let (fields, has_unknown_flag) = match version {
         VERSION_RANK_EXPIRY.. => OptionalFields::decode(bytes)?,
         _ => Default::default(),
@@ -269,7 +273,7 @@ fn decode_sibling(bytes: &mut Bytes, version: u8) -> Result<(Dot, Record), Decod
     }
     let value = decode_value(bytes, codec)?;
     let OptionalFields { rank, expires_at_ms, attempt_tag } = fields;
-    Ok((dot, Record { value, request, checksum, rank, expires_at_ms, attempt_tag }))
+    Ok((dot, Record { value, value_type, request, checksum, rank, expires_at_ms, attempt_tag }))
 }
 
 impl Record {
@@ -355,7 +359,7 @@ pub(super) fn decode_forwarding_id(bytes: &mut Bytes) -> Result<ForwardingId, De
 fn encode_value(out: &mut Vec<u8>, record: &Record, version: u8) {
     let value = record.value.as_ref();
     if version > VERSION_PLAIN {
-        out.put_u8(Codec::to_byte(value.and_then(Value::codec)));
+        out.put_u8((record.value_type as u8) << 4 | Codec::to_byte(value.and_then(Value::codec)));
     }
     if version >= VERSION_RANK_EXPIRY {
         record.optional_fields().encode(out, false);
@@ -368,12 +372,15 @@ fn encode_value(out: &mut Vec<u8>, record: &Record, version: u8) {
     out.put_slice(value.stored_bytes());
 }
 
-fn decode_codec(bytes: &mut Bytes, version: u8) -> Result<Option<Codec>, DecodeError> {
-    if version == VERSION_PLAIN {
-        return Ok(None);
-    }
-    let byte = bytes.try_get_u8().map_err(|_| DecodeError::Truncated)?;
-    Codec::from_byte(byte).map_err(|_| DecodeError::Malformed("a value has an unknown codec"))
+fn decode_format(
+    bytes: &mut Bytes,
+    version: u8,
+) -> Result<(ValueType, Option<Codec>), DecodeError> {
+    let byte = if version == VERSION_PLAIN { 0 } else { bytes.try_get_u8()? };
+    let codec = Codec::from_byte(byte & 0xf)
+        .map_err(|_| DecodeError::Malformed("a value has an unknown codec"))?;
+    let value_type = ValueType::from_number((byte >> 4).into());
+    Ok((value_type.ok_or(DecodeError::Malformed("a value has an unknown type"))?, codec))
 }
 
 fn decode_value(bytes: &mut Bytes, codec: Option<Codec>) -> Result<Option<Value>, DecodeError> {

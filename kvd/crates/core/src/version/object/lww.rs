@@ -108,6 +108,7 @@ mod tests {
             rank,
             expires_at_ms: None,
             attempt_tag: None,
+            value_type: Default::default(),
         }
     }
 

@@ -44,7 +44,15 @@ impl Sibling {
     /// Converts the sibling into a record without a value.
     fn without_value(self) -> Record {
         let Self { request, checksum, rank, expires_at_ms, attempt_tag, .. } = self;
-        Record { value: None, request, checksum, rank, expires_at_ms, attempt_tag }
+        Record {
+            value: None,
+            request,
+            checksum,
+            rank,
+            expires_at_ms,
+            attempt_tag,
+            value_type: Default::default(),
+        }
     }
 }
 
@@ -316,7 +324,15 @@ mod tests {
         let dot = Dot { actor: Actor(1), counter: Counter::at_ms(9) };
         let record = |rank| {
             let (value, request) = (Some(Value::Plain("v".into())), RequestId(1));
-            Record { value, request, checksum: 0, rank, expires_at_ms: None, attempt_tag: None }
+            Record {
+                value,
+                request,
+                checksum: 0,
+                rank,
+                expires_at_ms: None,
+                attempt_tag: None,
+                value_type: Default::default(),
+            }
         };
         let clock = Clock::from_dots([dot]);
         let ranked = Object::from_parts(clock.clone(), [(dot, record(Some(Rank(5))))]);
@@ -347,6 +363,7 @@ mod tests {
                 rank: None,
                 expires_at_ms: None,
                 attempt_tag: None,
+                value_type: Default::default(),
             };
             (dot(request), record)
         };
@@ -409,7 +426,7 @@ mod tests {
             let context = [None, Some(a.clock().clone()), Some(b.clock().clone()), Some(Clock::new())];
             let earlier = c.siblings().values().next().filter(|_| retry).cloned();
             let value = (!deletes).then(|| Value::Plain("new".into()));
-            let new = Record { value, request: RequestId(77), checksum: 7, rank: None, expires_at_ms: None, attempt_tag: None };
+            let new = Record { value, request: RequestId(77), checksum: 7, rank: None, expires_at_ms: None, attempt_tag: None, value_type: Default::default() };
             let intent = WriteIntent::new(context[seen].clone(), earlier.unwrap_or(new));
             if let Some(outlined) = Outline::from_object(&a).base_for_write(&intent) {
                 prop_assert_eq!(apply_write(outlined, &intent), apply_write(a, &intent));

@@ -123,8 +123,15 @@ mod tests {
     fn intent(context: &Clock, value: Option<&'static str>, request: u128) -> WriteIntent {
         let (value, request) = (value.map(|text| Value::Plain(text.into())), RequestId(request));
         let attempt_tag = ForwardingId::new(1).map(AttemptTag::Legacy).filter(|_| value.is_some());
-        let record =
-            Record { value, request, checksum: 7, rank: None, expires_at_ms: None, attempt_tag };
+        let record = Record {
+            value,
+            request,
+            checksum: 7,
+            rank: None,
+            expires_at_ms: None,
+            attempt_tag,
+            value_type: Default::default(),
+        };
         WriteIntent::new(Some(context.clone()), record)
     }
 

@@ -87,6 +87,7 @@ mod tests {
             rank: None,
             expires_at_ms: Some(now_ms + 100),
             attempt_tag: None,
+            value_type: Default::default(),
         };
         let intent = WriteIntent {
             action: WriteAction::Add(1),

@@ -24,7 +24,15 @@ fn make_intent(context: Option<Clock>, value: Option<&str>, request: u128) -> Wr
     let (request, rank) = (RequestId(request), None);
     WriteIntent::new(
         context,
-        Record { value, request, checksum: 7, rank, expires_at_ms, attempt_tag: None },
+        Record {
+            value,
+            request,
+            checksum: 7,
+            rank,
+            expires_at_ms,
+            attempt_tag: None,
+            value_type: Default::default(),
+        },
     )
 }
 

@@ -87,6 +87,7 @@ impl Object {
                 rank: None,
                 expires_at_ms: expiry_to_option(parts.window()?.expires_at_ms),
                 attempt_tag: None,
+                value_type: Default::default(),
             };
             let dot = parts.dots().max_by_key(|dot| dot.counter)?;
             Some(VisibleValue {

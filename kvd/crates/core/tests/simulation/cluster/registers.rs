@@ -201,6 +201,7 @@ impl Sim {
             rank: None,
             expires_at_ms: None,
             attempt_tag: None,
+            value_type: Default::default(),
         };
         let change = Change {
             request,

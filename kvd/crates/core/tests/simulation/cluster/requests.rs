@@ -3,8 +3,7 @@
 use super::*;
 use kvd_core::id::RequestId;
 use kvd_core::placement::history::{ConfigCoverage, ReplicaConfig};
-use kvd_core::placement::preference::WriteSet;
-use kvd_core::placement::preference::{self, ReplicaSets};
+use kvd_core::placement::preference::{self, ReplicaSets, WriteSet};
 use kvd_core::quorum::read::{Read, ReadStep};
 use kvd_core::quorum::route::{self, Coordinator, NodeRank, WriteRouting};
 use kvd_core::quorum::write::{Write, WriteSpec, WriteStep};
@@ -526,6 +525,7 @@ fn object_from_mask(copy: WriteMask) -> Object {
         rank: None,
         expires_at_ms: None,
         attempt_tag: None,
+        value_type: Default::default(),
     };
     let upto = writes.clone().map(|write| (Actor(write), Counter(1))).collect();
     Object::from_parts(

@@ -93,8 +93,15 @@ fn make_intent(
     static REQUESTS: AtomicU64 = AtomicU64::new(1);
     let request = RequestId(REQUESTS.fetch_add(1, Ordering::Relaxed).into());
     let value = value.map(|text| Value::Plain(Bytes::copy_from_slice(text.as_bytes())));
-    let record =
-        Record { value, request, checksum: 0, rank: None, expires_at_ms, attempt_tag: None };
+    let record = Record {
+        value,
+        request,
+        checksum: 0,
+        rank: None,
+        expires_at_ms,
+        attempt_tag: None,
+        value_type: Default::default(),
+    };
     // The coordinator tried to read the other replicas and reached none.
     let read = ReplicaRead { merged: Object::default(), coverage: ReadCoverage::Partial };
     WriteIntent {

@@ -32,6 +32,7 @@ fn job_with_a_rejected_key_stores_nothing() {
         rank: None,
         expires_at_ms: None,
         attempt_tag: None,
+        value_type: Default::default(),
     };
     let intent = WriteIntent::new(Some(Clock::new()), record);
     let (held, other) = (|| make_key("held"), || make_key("other"));

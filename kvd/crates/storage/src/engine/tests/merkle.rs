@@ -57,6 +57,7 @@ fn listed_tombstone_is_collected_only_if_unchanged() {
             rank: None,
             expires_at_ms: None,
             attempt_tag: None,
+            value_type: Default::default(),
         };
         let intent = WriteIntent::new(None, record);
         let (_, synced) = store.coordinate(make_key(name), intent, None, 1000, Actor(5));

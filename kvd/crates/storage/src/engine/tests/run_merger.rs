@@ -28,6 +28,7 @@ fn merges_keep_up_with_continuous_writes() {
             rank: None,
             expires_at_ms: None,
             attempt_tag: None,
+            value_type: Default::default(),
         };
         let object = Object::from_parts(Clock::from_dots([dot]), [(dot, record)]);
         (make_key(&format!("k{i}")), object)

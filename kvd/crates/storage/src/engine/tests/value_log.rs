@@ -47,6 +47,7 @@ fn write_with_context(
         rank: None,
         expires_at_ms: None,
         attempt_tag: None,
+        value_type: Default::default(),
     };
     let intent = WriteIntent::new(context, record);
     let (_, synced) = store.coordinate(make_key(name), intent, None, 1000, Actor(request as u64));
@@ -97,6 +98,7 @@ fn space_of_overwritten_and_deleted_values_is_reclaimed() {
             rank: None,
             expires_at_ms: None,
             attempt_tag: None,
+            value_type: Default::default(),
         };
         let intent = WriteIntent::new(None, record);
         let (_, synced) =
@@ -143,6 +145,7 @@ fn touch(store: &Store, name: &str, expiry_ms: u64) -> Object {
         rank: None,
         expires_at_ms: expiry_ms,
         attempt_tag: None,
+        value_type: Default::default(),
     };
     let intent = WriteIntent { action: WriteAction::Touch, ..WriteIntent::new(None, record) };
     let (prepared, synced) = store.coordinate(make_key(name), intent, None, 1000, Actor(0));
@@ -235,6 +238,7 @@ fn corrupt_record_does_not_block_relocation_of_its_commit_group() {
                 rank: None,
                 expires_at_ms: None,
                 attempt_tag: None,
+                value_type: Default::default(),
             };
             let intent = WriteIntent::new(Some(Clock::new()), record);
             store.coordinate(make_key(&format!("k{i}")), intent, None, 1000, Actor(i as u64 + 1)).1

@@ -176,6 +176,7 @@ impl CrashRun {
             rank: None,
             expires_at_ms: None,
             attempt_tag: None,
+            value_type: Default::default(),
         }
     }
 

@@ -1,0 +1,228 @@
+//! Hashes, sets and sorted sets. They are stored as JSON, so that any client can display them.
+//!
+//! A set is an array of members. A hash is an array of `[field, value]` pairs, and a sorted set is an
+//! array of `[member, score]` pairs. Each item is a string, or `{"b64":"…"}` if it is not text.
+
+use crate::value_type::ValueType;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+/// The maximum number of elements. Every command decodes the whole collection.
+pub const ELEMENTS_MAX: usize = 16_384;
+
+/// The maximum encoded size of a collection, in bytes. Every write replicates the whole collection.
+pub const COLLECTION_BYTES_MAX: usize = 1024 * 1024;
+
+/// Maps each field or member to its value or score. The members of a set have empty values.
+pub type Elements = BTreeMap<Bytes, Bytes>;
+
+/// Changes to a collection. `None` removes an element.
+pub type Edits = BTreeMap<Bytes, Option<Bytes>>;
+
+/// A decoded collection that is within the size limits.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Collection {
+    value_type: ValueType,
+    elements: Elements,
+    encoded_len: usize,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(
+    untagged,
+    deny_unknown_fields,
+    expecting = "expected a string or an object with a b64 field"
+)]
+enum Item<'a> {
+    Text(Cow<'a, str>),
+    Binary { b64: String },
+}
+
+impl Collection {
+    /// Creates an empty collection.
+    pub fn new(value_type: ValueType) -> Self {
+        Self { value_type, elements: Elements::new(), encoded_len: 1 }
+    }
+
+    /// Returns the type of the collection.
+    pub fn value_type(&self) -> ValueType {
+        self.value_type
+    }
+
+    /// Returns the elements, ordered by field or member.
+    pub fn elements(&self) -> &Elements {
+        &self.elements
+    }
+
+    /// Applies all edits, or none if the collection would grow beyond `bytes_max` or a fixed limit.
+    pub fn apply(&mut self, edits: Edits, bytes_max: usize) -> Result<(), String> {
+        let (mut count, mut bytes) = (self.elements.len(), self.encoded_len);
+        for (name, new) in &edits {
+            let old = self.elements.get(name);
+            let size = |value: Option<&Bytes>| value.map_or(0, |it| self.element_len(name, it));
+            count = count + usize::from(new.is_some()) - usize::from(old.is_some());
+            bytes = bytes + size(new.as_ref()) - size(old);
+        }
+        let (name, bytes_max) = (self.value_type.name(), bytes_max.min(COLLECTION_BYTES_MAX));
+        if count > ELEMENTS_MAX {
+            return Err(format!(
+                "the {name} is too large: {count} elements exceed the limit of {ELEMENTS_MAX}"
+            ));
+        } else if bytes > bytes_max.max(self.encoded_len) {
+            return Err(format!(
+                "the {name} is too large: {bytes} bytes exceed the limit of {bytes_max}"
+            ));
+        }
+        self.encoded_len = bytes;
+        for (name, value) in edits {
+            match value {
+                Some(value) => self.elements.insert(name, value),
+                None => self.elements.remove(&name),
+            };
+        }
+        Ok(())
+    }
+
+    /// Returns the stored form of the collection.
+    pub fn encode(&self) -> Bytes {
+        let encoded = match self.value_type {
+            ValueType::Set => {
+                serde_json::to_vec(&Vec::from_iter(self.elements.keys().map(Item::new)))
+            }
+            _ => serde_json::to_vec(&Vec::from_iter(
+                self.elements.iter().map(|(name, value)| [name, value].map(Item::new)),
+            )),
+        };
+        encoded.expect("strings should be serializable").into()
+    }
+
+    /// Parses and validates the stored form. The order of the elements does not matter.
+    pub fn decode(value_type: ValueType, bytes: &[u8]) -> Result<Self, String> {
+        if bytes.len() > COLLECTION_BYTES_MAX {
+            return Err(format!(
+                "{} bytes exceed the limit of {COLLECTION_BYTES_MAX}",
+                bytes.len()
+            ));
+        }
+        let pairs: Result<Vec<[Item<'_>; 2]>, _> = match value_type {
+            ValueType::Set => serde_json::from_slice(bytes).map(|members: Vec<_>| {
+                members.into_iter().map(|it| [it, Item::Text("".into())]).collect()
+            }),
+            _ => serde_json::from_slice(bytes),
+        };
+        let mut edits = Edits::new();
+        for (number, [name, value]) in (1..).zip(pairs.map_err(|error| error.to_string())?) {
+            let value = value.into_bytes()?;
+            if value_type == ValueType::SortedSet && parse_score(&value).is_none() {
+                return Err(format!("the score of element {number} is not a number"));
+            } else if edits.insert(name.into_bytes()?, Some(value)).is_some() {
+                return Err(format!("element {number} is a duplicate"));
+            }
+        }
+        if edits.is_empty() {
+            return Err("a collection cannot be empty".into());
+        }
+        let mut collection = Self::new(value_type);
+        collection.apply(edits, COLLECTION_BYTES_MAX).map(|()| collection)
+    }
+
+    /// Returns the encoded size of an element and the delimiter after it.
+    fn element_len(&self, name: &[u8], value: &[u8]) -> usize {
+        match self.value_type {
+            ValueType::Set => item_len(name) + ",".len(),
+            _ => item_len(name) + item_len(value) + "[,],".len(),
+        }
+    }
+}
+
+impl<'a> Item<'a> {
+    fn new(bytes: &'a Bytes) -> Self {
+        as_text(bytes).map_or_else(
+            || Self::Binary { b64: STANDARD.encode(bytes) },
+            |it| Self::Text(it.into()),
+        )
+    }
+
+    fn into_bytes(self) -> Result<Bytes, String> {
+        match self {
+            Self::Text(text) => Ok(text.into_owned().into()),
+            Self::Binary { b64 } => STANDARD
+                .decode(b64)
+                .map(Bytes::from)
+                .map_err(|error| format!("invalid base64: {error}")),
+        }
+    }
+}
+
+/// Parses the score of a member. As in Redis, only an explicit `inf` may be infinite.
+pub fn parse_score(text: &[u8]) -> Option<f64> {
+    let score: f64 = str::from_utf8(text).ok()?.parse().ok()?;
+    let is_valid =
+        score.is_finite() || (score.is_infinite() && !text.iter().any(u8::is_ascii_digit));
+    is_valid.then_some(score + 0.0) // adding zero turns -0 into 0
+}
+
+/// Excludes the control characters that JSON would expand to six bytes, or that a terminal would interpret.
+fn as_text(bytes: &[u8]) -> Option<&str> {
+    str::from_utf8(bytes)
+        .ok()
+        .filter(|text| !text.contains(|it: char| it.is_control() && !"\t\n\r".contains(it)))
+}
+
+fn item_len(bytes: &[u8]) -> usize {
+    match as_text(bytes) {
+        Some(text) => text.len() + text.matches(['"', '\\', '\t', '\n', '\r']).count() + 2,
+        None => bytes.len().div_ceil(3) * 4 + r#"{"b64":""}"#.len(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::collection::{btree_map, vec};
+    use proptest::prelude::*;
+
+    fn arbitrary_item() -> impl Strategy<Value = Bytes> {
+        prop_oneof![
+            vec(any::<u8>(), 0..5).prop_map(Bytes::from),
+            "[a\"\\\\\né\u{9b}]{0,3}".prop_map(Bytes::from)
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn encoding_round_trips_and_has_the_tracked_length(
+            is_set: bool,
+            steps in vec(btree_map(arbitrary_item(), proptest::option::of(arbitrary_item()), 1..6), 1..6),
+        ) {
+            let mut collection = Collection::new(if is_set { ValueType::Set } else { ValueType::Hash });
+            for mut edits in steps {
+                edits.values_mut().flatten().filter(|_| is_set).for_each(Bytes::clear);
+                collection.apply(edits, usize::MAX).unwrap();
+            }
+            prop_assume!(!collection.elements.is_empty());
+            let encoded = collection.encode();
+            prop_assert_eq!(encoded.len(), collection.encoded_len);
+            prop_assert_eq!(Collection::decode(collection.value_type, &encoded), Ok(collection));
+        }
+    }
+
+    #[test]
+    fn invalid_collections_are_rejected() {
+        for text in [
+            "",
+            "[]",
+            "{}",
+            r#"["a"]"#,
+            r#"[["a","nan"]]"#,
+            r#"[["a","1"],["a","2"]]"#,
+            r#"[[{"b64":"!"},"1"]]"#,
+        ] {
+            assert!(Collection::decode(ValueType::SortedSet, text.as_bytes()).is_err(), "{text}");
+        }
+    }
+}

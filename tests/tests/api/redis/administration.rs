@@ -1,0 +1,79 @@
+//! Tests `kvctl redis create`, `INFO`, `CONFIG`, shared scripts, and `FLUSHDB` under load.
+
+use super::{LAST_WRITE_WINS, LINEARIZABLE, start_cluster};
+use std::sync::atomic::{AtomicBool, Ordering};
+use tests::eventually;
+use tests::process::{run, to_string_lossy};
+use tests::redis::{RedisClient, Reply};
+use tests::topology::assert_exit_code;
+
+#[test]
+fn created_database_shares_scripts_and_reports_its_keys() {
+    let mut cluster = start_cluster(&[(LAST_WRITE_WINS, "")]);
+    assert_exit_code(&run(cluster.kvctl(&["redis", "create", "0", "app", "--yes"])), 2);
+    let create = || run(cluster.kvctl(&["redis", "create", "3", "app", "--yes"]));
+    let output = eventually("the database to be created", || {
+        Some(create()).filter(|it| it.status.success())
+    });
+    assert!(to_string_lossy(&output.stderr).contains("atomic per key"));
+    assert_exit_code(&create(), 0);
+    let mut client = RedisClient::select(&cluster.nodes[0], 3);
+    client.check("MSET a 1 b 2", "OK");
+    client.check("EXPIRE a 500", "1");
+    client.check("CONFIG GET maxmemory*", "[maxmemory, 0, maxmemory-policy, noeviction]");
+    eventually("the key counts", || {
+        (client.run("INFO keyspace") == "# Keyspace\r\ndb3:keys=2,expires=1,avg_ttl=0\r\n")
+            .then_some(())
+    });
+    let digest = client.call(&["SCRIPT", "LOAD", "return 7"]).text();
+    cluster.nodes[0].kill();
+    cluster.nodes[1].stop();
+    cluster.nodes[1].start();
+    cluster.wait_until_up(1, &["n2", "n3"]);
+    let mut client = RedisClient::select(&cluster.nodes[1], 3);
+    client.check(&format!("EVALSHA {digest} 0"), "7");
+    client.check("SCRIPT FLUSH", "OK");
+    RedisClient::select(&cluster.nodes[2], 3).check(&format!("SCRIPT EXISTS {digest}"), "[0]");
+}
+
+#[test]
+fn flushdb_does_not_fail_commands_that_can_be_retried() {
+    let cluster = start_cluster(&[(LINEARIZABLE, ""), (LAST_WRITE_WINS, "")]);
+    let commands = [
+        "SET a v",
+        "SET b v",
+        "GET c",
+        "GET d",
+        "SCAN 0",
+        "SET e v",
+        "PING",
+        "EXPIRE e 99",
+        "DEL a",
+    ]
+    .map(|it| Vec::from_iter(it.split(' ')));
+    for database in [0, 1] {
+        let is_done = AtomicBool::new(false);
+        let send = |mut client: RedisClient| {
+            while !is_done.load(Ordering::Relaxed) {
+                for (command, reply) in commands.iter().zip(client.pipeline(&commands)) {
+                    // Repeating a linearizable write that was already proposed could apply it twice.
+                    let is_in_doubt = database == 0 && reply.text().starts_with("OUTCOMEUNKNOWN");
+                    assert!(
+                        is_in_doubt || !matches!(reply, Reply::Error(_)),
+                        "{database} {command:?}: {reply:?}"
+                    );
+                }
+            }
+        };
+        std::thread::scope(|scope| {
+            for client in cluster.nodes.iter().map(|it| RedisClient::select(it, database)) {
+                scope.spawn(move || send(client));
+            }
+            let replies =
+                RedisClient::select(&cluster.nodes[0], database)
+                    .pipeline(&vec![vec!["FLUSHDB"]; 8]);
+            is_done.store(true, Ordering::Relaxed);
+            assert!(replies.iter().all(|it| it.text() == "OK"), "{replies:?}");
+        });
+    }
+}
