@@ -144,6 +144,8 @@ fn issue_certificate(
     let mut params = build_certificate_params(names, days)?;
     params.distinguished_name.push(DnType::CommonName, name);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    // RFC 5280 requires this extension, and Python 3.13 enforces that.
+    params.use_authority_key_identifier_extension = true;
     // Nodes also need client authentication, because they connect to each other.
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     if is_node {
@@ -170,4 +172,35 @@ fn build_certificate_params(names: Vec<String>, days: u32) -> anyhow::Result<Cer
 fn write_pem_file(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     proto::file::write(path, text.as_bytes(), mode)
         .with_context(|| format!("cannot write {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use x509_parser::extensions::ParsedExtension::{AuthorityKeyIdentifier, SubjectKeyIdentifier};
+
+    #[test]
+    fn certificate_identifies_the_key_of_a_new_or_existing_ca() {
+        let dir = tempfile::tempdir().unwrap();
+        let key_id = |name| {
+            let der = proto::tls::certificates(&CertPaths::new(dir.path(), name).cert).unwrap();
+            let (_, parsed) = x509_parser::parse_x509_certificate(&der[0]).unwrap();
+            parsed.iter_extensions().find_map(|it| match it.parsed_extension() {
+                SubjectKeyIdentifier(id) if name == "ca" => Some(id.0.to_vec()),
+                AuthorityKeyIdentifier(it) => Some(it.key_identifier.as_ref()?.0.to_vec()),
+                _ => None,
+            })
+        };
+        for name in ["first", "second"] {
+            issue_certificate(
+                dir.path(),
+                &load_or_create_ca(dir.path()).unwrap(),
+                name,
+                Vec::new(),
+                1,
+            )
+            .unwrap();
+            assert_eq!(key_id(name).unwrap(), key_id("ca").unwrap());
+        }
+    }
 }

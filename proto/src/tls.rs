@@ -76,6 +76,23 @@ impl ClientTls {
                 )),
             };
         };
+        Self::from_roots(roots(ca)?, files).map(Some)
+    }
+
+    /// Like [`Self::load`], but always enables TLS and also trusts the [system's CAs](system_roots).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the system has no CAs, or if a file is unreadable or invalid.
+    pub fn load_with_system_roots(files: &ClientFiles) -> Result<Self, TlsError> {
+        let mut trusted = system_roots()?;
+        if let Some(ca) = &files.ca {
+            trusted.extend(roots(ca)?.roots);
+        }
+        Self::from_roots(trusted, files)
+    }
+
+    fn from_roots(roots: RootCertStore, files: &ClientFiles) -> Result<Self, TlsError> {
         let identity = match (&files.cert, &files.key) {
             (None, None) => None,
             (Some(cert), Some(key)) => Some((certificates(cert)?, key_for(key, cert)?)),
@@ -85,11 +102,10 @@ impl ClientTls {
                 ));
             }
         };
-        let config = client_config(roots(ca)?, identity);
-        let config = config.map_err(|why| {
-            TlsError::Content(files.cert.clone().unwrap_or_else(|| ca.clone()), why)
-        })?;
-        Ok(Some(Self::new(config, None)))
+        let config = client_config(roots, identity);
+        let config =
+            config.map_err(|why| TlsError::Content(files.cert.clone().unwrap_or_default(), why))?;
+        Ok(Self::new(config, None))
     }
 
     /// Wraps a rustls configuration. The server's certificate must be valid for `name`, or for the
@@ -191,6 +207,21 @@ pub fn roots(file: &Path) -> Result<RootCertStore, TlsError> {
         })?;
     }
     Ok(roots)
+}
+
+/// Reads the CAs that the operating system trusts, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`.
+///
+/// # Errors
+///
+/// Fails if there is no valid certificate.
+pub fn system_roots() -> Result<RootCertStore, TlsError> {
+    let mut roots = RootCertStore::empty();
+    match roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs) {
+        (0, _) => Err(TlsError::Combination(
+            "no system CAs were found: install ca-certificates, or check SSL_CERT_FILE",
+        )),
+        _ => Ok(roots),
+    }
 }
 
 fn read_tls_file(file: &Path) -> Result<Vec<u8>, TlsError> {

@@ -11,5 +11,6 @@ COPY --from=build /src/target/dist/kvd /src/target/dist/kvctl /src/target/dist/k
 USER kvd
 ENV KVD_DATA_DIR=/data KVD_LISTEN=0.0.0.0:7400
 VOLUME /data
-EXPOSE 7400
+# The Redis port is served only if KVD_REDIS_LISTEN is set.
+EXPOSE 7400 6379
 ENTRYPOINT ["kvd"]

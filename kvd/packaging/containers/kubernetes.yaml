@@ -1,6 +1,6 @@
 # Runs three nodes, each with its own volume: kubectl apply -f kvd/packaging/containers/kubernetes.yaml
 # Push the image to your registry first, and add the name of the registry to both image references.
-# TLS is disabled, so any client that can reach port 7400 of a pod has full access.
+# TLS is disabled, so any client that can reach port 7400 or 6379 of a pod has full access.
 apiVersion: v1
 kind: Service
 metadata: { name: kvd }
@@ -17,7 +17,7 @@ kind: Service
 metadata: { name: kvd-clients }
 spec:
   selector: { app: kvd }
-  ports: [{ name: kvd, port: 7400 }]
+  ports: [{ name: kvd, port: 7400 }, { name: redis, port: 6379 }]
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -54,9 +54,12 @@ spec:
           imagePullPolicy: IfNotPresent
           env:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-            - { name: KVD_ADVERTISE, value: "$(POD).kvd:7400" }
+            - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+            # Client libraries connect to this name, so it must resolve in every namespace.
+            - { name: KVD_ADVERTISE, value: "$(POD).kvd.$(NAMESPACE).svc:7400" }
+            - { name: KVD_REDIS_LISTEN, value: "0.0.0.0:6379" }
             - { name: KVD_INSECURE, value: "true" }
-          ports: [{ name: kvd, containerPort: 7400 }]
+          ports: [{ name: kvd, containerPort: 7400 }, { name: redis, containerPort: 6379 }]
           readinessProbe: { httpGet: { path: /readyz, port: kvd }, periodSeconds: 2 }
           livenessProbe: { httpGet: { path: /healthz, port: kvd }, failureThreshold: 6 }
           # Recovery after a crash may have to read a large database file in full.
@@ -83,9 +86,13 @@ spec:
         - name: kvctl
           image: kvd:0.9.0
           imagePullPolicy: IfNotPresent
-          env: [{ name: KVCTL_ENDPOINTS, value: "kvd-0.kvd:7400" }]
+          env:
+            - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+            - { name: KVCTL_ENDPOINTS, value: "kvd-0.kvd:7400" }
           command: ["sh", "-c"]
           args:
             - >-
               kvctl status || kvctl cluster init --name prod --yes
-              kvd-0=kvd-0.kvd:7400 kvd-1=kvd-1.kvd:7400 kvd-2=kvd-2.kvd:7400
+              kvd-0=kvd-0.kvd.$(NAMESPACE).svc:7400
+              kvd-1=kvd-1.kvd.$(NAMESPACE).svc:7400
+              kvd-2=kvd-2.kvd.$(NAMESPACE).svc:7400

@@ -130,6 +130,7 @@ impl Keyspace {
     /// - In a last-write-wins keyspace, one of two concurrent updates is lost.
     ///
     /// The new value does not inherit the TTL of the old one; see [`Self::with_ttl`].
+    /// A Redis collection keeps its type.
     pub async fn update<V: Into<Bytes>>(
         &self,
         key: impl AsRef<[u8]>,
@@ -141,7 +142,11 @@ impl Keyspace {
             let entry = self.with_timeout(remaining()).get(key.as_ref()).await?;
             let value = change(&entry.values()).map(Into::into);
             let write = match &value {
-                Some(value) => Write::put(&entry.key, value.clone()),
+                Some(value) => {
+                    let value_type =
+                        entry.siblings.first().map(|it| it.stored_type()).unwrap_or_default();
+                    Write::put(&entry.key, value.clone()).value_type(value_type)
+                }
                 None if entry.exists() => Write::delete(&entry.key),
                 // Another replica may have a value that the read missed or considered expired.
                 None if self.is_known_to(Placement::is_last_write_wins) => {

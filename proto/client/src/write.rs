@@ -5,6 +5,7 @@ use crate::error::Error;
 use bytes::Bytes;
 use proto::session::SessionLease;
 use proto::v1::{DeleteRequest, OnlyIf, PutRequest, WriteReply};
+use proto::value_type::ValueType;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ pub struct Write {
     key: Bytes,
     /// `None` for a delete.
     value: Option<Bytes>,
+    value_type: ValueType,
     context: Option<Bytes>,
     only_if: OnlyIf,
     ttl: Option<Duration>,
@@ -57,6 +59,7 @@ impl Write {
         Self {
             key: Bytes::copy_from_slice(key.as_ref()),
             value: None,
+            value_type: ValueType::String,
             context: None,
             only_if: OnlyIf::Unspecified,
             ttl: None,
@@ -112,6 +115,10 @@ impl Write {
         &self.key
     }
 
+    pub(crate) fn value_type(self, value_type: ValueType) -> Self {
+        Self { value_type, ..self }
+    }
+
     /// Combines the write with the keyspace's options in `defaults`.
     pub(crate) fn prepare(
         self,
@@ -139,6 +146,7 @@ impl Write {
         let put = PutRequest {
             key: self.key,
             value,
+            value_type: self.value_type as i32,
             replace: self.context.is_none(),
             context: self.context.unwrap_or_default(),
             only_if: self.only_if.into(),

@@ -99,7 +99,9 @@ fn send_https(cluster: &Cluster, token: &str, request: (&str, &str)) -> HttpResp
     let name = ServerName::try_from("localhost").unwrap();
     let session = rustls::ClientConnection::new(Arc::new(config), name).unwrap();
     let mut stream = rustls::StreamOwned::new(session, connect(&cluster.nodes[0].address));
-    send_request_on(&mut stream, request, &[("authorization", &format!("Bearer {token}"))], b"")
+    let bearer = format!("Bearer {token}");
+    let header = (!token.is_empty()).then_some(("authorization", bearer.as_str()));
+    send_request_on(&mut stream, request, header.as_slice(), b"")
 }
 
 /// Runs `program` with an environment that contains only `variables`.
@@ -167,6 +169,9 @@ fn token_rights_are_enforced_and_audited_over_grpc_and_http() {
     let unknown = send_https(&cluster, &(tokens.secret("app") + "0"), ("GET", "/metrics"));
     assert_eq!((unknown.status, &unknown.json()["code"]), (401, &"TOKEN_INVALID".into()));
     assert!(unknown.header("www-authenticate").starts_with("Bearer "));
+    let missing = send_https(&cluster, "", ("GET", "/v1/kv/default/k"));
+    assert_eq!(missing.status, 403);
+    assert_eq!(missing.header("www-authenticate"), "Bearer realm=\"kvd\"");
 
     let entries = read_audit_log(&cluster.nodes[0]);
     for expected in [

@@ -122,6 +122,8 @@ fn build_http_error_response(failure: &Failure) -> Response<Body> {
     if status == 401 {
         let challenge = HeaderValue::from_static("Bearer realm=\"kvd\", error=\"invalid_token\"");
         headers.insert(WWW_AUTHENTICATE, challenge);
+    } else if failure.code() == ErrorCode::CertificateWanted {
+        headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"kvd\""));
     }
     if failure.retry_after_ms > 0 {
         headers.insert(http::header::RETRY_AFTER, failure.retry_after_ms.div_ceil(1000).into());

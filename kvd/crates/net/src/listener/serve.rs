@@ -36,6 +36,10 @@ const HEADER_BYTES_MAX: u32 = 16 * 1024;
 /// the limit closes the connection.
 const RESETS_MAX: usize = 20;
 
+/// Maximum number of streams that the server resets because of protocol errors before it closes the
+/// connection. Each reset uses memory until the client reads it (RUSTSEC-2024-0003).
+const PROTOCOL_ERRORS_MAX: usize = 1024;
+
 /// An HTTP/1.1 and HTTP/2 server for a single listening port.
 #[derive(Clone)]
 pub struct Server<H> {
@@ -134,8 +138,7 @@ fn http_connection_builder() -> Builder<Executor> {
         .keep_alive_interval(Duration::from_secs(10))
         .keep_alive_timeout(Duration::from_secs(5))
         .max_pending_accept_reset_streams(RESETS_MAX)
-        // A long-lived connection must survive any number of rejected or timed-out requests.
-        .max_local_error_reset_streams(None)
+        .max_local_error_reset_streams(PROTOCOL_ERRORS_MAX)
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_concurrent_streams(STREAMS_MAX)
         .initial_stream_window_size(4 * 1024 * 1024)

@@ -7,11 +7,10 @@ use crate::value::SENDABLE_BYTES_MAX;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tokio_rustls::rustls::{ClientConnection, RootCertStore, StreamOwned};
+use tokio_rustls::rustls::{ClientConnection, StreamOwned};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -23,10 +22,6 @@ const LINE_BYTES_MAX: u64 = 64 * 1024;
 
 /// The maximum number of elements in an array. A page of a `SCAN` is far smaller.
 const ELEMENTS_MAX: i64 = 1 << 20;
-
-/// The system's CA bundle on Debian, Fedora and macOS.
-const CA_BUNDLES: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
 trait Stream: Read + Write + Send {}
 
@@ -163,11 +158,7 @@ fn open_stream(url: &RedisUrl) -> io::Result<Box<dyn Stream>> {
     if !url.uses_tls {
         return Ok(Box::new(socket));
     }
-    let system_bundle = || CA_BUNDLES.iter().map(PathBuf::from).find(|path| path.exists());
-    let bundle = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from).or_else(system_bundle);
-    let bundle = bundle.ok_or_else(|| io::Error::other("no CA bundle found; set SSL_CERT_FILE"))?;
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(proto::tls::certificates(&bundle).map_err(io::Error::other)?);
+    let roots = proto::tls::system_roots().map_err(io::Error::other)?;
     let mut config = proto::tls::client_config(roots, None).map_err(io::Error::other)?;
     config.alpn_protocols.clear();
     let name = ServerName::try_from(url.host.clone()).map_err(io::Error::other)?;
