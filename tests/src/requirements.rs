@@ -114,6 +114,12 @@ pub const PYTHON_WSGI: Requirement = Requirement {
     probe: || require_python_modules("gunicorn, pyuwsgi"),
 };
 
+/// Requires [`PYTHON`] with the packages `fastapi` and `uvicorn`.
+pub const PYTHON_ASGI: Requirement = Requirement {
+    name: "Python with FastAPI",
+    probe: || require_python_modules("fastapi, uvicorn"),
+};
+
 /// Requires the Redis server and its tools. See [`crate::redis`].
 pub const REDIS: Requirement = Requirement {
     name: "Redis",

@@ -7,11 +7,12 @@ use tests::requirements::{PYTHON, python_interpreter};
 use tests::sources::workspace_root;
 use tests::topology::{wait_until_all_up, wait_until_protocol_level_active};
 
-/// Returns a Python command that imports the library from the source tree.
+/// Returns a Python command that imports the library and its test adapter from the source tree.
 pub(crate) fn python_command() -> Command {
     PYTHON.assert_declared();
     let mut command = Command::new(python_interpreter());
-    command.env("PYTHONPATH", workspace_root().join("proto/python/src"));
+    let paths = ["src", "tests/unit"].map(|it| workspace_root().join("proto/python").join(it));
+    command.env("PYTHONPATH", std::env::join_paths(paths).unwrap());
     command.env("PYTHONDONTWRITEBYTECODE", "1");
     command
 }
@@ -50,6 +51,15 @@ fn python_unit_tests_pass() {
 
 #[test(long, needs(PYTHON, PROCFS))]
 fn python_library_works_in_a_cluster_with_regions() {
+    run_in_regions("test_*.py");
+}
+
+#[test(long, needs(PYTHON, PROCFS))]
+fn python_asyncio_client_works_in_a_cluster_with_regions() {
+    run_in_regions("asyncio_test.py");
+}
+
+fn run_in_regions(pattern: &str) {
     let cluster = Cluster::start_in_regions(&["eu", "eu", "eu", "eu", "us", "us"], |_| {});
     wait_until_protocol_level_active(&cluster);
     for args in [
@@ -58,6 +68,7 @@ fn python_library_works_in_a_cluster_with_regions() {
         &["remote", "--regions", "us=1", "--r", "1", "--w", "1"],
         &["newest", "--regions", "eu=3", "--conflicts", "newest", "--compression", "lz4"],
         &["locks", "--regions", "eu=3", "--mode", "linearizable"],
+        &["capped", "--regions", "eu=3", "--ttl", "10m", "--ttl-max", "90m"],
         &["slow", "--regions", "eu=3", "--rate-max", "40"],
         &["small", "--regions", "eu=3", "--size-max", "1B"],
     ] {
@@ -65,7 +76,7 @@ fn python_library_works_in_a_cluster_with_regions() {
     }
     run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
     wait_until_all_up(&cluster);
-    assert_tests_pass(&mut system_test_command(&cluster, "test_*.py"));
+    assert_tests_pass(&mut system_test_command(&cluster, pattern));
 }
 
 #[test(needs(PYTHON))]
@@ -80,12 +91,23 @@ fn python_library_authenticates_with_certificates_and_tokens() {
 
 #[test(needs(PYTHON, PYTHON_WSGI))]
 fn python_client_can_be_shared_by_forked_wsgi_workers() {
+    run_web_server_test("wsgi_test.py");
+}
+
+#[test(needs(PYTHON, PYTHON_ASGI))]
+fn python_asyncio_client_survives_a_killed_node_under_fastapi() {
+    let mut cluster = run_web_server_test("asgi_test.py");
+    assert_eq!(cluster.nodes[0].wait_for_exit().code(), None, "the seed was not killed");
+}
+
+fn run_web_server_test(pattern: &str) -> Cluster {
     let cluster = Cluster::start(3);
     run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
     run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
     wait_until_all_up(&cluster);
     wait_until_protocol_level_active(&cluster);
-    assert_tests_pass(&mut system_test_command(&cluster, "wsgi_test.py"));
+    assert_tests_pass(&mut system_test_command(&cluster, pattern));
+    cluster
 }
 
 #[test(needs(PYTHON, PROCFS))]

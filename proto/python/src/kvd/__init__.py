@@ -1,7 +1,7 @@
 """Client library for the kvd key-value store. The guide is docs/guides/python.md."""
 
 from ._batch import Delete, Get, Put
-from ._client import Client
+from ._client import AsyncClient, Client
 from ._errors import (
     AccessDenied,
     BatchError,
@@ -19,13 +19,17 @@ from ._errors import (
     Unavailable,
     Unsupported,
 )
-from ._keyspace import Keyspace
-from ._lock import Lock
+from ._keyspace import AsyncKeyspace, Keyspace
+from ._lock import AsyncLock, Lock
 from ._results import Entry, Sibling, Written
-from ._watch import Watch
+from ._watch import AsyncWatch, Watch
 
 __all__ = [
     "AccessDenied",
+    "AsyncClient",
+    "AsyncKeyspace",
+    "AsyncLock",
+    "AsyncWatch",
     "BatchError",
     "Client",
     "ConditionFailed",

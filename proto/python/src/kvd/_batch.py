@@ -101,16 +101,16 @@ class Batch:
         self._write_parameters: Parameters = {"w": w, "strict": strict}
         self._outage: Error | None = None
 
-    def run(self, operations: Iterable[Operation]) -> list[Result]:
+    async def run(self, operations: Iterable[Operation]) -> list[Result]:
         items = [_Item(operation) for operation in operations]
-        self._run_items(items)
+        await self._run_items(items)
         return [item.result for item in items]
 
-    def write_all(self, operations: Iterable[Put | Delete]) -> int:
+    async def write_all(self, operations: Iterable[Put | Delete]) -> int:
         """Writes a stream of any length in bounded memory, and stops after a failure."""
         consumed = 0
         for window in _split(map(_Item, operations), _WINDOW_ITEMS_MAX, _WINDOW_BYTES_MAX):
-            self._run_items(window)
+            await self._run_items(window)
             consumed += len(window)
             failures = [(it.key, it.result) for it in window if isinstance(it.result, Error)]
             if failures:
@@ -126,7 +126,7 @@ class Batch:
                 ) from first
         return consumed
 
-    def _run_items(self, items: list[_Item]) -> None:
+    async def _run_items(self, items: list[_Item]) -> None:
         # A stage has one write per key, so that a retry cannot overtake a later write to its key.
         stages: defaultdict[int, list[_Item]] = defaultdict(list)
         seen: Counter[bytes] = Counter()
@@ -140,7 +140,7 @@ class Batch:
         for stage in [*stages.values(), [item for item in items if not item.is_write]]:
             for group in self._group_by_node(stage):
                 for chunk in _split_into_requests(group, items_max):
-                    self._run_chunk(chunk)
+                    await self._run_chunk(chunk)
 
     def _group_by_node(self, items: list[_Item]) -> list[list[_Item]]:
         groups: defaultdict[Node | None, list[_Item]] = defaultdict(list)
@@ -150,7 +150,7 @@ class Batch:
         is_small = len(items) < _ITEMS_PER_NODE_MIN * len(groups)
         return [items] if is_small else list(groups.values())
 
-    def _run_chunk(self, chunk: list[_Item]) -> None:
+    async def _run_chunk(self, chunk: list[_Item]) -> None:
         """Gives every item a result. The items are all writes or all reads."""
         if self._outage is not None:
             # Otherwise every remaining request would wait for its whole timeout.
@@ -161,11 +161,13 @@ class Batch:
         elif chunk[0].is_write:
             call = Call(self._scope, chunk[0].key)
             with borrow_request_id(call.attempts) as request_id:
-                self._send_until_done(call, chunk, {"Kvd-Request-Id": request_id})
+                await self._send_until_done(call, chunk, {"Kvd-Request-Id": request_id})
         else:
-            self._send_until_done(Call(self._scope, chunk[0].key), chunk, {})
+            await self._send_until_done(Call(self._scope, chunk[0].key), chunk, {})
 
-    def _send_until_done(self, call: Call, chunk: list[_Item], headers: dict[str, str]) -> None:
+    async def _send_until_done(
+        self, call: Call, chunk: list[_Item], headers: dict[str, str]
+    ) -> None:
         is_write, pending = chunk[0].is_write, chunk
         parameters = self._write_parameters if is_write else self._read_parameters
         unknown_rounds = 0
@@ -179,7 +181,7 @@ class Batch:
             )
             call.unknown_attempts = 0  # each item keeps track of its earlier attempts
             try:
-                results = call.send(request, _ResultParser(sent, is_write))
+                results = await call.send(request, _ResultParser(sent, is_write))
             except Error as error:
                 self._outage = error if _is_retryable(error) else None
                 for item in pending:
@@ -195,7 +197,9 @@ class Batch:
                 unknown_rounds += 1
             if not is_write and len(failed) < len(pending):
                 call = Call(self._scope, chunk[0].key)  # the response reached its size limit
-            elif failed and (unknown_rounds >= UNKNOWN_ATTEMPTS_MAX or not call.backoff.pause()):
+            elif failed and (
+                unknown_rounds >= UNKNOWN_ATTEMPTS_MAX or not await call.backoff.pause()
+            ):
                 if len(failed) == len(chunk) and isinstance(failed[0].result, Error):
                     self._outage = failed[0].result
                 return

@@ -1,15 +1,16 @@
 """Runs one request with failover and the retry rules of docs/guides/retries.md."""
 
+import asyncio
 import contextlib
 import ssl
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
 from ._attempts import Attempts
 from ._cluster import Cluster, Route, WrongCluster
-from ._connection import NETWORK_ERRORS, Interrupt, Response
+from ._connection import NETWORK_ERRORS, Response
 from ._encoding import MALFORMED, Parameters, format_duration, format_query, quote_segment
 from ._errors import (
     AccessDenied,
@@ -23,6 +24,7 @@ from ._errors import (
 )
 from ._node import Node
 from ._process import rng
+from ._runtime import Interrupt, Runtime
 from ._window import ClockSample, Windows, is_window_unsupported, parse_clock
 
 T = TypeVar("T")
@@ -51,6 +53,10 @@ class Scope:
     """Set for the requests of a watch or a lock, which bypass the connection limit. Otherwise long
     polls could exhaust the pool, and a busy pool could cost a lock its lease."""
 
+    @property
+    def runtime(self) -> Runtime:
+        return self.cluster.runtime
+
     def path(self, key: bytes | None, endpoint: str = "kv") -> str:
         path = f"/v1/{endpoint}/{quote_segment(self.keyspace)}"
         return path if key is None else f"{path}/{quote_segment(key)}"
@@ -75,20 +81,20 @@ class Request:
 class Backoff:
     """Exponential backoff with jitter, up to a deadline."""
 
-    def __init__(self, deadline: float, interrupt: Interrupt | None = None) -> None:
+    def __init__(self, scope: Scope, deadline: float) -> None:
         self.deadline = deadline
-        self._interrupt = interrupt
+        self._runtime, self._interrupt = scope.runtime, scope.interrupt
         self._limit = _BACKOFF_MIN_S
 
-    def pause(self) -> bool:
+    async def pause(self) -> bool:
         """Sleeps before the next attempt. Returns False if there must be no further attempt."""
         delay = self._limit * rng.uniform(0.25, 1)
         self._limit = min(self._limit * 2, _BACKOFF_MAX_S)
         if time.monotonic() + delay >= self.deadline:
             return False
         if self._interrupt is not None:
-            return not self._interrupt.wait(delay)
-        time.sleep(delay)
+            return not await self._interrupt.wait(delay)
+        await self._runtime.sleep(delay)
         return True
 
 
@@ -101,7 +107,7 @@ class Call:
 
     def __init__(self, scope: Scope, key: bytes | None, wait: float = 0) -> None:
         self.unknown_attempts = 0
-        self.backoff = Backoff(time.monotonic() + scope.timeout + wait, scope.interrupt)
+        self.backoff = Backoff(scope, time.monotonic() + scope.timeout + wait)
         self.windows = Windows(self.backoff.deadline)
         self.attempts = Attempts()
         self._scope = scope
@@ -110,12 +116,17 @@ class Call:
         # Stays true while every node of a round fails in a way that waiting does not fix.
         self._is_misconfigured = True
 
-    def send(self, request: Request, parse: Callable[[Response], T | None]) -> T:
+    async def send(self, request: Request, parse: Callable[[Response], T | None]) -> T:
         """Returns the first result of `parse`, which returns None for an error response."""
         error: Error | None = None
-        for node in self._iterate_nodes():
+        while node := await self._choose_next_node():
             try:
-                result = self._attempt(node, request, parse)
+                result = await self._attempt(node, request, parse)
+            except asyncio.CancelledError:
+                # If callers always cancel before an attempt times out, no request detects a frozen
+                # node.
+                self._scope.cluster.suspect(node)
+                raise
             except Error as failure:
                 self.record_failure(failure)
                 if is_window_unsupported(failure):
@@ -131,9 +142,9 @@ class Call:
                 if not is_retryable or failure.outcome is Outcome.APPLIED:
                     break
                 if self._is_sequential(request):
-                    self.windows.wait_for_lost_attempts()
+                    await self.windows.wait_for_lost_attempts(self._scope.runtime)
             else:
-                self.windows.wait_for_lost_attempts()
+                await self.windows.wait_for_lost_attempts(self._scope.runtime)
                 return result
         error = error or _fail_locally(
             Unavailable, "the timeout elapsed before any attempt", request
@@ -167,20 +178,20 @@ class Call:
     def _is_interrupted(self) -> bool:
         return self._scope.interrupt is not None and self._scope.interrupt.is_triggered
 
-    def _iterate_nodes(self) -> Iterator[Node]:
-        """Yields each candidate once, and repeats that after a backoff until the deadline."""
+    async def _choose_next_node(self) -> Node | None:
+        """Returns each candidate once, and repeats that after a backoff until the deadline."""
         cluster = self._scope.cluster
         while time.monotonic() < self.backoff.deadline and not self._is_interrupted():
             candidates = cluster.choose_nodes(self._route)
             node = next((node for node in candidates if node not in self._tried), None)
             if node is not None:
                 self._tried.add(node)
-                yield node
-            elif self._is_misconfigured or not self.backoff.pause():
-                return
-            else:
-                self._tried.clear()
-                self._is_misconfigured = True
+                return node
+            if self._is_misconfigured or not await self.backoff.pause():
+                break
+            self._tried.clear()
+            self._is_misconfigured = True
+        return None
 
     def _prepare_retry(self, request: Request, failure: Error) -> bool:
         """Records an attempt with an unknown outcome. Returns whether a retry is safe."""
@@ -196,11 +207,13 @@ class Call:
             request.headers.setdefault("Kvd-Context", str(context))
         return self.unknown_attempts < UNKNOWN_ATTEMPTS_MAX
 
-    def _attempt(self, node: Node, request: Request, parse: Callable[[Response], T | None]) -> T:
+    async def _attempt(
+        self, node: Node, request: Request, parse: Callable[[Response], T | None]
+    ) -> T:
         cluster = self._scope.cluster
         if cluster.is_closed:
             raise _fail_locally(Error, "the client is closed", request)
-        response = self._exchange(node, request)
+        response = await self._exchange(node, request)
         self.attempts.is_in_doubt |= "kvd-retry" in response.headers
         try:
             result = parse(response)
@@ -221,12 +234,12 @@ class Call:
             node.mark_up()
         raise error
 
-    def _exchange(self, node: Node, request: Request) -> Response:
+    async def _exchange(self, node: Node, request: Request) -> Response:
         cluster, interrupt = self._scope.cluster, self._scope.interrupt
         with contextlib.ExitStack() as stack:
             slots = node.slots
             if interrupt is None:
-                if not slots.acquire(timeout=self._attempt_timeout()):
+                if not await slots.acquire(timeout=self._attempt_timeout()):
                     self._is_misconfigured = False
                     message = f"all connections to {node.address} are busy; see max_connections"
                     raise _fail_locally(Unavailable, message, request)
@@ -235,10 +248,10 @@ class Call:
             is_reused = connection is not None
             try:
                 deadline = time.monotonic() + self._attempt_timeout()
-                connection = connection or cluster.open_connection(node, deadline, interrupt)
+                connection = connection or await cluster.open_connection(node, deadline, interrupt)
                 stack.callback(node.return_connection, connection)
                 if interrupt is not None:
-                    stack.enter_context(interrupt.covering(connection.socket))
+                    stack.enter_context(interrupt.covering(connection.stream))
             except NETWORK_ERRORS as cause:
                 is_rejected = _is_tls_rejection(cause)
                 self._is_misconfigured &= is_rejected or isinstance(cause, WrongCluster)
@@ -254,7 +267,7 @@ class Call:
                 clock = node.clock
                 headers = headers | self._describe_attempt(request, clock)
             try:
-                response = connection.exchange(
+                response = await connection.exchange(
                     request.method,
                     self._format_target(request, timeout),
                     headers,
@@ -272,6 +285,7 @@ class Call:
                 raise _fail_after_sending(message, request) from cause
             if clock is not None:
                 node.clock = parse_clock(response.headers, clock.round_trip) or node.clock
+                cluster.clock = node.clock or cluster.clock
             return response
 
     def _describe_attempt(self, request: Request, clock: ClockSample | None) -> dict[str, str]:

@@ -7,20 +7,21 @@ are unreachable from the client's network do not delay requests.
 """
 
 import contextlib
+import functools
 import json
 import logging
 import threading
 import time
 import zlib
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from ._connection import NETWORK_ERRORS, Connection, Interrupt, Response
+from ._connection import NETWORK_ERRORS, Connection, Response
 from ._encoding import MALFORMED
 from ._node import Node
 from ._process import ProcessLocal, is_uwsgi_master, rng
 from ._ring import Ring
+from ._runtime import Interrupt, Runtime
 from ._security import Address, Credentials, parse_address
 from ._window import ClockSample, parse_clock
 
@@ -50,6 +51,7 @@ class Cluster:
 
     def __init__(
         self,
+        runtime: Runtime,
         seeds: Sequence[Address],
         credentials: Credentials,
         *,
@@ -57,24 +59,29 @@ class Cluster:
         is_direct: bool,
         connections_max: int,
     ) -> None:
+        self.runtime = runtime
         self.ring: Ring | None = None
-        self._clock: ClockSample | None = None
+        self.clock: ClockSample | None = None
         self.configured_region = region
         self.is_closed = False
         self._region = region
         self._credentials = credentials
         self._is_direct = is_direct
         self._connections_max = connections_max
-        self._seeds = [Node(it, connections_max, is_seed=True) for it in dict.fromkeys(seeds)]
+        self._seeds = [
+            Node(runtime, it, connections_max, is_seed=True) for it in dict.fromkeys(seeds)
+        ]
         self._members: dict[str, Node] = {}
         self._cluster_id: str | None = None
         self._refreshed_at: float | None = None
         self._is_refresh_urgent = False
         self._mutex = ProcessLocal(threading.Lock)
         self._probing: ProcessLocal[set[Node]] = ProcessLocal(set)
+        self._suspects: set[Node] = set()
 
     def choose_nodes(self, route: Route) -> Iterator[Node]:
         """Yields the nodes for one round of attempts, best first. A node can occur repeatedly."""
+        self.runtime.check_caller()
         ring, region, members = self.ring, self._region, self._members
         # The same key goes to the same node, and different keys are spread over all candidates.
         spread = rng.getrandbits(30) if route.key is None else zlib.crc32(route.key)
@@ -112,21 +119,21 @@ class Cluster:
         others.sort(key=lambda node: (not node.is_up, rank(node), node.probe_at))
         yield from sorted([*self._seeds, *others[:_SPARE_NODES]], key=lambda node: not node.is_up)
 
-    def open_connection(
+    async def open_connection(
         self, node: Node, deadline: float, interrupt: Interrupt | None = None
     ) -> Connection:
         """Opens a connection and checks the peer. Raises one of NETWORK_ERRORS."""
-        connection = Connection(node.address, self._credentials, deadline)
+        connection = await Connection.open(self.runtime, node.address, self._credentials, deadline)
         try:
-            with interrupt.covering(connection.socket) if interrupt else contextlib.nullcontext():
-                self._fetch_ring(node, connection, deadline)
+            with interrupt.covering(connection.stream) if interrupt else contextlib.nullcontext():
+                await self._fetch_ring(node, connection, deadline)
         except BaseException:
             connection.close()
             raise
         if connection.is_reusable:
             return connection
         connection.close()  # a proxy without keep-alive
-        return Connection(node.address, self._credentials, deadline)
+        return await Connection.open(self.runtime, node.address, self._credentials, deadline)
 
     def mark_down(self, node: Node, reason: object) -> None:
         _log.log(
@@ -135,32 +142,41 @@ class Cluster:
         self._is_refresh_urgent |= node.is_up
         node.mark_down()
 
+    def suspect(self, node: Node) -> None:
+        """Has the next request start a background probe of `node`."""
+        self._suspects.add(node)
+
     def has_request_history(self, keyspace: str) -> bool:
         return self.ring is not None and self.ring.has_request_history(keyspace)
 
     def estimate_session_time_ms(self, keyspace: str) -> int | None:
         """Returns the cluster's time if writes to `keyspace` should use session request IDs."""
-        ring, clock = self.ring, self._clock
-        if ring is None or clock is None or not ring.accepts_sessions(keyspace):
+        if self.ring is None or self.clock is None or not self.ring.accepts_sessions(keyspace):
             return None
+        return self.estimate_time_ms()
+
+    def estimate_time_ms(self) -> int:
+        """Returns the cluster's time, or the local time if no node has reported its clock."""
+        if (clock := self.clock) is None:
+            return int(time.time() * 1000)
         return clock.node_ms + int((time.monotonic() - clock.received_at) * 1000)
 
-    def probe_all(self, timeout: float) -> list[str]:
+    async def probe_all(self, timeout: float) -> list[str]:
         """Probes the seeds and the region's nodes, and returns the addresses that are up."""
+        self.runtime.check_caller()
         deadline = time.monotonic() + timeout
 
-        def probe(node: Node) -> None:
+        async def probe(node: Node) -> None:
             if time.monotonic() < deadline:
-                self._probe(node, min(deadline, time.monotonic() + _PROBE_TIMEOUT_S))
+                await self._probe(node, min(deadline, time.monotonic() + _PROBE_TIMEOUT_S))
 
         # The first seed that responds determines the client's region.
         for seed in self._seeds:
-            probe(seed)
+            await probe(seed)
             if seed.is_up:
                 break
         nodes = sorted(self._list_nodes(), key=lambda node: node.region != self._region)
-        with ThreadPoolExecutor(_PROBES_MAX) as executor:
-            list(executor.map(probe, nodes))
+        await self.runtime.run_all([functools.partial(probe, it) for it in nodes], _PROBES_MAX)
         return [str(node.address) for node in nodes if node.is_up]
 
     def close(self) -> None:
@@ -172,6 +188,8 @@ class Cluster:
         return list(dict.fromkeys([*self._seeds, *self._members.values()]))
 
     def _start_due_probes(self, replicas: list[Node]) -> None:
+        while self._suspects:
+            self._start_probe(self._suspects.pop())
         if self._refreshed_at is None:
             return  # the first request tries the seeds in order
         now = time.monotonic()
@@ -204,27 +222,27 @@ class Cluster:
                 return
             probing.add(node)
 
-        def run() -> None:
+        async def run() -> None:
             try:
-                self._probe(node, time.monotonic() + _PROBE_TIMEOUT_S)
+                await self._probe(node, time.monotonic() + _PROBE_TIMEOUT_S)
             finally:
                 probing.discard(node)
 
         try:
-            threading.Thread(target=run, name="kvd-probe", daemon=True).start()
+            self.runtime.spawn(run, "kvd-probe")
         except RuntimeError:  # the interpreter is exiting, or the process has no threads left
             probing.discard(node)
 
-    def _probe(self, node: Node, deadline: float) -> None:
+    async def _probe(self, node: Node, deadline: float) -> None:
         connection = None
         try:
             connection = node.take_idle_connection()
             if connection is not None:
-                self._fetch_ring(node, connection, deadline)
+                await self._fetch_ring(node, connection, deadline)
                 if not connection.is_reusable:
                     return
-            connection = connection or self.open_connection(node, deadline)
-            status = _get(connection, "/readyz", {}, deadline).status
+            connection = connection or await self.open_connection(node, deadline)
+            status = (await _get(connection, "/readyz", {}, deadline)).status
             # A proxy may not forward /readyz.
             if status == 200 or (node.is_seed and status < 500):
                 node.mark_up()
@@ -236,13 +254,13 @@ class Cluster:
             if connection is not None:
                 node.return_connection(connection)
 
-    def _fetch_ring(self, node: Node, connection: Connection, deadline: float) -> None:
+    async def _fetch_ring(self, node: Node, connection: Connection, deadline: float) -> None:
         known = self.ring
         headers = {"If-None-Match": known.etag} if known and known.etag else {}
         sent_at = time.monotonic()
-        response = _get(connection, "/v1/ring", headers, deadline)
+        response = await _get(connection, "/v1/ring", headers, deadline)
         node.clock = parse_clock(response.headers, time.monotonic() - sent_at) or node.clock
-        self._clock = node.clock or self._clock
+        self.clock = node.clock or self.clock
         cluster_id, region = (response.headers.get(it) for it in ("kvd-cluster-id", "kvd-region"))
         ring = _parse_ring(response) if cluster_id and response.status == 200 else None
         with self._mutex.get():
@@ -275,7 +293,7 @@ class Cluster:
                 continue
             if self._credentials.may_contact(address):
                 node = known.pop(address, None) or Node(
-                    address, self._connections_max, is_seed=False
+                    self.runtime, address, self._connections_max, is_seed=False
                 )
                 node.region = member.region
                 members[member.address] = node
@@ -290,9 +308,13 @@ def _rotate(nodes: list[Node], spread: int) -> list[Node]:
     return nodes[first:] + nodes[:first]
 
 
-def _get(connection: Connection, path: str, headers: dict[str, str], deadline: float) -> Response:
+async def _get(
+    connection: Connection, path: str, headers: dict[str, str], deadline: float
+) -> Response:
     timeout = deadline - time.monotonic()
-    return connection.exchange("GET", path, headers, b"", stall_timeout=timeout, deadline=deadline)
+    return await connection.exchange(
+        "GET", path, headers, b"", stall_timeout=timeout, deadline=deadline
+    )
 
 
 def _parse_ring(response: Response) -> Ring | None:

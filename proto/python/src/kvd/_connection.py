@@ -1,34 +1,34 @@
-"""One HTTP/1.1 connection whose exchanges have a deadline and can be interrupted.
+"""One HTTP/1.1 connection whose exchanges have a deadline.
 
-http.client parses the responses. Its connection class is not used, because its timeout applies to
-each system call and therefore does not bound a request.
+http.client is not used, because it cannot read from an asyncio transport, and because its timeout
+applies to each system call and therefore does not bound a request.
 """
 
 import contextlib
-import http.client
-import io
 import json
-import select
+import re
 import socket
-import ssl
 import struct
 import sys
-import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, cast
 
 from ._encoding import MALFORMED, Json
-from ._process import ProcessLocal
+from ._runtime import Runtime, Stream
 from ._security import Address, Credentials
 
 RESPONSE_BYTES_MAX = 256 << 20
 """Enough for the JSON encoding of the largest set of siblings."""
 
-NETWORK_ERRORS = (OSError, UnicodeError, http.client.HTTPException)
+NETWORK_ERRORS = (OSError, UnicodeError)
 """The exceptions of a failed connection or exchange. An invalid host name is a UnicodeError."""
 
+_LINE_BYTES_MAX = 64 << 10
+_HEADERS_MAX = 100
+_STATUS_LINE = re.compile(r"HTTP/1\.([01]) +([1-9][0-9]{2})(?: .*)?")
+_CONTENT_LENGTH = re.compile(r"[0-9]{1,20}")
+_CHUNK_SIZE = re.compile(r"([0-9A-Fa-f]{1,16})[ \t]*(?:;.*)?")
 _RESET_ON_CLOSE = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)
 
 
@@ -50,94 +50,27 @@ class Response:
         return {"what": f"unexpected HTTP status {self.status}", "why": text}
 
 
-class _InterruptState:
-    def __init__(self) -> None:
-        self.event = threading.Event()
-        self.mutex = threading.RLock()  # a signal handler may call trigger()
-        self.socket: socket.socket | None = None
-
-
-class Interrupt:
-    """A signal with which one thread aborts the requests of another in the same process."""
-
-    def __init__(self) -> None:
-        self.is_triggered = False
-        self._state = ProcessLocal(_InterruptState)
-
-    def trigger(self) -> None:
-        state = self._state.get()
-        with state.mutex:
-            self.is_triggered = True
-            state.event.set()
-            if state.socket is not None:
-                with contextlib.suppress(OSError):
-                    # SSLSocket.shutdown() would discard TLS state that the other thread is using.
-                    socket.socket.shutdown(state.socket, socket.SHUT_RDWR)
-
-    def wait(self, timeout: float) -> bool:
-        """Returns whether the signal is triggered within `timeout`."""
-        return self.is_triggered or self._state.get().event.wait(timeout)
-
-    @contextlib.contextmanager
-    def covering(self, sock: socket.socket) -> Iterator[None]:
-        state = self._state.get()
-        with state.mutex:
-            if self.is_triggered:
-                raise InterruptedError("the request was cancelled")
-            state.socket = sock
-        try:
-            yield
-        finally:
-            with state.mutex:
-                state.socket = None
-
-
-def _limit_to(sock: socket.socket, deadline: float) -> None:
-    remaining = deadline - time.monotonic()
-    if remaining <= 0:
-        raise TimeoutError("timed out")
-    sock.settimeout(remaining)
-
-
-class _Reader(io.RawIOBase):
-    """Reads one response. Each read that makes progress allows `stall_timeout` more seconds."""
-
-    def __init__(self, sock: socket.socket, stall_timeout: float, deadline: float) -> None:
-        self._socket, self._stall_timeout, self._deadline = sock, stall_timeout, deadline
-
-    def makefile(self, _mode: str) -> io.BufferedReader:
-        return io.BufferedReader(self)
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        _limit_to(self._socket, min(self._deadline, time.monotonic() + self._stall_timeout))
-        return self._socket.recv_into(buffer)
-
-
 class Connection:
-    """A connection that one thread uses at a time."""
+    """A connection that one thread or task uses at a time."""
 
-    def __init__(self, address: Address, credentials: Credentials, deadline: float) -> None:
-        if not credentials.may_contact(address):
-            raise PermissionError("sending a token to a non-loopback address requires TLS")
-        self._address, self._credentials = address, credentials
+    def __init__(self, stream: Stream, address: Address, credentials: Credentials) -> None:
+        self.stream = stream
         self.is_reusable = True
         self.last_used = time.monotonic()
-        timeout = max(deadline - self.last_used, 0.001)
-        sock = socket.create_connection((address.host, address.port), timeout)
-        try:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if credentials.tls is not None:
-                _limit_to(sock, deadline)
-                sock = credentials.tls.wrap_socket(sock, server_hostname=address.host)
-        except BaseException:
-            sock.close()
-            raise
-        self.socket = sock
+        self._address, self._credentials = address, credentials
+        self._buffer = bytearray()
+        self._stall_timeout = self._deadline = 0.0
 
-    def exchange(
+    @classmethod
+    async def open(
+        cls, runtime: Runtime, address: Address, credentials: Credentials, deadline: float
+    ) -> "Connection":
+        if not credentials.may_contact(address):
+            raise PermissionError("sending a token to a non-loopback address requires TLS")
+        timeout = max(deadline - time.monotonic(), 0.001)
+        return cls(await runtime.connect(address, credentials.tls, timeout), address, credentials)
+
+    async def exchange(
         self,
         method: str,
         target: str,
@@ -149,24 +82,32 @@ class Connection:
     ) -> Response:
         """Sends a request. Fails at `deadline`, or after `stall_timeout` without progress."""
         self.is_reusable = False
+        self._stall_timeout, self._deadline = stall_timeout, deadline
         try:
-            self._send(method, target, headers, body, stall_timeout, deadline)
-            return self._receive(method, stall_timeout, deadline)
+            await self._send(method, target, headers, body)
+            return await self._receive()
         except BaseException:
             # After a normal close, the kernel keeps retransmitting the request. An abandoned write
             # could then arrive when a network partition heals, and replace a later write.
-            with contextlib.suppress(OSError):
-                self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+            with contextlib.suppress(OSError, ValueError):  # uvloop's error for a closed socket
+                self.stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
             raise
 
-    def _send(
-        self,
-        method: str,
-        target: str,
-        headers: Mapping[str, str],
-        body: bytes,
-        stall_timeout: float,
-        deadline: float,
+    def is_stale(self) -> bool:
+        """Returns whether the peer has closed this idle connection or sent unexpected data."""
+        return bool(self._buffer) or self.stream.is_readable()
+
+    def close(self) -> None:
+        self.stream.close()
+
+    def _next_timeout(self) -> float:
+        timeout = min(self._stall_timeout, self._deadline - time.monotonic())
+        if timeout <= 0:
+            raise TimeoutError("timed out")
+        return timeout
+
+    async def _send(
+        self, method: str, target: str, headers: Mapping[str, str], body: bytes
     ) -> None:
         lines = [f"{method} {target} HTTP/1.1", f"Host: {self._address}"]
         lines += [f"{name}: {value}" for name, value in headers.items()]
@@ -176,36 +117,77 @@ class Connection:
             lines.append(f"Content-Length: {len(body)}")
         unsent = memoryview("\r\n".join([*lines, "", ""]).encode("latin-1") + body)
         while unsent:
-            _limit_to(self.socket, min(deadline, time.monotonic() + stall_timeout))
-            unsent = unsent[self.socket.send(unsent[: 256 << 10]) :]
+            unsent = unsent[await self.stream.send(unsent[: 256 << 10], self._next_timeout()) :]
 
-    def _receive(self, method: str, stall_timeout: float, deadline: float) -> Response:
-        reader = cast(socket.socket, _Reader(self.socket, stall_timeout, deadline))
-        with http.client.HTTPResponse(reader, method=method) as response:
-            response.begin()
-            is_too_large = (response.length or 0) > RESPONSE_BYTES_MAX
-            limit = RESPONSE_BYTES_MAX + 1 if response.length is None else None
-            if is_too_large or len(content := response.read(limit)) > RESPONSE_BYTES_MAX:
-                raise http.client.HTTPException(f"the response exceeds {RESPONSE_BYTES_MAX} bytes")
-        self.is_reusable = not response.will_close
-        self.last_used = time.monotonic()
-        fields = {name.lower(): value for name, value in response.getheaders()}
-        return Response(response.status, fields, content)
+    async def _receive(self) -> Response:
+        status = 100
+        while status < 200:
+            line = _match(_STATUS_LINE, await self._read_line(), "status line")
+            status, headers = int(line[2]), await self._read_headers()
+        options = headers.get("connection", "").lower()
+        is_persistent = "close" not in options if line[1] == "1" else "keep-alive" in options
+        if status in (204, 304):
+            body = b""
+        elif headers.get("transfer-encoding", "").lower() == "chunked":
+            body = await self._read_chunks()
+        elif (length := headers.get("content-length")) is not None:
+            body = await self._read(int(_match(_CONTENT_LENGTH, length, "content length")[0]))
+        else:
+            while await self._fill(may_end=True):
+                _check_size(len(self._buffer))
+            body, is_persistent = await self._read(len(self._buffer)), False
+        self.is_reusable, self.last_used = is_persistent, time.monotonic()
+        return Response(status, headers, body)
 
-    def is_stale(self) -> bool:
-        """Returns whether the peer has closed this idle connection or sent unexpected data."""
-        if isinstance(self.socket, ssl.SSLSocket) and self.socket.pending():
-            return True
-        if not hasattr(select, "poll"):
-            return bool(select.select([self.socket], [], [], 0)[0])
-        poller = select.poll()  # select() fails for descriptors above 1023
-        poller.register(self.socket, select.POLLIN)
-        return bool(poller.poll(0))
+    async def _read_headers(self) -> dict[str, str]:
+        headers: dict[str, str] = {}
+        for _ in range(_HEADERS_MAX + 1):
+            if not (line := await self._read_line()):
+                return headers
+            name, _, value = line.partition(":")
+            headers[name.lower()] = value.strip()
+        raise ConnectionError(f"the response has more than {_HEADERS_MAX} headers")
 
-    def close(self) -> None:
-        """Closes the descriptor without a shutdown, so a parent process can keep using it."""
-        self.socket.close()
+    async def _read_chunks(self) -> bytes:
+        body = bytearray()
+        while size := int(_match(_CHUNK_SIZE, await self._read_line(), "chunk size")[1], 16):
+            _check_size(len(body) + size)
+            body += await self._read(size)
+            if await self._read_line():
+                raise ConnectionError("a chunk of the response exceeds its declared size")
+        await self._read_headers()  # trailers
+        return bytes(body)
 
-    def __del__(self) -> None:
-        if hasattr(self, "socket"):
-            self.close()
+    async def _read_line(self) -> str:
+        while (end := self._buffer.find(b"\n", 0, _LINE_BYTES_MAX)) < 0:
+            if len(self._buffer) >= _LINE_BYTES_MAX:
+                raise ConnectionError(f"a line of the response exceeds {_LINE_BYTES_MAX} bytes")
+            await self._fill()
+        return (await self._read(end + 1)).decode("latin-1").rstrip("\r\n")
+
+    async def _read(self, size: int) -> bytes:
+        _check_size(size)
+        while len(self._buffer) < size:
+            await self._fill()
+        with memoryview(self._buffer) as view:
+            data = bytes(view[:size])
+        del self._buffer[:size]
+        return data
+
+    async def _fill(self, *, may_end: bool = False) -> bool:
+        data = await self.stream.receive(self._next_timeout())
+        if not data and not may_end:
+            raise ConnectionError("the connection was closed before the end of the response")
+        self._buffer += data
+        return bool(data)
+
+
+def _match(pattern: re.Pattern[str], text: str, name: str) -> re.Match[str]:
+    if (match := pattern.fullmatch(text)) is None:
+        raise ConnectionError(f"the response has an invalid {name}: {text[:80]!r}")
+    return match
+
+
+def _check_size(size: int) -> None:
+    if size > RESPONSE_BYTES_MAX:
+        raise ConnectionError(f"the response exceeds {RESPONSE_BYTES_MAX} bytes")

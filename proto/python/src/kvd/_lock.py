@@ -1,5 +1,6 @@
 """A lock with a lease, following the protocol in docs/guides/locks.md."""
 
+import asyncio
 import dataclasses
 import logging
 import math
@@ -8,10 +9,10 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from typing import Generic, TypeVar
 
 from . import _operations
 from ._call import Backoff, Scope
-from ._connection import Interrupt
 from ._encoding import Duration, to_seconds
 from ._errors import (
     ConditionFailed,
@@ -26,7 +27,11 @@ from ._errors import (
     mark_unknown,
 )
 from ._process import rng
-from ._watch import WAIT_S, Watch
+from ._runtime import Interrupt, Join
+from ._runtime_blocking import run_blocking
+from ._watch import WAIT_S, AsyncWatch
+
+E = TypeVar("E", bound=threading.Event | asyncio.Event)
 
 _LEASE_SHARE = 0.9
 """The part of the TTL that the holder relies on. The rest allows for clock drift and scheduling."""
@@ -50,33 +55,30 @@ def _now() -> float:
 
 
 class _Lease:
-    """One acquisition of a lock, with the threads that renew it and that report its loss."""
+    """One acquisition of a lock, with the background jobs that renew it and report its loss."""
 
     def __init__(
         self, scope: Scope, key: bytes, value: bytes, ttl: float, report_loss: Callable[[], None]
     ) -> None:
         self.token = 0
         self.pid = os.getpid()
-        self._scope, self._key, self._value, self._ttl = scope, key, value, ttl
+        self._stop = Interrupt(scope.runtime)
+        self._scope = dataclasses.replace(scope, interrupt=self._stop)
+        self._key, self._value, self._ttl = key, value, ttl
         self._report_loss = report_loss
         self._context: str | None = None
         self._renew_at = self._valid_until = self._expires_at = -math.inf
         self._is_released = False
         self._mutex = threading.RLock()
-        self._stop = Interrupt()
-        self._renewer = threading.Thread(target=self._renew, name="kvd-lock-renewal", daemon=True)
-        # The loss is reported by a separate thread, which a blocked request cannot delay.
-        self._reporter = threading.Thread(
-            target=self._monitor, name="kvd-lock-monitor", daemon=True
-        )
+        self._jobs: list[Join] = []
 
-    def try_acquire(self) -> bool:
+    async def try_acquire(self) -> bool:
         """Returns False if another client holds the lock."""
         unknown: Error | None = None
         for _ in range(_UNRESOLVED_ATTEMPTS_MAX):
             sent_at = _now()
             try:
-                revision = self._put(dataclasses.replace(self._scope, interrupt=self._stop))
+                revision = await self._put(self._scope)
             except ConditionFailed as error:
                 was_takeover = self._context is not None
                 if not self._adopt_own_value(error):
@@ -102,8 +104,9 @@ class _Lease:
         ) from unknown
 
     def start(self) -> None:
-        self._reporter.start()
-        self._renewer.start()
+        # The loss is reported by a separate job, which a blocked request cannot delay.
+        self._jobs.append(self._scope.runtime.spawn(self._monitor, "kvd-lock-monitor"))
+        self._jobs.append(self._scope.runtime.spawn(self._renew, "kvd-lock-renewal"))
 
     def is_valid(self) -> bool:
         if self.pid != os.getpid() or self._scope.cluster.is_closed:
@@ -111,7 +114,7 @@ class _Lease:
         with self._mutex:
             return _now() < self._valid_until
 
-    def release(self) -> bool:
+    async def release(self) -> bool:
         """Deletes the key if it has this lease's value. Returns whether the lease was intact."""
         with self._mutex:
             was_valid, self._valid_until = self.is_valid(), -math.inf
@@ -119,12 +122,12 @@ class _Lease:
         self._stop.trigger()
         if not was_valid:
             return False
-        self._renewer.join(self._ttl)
-        self._reporter.join(self._ttl)  # the caller may be about to fork
-        scope = dataclasses.replace(self._scope, interrupt=Interrupt())
+        for join in self._jobs:
+            await join(self._ttl)  # the caller may be about to fork
+        scope = dataclasses.replace(self._scope, interrupt=Interrupt(self._scope.runtime))
         for _ in range(_UNRESOLVED_ATTEMPTS_MAX):
             try:
-                _operations.write(scope, self._key, None, if_match=self._context)
+                await _operations.write(scope, self._key, None, if_match=self._context)
             except ConditionFailed as error:
                 if self._adopt_own_value(error):
                     continue
@@ -137,8 +140,8 @@ class _Lease:
             break
         return True
 
-    def _put(self, scope: Scope) -> int | None:
-        written = _operations.write(
+    async def _put(self, scope: Scope) -> int | None:
+        written = await _operations.write(
             scope,
             self._key,
             self._value,
@@ -162,53 +165,46 @@ class _Lease:
         self._valid_until = sent_at + self._ttl * _LEASE_SHARE
         self._renew_at = sent_at + self._ttl * _RENEWAL_SHARE
 
-    def _renew(self) -> None:
-        backoff = Backoff(math.inf, self._stop)
-        while not self._stop.wait(max(0.0, self._renew_at - _now())) and self.is_valid():
+    async def _renew(self) -> None:
+        backoff = Backoff(self._scope, math.inf)
+        while not await self._stop.wait(max(0.0, self._renew_at - _now())) and self.is_valid():
             sent_at = _now()
             timeout = min(self._scope.timeout, self._valid_until - sent_at)
             try:
-                revision = self._put(
-                    dataclasses.replace(self._scope, timeout=timeout, interrupt=self._stop)
-                )
+                revision = await self._put(dataclasses.replace(self._scope, timeout=timeout))
             except ConditionFailed as error:
                 if not self._adopt_own_value(error):
                     break
             except Error as error:
                 if is_from_truncation(error):
                     break
-                if backoff.pause():
+                if await backoff.pause():
                     _log.info("failed to renew lock %r: %s", self._key, error)
             else:
-                backoff = Backoff(math.inf, self._stop)
+                backoff = Backoff(self._scope, math.inf)
                 with self._mutex:
                     # A lease that was reported as lost must stay lost.
                     if revision is not None and self.is_valid():
                         self._extend(sent_at)
+        self._invalidate()
+
+    async def _monitor(self) -> None:
+        try:
+            while self.is_valid():
+                # Short waits, because the timeout of an event does not count time spent suspended.
+                await self._stop.wait(min(1.0, max(0.0, self._valid_until - _now())))
+        finally:  # closing an asyncio client cancels this job
+            self._invalidate()
+            if not self._is_released:
+                self._report_loss()
+
+    def _invalidate(self) -> None:
         with self._mutex:
             self._valid_until = -math.inf
         self._stop.trigger()
 
-    def _monitor(self) -> None:
-        while self.is_valid():
-            # Short waits, because the timeout of an event does not count time spent suspended.
-            self._stop.wait(min(1.0, max(0.0, self._valid_until - _now())))
-        self._stop.trigger()
-        if not self._is_released:
-            self._report_loss()
 
-
-class Lock:
-    """A distributed lock, which is renewed in the background until it is released or lost.
-
-    The lock is not reentrant, and each thread needs its own object. A child process does not hold
-    its parent's locks.
-
-    Attributes:
-        lost: An event that is set if the lock is lost. Unless the process is paused, it is set
-            before the lease can expire on the server. Each acquisition clears it.
-    """
-
+class _BaseLock(Generic[E]):
     def __init__(
         self,
         scope: Scope,
@@ -217,10 +213,11 @@ class Lock:
         wait: Duration | None,
         owner: str | None,
         on_lost: Callable[[], object] | None,
+        lost: E,
     ) -> None:
         if owner is not None and len(owner.encode()) > _OWNER_BYTES_MAX:
             raise ValueError(f"owner must be at most {_OWNER_BYTES_MAX} bytes long")
-        self.lost = threading.Event()
+        self.lost = lost
         self._scope, self._key, self._owner, self._on_lost = scope, key, owner, on_lost
         self._ttl = to_seconds(ttl, "ttl")
         self._wait = math.inf if wait is None else to_seconds(wait, "wait", allow_zero=True)
@@ -243,12 +240,7 @@ class Lock:
         if not self.held:
             raise LockLost(f"lock {self._key!r} is not held; another client may have acquired it")
 
-    def acquire(self, wait: Duration | None = None) -> bool:
-        """Waits for the lock. Returns False if another client still holds it after `wait`.
-
-        `wait` defaults to the value that the lock was created with. If the cluster is unavailable
-        for longer than the client's timeout, the error is raised.
-        """
+    async def _acquire(self, wait: Duration | None) -> bool:
         if self._lease is not None and self._lease.pid == os.getpid():
             raise RuntimeError("the lock is already acquired; release it first")
         seconds = self._wait if wait is None else to_seconds(wait, "wait", allow_zero=True)
@@ -256,35 +248,31 @@ class Lock:
         owner = self._owner or f"{socket.gethostname()}:{os.getpid()}"
         value = f"{owner} {os.urandom(16).hex()}".encode()
         lease = _Lease(self._scope, self._key, value, self._ttl, lambda: self._report_loss(lease))
-        while not lease.try_acquire():
-            if not self._wait_until_free(value, deadline):
+        # An abandoned attempt could leave the key locked for a whole TTL.
+        while not await self._scope.runtime.shield(lease.try_acquire(), undo=lease.release):
+            if not await self._wait_until_free(value, deadline):
                 return False
         self.lost.clear()
         self._lease = lease
         lease.start()
         return True
 
-    def release(self) -> None:
-        """Releases the lock. Raises LockLost if it was lost while it was acquired.
-
-        If the cluster is unavailable, the failure is logged and the lock expires after its TTL.
-        """
+    async def _release(self) -> None:
         lease, self._lease = self._lease, None
         if lease is None:
             raise RuntimeError("the lock is not acquired")
-        if lease.pid == os.getpid() and not lease.release():
+        if lease.pid == os.getpid() and not await self._scope.runtime.shield(lease.release()):
             self.lost.set()
             raise LockLost(f"lock {self._key!r} was lost before it was released")
 
-    def __enter__(self) -> "Lock":
-        if not self.acquire():
+    async def _enter(self) -> None:
+        if not await self._acquire(None):
             message = f"lock {self._key!r} is still held by another client after {self._wait} s"
             raise LockTimeout(message, outcome=Outcome.NOT_APPLIED)
-        return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_exception: object) -> None:
+    async def _exit(self, kind: type[BaseException] | None) -> None:
         try:
-            self.release()
+            await self._release()
         except LockLost:
             if kind is None:
                 raise
@@ -296,28 +284,86 @@ class Lock:
         if self._on_lost is not None:
             self._on_lost()
 
-    def _wait_until_free(self, own_value: bytes, deadline: float) -> bool:
+    async def _wait_until_free(self, own_value: bytes, deadline: float) -> bool:
         """Returns False if the deadline passes first."""
         # A new watch starts with the current state. An earlier cursor might describe a free lock,
         # and would then miss another client's acquisition and release.
-        with Watch(self._scope, self._key, is_group=False) as watch:
+        async with AsyncWatch(self._scope, self._key) as watch:
             can_watch, has_waited = True, False
             while (remaining := deadline - time.monotonic()) > 0:
                 if can_watch:
                     try:
-                        entries = watch.poll(min(remaining, WAIT_S))
+                        entries = await watch.poll(min(remaining, WAIT_S))
                     except Unsupported:
                         can_watch = False
                         continue
                     except Unavailable:
                         # A node can be at its limit of watchers and still serve reads.
-                        entries = [_operations.read(self._scope, self._key)]
+                        entries = [await _operations.read(self._scope, self._key)]
                 else:
-                    time.sleep(min(remaining, _POLL_INTERVAL_S * rng.uniform(0.5, 1.5)))
-                    entries = [_operations.read(self._scope, self._key)]
+                    await self._scope.runtime.sleep(
+                        min(remaining, _POLL_INTERVAL_S * rng.uniform(0.5, 1.5))
+                    )
+                    entries = [await _operations.read(self._scope, self._key)]
                 if entries and entries[-1].values in ([], [own_value]):
                     if not has_waited:
-                        time.sleep(rng.uniform(0, _CONTENTION_DELAY_S))
+                        await self._scope.runtime.sleep(rng.uniform(0, _CONTENTION_DELAY_S))
                     return True
                 has_waited = True
         return False
+
+
+class Lock(_BaseLock[threading.Event]):
+    """A distributed lock, which is renewed in the background until it is released or lost.
+
+    The lock is not reentrant, and each thread needs its own object. A child process does not hold
+    its parent's locks.
+
+    Attributes:
+        lost: An event that is set if the lock is lost. Unless the process is paused, it is set
+            before the lease can expire on the server. Each acquisition clears it.
+    """
+
+    def acquire(self, wait: Duration | None = None) -> bool:
+        """Waits for the lock. Returns False if another client still holds it after `wait`.
+
+        `wait` defaults to the value that the lock was created with. If the cluster is unavailable
+        for longer than the client's timeout, the error is raised.
+        """
+        return run_blocking(self._acquire(wait))
+
+    def release(self) -> None:
+        """Releases the lock. Raises LockLost if it was lost while it was acquired.
+
+        If the cluster is unavailable, the failure is logged and the lock expires after its TTL.
+        """
+        run_blocking(self._release())
+
+    def __enter__(self) -> "Lock":
+        run_blocking(self._enter())
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_exception: object) -> None:
+        run_blocking(self._exit(kind))
+
+
+class AsyncLock(_BaseLock[asyncio.Event]):
+    """The asyncio form of Lock. Each task needs its own object.
+
+    If `acquire` or `release` is cancelled, the lock is released in the background.
+    """
+
+    async def acquire(self, wait: Duration | None = None) -> bool:
+        """Waits for the lock. See `Lock.acquire`."""
+        return await self._acquire(wait)
+
+    async def release(self) -> None:
+        """Releases the lock. See `Lock.release`."""
+        await self._release()
+
+    async def __aenter__(self) -> "AsyncLock":
+        await self._enter()
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_exception: object) -> None:
+        await self._exit(kind)

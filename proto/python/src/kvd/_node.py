@@ -5,6 +5,7 @@ import time
 
 from ._connection import Connection
 from ._process import ProcessLocal, rng
+from ._runtime import Runtime, Semaphore
 from ._security import Address
 from ._window import ClockSample
 
@@ -17,16 +18,18 @@ _UNREACHED_PROBE_DELAY_MAX_S = 60.0
 
 
 class _Pool:
-    def __init__(self, connections_max: int) -> None:
+    def __init__(self, slots: Semaphore) -> None:
         self.mutex = threading.Lock()
-        self.slots = threading.BoundedSemaphore(connections_max)
+        self.slots = slots
         self.idle: list[Connection] = []
 
 
 class Node:
     """A seed or a discovered node. It receives requests in preference to others only while up."""
 
-    def __init__(self, address: Address, connections_max: int, *, is_seed: bool) -> None:
+    def __init__(
+        self, runtime: Runtime, address: Address, connections_max: int, *, is_seed: bool
+    ) -> None:
         self.address = address
         self.is_seed = is_seed
         self.region: str | None = None
@@ -37,10 +40,10 @@ class Node:
         self._failures = 0
         self._connections_max = connections_max
         self._is_closed = False
-        self._pool = ProcessLocal(lambda: _Pool(connections_max))
+        self._pool = ProcessLocal(lambda: _Pool(runtime.create_semaphore(connections_max)))
 
     @property
-    def slots(self) -> threading.BoundedSemaphore:
+    def slots(self) -> Semaphore:
         return self._pool.get().slots
 
     @property

@@ -1,40 +1,59 @@
 """The HTTP requests for single keys and listing pages."""
 
+import functools
 import json
+import re
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from ._call import Call, Request, Scope
 from ._connection import Response
-from ._encoding import Duration, Json, Parameters, check_context, format_ttl, optional_int
-from ._errors import NotFound
+from ._encoding import (
+    Duration,
+    Json,
+    Parameters,
+    check_context,
+    format_ttl,
+    optional_int,
+    quote_segment,
+)
+from ._errors import InvalidRequest, NotFound, Unsupported
 from ._request_ids import borrow_request_id, borrow_session_request_id
 from ._results import Entry, Sibling, Written, parse_entry, parse_siblings
 
+# These errors have no codes of their own.
+_KEEP_TTL_UNSUPPORTED = "unknown header kvd-keep-ttl"
+_TTL_MAX = re.compile(r"the maximum TTL in keyspace \S+ is ([0-9]+)(ms|s|m|h|d)")
 
-def read(scope: Scope, key: bytes, r: int | None = None) -> Entry:
+_UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
+
+
+async def read(scope: Scope, key: bytes, r: int | None = None) -> Entry:
     def parse(response: Response) -> Entry | None:
         headers = response.headers
         siblings: tuple[Sibling, ...] = ()
         if response.status == 200:
             expires_at_ms = optional_int(headers.get("kvd-expires-at-ms"))
             revision = optional_int(headers.get("kvd-revision"))
-            siblings = (Sibling(response.body, expires_at_ms, revision),)
+            value_type = headers.get("kvd-value-type")
+            siblings = (Sibling(response.body, expires_at_ms, revision, value_type),)
         elif (document := response.error_document()).get("code") == "SEVERAL_VALUES":
             siblings = parse_siblings(document)
         elif document.get("code") != "NOT_FOUND":
             return None
         return Entry(key, siblings, headers["kvd-context"])
 
-    return Call(scope, key).send(Request("GET", scope.path(key), {"r": r}), parse)
+    return await Call(scope, key).send(Request("GET", scope.path(key), {"r": r}), parse)
 
 
-def write(
+async def write(
     scope: Scope,
     key: bytes,
     value: bytes | None,
     *,
     ttl: Duration | None = None,
+    keep_ttl: bool = False,
+    value_type: str | None = None,
     context: str | None = None,
     if_absent: bool = False,
     if_present: bool = False,
@@ -46,6 +65,10 @@ def write(
     if sum([context is not None, if_absent, if_present, if_match is not None]) > 1:
         raise ValueError("pass at most one of context, if_absent, if_present and if_match")
     headers = _ttl_header(ttl)
+    if keep_ttl:
+        headers["Kvd-Keep-Ttl"] = "true"
+    if value_type is not None:
+        headers["Kvd-Value-Type"] = quote_segment(value_type)
     if context is not None:
         headers["Kvd-Context"] = check_context(context)
     elif if_absent:
@@ -70,10 +93,56 @@ def write(
         )
 
     with _borrow_id(scope, call) as headers["Kvd-Request-Id"]:
-        return call.send(request, parse)
+        return await call.send(request, parse)
 
 
-def increment(scope: Scope, key: bytes, by: int, ttl: Duration | None) -> int:
+async def replace(
+    scope: Scope,
+    entry: Entry,
+    value: bytes | None,
+    *,
+    ttl: Duration | None,
+    keep_ttl: bool,
+    w: int | None,
+    strict: bool | None,
+) -> Written:
+    """Replaces the values of `entry`, and keeps their type if they all have the same one."""
+    send = functools.partial(
+        write, scope, entry.key, value, context=entry.context, w=w, strict=strict
+    )
+    if value is None:
+        return await send()
+    types = {sibling.value_type for sibling in entry.siblings}
+    send = functools.partial(send, value_type=types.pop() if len(types) == 1 else None)
+    if not keep_ttl or not entry.siblings:
+        return await send(ttl=ttl)
+    # A revision identifies a linearizable keyspace even if the ring is unavailable.
+    if entry.siblings[0].revision is not None:
+        try:
+            return await send(keep_ttl=True)
+        except InvalidRequest as error:
+            is_older_node = error.details.get("what") == _KEEP_TTL_UNSUPPORTED
+            if not (is_older_node or isinstance(error, Unsupported)):
+                raise
+    try:
+        return await send(ttl=_compute_remaining_ttl(entry, scope.cluster.estimate_time_ms()))
+    except InvalidRequest as error:
+        # Clock skew can put the remaining time of a recent write above the keyspace's maximum.
+        if (limit := _TTL_MAX.fullmatch(str(error.details.get("why")))) is None:
+            raise
+    return await send(ttl=int(limit[1]) * _UNIT_SECONDS[limit[2]])
+
+
+def _compute_remaining_ttl(entry: Entry, now_ms: int) -> float:
+    """Returns the seconds until the last sibling expires, or 0 if a sibling never expires."""
+    expiries = [it.expires_at_ms for it in entry.siblings if it.expires_at_ms is not None]
+    if len(expiries) < len(entry.siblings):
+        return 0
+    # `now_ms` is rounded down, so frequent updates could otherwise postpone the expiry forever.
+    return max(max(expiries) - now_ms - 1, 1) / 1000
+
+
+async def increment(scope: Scope, key: bytes, by: int, ttl: Duration | None) -> int:
     if not isinstance(by, int):
         raise TypeError(f"an increment must be an int, not {type(by).__name__}")
     headers = _ttl_header(ttl)
@@ -82,13 +151,13 @@ def increment(scope: Scope, key: bytes, by: int, ttl: Duration | None) -> int:
     )
     call = Call(scope, key)
     with _borrow_id(scope, call) as headers["Kvd-Request-Id"]:
-        return call.send(request, lambda it: int(it.body) if it.status == 200 else None)
+        return await call.send(request, lambda it: int(it.body) if it.status == 200 else None)
 
 
-def touch(scope: Scope, key: bytes, ttl: Duration) -> bool:
+async def touch(scope: Scope, key: bytes, ttl: Duration) -> bool:
     request = Request("PATCH", scope.path(key), headers={"Kvd-Ttl": format_ttl(ttl)}, is_write=True)
     try:
-        return Call(scope, key).send(request, lambda it: it.status == 204 or None)
+        return await Call(scope, key).send(request, lambda it: it.status == 204 or None)
     except NotFound as error:
         if error.code != "KEY_UNKNOWN":
             raise
@@ -102,7 +171,7 @@ class Page:
     missing: list[str]
 
 
-def list_page(scope: Scope, prefix: bytes, parameters: Parameters) -> Page:
+async def list_page(scope: Scope, prefix: bytes, parameters: Parameters) -> Page:
     def parse(response: Response) -> Page | None:
         if response.status != 200:
             return None
@@ -111,7 +180,7 @@ def list_page(scope: Scope, prefix: bytes, parameters: Parameters) -> Page:
         return Page(entries, response.headers.get("kvd-next"), missing)
 
     request = Request("GET", scope.path(None), {"prefix": prefix or None, **parameters})
-    return Call(scope, prefix or None).send(request, parse)
+    return await Call(scope, prefix or None).send(request, parse)
 
 
 def parse_lines(body: bytes) -> list[Json]:

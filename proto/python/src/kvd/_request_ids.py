@@ -3,14 +3,17 @@
 A key needs to remember only the latest request of each client ID. A client ID allows one request in
 flight, so each concurrent write borrows its own. In a session request ID, the sequence number is a
 timestamp, which lets a linearizable key recognize retries after it has forgotten other clients.
+
+A cancelled write may still be in flight, so its client ID or session is never reused.
 """
 
 import contextlib
 import os
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from ._attempts import Attempts
+from ._errors import Error
 from ._process import ProcessLocal
 
 _IDLE_MAX = 1024
@@ -29,12 +32,13 @@ def borrow_request_id(attempts: Attempts | None = None) -> Iterator[str]:
         client, sequence = idle.pop()
     except IndexError:
         client, sequence = os.urandom(8).hex(), 1
-    try:
-        yield f"{client}{sequence:016x}"
-    finally:
+
+    def recycle() -> None:
         # The client ID's next put would evict the receipt that a lost attempt may still need.
         if attempts is None or not attempts.is_in_doubt:
             idle.append((client, sequence + 1))
+
+    yield from _lend(f"{client}{sequence:016x}", recycle)
 
 
 @contextlib.contextmanager
@@ -47,7 +51,14 @@ def borrow_session_request_id(now_ms: int) -> Iterator[str]:
     if last_us >= min(now_us + _CLOCK_STEP_MAX_US, _TIME_MAX_US):
         session, last_us = os.urandom(6).hex(), 0
     time_us = max(now_us, last_us + 1)
+    yield from _lend(f"{session}8000800{time_us:013x}", lambda: idle.append((session, time_us)))
+
+
+def _lend(request_id: str, recycle: Callable[[], None]) -> Iterator[str]:
+    """Calls `recycle` only if the write ends with a result or an Error."""
     try:
-        yield f"{session}8000800{time_us:013x}"
-    finally:
-        idle.append((session, time_us))
+        yield request_id
+    except Error:
+        recycle()
+        raise
+    recycle()

@@ -13,11 +13,13 @@ class Sibling:
     Attributes:
         expires_at_ms: The expiry time in Unix milliseconds, or None if the value does not expire.
         revision: In a linearizable keyspace, a number that increases with every write to the key.
+        value_type: "hash", "set" or "zset" for a Redis collection, and None for any other value.
     """
 
     value: bytes
     expires_at_ms: int | None = None
     revision: int | None = None
+    value_type: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +79,7 @@ def parse_siblings(document: Json) -> tuple[Sibling, ...]:
             decode_field(value, "value"),
             optional_int(value.get("expires_at_ms")),
             optional_int(value.get("revision")),
+            value.get("value_type"),
         )
         for value in document.get("values", ())
     )

@@ -7,6 +7,7 @@ import time
 from dataclasses import dataclass
 
 from ._errors import Error, Outcome
+from ._runtime import Runtime
 
 _WINDOW_MIN_S = 1.0
 _ALLOWANCE_PER_WRITE_S = 1e-3
@@ -75,7 +76,7 @@ class Windows:
         elif is_window_unsupported(error):
             self.is_supported = False
 
-    def wait_for_lost_attempts(self) -> None:
-        """Blocks until no node accepts the attempts that got no response."""
+    async def wait_for_lost_attempts(self, runtime: Runtime) -> None:
+        """Waits until no node accepts the attempts that got no response."""
         if (remaining := self._lost_until - time.monotonic()) > 0:
-            time.sleep(remaining)
+            await runtime.sleep(remaining)

@@ -5,7 +5,9 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
+import sys
 import time
 import unittest
 import urllib.request
@@ -22,8 +24,9 @@ WAIT_S = 60
 _opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def fetch(node, path):
-    with _opener.open(f"http://{node}{path}", timeout=WAIT_S) as response:
+def fetch(node, path, **options):
+    request = urllib.request.Request(f"http://{node}{path}", **options)
+    with _opener.open(request, timeout=WAIT_S) as response:
         return response.read().decode()
 
 
@@ -68,8 +71,10 @@ def frozen(node):
 
 
 class ClusterTest(unittest.TestCase):
+    client_class = kvd.Client
+
     def connect(self, seeds=NODES[0], keyspace="plain", timeout=WAIT_S, **options):
-        client = kvd.Client(seeds, keyspace, timeout=timeout, **options)
+        client = self.client_class(seeds, keyspace, timeout=timeout, **options)
         self.addCleanup(client.close)
         return client
 
@@ -77,3 +82,17 @@ class ClusterTest(unittest.TestCase):
         client = self.connect(*arguments, **options)
         eventually(lambda: len(client.discover()) == len(NODES))
         return client
+
+    def start_server(self, arguments):
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            server = subprocess.Popen(
+                [sys.executable, *(it.format(fd=listener.fileno()) for it in arguments)],
+                cwd=Path(__file__).parent,
+                env={**os.environ, "TEST_SEED": NODES[0]},
+                stdin=subprocess.DEVNULL,
+                pass_fds=[listener.fileno()],
+                start_new_session=True,
+            )
+            self.addCleanup(server.wait)
+            self.addCleanup(os.killpg, server.pid, signal.SIGKILL)
+            return f"127.0.0.1:{listener.getsockname()[1]}"

@@ -1,9 +1,11 @@
 """Reads and writes. The conformance test covers the combinations of their options."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import kvd
-from cluster import ClusterTest
+from cluster import NODES, ClusterTest, fetch
 
 
 class DataTest(ClusterTest):
@@ -47,6 +49,44 @@ class DataTest(ClusterTest):
         self.assertEqual(client.get("cart"), b"apples,pears")
         client.update("cart", lambda _: None)
         self.assertIsNone(client.get("cart"))
+
+    def test_update_can_keep_the_ttl(self):
+        def update(client, **options):
+            client.update("session", lambda _: "v", **options)
+            return client.read("session").siblings[0].expires_at_ms
+
+        for keyspace in ["plain", "newest", "locks"]:
+            client, started = self.connect(keyspace=keyspace), time.monotonic()
+            first = update(client, ttl=3600, keep_ttl=True)
+            kept = update(client, ttl=9, keep_ttl=True)
+            drift_max = 0 if keyspace == "locks" else (time.monotonic() - started) * 1000 + 1
+            self.assertLessEqual(abs(kept - first), drift_max)
+            self.assertIsNone(update(client))
+            self.assertIsNone(update(client, ttl=9, keep_ttl=True))
+
+    def test_kept_ttl_is_capped_if_clock_skew_puts_it_above_the_maximum(self):
+        client = self.connect(keyspace="capped")
+        client.put("session", "old", ttl=5400)
+        [old] = client.read("session").siblings
+        with mock.patch(
+            "kvd._cluster.Cluster.estimate_time_ms", lambda _: old.expires_at_ms - 6_000_000
+        ):
+            client.update("session", lambda _: "new", keep_ttl=True)
+        [new] = client.read("session").siblings
+        self.assertEqual(new.value, b"new")
+        self.assertGreaterEqual(new.expires_at_ms, old.expires_at_ms)
+
+    def test_update_keeps_the_type_of_a_collection(self):
+        client, headers = self.connect(keyspace="locks"), {"Kvd-Value-Type": "set"}
+        fetch(NODES[0], "/v1/kv/locks/tags", method="PUT", headers=headers, data=b'["a"]')
+        for keep_ttl in [False, True]:
+            client.update("tags", lambda _: '["b"]', keep_ttl=keep_ttl)
+        entries = [client.read("tags"), *client.get_many(["tags"]), *client.scan("tags")]
+        entries += client.watch("tags").poll()
+        self.assertEqual([it.siblings[0].value_type for it in entries], ["set"] * 4)
+        self.assertRaises(kvd.InvalidRequest, client.update, "tags", lambda _: "not JSON")
+        client.put("tags", "text")
+        self.assertIsNone(client.read("tags").siblings[0].value_type)
 
     def test_concurrent_linearizable_updates_are_all_applied(self):
         client = self.connect(keyspace="locks")

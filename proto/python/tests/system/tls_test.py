@@ -4,6 +4,7 @@ import os
 from pathlib import Path
 
 import kvd
+from asyncio_adapter import AdaptedClient
 from cluster import NODES, ClusterTest
 
 CERTS = Path(os.environ["TEST_CERTS"])
@@ -31,3 +32,7 @@ class TlsTest(ClusterTest):
 
     def test_plaintext_client_is_told_to_use_tls(self):
         self.assertRaisesRegex(kvd.Error, "TLS", self.connect().get, "k")
+
+
+class AsyncioTlsTest(TlsTest):
+    client_class = AdaptedClient

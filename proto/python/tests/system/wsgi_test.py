@@ -1,15 +1,9 @@
 """One client that is shared by the workers of a pre-forking web server."""
 
 import json
-import os
-import signal
-import socket
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-from cluster import NODES, ClusterTest, eventually, fetch
+from cluster import ClusterTest, eventually, fetch
 
 WORKERS = 4
 PATHS = [f"/user{number}" for number in range(40)]
@@ -19,20 +13,6 @@ GUNICORN = ["-m", "gunicorn", "--preload", f"--workers={WORKERS}", "--bind=fd://
 
 
 class WsgiTest(ClusterTest):
-    def start_server(self, arguments):
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            server = subprocess.Popen(
-                [sys.executable, *(it.format(fd=listener.fileno()) for it in arguments)],
-                cwd=Path(__file__).parent,
-                env={**os.environ, "TEST_SEED": NODES[0]},
-                stdin=subprocess.DEVNULL,
-                pass_fds=[listener.fileno()],
-                start_new_session=True,
-            )
-            self.addCleanup(server.wait)
-            self.addCleanup(os.killpg, server.pid, signal.SIGKILL)
-            return f"127.0.0.1:{listener.getsockname()[1]}"
-
     def check_workers(self, arguments):
         client = self.connect(keyspace="locks")
         client.put_many({path: path for path in PATHS})

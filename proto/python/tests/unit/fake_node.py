@@ -134,6 +134,8 @@ class FakeNode(ThreadingHTTPServer):
 
 
 class FakeClusterTest(unittest.TestCase):
+    client_class = kvd.Client
+
     def start_nodes(self, count, *script):
         """Starts nodes that share one script and one list of requests."""
         nodes = [FakeNode() for _ in range(count)]
@@ -144,7 +146,7 @@ class FakeClusterTest(unittest.TestCase):
         return nodes
 
     def connect(self, nodes, **options):
-        client = kvd.Client([node.address for node in nodes], **options)
+        client = self.client_class([node.address for node in nodes], **options)
         self.addCleanup(client.close)
         return client
 

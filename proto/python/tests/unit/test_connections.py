@@ -1,5 +1,6 @@
 """Discovery, fallback to the seeds, and connection pooling."""
 
+import asyncio
 import contextlib
 import os
 import socket
@@ -11,9 +12,14 @@ from unittest import mock
 
 import kvd
 from fake_node import FOUND, STORED, FakeClusterTest, eventually, failure, make_ring
-from kvd._connection import Connection, Interrupt
+from kvd._connection import Connection
+from kvd._runtime import Interrupt
+from kvd._runtime_asyncio import AsyncioRuntime
+from kvd._runtime_blocking import BlockingRuntime, SocketStream, run_blocking
 from kvd._security import Address, Credentials
 
+OK = b"HTTP/1.1 200 OK\r\nKvd-Context: kvc1.\r\n"
+CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
 KEYS = [f"key{number}" for number in range(30)]
 
 
@@ -99,32 +105,13 @@ class DiscoveryTest(FakeClusterTest):
         self.assertEqual(len(other.requests), len(KEYS))
 
 
-class PoolTest(FakeClusterTest):
+class ExchangeTest(FakeClusterTest):
     def test_closed_idle_connection_does_not_put_an_increment_in_doubt(self):
         [node] = self.start_nodes(1, (200, {}, b"1"))
         client = self.connect([node], direct=False)
         client.incr("k")
         node.close_connections()
         self.assertEqual(client.incr("k"), 1)
-
-    def test_abandoned_request_is_not_delivered_later(self):
-        # A full receive buffer holds back the rest of the request, as a network partition would.
-        listener = socket.socket()
-        self.addCleanup(listener.close)
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024)
-        listener.bind(("127.0.0.1", 0))
-        listener.listen()
-        credentials, deadline = Credentials(None, None, None), time.monotonic() + 60
-        connection = Connection(Address(*listener.getsockname()), credentials, deadline)
-        with self.assertRaises(TimeoutError):
-            body = bytes(8192) + b"end"
-            connection.exchange("PUT", "/", {}, body, stall_timeout=0.1, deadline=deadline)
-        connection.close()
-        received = b""
-        with listener.accept()[0] as peer, contextlib.suppress(ConnectionResetError):
-            while data := peer.recv(65536):
-                received += data
-        self.assertFalse(received.endswith(b"end"))
 
     def test_proxy_without_keep_alive_works(self):
         [node] = self.start_nodes(1)
@@ -147,6 +134,67 @@ class PoolTest(FakeClusterTest):
         with ThreadPoolExecutor(12) as executor:
             list(executor.map(lambda key: client.put(key, "v"), KEYS[:12]))
         self.assertEqual((len(peers), len(node.connections)), (3, 3))
+
+    def test_closed_client_fails(self):
+        client = self.scripted_client()
+        client.close()
+        self.assert_fails(kvd.Error, kvd.Outcome.NOT_APPLIED, client.put, "k", "v")
+
+    def test_every_framing_of_a_body_is_understood(self):
+        for response in [
+            OK + b"\r\nvalue",
+            b"HTTP/1.1 100 Continue\r\n\r\n" + OK + b"content-length:5\r\n\r\nvalue",
+            CHUNKED + b"2;name=x\r\nva\r\n3\r\nlue\r\n0\r\nTrailer: x\r\n\r\n",
+        ]:
+            self.assertEqual(self.scripted_client(response).get("k"), b"value")
+
+    def test_malformed_or_oversized_response_is_retried(self):
+        client = self.scripted_client()
+        for response in [
+            OK,
+            OK + b"Content-Length: -1\r\n\r\nx",
+            OK + b"Content-Length: 2000\r\n\r\n" + bytes(2000),
+            OK + b"\r\n" + bytes(2000),
+            OK + b"A: b\r\n" * 100 + b"\r\n",
+            OK + b"A: " + b"b" * (64 << 10) + b"\r\n\r\n",
+            CHUNKED + b"1\r\nx\r\n",
+            CHUNKED + b"1\r\nxx\r\n0\r\n\r\n",
+            CHUNKED + b"1\r\nx\r\n" * 2000 + b"0\r\n\r\n",
+        ]:
+            self.script[:] = [response, FOUND]
+            with (
+                self.subTest(response[:90]),
+                mock.patch("kvd._connection.RESPONSE_BYTES_MAX", 1999),
+            ):
+                self.assertEqual(client.get("k"), b"value")
+
+
+class SocketTest(FakeClusterTest):
+    def test_abandoned_request_is_not_delivered_later(self):
+        run_blocking(self.abandon_request(BlockingRuntime()))
+        asyncio.run(self.abandon_request(AsyncioRuntime()))
+
+    async def abandon_request(self, runtime):
+        # A full receive buffer holds back the rest of the request, as a network partition would.
+        listener = socket.socket()
+        self.addCleanup(listener.close)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024)
+        listener.bind(("127.0.0.1", 0))
+        listener.listen()
+        credentials, deadline = Credentials(None, None, None), time.monotonic() + 60
+        connection = await Connection.open(
+            runtime, Address(*listener.getsockname()), credentials, deadline
+        )
+        with self.assertRaises(TimeoutError):
+            body = bytes(8192) + b"end"
+            await connection.exchange("PUT", "/", {}, body, stall_timeout=0.1, deadline=deadline)
+        connection.close()
+        await runtime.sleep(0)  # a transport closes its socket in the next iteration
+        received = b""
+        with listener.accept()[0] as peer, contextlib.suppress(ConnectionResetError):
+            while data := peer.recv(65536):
+                received += data
+        self.assertFalse(received.endswith(b"end"))
 
     def test_child_process_uses_its_own_connections_and_request_ids(self):
         [node] = self.start_nodes(1)
@@ -176,14 +224,10 @@ class PoolTest(FakeClusterTest):
         self.assertEqual(len({it[:16] for it in self.sent("Kvd-Request-Id")}), 2)
 
     def test_child_process_does_not_interrupt_a_request_of_its_parent(self):
-        interrupt = Interrupt()
+        interrupt = Interrupt(BlockingRuntime())
         ours, peer = socket.socketpair()
-        with ours, peer, interrupt.covering(ours):
+        stream = SocketStream(ours)
+        with ours, peer, interrupt.covering(stream):
             with mock.patch("os.getpid", return_value=os.getpid() + 1):
                 interrupt.trigger()
             self.assertEqual(ours.send(b"x"), 1)
-
-    def test_closed_client_fails(self):
-        client = self.scripted_client()
-        client.close()
-        self.assert_fails(kvd.Error, kvd.Outcome.NOT_APPLIED, client.put, "k", "v")

@@ -16,6 +16,15 @@ const WORKERS: usize = 3;
 
 #[test(needs(PYTHON))]
 fn every_result_of_the_python_library_matches_the_reference_model() {
+    check_client("blocking");
+}
+
+#[test(long, needs(PYTHON))]
+fn every_result_of_the_python_asyncio_client_matches_the_reference_model() {
+    check_client("asyncio");
+}
+
+fn check_client(client: &str) {
     let (spec, keyspaces) = (Spec::read(), Keyspace::all_in_regions());
     let gc_after = format!("{}s", GC_AFTER_MS / 1000);
     let cluster = Cluster::start_in_regions(&REGIONS, |node| {
@@ -29,7 +38,7 @@ fn every_result_of_the_python_library_matches_the_reference_model() {
     std::thread::scope(|scope| {
         let workers = keyspaces.chunks(keyspaces.len().div_ceil(WORKERS)).map(|keyspaces| {
             let (spec, addresses, seed) = (&spec, &addresses, rng.next_u64());
-            scope.spawn(move || run_worker(spec, keyspaces, addresses, Rng::new(seed)))
+            scope.spawn(move || run_worker(client, spec, keyspaces, addresses, Rng::new(seed)))
         });
         for worker in Vec::from_iter(workers) {
             for (op, count) in worker.join().unwrap() {
@@ -47,6 +56,7 @@ fn every_result_of_the_python_library_matches_the_reference_model() {
 
 /// Returns the number of requests that the library sent, by operation.
 fn run_worker(
+    client: &str,
     spec: &Spec,
     keyspaces: &[Keyspace],
     addresses: &[String],
@@ -54,7 +64,7 @@ fn run_worker(
 ) -> BTreeMap<Op, usize> {
     let rounds = super::run_size_from_env("KVD_CONFORMANCE_ROUNDS", 1);
     let mut clients = Clients::connect(addresses);
-    clients.python = Some(PythonDriver::start(addresses));
+    clients.python = Some(PythonDriver::start(client, addresses));
     for keyspace in keyspaces.iter().cycle().take(rounds * keyspaces.len()) {
         let mut generator = Generator { spec, keyspace, rng: Rng::new(rng.next_u64()) };
         let mut steps = generator.generate_sequence(&Coverage::default());

@@ -25,11 +25,12 @@ pub(crate) struct PythonDriver {
 }
 
 impl PythonDriver {
-    pub(crate) fn start(addresses: &[String]) -> Self {
+    /// Starts a driver for `client`, which is `blocking` or `asyncio`.
+    pub(crate) fn start(client: &str, addresses: &[String]) -> Self {
         let mut command = python_command();
         let directory = env!("CARGO_MANIFEST_DIR");
         command.arg(format!("{directory}/tests/api/conformance/client/python_driver.py"));
-        command.args(addresses).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.arg(client).args(addresses).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.spawn().unwrap();
         let output = BufReader::new(process.stdout.take().unwrap());
         Self { process, output, sent: BTreeMap::new() }

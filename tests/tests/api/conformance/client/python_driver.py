@@ -1,6 +1,6 @@
 """Runs the commands of the conformance test with the Python client library. See python.rs.
 
-python_driver.py HOST:PORT...
+python_driver.py blocking|asyncio HOST:PORT...
 """
 
 import base64
@@ -9,13 +9,15 @@ import json
 import sys
 
 import kvd
+from asyncio_adapter import AdaptedClient
 
 
 @functools.cache
 def connect(seed):
     """Returns a client whose only seed is the node `seed`, or every node if `seed` is None."""
-    addresses = sys.argv[1:]
-    return kvd.Client(addresses if seed is None else addresses[seed])
+    addresses = sys.argv[2:]
+    client_class = {"blocking": kvd.Client, "asyncio": AdaptedClient}[sys.argv[1]]
+    return client_class(addresses if seed is None else addresses[seed])
 
 
 def describe(result):

@@ -40,8 +40,9 @@ fn python_library_keeps_the_guarantees_under_faults() {
         let mut rng = Rng::new(choose_test_seed());
         let mut observer = Client::new(&shared, rng.next_u64());
         let mut schedule = Rng::new(rng.next_u64());
+        let mut kinds = ["blocking", "asyncio"].into_iter().cycle();
         let mut client = || {
-            let python = Some(PythonDriver::start(&shared.addresses));
+            let python = Some(PythonDriver::start(kinds.next().unwrap(), &shared.addresses));
             Client { python, ..Client::new(&shared, rng.next_u64()) }
         };
         let workload = convergent::Workload::default();
