@@ -9,6 +9,7 @@ mod contention;
 mod differential;
 mod expiry;
 mod failures;
+mod frameworks;
 mod load;
 mod scripts;
 
