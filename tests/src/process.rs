@@ -488,6 +488,7 @@ impl Kvctl {
         command
             .args(args)
             .env_clear()
+            .env("AWS_EC2_METADATA_DISABLED", "true")
             .env("HOME", home)
             .env("KVCTL_ENDPOINTS", endpoints)
             .stdout(Stdio::piped())

@@ -16,8 +16,8 @@ Backs up all keyspaces unless --keyspace is given. If DIR contains an earlier ba
 only the changes since that backup are read from the cluster. Each backup is self-contained.
 Every region is read unless --consistency local or --local-region is given.
 
-If DIR is s3://BUCKET/PREFIX, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Also set AWS_REGION
-for Amazon S3, or AWS_ENDPOINT_URL for another S3-compatible service.
+If DIR is s3://BUCKET/PREFIX, set AWS_REGION for Amazon S3, or AWS_ENDPOINT_URL for another service.
+Credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or from an IAM role.
 
 Examples:
   kvctl backup create backups

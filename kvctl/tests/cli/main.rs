@@ -11,6 +11,7 @@ mod conflicts;
 mod deletes;
 mod endpoints;
 mod plans;
+mod s3;
 mod stub;
 mod values;
 mod views;

@@ -40,6 +40,7 @@ fn run_shell(dir: &Path, port: &str, command: &str) -> String {
         .args(["-c", &format!("{{ {command}\n}} 2>&1")])
         .current_dir(dir)
         .env_clear()
+        .env("AWS_EC2_METADATA_DISABLED", "true")
         .env("PATH", format!("{path}:/usr/local/bin:/usr/bin:/bin"))
         .env("HOME", dir)
         .env("KVD_DISK_FULL_PERCENT", "101")

@@ -203,7 +203,10 @@ impl Shell {
         let path = format!("{}:{}", home.join("bin").display(), std::env::var("PATH").unwrap());
         let mut bash = Command::new("timeout");
         bash.arg(WAIT_TIMEOUT.as_secs().to_string()).args(["bash", "-o", "pipefail", "-c"]);
-        bash.arg(self.adapt_to_test_cluster(commands)).current_dir(home.join("work")).env_clear();
+        bash.arg(self.adapt_to_test_cluster(commands))
+            .current_dir(home.join("work"))
+            .env_clear()
+            .env("AWS_EC2_METADATA_DISABLED", "true");
         bash.env("PATH", path).env("HOME", home).env("KVCTL", binary_path("kvctl"));
         bash.env("KVCTL_ENDPOINTS", &self.cluster.nodes[0].address).stdin(Stdio::null());
         let output = bash.output().unwrap();

@@ -17,7 +17,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{ClusterName, CommandResult, Envelope};
+use crate::output::{ClusterName, CommandResult, Envelope, print_note};
 use crate::time::format_rfc3339;
 use catalog::{Catalog, Entry, StoredBackup, warn_about_unfinished};
 use manifest::{Coverage, Manifest};
@@ -135,6 +135,10 @@ fn print_catalog(settings: &Settings, catalog: &Catalog) -> Result<Exit, Failure
                 listed.push(ListedBackup { stored, absent_files });
             }
             Entry::Unfinished(_) => warn_about_unfinished(settings, &id),
+            Entry::Archived(_) => {
+                let cause = "its manifest must be restored from archive storage first";
+                print_note(settings, &format!("warning: ignoring archived backup {id}: {cause}"));
+            }
             Entry::Unreadable(failure) => unreadable.push(failure.report(settings.error_format())),
         }
     }

@@ -9,6 +9,7 @@ pub(crate) fn build_kvctl_command(home: &Path, endpoint: &str, args: &[&str]) ->
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
     command
         .env_clear()
+        .env("AWS_EC2_METADATA_DISABLED", "true")
         .env("HOME", home)
         .env("KVCTL_ENDPOINTS", endpoint)
         .args(args)

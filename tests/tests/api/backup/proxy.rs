@@ -16,6 +16,8 @@ pub(super) enum Action {
     Stall,
     /// Responds with this status and S3 error code.
     Reject(u16, &'static str),
+    /// Responds with a temporary redirect to the S3 server.
+    Redirect,
     /// Changes the modification times in a listing to the year 2000.
     Backdate,
 }
@@ -75,9 +77,17 @@ fn relay(mut client: TcpStream, upstream: &str, state: &Mutex<State>) -> io::Res
     };
     if let Action::Reject(status, code) = action {
         // Some servers quote the request, including its signature and session token.
-        let target = head.split(' ').nth(1).unwrap();
-        let body = format!("<Error><Code>{code}</Code><Message>for {target}</Message></Error>");
+        let quoted = head.lines().filter(|it| it.contains("token: ") || it.contains("Signature="));
+        let quoted = Vec::from_iter(quoted.filter_map(|it| it.rsplit(' ').next())).join(" ");
+        let body = format!("<Error><Code>{code}</Code><Message>for {quoted}</Message></Error>");
         return write!(client, "HTTP/1.1 {status} X\r\nConnection: close\r\n\r\n{body}");
+    }
+    if action == Action::Redirect {
+        let location = format!("http://{upstream}{}", head.split(' ').nth(1).unwrap());
+        return write!(
+            client,
+            "HTTP/1.1 307 X\r\nConnection: close\r\nLocation: {location}\r\n\r\n"
+        );
     }
     let mut server = TcpStream::connect(upstream)?;
     server.write_all(format!("{}\r\nConnection: close\r\n\r\n", head.trim_end()).as_bytes())?;

@@ -17,12 +17,24 @@ use tests::{eventually, random_bytes};
 pub(super) fn build_shell(cluster: &Cluster, s3_address: &str, script: &str) -> Command {
     let programs = binary_path("kvctl").parent().unwrap().display().to_string();
     let mut shell = Command::new("bash");
-    shell.args(["-ec", script]).current_dir(cluster.dir()).stdin(Stdio::null()).env_clear();
+    shell
+        .args(["-ec", script])
+        .current_dir(cluster.dir())
+        .stdin(Stdio::null())
+        .env_clear()
+        .env("AWS_EC2_METADATA_DISABLED", "true");
     shell.env("PATH", format!("{programs}:/usr/bin:/bin")).env("HOME", cluster.dir());
     shell.env("KVCTL_ENDPOINTS", &cluster.nodes[0].address);
     shell.env("AWS_ENDPOINT_URL", format!("http://{s3_address}"));
     shell.env("AWS_ACCESS_KEY_ID", ACCESS_KEY).env("AWS_SECRET_ACCESS_KEY", SECRET_KEY);
+    // Some tests inject permanent faults, which would otherwise be retried for minutes.
+    shell.env("AWS_MAX_ATTEMPTS", "4");
     shell
+}
+
+/// Returns the method and path of a request.
+fn parse_target(head: &str) -> &str {
+    head.split_once(" HTTP/").unwrap().0.split('?').next().unwrap()
 }
 
 const URL: &str = "s3://example/prod";
@@ -137,7 +149,7 @@ fn interrupted_transfers_are_retried() {
     // Each distinct request fails once, and the two parts of an upload are distinct requests.
     let mut seen = BTreeSet::new();
     s3.proxy.set_rule(move |head| {
-        let (target, _) = head.split_once('?').unwrap();
+        let target = parse_target(head);
         let range = head.lines().find(|line| line.starts_with("range: ")).map(str::to_owned);
         let part = head.split("partNumber=").nth(1).and_then(|rest| rest.chars().next());
         match &target[..3] {
@@ -156,6 +168,7 @@ fn interrupted_transfers_are_retried() {
     }
     s3.run(&format!("verify {url}"), 0);
     s3.assert_restorable(url, "large");
+    assert_eq!(s3.server.list("a%20b%2B%C3%BC%26"), ["x"], "keys must be stored verbatim");
     let is_cut_part =
         |head: &str, action| action == Action::CutRequest && head.contains("partNumber=");
     assert_eq!(s3.proxy.count(is_cut_part), 2);
@@ -258,7 +271,7 @@ fn storage_errors_are_not_reported_as_corruption_and_hide_secrets() {
         assert_exit_code(&output, exit);
         assert_contains(&output.stderr, message);
         let printed = to_string_lossy(&[output.stdout, output.stderr].concat());
-        for secret in [SECRET_KEY, "hunter2", "X-Amz-Signature"] {
+        for secret in [SECRET_KEY, "hunter2", "Signature="] {
             assert!(!printed.contains(secret), "{printed}");
         }
     };
@@ -269,16 +282,73 @@ fn storage_errors_are_not_reported_as_corruption_and_hide_secrets() {
     verify(&[tls, ("AWS_CA_BUNDLE", ca.to_str().unwrap())], 0, "all intact");
     let other_ca = s3.cluster.dir().join("other-ca.pem");
     std::fs::write(&other_ca, tests::pki::Ca::new("other").pem()).unwrap();
-    verify(&[tls, ("AWS_CA_BUNDLE", other_ca.to_str().unwrap())], 6, "certificate");
+    verify(
+        &[tls, ("AWS_CA_BUNDLE", other_ca.to_str().unwrap())],
+        6,
+        "certificate was not issued by a trusted CA",
+    );
     assert_contains(&s3.run("list s3://absent/x", 3).stderr, "NoSuchBucket");
 
     s3.proxy.set_rule(|_| Action::Reject(403, "ExpiredToken"));
     verify(&[("AWS_SESSION_TOKEN", "hunter2")], 10, "ExpiredToken");
-    assert_eq!(s3.proxy.count(|head, _| head.contains("X-Amz-Security-Token=hunter2")), 1);
+    assert_eq!(s3.proxy.count(|head, _| head.contains("x-amz-security-token: hunter2")), 1);
     s3.proxy.set_rule(|it| {
         if it.contains(".zst") { Action::Reject(500, "Down") } else { Action::Forward }
     });
     verify(&[], 6, "failed to download");
+}
+
+#[test(needs(SEAWEEDFS))]
+fn redirected_requests_are_signed_for_the_new_host() {
+    let s3 = Fixture::start();
+    s3.proxy.set_rule(|_| Action::Redirect);
+    s3.create();
+    let is_unchecked = |head: &str, _| head.starts_with("PUT") && !head.contains("content-md5: ");
+    assert_eq!(s3.proxy.count(is_unchecked), 0);
+    let second = s3.create();
+    s3.run(&format!("prune {URL} --keep-last 1 --yes"), 0);
+    assert_eq!(s3.server.list("prod"), [second]);
+    s3.assert_restorable(URL, "default");
+}
+
+#[test(needs(SEAWEEDFS))]
+fn archived_backup_is_kept_and_does_not_block_other_backups() {
+    let s3 = Fixture::start();
+    let archive = |prefix: String| {
+        s3.proxy.set_rule(move |head| {
+            match head.starts_with(&format!("GET /example/prod/{prefix}")) {
+                true => Action::Reject(403, "InvalidObjectState"),
+                false => Action::Forward,
+            }
+        });
+    };
+    let (oldest, archived) = (s3.create(), s3.create());
+    for name in ["manifest.json", "manifest.copy.json"] {
+        archive(format!("{archived}/{name}"));
+        s3.run(&format!("verify {URL}"), 0);
+    }
+
+    archive(format!("{archived}/"));
+    assert_eq!(s3.list(), [oldest]);
+    assert_contains(
+        &s3.run(&format!("list {URL}"), 0).stderr,
+        &format!("archived backup {archived}"),
+    );
+    // A restore must not silently fall back to older data.
+    assert_contains(&s3.run(&format!("restore {URL} --yes"), 10).stderr, "is archived");
+    let newest = s3.create();
+    assert_contains(&s3.run(&format!("prune {URL} --keep-last 1 --yes"), 0).stdout, "archived");
+    assert_eq!(s3.server.list("prod"), [archived, newest.clone()]);
+
+    // A lifecycle rule with a minimum object size archives only data files.
+    archive(format!("{newest}/default."));
+    s3.run(&format!("prune {URL} --keep-last 1 --yes"), 10);
+    s3.create();
+    assert_eq!(
+        s3.proxy.count(|head, _| head.starts_with("DELETE") || head.contains("copy-source")),
+        0
+    );
+    s3.assert_restorable(URL, "default");
 }
 
 /// The proxy holds the backup at its first data file.
@@ -313,7 +383,7 @@ fn exact_restore_handles_writes_and_expiry_after_the_comparison() {
         let (mut write, mut downloads) =
             (Some(s3.cluster.kvctl(&["-k", name, "put", "rewritten", "late"])), Vec::new());
         s3.proxy.set_rule(move |head| {
-            let path = head.split_once('?').unwrap().0.to_owned();
+            let path = parse_target(head).to_owned();
             // A data file is downloaded to verify it, to compare it and then to write it.
             let is_writing =
                 path.ends_with(".zst") && downloads.iter().filter(|it| **it == path).count() == 2;

@@ -3,7 +3,8 @@
 use super::files::BackupFiles;
 use super::manifest::{self, CorruptFile, Coverage, Manifest};
 use super::storage::{
-    Storage, StoredFile, UNFINISHED_PREFIX, describe_damage, format_backup_id, is_backup_id,
+    ARCHIVED, Storage, StoredFile, UNFINISHED_PREFIX, describe_damage, format_backup_id,
+    is_archived, is_backup_id, parse_backup_id,
 };
 use crate::advice;
 use crate::config::Settings;
@@ -32,6 +33,8 @@ pub(super) enum Entry {
     Unfinished(Vec<StoredFile>),
     /// A backup whose manifest is lost or corrupt.
     Unreadable(Failure),
+    /// A backup whose manifest is in archive storage.
+    Archived(Failure),
 }
 
 pub(super) fn warn_about_unfinished(settings: &Settings, id: &str) {
@@ -171,10 +174,11 @@ impl Catalog {
     pub(super) fn inspect(&self, id: &str) -> Result<Entry, Failure> {
         let read = || match self.read(id) {
             Err(failure) if failure.code() == "BACKUP_DAMAGED" => Ok(Entry::Unreadable(failure)),
+            Err(failure) if failure.code() == ARCHIVED => Ok(Entry::Archived(failure)),
             read => read.map(|stored| Entry::Committed(Box::new(stored))),
         };
         if !id.starts_with(UNFINISHED_PREFIX)
-            && let entry @ Entry::Committed(_) = read()?
+            && let entry @ (Entry::Committed(_) | Entry::Archived(_)) = read()?
         {
             return Ok(entry);
         }
@@ -187,7 +191,7 @@ impl Catalog {
         }
     }
 
-    /// Returns the newest backup of a cluster, skipping unreadable backups.
+    /// Returns the newest backup of a cluster, skipping unreadable and archived backups.
     pub(super) fn find_newest(&self, cluster_id: &str) -> Result<Option<StoredBackup>, Failure> {
         for id in self.list_ids()?.iter().rev() {
             if let Entry::Committed(found) = self.inspect(id)?
@@ -203,8 +207,13 @@ impl Catalog {
     /// backup, even if the system clock has moved backwards.
     pub(super) fn next_timestamp_ms(&self) -> Result<u64, Failure> {
         for id in self.list_ids()?.iter().rev() {
-            if let Entry::Committed(newest) = self.inspect(id)? {
-                return Ok(now_ms().max(newest.manifest.made_at_ms + 1));
+            let made_at_ms = match self.inspect(id)? {
+                Entry::Committed(newest) => Some(newest.manifest.made_at_ms),
+                Entry::Archived(_) => parse_backup_id(id),
+                _ => None,
+            };
+            if let Some(made_at_ms) = made_at_ms {
+                return Ok(now_ms().max(made_at_ms + 1));
             }
         }
         Ok(now_ms())
@@ -235,7 +244,7 @@ impl Catalog {
         for id in ids.iter().rev().filter(|id| !query.is_too_new(id)) {
             let stored = match self.inspect(id)? {
                 Entry::Committed(stored) => StoredBackup { skipped: skipped.clone(), ..*stored },
-                Entry::Unreadable(failure) => return Err(failure),
+                Entry::Unreadable(failure) | Entry::Archived(failure) => return Err(failure),
                 Entry::Unfinished(_) => {
                     skipped.push(id.clone());
                     continue;
@@ -259,6 +268,7 @@ impl Catalog {
         for name in [manifest::NAME, manifest::COPY_NAME] {
             match self.storage.open(directory, name) {
                 Ok(_) => return Ok(true),
+                Err(error) if is_archived(&error) => return Ok(true),
                 Err(error) => drop(describe_damage(error)?),
             }
         }

@@ -8,7 +8,7 @@ use super::manifest::{
     Coverage, KeyspaceBackup, KeyspaceSettings, Manifest, PartitionBackup, RedisMapping,
 };
 use super::records::{self, DataFileWriter, Fingerprint};
-use super::storage::{Draft, format_backup_id, run_blocking};
+use super::storage::{ARCHIVED, Draft, format_backup_id, run_blocking};
 use super::throttle::Throttle;
 use crate::commands::bulk::gaps::describe_gaps;
 use crate::commands::bulk::sources::{self, Generations, Source};
@@ -378,8 +378,10 @@ impl KeyspaceCopier<'_> {
         }
         let (source, files) = (backup.files.clone(), earlier.files.clone());
         let known = match run_blocking(move || records::read_fingerprints(&source, &files)).await {
-            // A corrupt earlier backup cannot be reused, so back up the partition in full.
-            Err(failure) if failure.code() == "BACKUP_DAMAGED" => return Ok(None),
+            // A corrupt or archived file cannot be reused, so back up the partition in full.
+            Err(failure) if matches!(failure.code(), "BACKUP_DAMAGED" | ARCHIVED) => {
+                return Ok(None);
+            }
             known => known?,
         };
         let mut found = PartitionDiff { unseen: known, ..PartitionDiff::default() };

@@ -1,7 +1,7 @@
 //! Reads the manifest and the data files of one backup, and detects corruption.
 
 use super::manifest::{COPY_NAME, CorruptFile, DataFile, Manifest, NAME};
-use super::storage::{FileReader, Storage, describe_damage};
+use super::storage::{FileReader, Storage, describe_damage, is_archived};
 use crate::error::Failure;
 use crate::exit::Exit;
 use proto::format::hex;
@@ -48,7 +48,15 @@ impl BackupFiles {
             Ok(manifest) => Ok(Ok(manifest)),
             Err(error) => describe_damage(error).map(Err),
         };
-        let (main, copy) = (describe(read(NAME))?, read(COPY_NAME));
+        // Objects are archived one at a time, and an archived manifest is not corrupt.
+        let main = match read(NAME) {
+            Err(error) if is_archived(&error) => read(COPY_NAME).or(Err(error)),
+            main => main,
+        };
+        let (main, copy) = match (describe(main)?, read(COPY_NAME)) {
+            (Ok(manifest), Err(error)) if is_archived(&error) => return Ok((manifest, None)),
+            both => both,
+        };
         let has_copy = !copy.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound);
         let damaged = |file: &str, problem| Some(CorruptFile { file: file.to_owned(), problem });
         match (main, describe(copy)?) {

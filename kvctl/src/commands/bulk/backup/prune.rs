@@ -30,8 +30,8 @@ pub(crate) struct PruneDecision {
     /// Whether the backup was deleted, or would be deleted without `--dry-run`.
     delete: bool,
     /// `newest`, `keep-last`, `keep-daily`, `not-superseded`, `other-cluster`, `renamed`,
-    /// `unreadable` or `unfinished` for a backup that is kept, and `superseded` or `abandoned` for
-    /// one that is deleted.
+    /// `unreadable`, `archived` or `unfinished` for a backup that is kept, and `superseded` or
+    /// `abandoned` for one that is deleted.
     reason: &'static str,
 }
 
@@ -152,6 +152,7 @@ fn build_plan(
                 unfinished.push((decisions.len(), files));
                 (None, "unfinished")
             }
+            Entry::Archived(_) => (None, "archived"),
             Entry::Unreadable(failure) => {
                 unreadable.push(failure.state("the backup was kept").advice(""));
                 (None, "unreadable")

@@ -20,6 +20,9 @@ use std::time::Duration;
 /// Name prefix of a local directory while its backup is being written or deleted.
 pub(super) const UNFINISHED_PREFIX: &str = ".unfinished-";
 
+/// The error code for an object that cannot be read until it is restored from archive storage.
+pub(super) const ARCHIVED: &str = "BACKUP_ARCHIVED";
+
 /// An entry of a directory listing.
 pub(super) struct StoredFile {
     pub name: String,
@@ -147,6 +150,12 @@ impl fmt::Display for Unavailable {
 }
 
 impl std::error::Error for Unavailable {}
+
+/// Returns whether a read failed because the file is in archive storage.
+pub(super) fn is_archived(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(Unavailable(failure)) if failure.code() == ARCHIVED)
+}
 
 /// Describes why a file could not be read. Fails instead if the storage service is unavailable,
 /// because an outage must not be reported as a corrupt backup.

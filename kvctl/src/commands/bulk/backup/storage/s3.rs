@@ -9,7 +9,10 @@
 
 mod client;
 mod config;
+mod credentials;
 mod download;
+mod error;
+mod service;
 mod transport;
 
 use super::{
@@ -20,7 +23,7 @@ use crate::commands::bulk::backup::manifest::{self, DataFile, Manifest};
 use crate::error::Failure;
 use crate::exit::Exit;
 use client::{Client, Listing};
-use config::{S3Config, S3Url};
+use config::S3Url;
 use download::Download;
 use std::fs::File;
 use std::io::{self, Seek};
@@ -61,8 +64,7 @@ pub(super) struct S3Storage {
 impl S3Storage {
     pub(super) fn new(url: &str, timeout: Duration) -> Result<Self, Failure> {
         let S3Url { bucket, prefix } = S3Url::parse(url)?;
-        let config = S3Config::from_environment(&bucket, &|name| std::env::var(name).ok())?;
-        Ok(Self { client: Arc::new(Client::new(config, timeout)?), location: url.into(), prefix })
+        Ok(Self { client: Arc::new(Client::new(&bucket, timeout)?), location: url.into(), prefix })
     }
 
     fn key_of(&self, directory: &str, file: &str) -> String {

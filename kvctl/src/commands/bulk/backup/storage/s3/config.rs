@@ -1,11 +1,23 @@
-//! Parses an `s3://` URL, and reads the endpoint and credentials from the environment.
-//!
-//! The environment is the only source of credentials. In particular, kvctl never contacts an
-//! instance metadata service.
+//! Parses an `s3://` URL, and reads the connection settings from the environment.
 
+use super::error::config_error;
 use crate::error::Failure;
-use rusty_s3::{Bucket, Credentials, UrlStyle};
+use object_store::{BackoffConfig, RetryConfig};
+use reqwest::Url;
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio_rustls::rustls::RootCertStore;
+
+/// Time after which a failing request is no longer retried. S3 can throttle requests for minutes
+/// while it scales up.
+const RETRY_PERIOD: Duration = Duration::from_secs(5 * 60);
+
+const BACKOFF: BackoffConfig = BackoffConfig {
+    init_backoff: Duration::from_millis(200),
+    max_backoff: Duration::from_secs(5),
+    base: 3.0,
+};
 
 /// Locations of the system's CA bundle on Debian, Red Hat, SUSE, and macOS or the BSDs.
 const SYSTEM_CA_BUNDLES: [&str; 4] = [
@@ -61,77 +73,130 @@ impl S3Url {
     }
 }
 
+/// Looks up environment variables.
+#[derive(Clone, Copy)]
+pub(super) struct Environment<'a>(pub &'a dyn Fn(&str) -> Option<String>);
+
+impl Environment<'_> {
+    /// Returns the first of the variables that is not blank.
+    pub(super) fn get(self, names: &[&str]) -> Option<String> {
+        let values = names.iter().filter_map(|name| self.0(name));
+        values.map(|value| value.trim().to_owned()).find(|value| !value.is_empty())
+    }
+
+    /// Returns the first of the variables that is not blank, which must be an endpoint URL.
+    pub(super) fn get_url(self, names: &[&str]) -> Result<Option<String>, Failure> {
+        let Some((name, text)) = names.iter().find_map(|name| Some((name, self.get(&[name])?)))
+        else {
+            return Ok(None);
+        };
+        match Url::parse(&text) {
+            Ok(url)
+                if ["http", "https"].contains(&url.scheme())
+                    && !text.contains(['@', '?', '#'])
+                    && url.as_str().parse::<hyper::Uri>().is_ok() =>
+            {
+                Ok(Some(url.into()))
+            }
+            _ => {
+                let why = "it must be an http:// or https:// URL without credentials or a query";
+                Err(config_error(&format!("invalid endpoint in {name}"), why)
+                    .advice(format!("set {name} to a URL such as https://example.com:9000")))
+            }
+        }
+    }
+}
+
 pub(super) struct S3Config {
-    pub bucket: Bucket,
-    pub credentials: Credentials,
-    /// The CA bundle that verifies the server, or `None` if the endpoint does not use TLS.
-    pub ca_bundle: Option<PathBuf>,
+    pub bucket: String,
+    pub bucket_url: Url,
+    pub region: String,
+    pub roots: RootCertStore,
+    pub retry: RetryConfig,
 }
 
 impl S3Config {
     pub(super) fn from_environment(
         bucket: &str,
-        variable: &dyn Fn(&str) -> Option<String>,
+        environment: Environment<'_>,
     ) -> Result<Self, Failure> {
-        let first_of = |names: &[&str]| {
-            let values = names.iter().filter_map(|name| variable(name));
-            values.map(|value| value.trim().to_owned()).find(|value| !value.is_empty())
+        let region = environment.get(&["AWS_REGION", "AWS_DEFAULT_REGION"]);
+        if region.as_ref().is_some_and(|region| region.contains(char::is_control)) {
+            return Err(config_error("invalid S3 region", "it contains a control character")
+                .advice("set AWS_REGION to a name such as eu-west-1"));
+        }
+        let bucket_url = locate_bucket(bucket, environment, region.as_deref())?;
+        let roots = match load_roots(environment) {
+            // A plaintext endpoint must work on a system without CA certificates.
+            Err(_) if bucket_url.scheme() == "http" => RootCertStore::empty(),
+            roots => roots?,
         };
-        let (Some(key), Some(secret)) =
-            (first_of(&["AWS_ACCESS_KEY_ID"]), first_of(&["AWS_SECRET_ACCESS_KEY"]))
-        else {
-            let why = "credentials are read only from the environment, not from AWS profiles or \
-                       instance metadata";
-            return Err(config_error("S3 credentials are not set", why)
-                .advice("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"));
+        let attempts = match environment.get(&["AWS_MAX_ATTEMPTS"]) {
+            None => NonZeroUsize::MAX,
+            Some(text) => text.parse().map_err(|_| {
+                config_error(
+                    "invalid AWS_MAX_ATTEMPTS",
+                    format!("{text} is not a positive integer"),
+                )
+                .advice("unset AWS_MAX_ATTEMPTS, or set it to 1 to disable retries")
+            })?,
         };
-        let credentials = match first_of(&["AWS_SESSION_TOKEN"]) {
-            Some(token) => Credentials::new_with_token(key, secret, token),
-            None => Credentials::new(key, secret),
-        };
-        let endpoint = first_of(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]);
-        let bucket =
-            locate_bucket(bucket, endpoint, first_of(&["AWS_REGION", "AWS_DEFAULT_REGION"]))?;
-        let ca_bundle = match first_of(&["AWS_CA_BUNDLE", "SSL_CERT_FILE"]) {
-            _ if bucket.base_url().scheme() == "http" => None,
-            Some(file) => Some(file.into()),
-            None => Some(find_system_ca_bundle()?),
-        };
-        Ok(Self { bucket, credentials, ca_bundle })
+        Ok(Self {
+            bucket: bucket.to_owned(),
+            bucket_url,
+            region: region.unwrap_or_else(|| DEFAULT_REGION.to_owned()),
+            roots,
+            retry: RetryConfig {
+                backoff: BACKOFF,
+                max_retries: attempts.get() - 1,
+                retry_timeout: RETRY_PERIOD,
+            },
+        })
     }
+}
+
+/// Returns the host name of an Amazon service. `object_store` always assumes `amazonaws.com`.
+pub(super) fn format_amazon_host(service: &str, region: &str) -> String {
+    let suffix = if region.starts_with("cn-") { ".cn" } else { "" };
+    format!("{service}.{region}.amazonaws.com{suffix}")
 }
 
 fn locate_bucket(
     name: &str,
-    endpoint: Option<String>,
-    region: Option<String>,
-) -> Result<Bucket, Failure> {
+    environment: Environment<'_>,
+    region: Option<&str>,
+) -> Result<Url, Failure> {
     let is_host_label =
         |text: &str| text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
-    let (endpoint, style) = match (endpoint, &region) {
-        (Some(endpoint), _) => (endpoint, UrlStyle::Path),
-        (None, Some(region)) if is_host_label(region) => {
-            // Amazon's wildcard certificate does not cover a bucket name that contains dots.
-            let style = if is_host_label(name) { UrlStyle::VirtualHost } else { UrlStyle::Path };
-            (format!("https://s3.{region}.amazonaws.com"), style)
-        }
-        (None, _) => {
-            let why = "AWS_ENDPOINT_URL is not set, and AWS_REGION is not set to a region name";
-            return Err(config_error("the S3 endpoint is unknown", why)
-                .advice("set AWS_REGION for Amazon S3, or AWS_ENDPOINT_URL for another service"));
-        }
+    let unknown = || {
+        let why = "AWS_ENDPOINT_URL is not set, and AWS_REGION is not set to a region name";
+        config_error("the S3 endpoint is unknown", why)
+            .advice("set AWS_REGION for Amazon S3, or AWS_ENDPOINT_URL for another service")
     };
-    let invalid = || {
-        let why = "it must be an http:// or https:// URL without credentials or a query";
-        config_error("invalid S3 endpoint", why)
-            .advice("set AWS_ENDPOINT_URL to a URL such as https://s3.example.com:9000")
+    let host = region.filter(|it| is_host_label(it)).map(|it| format_amazon_host("s3", it));
+    let url = match (environment.get_url(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"])?, host) {
+        (Some(endpoint), _) => format!("{}/{name}/", endpoint.trim_end_matches('/')),
+        (None, Some(host)) if is_host_label(name) => format!("https://{name}.{host}/"),
+        // Amazon's wildcard certificate does not cover a bucket name that contains dots.
+        (None, Some(host)) => format!("https://{host}/{name}/"),
+        (None, None) => return Err(unknown()),
     };
-    if endpoint.contains(['@', '?', '#']) {
-        return Err(invalid());
-    }
-    let region = region.unwrap_or_else(|| DEFAULT_REGION.to_owned());
-    let endpoint = endpoint.parse().map_err(|_| invalid())?;
-    Bucket::new(endpoint, style, name.to_owned(), region).map_err(|_| invalid())
+    url.parse().map_err(|_| unknown())
+}
+
+fn load_roots(environment: Environment<'_>) -> Result<RootCertStore, Failure> {
+    let bundle = match environment.get(&["AWS_CA_BUNDLE", "SSL_CERT_FILE"]) {
+        Some(file) => file.into(),
+        None => find_system_ca_bundle()?,
+    };
+    let certificates = proto::tls::certificates(&bundle).map_err(|error| {
+        config_error("cannot load the CA bundle for the S3 endpoint", error.to_string())
+            .advice("set AWS_CA_BUNDLE to a PEM file with the certificate of the server's CA")
+    })?;
+    let mut roots = RootCertStore::empty();
+    // System bundles can contain old certificates that rustls rejects.
+    roots.add_parsable_certificates(certificates);
+    Ok(roots)
 }
 
 fn find_system_ca_bundle() -> Result<PathBuf, Failure> {
@@ -140,10 +205,6 @@ fn find_system_ca_bundle() -> Result<PathBuf, Failure> {
         config_error("cannot verify the S3 server's certificate", "the system has no CA bundle")
             .advice("install the ca-certificates package, or set AWS_CA_BUNDLE to a PEM file")
     })
-}
-
-fn config_error(what: &str, why: &str) -> Failure {
-    Failure::usage(what).why(why).state("nothing was changed")
 }
 
 #[cfg(test)]
@@ -166,13 +227,18 @@ mod tests {
     #[test]
     fn endpoint_is_explicit_or_derived_from_the_region() {
         let locate = |name, endpoint: Option<&str>, region: Option<&str>| {
-            let bucket = locate_bucket(name, endpoint.map(Into::into), region.map(Into::into));
-            bucket.ok().map(|bucket| bucket.base_url().to_string())
+            locate_bucket(name, Environment(&|_| endpoint.map(Into::into)), region)
+                .ok()
+                .map(String::from)
         };
         let region = Some("eu-west-1");
         assert_eq!(locate("b", None, region).unwrap(), "https://b.s3.eu-west-1.amazonaws.com/");
         assert_eq!(locate("a.b", None, region).unwrap(), "https://s3.eu-west-1.amazonaws.com/a.b/");
         assert_eq!(locate("b", Some("http://[::1]:9"), region).unwrap(), "http://[::1]:9/b/");
+        assert_eq!(
+            locate("b", None, Some("cn-north-1")).unwrap(),
+            "https://b.s3.cn-north-1.amazonaws.com.cn/"
+        );
         assert_eq!(locate("b", None, None), None);
         assert_eq!(locate("b", None, Some("example.com/")), None);
         for endpoint in ["host:9000", "ftp://host", "https://key:secret@host"] {
