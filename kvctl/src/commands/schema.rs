@@ -23,7 +23,7 @@ use serde_json::json;
 
 /// Commands that change the cluster. Their JSON output is either a change plan or the admin
 /// operation that applies the plan.
-const CHANGE_COMMANDS: [&str; 17] = [
+const CHANGE_COMMANDS: [&str; 18] = [
     "cluster set",
     "nodes add",
     "nodes remove",
@@ -37,6 +37,7 @@ const CHANGE_COMMANDS: [&str; 17] = [
     "keyspaces set",
     "keyspaces truncate",
     "keyspaces delete",
+    "redis create",
     "redis map",
     "redis unmap",
     "ops cancel",

@@ -74,7 +74,7 @@ impl Collection {
             ));
         } else if bytes > bytes_max.max(self.encoded_len) {
             return Err(format!(
-                "the {name} is too large: {bytes} bytes exceed the limit of {bytes_max}"
+                "the {name} is too large: its stored size of {bytes} bytes exceeds the limit of {bytes_max}"
             ));
         }
         self.encoded_len = bytes;

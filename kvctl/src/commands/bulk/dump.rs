@@ -167,7 +167,10 @@ impl Dumper<'_> {
             self.tally.bytes += bytes;
             self.tally.source_bytes += bytes;
             if self.args.hash {
-                *text += &format_hash_line(&item.key, &sibling.value);
+                // A collection must not compare equal to a string with the same bytes.
+                let type_name = sibling.stored_type().collection_name().unwrap_or_default();
+                *text +=
+                    &format_hash_line(&item.key, &[type_name.as_bytes(), &sibling.value].concat());
             } else if self.args.tree.is_none() {
                 // Print one line per value even with -o json, because scripts read dumps line by
                 // line.

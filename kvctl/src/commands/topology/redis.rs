@@ -23,6 +23,9 @@ const REDIS_LEVEL: u32 = 8;
 /// The lowest protocol level that supports `--concurrent-keys`. Older nodes would ignore the option.
 const CONCURRENT_KEYS_LEVEL: u32 = 10;
 
+const ONE_REGION: &str = "note: all replicas will be in one region. To choose the regions, first create the \
+    keyspace with --mode linearizable and --regions.";
+
 const TRADE_OFF: &str = "note: a command needs a majority of its key's replicas, so it fails on the minority side of a \
     network partition. Commands and transactions with several keys are atomic per key, not as a whole.";
 
@@ -104,10 +107,25 @@ async fn create(
         return Err(Failure::usage(format!("database {} is already mapped", mapping.number))
             .why(format!("its mapping is: {}", format_map_command(current)))
             .state("nothing was changed")
-            .advice("choose another number, or change the mapping with kvctl redis map"));
+            .advice(format!(
+                "choose another number, or replace the mapping\n{}",
+                format_map_command(&mapping)
+            )));
     }
     let mut changes = vec![ChangeKind::MapRedisDatabase(mapping)];
-    if layout.keyspaces.iter().all(|it| it.name != args.name) {
+    let existing = layout.keyspaces.iter().find(|it| it.name == args.name);
+    if existing.is_some_and(|it| it.mode() != Mode::Linearizable) {
+        return Err(Failure::usage(format!(
+            "keyspace {} exists and is not linearizable",
+            args.name
+        ))
+        .state("nothing was changed")
+        .advice("choose a new keyspace name"));
+    } else if existing.is_none() {
+        if layout.members.iter().any(|it| it.region != layout.members[0].region) {
+            print_note(settings, ONE_REGION);
+        }
+
         let n = layout.members.len().min(3) as u32;
         changes.insert(
             0,
@@ -126,8 +144,12 @@ async fn create(
 async fn require_support(connection: &Connection, mapping: &RedisDatabase) -> Result<(), Failure> {
     match mapping.concurrent_keys {
         true => {
-            require_protocol_level(connection, CONCURRENT_KEYS_LEVEL, "concurrent Redis commands")
-                .await
+            require_protocol_level(
+                connection,
+                CONCURRENT_KEYS_LEVEL,
+                "mappings with --concurrent-keys",
+            )
+            .await
         }
         false => require_protocol_level(connection, REDIS_LEVEL, "Redis databases").await,
     }

@@ -116,7 +116,7 @@ pub async fn run_program(
     let result = register::write(
         node,
         request,
-        WriteOrigin { forwarded: None, started, interpreter: Some(interpreter) },
+        WriteOrigin { forwarded: None, generation: None, started, interpreter: Some(interpreter) },
     )
     .await;
     node.stats.puts.increment();
@@ -183,10 +183,12 @@ pub async fn coordinate(
     sent_at: Instant,
 ) -> Result<WriteReply, Failure> {
     let _admitted = node.admission.admit(forwarded_flow(Some(&call)))?;
+    let generation = call.generation;
     let (request, precedence) = ClientWrite::accept_call(node, call, sent_at)?;
-    if let ClientWrite::Program(_) = request {
+    if matches!(request, ClientWrite::Program(_)) || request.is_linearizable(node)? {
         let origin = WriteOrigin {
             forwarded: Some(precedence.attempt),
+            generation,
             started: sent_at,
             interpreter: Some(interpreter),
         };
@@ -223,7 +225,7 @@ pub(crate) async fn write(
         return Box::pin(register::write(
             node,
             request,
-            WriteOrigin { forwarded, started, interpreter: None },
+            WriteOrigin { forwarded, generation: None, started, interpreter: None },
         ))
         .await;
     }

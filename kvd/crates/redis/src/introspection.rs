@@ -1,7 +1,7 @@
 //! The commands that describe the server: `HELLO`, `INFO`, `CONFIG` and `COMMAND`.
 
+use crate::argument::is_word;
 use crate::backend::Backend;
-use crate::command::is_word;
 use crate::command::table::{self, COMMANDS, Spec};
 use crate::error::{Error, quote};
 use crate::glob::Glob;
@@ -110,7 +110,7 @@ async fn describe_keyspace(
 /// Executes `CONFIG`.
 pub(crate) fn describe_settings(arguments: &[Bytes]) -> Result<Reply, Error> {
     if !is_word(&arguments[0], "get") || arguments.len() == 1 {
-        return Err(unknown_subcommand_error(&arguments[0], "GET"));
+        return Err(unknown_subcommand_error(&arguments[0], "only CONFIG GET"));
     }
     let mut found = std::collections::BTreeMap::new();
     for pattern in &arguments[1..] {

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `session` | The state of one connection, and command dispatch |
 //! | `request`, `reply`, `error` | RESP2 and RESP3 framing |
-//! | `command` | The command table and argument parsing |
+//! | `command`, `argument` | The command table and argument parsing |
 //! | `operation`, `slot` | The effect of each command on one key, without I/O |
 //! | `collection` | The commands for hashes, sets and sorted sets |
 //! | `policy` | The commands that each kind of database accepts |
@@ -19,6 +19,7 @@
 //! | `server`, `introspection` | State that all connections share, `INFO` and `COMMAND` |
 //! | `number` | Redis's number formats |
 
+mod argument;
 mod backend;
 mod batch;
 mod collection;

@@ -41,7 +41,7 @@ pub(crate) fn check_linearizable(database: &Database, name: &str) -> Result<(), 
     }
     Err(Error::unsupported(format!(
         "'{name}' requires a linearizable keyspace, because concurrent updates would be lost in \
-         last-write-wins keyspace {}; see kvctl redis create --help",
+         last-write-wins keyspace {}",
         database.keyspace
     )))
 }

@@ -3,8 +3,8 @@
 //! A cursor is a position on the token ring, so it needs no state and works on every node. Keys at
 //! the same position, such as the keys of one key group, are always returned by the same call.
 
+use crate::argument::{is_word, to_integer};
 use crate::backend::{Backend, ScannedKey};
-use crate::command::{is_word, to_integer};
 use crate::error::{Error, ErrorKind};
 use crate::executor::Executor;
 use crate::glob::Glob;

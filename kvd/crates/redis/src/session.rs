@@ -3,8 +3,9 @@
 
 mod pipeline;
 
+use crate::argument::{is_word, to_integer};
 use crate::backend::{Backend, Condition, Database};
-use crate::command::{Combine, Command, is_word, to_integer};
+use crate::command::{Combine, Command};
 use crate::error::{Error, ErrorKind, quote};
 use crate::executor::Executor;
 use crate::introspection::{self, unknown_subcommand_error};
@@ -178,7 +179,8 @@ impl<B: Backend> Session<B> {
 
     fn find_database(&self, number: u8) -> Result<Database, Error> {
         self.backend.database(number)?.ok_or_else(|| {
-            Error::unsupported(format!( "database {number} is not mapped to a keyspace; run: kvctl redis map {number} KEYSPACE"
+            Error::unsupported(format!( "database {number} is not mapped to a keyspace; run: kvctl redis create {number} KEYSPACE, \
+                 or for an existing keyspace: kvctl redis map {number} KEYSPACE"
             ))
         })
     }

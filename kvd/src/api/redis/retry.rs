@@ -55,13 +55,14 @@ impl<'a> Retry<'a> {
     /// Returns whether a layout change caused the failure, and the request can safely be repeated.
     pub(super) fn applies_to(&self, failure: &ErrorDetail) -> bool {
         let was_truncated = self.current_generation() != self.generation;
-        // A truncation discards whatever the attempt has stored. Only a linearizable keyspace promises that
-        // readers cannot observe one write both before and after it.
+        // A last-write-wins write is idempotent, even if the attempt already used the new generation.
         let is_safe = !self.is_write
             || failure.outcome() == Outcome::NotApplied
             || (was_truncated && !self.database.is_linearizable);
         let is_stale = matches!(failure.code(), ErrorCode::LayoutStale | ErrorCode::ReplicaClosed);
-        is_safe && (is_stale || (was_truncated && to_error(failure).kind == ErrorKind::TryAgain))
+        let is_interrupted =
+            is_stale || (was_truncated && to_error(failure).kind == ErrorKind::TryAgain);
+        failure.is_discarded || (is_safe && is_interrupted)
     }
 
     fn current_generation(&self) -> u32 {

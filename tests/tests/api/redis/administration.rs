@@ -37,7 +37,7 @@ fn created_database_shares_scripts_and_reports_its_keys() {
 }
 
 #[test]
-fn flushdb_does_not_fail_commands_that_can_be_retried() {
+fn flushdb_does_not_fail_other_commands() {
     let cluster = start_cluster(&[(LINEARIZABLE, ""), (LAST_WRITE_WINS, "")]);
     let commands = [
         "SET a v",
@@ -56,12 +56,7 @@ fn flushdb_does_not_fail_commands_that_can_be_retried() {
         let send = |mut client: RedisClient| {
             while !is_done.load(Ordering::Relaxed) {
                 for (command, reply) in commands.iter().zip(client.pipeline(&commands)) {
-                    // Repeating a linearizable write that was already proposed could apply it twice.
-                    let is_in_doubt = database == 0 && reply.text().starts_with("OUTCOMEUNKNOWN");
-                    assert!(
-                        is_in_doubt || !matches!(reply, Reply::Error(_)),
-                        "{database} {command:?}: {reply:?}"
-                    );
+                    assert!(!matches!(reply, Reply::Error(_)), "{database} {command:?}: {reply:?}");
                 }
             }
         };

@@ -58,6 +58,8 @@ const REMOTE_PROPOSERS_MAX: usize = 2;
 pub(crate) struct WriteOrigin {
     /// The sender's attempt, if another node forwarded the write.
     pub(crate) forwarded: Option<ForwardAttempt>,
+    /// The sender's generation of the keyspace. The sender assumes that the write cannot reach a later one.
+    pub(crate) generation: Option<u32>,
     pub(crate) started: Instant,
     /// The interpreter, if the write is a program.
     pub(crate) interpreter: Option<Arc<dyn Interpreter>>,
@@ -79,12 +81,20 @@ pub(crate) async fn write(
         .then(|| node.sessions.lease(fields.key, clock::now_ms(), clock::random_u64));
     let leased = lease.as_ref().map(SessionLease::id);
     request.ensure_request_id(|| leased.unwrap_or_else(clock::random_u128));
+    let cluster = node.cluster()?;
+    let keyspace = cluster.keyspace(request.fields().keyspace)?;
+    if origin.generation.is_some_and(|it| it != keyspace.generation) {
+        return Err(errors::keyspace_dropped());
+    }
+    let keyspace = keyspace.id();
     let result =
-        forward_or_propose(node, &request, session.or(leased.map(RequestId)), origin).await;
-    result.map_err(|failure| {
+        forward_or_propose(node, cluster, &request, session.or(leased.map(RequestId)), origin)
+            .await;
+    result.map_err(|mut failure| {
         if failure.outcome() != proto::v1::Outcome::Unknown {
             return failure;
         }
+        failure.is_discarded |= node.cluster().is_ok_and(|it| it.layout.has_dropped(keyspace));
         lease.iter().for_each(SessionLease::end_session); // the client may retry with this ID
         let request_id = request.fields().request_id.clone();
         errors::with_retry_info(failure, change::build_retry_context(node, &request), request_id)
@@ -93,14 +103,14 @@ pub(crate) async fn write(
 
 async fn forward_or_propose(
     node: &Arc<Node>,
+    cluster: Arc<Cluster>,
     request: &ClientWrite,
     session: Option<RequestId>,
     origin: WriteOrigin,
 ) -> Result<WriteReply, Failure> {
-    let WriteOrigin { forwarded, started, interpreter } = origin;
+    let WriteOrigin { forwarded, started, interpreter, .. } = origin;
     let fields = request.fields();
     let until = compute_deadline(started, fields.timeout_ms);
-    let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(fields.keyspace)?;
     if !keyspace.is_linearizable() {
         return Err(errors::keyspace_not_linearizable(&keyspace.name));

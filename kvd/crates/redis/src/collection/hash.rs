@@ -1,7 +1,7 @@
 //! The hash commands.
 
 use super::{Draft, to_bulks};
-use crate::command::to_integer;
+use crate::argument::to_integer;
 use crate::error::Error;
 use crate::number::{add_floats, parse_integer};
 use crate::operation::add_integer;

@@ -7,7 +7,7 @@ mod sample;
 mod set;
 mod sorted_set;
 
-use crate::command::{is_word, to_integer};
+use crate::argument::{is_word, to_integer};
 use crate::error::Error;
 use crate::glob::Glob;
 use crate::number::parse_integer;

@@ -1,6 +1,6 @@
 //! Selects the members of a sorted set by rank, score or name.
 
-use crate::command::{is_word, to_integer};
+use crate::argument::{is_word, to_integer};
 use crate::error::Error;
 use bytes::Bytes;
 use proto_base::collection::{Elements, parse_score};

@@ -1,7 +1,7 @@
 //! `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER`.
 
 use super::{Draft, sorted_set, to_bulks};
-use crate::command::{is_word, to_integer};
+use crate::argument::{is_word, to_integer};
 use crate::error::Error;
 use crate::reply::{OVERHEAD_BYTES, Reply, check_reply_size};
 use bytes::Bytes;

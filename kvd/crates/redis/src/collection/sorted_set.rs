@@ -2,7 +2,7 @@
 
 use super::range::{self, Member, Query};
 use super::{Draft, parse_pop_count, to_bulks};
-use crate::command::is_word;
+use crate::argument::is_word;
 use crate::error::Error;
 use crate::number::format_score;
 use crate::reply::Reply;

@@ -1,6 +1,6 @@
 //! Parses the arguments of the commands that operate on one key.
 
-use super::{is_word, to_integer};
+use crate::argument::{is_word, to_integer};
 use crate::error::{Error, quote};
 use crate::operation::{ExpireFlags, Operation, Set, SetCondition, SetExpiry, SetReply};
 use crate::slot::Deadline;

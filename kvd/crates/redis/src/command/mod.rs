@@ -5,7 +5,6 @@ pub(crate) mod table;
 
 use crate::collection::CollectionCommand;
 use crate::error::Error;
-use crate::number::parse_integer;
 use crate::operation::Operation;
 use crate::reply::Reply;
 use bytes::Bytes;
@@ -60,15 +59,6 @@ impl Combine {
             }
         }
     }
-}
-
-/// Returns whether an argument is the keyword `word`, in any case.
-pub(crate) fn is_word(argument: &[u8], word: &str) -> bool {
-    argument.eq_ignore_ascii_case(word.as_bytes())
-}
-
-pub(crate) fn to_integer(argument: &[u8]) -> Result<i64, Error> {
-    parse_integer(argument).ok_or_else(Error::not_an_integer)
 }
 
 fn parse_arguments(spec: &Spec, mut request: Vec<Bytes>) -> Result<Command, Error> {

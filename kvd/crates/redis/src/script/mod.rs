@@ -5,8 +5,8 @@ mod sandbox;
 
 pub(crate) use sandbox::{Invocation, RUNNING_TIME_MAX, compute_deadline, run, time_reply};
 
+use crate::argument::to_integer;
 use crate::backend::Backend;
-use crate::command::to_integer;
 use crate::error::{Error, ErrorKind};
 use bytes::Bytes;
 use kvd_runtime::panics;

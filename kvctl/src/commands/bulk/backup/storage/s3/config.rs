@@ -5,7 +5,7 @@ use crate::error::Failure;
 use object_store::{BackoffConfig, RetryConfig};
 use reqwest::Url;
 use std::num::NonZeroUsize;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio_rustls::rustls::RootCertStore;
 
@@ -18,14 +18,6 @@ const BACKOFF: BackoffConfig = BackoffConfig {
     max_backoff: Duration::from_secs(5),
     base: 3.0,
 };
-
-/// Locations of the system's CA bundle on Debian, Red Hat, SUSE, and macOS or the BSDs.
-const SYSTEM_CA_BUNDLES: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 
 /// The region for a custom endpoint. Servers that have no regions expect this name.
 const DEFAULT_REGION: &str = "us-east-1";
@@ -185,9 +177,12 @@ fn locate_bucket(
 }
 
 fn load_roots(environment: Environment<'_>) -> Result<RootCertStore, Failure> {
-    let bundle = match environment.get(&["AWS_CA_BUNDLE", "SSL_CERT_FILE"]) {
-        Some(file) => file.into(),
-        None => find_system_ca_bundle()?,
+    let Some(bundle) = environment.get(&["AWS_CA_BUNDLE", "SSL_CERT_FILE"]).map(PathBuf::from)
+    else {
+        return proto::tls::system_roots().map_err(|_| {
+            config_error("cannot verify the S3 server's certificate", "the system has no CA bundle")
+                .advice("install the ca-certificates package, or set AWS_CA_BUNDLE to a PEM file")
+        });
     };
     let certificates = proto::tls::certificates(&bundle).map_err(|error| {
         config_error("cannot load the CA bundle for the S3 endpoint", error.to_string())
@@ -197,14 +192,6 @@ fn load_roots(environment: Environment<'_>) -> Result<RootCertStore, Failure> {
     // System bundles can contain old certificates that rustls rejects.
     roots.add_parsable_certificates(certificates);
     Ok(roots)
-}
-
-fn find_system_ca_bundle() -> Result<PathBuf, Failure> {
-    let found = SYSTEM_CA_BUNDLES.iter().map(Path::new).find(|path| path.is_file());
-    found.map(Path::to_owned).ok_or_else(|| {
-        config_error("cannot verify the S3 server's certificate", "the system has no CA bundle")
-            .advice("install the ca-certificates package, or set AWS_CA_BUNDLE to a PEM file")
-    })
 }
 
 #[cfg(test)]
