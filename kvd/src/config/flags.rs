@@ -332,8 +332,8 @@ pub struct Flags {
     #[arg(long, env = "KVD_ALLOWED_HOSTS", value_name = "HOSTS")]
     pub allowed_hosts: Option<AllowedHosts>,
     /// Maximum lifetime of a client or peer connection. Older connections are closed, so that they
-    /// are re-established with the current certificates. Default: 1h, or unlimited for authenticated
-    /// Redis connections.
+    /// are re-established with the current certificates. Authenticated Redis connections are
+    /// affected only if this is set explicitly. Default: 1h.
     #[arg(long, env = "KVD_CONNECTION_AGE", value_name = "TIME")]
     pub connection_age: Option<Interval>,
     /// Maximum total number of client connections. Default: 4096.
