@@ -214,7 +214,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
         for name in ["cat", "link"] {
-            fs::copy("/bin/cat", at("cat")).unwrap();
+            // A child of another test could inherit this process's descriptor, and keep the file busy.
+            assert!(Command::new("cp").arg("/bin/cat").arg(at("cat")).status().unwrap().success());
             let _ = symlink("cat", at("link"));
             // `cat` runs until its standard input is closed.
             let mut program = Command::new(at("cat")).stdin(Stdio::piped()).spawn().unwrap();

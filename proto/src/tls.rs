@@ -67,7 +67,7 @@ impl ClientTls {
     ///
     /// Fails if a file is unreadable or invalid, or if a required file is not set.
     pub fn load(files: &ClientFiles) -> Result<Option<Self>, TlsError> {
-        let Some(ca) = &files.ca else {
+        if files.ca.is_none() {
             return match files.cert.as_ref().or(files.key.as_ref()) {
                 None => Ok(None),
                 Some(_) => Err(TlsError::Combination(
@@ -75,8 +75,8 @@ impl ClientTls {
                      certificates",
                 )),
             };
-        };
-        Self::from_roots(roots(ca)?, files).map(Some)
+        }
+        Self::from_roots(RootCertStore::empty(), files).map(Some)
     }
 
     /// Like [`Self::load`], but always enables TLS and also trusts the [system's CAs](system_roots).
@@ -85,14 +85,10 @@ impl ClientTls {
     ///
     /// Fails if the system has no CAs, or if a file is unreadable or invalid.
     pub fn load_with_system_roots(files: &ClientFiles) -> Result<Self, TlsError> {
-        let mut trusted = system_roots()?;
-        if let Some(ca) = &files.ca {
-            trusted.extend(roots(ca)?.roots);
-        }
-        Self::from_roots(trusted, files)
+        Self::from_roots(system_roots()?, files)
     }
 
-    fn from_roots(roots: RootCertStore, files: &ClientFiles) -> Result<Self, TlsError> {
+    fn from_roots(mut trusted: RootCertStore, files: &ClientFiles) -> Result<Self, TlsError> {
         let identity = match (&files.cert, &files.key) {
             (None, None) => None,
             (Some(cert), Some(key)) => Some((certificates(cert)?, key_for(key, cert)?)),
@@ -102,7 +98,10 @@ impl ClientTls {
                 ));
             }
         };
-        let config = client_config(roots, identity);
+        if let Some(ca) = &files.ca {
+            trusted.extend(roots(ca)?.roots);
+        }
+        let config = client_config(trusted, identity);
         let config =
             config.map_err(|why| TlsError::Content(files.cert.clone().unwrap_or_default(), why))?;
         Ok(Self::new(config, None))

@@ -159,7 +159,7 @@ fn invalid_settings_do_not_fall_back_to_the_instance_role() {
         (KEYS[0], "AWS_SECRET_ACCESS_KEY is missing"),
         (WEB_IDENTITY[0], "AWS_ROLE_ARN is missing"),
         (("AWS_CONTAINER_CREDENTIALS_FULL_URI", &mock.url), "TOKEN_FILE is missing"),
-        (("AWS_PROFILE", "backup"), "does not read AWS profiles"),
+        (("AWS_PROFILE", "backup"), "AWS profiles are not supported"),
         (("AWS_MAX_ATTEMPTS", "0"), "not a positive integer"),
     ] {
         assert_list(&mock, &mock, &[ENABLE_METADATA, variable], 2, message);

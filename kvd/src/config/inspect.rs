@@ -78,6 +78,10 @@ fn render_config(config: &Config, matches: &ArgMatches, file: Option<&Path>) -> 
                 (format!("{key} = {mib}"), "default, derived from hint_mib".to_owned())
             }
             (None, _, None) => match extract_default_from_help(arg) {
+                // In a file, this default would be an explicit setting, and so apply to Redis connections.
+                Some(word) if key == "connection_age" => {
+                    (format!("# {}", format_toml_line(key, &word)), "default".to_owned())
+                }
                 Some(word) => (format_toml_line(key, &word), "default".to_owned()),
                 None => continue,
             },

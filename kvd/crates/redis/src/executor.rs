@@ -6,7 +6,8 @@
 
 use crate::backend::{Backend, Condition, Database, EncodedProgram, Entry};
 use crate::error::{Error, ErrorKind};
-use crate::operation::{ExpireFlags, Operation, SetCondition, add_integer};
+use crate::number::add_integer;
+use crate::operation::{ExpireFlags, Operation, SetCondition};
 use crate::program::{self, Committed, Program, ProgramReply, Step, Watched};
 use crate::reply::Reply;
 use crate::script::QUEUE_TIME_MAX;

@@ -17,6 +17,12 @@ pub(crate) fn parse_integer(text: &[u8]) -> Option<i64> {
     }
 }
 
+/// Returns the result of incrementing a value. A missing value counts as 0.
+pub(crate) fn add_integer(value: Option<&[u8]>, by: i64) -> Result<i64, Error> {
+    let number = value.map_or(Some(0), parse_integer).ok_or_else(Error::not_an_integer)?;
+    number.checked_add(by).ok_or_else(|| Error::invalid("increment or decrement would overflow"))
+}
+
 /// Adds two numbers for `INCRBYFLOAT`. Redis uses extended precision, in which 0.1 + 0.2 prints as
 /// 0.3, so the sum is computed in decimal whenever it fits.
 pub(crate) fn add_floats(one: &[u8], other: &[u8]) -> Result<String, Error> {

@@ -4,7 +4,7 @@
 use crate::backend::{Database, Entry, Write};
 use crate::collection::CollectionCommand;
 use crate::error::Error;
-use crate::number::{add_floats, parse_integer};
+use crate::number::{add_floats, add_integer};
 use crate::reply::Reply;
 use crate::slot::{Deadline, Slot};
 use bytes::Bytes;
@@ -211,12 +211,6 @@ fn substring(value: Bytes, start: i64, end: i64) -> Bytes {
         true => Bytes::new(),
         false => value.slice(first as usize..=last as usize),
     }
-}
-
-/// Returns the result of incrementing a value. A missing value counts as 0.
-pub(crate) fn add_integer(value: Option<&[u8]>, by: i64) -> Result<i64, Error> {
-    let number = value.map_or(Some(0), parse_integer).ok_or_else(Error::not_an_integer)?;
-    number.checked_add(by).ok_or_else(|| Error::invalid("increment or decrement would overflow"))
 }
 
 impl Set {

@@ -201,7 +201,13 @@ mod tests {
     /// Uses the last variant of each enum, whose number changes if another one is inserted or removed.
     #[test]
     fn encoding_is_stable() {
-        let steps = [Step::Operation(Operation::IncrementFloat("1".into()))];
+        let command = crate::collection::CollectionCommand {
+            name: "z".into(),
+            value_type: proto_base::value_type::ValueType::SortedSet,
+            is_read_only: false,
+            arguments: vec!["1".into()],
+        };
+        let steps = [Step::Operation(Operation::Collection(command))];
         let program = Program {
             supports_collections: true,
             steps: steps[..].into(),
@@ -210,9 +216,9 @@ mod tests {
             default_ttl_ms: 5,
             value_bytes_max: 6,
         };
-        assert_eq!(encode(&program)[..], [1, 0, 13, 1, b'1', 0, 1, 5, 6]);
-        let replies = decode_reply(&[0, 1, 1, 6, 1, 2, 4, 1]).unwrap().unwrap().replies;
-        assert_eq!(replies, [Reply::Array(vec![Reply::Integer(2)])]);
-        assert_eq!(decode_reply(&[1, 9, 0]).err(), Some(Error::new(ErrorKind::ExecAbort, "")));
+        assert_eq!(encode(&program)[..], [1, 0, 17, 1, b'z', 3, 0, 1, 1, b'1', 0, 1, 5, 6, 1]);
+        let replies = decode_reply(&[0, 1, 1, 10, 1, 0, 2, 4, 1]).unwrap().unwrap().replies;
+        assert_eq!(replies, [Reply::Pairs(vec![(Bytes::new(), Reply::Integer(2))])]);
+        assert_eq!(decode_reply(&[1, 12, 0]).err(), Some(Error::new(ErrorKind::WrongType, "")));
     }
 }

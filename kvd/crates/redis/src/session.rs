@@ -179,8 +179,8 @@ impl<B: Backend> Session<B> {
 
     fn find_database(&self, number: u8) -> Result<Database, Error> {
         self.backend.database(number)?.ok_or_else(|| {
-            Error::unsupported(format!( "database {number} is not mapped to a keyspace; run: kvctl redis create {number} KEYSPACE, \
-                 or for an existing keyspace: kvctl redis map {number} KEYSPACE"
+            Error::unsupported(format!( "database {number} is not mapped to a keyspace; run `kvctl redis create {number} KEYSPACE`, \
+                 or `kvctl redis map {number} KEYSPACE` for an existing keyspace"
             ))
         })
     }

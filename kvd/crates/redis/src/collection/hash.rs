@@ -3,8 +3,7 @@
 use super::{Draft, to_bulks};
 use crate::argument::to_integer;
 use crate::error::Error;
-use crate::number::{add_floats, parse_integer};
-use crate::operation::add_integer;
+use crate::number::{add_floats, add_integer, parse_integer};
 use crate::reply::Reply;
 use bytes::Bytes;
 use proto_base::collection::parse_score;

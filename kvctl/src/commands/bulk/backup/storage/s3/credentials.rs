@@ -131,7 +131,7 @@ fn select_source(
         return Ok((Source::WebIdentity, settings));
     }
     if get("AWS_PROFILE").is_some() {
-        return Err(not_set_error("AWS_PROFILE is set, but kvctl does not read AWS profiles")
+        return Err(not_set_error("AWS_PROFILE is set, but AWS profiles are not supported")
             .advice("export the profile's keys, or unset AWS_PROFILE to use this machine's role"));
     }
     if let Some(path) = get("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") {
