@@ -9,6 +9,7 @@ use crate::error::{ErrorFormat, Failure};
 use crate::exit::Exit;
 use crate::region::Locality;
 use clap::ValueEnum;
+use parking_lot::Mutex;
 use proto::bearer::{BearerToken, TokenSettings, TokenSource, redact};
 use proto::env::filled;
 use proto::profile::{Profiles, config_path, read_config, tls_files, with_port};
@@ -17,8 +18,8 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use terminal_size::{Height, Width, terminal_size_of};
 

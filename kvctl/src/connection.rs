@@ -17,6 +17,7 @@ use kvd_client::cluster::{
     Attempt, AttemptLog, CONNECTIONS_DEFAULT, Call, CallError, Cause, Cluster, Config,
     ConnectFailure, Dialer, Rejection, RetryMode, SeedSource, learn_clock,
 };
+use parking_lot::Mutex;
 use proto::client::Client;
 use proto::dial::Dial;
 use proto::format::hex;
@@ -24,8 +25,8 @@ use proto::natural;
 use proto::rpc::Rpc;
 use proto::shell;
 use proto::v1::{AddReply, AddRequest, ClusterView, ErrorCode, ErrorDetail, Mode};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 use tonic::Status;
@@ -98,11 +99,11 @@ impl Connection {
 
     /// Replaces the consistency options of later requests.
     pub(crate) fn set_locality(&self, locality: Locality) {
-        *self.locality.lock().unwrap_or_else(PoisonError::into_inner) = locality;
+        *self.locality.lock() = locality;
     }
 
     fn locality(&self) -> Locality {
-        self.locality.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.locality.lock().clone()
     }
 
     pub(crate) fn cluster(&self) -> &Cluster {

@@ -1,6 +1,7 @@
 //! The region options of requests and keyspaces, and their representation in files.
 
 use crate::error::Failure;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use proto::region::{parse_scope, scope_name};
 use proto::v1::{self, Consistency, Scope};
 use schemars::JsonSchema;
@@ -89,13 +90,13 @@ impl Locality {
 
     /// Returns the options as HTTP query parameters, each preceded by `&`. `encode` percent-encodes
     /// one byte.
-    pub(crate) fn to_query(&self, encode: fn(u8) -> String) -> String {
+    pub(crate) fn to_query(&self) -> String {
         let consistency = match self.consistency {
             Consistency::Unspecified => "",
             Consistency::Local => "&consistency=local",
             Consistency::Each => "&consistency=each",
         };
-        match String::from_iter(self.region.bytes().map(encode)) {
+        match utf8_percent_encode(&self.region, NON_ALPHANUMERIC).to_string() {
             region if region.is_empty() => consistency.to_owned(),
             region => format!("{consistency}&region={region}"),
         }

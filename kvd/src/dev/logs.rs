@@ -1,8 +1,9 @@
 //! Forwards the nodes' logs. The startup messages are held back, so that the summary is the first output.
 
 use kvd_runtime::stderr::print_line;
+use kvd_runtime::sync::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// The maximum number of held lines. The oldest ones are discarded.
 const HELD_LINES_MAX: usize = 1000;
@@ -17,7 +18,7 @@ impl NodeLogs {
     }
 
     pub(super) fn forward(&self, line: String) {
-        match &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &mut *self.0.lock() {
             Some(held) => {
                 if held.len() == HELD_LINES_MAX {
                     held.pop_front();
@@ -30,7 +31,7 @@ impl NodeLogs {
 
     /// Prints the held lines, and stops holding further ones.
     pub(super) fn release(&self) {
-        let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.0.lock();
         held.take().iter().flatten().for_each(|line| print_line(line));
     }
 }

@@ -29,6 +29,7 @@ use crate::output::print_note;
 use clients::{BenchRun, Client, KeyTask, run_concurrently};
 use ledger::{ADDED_MAX, Ledger};
 use live::LiveProgress;
+use parking_lot::Mutex;
 use proto::VALUE_BYTES_MAX;
 use proto::dial::Dial;
 use proto::v1::{ClusterView, Keyspace, NodeState};
@@ -39,8 +40,8 @@ use servers::CpuSample;
 use stats::{RequestStats, ShardedStats};
 use std::future::Future;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use targets::Targets;
 use transport::RequestOptions;
@@ -166,8 +167,7 @@ async fn verify_all_keys(
     clients: Vec<Client>,
 ) -> Result<VerificationResult, Failure> {
     let keys = run.ledger.allocated_keys();
-    let doubtful =
-        || std::mem::take(&mut *run.suspect_keys.lock().unwrap_or_else(PoisonError::into_inner));
+    let doubtful = || std::mem::take(&mut *run.suspect_keys.lock());
     let mut clients = run_on_all_keys(settings, clients, KeyTask::Check, keys).await?;
     let until = Instant::now() + PROPAGATION_TIMEOUT;
     let mut mismatches = doubtful();

@@ -9,9 +9,9 @@ use crate::poller::Poller;
 use crate::region::{Locality, find_regional};
 use bytes::Bytes;
 use kvd_client::cluster::PageSizer;
+use parking_lot::Mutex;
 use proto::v1::{ScanItem, ScanReply, ScanRequest};
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Maximum number of keys per page.

@@ -7,6 +7,7 @@
 //! | [`stderr`] | Non-blocking standard error |
 //! | [`metrics`] | Counters and latency histograms |
 //! | [`panics`] | The panic policy |
+//! | [`sync`] | Locks that follow the panic policy |
 //! | [`threads`] | The thread pool for client requests |
 //! | [`task`] | Task spawning |
 //! | [`worker`] | Dedicated threads |
@@ -27,6 +28,7 @@ pub mod platform;
 pub mod preemption;
 pub mod simulation;
 pub mod stderr;
+pub mod sync;
 pub mod systemd;
 pub mod task;
 pub mod threads;

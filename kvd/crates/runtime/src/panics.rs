@@ -7,8 +7,8 @@
 //!
 //! - It occurs inside [`contain`]. Storage threads, background loops and tasks that reconfigure the
 //!   cluster never run inside it.
-//! - It does not originate in a module that maintains shared state, or in code that runs under a
-//!   [`FailStopGuard`]. Such a panic aborts the process even if a request made the call.
+//! - The thread holds no [`FailStopGuard`]. Each exclusive [lock](crate::sync) includes one, and each
+//!   storage operation takes one, because a panic could leave their state half updated.
 //!
 //! Unwinding then drops the request's state, just as a timeout or a client disconnect would.
 
@@ -22,31 +22,13 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 
-/// Source paths, relative to the `kvd` directory, in which a panic may be caught so that it fails
-/// only the current request. A panic in any other kvd module aborts the process, so new modules are
-/// fail-stop by default.
-const CONTAINABLE_PATHS: [&str; 14] = [
-    "crates/cluster/src/proposer",
-    "crates/cluster/src/replica/",
-    "crates/cluster/src/store_errors",
-    "crates/coordinator/",
-    "crates/core/",
-    "crates/maintenance/src/admin/",
-    "crates/maintenance/src/change/",
-    "crates/net/src/errors",
-    "crates/net/src/listener/failures.rs",
-    "crates/net/src/listener/protocol.rs",
-    "crates/net/src/listener/timeout.rs",
-    "crates/net/src/listener/trace.rs",
-    "crates/redis/",
-    "src/api/",
-];
-
 static CONTAINED: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
     /// Whether this thread is inside [`contain_sync`].
     static IS_CONTAINING: Cell<bool> = const { Cell::new(false) };
+    /// The number of [`FailStopGuard`]s that this thread holds.
+    static FAIL_STOP_GUARDS: Cell<usize> = const { Cell::new(0) };
     /// The report for the panic that is currently unwinding. It is logged after unwinding, when the
     /// thread holds no locks.
     static REPORT: Cell<Option<PanicReport>> = const { Cell::new(None) };
@@ -73,7 +55,7 @@ pub fn install_hook(is_handled: fn() -> bool) {
             return print(info);
         }
         match info.location() {
-            Some(location) if IS_CONTAINING.get() && can_contain(location.file()) => {
+            Some(location) if can_contain() => {
                 REPORT.set(Some(PanicReport {
                     location: location.to_string(),
                     reason: info.payload_as_str().unwrap_or_default().to_owned(),
@@ -119,21 +101,23 @@ pub fn contain_sync<T>(work: impl FnOnce() -> T) -> Result<T, PanicError> {
 
 /// Disables panic containment on this thread until the returned guard is dropped. In the meantime,
 /// any panic aborts the process, including a panic in a library.
+#[inline]
 pub fn enter_fail_stop() -> FailStopGuard {
-    FailStopGuard { was_containing: IS_CONTAINING.replace(false), _not_send: PhantomData }
+    FAIL_STOP_GUARDS.set(FAIL_STOP_GUARDS.get() + 1);
+    FailStopGuard { _not_send: PhantomData }
 }
 
 /// The guard returned by [`enter_fail_stop`]. It is not `Send`, so a task cannot hold it across an
 /// await point.
 #[must_use]
 pub struct FailStopGuard {
-    was_containing: bool,
     _not_send: PhantomData<*const ()>,
 }
 
 impl Drop for FailStopGuard {
+    #[inline]
     fn drop(&mut self) {
-        IS_CONTAINING.set(self.was_containing);
+        FAIL_STOP_GUARDS.set(FAIL_STOP_GUARDS.get() - 1);
     }
 }
 
@@ -157,41 +141,6 @@ pub fn inject_test_panic(point: &str, key: &[u8]) {
     let _ = (point, key);
 }
 
-/// Returns whether a panic that originates in the given source file can be contained. Panics in
-/// third-party libraries can be contained, because libraries hold no node state of their own.
-fn can_contain(file: &str) -> bool {
-    let source_root = file!().trim_end_matches("crates/runtime/src/panics.rs");
-    let own = file.strip_prefix(source_root);
-    own.is_none_or(|path| CONTAINABLE_PATHS.iter().any(|prefix| path.starts_with(prefix)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::path::Path;
-
-    #[test]
-    fn a_fail_stop_guard_suspends_containment() {
-        let states = contain_sync(|| {
-            let guard = enter_fail_stop();
-            let guarded = IS_CONTAINING.get();
-            drop(guard);
-            [guarded, IS_CONTAINING.get()]
-        });
-        assert_eq!((states.unwrap(), IS_CONTAINING.get()), ([false, true], false));
-    }
-
-    #[test]
-    fn modules_with_shared_state_are_fail_stop() {
-        for file in ["storage/src/lib.rs", "cluster/src/node/lane.rs", "runtime/src/stderr.rs"] {
-            assert!(!can_contain(&format!("kvd/crates/{file}")), "{file}");
-        }
-        assert!(!can_contain("kvd/src/server.rs"));
-        assert!(can_contain("kvd/crates/coordinator/src/put.rs"));
-        assert!(can_contain("/registry/bytes/src/bytes.rs"));
-        for prefix in CONTAINABLE_PATHS {
-            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(prefix);
-            assert!(path.exists() || path.with_extension("rs").exists(), "{prefix} has moved");
-        }
-    }
+pub(crate) fn can_contain() -> bool {
+    IS_CONTAINING.get() && FAIL_STOP_GUARDS.get() == 0
 }

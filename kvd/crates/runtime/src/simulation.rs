@@ -3,10 +3,11 @@
 //! Every task belongs to the process that spawned it. A process has its own random numbers, wall
 //! clock and disk latency, and can be paused or killed. The daemon never creates one.
 
+use crate::sync::{Mutex, MutexGuard};
 use std::cell::RefCell;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::task::{AbortHandle, JoinHandle};
@@ -168,7 +169,7 @@ impl Process {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

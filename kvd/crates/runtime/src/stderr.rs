@@ -4,10 +4,11 @@
 //! read, lines are dropped instead of blocking the process. A warning later reports how many lines
 //! were dropped.
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, ErrorKind, Write};
 use std::panic::PanicHookInfo;
-use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tracing_subscriber::fmt::format::Writer;
@@ -140,7 +141,7 @@ impl QueueState {
 
 impl LineQueue {
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     fn add(&self, lines: &[u8]) {
@@ -190,23 +191,18 @@ impl LineQueue {
         queue.is_writing = false;
         self.changed.notify_all(); // wakes callers that are waiting in `flush`
         let is_empty = |queue: &mut QueueState| queue.is_empty();
-        queue = match has_unreported_drops {
-            true => {
-                let waited = self.changed.wait_timeout_while(queue, DROP_REPORT_INTERVAL, is_empty);
-                waited.unwrap_or_else(PoisonError::into_inner).0
-            }
-            false => {
-                let waited = self.changed.wait_while(queue, is_empty);
-                waited.unwrap_or_else(PoisonError::into_inner)
-            }
-        };
+        if has_unreported_drops {
+            self.changed.wait_while_for(&mut queue, is_empty, DROP_REPORT_INTERVAL);
+        } else {
+            self.changed.wait_while(&mut queue, is_empty);
+        }
         queue.is_writing = true;
         (std::mem::take(&mut queue.waiting), std::mem::take(&mut queue.dropped))
     }
 
     fn flush(&self, timeout: Duration) {
         let is_busy = |queue: &mut QueueState| queue.is_writing || !queue.is_empty();
-        let _ = self.changed.wait_timeout_while(self.lock(), timeout, is_busy);
+        self.changed.wait_while_for(&mut self.lock(), is_busy, timeout);
     }
 }
 

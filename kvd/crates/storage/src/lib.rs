@@ -29,7 +29,6 @@ pub mod disk;
 mod engine;
 mod error;
 pub mod identity;
-mod locks;
 pub mod memtable;
 #[cfg(test)]
 mod mutation;

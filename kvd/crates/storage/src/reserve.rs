@@ -12,9 +12,9 @@
 //! written.
 
 use super::disk::{Disk, DiskSpace, is_disk_full_error};
-use super::locks::lock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
+use std::sync::Arc;
 
 /// The name of the reserve file.
 pub const FILE_NAME: &str = "reserve";
@@ -80,20 +80,20 @@ impl Reserve {
     /// Returns whether the reserve is fully allocated. Also returns `true` if the disk capacity is
     /// unknown, in which case no reserve is used.
     pub fn is_allocated(&self) -> bool {
-        self.size == 0 || *lock(&self.allocated)
+        self.size == 0 || *self.allocated.lock()
     }
 
     /// Allocates the reserve if it is not allocated and the disk has enough free space. Waits for
     /// writes in progress to finish first. Returns whether the reserve is now allocated.
     pub fn restore(&self) -> io::Result<bool> {
-        if self.size == 0 || *lock(&self.allocated) {
+        if self.size == 0 || *self.allocated.lock() {
             return Ok(true);
         }
         if !can_recreate(self.disk.disk_space(), self.size) {
             return Ok(false);
         }
-        let (_database, _log) = (lock(&self.database), lock(&self.log));
-        let mut allocated = lock(&self.allocated);
+        let (_database, _log) = (self.database.lock(), self.log.lock());
+        let mut allocated = self.allocated.lock();
         let file = self.disk.open(FILE_NAME)?;
         if *allocated || !file.can_grow(2 * self.size)? {
             return Ok(*allocated);
@@ -111,17 +111,13 @@ impl Reserve {
     /// Ensures that `bytes` more bytes can be written, releasing the disk reserve if there is not
     /// enough free space. May wait for in-progress writes.
     pub fn ensure_space(&self, bytes: u64) -> io::Result<()> {
-        self.ensure_space_with(bytes, || Some(lock(&self.database)))
+        self.ensure_space_with(bytes, || Some(self.database.lock()))
     }
 
     /// Ensures free space like [`Reserve::ensure_space`], but never waits for a database write. If
     /// a database write is in progress, the quota check is skipped.
     pub fn ensure_space_for_log(&self, bytes: u64) -> io::Result<()> {
-        self.ensure_space_with(bytes, || match self.database.try_lock() {
-            Ok(guard) => Some(guard),
-            Err(TryLockError::Poisoned(guard)) => Some(guard.into_inner()),
-            Err(TryLockError::WouldBlock) => None,
-        })
+        self.ensure_space_with(bytes, || self.database.try_lock())
     }
 
     fn ensure_space_with<'a>(
@@ -129,7 +125,7 @@ impl Reserve {
         bytes: u64,
         database: impl FnOnce() -> Option<MutexGuard<'a, ()>>,
     ) -> io::Result<()> {
-        let allocated = lock(&self.allocated);
+        let allocated = self.allocated.lock();
         if !*allocated {
             return Ok(());
         }
@@ -141,8 +137,8 @@ impl Reserve {
             return Ok(());
         }
         let Some(_database) = database() else { return Ok(()) };
-        let _log = lock(&self.log);
-        let allocated = lock(&self.allocated);
+        let _log = self.log.lock();
+        let allocated = self.allocated.lock();
         if !*allocated
             || self.disk.open(FILE_NAME)?.can_grow(required_free_bytes(self.size, bytes))?
         {
@@ -162,12 +158,12 @@ impl Reserve {
 
     /// Returns the guard that must be held while writing the database.
     pub fn lock_database(&self) -> MutexGuard<'_, ()> {
-        lock(&self.database)
+        self.database.lock()
     }
 
     /// Returns the guard that must be held while writing the log.
     pub fn lock_log(&self) -> MutexGuard<'_, ()> {
-        lock(&self.log)
+        self.log.lock()
     }
 }
 

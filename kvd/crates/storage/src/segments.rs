@@ -4,13 +4,13 @@
 //! refers to it and all readers that may hold a pointer into it have finished.
 
 use super::disk::{Disk, DiskFile};
-use super::locks::{lock, read, write};
 use super::record::ValuePointer;
 use super::wal::segment_file_name;
 use bytes::Bytes;
+use kvd_runtime::sync::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The maximum number of open segment files. At the limit, opening another file closes the least
@@ -85,19 +85,19 @@ impl Segments {
     /// Registers a segment. Its file must already have its final name.
     pub fn add(&self, number: u64) -> io::Result<()> {
         let length = self.disk.len(&segment_file_name(number))?;
-        lock(&self.files).extents.insert(number, Extent { length, written: length });
+        self.files.lock().extents.insert(number, Extent { length, written: length });
         Ok(())
     }
 
     /// Records that a segment has been written up to the offset `written`, and registers it if it
     /// is new.
     pub fn set_written(&self, number: u64, written: u64) -> io::Result<()> {
-        if let Some(extent) = lock(&self.files).extents.get_mut(&number) {
+        if let Some(extent) = self.files.lock().extents.get_mut(&number) {
             extent.written = written;
             return Ok(());
         }
         let length = self.disk.len(&segment_file_name(number))?;
-        lock(&self.files).extents.insert(number, Extent { length, written });
+        self.files.lock().extents.insert(number, Extent { length, written });
         Ok(())
     }
 
@@ -105,11 +105,11 @@ impl Segments {
     /// segment's length. The segment's records must already have been flushed to the database,
     /// because WAL replay would treat a truncated segment as corrupt.
     pub fn truncate_tail(&self, number: u64) -> io::Result<()> {
-        let extent = lock(&self.files).extents.get(&number).copied();
+        let extent = self.files.lock().extents.get(&number).copied();
         let has_large_tail = |it: &Extent| (it.length - it.written) * TAIL_DIVISOR > it.length;
         let Some(Extent { written, .. }) = extent.filter(has_large_tail) else { return Ok(()) };
         self.disk.open(&segment_file_name(number))?.set_len(written)?;
-        lock(&self.files).extents.insert(number, Extent { length: written, written });
+        self.files.lock().extents.insert(number, Extent { length: written, written });
         Ok(())
     }
 
@@ -120,18 +120,18 @@ impl Segments {
 
     /// Returns whether a segment is registered.
     pub fn contains(&self, number: u64) -> bool {
-        lock(&self.files).extents.contains_key(&number)
+        self.files.lock().extents.contains_key(&number)
     }
 
     /// Returns the total length of all segment files, in bytes.
     pub fn bytes(&self) -> u64 {
-        lock(&self.files).extents.values().map(|extent| extent.length).sum()
+        self.files.lock().extents.values().map(|extent| extent.length).sum()
     }
 
     /// Returns a guard that blocks segment removal. Acquire the guard before looking up a pointer,
     /// and hold it until the record has been read.
     pub fn read_guard(&self) -> ReadGuard {
-        ReadGuard(Arc::clone(&read(&self.readers)))
+        ReadGuard(Arc::clone(&self.readers.read()))
     }
 
     /// Reads the record that `pointer` refers to. Returns `None` if the segment is missing or too
@@ -170,7 +170,7 @@ impl Segments {
     /// hold a [`ReadGuard`], which keeps the segment from being removed.
     fn open_file(&self, number: u64) -> io::Result<Option<Arc<dyn DiskFile>>> {
         {
-            let mut files = lock(&self.files);
+            let mut files = self.files.lock();
             if let Some(file) = files.find(number) {
                 return Ok(Some(file));
             }
@@ -180,7 +180,7 @@ impl Segments {
         }
         // Open the file outside the lock, which every read and every commit needs.
         let file: Arc<dyn DiskFile> = self.disk.open(&segment_file_name(number))?.into();
-        let mut files = lock(&self.files);
+        let mut files = self.files.lock();
         if files.open.len() >= OPEN_MAX {
             let oldest = files.open.iter().min_by_key(|(_, open)| open.last_use);
             let oldest = oldest.map(|(number, _)| *number);
@@ -193,7 +193,7 @@ impl Segments {
 
     /// Returns the number of bytes written to each segment whose number is at most `through`.
     pub fn written_bytes(&self, through: u64) -> BTreeMap<u64, u64> {
-        let files = lock(&self.files);
+        let files = self.files.lock();
         files.extents.range(..=through).map(|(number, extent)| (*number, extent.written)).collect()
     }
 
@@ -204,12 +204,12 @@ impl Segments {
         if numbers.is_empty() {
             return;
         }
-        let mut before = std::mem::take(&mut *write(&self.readers));
+        let mut before = std::mem::take(&mut *self.readers.write());
         while let Err(held) = Arc::try_unwrap(before) {
             before = held;
             std::thread::sleep(READER_POLL_INTERVAL);
         }
-        let mut files = lock(&self.files);
+        let mut files = self.files.lock();
         for number in numbers {
             files.extents.remove(number);
             files.open.remove(number);

@@ -26,7 +26,6 @@ use file::{Shard, open_shard};
 pub use runs::{MERGE_STEP_RECORDS, MergeProgress, MergedRecords};
 
 use super::disk::Disk;
-use super::locks::read;
 use super::memtable::Memtable;
 use super::record::{self, ValuePointer};
 use super::scan_chunk::{ScanChunk, ScanFilter};
@@ -34,6 +33,7 @@ use super::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;
 use kvd_core::repair::merkle::{LEAVES, Span};
+use kvd_runtime::sync::RwLock;
 use proto_base::token::Token;
 use redb::{
     ReadOnlyTable, ReadableDatabase, ReadableTable, ReadableTableMetadata, Table, TableDefinition,
@@ -43,7 +43,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, OnceLock, RwLock};
+use std::sync::{Arc, OnceLock};
 
 /// The number of shard files. It must be a power of two, because the top bits of a token select the
 /// shard.
@@ -155,7 +155,7 @@ impl Shards {
     /// Returns a handle to a database shard. The handle stays valid even if compaction replaces the
     /// shard's file. Keep the handle for the whole read, because dropping it may close the file.
     fn shard(&self, index: usize) -> Arc<Shard> {
-        Arc::clone(&read(&self.databases[index]))
+        Arc::clone(&self.databases[index].read())
     }
 
     fn all_shards(&self) -> impl Iterator<Item = Arc<Shard>> {

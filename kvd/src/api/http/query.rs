@@ -129,28 +129,15 @@ fn invalid_parameter_error(name: &str, expected: &str) -> Failure {
 
 /// Percent-decodes a URL component.
 fn percent_decode(text: &str, description: &str) -> Result<Vec<u8>, Failure> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, after)) = rest.split_first() {
-        rest = match (first, after) {
-            (b'%', [high, low, after @ ..]) if let Some(byte) = from_hex(&[*high, *low]) => {
-                bytes.extend(byte);
-                after
-            }
-            (b'%', _) => {
-                let reason = "% must be followed by two hex digits; write a literal % as %25";
-                return Err(errors::invalid_argument(
-                    &format!("invalid percent-encoding in {description}"),
-                    reason,
-                ));
-            }
-            (byte, after) => {
-                bytes.push(*byte);
-                after
-            }
-        };
+    // The library keeps a stray `%`, which would silently select another key.
+    if text.split('%').skip(1).any(|rest| rest.as_bytes().get(..2).and_then(from_hex).is_none()) {
+        let reason = "% must be followed by two hex digits; write a literal % as %25";
+        return Err(errors::invalid_argument(
+            &format!("invalid percent-encoding in {description}"),
+            reason,
+        ));
     }
-    Ok(bytes)
+    Ok(percent_encoding::percent_decode_str(text).collect())
 }
 
 #[cfg(test)]

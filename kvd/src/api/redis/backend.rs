@@ -22,13 +22,14 @@ use kvd_redis::{
     Backend, Condition, Database, EncodedProgram, Entry, Error, ErrorKind, KeyCount, ScanPage,
     ScannedKey, Write,
 };
+use kvd_runtime::sync::Mutex;
 use proto::v1::script_call::Action;
 use proto::v1::{
     AddRequest, BatchWrite, DeleteRequest, ErrorCode, ErrorDetail, GetManyRequest, GetReply,
     GetRequest, OnlyIf, ProgramCall, PutRequest, RedisRejection, ScanRequest, Sibling,
     TouchRequest, WriteManyRequest, batch_write, get_outcome, put_outcome,
 };
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tonic::Extensions;
 
 /// The timeout of a command in a database with scripts, where it may have to wait for a slow one.
@@ -52,7 +53,7 @@ impl NodeBackend {
 
     /// Releases the memory that was reserved for replies.
     pub(super) fn release_replies(&self) {
-        let mut replies = self.replies.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut replies = self.replies.lock();
         replies.0.resize(0, false);
         replies.1 = 0;
     }
@@ -141,7 +142,7 @@ impl Backend for NodeBackend {
     }
 
     fn reserve_reply(&self, bytes: usize) -> Result<(), Error> {
-        let (lease, reserved) = &mut *self.replies.lock().unwrap_or_else(PoisonError::into_inner);
+        let (lease, reserved) = &mut *self.replies.lock();
         if !lease.resize(*reserved + bytes, false) {
             return Err(self.reject_for_memory());
         }
@@ -150,7 +151,7 @@ impl Backend for NodeBackend {
     }
 
     fn reserve_value(&self, bytes: usize) -> Result<impl Send, Error> {
-        let (lease, _) = &*self.replies.lock().unwrap_or_else(PoisonError::into_inner);
+        let (lease, _) = &*self.replies.lock();
         lease.try_lease_more(bytes).ok_or_else(|| self.reject_for_memory())
     }
 

@@ -12,12 +12,13 @@ use crate::exit::Exit;
 use crate::http;
 use futures_util::StreamExt;
 use futures_util::stream::iter;
+use parking_lot::Mutex;
 use proto::bearer::BearerToken;
 use proto::client;
 use proto::dial::Dial;
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Maximum number of concurrent connection attempts. A node drops connections if too many are
@@ -253,8 +254,7 @@ impl Client {
                 let before = run.ledger.last_acknowledged_put(key);
                 let stored = self.transport.get(&run.default_options, key).await?;
                 if let Some(fault) = run.verify_read(key, before, &stored) {
-                    let mut doubtful =
-                        run.suspect_keys.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut doubtful = run.suspect_keys.lock();
                     doubtful.push((key, fault));
                 }
                 Ok(())

@@ -6,8 +6,9 @@ use crate::error::Failure;
 use crate::http::{self, HttpDialer};
 use futures_util::future::join_all;
 use kvd_client::cluster::Link;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 pub(super) struct Router {
     pub connection: Connection,
@@ -75,6 +76,6 @@ impl Router {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Vec<http::Connection>>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock()
     }
 }

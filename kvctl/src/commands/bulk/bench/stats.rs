@@ -5,8 +5,8 @@ use super::workload::Operation;
 use crate::error::Failure;
 use crate::exit::Exit;
 use hdrhistogram::Histogram;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// Maximum recordable latency. Longer latencies are clamped to it.
@@ -108,14 +108,14 @@ impl ShardedStats {
 
     /// Locks the statistics shard assigned to `client` and passes it to the `count` closure.
     pub(super) fn record(&self, client: usize, count: impl FnOnce(&mut RequestStats)) {
-        count(&mut self.0[client % SHARDS].lock().unwrap_or_else(PoisonError::into_inner));
+        count(&mut self.0[client % SHARDS].lock());
     }
 
     /// Returns and resets the counts recorded since the last call.
     pub(super) fn take(&self) -> RequestStats {
         let mut all = RequestStats::new();
         for shard in &self.0 {
-            all.merge_from(&mut shard.lock().unwrap_or_else(PoisonError::into_inner));
+            all.merge_from(&mut shard.lock());
         }
         all
     }

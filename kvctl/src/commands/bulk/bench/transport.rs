@@ -9,6 +9,7 @@ use crate::http;
 use crate::value::from_base64;
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use proto::client::Client;
 use proto::context;
 use proto::error::code_name;
@@ -213,20 +214,10 @@ impl RequestOptions {
     /// Builds the URL path of an HTTP request for `key`. The key is not percent-encoded, because
     /// benchmark keys contain no characters that require it.
     fn build_http_path(&self, key: &[u8], quorum: &str, count: Option<u32>) -> String {
-        let keyspace: String = self.keyspace.bytes().map(percent_encode).collect();
+        let keyspace = utf8_percent_encode(&self.keyspace, NON_ALPHANUMERIC);
         let (key, timeout_ms) = (String::from_utf8_lossy(key), server_timeout_ms(self.timeout));
         let count = count.map(|count| format!("&{quorum}={count}")).unwrap_or_default();
-        format!(
-            "/v1/kv/{keyspace}/{key}?timeout={timeout_ms}ms{count}{}",
-            self.locality.to_query(percent_encode)
-        )
-    }
-}
-
-fn percent_encode(byte: u8) -> String {
-    match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => (byte as char).to_string(),
-        _ => format!("%{byte:02X}"),
+        format!("/v1/kv/{keyspace}/{key}?timeout={timeout_ms}ms{count}{}", self.locality.to_query())
     }
 }
 

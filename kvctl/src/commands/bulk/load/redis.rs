@@ -14,10 +14,11 @@ use crate::error::Failure;
 use crate::{key, output};
 use bytes::Bytes;
 use client::{Client, Reply};
+use parking_lot::{Mutex, MutexGuard};
 use proto::collection::{COLLECTION_BYTES_MAX, Collection, ELEMENTS_MAX, Edits};
 use proto::value_type::ValueType;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use url::RedisUrl;
 
 /// The number of keys to request in each `SCAN`. Redis buffers the values of a whole page.
@@ -111,7 +112,7 @@ impl Omissions {
     }
 
     fn lock(&self) -> MutexGuard<'_, OmittedData> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

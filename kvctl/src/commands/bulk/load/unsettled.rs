@@ -1,9 +1,9 @@
 //! Tracks the keys of a last-write-wins keyspace whose batch got no response. The node may still
 //! apply that batch, which would replace any later value.
 
+use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 /// Memory budget of the set.
 const BYTES_MAX: usize = 64 << 20;
@@ -24,13 +24,13 @@ pub(super) struct UnsettledKeys {
 impl UnsettledKeys {
     /// Adds a copy of `key`, so that the set does not retain the buffers of the source.
     pub(super) fn insert(&self, key: &[u8]) {
-        if self.keys.lock().unwrap_or_else(PoisonError::into_inner).insert(key.into()) {
+        if self.keys.lock().insert(key.into()) {
             self.bytes.fetch_add(key.len() + ENTRY_BYTES, Ordering::Relaxed);
         }
     }
 
     pub(super) fn contains(&self, key: &[u8]) -> bool {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner).contains(key)
+        self.keys.lock().contains(key)
     }
 
     pub(super) fn is_full(&self) -> bool {

@@ -16,12 +16,13 @@ use kvd_core::membership::overlay::SMALL_CLUSTER_HEARTBEAT;
 use kvd_core::membership::peer_clock::PeerClock;
 use kvd_core::membership::start::StartCheck;
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use proto::PEER_MESSAGE_BYTES_MAX;
 use proto::client::root_cause;
 use proto::dial::Dial;
 use proto::v1::replica_client::ReplicaClient;
 use proto::v1::{Call, ErrorCode, LinkReply, LinkRequest, Stamp, answer, call};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
@@ -177,7 +178,7 @@ impl Link {
         call_queue: &mut CallReceiver,
     ) -> LinkOutcome {
         let Connection { mut requests, mut replies, peer_clock } = connection;
-        lock_ignoring_poison(&self.activity).peer_clock = peer_clock;
+        self.activity.lock().peer_clock = peer_clock;
         let reason = tokio::select! {
             reason = self.run_read_loop(&mut replies) => reason,
             () = async {
@@ -187,13 +188,13 @@ impl Link {
             reason = self.run_monitor_loop() => reason,
             next = self.connect_replacement() => {
                 let node = Arc::clone(&self.node);
-                let peer_clock = lock_ignoring_poison(&self.activity).peer_clock;
+                let peer_clock = self.activity.lock().peer_clock;
                 node.spawn(self.drain(requests, replies));
                 return LinkOutcome::Replaced(Box::new(Connection { peer_clock, ..next }));
             }
         };
         self.sent.fail_all(&reason);
-        let ever_received = lock_ignoring_poison(&self.activity).ever_received;
+        let ever_received = self.activity.lock().ever_received;
         LinkOutcome::Failed(reason, ever_received)
     }
 
@@ -271,7 +272,7 @@ impl Link {
                         return reason;
                     }
                     {
-                        let mut activity = lock_ignoring_poison(&self.activity);
+                        let mut activity = self.activity.lock();
                         let mut first_sent = None;
                         if !activity.ever_received {
                             first_sent = activity.heartbeat_pending_since;
@@ -410,7 +411,7 @@ impl Link {
 
     fn build_heartbeat_call(&self) -> Call {
         let beat = self.node.build_heartbeat_for(&self.peer);
-        let mut activity = lock_ignoring_poison(&self.activity);
+        let mut activity = self.activity.lock();
         activity.last_heartbeat = Some(clock::now());
         activity.heartbeats_in_flight += 1;
         activity.heartbeat_pending_since.get_or_insert_with(clock::now);
@@ -427,7 +428,7 @@ impl Link {
         let Ok(cluster) = self.node.cluster() else { return false };
         let mut stamp = self.node.build_stamp(&cluster, self.peer.uid);
         let claim = {
-            let mut activity = lock_ignoring_poison(&self.activity);
+            let mut activity = self.activity.lock();
             stamp.recipient_uptime_ms = activity.peer_clock.estimate(stamp.uptime_ms);
             activity.sending_since = Some(clock::now());
             if std::mem::take(&mut activity.is_monitor_parked) {
@@ -437,7 +438,7 @@ impl Link {
         };
         let (stamp, bulk) = (Some(stamp), self.lane == Lane::Bulk);
         let sent = requests.send(LinkRequest { stamp, calls, bulk, claim }).await;
-        let mut activity = lock_ignoring_poison(&self.activity);
+        let mut activity = self.activity.lock();
         (activity.sending_since, activity.last_sent) = (None, clock::now());
         sent
     }
@@ -455,7 +456,7 @@ impl Link {
             if let Some(until) = self.park_monitor_if_idle(unanswered) {
                 let woken = tokio::time::timeout_at(until, self.wake_monitor.notified());
                 if woken.await.is_err() {
-                    lock_ignoring_poison(&self.activity).is_monitor_parked = false;
+                    self.activity.lock().is_monitor_parked = false;
                     continue;
                 }
             }
@@ -466,7 +467,7 @@ impl Link {
     /// Marks the monitor as parked if nothing is in flight. Returns the time at which the next
     /// heartbeat or keepalive is due, or `None` if the monitor must keep checking the link.
     fn park_monitor_if_idle(&self, unanswered: PendingSummary) -> Option<Instant> {
-        let mut activity = lock_ignoring_poison(&self.activity);
+        let mut activity = self.activity.lock();
         let due = match self.lane {
             Lane::Requests => self.node.next_heartbeat_after(&self.peer, activity.last_heartbeat?),
             Lane::Bulk if activity.last_timed_out > Some(activity.last_received) => return None,
@@ -480,7 +481,7 @@ impl Link {
 
     /// Checks whether the request link has timed out, and schedules heartbeats.
     fn check_request_link(&self, unanswered: PendingSummary) -> Result<(), String> {
-        let activity = lock_ignoring_poison(&self.activity);
+        let activity = self.activity.lock();
         let silent = activity.last_received.elapsed();
         let waiting_since = [activity.heartbeat_pending_since, activity.sending_since];
         let waited = waiting_since.iter().flatten().map(Instant::elapsed).max().unwrap_or_default();
@@ -516,7 +517,7 @@ impl Link {
     /// Silence alone is normal, because the peer sends no heartbeat responses on a bulk link and
     /// some calls must wait for a checkpoint.
     fn check_bulk_link(&self, unanswered: PendingSummary) -> Result<(), String> {
-        let mut activity = lock_ignoring_poison(&self.activity);
+        let mut activity = self.activity.lock();
         if activity.last_sent.elapsed() >= BULK_KEEPALIVE_INTERVAL {
             if unanswered.oldest.is_none() && !self.node.is_cluster_small() {
                 return Err(IDLE.into());
@@ -701,8 +702,4 @@ fn normalize_error(text: &str) -> String {
         first.make_ascii_lowercase(); // the text will follow a node name
     }
     text
-}
-
-fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

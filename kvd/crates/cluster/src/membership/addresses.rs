@@ -10,9 +10,10 @@ use futures_util::stream::{self, StreamExt};
 use kvd_core::id::Uid;
 use kvd_net::listener::MemberLookup;
 use kvd_runtime::clock;
+use kvd_runtime::sync::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -83,7 +84,7 @@ impl MemberAddresses {
         let named: HashSet<&String> =
             addresses.filter(|address| address.parse::<SocketAddr>().is_err()).collect();
         let due: Vec<&String> = {
-            let mut names = lock_ignoring_poison(&self.names);
+            let mut names = self.names.lock();
             names.retain(|name, _| named.contains(name));
             let is_due = |name: &&String| names.get(*name).is_none_or(ResolvedHost::is_due);
             named.into_iter().filter(is_due).collect()
@@ -95,7 +96,7 @@ impl MemberAddresses {
     async fn resolve(&self, name: &str) {
         let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name)).await;
         let found = found.ok().and_then(Result::ok);
-        let mut names = lock_ignoring_poison(&self.names);
+        let mut names = self.names.lock();
         let known = names.entry(name.to_owned()).or_default();
         known.looked_up = Some((clock::now(), found.is_some()));
         if let Some(found) = found {
@@ -115,7 +116,7 @@ impl ResolvedHost {
 impl MemberLookup for MemberAddresses {
     fn is_member(&self, address: IpAddr) -> bool {
         let Ok(cluster) = self.node.cluster() else { return false };
-        let mut known = lock_ignoring_poison(&self.known);
+        let mut known = self.known.lock();
         if !Arc::ptr_eq(&known.peers, &cluster.peers) {
             *known = LiteralAddresses {
                 peers: Arc::clone(&cluster.peers),
@@ -123,9 +124,7 @@ impl MemberLookup for MemberAddresses {
             };
         }
         known.addresses.contains(&address)
-            || lock_ignoring_poison(&self.names)
-                .values()
-                .any(|name| name.addresses.contains(&address))
+            || self.names.lock().values().any(|name| name.addresses.contains(&address))
     }
 }
 
@@ -133,8 +132,4 @@ impl MemberLookup for MemberAddresses {
 fn collect_literal_addresses(cluster: &Cluster) -> HashSet<IpAddr> {
     let parsed = cluster.peers.values().filter_map(|peer| peer.address.parse::<SocketAddr>().ok());
     parsed.map(|address| address.ip().to_canonical()).collect()
-}
-
-fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -22,13 +22,14 @@ use kvd_core::membership::liveness::{
 use kvd_core::membership::starvation::StarvationMonitor;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use proto::v1::{GossipCall, Level, MemberReports, call};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use std::collections::BTreeMap;
 use std::num::{NonZeroU8, NonZeroUsize};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -224,7 +225,7 @@ impl FailureDetector {
             let mut next_check = earliest;
             if let Ok(cluster) = self.node.cluster() {
                 if cluster.is_sparse {
-                    (members, *lock_ignoring_poison(&self.swim)) = (None, None);
+                    (members, *self.swim.lock()) = (None, None);
                     self.directory.check(&self.node, &cluster);
                     earliest = checked_at + SPARSE_CHECK_INTERVAL;
                     next_check = clock::next_tick(checked_at, SPARSE_IDLE_CHECK_INTERVAL);
@@ -240,7 +241,7 @@ impl FailureDetector {
                 }
                 report_status_change(&self.node, &cluster, &mut reported);
                 self.node.admission.set_round_trip(cluster.links.refresh_round_trip());
-                if let Some(swim) = lock_ignoring_poison(&self.swim).as_mut() {
+                if let Some(swim) = self.swim.lock().as_mut() {
                     check_all_peers(&self.node, &cluster, swim);
                     next_check = next_check.max(swim.next_check(&cluster));
                 }
@@ -262,7 +263,7 @@ impl FailureDetector {
     /// probed without a discovery phase, and former members are no longer probed.
     fn sync_members(&self, cluster: &Cluster) {
         let node = &self.node;
-        let mut swim = lock_ignoring_poison(&self.swim);
+        let mut swim = self.swim.lock();
         let swim = swim.get_or_insert_with(|| Swim::new(node));
         let now_ms = node.uptime_ms();
         swim.watches.retain(|uid, _| cluster.peers.contains_key(uid));
@@ -298,7 +299,7 @@ impl FailureDetector {
         let packet = gossip::sanitize_packet(packet, from, is_member).map_err(|error| {
             errors::invalid_argument("invalid gossip packet", error.to_string())
         })?;
-        if let Some(swim) = lock_ignoring_poison(&self.swim).as_mut() {
+        if let Some(swim) = self.swim.lock().as_mut() {
             swim.drive(&self.node, cluster, |foca, actions| foca.handle_data(&packet, actions));
         }
         Ok(())
@@ -394,8 +395,4 @@ fn update_liveness(node: &Node, cluster: &Cluster, peer: &Peer, state: State, li
         }
         _ => node.events.add(Level::Ok, format!("{name} up")),
     }
-}
-
-fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

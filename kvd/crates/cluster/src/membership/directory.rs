@@ -9,10 +9,11 @@ use kvd_core::membership::directory::{Directory, FailedLink, MemberReport, Membe
 use kvd_core::membership::liveness::State;
 use kvd_core::membership::monitoring::MonitoredMembers;
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use prost::Message;
 use proto::v1::{self, Level, MemberReports, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -131,7 +132,7 @@ impl DirectoryDetector {
     }
 
     fn lock(&self) -> MutexGuard<'_, DetectorState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

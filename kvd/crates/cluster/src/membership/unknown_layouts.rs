@@ -11,9 +11,10 @@ use crate::node::{Cluster, Node};
 use crate::store_errors::store_error_to_failure;
 use kvd_core::id::{LayoutId, Uid};
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::sync::MutexGuard;
 use proto::v1::{Call, Stamp, call};
 use std::collections::BTreeSet;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Name of the node metadata entry that holds pairs of a layout ID and the UID of a peer that has it.
 pub(super) const ENTRY: &str = "unknown layouts";
@@ -92,5 +93,5 @@ async fn update(
 }
 
 fn lock_waiting(node: &Node) -> MutexGuard<'_, BTreeSet<(LayoutId, Uid)>> {
-    node.layouts.waiting_unknown.lock().unwrap_or_else(PoisonError::into_inner)
+    node.layouts.waiting_unknown.lock()
 }

@@ -9,9 +9,10 @@ use kvd_core::health::summary::describe_clock_offset;
 use kvd_core::id::Uid;
 use kvd_core::membership::clock_vote::{self, ClockDecision, Clocks, ROUND_TRIP_MS_MAX};
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use proto::v1::{BeatAnswer, Level};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::time::Instant;
 
@@ -48,7 +49,7 @@ impl ClockMonitor {
     }
 
     fn lock(&self) -> MutexGuard<'_, MonitorState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -15,10 +15,11 @@ use kvd_core::placement::region::Consistency;
 use kvd_core::version::context::ContextSealer;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::metrics::AtomicCounter;
+use kvd_runtime::sync::Mutex;
 use proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -311,17 +312,17 @@ impl Layouts {
 
     /// Records that this node created `layout`.
     pub fn set_authored(&self, layout: &Layout) {
-        *self.authored.lock().unwrap_or_else(PoisonError::into_inner) = Some(layout.id());
+        *self.authored.lock() = Some(layout.id());
     }
 
     /// Returns whether `layout` is the last layout that this node created.
     pub fn is_author_of(&self, layout: &Layout) -> bool {
-        *self.authored.lock().unwrap_or_else(PoisonError::into_inner) == Some(layout.id())
+        *self.authored.lock() == Some(layout.id())
     }
 
     /// Records whether `peer` currently reports this node as removed.
     pub fn set_removed_by(&self, peer: Uid, removed: bool) {
-        let mut removed_by = self.removed_by.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut removed_by = self.removed_by.lock();
         match removed {
             true => {
                 removed_by.insert(peer);
@@ -333,6 +334,6 @@ impl Layouts {
 
     /// Returns the peers that have reported that this node was removed from the cluster.
     pub fn removed_by(&self) -> BTreeSet<Uid> {
-        self.removed_by.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.removed_by.lock().clone()
     }
 }

@@ -7,8 +7,8 @@ use kvd_core::key::Key;
 use kvd_core::paxos::deadlines::Deadline;
 use kvd_core::paxos::{Ballot, Register};
 use kvd_core::version::object::Object;
+use kvd_runtime::sync::Mutex;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Mutex, PoisonError};
 
 /// The maximum memory use of the cache, in bytes.
 const CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -60,7 +60,7 @@ impl Entry {
 
 impl DecisionCache {
     pub(crate) fn take(&self, key: &Key) -> Option<LastDecision> {
-        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.0.lock();
         let newer = cache.newer.remove(key).inspect(|entry| cache.newer_bytes -= entry.size(key));
         let Entry { decided, deadline, next, promises, known } =
             *newer.or_else(|| cache.older.remove(key))?;
@@ -82,7 +82,7 @@ impl DecisionCache {
             promises,
             known,
         });
-        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.0.lock();
         cache.newer_bytes += entry.size(key);
         cache.newer.insert(key.to_detached(), entry);
         if cache.newer_bytes > CACHE_BYTES_MAX / 2 {

@@ -5,9 +5,10 @@ use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::placement::history::History;
 use kvd_runtime::clock;
+use kvd_runtime::sync::Mutex;
 use sha2::{Digest, Sha256};
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Maximum number of cached encodings. A node needs two for each of its overlay neighbors.
@@ -42,7 +43,7 @@ pub struct DeltaBases(Mutex<VecDeque<((Uid, ExchangeRole), DeltaBase)>>);
 impl DeltaBases {
     /// Returns the base from the last exchange with `peer`, or the empty base if none is cached.
     pub fn get(&self, peer: Uid, role: ExchangeRole) -> DeltaBase {
-        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.0.lock();
         let found = entries.iter().find(|(key, _)| *key == (peer, role));
         found.map(|(_, base)| base.clone()).unwrap_or_default()
     }
@@ -52,7 +53,7 @@ impl DeltaBases {
         let digest: [u8; 32] = Sha256::digest(&bytes).into();
         let prefix = digest.first_chunk().expect("a SHA-256 digest has at least 8 bytes");
         let base = DeltaBase { hash: u64::from_be_bytes(*prefix).max(1), bytes };
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         entries.retain(|(key, _)| *key != (peer, role));
         entries.push_front(((peer, role), base));
         let mut bytes = 0;
@@ -87,13 +88,13 @@ pub struct ProgressBases(Mutex<VecDeque<ProgressBase>>);
 impl ProgressBases {
     /// Returns the cached bases for `peer`, newest first.
     pub fn list(&self, peer: Uid) -> Vec<ProgressBase> {
-        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.0.lock();
         entries.iter().filter(|base| base.peer == peer).cloned().collect()
     }
 
     /// Caches the base for the next exchange with `peer`, and evicts the bases with other layouts.
     pub fn insert(&self, peer: Uid, role: ExchangeRole, digest: u64, history: Arc<History>) {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         entries.retain(|it| {
             (it.peer, it.role) != (peer, role) && it.history.has_same_layouts(&history)
         });

@@ -3,10 +3,10 @@
 use kvd_core::id::Uid;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use proto::v1::DuplicateNode;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
@@ -59,7 +59,7 @@ impl Duplicates {
     }
 
     fn lock_recent(&self) -> MutexGuard<'_, BTreeMap<Uid, (DuplicateNode, Instant)>> {
-        let mut rejected = self.rejected.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rejected = self.rejected.lock();
         rejected.retain(|_, (_, at)| at.elapsed() < REPORT_FOR);
         rejected
     }

@@ -1,9 +1,9 @@
 //! The node's event log: a bounded list of recent events for operators.
 
 use kvd_runtime::clock;
+use kvd_runtime::sync::Mutex;
 use proto::v1::{Event, Level};
 use std::collections::VecDeque;
-use std::sync::Mutex;
 
 /// The `tracing` target under which events are logged. Events come from every subsystem, so the
 /// target is not this crate's name; otherwise a log filter for this crate would hide them all.
@@ -25,7 +25,7 @@ impl EventLog {
             Level::Critical | Level::Degraded => tracing::warn!(target: LOG_TARGET, "{text}"),
             Level::Ok | Level::Unspecified => tracing::info!(target: LOG_TARGET, "{text}"),
         }
-        let mut kept = self.entries.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut kept = self.entries.lock();
         let seq = kept.back().map_or(1, |last| last.seq + 1);
         if kept.len() == EVENTS_MAX {
             kept.pop_front();
@@ -35,7 +35,7 @@ impl EventLog {
 
     /// Returns the events after sequence number `seq`, oldest first.
     pub fn since(&self, seq: u64) -> Vec<Event> {
-        let kept = self.entries.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let kept = self.entries.lock();
         kept.iter().filter(|event| event.seq > seq).cloned().collect()
     }
 }

@@ -6,10 +6,10 @@ use kvd_core::id::Uid;
 use kvd_core::membership::feature::{Announcement, Announcements, Feature, Level};
 use kvd_net::errors::Failure;
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_storage::Store;
 use proto::v1::{ErrorCode, ErrorDetail, Outcome};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 /// The maximum number of nodes listed in an error message.
@@ -171,7 +171,7 @@ impl Features {
     }
 
     fn lock(&self) -> MutexGuard<'_, Announcements> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 }
 

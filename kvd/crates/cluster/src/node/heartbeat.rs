@@ -10,9 +10,10 @@ use kvd_core::id::Uid;
 use kvd_core::membership::feature::Feature;
 use kvd_core::membership::overlay;
 use kvd_runtime::clock;
+use kvd_runtime::sync::Mutex;
 use proto::v1::{Beat, NodeStats, PairCheck};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -95,7 +96,7 @@ impl Node {
     }
 
     fn cached_stats(&self) -> Arc<SharedStats> {
-        let mut cache = self.stats_cache.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.stats_cache.0.lock();
         cache.take_if(|(collected_at, _)| collected_at.elapsed() >= STATS_CACHE_TTL);
         let collect = || {
             let mut stats = self.status();

@@ -2,9 +2,10 @@
 
 use arc_swap::ArcSwap;
 use kvd_core::membership::start::StartAnnouncement;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_storage::identity::DataDirectory;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A node's data directory and its startup record (startup count and incarnation). The startup
 /// record is included in every message to a peer.
@@ -34,7 +35,7 @@ impl Identity {
     /// Locks and returns the data directory. Callers hold the lock while writing the directory's
     /// identity file.
     pub fn lock_directory(&self) -> MutexGuard<'_, DataDirectory> {
-        self.directory.lock().unwrap_or_else(PoisonError::into_inner)
+        self.directory.lock()
     }
 
     /// Refreshes the cached startup record after the identity stored in `directory` has changed.

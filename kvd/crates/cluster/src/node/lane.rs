@@ -9,13 +9,14 @@ use super::call_flow::flow_of;
 use kvd_core::admission::fair_queue::FairQueue;
 use kvd_core::admission::has_queue_space;
 use kvd_net::listener::trace::Trace;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::task;
 use kvd_runtime::{clock, threads};
 use proto::v1::{self, Answer, Call, ErrorCode, ErrorDetail, Outcome, answer, call};
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio::time::timeout_at;
@@ -345,7 +346,7 @@ impl PendingCalls {
         if reply.is_closed() || left.is_zero() {
             return None;
         }
-        let mut pending = lock_ignoring_poison(&self.pending);
+        let mut pending = self.pending.lock();
         if pending.len() >= self.max {
             let _ = reply.send(Err(CallError::NotSent(
                 "has too many in-flight requests from this node".into(),
@@ -360,7 +361,7 @@ impl PendingCalls {
 
     /// Delivers a response to the waiting caller.
     pub fn complete(&self, answer: Answer) {
-        let Some(call) = lock_ignoring_poison(&self.pending).remove(&answer.id) else { return };
+        let Some(call) = self.pending.lock().remove(&answer.id) else { return };
         let outcome = match answer.body {
             Some(answer::Body::Refused(detail)) => Err(CallError::Refused(detail)),
             Some(body) => Ok(body),
@@ -375,7 +376,7 @@ impl PendingCalls {
     /// and timed-out calls.
     pub fn prune(&self) -> PendingSummary {
         let (now, mut expired) = (clock::now(), None);
-        let mut pending = lock_ignoring_poison(&self.pending);
+        let mut pending = self.pending.lock();
         pending.retain(|_, call| {
             if call.reply.is_closed() && call.deadline <= now {
                 expired = expired.max(Some(call.since));
@@ -387,16 +388,12 @@ impl PendingCalls {
 
     /// Fails all pending calls with [`CallError::Lost`] after the connection has failed.
     pub fn fail_all(&self, reason: &str) {
-        let mut calls = Vec::from_iter(lock_ignoring_poison(&self.pending).drain());
+        let mut calls = Vec::from_iter(self.pending.lock().drain());
         calls.sort_unstable_by_key(|(id, _)| *id); // hash order would differ in a replay
         for (_, call) in calls {
             let _ = call.reply.send(Err(CallError::Lost(reason.to_owned()))); // the caller may have been cancelled
         }
     }
-}
-
-fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! background work when the peer is busy.
 
 use kvd_runtime::clock;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -42,22 +42,22 @@ impl LatencyTracker {
     /// Adds a round-trip time to the exponential moving average. The new sample has a weight of
     /// 1/8, so the average reacts quickly when a peer slows down.
     pub(super) fn record(&self, latest: Duration) {
-        lock_ignoring_poison(&self.stats).record(latest.as_micros() as u64, clock::now());
+        self.stats.lock().record(latest.as_micros() as u64, clock::now());
     }
 
     /// Returns the average round-trip time in microseconds, or 0 before the first sample.
     pub(super) fn average_us(&self) -> u64 {
-        lock_ignoring_poison(&self.stats).recent_us
+        self.stats.lock().recent_us
     }
 
     /// Returns the average round-trip time in microseconds, or 0 if there is no recent sample.
     pub(super) fn unexpired_average_us(&self) -> u64 {
-        lock_ignoring_poison(&self.stats).unexpired_average_us(clock::now())
+        self.stats.lock().unexpired_average_us(clock::now())
     }
 
     /// Returns whether the peer's recent average latency is well above its baseline.
     pub(super) fn is_busy(&self) -> bool {
-        lock_ignoring_poison(&self.stats).is_busy(clock::now())
+        self.stats.lock().is_busy(clock::now())
     }
 }
 
@@ -86,10 +86,6 @@ impl LatencyStats {
         let is_recent = self.last.is_some_and(|last| now.duration_since(last) < BUSY_SAMPLE_TTL);
         is_recent && self.recent_us > BUSY_FACTOR * self.baseline_us.max(BASELINE_MIN_US)
     }
-}
-
-fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -10,12 +10,13 @@ use kvd_core::paxos::Register;
 use kvd_core::paxos::deadlines::{Deadline, DeadlineTable, LeaseState, entry_bytes, has_deadline};
 use kvd_core::version::object::Object;
 use kvd_core::version::vector::Dot;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::{blocking, clock};
 use kvd_storage::Store;
 use kvd_storage::deadline_file::{DeadlineFile, DeadlineFileError};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -161,7 +162,7 @@ impl Leases {
         }
         let leases = Arc::clone(self);
         let result = blocking::spawn(move || {
-            let mut slot = leases.file.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut slot = leases.file.lock();
             leases.has_file.store(true, Ordering::Relaxed);
             let result = leases.update_file(slot.take()).map(|file| *slot = file);
             leases.has_file.store(slot.is_some(), Ordering::Relaxed);
@@ -199,7 +200,7 @@ impl Leases {
 
     /// Returns the earliest deadline of the lease that `origin` started. This blocks.
     fn find_deadline(&self, key: &Key, origin: Dot) -> Option<Deadline> {
-        let file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = self.file.lock();
         let spilled = file.as_ref().and_then(|file| file.get(key).ok()?);
         let deadlines = spilled.into_iter().chain(self.lock_table().get(key));
         deadlines.filter(|it| it.origin == origin).min_by_key(|it| it.at_ms)
@@ -214,7 +215,7 @@ impl Leases {
     }
 
     fn lock_table(&self) -> MutexGuard<'_, DeadlineTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 }
 

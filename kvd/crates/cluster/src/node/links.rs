@@ -10,9 +10,10 @@ use super::peer::Peer;
 use kvd_core::id::Uid;
 use kvd_core::placement::region::RegionId;
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
@@ -94,14 +95,14 @@ impl Default for LinkPool {
 impl LinkPool {
     /// Returns the number of permanent links and the number of on-demand links.
     pub fn counts(&self) -> (usize, usize) {
-        let open = lock(&self.open);
+        let open = self.open.lock();
         let permanent = open.values().filter(|peer| peer.is_permanent()).count();
         (permanent, open.len() - permanent)
     }
 
     /// Returns the payload bytes of the calls that this node has sent to another region.
     pub fn sent_bytes(&self, region: &RegionId) -> u64 {
-        lock(&self.sent_bytes).get(region).map_or(0, |bytes| bytes.load(Ordering::Relaxed))
+        self.sent_bytes.lock().get(region).map_or(0, |bytes| bytes.load(Ordering::Relaxed))
     }
 
     /// Returns the longest round-trip time of any link, as of the failure detector's last check.
@@ -111,7 +112,7 @@ impl LinkPool {
 
     /// Recomputes and returns [`Self::longest_round_trip`].
     pub(crate) fn refresh_round_trip(&self) -> Duration {
-        let longest = lock(&self.open).values().map(|it| it.round_trip()).max().unwrap_or_default();
+        let longest = self.open.lock().values().map(|it| it.round_trip()).max().unwrap_or_default();
         self.longest_round_trip_us.store(longest.as_micros() as u64, Ordering::Relaxed);
         longest
     }
@@ -122,33 +123,33 @@ impl LinkPool {
         if self.has_on_demand_links(ON_DEMAND_LINKS_KEPT) {
             let mut peers = self.peers();
             peers.retain(|peer| !peer.is_permanent());
-            peers.sort_by_cached_key(|peer| lock(&peer.link.state).needed_until);
+            peers.sort_by_cached_key(|peer| peer.link.state.lock().needed_until);
             // Close extra links, so that the next ones can be opened without another sort.
             peers.truncate(peers.len().saturating_sub(ON_DEMAND_LINKS_KEPT / 8 * 7));
             for peer in peers {
-                lock(&peer.link.state).needed_until = clock::now();
+                peer.link.state.lock().needed_until = clock::now();
                 peer.link.changed.notify_one();
             }
         }
-        std::mem::take(&mut lock(&self.pending))
+        std::mem::take(&mut self.pending.lock())
     }
 
     /// Breaks the reference cycles between the pool and its peers.
     pub(super) fn clear(&self) {
-        lock(&self.open).clear();
-        lock(&self.pending).clear();
+        self.open.lock().clear();
+        self.pending.lock().clear();
     }
 
     pub(super) fn peers(&self) -> Vec<Arc<Peer>> {
-        lock(&self.open).values().cloned().collect()
+        self.open.lock().values().cloned().collect()
     }
 
     pub(super) fn sent_bytes_counter(&self, region: &RegionId) -> Arc<AtomicU64> {
-        Arc::clone(lock(&self.sent_bytes).entry(region.clone()).or_default())
+        Arc::clone(self.sent_bytes.lock().entry(region.clone()).or_default())
     }
 
     fn has_on_demand_links(&self, count: usize) -> bool {
-        let total = lock(&self.open).len();
+        let total = self.open.lock().len();
         total >= count && self.counts().1 >= count
     }
 }
@@ -189,7 +190,7 @@ impl Peer {
 
     /// Returns whether this node has no link to the peer and is not trying to open one.
     pub fn is_idle(&self) -> bool {
-        lock(&self.link.state).queues.is_none()
+        self.link.state.lock().queues.is_none()
     }
 
     /// Starts connecting to the peer, if necessary, and keeps the link for at least `duration`.
@@ -207,7 +208,7 @@ impl Peer {
 
     /// Returns the link's queues, opening the link if necessary.
     pub(super) fn acquire_link(&self, keep_for: Duration) -> Result<Arc<LaneQueues>, &'static str> {
-        let (pool, mut state) = (&self.link.pool, lock(&self.link.state));
+        let (pool, mut state) = (&self.link.pool, self.link.state.lock());
         if !self.is_permanent() {
             state.needed_until = state.needed_until.max(clock::now() + keep_for);
         }
@@ -221,8 +222,8 @@ impl Peer {
         let peer = peer.ok_or("has left the cluster or changed its address")?;
         let (to_requests, requests) = CallQueue::new(Lane::Requests, &pool.request_kib);
         let (to_bulk, bulk) = CallQueue::new(Lane::Bulk, &pool.bulk_kib);
-        lock(&pool.open).insert(self.uid, Arc::clone(&peer));
-        lock(&pool.pending).push((peer, LaneReceivers { requests, bulk }));
+        pool.open.lock().insert(self.uid, Arc::clone(&peer));
+        pool.pending.lock().push((peer, LaneReceivers { requests, bulk }));
         pool.has_pending.notify_one();
         let queues = LaneQueues { requests: to_requests, bulk: to_bulk };
         Ok(Arc::clone(state.queues.insert(Arc::new(queues))))
@@ -236,7 +237,7 @@ impl Peer {
                 self.link.changed.notified().await;
             }
             let check_at = {
-                let (mut state, now) = (lock(&self.link.state), clock::now());
+                let (mut state, now) = (self.link.state.lock(), clock::now());
                 let has_calls = state.queues.as_ref().is_some_and(|it| Arc::strong_count(it) > 1);
                 match state.needed_until > now {
                     true => state.needed_until,
@@ -256,21 +257,17 @@ impl Peer {
     pub fn retire(&self) {
         self.retired.cancel();
         self.mark_unusable();
-        self.release_link(&mut lock(&self.link.state));
+        self.release_link(&mut self.link.state.lock());
     }
 
     fn release_link(&self, state: &mut SlotState) {
         state.queues = None;
         // After an address change, the entry may already belong to this peer's successor.
-        let mut open = lock(&self.link.pool.open);
+        let mut open = self.link.pool.open.lock();
         if open.get(&self.uid).is_some_and(|peer| std::ptr::eq(&**peer, self)) {
             open.remove(&self.uid);
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -5,9 +5,10 @@ use super::peer::Peer;
 use kvd_core::id::Uid;
 use kvd_core::membership::liveness::State;
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use proto::v1::{self, NodeState};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -98,7 +99,7 @@ impl LivenessTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Uid, PeerLiveness>> {
-        self.states.lock().unwrap_or_else(PoisonError::into_inner)
+        self.states.lock()
     }
 }
 

@@ -16,10 +16,11 @@ use kvd_core::membership::round_trip::RoundTripFilter;
 use kvd_core::membership::start::RecordedStart;
 use kvd_core::placement::region::RegionId;
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use proto::v1::{Beat, LayoutRef, NodeStats, QuotaReport, Stamp, answer, call};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -215,7 +216,7 @@ impl Peer {
     pub(crate) fn record_gossip(&self, state: State, status: Option<MemberStatus>) {
         self.reported_down.store(state == State::Down, Ordering::Relaxed);
         let was_suspected = self.suspected.swap(state != State::Up, Ordering::Relaxed);
-        let mut health = lock_ignoring_poison(&self.health);
+        let mut health = self.health.lock();
         health.gossiped = status;
         if was_suspected && state == State::Up {
             self.notify_reachable();
@@ -249,7 +250,7 @@ impl Peer {
 
     /// Records the time that the peer took to respond to a heartbeat.
     pub fn record_round_trip(&self, sample: Duration) {
-        let estimate = lock_ignoring_poison(&self.round_trips).observe(sample);
+        let estimate = self.round_trips.lock().observe(sample);
         self.round_trip_us.store(estimate.as_micros() as u64, Ordering::Relaxed);
     }
 
@@ -278,7 +279,7 @@ impl Peer {
     /// Returns the statistics from the peer's last heartbeat and the time at which it was received,
     /// in Unix milliseconds. Returns `None` if the heartbeat is stale.
     pub fn stats(&self) -> Option<(NodeStats, u64)> {
-        let health = lock_ignoring_poison(&self.health);
+        let health = self.health.lock();
         let (beat, at_ms) = health.beat.as_deref()?;
         let fresh = self.is_fresh(beat, *at_ms);
         Some((beat.stats.clone().filter(|_| fresh)?, *at_ms))
@@ -313,7 +314,7 @@ impl Peer {
 
     /// Returns the peer's status from the member directory or from a recent heartbeat.
     fn status(&self) -> MemberStatus {
-        let health = lock_ignoring_poison(&self.health);
+        let health = self.health.lock();
         let from_heartbeat = || {
             let (beat, at_ms) = health.beat.as_deref()?;
             beat.stats.as_ref().filter(|_| self.is_fresh(beat, *at_ms)).map(|stats| MemberStatus {
@@ -331,7 +332,7 @@ impl Peer {
         if self.is_usable() && self.is_disk_full() {
             return "has a full disk".into();
         }
-        let health = lock_ignoring_poison(&self.health);
+        let health = self.health.lock();
         if health.unavailable_reason.is_empty() {
             "is not responding".into()
         } else {
@@ -342,25 +343,25 @@ impl Peer {
     /// Returns the record of the peer's most recent known startup, including the last WAL position
     /// that the peer reported.
     pub fn latest_start(&self) -> Option<RecordedStart> {
-        *lock_ignoring_poison(&self.latest_start)
+        *self.latest_start.lock()
     }
 
     /// Returns the incarnation of the process that last responded at the peer's address, unless the
     /// link to it has since failed or closed.
     pub(crate) fn linked_incarnation(&self) -> Option<Incarnation> {
-        let health = lock_ignoring_poison(&self.health);
+        let health = self.health.lock();
         health.responded_incarnation.filter(|_| health.connected_ms != 0 && !self.is_dormant())
     }
 
     /// Records that the peer has restarted.
     pub fn record_start(&self, start: RecordedStart) {
-        *lock_ignoring_poison(&self.latest_start) = Some(start);
+        *self.latest_start.lock() = Some(start);
     }
 
     /// Records the WAL position that the peer reported. Does nothing if `count` is not the peer's
     /// current start count.
     pub fn record_wal_position(&self, count: u64, position: u64) {
-        if let Some(seen) = &mut *lock_ignoring_poison(&self.latest_start)
+        if let Some(seen) = &mut *self.latest_start.lock()
             && seen.count == count
         {
             seen.position = seen.position.max(position);
@@ -386,12 +387,12 @@ impl Peer {
 
     /// Returns the newest layout that the peer has reported.
     pub fn layout(&self) -> Option<LayoutRef> {
-        lock_ignoring_poison(&self.health).layout.clone()
+        self.health.lock().layout.clone()
     }
 
     /// Returns a copy of the peer's link state.
     pub fn health(&self) -> PeerHealth {
-        lock_ignoring_poison(&self.health).clone()
+        self.health.lock().clone()
     }
 
     /// Triggers an immediate reconnect if the peer is unusable. Called when the peer connects to
@@ -404,17 +405,17 @@ impl Peer {
 
     /// Returns the layouts that the peer is known to have.
     pub fn layouts(&self) -> BTreeSet<LayoutId> {
-        lock_ignoring_poison(&self.layouts).clone()
+        self.layouts.lock().clone()
     }
 
     /// Records the layouts that the peer has.
     pub fn set_layouts(&self, layouts: BTreeSet<LayoutId>) {
-        *lock_ignoring_poison(&self.layouts) = layouts;
+        *self.layouts.lock() = layouts;
     }
 
     /// Records a heartbeat and the layout that the peer reported with it.
     pub fn record_heartbeat(&self, beat: Beat, layout: LayoutRef) {
-        let mut health = lock_ignoring_poison(&self.health);
+        let mut health = self.health.lock();
         if !beat.brief {
             health.polled = None;
         }
@@ -425,7 +426,7 @@ impl Peer {
     /// Returns the approximate clock skew between the peer and this node, based on the last
     /// heartbeat.
     pub fn clock_skew(&self) -> Option<Duration> {
-        let health = lock_ignoring_poison(&self.health);
+        let health = self.health.lock();
         let (beat, received_ms) = health.beat.as_deref().filter(|(beat, _)| beat.now_ms > 0)?;
         Some(Duration::from_millis(beat.now_ms.abs_diff(*received_ms)))
     }
@@ -433,34 +434,33 @@ impl Peer {
     /// Returns the digest of protocol level announcements from the peer's last heartbeat, or `None`
     /// if no digest was received recently.
     pub fn announcements_digest(&self) -> Option<u64> {
-        let health = lock_ignoring_poison(&self.health);
+        let health = self.health.lock();
         let (beat, at_ms) = health.beat.as_deref()?;
         Some(beat.announcements_digest).filter(|it| *it != 0 && self.is_fresh(beat, *at_ms))
     }
 
     /// Returns the quota reports in the peer's last heartbeat, or `None` if that is not recent.
     pub(super) fn quota_reports(&self) -> Option<Vec<QuotaReport>> {
-        let health = lock_ignoring_poison(&self.health);
+        let health = self.health.lock();
         let (beat, at_ms) = health.beat.as_deref()?;
         self.is_fresh(beat, *at_ms).then(|| beat.quotas.clone())
     }
 
     /// Records a heartbeat that this node obtained by polling the peer.
     pub fn record_polled_heartbeat(&self, beat: Beat) {
-        let (mut health, polled) =
-            (lock_ignoring_poison(&self.health), Arc::new((beat, clock::now_ms())));
+        let (mut health, polled) = (self.health.lock(), Arc::new((beat, clock::now_ms())));
         (health.beat, health.polled) = (Some(Arc::clone(&polled)), Some(polled));
     }
 
     /// Returns whether the peer accepts brief heartbeats and delta-compressed layout histories.
     pub fn accepts_compact_messages(&self) -> bool {
-        let health = lock_ignoring_poison(&self.health);
+        let health = self.health.lock();
         health.beat.as_deref().is_some_and(|(beat, _)| beat.accepts_compact)
     }
 
     /// Returns whether the peer must be polled to obtain full statistics newer than `max_age`.
     pub fn needs_stats_poll(&self, max_age: Duration) -> bool {
-        let health = lock_ignoring_poison(&self.health);
+        let health = self.health.lock();
         match health.detailed_beat() {
             Some((beat, _)) if beat.brief => true,
             Some((_, at_ms)) => health.polled.is_some() && !is_newer_than(*at_ms, max_age),
@@ -471,7 +471,7 @@ impl Peer {
     /// Returns statistics like [`Self::stats`], but prefers the full statistics from a recent poll
     /// to a brief heartbeat.
     pub fn detailed_stats(&self) -> Option<(NodeStats, u64)> {
-        let health = lock_ignoring_poison(&self.health);
+        let health = self.health.lock();
         let (beat, at_ms) = health.detailed_beat()?;
         Some((beat.stats.clone().filter(|_| self.is_fresh(beat, *at_ms))?, *at_ms))
     }
@@ -479,7 +479,7 @@ impl Peer {
     /// Returns the time since which the peer has been reachable without a known failure or restart,
     /// in Unix milliseconds, or 0 if its link has failed. Closing an idle link does not reset it.
     pub fn connected_ms(&self) -> u64 {
-        lock_ignoring_poison(&self.health).connected_ms
+        self.health.lock().connected_ms
     }
 
     /// Sends an RPC on the latency-sensitive connection and waits for the response until
@@ -552,7 +552,7 @@ impl Peer {
         self.dormant.store(true, Ordering::Release);
         self.responsive.store(false, Ordering::Release);
         self.late.store(false, Ordering::Relaxed);
-        let mut health = lock_ignoring_poison(&self.health);
+        let mut health = self.health.lock();
         "does not respond to the nodes that monitor it".clone_into(&mut health.unavailable_reason);
         if health.connected_ms == 0 {
             health.connected_ms = clock::now_ms();
@@ -577,7 +577,7 @@ impl Peer {
         if was_unusable {
             self.dormant.store(false, Ordering::Release);
             self.connected.notify_waiters();
-            let mut health = lock_ignoring_poison(&self.health);
+            let mut health = self.health.lock();
             health.unavailable_reason.clear();
             if health.connected_ms == 0 {
                 health.connected_ms = clock::now_ms();
@@ -590,7 +590,7 @@ impl Peer {
     /// passed without a response.
     pub fn mark_silent(&self, silent: Duration) {
         if self.responsive.swap(false, Ordering::AcqRel) {
-            lock_ignoring_poison(&self.health).unavailable_reason =
+            self.health.lock().unavailable_reason =
                 format!("did not respond for {} ms", silent.as_millis());
         }
     }
@@ -602,7 +602,7 @@ impl Peer {
         let was_dormant = self.is_dormant();
         self.mark_unusable();
         self.disconnected.notify_waiters();
-        let mut health = lock_ignoring_poison(&self.health);
+        let mut health = self.health.lock();
         reason.clone_into(&mut health.unavailable_reason);
         std::mem::take(&mut health.connected_ms) != 0 && !was_dormant
     }
@@ -616,7 +616,7 @@ impl Peer {
     /// its messages.
     pub fn record_layout(&self, stamp: &Stamp) {
         self.history_digest.store(stamp.history, Ordering::Relaxed);
-        let mut health = lock_ignoring_poison(&self.health);
+        let mut health = self.health.lock();
         let start = stamp.start.as_ref().map_or(0, |start| start.count);
         health.responded_incarnation =
             stamp.start.as_ref().and_then(|start| Incarnation::from_slice(&start.incarnation));
@@ -644,8 +644,4 @@ fn select_idle_timeout(lane: Lane, body: &call::Body) -> Duration {
         }
         _ => BACKGROUND_IDLE_TIMEOUT,
     }
-}
-
-fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

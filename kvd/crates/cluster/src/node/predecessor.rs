@@ -8,8 +8,8 @@ use kvd_core::id::Uid;
 use kvd_core::placement::history::History;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use proto::shell::quoted;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -56,6 +56,6 @@ impl Predecessor {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<(Failure, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -11,9 +11,10 @@ use kvd_core::paxos::change::{Change, Outcome, ProgramOutput};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::trace::Trace;
 use kvd_runtime::metrics::AtomicCounter;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -199,6 +200,6 @@ impl ProposalQueues {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, KeyQueue>> {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+        self.keys.lock()
     }
 }

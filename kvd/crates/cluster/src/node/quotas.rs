@@ -8,9 +8,9 @@ use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::placement::layout::Keyspace;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use proto::v1::QuotaReport;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -160,6 +160,6 @@ impl Quotas {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<KeyspaceId, QuotaState>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

@@ -2,9 +2,9 @@
 //! excluded from read quorums until it is in sync again.
 
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_storage::identity::DataDirectory;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::time::Instant;
 
 /// Tracks whether this node counts toward read quorums.
@@ -30,7 +30,7 @@ impl ReadEligibility {
 
     /// Excludes the node from read quorums. The caller has already persisted the data-loss flag.
     pub fn revoke(&self) {
-        *lock_ignoring_poison(&self.revoked_at) = clock::now();
+        *self.revoked_at.lock() = clock::now();
         self.eligible.store(false, Ordering::Release);
     }
 
@@ -41,10 +41,6 @@ impl ReadEligibility {
 
     /// Returns the time at which the node was excluded from read quorums.
     pub fn revoked_at(&self) -> Instant {
-        *lock_ignoring_poison(&self.revoked_at)
+        *self.revoked_at.lock()
     }
-}
-
-fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

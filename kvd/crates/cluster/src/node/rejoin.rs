@@ -9,9 +9,10 @@ use kvd_core::id::Uid;
 use kvd_core::membership::rejoin::{LocalState, PeerContact, Progress, evaluate};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use proto::v1::Level;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval between evaluations while the node has not rejoined.
@@ -43,7 +44,7 @@ impl Rejoin {
     }
 
     fn lock_inbound(&self) -> MutexGuard<'_, BTreeSet<Uid>> {
-        self.inbound.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inbound.lock()
     }
 }
 

@@ -17,7 +17,7 @@ use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
 use proto::v1::{DecideAnswer, DecideCall, Promise, answer, call};
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// An acceptor's response to a successful prepare or accept.
@@ -207,7 +207,7 @@ async fn raise_floor_for_new_generation(
     cluster: &Cluster,
     keyspace: KeyspaceId,
 ) -> Result<(), Failure> {
-    let floored = || node.floored_keyspaces.lock().unwrap_or_else(PoisonError::into_inner);
+    let floored = || node.floored_keyspaces.lock();
     let is_first = cluster.layout.keyspace_by_id(keyspace).is_none_or(|it| it.generation == 0);
     if is_first || floored().contains(&keyspace) {
         return Ok(());

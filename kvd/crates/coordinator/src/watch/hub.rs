@@ -13,9 +13,10 @@ use kvd_core::watch::Target;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_runtime::metrics::AtomicCounter;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use proto::v1::{NotifyAnswer, NotifyCall, SubscribeAnswer, SubscribeCall};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -260,6 +261,6 @@ impl WatchHub {
     }
 
     fn topics(&self) -> MutexGuard<'_, BTreeMap<Target, Vec<Slot>>> {
-        self.topics.lock().unwrap_or_else(PoisonError::into_inner)
+        self.topics.lock()
     }
 }

@@ -7,12 +7,13 @@ use kvd_core::id::Uid;
 use kvd_core::watch::Target;
 use kvd_core::watch::subscriptions::SubscriptionTable;
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use prost::Message;
 use proto::v1::{
     NotifyCall, SubscribeAnswer, SubscribeCall, Subscription, SubscriptionState, answer, call,
 };
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The duration of a subscription's lease.
@@ -152,6 +153,6 @@ impl Publisher {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

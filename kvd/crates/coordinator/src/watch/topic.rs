@@ -20,9 +20,10 @@ use kvd_core::watch::list::{Changes, ListMirror, Position};
 use kvd_net::errors::Failure;
 use kvd_net::listener::read_memory::ReplySpace;
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use proto::v1::SubscriptionState;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// The memory that a cached reading uses in addition to its encoded size.
@@ -408,7 +409,7 @@ impl Topic {
     }
 
     fn coverage(&self) -> MutexGuard<'_, Coverage> {
-        self.coverage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.coverage.lock()
     }
 }
 

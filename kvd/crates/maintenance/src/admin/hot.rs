@@ -8,10 +8,11 @@ use kvd_cluster::node::Cluster;
 use kvd_core::health::heavy_hitters::HeavyHitters;
 use kvd_core::id::KeyspaceId;
 use kvd_core::key;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::{clock, platform};
 use proto::v1::{self, HotGroup};
 use std::cell::Cell;
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -90,7 +91,7 @@ pub fn record_access(key: impl FnOnce() -> Option<(KeyspaceId, Bytes)>) {
 
 /// Locks the hot-key tracker and decays its counts by the time elapsed since the last update.
 fn lock_tracker() -> MutexGuard<'static, HotKeyTracker> {
-    let (now, mut hot) = (clock::now(), HOT.lock().unwrap_or_else(PoisonError::into_inner));
+    let (now, mut hot) = (clock::now(), HOT.lock());
     let since = now.saturating_duration_since(hot.decayed_at);
     if since >= UPDATE_INTERVAL {
         hot.counts.decay(since.as_secs_f64(), HALF_LIFE.as_secs_f64());

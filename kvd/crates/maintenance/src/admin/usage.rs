@@ -9,11 +9,12 @@ use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::placement::layout::{Keyspace, Quota};
 use kvd_net::errors::{self, Failure};
 use kvd_net::stats::requests::{NAMED_MAX, RequestKind};
+use kvd_runtime::sync::Mutex;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::StoreError;
 use proto::v1::{GetKeyspaceUsageRequest, KeyspaceUsage, KeyspaceUsageReply, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -93,7 +94,7 @@ impl UsageTracker {
     pub async fn run(self: Arc<Self>) {
         loop {
             clock::sleep_until_tick(RATE_INTERVAL).await;
-            let mut counts = self.request_counts.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut counts = self.request_counts.lock();
             counts.swap(0, 1);
             counts[1] = count_requests(&self.node);
         }
@@ -174,8 +175,7 @@ impl UsageTracker {
         if !self.node.read_eligibility.is_eligible() {
             return BTreeMap::new();
         }
-        let SampleCache { policy, expires_at, usage } =
-            &mut *cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let SampleCache { policy, expires_at, usage } = &mut *cache.lock();
         let keyspaces = cluster.layout.keyspaces().iter().filter(|(_, it)| (policy.includes)(it));
         let started = clock::now();
         if started >= *expires_at || !usage.keys().eq(keyspaces.clone().map(|(id, _)| id)) {
@@ -195,8 +195,7 @@ impl UsageTracker {
         let mut samples = self.sample_all(cluster, &self.unlimited);
         samples.extend(self.sample_all(cluster, &self.size_limited));
         let (now, current) = count_requests(&self.node);
-        let (then, earlier) =
-            self.request_counts.lock().unwrap_or_else(PoisonError::into_inner)[0].clone();
+        let (then, earlier) = self.request_counts.lock()[0].clone();
         let seconds = (now - then).as_secs_f64().max(1.0);
         let report = |keyspace: &Keyspace| {
             let is_tracked = current.contains_key(&keyspace.name) || current.len() < NAMED_MAX;

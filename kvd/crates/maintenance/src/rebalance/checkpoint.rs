@@ -1,7 +1,7 @@
 //! Persists the progress of partition transfers so that they can resume after a restart. Saved
 //! progress is only an optimization and is not needed for correctness.
 
-use super::{Rebalancer, Transfer, lock_ignoring_poison};
+use super::{Rebalancer, Transfer};
 use kvd_cluster::node::wire::parse_layout_id;
 use kvd_core::id::KeyspaceId;
 use prost::Message;
@@ -36,7 +36,7 @@ struct TransferCursor {
 }
 
 pub(super) async fn save_transfer_progress(rebalancer: &Rebalancer) {
-    let copies = lock_ignoring_poison(&rebalancer.transfers).clone();
+    let copies = rebalancer.transfers.lock().clone();
     let all = copies.iter().map(|((keyspace, bits, partition, origin), copy)| {
         let (token, key) = match &copy.cursor {
             Some((token, key)) => (token.to_bytes().to_vec(), key.to_vec()),
@@ -65,7 +65,7 @@ pub(super) fn restore_transfer_progress(rebalancer: &Rebalancer) {
     let Ok(Some(bytes)) = rebalancer.node.store.node_metadata(TRANSFER_PROGRESS_KEY) else {
         return;
     };
-    let mut copies = lock_ignoring_poison(&rebalancer.transfers);
+    let mut copies = rebalancer.transfers.lock();
     for it in TransferCursors::decode(&bytes[..]).unwrap_or_default().all {
         let Some(origin) = parse_layout_id(&it.origin) else { continue };
         let token = it.token.first_chunk::<16>().map(|token| Token(u128::from_be_bytes(*token)));

@@ -3,7 +3,7 @@
 //! are sent to them.
 
 use super::synchronize::{self, SyncOutcome, SyncRequirement};
-use super::{PAGE_RECORDS, Rebalancer, lock_ignoring_poison, verify};
+use super::{PAGE_RECORDS, Rebalancer, verify};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvd_cluster::membership::exchange;
@@ -122,7 +122,7 @@ pub(super) async fn drop_unowned_partitions(
 /// Returns whether this node may still hold data of a dropped keyspace.
 pub(super) fn has_dropped_keyspace_data(rebalancer: &Rebalancer) -> bool {
     let Ok(cluster) = rebalancer.node.cluster() else { return false };
-    let gone = lock_ignoring_poison(&rebalancer.dropped);
+    let gone = rebalancer.dropped.lock();
     cluster.layout.dropped().any(|keyspace| !gone.contains(&keyspace))
 }
 
@@ -138,12 +138,12 @@ async fn purge_dropped_keyspaces(rebalancer: &Rebalancer) -> Result<(), String> 
     if !cluster.history.is_settled() {
         return Ok(());
     }
-    let purged = lock_ignoring_poison(&rebalancer.dropped).clone();
+    let purged = rebalancer.dropped.lock().clone();
     for keyspace in cluster.layout.dropped().filter(|keyspace| !purged.contains(keyspace)) {
         let outcome = drop_range(node, keyspace, (Token(0), Token(u128::MAX))).await?;
         remove_unchanged_records(node, &outcome.damaged).await?;
         if outcome.found == 0 {
-            lock_ignoring_poison(&rebalancer.dropped).insert(keyspace);
+            rebalancer.dropped.lock().insert(keyspace);
         }
     }
     Ok(())

@@ -2,7 +2,7 @@
 //! this node serves concurrently to other nodes.
 
 use super::throttle::AdaptiveThrottle;
-use super::{PAGE_RECORDS, Rebalancer, TransferId, lock_ignoring_poison};
+use super::{PAGE_RECORDS, Rebalancer, TransferId};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::StreamExt;
@@ -76,8 +76,7 @@ pub(super) fn spawn_fetch_task(rebalancer: &Arc<Rebalancer>, tasks: Vec<(Transfe
         });
         fetches.buffer_unordered(concurrency).for_each(|()| std::future::ready(())).await;
         // A fetch can give up without waiting, for example during a shutdown.
-        let is_fetched =
-            |id| lock_ignoring_poison(&this.transfers).get(id).is_some_and(|it| it.is_fetched);
+        let is_fetched = |id| this.transfers.lock().get(id).is_some_and(|it| it.is_fetched);
         if !ids.iter().any(is_fetched) {
             tokio::time::sleep_until(retry_at).await;
         }
@@ -152,7 +151,7 @@ async fn fetch_partition(
         };
         match page {
             Ok((bytes, through)) => {
-                lock_ignoring_poison(&rebalancer.received).record(task.origin, from, bytes);
+                rebalancer.received.lock().record(task.origin, from, bytes);
                 rebalancer.record_progress();
                 rebalancer.with_transfer(id, |copy| {
                     copy.bytes += bytes;
@@ -235,19 +234,15 @@ fn is_rebalancing_paused(node: &Node) -> bool {
 async fn throttle_fetch(rebalancer: &Rebalancer, from: &Peer, bytes: u64) {
     let node = &rebalancer.node;
     let is_busy = node.admission.is_busy() || from.is_busy();
-    let until = lock_ignoring_poison(&rebalancer.throttle).consume(
-        clock::now(),
-        rebalancer.rate_limit(),
-        is_busy,
-        bytes,
-    );
+    let until =
+        rebalancer.throttle.lock().consume(clock::now(), rebalancer.rate_limit(), is_busy, bytes);
     // Sleep in short steps, so that a rate change or a pause takes effect promptly.
     let limit = rebalancer.rate_limit();
     while clock::now() < until && rebalancer.rate_limit() == limit && !is_rebalancing_paused(node) {
         tokio::time::sleep_until(until.min(clock::now() + THROTTLE_POLL_INTERVAL)).await;
     }
     if rebalancer.rate_limit() != limit {
-        *lock_ignoring_poison(&rebalancer.throttle) = AdaptiveThrottle::default();
+        *rebalancer.throttle.lock() = AdaptiveThrottle::default();
     }
 }
 

@@ -30,13 +30,14 @@ use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::membership::overlay;
 use kvd_core::placement::history::{Exemptions, History, SyncTask};
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::{blocking, clock};
 use progress::StallTracker;
 use proto::token::Token;
 use rates::RateMeter;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use throttle::AdaptiveThrottle;
 use tokio::sync::{Notify, Semaphore};
@@ -180,7 +181,7 @@ impl Rebalancer {
 
     /// Records the reason why this node cannot hand off its data. `None` clears the reason.
     fn set_handoff_blocker(&self, reason: Option<String>) {
-        let mut keeps = lock_ignoring_poison(&self.handoff_blocker);
+        let mut keeps = self.handoff_blocker.lock();
         let since_ms = keeps.as_ref().map_or_else(clock::now_ms, |(_, since_ms)| *since_ms);
         *keeps = reason.map(|reason| (reason, since_ms));
     }
@@ -190,7 +191,7 @@ impl Rebalancer {
     }
 
     fn with_transfer<T>(&self, id: TransferId, work: impl FnOnce(&mut Transfer) -> T) -> T {
-        work(lock_ignoring_poison(&self.transfers).entry(id).or_default())
+        work(self.transfers.lock().entry(id).or_default())
     }
 }
 
@@ -259,7 +260,7 @@ pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
         let has_stray = node.has_stray.swap(false, Ordering::Relaxed);
         if has_stray {
             // The record may belong to a dropped keyspace that was already purged.
-            lock_ignoring_poison(&rebalancer.dropped).clear();
+            rebalancer.dropped.lock().clear();
         }
         has_moved |= has_stray
             || cluster.layout.member(node.uid).is_none()
@@ -277,7 +278,7 @@ pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
         match cleanup::drop_unowned_partitions(&rebalancer, has_moved).await {
             Ok(()) if !is_open => {
                 rebalancer.set_handoff_blocker(None);
-                lock_ignoring_poison(&rebalancer.verifications).clear();
+                rebalancer.verifications.lock().clear();
                 (swept, has_moved) = (Some(clock::now()), false);
             }
             Ok(()) => {
@@ -302,8 +303,8 @@ async fn advance_transition(rebalancer: &Arc<Rebalancer>) -> Result<bool, Failur
     exchange::update_history(node, |history| Ok(history.with_closed(me))).await?;
     let cluster = node.cluster()?;
     if cluster.history.is_settled() {
-        lock_ignoring_poison(&rebalancer.stalls).clear();
-        if !std::mem::take(&mut *lock_ignoring_poison(&rebalancer.transfers)).is_empty() {
+        rebalancer.stalls.lock().clear();
+        if !std::mem::take(&mut *rebalancer.transfers.lock()).is_empty() {
             checkpoint::save_transfer_progress(rebalancer).await;
         }
         return Ok(false);
@@ -350,7 +351,7 @@ async fn try_settle(rebalancer: &Rebalancer) -> Result<bool, Failure> {
             .any(|it| !it.is_usable() && !exemptions.absent.contains(&it.uid)));
     }
     {
-        let (mut ready, id) = (lock_ignoring_poison(&rebalancer.ready_since), cluster.layout.id());
+        let (mut ready, id) = (rebalancer.ready_since.lock(), cluster.layout.id());
         ready.take_if(|(layout, _)| *layout != id);
         exemptions.skips_handoffs &=
             ready.get_or_insert((id, clock::now())).1.elapsed() > HANDOFF_TIMEOUT;
@@ -374,7 +375,7 @@ async fn fetch_and_sync_partitions(
     let (node, me) = (&rebalancer.node, rebalancer.node.uid);
     let control = cluster.history.control();
     let bits = cluster.history.partition_bits();
-    lock_ignoring_poison(&rebalancer.stalls).begin_pass();
+    rebalancer.stalls.lock().begin_pass();
     progress::record_down_node_stalls(rebalancer, cluster);
     let (mut ready, mut to_fetch) = (Vec::new(), Vec::new());
     for task in tasks {
@@ -401,7 +402,7 @@ async fn fetch_and_sync_partitions(
         fetch::spawn_fetch_task(rebalancer, to_fetch);
     }
     let done = synchronize::run_sync_tasks(rebalancer, cluster, &ready).await;
-    lock_ignoring_poison(&rebalancer.stalls).end_pass(clock::now_ms());
+    rebalancer.stalls.lock().end_pass(clock::now_ms());
     if done.is_empty() {
         return Ok(());
     }
@@ -414,8 +415,4 @@ async fn fetch_and_sync_partitions(
     exchange::update_history(node, |history| Ok(Some(history.with_synced(me, &done)))).await?;
     rebalancer.wake();
     Ok(())
-}
-
-fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,6 +1,6 @@
 //! Reports the progress of partition transfers and the reasons for stalls.
 
-use super::{ATTENTION_AFTER, Rebalancer, Transfer, TransferId, lock_ignoring_poison};
+use super::{ATTENTION_AFTER, Rebalancer, Transfer, TransferId};
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, presence};
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
@@ -83,7 +83,7 @@ pub(super) fn record_stall(
     reason: &str,
 ) {
     let keyspace = cluster.layout.keyspace_by_id(task.keyspace);
-    lock_ignoring_poison(&moves.stalls).add(Stuck {
+    moves.stalls.lock().add(Stuck {
         keyspace: keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default(),
         partition: task.partition,
         node: moves.node.name(),
@@ -147,7 +147,7 @@ pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
             stalls.insert((*uid, "acknowledge"), (KeyspaceId(0), 0, 1));
         }
     }
-    let mut found = lock_ignoring_poison(&moves.stalls);
+    let mut found = moves.stalls.lock();
     for ((uid, step), (keyspace, partition, count)) in stalls {
         let keyspace = cluster.layout.keyspace_by_id(keyspace);
         let name = cluster.name_of(uid);
@@ -201,9 +201,7 @@ impl Rebalancer {
         };
         let planned_bytes = index_planned_bytes(&cluster);
         let mut all: BTreeMap<LayoutId, FetchReport> = BTreeMap::new();
-        for (id @ (_, bits, partition, origin), copy) in
-            lock_ignoring_poison(&self.transfers).iter()
-        {
+        for (id @ (_, bits, partition, origin), copy) in self.transfers.lock().iter() {
             let copies = compute_fetched_ratio(copy, *bits, *partition);
             let report = all.entry(*origin).or_default();
             report.fetched += Volume { copies, bytes: copies * planned_bytes(id) };
@@ -238,8 +236,8 @@ impl Rebalancer {
                 state: if copy.is_fetched { "comparing" } else { "copying" }.into(),
                 why: get_stall_reason(copy, now_ms),
             };
-        let moves = lock_ignoring_poison(&self.transfers).iter().map(one).collect();
-        let rates = lock_ignoring_poison(&self.received).rates();
+        let moves = self.transfers.lock().iter().map(one).collect();
+        let rates = self.received.lock().rates();
         NodeMoves {
             node: self.node.name(),
             moves,
@@ -262,8 +260,10 @@ impl Rebalancer {
     /// Returns the stalled rebalancing steps on this node, with the reason for each stall.
     fn collect_stalls(&self, cluster: &Cluster) -> Vec<Stuck> {
         let now_ms = clock::now_ms();
-        let mut stuck = lock_ignoring_poison(&self.stalls).stalls(now_ms);
-        for it in lock_ignoring_poison(&self.transfers)
+        let mut stuck = self.stalls.lock().stalls(now_ms);
+        for it in self
+            .transfers
+            .lock()
             .iter()
             .filter(|(_, copy)| !get_stall_reason(copy, now_ms).is_empty())
         {
@@ -283,7 +283,7 @@ impl Rebalancer {
         // limits its fallbacks.
         let me = self.node.uid;
         let is_awaited = cluster.layout.member(me).is_none() || !cluster.history.has_handed_off(me);
-        let blocker = lock_ignoring_poison(&self.handoff_blocker).clone();
+        let blocker = self.handoff_blocker.lock().clone();
         if let Some((reason, since_ms)) =
             blocker.filter(|(_, since)| is_awaited && exceeds_stall_threshold(*since, now_ms))
         {

@@ -4,8 +4,8 @@
 //! reveal later corruption. Each new owner therefore scrubs the partition first, while it can still
 //! repair corrupt records from this node's copy.
 
+use super::Rebalancer;
 use super::synchronize::SyncRequirement;
-use super::{Rebalancer, lock_ignoring_poison};
 use futures_util::future::join_all;
 use kvd_cluster::node::Cluster;
 use kvd_cluster::node::lane::{CallError, Lane};
@@ -87,7 +87,7 @@ pub(super) async fn verify_new_owners(
 ) -> BTreeMap<Uid, String> {
     let bits = cluster.history.partition_bits();
     let has = |peer: &Peer, partition| {
-        lock_ignoring_poison(&rebalancer.verifications).is_verified(peer, (bits, partition))
+        rebalancer.verifications.lock().is_verified(peer, (bits, partition))
     };
     let usable = |uid: &Uid| cluster.peers.get(uid).filter(|peer| peer.is_usable());
     let mut requested: BTreeMap<Uid, BTreeSet<u32>> = BTreeMap::new();
@@ -165,11 +165,7 @@ async fn request_verification(
         let (still, verified): (BTreeSet<u32>, BTreeSet<u32>) =
             waiting.into_iter().partition(is_left);
         has_progress |= !verified.is_empty();
-        lock_ignoring_poison(&rebalancer.verifications).record_verified(
-            peer,
-            bits,
-            verified.into_iter(),
-        );
+        rebalancer.verifications.lock().record_verified(peer, bits, verified.into_iter());
         waiting = still;
         rebalancer.record_progress();
     }

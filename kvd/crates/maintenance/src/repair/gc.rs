@@ -26,13 +26,14 @@ use kvd_core::repair::merkle::Digest;
 use kvd_core::repair::reap::{self, CollectionBlocker, GracePeriodTracker, TombstoneStatus};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_storage::{RecordState, Store};
 use proto::v1::{
     GcCall, GcReply, GcRequest, GcView, Level, ReapAnswer, ReapCall, ReapSay, Tombstone, answer,
     call,
 };
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -151,7 +152,7 @@ impl TombstoneCollector {
     }
 
     fn lock_view(&self) -> MutexGuard<'_, GcView> {
-        self.lock_view.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lock_view.lock()
     }
 
     // === Admin commands ===

@@ -14,6 +14,7 @@ use kvd_core::placement::region::Consistency;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::{blocking, clock};
 use kvd_storage::{HintTotals, record};
 use proto::v1::{
@@ -21,8 +22,8 @@ use proto::v1::{
     call,
 };
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -101,7 +102,7 @@ impl HintedHandoff {
                 let member = cluster.peers.contains_key(&target) && !is_vacated(&cluster, target);
                 let usable = cluster.peers.get(&target).is_some_and(|peer| peer.is_usable());
                 let ready = !member || (usable && !self.is_paused());
-                if ready && lock_ignoring_poison(&self.delivering_to).insert(target) {
+                if ready && self.delivering_to.lock().insert(target) {
                     let (this, cluster) = (Arc::clone(&self), Arc::clone(&cluster));
                     node.spawn(async move {
                         if member {
@@ -109,7 +110,7 @@ impl HintedHandoff {
                         } else {
                             this.redirect_to_replicas(&cluster, target).await;
                         }
-                        lock_ignoring_poison(&this.delivering_to).remove(&target);
+                        this.delivering_to.lock().remove(&target);
                     });
                 }
             }
@@ -197,7 +198,7 @@ impl HintedHandoff {
     /// hint is transferred to another node unless the cluster limits its fallbacks.
     pub async fn hand_off_all(&self, cluster: &Arc<Cluster>) {
         let node = &self.node;
-        *lock_ignoring_poison(&self.handoff_error) = None;
+        *self.handoff_error.lock() = None;
         for target in node.store.hint_totals().into_keys() {
             let peer = cluster.peers.get(&target);
             if peer.is_some_and(|peer| peer.is_usable()) {
@@ -211,7 +212,7 @@ impl HintedHandoff {
                 for (key, object) in &page {
                     if let Err(reason) = hand_off_hint(node, cluster, target, (key, object)).await {
                         let name = cluster.name_of(target);
-                        *lock_ignoring_poison(&self.handoff_error) =
+                        *self.handoff_error.lock() =
                             Some(format!("failed to hand off hints for {name}: {reason}"));
                         return; // retried on the next check
                     }
@@ -253,7 +254,7 @@ impl HintedHandoff {
         }
         match self.is_paused() {
             true => Some("hint delivery is paused; run: kvctl hints resume".into()),
-            false => lock_ignoring_poison(&self.handoff_error).clone(),
+            false => self.handoff_error.lock().clone(),
         }
     }
 
@@ -304,7 +305,7 @@ impl HintedHandoff {
         }
         let totals = node.store.hint_totals();
         let name = |uid| node.cluster().map_or_else(|_| format!("{uid}"), |it| it.name_of(uid));
-        let delivering_to = lock_ignoring_poison(&self.delivering_to).clone();
+        let delivering_to = self.delivering_to.lock().clone();
         let kept = totals.into_iter().filter(|(uid, _)| target.is_none_or(|target| target == *uid));
         let view = |(uid, totals): (Uid, HintTotals)| HintView {
             target: name(uid),
@@ -491,8 +492,4 @@ async fn flag_for_repair(
     let until = clock::now() + DELIVERY_TIMEOUT;
     let flagged = store_hint_remote(cluster, replica, target, key, Bytes::new(), until).await;
     flagged.map_err(|error| format!("{}: {}", cluster.name_of(replica), error.describe()))
-}
-
-fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -15,13 +15,14 @@ use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::membership::read_eligibility;
 use kvd_net::errors::Failure;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::{blocking, clock};
 use kvd_storage::identity::DirectoryError;
 use proto::v1::{
     Level, PairCheck, PairView, RepairCall, RepairReply, RepairRequest, RepairView, answer, call,
 };
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -182,7 +183,7 @@ impl RepairScheduler {
                     continue;
                 }
                 let (is_due, is_requested) = {
-                    let mut pairs = lock_ignoring_poison(&self.pairs);
+                    let mut pairs = self.pairs.lock();
                     let pair = pairs.entry(peer.uid).or_default();
                     let state = (revoked_at, layout);
                     (
@@ -353,7 +354,7 @@ impl RepairScheduler {
     /// Returns the peers found to be in sync by an anti-entropy round that started after `at` and
     /// used `layout`.
     fn peers_in_sync_since(&self, at: Instant, layout: LayoutId) -> BTreeSet<Uid> {
-        let pairs = lock_ignoring_poison(&self.pairs);
+        let pairs = self.pairs.lock();
         let matched = pairs.iter().filter(|(_, pair)| pair.has_clean_round_since(at, layout));
         matched.map(|(uid, _)| *uid).collect()
     }
@@ -378,7 +379,7 @@ impl RepairScheduler {
     /// Returns the peers that share partitions with this node. The result is cached per layout,
     /// because every heartbeat needs it.
     fn peers_sharing_partitions(&self, cluster: &Cluster) -> Vec<Uid> {
-        let mut known = lock_ignoring_poison(&self.sharing);
+        let mut known = self.sharing.lock();
         let layout = &cluster.layout;
         if let Some((id, sharing)) = &*known
             && *id == layout.id()
@@ -392,7 +393,7 @@ impl RepairScheduler {
     }
 
     fn with_peer_state<T>(&self, peer: Uid, work: impl FnOnce(&mut PeerRepairState) -> T) -> T {
-        work(lock_ignoring_poison(&self.pairs).entry(peer).or_default())
+        work(self.pairs.lock().entry(peer).or_default())
     }
 }
 
@@ -429,10 +430,6 @@ async fn restore_read_eligibility(
             tracing::error!(%error, "failed to clear the data-loss flag after catching up")
         }
     }
-}
-
-fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -14,12 +14,13 @@ use kvd_core::id::KeyspaceId;
 use kvd_core::key::Key;
 use kvd_core::repair::merkle::Span;
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::{blocking, clock};
 use kvd_storage::{Store, StoreError, VerifiedPage, record};
 use proto::token::Token;
 use proto::v1::{Level, ScrubCall, ScrubReply, ScrubRequest, ScrubView, answer, call};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -276,7 +277,7 @@ impl Scrubber {
     }
 
     fn lock_view(&self) -> MutexGuard<'_, ScrubView> {
-        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+        self.view.lock()
     }
 }
 

@@ -4,13 +4,13 @@
 use super::AuthMethod;
 use kvd_runtime::clock;
 use kvd_runtime::permissions::private_file_options;
+use kvd_runtime::sync::Mutex;
 use proto::error::{code_name, detail};
 use serde::Serialize;
 use std::fs::File;
 use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use tonic::Status;
 
 const FILE: &str = "audit.jsonl";
@@ -101,7 +101,7 @@ impl AuditLog {
     }
 
     fn write(&self, line: &[u8], sync: bool) -> io::Result<()> {
-        let mut open = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.file.lock();
         let path = self.dir.join(FILE);
         if let Some(file) = &*open
             && file.metadata()?.len() + line.len() as u64 > BYTES_MAX

@@ -11,10 +11,10 @@
 //! cores, eight clients connecting in a loop consume 0.7 cores with the limit and 1.2 cores without
 //! it.
 
+use kvd_runtime::sync::Mutex;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -52,7 +52,7 @@ impl ConnectRateLimiter {
     /// connections from that address are already delayed, returns `None` and does not record the
     /// connection.
     pub fn reserve(&self, address: IpAddr, now: Instant) -> Option<Duration> {
-        let mut arrival_times = self.arrival_times.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut arrival_times = self.arrival_times.lock();
         let known = arrival_times.get(&address).copied();
         // Prune expired entries before the map would grow.
         if known.is_none() && arrival_times.len() == arrival_times.capacity() {
@@ -107,7 +107,7 @@ mod tests {
         for number in 0..=ADDRESSES_MAX as u32 {
             assert_eq!(rate.reserve(make_address(number), now), Some(Duration::ZERO));
         }
-        assert!(rate.arrival_times.lock().unwrap().len() <= ADDRESSES_MAX);
+        assert!(rate.arrival_times.lock().len() <= ADDRESSES_MAX);
     }
 
     #[test]
@@ -120,6 +120,6 @@ mod tests {
                 Some(Duration::ZERO)
             );
         }
-        assert!(rate.arrival_times.lock().unwrap().capacity() < 100);
+        assert!(rate.arrival_times.lock().capacity() < 100);
     }
 }

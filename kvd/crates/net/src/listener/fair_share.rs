@@ -4,8 +4,9 @@
 
 use super::slow;
 use kvd_runtime::clock;
+use kvd_runtime::sync::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -81,7 +82,7 @@ impl FairShare {
     /// Records a request from `connection_id` at `now`. Returns `true` if no other connection has
     /// been active within the activity window.
     fn record_request_and_check_uncontended(&self, connection_id: u64, now: Instant) -> bool {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         // The most recent other connection is the one that was active just before this connection's
         // current run of requests.
         let others_at = match &*last {

@@ -4,9 +4,9 @@ use super::flows::Flow;
 use super::slow;
 use crate::errors::{self, Failure};
 use kvd_core::admission::write_gate::{self, Grant, WriteGate};
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::{clock, threads};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
@@ -83,7 +83,7 @@ impl LargeWrites {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

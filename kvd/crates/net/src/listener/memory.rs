@@ -17,11 +17,12 @@ use bytes::Bytes;
 use http::{Request, Response};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use kvd_core::admission::SMALL_BYTES_MAX;
+use kvd_runtime::sync::Mutex;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use tonic::body::Body;
 use tower::{Layer, Service};
@@ -66,7 +67,7 @@ impl ClientMemory {
             Overdraft::SmallRequest => self.bytes_max / 32,
             Overdraft::Unlimited => usize::MAX - self.bytes_max,
         };
-        let mut by_address = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_address = self.by_address.lock();
         let charged = self.used.load(Ordering::Relaxed);
         let address_bytes = by_address.entry(address).or_default();
         // An address's first charge is exempt from the per-address limit, because request size is
@@ -84,7 +85,7 @@ impl ClientMemory {
     }
 
     fn release(&self, address: IpAddr, bytes: usize) {
-        let mut by_address = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_address = self.by_address.lock();
         let charged = self.used.load(Ordering::Relaxed);
         self.used.store(charged.saturating_sub(bytes), Ordering::Relaxed);
         if let Some(address_bytes) = by_address.get_mut(&address) {
@@ -351,7 +352,7 @@ where
         Box::pin(async move {
             let response = response_future.await?;
             charged.release();
-            let left = rest.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let left = rest.lock().take();
             if let Some(left) = left {
                 drain_body(left).await;
             }
@@ -470,7 +471,7 @@ impl Drop for LeasedBody {
         }
         if let Some(rest) = self.rest.take().filter(|_| !self.body.is_end_stream()) {
             let body = std::mem::take(&mut self.body);
-            *rest.lock().unwrap_or_else(PoisonError::into_inner) = Some(body);
+            *rest.lock() = Some(body);
         }
     }
 }
@@ -562,6 +563,6 @@ mod tests {
             memory.try_charge(a, 80, Overdraft::None),
             "a single request may exceed the per-address limit"
         );
-        assert_eq!(memory.by_address.lock().unwrap().len(), 1);
+        assert_eq!(memory.by_address.lock().len(), 1);
     }
 }

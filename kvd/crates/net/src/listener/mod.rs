@@ -46,6 +46,7 @@ use crate::tls::Tls;
 use coalesce::CoalescingStream;
 use connect_rate::ConnectRateLimiter;
 use fair_share::FairShare;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::{clock, task};
 use proto::dial::{PREFACE, sending_away};
 use rustls::pki_types::CertificateDer;
@@ -55,7 +56,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -277,8 +278,7 @@ impl Listener {
         let Some(tls) = &self.tls else { return };
         let now = tls.current();
         // Copy the list so that new connections do not wait for the lock during verification.
-        let sessions: Vec<_> =
-            lock_ignoring_poison(&self.sessions).iter().filter_map(Weak::upgrade).collect();
+        let sessions: Vec<_> = self.sessions.lock().iter().filter_map(Weak::upgrade).collect();
         for session in
             sessions.iter().filter(|session| is_due(session) && !now.still_trusts(session.chain()))
         {
@@ -545,7 +545,7 @@ impl Listener {
     }
 
     fn track_session(&self, session: &Arc<Session>) {
-        let mut sessions = lock_ignoring_poison(&self.sessions);
+        let mut sessions = self.sessions.lock();
         // Prune closed sessions only when the vector would otherwise grow.
         if sessions.len() == sessions.capacity() {
             sessions.retain(|session| session.strong_count() > 0);
@@ -588,7 +588,7 @@ pub struct ThrottledLog(Mutex<HashMap<String, Instant>>);
 
 impl ThrottledLog {
     fn warn(&self, remote: &str, message: &str) {
-        let mut logged = lock_ignoring_poison(&self.0);
+        let mut logged = self.0.lock();
         let line = format!("{remote} {message}");
         let now = clock::now();
         logged.retain(|_, at| at.elapsed() < LOG_INTERVAL);
@@ -644,7 +644,7 @@ struct AddressCountGuard {
 impl AddressCounts {
     /// Increments the count for `address`, unless it has already reached `limit`.
     fn try_increment(&self, address: IpAddr, limit: usize) -> Option<AddressCountGuard> {
-        let mut counts = lock_ignoring_poison(&self.0);
+        let mut counts = self.0.lock();
         let count = counts.entry(address).or_default();
         // With a nonzero limit, this early return never leaves a zero count in the map.
         if *count >= limit {
@@ -657,7 +657,7 @@ impl AddressCounts {
 
 impl Drop for AddressCountGuard {
     fn drop(&mut self) {
-        let mut counts = lock_ignoring_poison(&self.counts.0);
+        let mut counts = self.counts.0.lock();
         if let Some(count) = counts.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {
@@ -719,10 +719,6 @@ async fn reject_plaintext(stream: &mut TcpStream, is_redis: bool) {
     }
 }
 
-fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -753,7 +749,7 @@ mod tests {
         assert!(reserve(0, true).is_err());
         assert!(reserve(0, false).is_ok(), "clients have their own slots");
         drop(slots);
-        assert!(lock_ignoring_poison(&listener.nodes_by_address.0).is_empty());
+        assert!(listener.nodes_by_address.0.lock().is_empty());
         assert!(reserve(0, true).is_ok());
     }
 }

@@ -8,11 +8,12 @@
 
 use crate::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use std::future::{pending, poll_fn};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -215,7 +216,7 @@ impl ReadLease {
     }
 
     fn permit(&self) -> MutexGuard<'_, Option<OwnedSemaphorePermit>> {
-        self.0.permit.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.permit.lock()
     }
 }
 

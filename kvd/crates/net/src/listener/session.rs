@@ -5,6 +5,7 @@ use super::fair_share::ConnectionShare;
 use super::flows::Flow;
 use super::{LINK_GREETING, ThrottledLog};
 use kvd_runtime::clock;
+use kvd_runtime::sync::Mutex;
 use proto::dial::{PREFACE, sending_away};
 use proto::tls::Facts;
 use rustls::pki_types::CertificateDer;
@@ -12,7 +13,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -223,7 +224,7 @@ impl Session {
 
     /// Schedules the connection to be closed within one second.
     pub fn close(&self, reason: &'static str) {
-        self.close_reason.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(reason);
+        self.close_reason.lock().get_or_insert(reason);
     }
 
     /// Records bytes read from the connection. On an idle HTTP/1.1 connection, this starts the
@@ -291,7 +292,7 @@ impl Session {
     /// requested, or `None` otherwise. `progress` tracks when the connection last met the minimum
     /// transfer rate.
     fn check_timeouts(&self, progress: &mut TransferProgress) -> Option<&'static str> {
-        if let Some(reason) = *self.close_reason.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(reason) = *self.close_reason.lock() {
             return Some(reason);
         }
         let age = self.opened.elapsed();

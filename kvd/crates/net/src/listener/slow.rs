@@ -4,12 +4,12 @@
 use super::trace::Trace;
 use crate::errors::{Failure, format_key};
 use kvd_runtime::clock;
+use kvd_runtime::sync::Mutex;
 use proto::error::code_name;
 use proto::v1::replica_answer::Verdict;
 use proto::v1::{ErrorCode, ReplicaAnswer};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -204,7 +204,7 @@ impl SlowRequestLog {
     /// inner value is the number of lines suppressed since the last logged line, or `None` if there
     /// were none.
     fn try_reserve_log_line(&self, now: Instant) -> Option<Option<u64>> {
-        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = self.lines.lock();
         if lines.since.is_none_or(|since| now.duration_since(since) >= Duration::from_secs(1)) {
             (lines.since, lines.logged) = (Some(now), 0);
         }

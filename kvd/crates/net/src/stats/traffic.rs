@@ -7,10 +7,10 @@ use bytes::Bytes;
 use kvd_core::admission::fair_queue::FlowId;
 use kvd_core::health::heavy_hitters::HeavyHitters;
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use proto::v1::{ClientTraffic, LargeKey, RedisRejection, SlowRequest, TrafficReply};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -226,7 +226,7 @@ impl TrafficTracker {
     }
 
     fn lock(&self, now: Instant) -> MutexGuard<'_, Summaries> {
-        let mut summaries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut summaries = self.0.lock();
         while now >= summaries.current.started_at + WINDOW {
             summaries.start_window(now);
         }

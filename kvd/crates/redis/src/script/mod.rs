@@ -10,9 +10,10 @@ use crate::backend::Backend;
 use crate::error::{Error, ErrorKind};
 use bytes::Bytes;
 use kvd_runtime::panics;
+use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::worker::Worker;
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -167,7 +168,7 @@ impl Scripts {
     }
 
     fn lock(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 }
 

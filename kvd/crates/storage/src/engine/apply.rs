@@ -9,7 +9,6 @@ use super::job::{PaxosResult, Relocation};
 use super::retire;
 use super::state::StoreInner;
 use crate::error::StoreError;
-use crate::locks::{lock, read};
 use crate::record::{self, BadRecord, PointerRecord};
 use crate::wal::Namespace;
 use bytes::Bytes;
@@ -58,7 +57,7 @@ pub(super) fn merge_object(
     }
     if is_repair && key.keyspace().is_linearizable() {
         // The replica's promise was lost with the corrupt record.
-        let promised = Ballot { time: lock(&store.ballots).max_promised, tag: u64::MAX };
+        let promised = Ballot { time: store.ballots.lock().max_promised, tag: u64::MAX };
         copy = Register::from_object(copy).with_promise(promised).into_object();
     }
     if copy.clock().is_empty() && !is_partial {
@@ -113,7 +112,7 @@ pub(super) fn apply_paxos_request(
     let is_new = local.is_none();
     let register_before = Register::from_object(local.unwrap_or_default());
     let is_promise = matches!(request, AcceptorRequest::Promise(_));
-    let mut ballots = lock(&store.ballots);
+    let mut ballots = store.ballots.lock();
     let next = match register_before.clone().handle_request(request, ballots.floor) {
         Ok(next) => next,
         Err(refused) => return Ok(Err(refused)),
@@ -132,7 +131,7 @@ pub(super) fn apply_paxos_request(
 }
 
 pub(super) fn raise_ballot_floor(store: &StoreInner, batch: &mut Batch, through: u64) {
-    let metadata_entry = lock(&store.ballots).raise_floor(through);
+    let metadata_entry = store.ballots.lock().raise_floor(through);
     if let Some(metadata_entry) = metadata_entry {
         batch.put_node_metadata(BALLOTS_ENTRY, metadata_entry);
     }
@@ -148,7 +147,7 @@ pub(super) fn relocate_record(
 ) -> Result<(), StoreError> {
     let Relocation { space, key, location: place, record, flush_count: as_of } = it;
     let is_in_memtable = batch.memtable.entries(space).contains_key(&key)
-        || read(&store.memtables).record(space, &key).is_some();
+        || store.memtables.read().record(space, &key).is_some();
     // A newer write that is no longer in a memtable must have been flushed, which would have
     // changed the flush count.
     if !is_in_memtable && as_of == Some(store.flush_count.load(Ordering::Acquire)) {
@@ -216,7 +215,7 @@ pub(super) fn remove_if_unchanged(
             raise_ballot_floor(store, batch, register.newest_time());
             if only_tombstone && register.version().is_some() {
                 let metadata_entry =
-                    lock(&store.ballots).record_collected_tombstone(key, register.newest_time());
+                    store.ballots.lock().record_collected_tombstone(key, register.newest_time());
                 batch.put_node_metadata(BALLOTS_ENTRY, metadata_entry);
             }
         }
@@ -297,7 +296,7 @@ fn stored_hint_size(
 /// flag, which indicates that anti-entropy must repair the missing write.
 fn record_lost_hint(store: &StoreInner, batch: &mut Batch, target: Uid) {
     batch.hint_totals(store, target).overflowed = true;
-    lock(&store.overflows).insert(target, clock::now());
+    store.overflows.lock().insert(target, clock::now());
 }
 
 pub(super) fn drop_hint(

@@ -4,11 +4,11 @@
 
 use super::job::{Completion, Job, PaxosResult};
 use super::store::Store;
-use crate::locks::lock;
 use bytes::{Buf, BufMut, Bytes};
 use kvd_core::key::Key;
 use kvd_core::paxos::AcceptorRequest;
 use kvd_core::version::hlc::Counter;
+use kvd_runtime::panics::enter_fail_stop;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
@@ -125,6 +125,7 @@ impl Store {
         key: Key,
         request: AcceptorRequest,
     ) -> (Completion<PaxosResult>, Completion<()>) {
+        let _fail_stop = enter_fail_stop();
         let (decided, when_decided) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();
         let bytes = match &request {
@@ -138,18 +139,20 @@ impl Store {
     /// Returns an upper bound on the timestamp of every ballot that this node has promised,
     /// including promises adopted from other nodes.
     pub fn max_promised_time(&self) -> u64 {
-        let ballots = lock(&self.inner.ballots);
+        let _fail_stop = enter_fail_stop();
+        let ballots = self.inner.ballots.lock();
         ballots.max_promised.max(ballots.floor)
     }
 
     /// Returns an upper bound on the ballot timestamp of any garbage-collected tombstone of `key`.
     pub fn max_collected_ballot_time(&self, key: &Key) -> u64 {
-        lock(&self.inner.ballots).max_collected_time(key)
+        self.inner.ballots.lock().max_collected_time(key)
     }
 
     /// Raises the ballot floor so that this node rejects all ballots with a timestamp at or below
     /// `through`.
     pub fn raise_ballot_floor(&self, through: u64) -> Completion<()> {
+        let _fail_stop = enter_fail_stop();
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::RaiseBallotFloor { through, synced }, 0);
         when_synced

@@ -6,7 +6,6 @@ use super::hint_totals::HintTotals;
 use super::job::CompletionSender;
 use super::state::StoreInner;
 use crate::error::StoreError;
-use crate::locks::lock;
 use crate::memtable::Memtable;
 use crate::record::{self, PointerRecord};
 use crate::shards::{SHARDS, shard_index};
@@ -150,14 +149,14 @@ impl Batch {
 
     /// Returns the hint totals for `target`, including the changes made by this group.
     pub(super) fn hint_totals(&mut self, store: &StoreInner, target: Uid) -> &mut HintTotals {
-        let before = || lock(&store.hints).get(&target).copied().unwrap_or_default();
+        let before = || store.hints.lock().get(&target).copied().unwrap_or_default();
         self.hints.entry(target).or_insert_with(before)
     }
 
     /// Returns the size of the hints for all target nodes. Every change to a target's size must
     /// also be applied to this sum.
     pub(super) fn all_hint_bytes(&mut self, store: &StoreInner) -> &mut u64 {
-        let before = || lock(&store.hints).values().map(|totals| totals.bytes).sum::<u64>();
+        let before = || store.hints.lock().values().map(|totals| totals.bytes).sum::<u64>();
         self.all_hint_bytes.get_or_insert_with(before)
     }
 

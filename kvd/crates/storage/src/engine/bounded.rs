@@ -7,6 +7,7 @@ use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::key::Key;
 use kvd_core::version::object::Object;
+use kvd_runtime::panics::enter_fail_stop;
 
 /// The result of a read with a size limit.
 #[derive(Debug)]
@@ -44,6 +45,7 @@ impl Store {
 
     /// Returns the size of a key's record in bytes, or 0 if it is absent or cannot be read.
     pub fn record_size(&self, key: &Key) -> usize {
+        let _fail_stop = enter_fail_stop();
         match self.read_encoded_within(key, 0) {
             Ok(Bounded::Oversized(bytes)) => bytes,
             _ => 0,

@@ -1,13 +1,13 @@
 //! Reports the committed changes of watched records. The writer tests each changed record against a
 //! lock-free filter and queues the matches, so it never waits for a consumer.
 
-use crate::locks::lock;
 use crate::record;
 use bytes::Bytes;
 use kvd_core::key::Key;
+use kvd_runtime::sync::Mutex;
 use proto_base::token::Token;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Mutex, OnceLock};
 use tokio::sync::Notify;
 
 /// The number of counters in the filter. With 10,000 watched tokens, 2% of other writes match.
@@ -55,7 +55,7 @@ impl ChangeQueue {
     /// Removes and returns the changed keys, which may include some that are not watched. Returns
     /// `None` if the queue overflowed, so that any key may have changed.
     pub fn take(&self) -> Option<Vec<Key>> {
-        let queued = std::mem::take(&mut *lock(&self.queued));
+        let queued = std::mem::take(&mut *self.queued.lock());
         let to_key = |stored: &Bytes| {
             let (_, keyspace, key) = record::parse_key(stored)?;
             Key::new(keyspace, stored.slice_ref(key)).ok()
@@ -75,7 +75,7 @@ impl ChangeQueue {
             record::parse_key(stored).is_some_and(|(token, ..)| is_watched(token))
         });
         if !changed.is_empty() {
-            let mut queued = lock(&self.queued);
+            let mut queued = self.queued.lock();
             let capacity = QUEUED_CHANGES_MAX + 1 - queued.len();
             queued.extend(changed.drain(..).take(capacity));
             drop(queued);

@@ -7,7 +7,6 @@ use super::run_merger::RunMerger;
 use super::state::{CheckpointState, StoreInner};
 use super::value_log_gc::GcReason;
 use crate::error::StoreError;
-use crate::locks::{lock, read, write};
 use crate::memtable::Memtable;
 use crate::reserve;
 use crate::shards::{MERGE_STEP_RECORDS, SHARDS};
@@ -114,8 +113,8 @@ pub(super) async fn run_checkpoint_thread(
                     Err(StoreError::Stopped(reason))
                 }
             };
-        let is_closing = lock(&store.jobs).is_none();
-        let mut checkpoint = lock(&store.checkpoint);
+        let is_closing = store.jobs.lock().is_none();
+        let mut checkpoint = store.checkpoint.lock();
         checkpoint.segments = None;
         let mut waiting = std::mem::take(&mut checkpoint.waiting);
         waiting.append(&mut checkpoint.merge_waiters);
@@ -164,7 +163,9 @@ fn remaining_merge_records(memtable: &Memtable, merged: usize) -> usize {
 /// so that the writer thread can throttle writes. The estimate is based on
 /// [`remaining_merge_records`] and the merge rate so far.
 fn publish_merge_backlog(store: &StoreInner, merged: usize, elapsed: Duration) {
-    let debt = read(&store.memtables)
+    let debt = store
+        .memtables
+        .read()
         .frozen
         .as_ref()
         .map_or(0, |memtable| remaining_merge_records(memtable, merged));
@@ -178,7 +179,7 @@ fn publish_merge_backlog(store: &StoreInner, merged: usize, elapsed: Duration) {
 async fn wait_while_idle(store: &StoreInner, due: Option<Instant>) {
     let changed = store.checkpoint_changed.notified();
     let is_idle = {
-        let checkpoint = lock(&store.checkpoint);
+        let checkpoint = store.checkpoint.lock();
         checkpoint.segments.is_none()
             && checkpoint.merge_waiters.is_empty()
             && !checkpoint.closing
@@ -207,8 +208,8 @@ fn choose_task(
     merged: Option<usize>,
 ) -> CheckpointTask {
     let merges = merged.is_some();
-    let is_closing = lock(&store.jobs).is_none();
-    let mut checkpoint = lock(&store.checkpoint);
+    let is_closing = store.jobs.lock().is_none();
+    let mut checkpoint = store.checkpoint.lock();
     let stopped = store.stopped.borrow().clone();
     if let Some(reason) = stopped {
         return CheckpointTask::Stop(reason);
@@ -224,7 +225,7 @@ fn choose_task(
         _ => true,
     };
     if let Some(segments) = checkpoint.segments.clone()
-        && let Some(memtable) = read(&store.memtables).frozen.clone()
+        && let Some(memtable) = store.memtables.read().frozen.clone()
         && comes_first(&memtable)
     {
         return CheckpointTask::Flush(memtable, segments, checkpoint.keys);
@@ -277,7 +278,7 @@ fn flush_memtable(
         *compactor = before.apply_flush(store, memtable, targets)?;
     }
     store.flush_count.fetch_add(1, Ordering::Release);
-    write(&store.memtables).frozen = None;
+    store.memtables.write().frozen = None;
     Ok(())
 }
 

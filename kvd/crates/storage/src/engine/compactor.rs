@@ -5,7 +5,6 @@ use super::job::Completion;
 use super::state::StoreInner;
 use crate::disk::{DiskSpace, is_disk_full_error};
 use crate::error::StoreError;
-use crate::locks::lock;
 use crate::memtable::Memtable;
 use crate::shards::{
     DatabaseError, FlushTarget, MergedRecords, SHARDS, ShardCopy, shard_file_name,
@@ -211,7 +210,7 @@ impl Compactor {
 /// success.
 fn mark_ended(store: &StoreInner, error: String) {
     // Hold the lock so that a concurrent request starts a new compaction.
-    let mut checkpoint = lock(&store.checkpoint);
+    let mut checkpoint = store.checkpoint.lock();
     checkpoint.compact = false;
     store.compaction.send_modify(|compaction| {
         if error.is_empty() {

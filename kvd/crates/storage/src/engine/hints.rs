@@ -5,7 +5,6 @@ use super::job::{Completion, Job};
 use super::state::{PAGE_BYTES_MAX, StoreInner};
 use super::store::Store;
 use crate::error::StoreError;
-use crate::locks::{lock, read};
 use crate::record;
 use crate::scan_chunk::{ScanChunk, ScanFilter};
 use crate::shards::{DatabaseError, UID_BYTES};
@@ -17,6 +16,7 @@ use kvd_core::key::Key;
 use kvd_core::quorum::scan::Order;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::Object;
+use kvd_runtime::panics::enter_fail_stop;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use tokio::sync::oneshot;
@@ -32,6 +32,7 @@ impl Store {
     /// Completes when the hint is durable. If hint storage is full, records an overflow for the
     /// target and fails with [`StoreError::HintsFull`] or [`StoreError::AllHintsFull`].
     pub fn store_hint(&self, target: Uid, key: Key, object: Object, now_ms: u64) -> Completion<()> {
+        let _fail_stop = enter_fail_stop();
         let (synced, when_synced) = oneshot::channel();
         let bytes = object.encoded_len();
         self.inner.submit(Job::StoreHint { target, key, object, now_ms, synced }, bytes);
@@ -41,6 +42,7 @@ impl Store {
     /// Drops the hint for `target` and `key` after it has been delivered. If `digest` is given, the
     /// hint is dropped only if it still matches the digest.
     pub fn drop_hint(&self, target: Uid, key: Key, digest: Option<Digest>) -> Completion<()> {
+        let _fail_stop = enter_fail_stop();
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::DropHint { target, key, digest, synced }, 0);
         when_synced
@@ -66,6 +68,7 @@ impl Store {
 
     /// Returns the hint stored for `target` and `key`, unless it is absent or corrupt.
     pub fn read_hint(&self, target: Uid, key: &Key) -> Result<Option<Object>, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         let stored_key = encode_hint_key(target, &record::build_stored_key(key));
         let found = self.inner.latest_record(Namespace::Hints, &stored_key);
@@ -84,6 +87,7 @@ impl Store {
         after: Option<&Key>,
         limit: usize,
     ) -> Result<Vec<(Key, Object)>, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         let mut start = match after {
             None => target.to_bytes().to_vec(),
@@ -117,6 +121,7 @@ impl Store {
     /// Returns the target nodes that have at least one stored hint, in ascending order. This reads
     /// the hint keys from disk, because the [totals](Self::hint_totals) can be lost to corruption.
     pub fn hint_targets(&self) -> Result<Vec<Uid>, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         self.inner.find_hint_targets().map_err(|error| self.inner.stop(&error))
     }
@@ -124,17 +129,18 @@ impl Store {
     /// Returns the last time that a hint for `target` was rejected or discarded. If that has not
     /// happened since the store was opened, returns the time at which the store was opened.
     pub fn overflowed_at(&self, target: Uid) -> Instant {
-        lock(&self.inner.overflows).get(&target).copied().unwrap_or(self.inner.opened_at)
+        self.inner.overflows.lock().get(&target).copied().unwrap_or(self.inner.opened_at)
     }
 
     /// Returns the hint totals of each target node.
     pub fn hint_totals(&self) -> BTreeMap<Uid, HintTotals> {
-        lock(&self.inner.hints).clone()
+        self.inner.hints.lock().clone()
     }
 
     /// Runs one step of the startup scan that counts existing hints. The completion yields `true`
     /// if more hints remain to be counted.
     pub fn count_hints(&self) -> Completion<bool> {
+        let _fail_stop = enter_fail_stop();
         let (done, when_done) = oneshot::channel();
         self.inner.submit(Job::CountHints { done }, 0);
         when_done
@@ -145,8 +151,9 @@ impl Store {
     pub fn hint_counts_by_arc(
         &self,
     ) -> (BTreeMap<Uid, HintTotals>, BTreeMap<Uid, BTreeMap<u16, HintStats>>) {
-        let totals = lock(&self.inner.hints);
-        let counted = lock(&self.inner.arcs).counts_by_target();
+        let _fail_stop = enter_fail_stop();
+        let totals = self.inner.hints.lock();
+        let counted = self.inner.arcs.lock().counts_by_target();
         (totals.clone(), counted)
     }
 }
@@ -159,7 +166,7 @@ impl StoreInner {
             let range = (&start[..], Bound::Unbounded);
             // Read the memtables before the database, so that a concurrent flush cannot hide a hint.
             let recent =
-                read(&self.memtables).scan_chunk(Namespace::Hints, range, ScanFilter::All, 1);
+                self.memtables.read().scan_chunk(Namespace::Hints, range, ScanFilter::All, 1);
             let older = self.shards.next_hint_key(&start)?;
             let first = recent.into_first_key().into_iter().chain(older).min();
             let Some(target) = first.and_then(|key| Uid::from_slice(key.get(..UID_BYTES)?)) else {
@@ -190,12 +197,12 @@ impl StoreInner {
     /// remain. The writer thread calls this between commit groups, so the hints cannot change
     /// concurrently.
     pub(super) fn count_hint_page(&self) -> Result<bool, StoreError> {
-        let Some((target, through)) = lock(&self.arcs).scan_position() else { return Ok(false) };
+        let Some((target, through)) = self.arcs.lock().scan_position() else { return Ok(false) };
         let after = [&through[..], &[0]].concat();
         let found = self.scan_hints(target, &after, COUNT_PAGE_HINTS);
         let found = found.map_err(|error| self.stop(&error))?;
-        let totals = lock(&self.hints);
-        Ok(lock(&self.arcs).count_chunk(target, found, &totals))
+        let totals = self.hints.lock();
+        Ok(self.arcs.lock().count_chunk(target, found, &totals))
     }
 
     /// Scans approximately `limit` hints for `target`, beginning at the key `start`. For hints
@@ -209,7 +216,7 @@ impl StoreInner {
         let end = target.0.checked_add(1).map(u128::to_be_bytes);
         let end = end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(&end[..]));
         let (space, range, bounds) = (Namespace::Hints, (start, end), (limit, PAGE_BYTES_MAX));
-        let recent = read(&self.memtables).scan_chunk(space, range, ScanFilter::All, limit);
+        let recent = self.memtables.read().scan_chunk(space, range, ScanFilter::All, limit);
         let older = self.shards.scan_chunk(space, range, ScanFilter::All, bounds)?;
         Ok(recent.merge_over(older, Order::Ascending))
     }

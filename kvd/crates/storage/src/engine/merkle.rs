@@ -10,6 +10,7 @@ use bytes::Bytes;
 use kvd_core::id::KeyspaceId;
 use kvd_core::key::Key;
 use kvd_core::repair::merkle::{self, Digest, Span};
+use kvd_runtime::panics::enter_fail_stop;
 
 /// The maximum number of digests in one page.
 const DIGESTS_MAX: usize = 4096;
@@ -44,6 +45,7 @@ impl Store {
         keyspace: KeyspaceId,
         spans: &[Span],
     ) -> Result<Vec<u128>, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         let mut hashes = Vec::with_capacity(spans.len());
         // Read adjacent spans with a single range scan.
@@ -68,6 +70,7 @@ impl Store {
         leaf_index: u32,
         (after, through): (Option<&Key>, Option<&Key>),
     ) -> Result<DigestPage, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         let (first, last) = Span { first: leaf_index, leaves: 1 }.token_range();
         let end = through.map(record::build_stored_key);
@@ -110,6 +113,7 @@ impl Store {
         keyspace: KeyspaceId,
         leaf_indexes: &[u32],
     ) -> Result<u64, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         let done = self.inner.shards.rebuild_leaves(keyspace.0, leaf_indexes);
         done.map_err(|error| self.inner.stop(&error))
@@ -122,6 +126,7 @@ impl Store {
         after: Option<&Key>,
         limit: usize,
     ) -> Result<Vec<Key>, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         let start =
             after.map_or_else(Vec::new, |key| [&record::build_stored_key(key)[..], &[0]].concat());
@@ -159,6 +164,7 @@ impl Store {
         now_ms: u64,
         limit: usize,
     ) -> Result<Vec<(u64, Key)>, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         let after = after.map(|(expiry_ms, key)| (*expiry_ms, record::build_stored_key(key)));
         let after = after.or_else(|| (from_ms > 0).then(|| (from_ms, Vec::new())));
@@ -175,6 +181,7 @@ impl Store {
     /// `now_ms`. Tombstone collection uses this to decide whether to remove the record. Does not
     /// read the record's values.
     pub fn record_state(&self, key: &Key, now_ms: u64) -> Result<RecordState, StoreError> {
+        let _fail_stop = enter_fail_stop();
         let Some(summary) = self.record_summary(key)? else { return Ok(RecordState::Absent) };
         Ok(if summary.is_deleted_or_expired(now_ms) {
             RecordState::Tombstone(summary.digest)
@@ -188,6 +195,7 @@ impl Store {
     /// and may be much newer than the other siblings, so their expiry does not make the record safe
     /// to remove.
     pub fn expiry(&self, key: &Key) -> Result<Option<(u64, Digest)>, StoreError> {
+        let _fail_stop = enter_fail_stop();
         let summary = self.record_summary(key)?.filter(|summary| !summary.has_tombstone);
         Ok(summary.and_then(|summary| Some((summary.expiry_ms?, summary.digest))))
     }
@@ -209,6 +217,7 @@ impl Store {
 
     /// Returns the number of stored tombstones as of the last checkpoint.
     pub fn tombstone_count(&self) -> Result<u64, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         self.inner.shards.tombstone_count().map_err(|error| self.inner.stop(&error))
     }

@@ -10,7 +10,6 @@ use super::writer::{CLOCK_CEILING_ENTRY, LOG_BYTES_PER_MEMTABLE_BYTE, Writer};
 use super::{checkpoint, hint_totals, value_log_gc};
 use crate::disk::Disk;
 use crate::identity::{DataDirectory, DirectoryError};
-use crate::locks::lock;
 use crate::memtable::{Memtable, Memtables};
 use crate::record;
 use crate::reserve::{self, Reserve};
@@ -21,11 +20,12 @@ use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::version::hlc::{Counter, HybridClock};
 use kvd_runtime::clock;
+use kvd_runtime::sync::{Mutex, RwLock};
 use kvd_runtime::worker::{self, Worker};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 
@@ -250,7 +250,7 @@ impl Store {
         let writer = Writer::new(Arc::downgrade(&inner), log, HybridClock::resume(ceiling));
         let [checkpointer, collector, preparer] = [(); 3].map(|()| Arc::downgrade(&inner));
         let more_spares = Arc::clone(&spares);
-        *lock(&inner.threads) = vec![
+        *inner.threads.lock() = vec![
             spawn_thread("kvd-writer", writer.run(waiting)),
             spawn_thread(
                 "kvd-checkpoint",

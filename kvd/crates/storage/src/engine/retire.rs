@@ -6,12 +6,12 @@ use super::job::{Completion, Job};
 use super::state::StoreInner;
 use super::store::Store;
 use crate::error::StoreError;
-use crate::locks::lock;
 use crate::record;
 use bytes::Bytes;
 use kvd_core::key::Key;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::Object;
+use kvd_runtime::panics::enter_fail_stop;
 use tokio::sync::oneshot;
 
 /// The maximum number of keys that can be queued for actor retirement. If the queue is full, a key
@@ -23,7 +23,7 @@ impl Store {
     /// Removes and returns the keys that have become candidates for actor retirement since the last
     /// call.
     pub fn take_retirement_candidates(&self) -> Vec<Key> {
-        std::mem::take(&mut *lock(&self.inner.retirement_candidates)).into_iter().collect()
+        std::mem::take(&mut *self.inner.retirement_candidates.lock()).into_iter().collect()
     }
 
     /// Queues `key` for actor retirement if the version vector of `copy` contains obsolete actors.
@@ -35,6 +35,7 @@ impl Store {
     /// `None`, marks the actors for retirement. Otherwise, `confirmed` is the record digest that
     /// all members have confirmed, and the marked actors are removed.
     pub fn retire_actors(&self, key: Key, confirmed: Option<Digest>) -> Completion<()> {
+        let _fail_stop = enter_fail_stop();
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::Retire { key, confirmed, synced }, 0);
         when_synced
@@ -54,7 +55,7 @@ pub(super) fn find_candidate(key: &Key, copy: &Object) -> Option<Key> {
 /// a candidate whose stored copy does not need retirement.
 pub(super) fn queue_candidates(store: &StoreInner, keys: impl IntoIterator<Item = Key>) {
     for key in keys {
-        let mut candidates = lock(&store.retirement_candidates);
+        let mut candidates = store.retirement_candidates.lock();
         if candidates.len() < CANDIDATES_MAX {
             candidates.insert(key);
         }

@@ -3,7 +3,6 @@
 use super::state::{PAGE_BYTES_MAX, StoreInner};
 use super::store::Store;
 use crate::error::StoreError;
-use crate::locks::read;
 use crate::record;
 use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanChunk, ScanFilter};
 use crate::wal::Namespace;
@@ -13,6 +12,7 @@ use kvd_core::quorum::pages::PageEntry;
 use kvd_core::quorum::scan::{Page, Range, ScanPosition};
 use kvd_core::repair::merkle::Span;
 use kvd_core::version::object::Outline;
+use kvd_runtime::panics::enter_fail_stop;
 use proto_base::token::Token;
 use std::cmp;
 use std::ops::Bound;
@@ -42,6 +42,7 @@ impl Store {
         prefix: &[u8],
         limit: usize,
     ) -> Result<Page, StoreError> {
+        let _fail_stop = enter_fail_stop();
         let found = self.scan_records((keyspace, from, to), prefix, limit, false)?;
         let object = |key: &Bytes, value| self.inner.decode_or_empty_partial(key, value);
         Ok(build_page(found, (keyspace, to), limit, object))
@@ -57,6 +58,7 @@ impl Store {
         prefix: &[u8],
         limit: usize,
     ) -> Result<Page<PageEntry>, StoreError> {
+        let _fail_stop = enter_fail_stop();
         let found = self.scan_records((keyspace, from, to), prefix, limit, true)?;
         Ok(build_page(found, (keyspace, to), limit, |key, value| {
             self.inner.decode_page_entry(key, value, true)
@@ -91,6 +93,7 @@ impl Store {
         outlines: bool,
         limit: usize,
     ) -> Result<Page<PageEntry>, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         if range.is_empty() {
             return Ok(Page::default());
@@ -111,13 +114,14 @@ impl Store {
         keyspace: KeyspaceId,
         from: Token,
     ) -> Result<Token, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         let Some(next) = from.0.checked_add(1).map(Token) else { return Ok(from) };
         // Read the memtables before the database, so that a concurrent flush cannot hide a record.
         let range = (&next.to_bytes()[..], Bound::Unbounded);
         let filter = ScanFilter::Prefix(keyspace, b"");
         let recent =
-            read(&self.inner.memtables).scan_chunk(Namespace::Records, range, filter, 1).through;
+            self.inner.memtables.read().scan_chunk(Namespace::Records, range, filter, 1).through;
         // Read the runs before the Merkle tree, so that a concurrent merge cannot hide a record.
         let in_runs = self.inner.shards.next_key_in_runs(keyspace, &next.to_bytes());
         let in_runs = in_runs.map_err(|error| self.inner.stop(&error))?;
@@ -139,6 +143,7 @@ impl Store {
         from: &[u8],
         through: Token,
     ) -> Result<VerifiedPage, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         let found =
             self.inner.scan_resolved((from, through), ScanFilter::All, EXAMINED_RECORDS_MAX);

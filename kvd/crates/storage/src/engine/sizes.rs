@@ -6,6 +6,7 @@ use crate::error::StoreError;
 use crate::record;
 use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanFilter};
 use kvd_core::id::KeyspaceId;
+use kvd_runtime::panics::enter_fail_stop;
 use proto_base::token::Token;
 use std::collections::BTreeMap;
 
@@ -18,6 +19,7 @@ impl Store {
     /// are exact if every sampled range fits in one page, and are otherwise extrapolated from the
     /// sample.
     pub fn estimate_keyspace_sizes(&self) -> Result<BTreeMap<KeyspaceId, u64>, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         let (mut sizes, mut sampled, mut is_exact) = (BTreeMap::new(), 0_u64, true);
         for part in 0..SAMPLED_RANGES {

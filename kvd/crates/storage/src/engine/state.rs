@@ -8,7 +8,6 @@ use super::hint_totals::HintTotals;
 use super::job::{Completion, CompletionSender, Job, KeyFilter, QUEUE_KIB_MAX, QueuedJob};
 use crate::disk::Disk;
 use crate::error::StoreError;
-use crate::locks::{lock, read};
 use crate::memtable::Memtables;
 use crate::record::{self, ValuePointer};
 use crate::reserve::Reserve;
@@ -23,6 +22,7 @@ use kvd_core::key::Key;
 use kvd_core::quorum::scan::Order;
 use kvd_core::version::object::Object;
 use kvd_runtime::metrics::{AtomicCounter, LatencyHistogram};
+use kvd_runtime::sync::{Mutex, RwLock};
 use kvd_runtime::worker::Worker;
 use proto_base::token::Token;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,8 +30,8 @@ use std::fmt;
 use std::io;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -185,7 +185,7 @@ impl StoreInner {
         let Some(Ok(permit)) = permit else {
             return job.reject(StoreError::Overloaded);
         };
-        let jobs = lock(&self.jobs).clone();
+        let jobs = self.jobs.lock().clone();
         let (job, error) = match jobs {
             None => (job, StoreError::Stopped("the node is shutting down".into())),
             Some(jobs) => match jobs.try_send((job, permit)) {
@@ -244,7 +244,7 @@ impl StoreInner {
     ) -> Result<Option<Bytes>, DatabaseError> {
         let _fail_stop = kvd_runtime::panics::enter_fail_stop();
         // Read the memtables before the database, so that a concurrent flush cannot hide a record.
-        let recent = read(&self.memtables).record(space, key).cloned();
+        let recent = self.memtables.read().record(space, key).cloned();
         match recent {
             Some(recent) => Ok(Some(recent).filter(|record| !record.is_empty())), // empty: removed
             None => self.shards.record(space, key),
@@ -328,7 +328,7 @@ impl StoreInner {
             return Ok(ScanChunk::default());
         }
         let recent =
-            read(&self.memtables).scan_chunk(Namespace::Records, (start, end), filter, limit);
+            self.memtables.read().scan_chunk(Namespace::Records, (start, end), filter, limit);
         let bounds = (limit, PAGE_BYTES_MAX);
         let older = self.shards.scan_chunk(Namespace::Records, (start, end), filter, bounds)?;
         Ok(recent.merge_over(older, Order::Ascending))
@@ -343,7 +343,7 @@ impl StoreInner {
         limit: usize,
     ) -> Result<ScanChunk, DatabaseError> {
         let find = || {
-            let recent = read(&self.memtables).scan_ordered(range, order, limit);
+            let recent = self.memtables.read().scan_ordered(range, order, limit);
             let older = self.shards.scan_ordered(range, order, (limit, PAGE_BYTES_MAX))?;
             Ok(recent.merge_over(older, order))
         };

@@ -7,7 +7,6 @@ use super::job::{Completion, Job, KeyFilter, PrepareResult, PreparedWrite};
 use super::state::{StoreInner, StoreMetrics};
 use crate::disk::DiskSpace;
 use crate::error::StoreError;
-use crate::locks::{lock, read, write};
 use crate::wal::Namespace;
 use crate::{record, reserve};
 use bytes::Bytes;
@@ -16,6 +15,7 @@ use kvd_core::key::Key;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::{Object, Outline, Rank, WriteIntent};
 use kvd_core::version::vector::{Actor, Dot};
+use kvd_runtime::panics::enter_fail_stop;
 use kvd_runtime::{clock, worker};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -54,6 +54,7 @@ impl Store {
     /// Returns the locally stored object for `key`. Fails with [`StoreError::BadRecord`] on a
     /// checksum mismatch.
     pub fn read(&self, key: &Key) -> Result<Option<Object>, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         self.inner.read_verified(key, record::decode)
     }
@@ -61,6 +62,7 @@ impl Store {
     /// Returns the locally stored record for `key` without decoding it, so that it can be sent to a
     /// peer as is.
     pub fn read_encoded(&self, key: &Key) -> Result<Option<record::VerifiedRecord>, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         self.inner.read_verified(key, record::verify)
     }
@@ -69,6 +71,7 @@ impl Store {
     /// log and the pointer record contains the object metadata (outline), returns only the metadata
     /// to avoid reading the values.
     pub fn read_outline_or_full(&self, key: &Key) -> Result<Option<EncodedCopy>, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         let stored_key = record::build_stored_key(key);
         let stored = self.inner.stored_entry(Namespace::Records, &stored_key);
@@ -88,6 +91,7 @@ impl Store {
     /// Returns the last-write-wins rank and the dot (version ID) of a key's current version,
     /// without reading the value.
     pub fn lww_version(&self, key: &Key) -> Option<(Rank, Dot)> {
+        let _fail_stop = enter_fail_stop();
         let stored_key = record::build_stored_key(key);
         // A disk error can be ignored here, because the caller's preceding operation reports it.
         let stored = self.inner.stored_entry(Namespace::Records, &stored_key).ok()??;
@@ -108,6 +112,7 @@ impl Store {
         now_ms: u64,
         fresh_actor: Actor,
     ) -> (Completion<PreparedWrite>, Completion<()>) {
+        let _fail_stop = enter_fail_stop();
         kvd_runtime::panics::inject_test_panic("storage", key.bytes());
         let bytes = intent.size();
         let (prepared, when_prepared) = oneshot::channel();
@@ -126,6 +131,7 @@ impl Store {
         writes: Vec<(Key, WriteIntent, Actor)>,
         now_ms: u64,
     ) -> (Completion<Vec<PrepareResult>>, Completion<()>) {
+        let _fail_stop = enter_fail_stop();
         let bytes = writes.iter().map(|(_, intent, _)| intent.size()).sum();
         let (prepared, when_prepared) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();
@@ -152,6 +158,7 @@ impl Store {
     /// Returns two completions. The first yields `false` if the merge requires the full object, in
     /// which case nothing is changed. The second resolves when the merged object is durable.
     pub fn merge_outline(&self, key: Key, outline: Outline) -> (Completion<bool>, Completion<()>) {
+        let _fail_stop = enter_fail_stop();
         let (merged, when_merged) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::MergeOutline { key, outline, merged, synced }, 0);
@@ -176,6 +183,7 @@ impl Store {
     /// repaired directly. After the next checkpoint, the record's digest differs from its digest on
     /// every healthy replica.
     pub fn expose_corruption_to_anti_entropy(&self, key: Key) -> Completion<()> {
+        let _fail_stop = enter_fail_stop();
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::ExposeCorruption { key, synced }, 0);
         when_synced
@@ -184,6 +192,7 @@ impl Store {
     /// Garbage-collects the tombstone for `key`. The local record is removed only if it has no live
     /// value and still matches `digest`.
     pub fn collect_tombstone(&self, key: Key, digest: Digest) -> Completion<()> {
+        let _fail_stop = enter_fail_stop();
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::Remove { key, digest, only_tombstone: true, synced }, 0);
         when_synced
@@ -192,6 +201,7 @@ impl Store {
     /// Removes the local record of a key that this node no longer owns. The record is removed only
     /// if it still matches `digest`.
     pub fn drop_copy(&self, key: Key, digest: Digest) -> Completion<()> {
+        let _fail_stop = enter_fail_stop();
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::Remove { key, digest, only_tombstone: false, synced }, 0);
         when_synced
@@ -199,6 +209,7 @@ impl Store {
 
     /// Stores a node metadata entry, such as the cluster ID or a layout.
     pub fn put_node_metadata(&self, name: &str, value: Vec<u8>) -> Completion<()> {
+        let _fail_stop = enter_fail_stop();
         let (synced, when_synced) = oneshot::channel();
         self.inner.submit(Job::PutNodeMetadata { name: name.to_owned(), value, synced }, 0);
         when_synced
@@ -206,8 +217,9 @@ impl Store {
 
     /// Returns a node metadata entry stored by [`Store::put_node_metadata`].
     pub fn node_metadata(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
-        let recent = read(&self.inner.memtables).node_metadata(name).cloned();
+        let recent = self.inner.memtables.read().node_metadata(name).cloned();
         let found = match recent {
             Some(value) => Some(value),
             None => {
@@ -224,12 +236,12 @@ impl Store {
 
     /// Returns the node incarnation that the store uses in the dots (version IDs) of new writes.
     pub fn incarnation(&self) -> Incarnation {
-        *read(&self.inner.incarnation)
+        *self.inner.incarnation.read()
     }
 
     /// Sets the node incarnation to use in the dots (version IDs) of subsequent writes.
     pub fn set_incarnation(&self, incarnation: Incarnation) {
-        *write(&self.inner.incarnation) = incarnation;
+        *self.inner.incarnation.write() = incarnation;
     }
 
     /// Restricts the keys for which the store accepts records and hints. A job that contains a
@@ -243,7 +255,7 @@ impl Store {
     ///
     /// The filter must not block, and must not own a handle to this store.
     pub fn set_key_filter(&self, filter: Option<KeyFilter>) {
-        *write(&self.inner.key_filter) = filter;
+        *self.inner.key_filter.write() = filter;
     }
 
     /// Returns the queue of changes to watched records.
@@ -258,6 +270,7 @@ impl Store {
 
     /// Returns the current key count, disk usage and corruption count.
     pub fn stats(&self) -> StoreStats {
+        let _fail_stop = enter_fail_stop();
         StoreStats {
             keys: self.inner.key_counts().iter().sum(),
             data_bytes: self.inner.data_bytes().unwrap_or(0),
@@ -274,6 +287,7 @@ impl Store {
     /// Starts a compaction unless one is already running. Compaction rewrites the database shard
     /// files one at a time to eliminate free pages, and reclaims dead bytes in the value log.
     pub fn compact(&self) {
+        let _fail_stop = enter_fail_stop();
         let begin = |compaction: &mut CompactionProgress| {
             let begins = !compaction.running;
             if begins {
@@ -284,7 +298,7 @@ impl Store {
             begins
         };
         // Take the lock first, so that the end of the previous compaction cannot cancel this one.
-        let mut checkpoint = lock(&self.inner.checkpoint);
+        let mut checkpoint = self.inner.checkpoint.lock();
         if self.inner.compaction.send_if_modified(begin) {
             checkpoint.compact = true;
             self.inner.reclaim_all.store(true, Ordering::Relaxed);
@@ -307,6 +321,7 @@ impl Store {
     /// the reserve is now allocated. Callers should reject non-essential writes if this returns
     /// `false`.
     pub fn restore_reserve(&self) -> Result<bool, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         self.inner.reserve.restore().map_err(|error| self.inner.stop(&error))
     }
@@ -335,14 +350,14 @@ impl Store {
         let (done, flushed) = oneshot::channel();
         // This is the final job. It waits for a queue slot and needs none of the queue's memory
         // permits.
-        let jobs = lock(&self.inner.jobs).take()?;
+        let jobs = self.inner.jobs.lock().take()?;
         let empty_permit = Arc::clone(&self.inner.queue_permits).try_acquire_many_owned(0).ok()?;
         let _ = jobs.send((Job::Checkpoint { done }, empty_permit)).await; // see `flushed`
         drop(jobs);
         // Join the writer first, because it may still be waiting for a checkpoint.
-        let mut threads = std::mem::take(&mut *lock(&self.inner.threads)).into_iter();
+        let mut threads = std::mem::take(&mut *self.inner.threads.lock()).into_iter();
         threads.next()?.join().await;
-        lock(&self.inner.checkpoint).closing = true;
+        self.inner.checkpoint.lock().closing = true;
         self.inner.checkpoint_changed.notify_waiters();
         for thread in threads {
             thread.join().await;

@@ -13,7 +13,6 @@ use super::{OpenError, Store, StoreOptions};
 use crate::disk::RealDisk;
 use crate::error::StoreError;
 use crate::identity::{DataDirectory, STORE_DIR};
-use crate::locks::write;
 use crate::record;
 use crate::wal::{Entry, Namespace};
 use bytes::Bytes;
@@ -200,7 +199,7 @@ fn corrupt_record_is_counted_and_overwritten_with_a_new_actor() {
     let mut bytes = store.inner.read_record(&stored_key).unwrap().unwrap().to_vec();
     *bytes.last_mut().unwrap() ^= 1;
     let damaged = Entry::Record { space: Namespace::Records, key: stored_key, value: bytes.into() };
-    write(&store.inner.memtables).active.insert(damaged);
+    store.inner.memtables.write().active.insert(damaged);
 
     assert_eq!(store.read(&make_key("k")), Err(StoreError::BadRecord));
     assert_eq!(store.stats().bad_records, 1);

@@ -8,6 +8,7 @@ use crate::scan_chunk::ScanFilter;
 use kvd_core::health::usage::Usage;
 use kvd_core::id::KeyspaceId;
 use kvd_core::repair::merkle::{LEAVES, Span};
+use kvd_runtime::panics::enter_fail_stop;
 use proto_base::token::Token;
 
 /// The number of records after which a sample ends.
@@ -35,6 +36,7 @@ impl Store {
         pages_max: usize,
         now_ms: u64,
     ) -> Result<KeyspaceSample, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         let (mut sample, mut start) = (KeyspaceSample::default(), Token(0).to_bytes().to_vec());
         for _ in 0..pages_max {
@@ -67,6 +69,7 @@ impl Store {
 
     /// Returns the number of records in a keyspace's Merkle tree, which omits recent writes.
     pub fn merkle_record_count(&self, keyspace: KeyspaceId) -> Result<u64, StoreError> {
+        let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
         let leaves = self.inner.shards.leaves(keyspace.0, Span { first: 0, leaves: LEAVES });
         let leaves = leaves.map_err(|error| self.inner.stop(&error))?;

@@ -7,7 +7,6 @@
 use super::job::{Job, Relocation};
 use super::state::StoreInner;
 use crate::error::StoreError;
-use crate::locks::lock;
 use crate::shards::{self, DatabaseError};
 use crate::wal::{self, Entry, Namespace};
 use crate::{record, sorted_map};
@@ -188,7 +187,7 @@ async fn sleep_unless_stopped(store: &StoreInner, duration: Duration) -> Result<
     loop {
         let changed = store.checkpoint_changed.notified();
         store.check_running()?;
-        if lock(&store.checkpoint).closing {
+        if store.checkpoint.lock().closing {
             return Err(StoreError::Stopped("the node is shutting down".into()));
         }
         let left = until.saturating_duration_since(clock::now());
@@ -212,7 +211,7 @@ async fn checkpoint_and_wait(store: &StoreInner) -> Result<(), StoreError> {
 /// Returns the number of the newest log segment whose records have all been flushed to the
 /// database. Live byte counts are not accurate for later segments.
 fn last_flushed_segment(store: &StoreInner) -> u64 {
-    let checkpoint = lock(&store.checkpoint);
+    let checkpoint = store.checkpoint.lock();
     let flushing = checkpoint.segments.as_ref().and_then(|segments| segments.iter().min());
     let first = flushing.copied().unwrap_or(u64::MAX);
     let first = first.min(store.first_active_segment.load(Ordering::Acquire));

@@ -11,7 +11,6 @@ use super::job::{CompletionSender, Job, PreparedWrite, QueuedJob, notify_all};
 use super::state::StoreInner;
 use super::{hint_totals, retire, throttle};
 use crate::error::StoreError;
-use crate::locks::{lock, read, write};
 use crate::record::{self, PointerRecord};
 use crate::wal::{CommitGroup, Entry, Log, Namespace};
 use bytes::Bytes;
@@ -167,7 +166,7 @@ impl Writer {
         batch: &mut Batch,
     ) -> Result<(), StoreError> {
         // The jobs are already dequeued, so none was submitted under a newer filter than this one.
-        let filter = read(&store.key_filter).clone();
+        let filter = store.key_filter.read().clone();
         group.reverse(); // pop jobs one by one, so that those left after an error can be rejected
         while let Some((job, _permit)) = group.pop() {
             if filter.as_ref().is_some_and(|filter| !job.is_accepted_by(filter)) {
@@ -285,7 +284,7 @@ impl Writer {
                     batch.synced.push(synced);
                     batch.hint_totals(store, target).overflowed = overflowed;
                     if overflowed {
-                        lock(&store.overflows).insert(target, clock::now());
+                        store.overflows.lock().insert(target, clock::now());
                     }
                 }
                 Job::PutNodeMetadata { name, value, synced } => {
@@ -337,7 +336,7 @@ impl Writer {
         let written =
             written.map(|(entry, within)| entry.into_database_entry((segment, offset + within)));
         let written: Vec<Entry> = written.collect();
-        let mut recent = write(&store.memtables);
+        let mut recent = store.memtables.write();
         written.into_iter().for_each(|entry| recent.active.insert(entry));
         drop(recent);
         store.changes.report(&mut batch.changed);
@@ -345,11 +344,11 @@ impl Writer {
         for (keys, more) in store.keys.iter().zip(batch.keys) {
             keys.fetch_add(more, Ordering::Relaxed);
         }
-        let mut hints = lock(&store.hints);
+        let mut hints = store.hints.lock();
         hints.extend(std::mem::take(&mut batch.hints));
         hints.retain(|_, totals| !totals.is_empty());
         if !batch.hint_changes.is_empty() {
-            let mut arcs = lock(&store.arcs);
+            let mut arcs = store.arcs.lock();
             batch.hint_changes.drain(..).for_each(|change| arcs.apply(&change));
             arcs.retain_targets(&hints);
         }
@@ -368,7 +367,7 @@ impl Writer {
         let without_values = |pointer_record: &PointerRecord| pointer_record.base_for_write(intent);
         let local = batch.current_object(store, &stored_key, without_values)?;
         let is_new = local.is_none();
-        let incarnation = *read(&store.incarnation);
+        let incarnation = *store.incarnation.read();
         let done = self.apply_client_write(
             batch,
             (key, local),
@@ -401,7 +400,7 @@ impl Writer {
         let hint_key = hint_totals::encode_hint_key(primary, &record::build_stored_key(key));
         let hint = batch.latest_record(store, Namespace::Hints, &hint_key)?;
         let local = hint.and_then(|bytes| record::decode(&hint_key, bytes).ok());
-        let incarnation = *read(&store.incarnation);
+        let incarnation = *store.incarnation.read();
         let done = self.apply_client_write(
             batch,
             (key, local),
@@ -451,7 +450,7 @@ impl Writer {
     /// Freezes the active memtable if it is full or a checkpoint has been requested. Also throttles
     /// writes while sorted-run merges or the previous checkpoint are falling behind.
     async fn freeze_if_needed(&mut self, store: &StoreInner, mut waiters: Vec<CompletionSender>) {
-        let bytes = read(&store.memtables).active.bytes();
+        let bytes = store.memtables.read().active.bytes();
         // Repeated overwrites of one key grow the log but not the memtable.
         let usage = bytes.max(self.log.appended_bytes() as usize / LOG_BYTES_PER_MEMTABLE_BYTE);
         let consumed = usage.saturating_sub(std::mem::replace(&mut self.buffer_usage, usage));
@@ -468,14 +467,14 @@ impl Writer {
         let should_freeze_early = || {
             self.log.is_nearly_full()
                 && usage >= limit / 8 * 7
-                && lock(&store.checkpoint).segments.is_none()
+                && store.checkpoint.lock().segments.is_none()
         };
         if waiters.is_empty() && usage < limit && !should_freeze_early() {
             return;
         }
-        let is_closing = lock(&store.jobs).is_none();
+        let is_closing = store.jobs.lock().is_none();
         let mut changed = store.checkpoint_changed.notified();
-        if usage < 2 * limit && !is_closing && lock(&store.checkpoint).defer(&mut waiters) {
+        if usage < 2 * limit && !is_closing && store.checkpoint.lock().defer(&mut waiters) {
             // The previous checkpoint is still running, and the write buffer still has space.
             if merges.is_zero() {
                 let pause = throttle::compute_checkpoint_pause(
@@ -487,17 +486,17 @@ impl Writer {
             }
             return;
         }
-        while lock(&store.checkpoint).segments.is_some() && store.check_running().is_ok() {
+        while store.checkpoint.lock().segments.is_some() && store.check_running().is_ok() {
             changed.await;
             changed = store.checkpoint_changed.notified();
         }
         // Only this thread starts checkpoints, so none can have started since the last check.
-        let mut checkpoint = lock(&store.checkpoint);
+        let mut checkpoint = store.checkpoint.lock();
         let stopped = store.stopped.borrow().clone();
         if let Some(reason) = stopped {
             return notify_all(waiters, &Err(StoreError::Stopped(reason)));
         }
-        if read(&store.memtables).active.is_empty() {
+        if store.memtables.read().active.is_empty() {
             if is_closing {
                 return notify_all(waiters, &Ok(()));
             }
@@ -513,7 +512,7 @@ impl Writer {
             Err(error) => notify_all(waiters, &Err(error)),
             Ok(segments) => {
                 (self.buffer_usage, self.checkpoint_began) = (0, clock::now());
-                let mut recent = write(&store.memtables);
+                let mut recent = store.memtables.write();
                 recent.frozen = Some(Arc::new(std::mem::take(&mut recent.active)));
                 drop(recent);
                 store.first_active_segment.store(self.log.active_segment(), Ordering::Release);

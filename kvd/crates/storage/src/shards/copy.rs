@@ -17,7 +17,6 @@ use super::{
     catch_redb_panic, iter_shard_entries, open_shard, shard_file_name,
 };
 use crate::disk::{Disk, RedbBackend};
-use crate::locks;
 use crate::memtable::Memtable;
 use crate::wal::Namespace;
 use bytes::Bytes;
@@ -197,7 +196,7 @@ impl ShardCopy {
         // The rename must be durable before a checkpoint writes to the file and recycles log
         // segments.
         disk.sync_directory()?;
-        *locks::write(&shards.databases[index]) = Arc::new(new);
+        *shards.databases[index].write() = Arc::new(new);
         close_when_unused(old);
         Ok(())
     }

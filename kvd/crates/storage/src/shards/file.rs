@@ -9,13 +9,13 @@ use super::{
     bulk, catch_redb_panic, iter_shard_entries, node_metadata_key, read_fixed_bytes, tables,
 };
 use crate::disk::{Disk, RedbBackend};
-use crate::locks::{lock, read, write};
 use crate::memtable::Memtable;
 use crate::wal::Namespace;
+use kvd_runtime::sync::{Mutex, RwLock};
 use redb::{Database, ReadableDatabase, Table, WriteTransaction};
 use std::io;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::sync::{Arc, OnceLock};
 
 /// The maximum number of records inserted into the table in one transaction. Each record may modify
 /// a different page.
@@ -49,7 +49,7 @@ impl Shard {
 
     /// Returns a current snapshot of a namespace. The shard must outlive the snapshot.
     pub(super) fn view(&self, space: Namespace) -> Result<Arc<ShardView>, DatabaseError> {
-        match &*read(&self.view) {
+        match &*self.view.read() {
             Some(view) if space == Namespace::Records => Ok(Arc::clone(view)),
             _ => Ok(Arc::new(ShardView::new(self, space)?)),
         }
@@ -64,17 +64,17 @@ impl Shard {
     ) -> Result<(), DatabaseError> {
         transaction.commit()?;
         if let Some(runs) = runs {
-            *write(&self.runs) = runs;
+            *self.runs.write() = runs;
         }
         self.refresh_view()
     }
 
     fn refresh_view(&self) -> Result<(), DatabaseError> {
-        let _renewing = lock(&self.view_refresh_lock); // the view of the later commit must win
+        let _renewing = self.view_refresh_lock.lock(); // the view of the later commit must win
         let view = ShardView::new(self, Namespace::Records);
         let (view, outcome) =
             view.map_or_else(|it| (None, Err(it)), |it| (Some(Arc::new(it)), Ok(())));
-        let before = std::mem::replace(&mut *write(&self.view), view);
+        let before = std::mem::replace(&mut *self.view.write(), view);
         drop(before); // drop the old view outside the lock
         outcome
     }
@@ -83,7 +83,7 @@ impl Shard {
     /// transaction that reads them. A list obtained afterwards could include a new run that is not
     /// visible to the transaction.
     pub(super) fn runs(&self) -> Runs {
-        Arc::clone(&read(&self.runs))
+        Arc::clone(&self.runs.read())
     }
 
     /// Begins a write transaction, writes `records` to the record table and adds their keys to the
@@ -167,7 +167,7 @@ impl Deref for Shard {
 
 impl Drop for Shard {
     fn drop(&mut self) {
-        let view = write(&self.view).take();
+        let view = self.view.write().take();
         let database = self.database.take();
         let closed = catch_redb_panic(|| {
             drop((view, database)); // the view must be dropped first

@@ -10,14 +10,14 @@
 //! filter is built in the same way.
 
 use super::{DatabaseError, OpenTable};
-use crate::locks::lock;
 use crate::record;
 use crate::run::{SharedFilter, hash_key};
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
+use kvd_runtime::sync::Mutex;
 use redb::ReadableTableMetadata;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// A table's Bloom filter may use at most `1 / CACHE_DIVISOR` of the page cache size. Memory usage
 /// can be twice this limit while a replacement filter is being built.
@@ -73,7 +73,7 @@ impl KeyFilter {
     pub(super) fn add(&self, key: &[u8]) {
         let hash = hash_key(key);
         let is_new = self.filter.load().as_ref().is_some_and(|filter| filter.add(hash));
-        match &mut *lock(&self.next) {
+        match &mut *self.next.lock() {
             FilterBuildState::Idle { added, .. } => *added += usize::from(is_new),
             FilterBuildState::Building { filter, .. } => _ = filter.add(hash),
         }
@@ -90,7 +90,7 @@ impl KeyFilter {
         table: &OpenTable,
         flushed_records: usize,
     ) -> Result<(), DatabaseError> {
-        let (mut next, keys) = (lock(&self.next), table.len()? as usize + flushed_records);
+        let (mut next, keys) = (self.next.lock(), table.len()? as usize + flushed_records);
         // Check the table size too, because an overfull filter reports no key as new.
         if matches!(*next, FilterBuildState::Idle { capacity: made_for, added } if added.max(keys / 2) >= made_for)
         {

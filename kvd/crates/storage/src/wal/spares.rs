@@ -3,11 +3,11 @@
 
 use super::format::segment_file_name;
 use crate::disk::{Disk, DiskFile, is_disk_full_error};
-use crate::locks::lock;
 use kvd_runtime::clock;
+use kvd_runtime::sync::Mutex;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 /// The maximum number of spare segments. The limit covers the segments that are typically freed
 /// between two checkpoints, plus the pool's minimum size.
@@ -134,8 +134,8 @@ impl SparePool {
         self.segment_bytes
     }
 
-    fn lock_names(&self) -> std::sync::MutexGuard<'_, Vec<String>> {
-        lock(&self.names)
+    fn lock_names(&self) -> kvd_runtime::sync::MutexGuard<'_, Vec<String>> {
+        self.names.lock()
     }
 }
 

@@ -48,14 +48,11 @@ impl RedisUrl {
 }
 
 fn percent_decode(text: &str) -> Option<Vec<u8>> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2)?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        bytes.extend(rest.as_bytes());
-    }
-    Some(bytes)
+    let is_valid = text
+        .split('%')
+        .skip(1)
+        .all(|rest| rest.as_bytes().get(..2).and_then(proto::format::from_hex).is_some());
+    is_valid.then(|| percent_encoding::percent_decode_str(text).collect())
 }
 
 #[cfg(test)]

@@ -2,7 +2,6 @@
 
 use super::{drop_and_wait, make_key, open_store, put};
 use crate::engine::Store;
-use crate::locks::write;
 use crate::record;
 use crate::wal::{Entry, Namespace};
 use bytes::Bytes;
@@ -31,7 +30,7 @@ fn corrupt_copy_changes_the_merkle_hash_and_can_be_dropped() {
         key: stored_key.clone().into(),
         value: bytes.into(),
     };
-    write(&store.inner.memtables).active.insert(record);
+    store.inner.memtables.write().active.insert(record);
     checkpoint();
     let damaged = store.merkle_hashes(keyspace, &whole).unwrap();
     assert!(damaged != healthy && damaged != [0]);

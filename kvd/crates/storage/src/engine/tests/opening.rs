@@ -3,7 +3,6 @@
 use super::{SHARD, copy_store, drop_and_wait, open_store, put, try_open_store};
 use crate::engine::OpenError;
 use crate::identity::{DirectoryError, STORE_DIR};
-use crate::locks::read;
 use kvd_runtime::clock;
 use std::time::Duration;
 
@@ -96,7 +95,7 @@ fn repeated_restarts_do_not_accumulate_log_segments() {
             put(&store, "k", "v", start + 1);
         } // otherwise the store stays idle
         let until = clock::now() + Duration::from_secs(60);
-        while read(&store.inner.memtables).frozen.is_some() {
+        while store.inner.memtables.read().frozen.is_some() {
             assert!(clock::now() < until, "the replayed memtable was not flushed in time");
             std::thread::yield_now();
         }
