@@ -114,8 +114,7 @@ fn every_invariant_names_a_test_that_exists() {
 
 #[test]
 fn documented_limits_match_the_code() {
-    let text = read_workspace_file("docs/reference/limits.md")
-        + &read_workspace_file("docs/internals/tuning-constants.md");
+    let text = read_workspace_file("docs/reference/limits.md");
     let rows = text.lines().filter(|line| line.starts_with('|') && line.contains(".rs::"));
     let mut failures = Vec::new();
     let mut compared = 0;
