@@ -350,8 +350,8 @@ FILE can also be a CSV or TSV table whose first line names the columns. Select t
 --key and the value column with --value. Without --value, each value is the whole row as JSON.
 
 FILE can also be a URL of the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss://
-for TLS. The string keys are loaded with their TTLs, and the other types are counted and skipped.
-The password can also be given in REDISCLI_AUTH.
+for TLS. Strings are loaded with their TTLs. A linearizable keyspace also receives hashes, sets and
+sorted sets. Other keys are counted and skipped. The password can also be given in REDISCLI_AUTH.
 
 A line may set \"ttl\" (such as \"30m\", or \"0\" for no expiry) or \"expires_at_ms\". Without
 either, a line with a context never expires, and any other line gets the keyspace's default TTL.

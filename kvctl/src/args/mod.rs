@@ -109,7 +109,7 @@ pub(crate) struct GlobalArgs {
     /// the token itself]
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// Timeout for establishing a connection
+    /// Timeout for establishing a connection [default: 2s]
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     pub connect_timeout: Option<Duration>,
     /// Control when output is coloured
@@ -300,46 +300,6 @@ mod tests {
     #[test]
     fn argument_definitions_are_valid() {
         Cli::command().debug_assert();
-    }
-
-    const MANUAL: &str = concat!(
-        include_str!("../../../docs/reference/kvctl.md"),
-        include_str!("../../../docs/reference/kvctl/keys.md"),
-        include_str!("../../../docs/reference/kvctl/sets.md"),
-        include_str!("../../../docs/reference/kvctl/siblings.md"),
-        include_str!("../../../docs/reference/kvctl/bulk.md"),
-        include_str!("../../../docs/reference/kvctl/monitoring.md"),
-        include_str!("../../../docs/reference/kvctl/topology.md"),
-        include_str!("../../../docs/reference/kvctl/maintenance.md"),
-        include_str!("../../../docs/reference/kvctl/other.md"),
-    );
-
-    #[test]
-    fn manual_mentions_every_command_and_flag() {
-        fn collect_undocumented(command: &clap::Command, group: &str, missing: &mut Vec<String>) {
-            for flag in command.get_arguments().filter_map(|arg| arg.get_long()) {
-                if !["help", "version"].contains(&flag) && !MANUAL.contains(&format!("--{flag}")) {
-                    missing.push(format!("--{flag}"));
-                }
-            }
-            for command in command.get_subcommands() {
-                let name = command.get_name();
-                let mentions_command = |line: &str| {
-                    let mut words = line.split(|c: char| !(c.is_ascii_alphanumeric() || c == '-'));
-                    line.contains(&format!("kvctl {group}")) && words.any(|word| word == name)
-                };
-                if !MANUAL.lines().any(mentions_command) {
-                    missing.push(format!("{group} {name}"));
-                }
-                collect_undocumented(command, name, missing);
-            }
-        }
-        let mut missing = Vec::new();
-        collect_undocumented(&Cli::command(), "", &mut missing);
-        assert!(
-            missing.is_empty(),
-            "the kvctl reference in docs/reference does not mention {missing:?}"
-        );
     }
 
     #[test]

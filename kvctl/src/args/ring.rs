@@ -4,14 +4,14 @@ use clap::{Subcommand, ValueEnum};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RingCommand {
-    /// Show the ring version that each node reports, and which peers it considers up
+    /// Show the layout version that each node reports, and which peers it considers up
     #[command(
         after_help = "Examples:\n  kvctl ring views\n  kvctl ring views -o json | jq '.data[] | select(.down != [])'"
     )]
     Views,
-    /// List past ring versions with their activation times and the operations that created them
+    /// List past layout versions with their activation times and the operations that created them
     #[command(
-        after_help = "The cluster retains its last 64 operations. Older ring versions are not \
+        after_help = "The cluster retains its last 64 operations. Older layout versions are not \
              listed.\n\nExamples:\n  kvctl ring history\n  kvctl ring history -o json | jq -r \
              '.data[0].lines[]'"
     )]

@@ -31,7 +31,7 @@ the siblings. It receives them on standard input, each starting on a new line, a
 is written. If the key is modified concurrently, the command runs again with the new siblings.
 
 Without --plain-integers, --pick refuses several integers if one of them is a counter or was written
-below protocol level 4. To sum them, run `kvctl incr KEY --by 0`.
+below protocol level 9. To sum them, run `kvctl incr KEY --by 0`.
 
 Examples:
   kvctl resolve cart:7 --pick newest

@@ -425,7 +425,7 @@ pub(crate) enum OpsCommand {
 #[command(after_help = "\
 Exits 0 if every rule holds, and 11 otherwise. Rules:
   healthy              the overall cluster health is ok
-  ring-agreed          all live nodes report the same ring version
+  ring-agreed          all live nodes report the same layout version
   margin>=N            every key can lose N more replicas and still meet R and W
   lag<TIME             no node is missing a write older than TIME
   checked<TIME         every node was verified in sync with its peers within TIME

@@ -87,29 +87,18 @@ fn metrics_count_requests_and_label_peers_by_name() {
 
 #[test]
 fn docs_alerts_and_dashboard_match_the_exported_metrics() {
-    let cluster = Cluster::start_in_regions(&["eu"], |_| {});
-    run_ok(cluster.kvctl(&["put", "k", "v"]));
-    // Metric families are declared even before they have samples.
-    let page = to_string_lossy(
-        &send_request(&cluster.nodes[0].address, ("GET", "/metrics"), &[], b"").body,
-    );
-    let declared = page.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-    let exported: BTreeSet<String> = declared
-        .map(|line| {
-            let (name, kind) = line.split_once(' ').unwrap();
-            if kind == "counter" { format!("{name}_total") } else { name.to_owned() }
-        })
-        .collect();
-    let documented = extract_metric_names(&read_workspace_file("docs/reference/metrics.md"));
-    let only_with_tls = BTreeSet::from(["kvd_certificate_expiry_timestamp_seconds".to_owned()]);
-    assert_eq!(documented, &exported | &only_with_tls);
-    for file in ["kvd/packaging/monitoring/alerts.yml", "kvd/packaging/monitoring/dashboard.json"] {
+    const REFERENCE: &str = "docs/reference/metrics.md";
+    // `docs::references` checks that the page's table lists exactly the exported metrics.
+    let page = read_workspace_file(REFERENCE);
+    let names = page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+    let exported: BTreeSet<String> = names.flat_map(extract_metric_names).collect();
+    for file in [
+        REFERENCE,
+        "kvd/packaging/monitoring/alerts.yml",
+        "kvd/packaging/monitoring/dashboard.json",
+    ] {
         let used = extract_metric_names(&read_workspace_file(file));
-        assert!(
-            !used.is_empty() && used.is_subset(&documented),
-            "{file}: {:?}",
-            &used - &documented
-        );
+        assert!(!used.is_empty() && used.is_subset(&exported), "{file}: {:?}", &used - &exported);
     }
 }
 

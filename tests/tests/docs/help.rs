@@ -120,8 +120,7 @@ fn help_examples_using_jq_have_the_expected_outcome() {
 }
 
 fn run_examples(is_selected: fn(&str) -> bool, min_count: usize) {
-    let mut all = Vec::new();
-    collect_examples(&[], &mut all);
+    let mut all = Vec::from_iter(list_commands("kvctl").iter().flat_map(|it| read_examples(it)));
     // Strip trailing comments.
     all.iter_mut().for_each(|it| it.truncate(it.split("  #").next().unwrap().trim_end().len()));
     for (start, _) in SETUP {
@@ -252,36 +251,34 @@ impl Shell {
     }
 }
 
-fn read_help_output(words: &[String]) -> String {
-    let output = Command::new(binary_path("kvctl")).args(words).arg("--help").output().unwrap();
+/// Returns the help of a command such as `kvctl nodes add`, without line wrapping.
+pub(super) fn read_help(command: &str) -> String {
+    let mut words = command.split(' ');
+    let mut program = Command::new(binary_path(words.next().unwrap()));
+    let output =
+        program.arg("help").args(words).env_clear().env("COLUMNS", "10000").output().unwrap();
+    assert!(output.status.success(), "{command}: {}", to_string_lossy(&output.stderr));
     to_string_lossy(&output.stdout)
 }
 
-/// Collects the help examples of a command and of all its subcommands.
-fn collect_examples(words: &[String], all: &mut Vec<String>) {
-    let help = read_help_output(words);
-    let part = |head: &str| {
-        let lines = help.lines().skip_while(move |line| *line != head).skip(1);
-        lines.take_while(|line| line.starts_with("  ")).map(str::to_owned).collect::<Vec<_>>()
-    };
-    for line in part("Examples:") {
-        match all.last_mut().filter(|_| line.starts_with("  --")) {
-            Some(begun) => *begun += &line,
-            None => all.push(line.trim().to_owned()),
-        }
+/// Returns a kvctl command followed by all its subcommands.
+pub(super) fn list_commands(command: &str) -> Vec<String> {
+    let help = read_help(command);
+    // The top-level help lists its commands under topic headings.
+    let lines = help.lines().skip_while(|line| command != "kvctl" && *line != "Commands:");
+    let lines = lines.take_while(|line| !["Options:", "Global options:"].contains(line));
+    let names = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    let mut commands = vec![command.to_owned()];
+    for name in names.filter(|name| !["", "help"].contains(name)) {
+        commands.extend(list_commands(&format!("{command} {name}")));
     }
-    let mut commands = part("Commands:");
-    if words.is_empty() {
-        // The top-level help lists its commands under topic headings.
-        let lines = help.lines().take_while(|line| *line != "Global options:");
-        commands = lines.filter(|line| line.starts_with("  ")).map(str::to_owned).collect();
-    }
-    for line in commands.iter().filter(|line| !line.starts_with("   ")) {
-        let name = line.split_whitespace().next().unwrap();
-        if name != "help" {
-            collect_examples(&[words, &[name.to_owned()]].concat(), all);
-        }
-    }
+    commands
+}
+
+fn read_examples(command: &str) -> Vec<String> {
+    let help = read_help(command);
+    let lines = help.lines().skip_while(|line| *line != "Examples:").skip(1);
+    lines.map_while(|line| line.strip_prefix("  ")).map(str::to_owned).collect()
 }
 
 fn write_executable_script(folder: &Path, name: &str, script: &str) {

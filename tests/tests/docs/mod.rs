@@ -1,6 +1,7 @@
-//! Tests of the documentation examples, the `--help` examples and the packaging.
+//! Tests of the documentation examples and references, the `--help` examples and the packaging.
 
 mod containers;
 mod debian;
 mod examples;
 mod help;
+mod references;

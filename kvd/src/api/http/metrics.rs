@@ -1,4 +1,4 @@
-//! The Prometheus metrics endpoint. `docs/reference/metrics.md` describes each metric.
+//! The Prometheus metrics endpoint. `docs/reference/metrics.md` is generated from its help texts.
 
 mod keyspaces;
 mod peers;
@@ -62,12 +62,12 @@ impl Collector for MetricsCollector {
         let proposals = &self.0.node.proposals;
         writer.write_counter(
             "kvd_paxos_rounds",
-            "Paxos rounds that this node decided",
+            "Paxos rounds that this node decided as the proposer",
             proposals.rounds.get(),
         )?;
         writer.write_counter(
             "kvd_paxos_requests",
-            "Requests in the decided Paxos rounds",
+            "Requests in the decided Paxos rounds; several per round indicate a contended key",
             proposals.requests.get(),
         )?;
         self.encode_storage(&mut writer)?;
@@ -115,7 +115,7 @@ impl MetricsCollector {
             "Client requests rejected before being read because the node was overloaded or drained",
             stats.refused.get(),
         )?;
-        let help = "Panics in request handling that did not stop the node";
+        let help = "Panics in request handling that did not stop the node; each indicates a bug";
         writer.write_counter("kvd_request_panics", help, panics::contained_count())?;
         let in_flight = f64::from(node.admission.in_flight());
         writer.write_gauge(
@@ -271,7 +271,7 @@ impl MetricsCollector {
         let is_stuck = f64::from(u8::from(stats.stuck.is_some()));
         writer.write_gauge(
             "kvd_moves_stuck",
-            "Whether rebalancing on this node is stalled",
+            "Whether rebalancing on this node has made no progress for a minute",
             is_stuck,
         )?;
         writer.write_gauge(
@@ -286,7 +286,7 @@ impl MetricsCollector {
         )?;
         writer.write_gauge(
             "kvd_clock_offset_seconds",
-            "How far the system clock is ahead of the clocks of peers; 0 if it agrees with them",
+            "How far the system clock is ahead of the clocks of peers; 0 if within 3 seconds",
             stats.clock_offset_ms as f64 / 1e3,
         )?;
         let votes = f64::from(u8::from(!stats.lost_data));

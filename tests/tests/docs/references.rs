@@ -1,0 +1,172 @@
+//! Generates parts of the reference pages from the code, and checks that they are current. Run
+//! these tests with `KVD_UPDATE_DOCS=1` to rewrite the pages.
+
+use super::help::{list_commands, read_help};
+use proto::error::{code_name, grpc_code, http_status};
+use proto::v1::{ErrorCode, ErrorDetail};
+use tests::http::send_request;
+use tests::process::{Cluster, reserve_address, run_ok, to_string_lossy};
+use tests::sources::{read_workspace_file, workspace_root};
+
+#[test]
+fn kvctl_reference_is_current() {
+    let mut parts = Vec::new();
+    for (heading, command) in [("Global", "kvctl"), ("Plan", "kvctl nodes add")] {
+        let sections = split_sections(&read_help(command));
+        let (_, body) = sections.iter().find(|(title, _)| title.starts_with(heading)).unwrap();
+        parts.push(format!("## {heading} options\n\n{}", render_options(body)));
+    }
+    for command in list_commands("kvctl").iter().skip(1) {
+        let level = "#".repeat(command.split(' ').count());
+        let name = command.trim_start_matches("kvctl ");
+        parts.push(format!("{level} {name}\n\n{}", render_help(command)));
+    }
+    check_region("kvctl/commands.md", "kvctl --help", &parts.join("\n\n"));
+    let exit_codes = render_code_block(&read_help("kvctl exit-codes"));
+    check_region("kvctl.md", "kvctl help exit-codes", &exit_codes);
+}
+
+#[test]
+fn configuration_reference_is_current() {
+    for command in ["kvd", "kvd dev", "kvd certs dev", "kvd token create", "kvd fork"] {
+        check_region("configuration.md", &format!("{command} --help"), &render_help(command));
+    }
+}
+
+#[test]
+fn metric_reference_is_current() {
+    // Some metrics are exported only with TLS or with a named region.
+    let address = reserve_address();
+    let cluster =
+        Cluster::start_blank_tls_with(1, |it| it.env.push(("KVD_METRICS_LISTEN", address.clone())))
+            .init_with(&["--region", "eu"]);
+    run_ok(cluster.kvctl(&["put", "k", "v"]));
+    let page = to_string_lossy(&send_request(&address, ("GET", "/metrics"), &[], b"").body);
+    let mut rows = Vec::new();
+    for family in page.split("# HELP ").skip(1) {
+        let mut lines = family.lines();
+        let (name, help) = lines.next().unwrap().split_once(' ').unwrap();
+        let (_, kind) = lines.next().unwrap().rsplit_once(' ').unwrap();
+        let suffix = if kind == "counter" { "_total" } else { "" };
+        rows.push(format!("`{name}{suffix}` | {kind} | {}", escape(help)));
+    }
+    rows.sort();
+    check_region("metrics.md", "/metrics", &render_table("Metric | Type | Description", &rows));
+}
+
+#[test]
+fn error_reference_is_current() {
+    let schema = read_workspace_file("proto/kv.proto");
+    let lines = schema.lines().map(str::trim).skip_while(|it| *it != "ERROR_CODE_UNSPECIFIED = 0;");
+    let mut rows = Vec::new();
+    let mut comment = Vec::new();
+    for line in lines.skip(1).take_while(|it| *it != "}") {
+        if let Some(text) = line.strip_prefix("// ") {
+            comment.push(text);
+        } else if let Some((name, _)) = line.split_once(" = ") {
+            assert!(!comment.is_empty(), "{name} has no comment");
+            let code = ErrorCode::from_str_name(name).unwrap();
+            let cause = escape(&comment.join(" "));
+            let http = http_status(&ErrorDetail { code: code.into(), ..Default::default() });
+            rows.push(format!(
+                "`{}` | {cause} | {http} | `{:?}`",
+                code_name(code),
+                grpc_code(code)
+            ));
+            comment.clear();
+        }
+    }
+    rows.sort();
+    check_region("errors.md", "proto/kv.proto", &render_table("Code | Cause | HTTP | gRPC", &rows));
+}
+
+/// Checks or updates the region of a page that is marked as generated from `source`.
+fn check_region(page: &str, source: &str, content: &str) {
+    const END: &str = "<!-- End of generated text. -->";
+    let start = format!("<!-- Generated from {source}. Do not edit. -->");
+    let path = format!("docs/reference/{page}");
+    let actual = read_workspace_file(&path);
+    let (before, rest) = actual.split_once(&start).expect("the start marker is missing");
+    let (_, after) = rest.split_once(END).expect("the end marker is missing");
+    let expected = format!("{before}{start}\n\n{content}\n\n{END}{after}");
+    if actual != expected {
+        assert!(
+            std::env::var("KVD_UPDATE_DOCS").is_ok_and(|it| it == "1"),
+            "{path} is out of date; run this test with KVD_UPDATE_DOCS=1"
+        );
+        std::fs::write(workspace_root().join(path), expected).unwrap();
+    }
+}
+
+/// Splits help text into its unindented paragraphs, each with the indented lines that follow it.
+fn split_sections(help: &str) -> Vec<(String, String)> {
+    let mut sections: Vec<(String, String)> = Vec::new();
+    let mut previous = "";
+    for line in help.lines().map(str::trim_end) {
+        if let Some(line) = line.strip_prefix("  ") {
+            sections.last_mut().unwrap().1.extend([line, "\n"]);
+        } else if !line.is_empty() {
+            if previous.is_empty() || previous.starts_with(' ') {
+                sections.push((line.to_owned(), String::new()));
+            } else {
+                sections.last_mut().unwrap().0.extend([" ", line]);
+            }
+        }
+        previous = line;
+    }
+    sections
+}
+
+fn render_help(command: &str) -> String {
+    let sections = split_sections(&read_help(command));
+    let parts = sections.iter().map(|(title, body)| match title.as_str() {
+        "Commands:" | "Global options:" => String::new(),
+        "Arguments:" | "Options:" => render_options(body),
+        "Plan:" => {
+            let flags = body.lines().filter_map(|it| it.strip_prefix("    --")?.split(' ').next());
+            format!("[Plan options](#plan-options): `--{}`", Vec::from_iter(flags).join("`, `--"))
+        }
+        _ if title.starts_with("Usage:") => render_code_block(title),
+        _ if body.is_empty() => escape(title),
+        _ => format!("{}\n\n{}", escape(title), render_code_block(body)),
+    });
+    Vec::from_iter(parts.filter(|part| !part.is_empty())).join("\n\n")
+}
+
+fn render_options(body: &str) -> String {
+    let mut rows: Vec<String> = Vec::new();
+    for line in body.lines() {
+        if let Some(description) = line.strip_prefix("        ") {
+            let row = rows.last_mut().unwrap();
+            row.push_str(if row.ends_with('|') { " " } else { "<br>" });
+            row.push_str(&escape(description));
+        } else {
+            rows.push(format!("`{}` |", line.trim().replace('|', "\\|")));
+        }
+    }
+    rows.retain(|row| !row.starts_with("`-h, --help`"));
+    if rows.is_empty() { String::new() } else { render_table("Argument | Description", &rows) }
+}
+
+fn render_table(header: &str, rows: &[String]) -> String {
+    let rule = "---|".repeat(header.split('|').count());
+    format!("| {header} |\n|{rule}\n| {} |", rows.join(" |\n| "))
+}
+
+fn render_code_block(text: &str) -> String {
+    format!("```text\n{}\n```", text.trim_end())
+}
+
+/// Escapes Markdown syntax outside code spans.
+fn escape(text: &str) -> String {
+    let mut escaped = String::new();
+    let mut is_code = false;
+    for character in text.chars() {
+        is_code ^= character == '`';
+        if !is_code && "\\<*|$~".contains(character) {
+            escaped.push('\\');
+        }
+        escaped.push(character);
+    }
+    escaped
+}
