@@ -67,8 +67,7 @@ fn add_global_flags(command: &str, global_args: &GlobalArgs) -> String {
 }
 
 #[cfg(test)]
-#[path = "../../tests/src/documented_commands.rs"]
-mod documented_commands;
+use test_support::documented_commands;
 
 #[cfg(test)]
 mod tests {

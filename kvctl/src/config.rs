@@ -96,9 +96,7 @@ pub(crate) struct InterruptNotice {
 impl InterruptNotice {
     /// Sets the message to print if a signal arrives.
     pub(crate) fn set(&self, text: String) {
-        if let Ok(mut stored) = self.message.lock() {
-            *stored = Some(text);
-        }
+        *self.message.lock() = Some(text);
     }
 
     /// Sets whether Ctrl-C is ignored. It is ignored while a child process, such as an editor, is
@@ -115,9 +113,7 @@ impl InterruptNotice {
     /// Prints the interrupt message, if one is set. The message starts on a new line because a
     /// progress bar may occupy the current line.
     pub(crate) fn print(&self) {
-        if let Ok(stored) = self.message.lock()
-            && let Some(text) = &*stored
-        {
+        if let Some(text) = &*self.message.lock() {
             let _ = writeln!(
                 io::stderr(),
                 "\n{}",

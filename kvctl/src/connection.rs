@@ -292,9 +292,7 @@ impl Connection {
             seeds.write(folder, &self.settings().endpoints);
         }
         // A long-running command needs the addresses itself if it loses its node.
-        if let Ok(mut kept) = self.endpoints.cached.lock() {
-            *kept = Some(seeds);
-        }
+        *self.endpoints.cached.lock() = Some(seeds);
     }
 
     /// Switches to another node for later calls, if one is reachable.
@@ -305,7 +303,7 @@ impl Connection {
 
 impl Endpoints {
     fn cached(&self) -> Option<Seeds> {
-        self.cached.lock().map_or(None, |cached| cached.clone())
+        self.cached.lock().clone()
     }
 
     /// Verifies a node's cluster ID before any data is read or written. The check is needed because

@@ -33,7 +33,7 @@ pub fn run() -> ExitCode {
 }
 
 fn run_node(config: Config) -> ExitCode {
-    if let Err(error) = logging::start(config.log_format, &config.log) {
+    if let Err(error) = logging::start(config.log_format.unwrap_or_default(), &config.log) {
         return report_error(&error, exit::CONFIGURATION);
     }
     match block_on(server::run(config)) {

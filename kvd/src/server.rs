@@ -30,6 +30,7 @@ use kvd_maintenance::repair::horizon::CollectionHorizon;
 use kvd_maintenance::repair::merkle_tree::MerkleTree;
 use kvd_maintenance::repair::scheduler::RepairScheduler;
 use kvd_maintenance::repair::screening::Screener;
+use kvd_maintenance::repair::scrub::ScrubConfig;
 use kvd_maintenance::repair::scrub::Scrubber;
 use kvd_maintenance::repair::{lease_expiry, partitions, ttl_purge};
 use kvd_net::access::audit::Caller;
@@ -107,20 +108,20 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     // opened.
     let (tls, access) = config.load_security_files()?;
     let tls = tls.map(Arc::new);
-    raise_open_file_limit(config.limits);
+    raise_open_file_limit(config.limits());
     // Bind the port before opening the data directory, so that nothing on disk changes if the port
     // is in use.
-    let listener = TcpListener::bind(config.listen).await.with_context(|| {
+    let listener = TcpListener::bind(config.listen.0).await.with_context(|| {
         format!(
             "cannot listen on {}: is another kvd running? Choose another address with --listen",
-            config.listen
+            config.listen.0
         )
     })?;
-    let own_address = match &config.advertise {
+    let own_address = match config.advertise.as_ref().map(|it| &it.0) {
         Some(address) => address.clone(),
         None => listener.local_addr()?.to_string(),
     };
-    let metrics_listener = match config.metrics_listen {
+    let metrics_listener = match config.metrics_listen.map(|it| it.0) {
         Some(address) => Some(TcpListener::bind(address).await.with_context(|| {
             format!(
                 "cannot serve metrics on {address}: choose another address with --metrics-listen"
@@ -128,7 +129,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         })?),
         None => None,
     };
-    let redis_listener = match config.redis_listen {
+    let redis_listener = match config.redis_listen.map(|it| it.0) {
         Some(address) => Some(TcpListener::bind(address).await.with_context(|| {
             format!("cannot listen on {address}: choose another address with --redis-listen")
         })?),
@@ -144,9 +145,9 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     let hangup = signal(SignalKind::hangup())?;
     let outgoing = select_source_address(listener.local_addr()?.ip(), &own_address);
     let access = (access, config.access.clone());
-    let security = Security::new(tls, access, directory.path(), config.limits.age, outgoing);
+    let security = Security::new(tls, access, directory.path(), config.limits().age, outgoing);
     let node = restore_node(&config, (directory, store), own_address, security)?;
-    warn_if_open_file_limit_is_low(&node, config.limits);
+    warn_if_open_file_limit_is_low(&node, config.limits());
     node.spawn(reload_on_sighup(Arc::clone(&node), hangup));
     let client_threads = ClientThreads::start().context("failed to start the client threads")?;
     let source = ConnectionSource::Socket(listener);
@@ -159,7 +160,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         tracing::info!(address = %listener.local_addr()?, "serving metrics");
         let addresses = Arc::clone(&services.addresses);
         let acceptor =
-            Listener::new(None, Limits { age: config.limits.age, ..METRICS_LIMITS }, addresses);
+            Listener::new(None, Limits { age: config.limits().age, ..METRICS_LIMITS }, addresses);
         let source = ConnectionSource::Socket(listener);
         let accepted = acceptor.start(source, client_threads.handle().clone());
         let http =
@@ -201,17 +202,17 @@ pub(crate) fn open_store(
     segment_bytes: u64,
 ) -> anyhow::Result<(DataDirectory, Store)> {
     let mut directory = DataDirectory::open(&config.data_dir)?;
-    let (active, supported) = (directory.protocol_level(), config.protocol_level);
+    let (active, supported) = (directory.protocol_level(), config.protocol_level());
     if !active.admits(supported) {
         let data_dir = config.data_dir.clone();
         return Err(ConfigError::ProtocolLevel { data_dir, active, supported }.into());
     }
     let options = StoreOptions {
-        cache_bytes: config.cache_bytes,
-        write_buffer_bytes: config.write_buffer_bytes,
+        cache_bytes: config.cache_mib.bytes() as usize,
+        write_buffer_bytes: config.write_buffer_mib.bytes() as usize,
         segment_bytes,
-        hint_bytes_max: config.hint_bytes_max,
-        hint_total_bytes_max: config.hint_total_bytes_max,
+        hint_bytes_max: config.hint_mib.bytes(),
+        hint_total_bytes_max: config.hint_total_mib.map_or(u64::MAX, |it| it.bytes()),
     };
     let store = Store::open(&mut directory, open_disk()?, &options)?;
     Ok((directory, store))
@@ -230,10 +231,10 @@ pub(crate) fn restore_node(
         address,
         store,
         security,
-        config.protocol_level,
-        config.write_buffer_bytes,
+        config.protocol_level(),
+        config.write_buffer_mib.bytes() as usize,
     );
-    node.admission.slow.set_threshold(config.log_slow_ms);
+    node.admission.slow.set_threshold(config.log_slow_ms.get());
     node.admission.reads.add_capacity(config.read_bytes());
     spans::start(&node.address);
     tracing::info!(
@@ -241,7 +242,7 @@ pub(crate) fn restore_node(
         uid = %node.uid,
         %incarnation,
         start,
-        protocol_level = config.protocol_level.0,
+        protocol_level = config.protocol_level().0,
         platform = platform::NAME,
         data_dir = %config.data_dir.display(),
         "kvd {} listening", env!("CARGO_PKG_VERSION"),
@@ -296,7 +297,7 @@ impl Services {
         let service = RedisService {
             daemon: Arc::clone(&self.daemon),
             memory: Arc::clone(&self.memory),
-            connection_age: config.redis_connection_age,
+            connection_age: config.connection_age.and_then(|it| it.0),
         };
         self.serving.push(task::spawn_on(threads, service.run(accepted)));
     }
@@ -345,7 +346,7 @@ pub(crate) async fn start_services(
     client_threads: &Handle,
 ) -> anyhow::Result<Services> {
     witness::fence_until_checked_in(node);
-    rejoin::start(node, config.rejoin_timeout);
+    rejoin::start(node, config.rejoin_timeout.0);
     let daemon = start_subsystems(node, config);
     let (health, health_service) = HealthPublisher::new(Arc::clone(node)).await;
     node.spawn(Arc::clone(&health).publish_changes());
@@ -353,17 +354,17 @@ pub(crate) async fn start_services(
     addresses.resolve_at_startup().await;
     node.spawn(Arc::clone(&addresses).run());
     let tls = node.security.tls.clone();
-    let acceptor = Listener::new(tls, config.limits, Arc::clone(&addresses) as _);
+    let acceptor = Listener::new(tls, config.limits(), Arc::clone(&addresses) as _);
     let accepted = acceptor.start(source, client_threads.clone());
     let routes = build_grpc_routes(&daemon, health_service);
-    let memory = ClientMemory::new(config.client_bytes);
+    let memory = ClientMemory::new(config.client_mib.bytes() as usize);
     let serve = |incoming| {
         let (admission_control, stats) = (Arc::clone(&node.admission), Arc::clone(&node.stats));
         let memory =
             MemoryLayer { memory: Arc::clone(&memory), admission: admission_control, stats };
         let http = HttpLayer { daemon: Arc::clone(&daemon), endpoints: EndpointSet::All };
         let handler: PortHandler = Either::Left(memory.layer(http.layer(routes.clone())));
-        build_http_server(node, config, config.tls.is_some(), handler)
+        build_http_server(node, config, config.tls_files().is_some(), handler)
             .run(ReceiverStream::new(incoming))
     };
     node.spawn(serve_links(Arc::clone(&daemon), accepted.links));
@@ -379,12 +380,23 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     let tree = MerkleTree::new(node.store.clone());
     let detector = FailureDetector::new(node);
     let hints = HintedHandoff::new(node);
-    let scrub = Scrubber::new(node, &tree, config.scrub);
-    let horizon = CollectionHorizon::load(node, config.gc_after.unwrap_or(DEFAULT_GRACE_PERIOD));
-    let gc = TombstoneCollector::new(node, &tree, &horizon, config.gc_after);
-    let repair = RepairScheduler::new(node, &tree, &horizon, config.repair_every);
-    let moves =
-        Rebalancer::new(node, (&tree, &scrub, &hints), &horizon, config.transfer_bytes_per_second);
+    let scrub = Scrubber::new(
+        node,
+        &tree,
+        ScrubConfig {
+            interval: config.scrub_every.0,
+            bytes_per_second: config.scrub_mib_per_second.bytes(),
+        },
+    );
+    let horizon = CollectionHorizon::load(node, config.gc_after.0.unwrap_or(DEFAULT_GRACE_PERIOD));
+    let gc = TombstoneCollector::new(node, &tree, &horizon, config.gc_after.0);
+    let repair = RepairScheduler::new(node, &tree, &horizon, config.repair_every.0);
+    let moves = Rebalancer::new(
+        node,
+        (&tree, &scrub, &hints),
+        &horizon,
+        config.transfer_mib_per_second.bytes(),
+    );
     {
         // Both refer to the node, so strong references would keep a stopped node in memory.
         let (moves, repair) = (Arc::downgrade(&moves), Arc::downgrade(&repair));
@@ -418,12 +430,19 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     node.spawn(rebalance::run_cleanup_loop(Arc::clone(&moves)));
     node.spawn(partitions::count_existing_hints(Arc::clone(node)));
     node.spawn(compact::report_completions(Arc::clone(node)));
-    node.spawn(disk::monitor_disk_usage(Arc::clone(node), config.watermarks));
+    let watermarks = disk::Watermarks {
+        warn: config.disk_warn_percent.get() as u8,
+        full: config.disk_full_percent.get() as u8,
+    };
+    node.spawn(disk::monitor_disk_usage(Arc::clone(node), watermarks));
     node.spawn(certs::watch_expiry(Arc::clone(node)));
-    node.spawn(Arc::clone(&node.admission).run_limit_adjustment());
+    let links = Arc::clone(&node.links);
+    node.spawn(
+        Arc::clone(&node.admission).run_limit_adjustment(move || links.longest_round_trip()),
+    );
     node.spawn(report_log_failures(Arc::clone(node)));
-    let scans = ScanExecutor::new(node, config.client_bytes);
-    let watches = WatchHub::new(node, &scans, config.watchers_max);
+    let scans = ScanExecutor::new(node, config.client_mib.bytes() as usize);
+    let watches = WatchHub::new(node, &scans, config.watchers_max.get() as usize);
     node.spawn(Arc::clone(&watches).run());
     let planner = Planner { node: Arc::clone(node), rebalancer: moves, repair };
     node.spawn(ratification::run(planner.clone()));
@@ -526,7 +545,8 @@ fn warn_if_over_memory_limit(config: &Config) {
 /// Logs the TLS status at startup. Logs a warning if TLS is disabled and the node either listens
 /// on a non-loopback address or has an access file.
 fn log_security_status(config: &Config, tls: Option<&Tls>) {
-    if let Some(address) = config.redis_listen.filter(|it| tls.is_none() && !it.ip().is_loopback())
+    if let Some(address) =
+        config.redis_listen.map(|it| it.0).filter(|it| tls.is_none() && !it.ip().is_loopback())
     {
         tracing::warn!(
             "INSECURE: anyone who can reach {address} can read and write Redis databases"
@@ -538,15 +558,15 @@ fn log_security_status(config: &Config, tls: Option<&Tls>) {
             let names = facts.names.join(", ");
             tracing::info!(certificate = facts.name, names, "TLS is enabled");
         }
-        None if !config.listen.ip().is_loopback() => tracing::warn!(
+        None if !config.listen.0.ip().is_loopback() => tracing::warn!(
             "INSECURE: anyone who can reach {} can read and write data and take over this node; \
              enable TLS with --tls-cert, --tls-key and --tls-ca",
-            config.listen
+            config.listen.0
         ),
         None if config.access.is_some() => tracing::warn!(
             "access control does not cover the node-to-node API, because nodes cannot authenticate \
              each other without TLS; enable TLS unless every process that can reach {} is trusted",
-            config.listen
+            config.listen.0
         ),
         None => {}
     }
@@ -609,7 +629,8 @@ async fn serve_links(daemon: Arc<Daemon>, mut callers: mpsc::Receiver<InboundLin
 
 /// Builds the HTTP server for one port.
 fn build_http_server<H>(node: &Arc<Node>, config: &Config, is_tls: bool, handler: H) -> Server<H> {
-    let (origins, hosts) = (config.allowed_origins.clone(), config.allowed_hosts.clone());
+    let origins = config.allowed_origins.clone().unwrap_or_default();
+    let hosts = config.allowed_hosts.clone().unwrap_or_default();
     let browsers =
         Arc::new(BrowserPolicy { origins, hosts, advertised: node.address.clone(), is_tls });
     let weak = Arc::downgrade(node);
@@ -619,7 +640,7 @@ fn build_http_server<H>(node: &Arc<Node>, config: &Config, is_tls: bool, handler
         handler,
         browsers,
         active_level,
-        connection_age: config.limits.age,
+        connection_age: config.limits().age,
         stop: node.stop.clone(),
     }
 }

@@ -63,9 +63,9 @@ pub async fn start_node(
     let arguments = std::iter::once("kvd").chain(flags.iter().map(String::as_str));
     let config = Config::resolve(Cli::try_parse_from(arguments)?.flags)?;
     let (directory, store) = server::open_store(&config, || Ok(disk), SEGMENT_BYTES)?;
-    let (age, source) = (config.limits.age, Some(config.listen.ip()));
+    let (age, source) = (config.limits().age, Some(config.listen.0.ip()));
     let security = Security::new(None, Default::default(), directory.path(), age, source);
-    let address = config.listen.to_string();
+    let address = config.listen.0.to_string();
     let node = server::restore_node(&config, (directory, store), address, security)?;
     let runtime = Handle::current();
     let main = ConnectionSource::Pipes(ports.main);

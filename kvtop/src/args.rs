@@ -371,8 +371,7 @@ fn parse_size(text: &str) -> Result<(u16, u16), String> {
 }
 
 #[cfg(test)]
-#[path = "../../tests/src/documented_commands.rs"]
-mod documented_commands;
+use test_support::documented_commands;
 
 #[cfg(test)]
 mod tests {

@@ -1,7 +1,7 @@
 //! The `config` subcommands, which validate the effective configuration or print it with the
 //! source of each setting.
 
-use super::{Cli, Config, ConfigCommand, ConfigFile, Flags};
+use super::{Bounded, Cli, Config, ConfigCommand, Flags};
 use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command};
@@ -41,11 +41,11 @@ fn render_config(config: &Config, matches: &ArgMatches, file: Option<&Path>) -> 
     let mut text = String::new();
     let contents = file.and_then(|path| std::fs::read_to_string(path).ok());
     let contents: toml::Table = contents.and_then(|text| text.parse().ok()).unwrap_or_default();
-    let reduced = ConfigFile::default().with_memory_limit(platform::memory_limit_bytes());
+    let reduced = Flags::default().with_memory_limit(platform::memory_limit_bytes());
     let reduced = |key: &str| match key {
-        "cache_mib" => reduced.cache_mib,
-        "client_mib" => reduced.client_mib,
-        "write_buffer_mib" => reduced.write_buffer_mib,
+        "cache_mib" => reduced.cache_mib.map(Bounded::get),
+        "client_mib" => reduced.client_mib.map(Bounded::get),
+        "write_buffer_mib" => reduced.write_buffer_mib.map(Bounded::get),
         _ => None,
     };
     let flags = Flags::augment_args(Command::new("kvd"));
@@ -74,7 +74,7 @@ fn render_config(config: &Config, matches: &ArgMatches, file: Option<&Path>) -> 
                 (format!("{key} = {mib}"), "default, reduced to fit the memory limit".to_owned())
             }
             (None, _, None) if key == "hint_total_mib" => {
-                let mib = config.hint_total_bytes_max / (1024 * 1024);
+                let mib = config.hint_total_mib.map_or(0, Bounded::get);
                 (format!("{key} = {mib}"), "default, derived from hint_mib".to_owned())
             }
             (None, _, None) => match extract_default_from_help(arg) {
@@ -102,7 +102,7 @@ fn extract_default_from_help(arg: &clap::Arg) -> Option<String> {
 /// it without quotes.
 fn format_toml_line(key: &str, word: &str) -> String {
     let bare = format!("{key} = {word}");
-    match toml::from_str::<ConfigFile>(&bare).is_ok() {
+    match toml::from_str::<Flags>(&bare).is_ok() {
         true => bare,
         false => format!("{key} = {}", toml::Value::String(word.to_owned())),
     }
@@ -120,7 +120,7 @@ mod tests {
             let matches = command.try_get_matches_from(["kvd", "--data-dir", "a", flag, "3"]);
             let matches = matches.unwrap();
             let config = Config::resolve(Flags::from_arg_matches(&matches).unwrap()).unwrap();
-            assert_eq!(config.hint_total_bytes_max, mib << 20);
+            assert_eq!(config.hint_total_mib.unwrap().bytes(), mib << 20);
             let text = render_config(&config, &matches, None);
             assert!(text.contains(&format!("hint_total_mib = {mib} ")), "{text}");
         }

@@ -1,4 +1,4 @@
-//! The addresses and intervals that both flags and the configuration file accept.
+//! The numbers, addresses and intervals that both flags and the configuration file accept.
 
 use serde::Deserialize;
 use serde::de::{self, Deserializer};
@@ -7,9 +7,47 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
+/// An integer from `MIN` to `MAX`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
+#[serde(try_from = "u32")]
+pub struct Bounded<const MIN: u32, const MAX: u32>(u32);
+
+impl<const MIN: u32, const MAX: u32> Bounded<MIN, MAX> {
+    /// Returns the integer.
+    pub fn get(self) -> u32 {
+        self.0
+    }
+
+    /// Converts a number of MiB to bytes.
+    pub fn bytes(self) -> u64 {
+        u64::from(self.0) << 20
+    }
+}
+
+impl<const MIN: u32, const MAX: u32> TryFrom<u32> for Bounded<MIN, MAX> {
+    type Error = String;
+
+    fn try_from(number: u32) -> Result<Self, String> {
+        if !(MIN..=MAX).contains(&number) {
+            return Err(format!("the value must be between {MIN} and {MAX}, got {number}"));
+        }
+        Ok(Self(number))
+    }
+}
+
+impl<const MIN: u32, const MAX: u32> FromStr for Bounded<MIN, MAX> {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        text.parse::<u32>()
+            .map_err(|_| format!("expected an integer between {MIN} and {MAX}"))?
+            .try_into()
+    }
+}
+
 /// An address to listen on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ListenAddress(pub(super) SocketAddr);
+pub struct ListenAddress(pub SocketAddr);
 
 impl FromStr for ListenAddress {
     type Err = String;
@@ -23,7 +61,7 @@ impl FromStr for ListenAddress {
 
 /// An address at which other nodes can reach this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct AdvertisedAddress(pub(super) String);
+pub struct AdvertisedAddress(pub String);
 
 impl FromStr for AdvertisedAddress {
     type Err = String;
@@ -43,13 +81,7 @@ impl FromStr for AdvertisedAddress {
 
 /// A configurable time interval. The inner value is `None` if the interval is set to `off`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Interval(pub(super) Option<Duration>);
-
-impl Default for Interval {
-    fn default() -> Self {
-        Self(Some(Duration::from_secs(7 * 24 * 3600)))
-    }
-}
+pub struct Interval(pub Option<Duration>);
 
 impl FromStr for Interval {
     type Err = String;
@@ -113,6 +145,5 @@ mod tests {
         for bad in ["", "7", "d", "0d", "-1d", "500ms", "36501d", "1w", "99999999999d"] {
             assert_eq!(seconds(bad), None, "{bad}");
         }
-        assert_eq!(Interval::default(), "7d".parse().unwrap());
     }
 }

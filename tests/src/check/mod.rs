@@ -23,7 +23,7 @@ pub mod c2;
 pub mod c4;
 pub mod c9;
 mod graph;
-pub mod linearizability;
+pub use test_support::linearizability;
 mod sweep;
 
 use crate::history::{History, Op};

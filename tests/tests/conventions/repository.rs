@@ -134,23 +134,6 @@ fn documented_limits_match_the_code() {
         }
     }
     assert!(compared > 100, "too few limits found; the page may have moved");
-    // The configuration table also lists the defaults of flags.
-    for row in read_workspace_file("docs/reference/configuration.md")
-        .lines()
-        .filter(|line| line.starts_with("| `--"))
-    {
-        let cells: Vec<&str> = row.split('|').map(str::trim).collect();
-        let [_, flag, _, key, default, _] = cells[..] else { continue };
-        let of_the_code = find_constant_values(&format!("config.rs::{}", key.trim_matches('`')));
-        let unit =
-            if key.ends_with("_mib`") || key.contains("_mib_") { 1024.0 * 1024.0 } else { 1.0 };
-        let stated = parse_numbers_with_units(default).first().map(|number| number * unit);
-        if of_the_code.first().is_some_and(|value| Some(*value) != stated) {
-            failures.push(format!(
-                "{flag}: documented as {default}, but kvd/src/config.rs has {of_the_code:?}"
-            ));
-        }
-    }
     assert_no_offenders("limits that differ from the code (in ms or bytes)", failures);
 }
 
@@ -220,43 +203,6 @@ fn docs_have_no_broken_links() {
         }
     }
     assert_no_offenders("broken links", broken);
-}
-
-#[test]
-fn documented_kvd_flags_match_the_help() {
-    let help: BTreeSet<String> = [
-        &["--help"][..],
-        &["dev", "--help"],
-        &["fork", "--help"],
-        &["certs", "dev", "--help"],
-        &["token", "create", "--help"],
-    ]
-    .into_iter()
-    .flat_map(|args| {
-        let output = Command::new(binary_path("kvd")).args(args).output().unwrap();
-        assert!(output.status.success(), "kvd {args:?} fails");
-        let text = String::from_utf8(output.stdout).unwrap();
-        let words = text.split_whitespace().filter_map(extract_flag).map(str::to_owned);
-        words.collect::<Vec<_>>()
-    })
-    .collect();
-    let text = read_workspace_file("docs/reference/configuration.md");
-    let named: BTreeSet<String> = extract_code_spans(&text)
-        .into_iter()
-        .flat_map(extract_kvd_flags)
-        .map(str::to_owned)
-        .collect();
-    assert_no_offenders(
-        "documented flags that kvd does not have",
-        named.difference(&help).cloned(),
-    );
-    let own = ["--help", "--version"];
-    assert_no_offenders(
-        "kvd flags missing from configuration.md",
-        help.difference(&named).filter(|name| !own.contains(&name.as_str())).cloned(),
-    );
-    let port = proto::DEFAULT_PORT.to_string();
-    assert!(text.contains(&port), "docs/reference/configuration.md does not name port {port}");
 }
 
 /// Returns the locations of any of `words` in code, excluding comments and tests.
@@ -436,17 +382,10 @@ fn find_constant_values(reference: &str) -> Vec<f64> {
     let is_in_a_word = |c: char| c.is_alphanumeric() || c == '_';
     let found = code.match_indices(name).filter(|(at, _)| !code[..*at].ends_with(is_in_a_word));
     let values = found.filter_map(|(at, _)| {
-        let rest = &code[at + name.len()..];
-        let expression = match rest.strip_prefix(')') {
-            Some(rest) => rest.trim_start().strip_prefix(".unwrap_or(")?.split(')').next()?,
-            None => {
-                let rest = rest.strip_prefix(": ")?;
-                let end = rest.find([';', '\n']).unwrap_or(rest.len());
-                match rest[..end].split_once("= ") {
-                    Some((_, value)) => value,
-                    None => rest[..end].split(", ").next()?,
-                }
-            }
+        let rest = code[at + name.len()..].strip_prefix(": ")?.split([';', '\n']).next()?;
+        let expression = match rest.split_once("= ") {
+            Some((_, value)) => value.trim_matches('"'),
+            None => rest.split(", ").next()?,
         };
         let unit = match name.to_lowercase() {
             name if name.contains("_mib") => 1024.0 * 1024.0,

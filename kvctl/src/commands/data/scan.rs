@@ -177,9 +177,7 @@ impl<'a> FullScan<'a> {
                     if !page.complete {
                         self.record_missing(page.missing.iter().cloned());
                     }
-                    if let Ok(mut sizer) = self.sizer.lock() {
-                        sizer.record(page.items.len());
-                    }
+                    self.sizer.lock().record(page.items.len());
                     return Ok(page);
                 }
                 failed => return failed,
@@ -190,7 +188,7 @@ impl<'a> FullScan<'a> {
     /// Returns a limit that ends the page near the end of its partition, if the scan spans several.
     fn page_limit(&self, settings: &Settings, filter: &ScanFilter, cursor: &[u8]) -> Option<u32> {
         let ring = self.connection.cluster().ring().filter(|_| filter.partition.is_none())?;
-        let mut sizer = self.sizer.lock().ok()?;
+        let mut sizer = self.sizer.lock();
         if cursor.is_empty() {
             *sizer = PageSizer::default();
         }
@@ -199,14 +197,12 @@ impl<'a> FullScan<'a> {
 
     /// Marks the scan as incomplete and records `nodes` as unavailable.
     pub(crate) fn record_missing(&self, nodes: impl IntoIterator<Item = String>) {
-        if let Ok(mut missing) = self.missing.lock() {
-            missing.get_or_insert_default().extend(nodes);
-        }
+        self.missing.lock().get_or_insert_default().extend(nodes);
     }
 
     /// Returns the unavailable nodes, or `None` if the scan was complete.
     pub(crate) fn unavailable_nodes(&self) -> Option<Vec<String>> {
-        let missing = self.missing.lock().map_or(None, |missing| missing.clone());
+        let missing = self.missing.lock().clone();
         missing.map(|nodes| nodes.into_iter().collect())
     }
 

@@ -11,6 +11,7 @@ pub mod register;
 mod replication;
 mod response;
 pub mod scan;
+mod stages;
 mod ttl;
 pub mod value;
 pub mod watch;

@@ -37,6 +37,31 @@ use tokio::time::Instant;
 /// The highest minimum rank that a client may request. It leaves room to outrank the write.
 const MIN_RANK_MAX: u64 = u64::MAX / 2;
 
+/// The sender of a write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// A client. This node chooses what the write replaces, and may forward or retry it.
+    Client,
+    /// A node that forwarded the write. It is not forwarded again, because two nodes that disagree about
+    /// the key's replicas would form a loop.
+    Peer,
+}
+
+/// The circumstances in which a write reached this node.
+#[derive(Clone, Copy)]
+pub(crate) struct Arrival {
+    pub(crate) origin: Origin,
+    pub(crate) precedence: Precedence,
+    /// The start of the write's timeout.
+    pub(crate) started: Instant,
+}
+
+impl Arrival {
+    pub(crate) fn from_client(window: WriteWindow, started: Instant) -> Self {
+        Self { origin: Origin::Client, precedence: Precedence::now(window), started }
+    }
+}
+
 /// The ordering of a write relative to its own earlier attempts and, in a last-write-wins keyspace,
 /// to other writes to the same key.
 #[derive(Clone, Copy, Default)]
@@ -107,8 +132,7 @@ impl Precedence {
 pub(crate) enum ClientWrite {
     Put(PutRequest),
     Delete(DeleteRequest),
-    /// A counter increment in a linearizable keyspace. In other keyspaces and in peer RPCs, an
-    /// increment is represented as a put with the `adds` field set.
+    /// A counter increment.
     Add(AddRequest),
     Touch(TouchRequest),
     /// A read-modify-write operation in a linearizable keyspace.
@@ -268,11 +292,27 @@ impl ClientWrite {
         timeout: Duration,
     ) -> CoordinateCall {
         use coordinate_call::Write;
-        let generation = cluster.keyspace(self.fields().keyspace).ok().map(|it| it.generation);
+        let keyspace = cluster.keyspace(self.fields().keyspace).ok();
+        let generation = keyspace.map(|it| it.generation);
         let timeout_ms = timeout.as_millis().max(1) as u32;
         let write = match self {
             Self::Put(put) => Write::Put(PutRequest { timeout_ms, ..put }),
             Self::Delete(delete) => Write::Delete(DeleteRequest { timeout_ms, ..delete }),
+            // Earlier releases accept a forwarded `Add` only for a linearizable keyspace.
+            Self::Add(add) if !keyspace.is_some_and(|it| it.is_linearizable()) => {
+                Write::Put(PutRequest {
+                    keyspace: add.keyspace,
+                    key: add.key,
+                    adds: Some(add.by),
+                    timeout_ms,
+                    request_id: add.request_id,
+                    retry: add.retry,
+                    ttl_ms: add.ttl_ms,
+                    consistency: add.consistency,
+                    region: add.region,
+                    ..PutRequest::default()
+                })
+            }
             Self::Add(add) => Write::Add(AddRequest { timeout_ms, ..add }),
             Self::Touch(touch) => Write::Touch(TouchRequest { timeout_ms, ..touch }),
             Self::Program(program) => Write::Program(ProgramCall { timeout_ms, ..program }),
@@ -497,7 +537,7 @@ impl ClientWrite {
         let WriteFields { verb, action, value, context, mut w, mut strict, explain, .. } = fields;
         let keyspace = cluster.keyspace(fields.keyspace)?.clone();
         let request = fields.parse_request_id()?;
-        if fields.only_if != 0 || matches!(self, Self::Add(_) | Self::Program(_)) {
+        if fields.only_if != 0 || matches!(self, Self::Program(_)) {
             return Err(errors::keyspace_not_linearizable(&keyspace.name));
         }
         if matches!(self, Self::Put(put) if put.value_type != 0) {
@@ -668,14 +708,14 @@ impl ValidatedWrite {
         &self,
         node: &Node,
         parties: &'a ReplicaSets,
-        is_forwarded: bool,
+        origin: Origin,
     ) -> WriteRouting<'a> {
         WriteRouting {
             me: node.uid,
             replica_sets: parties,
             mode: self.mode,
             is_blind: self.is_blind_delete(),
-            is_forwarded,
+            is_forwarded: origin == Origin::Peer,
             is_read_eligible: node.read_eligibility.is_eligible(),
             refuses_hints: self.cluster.layout.member(node.uid).is_none()
                 || !parties.has_primary_in(&self.cluster.region)
@@ -708,7 +748,7 @@ impl ValidatedWrite {
 
     /// Returns the replicas to forward the write to, in order of preference.
     pub(crate) fn rank_coordinators(&self, node: &Node, replica_sets: &ReplicaSets) -> Vec<Uid> {
-        self.routing(node, replica_sets, false)
+        self.routing(node, replica_sets, Origin::Client)
             .forward_order(|uid| rank_node(node, &self.cluster, uid, Peer::write_latency_us))
     }
 

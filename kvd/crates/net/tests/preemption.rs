@@ -31,7 +31,7 @@ async fn batch_scheduling_applies_only_under_load_and_preserves_niceness() {
     send_requests();
     assert_eq!(policy(), if usual == Normal(Other) { Normal(Batch) } else { usual });
 
-    tokio::spawn(Arc::clone(&admission).run_limit_adjustment());
+    tokio::spawn(Arc::clone(&admission).run_limit_adjustment(Default::default));
     let is_over = async {
         while policy() != usual {
             tokio::task::yield_now().await;

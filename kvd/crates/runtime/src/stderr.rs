@@ -15,7 +15,7 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 /// The maximum size of the output queue, in bytes. The writer thread may hold an additional batch
-/// of the same size while it writes.
+/// of the same size while it writes. Further lines are dropped, and their number is logged.
 const QUEUE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The maximum delay before the warning about dropped lines is written. The warning is written

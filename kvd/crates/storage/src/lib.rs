@@ -20,9 +20,10 @@
 //! Two invariants hold throughout:
 //!
 //! - A write is acknowledged only after it has been synced.
-//! - Any disk error stops the store permanently. The write in progress may or may not be on disk, and
-//!   a database handle cannot be trusted after a failure. The process logs the error and exits, and
-//!   its next start begins a new incarnation.
+//! - An I/O error in a log write, a database operation or the read of a value stops the store
+//!   permanently. The write in progress may or may not be on disk, and a database handle cannot be
+//!   trusted after a failure. The process logs the error and exits, and its next start begins a new
+//!   incarnation.
 
 pub mod deadline_file;
 pub mod disk;

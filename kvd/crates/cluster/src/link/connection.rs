@@ -16,7 +16,7 @@ use kvd_core::membership::overlay::SMALL_CLUSTER_HEARTBEAT;
 use kvd_core::membership::peer_clock::PeerClock;
 use kvd_core::membership::start::StartCheck;
 use kvd_runtime::clock;
-use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::sync::Mutex;
 use proto::PEER_MESSAGE_BYTES_MAX;
 use proto::client::root_cause;
 use proto::dial::Dial;
@@ -35,6 +35,8 @@ use tonic::transport::Endpoint;
 /// size bounds the number of calls that one large value can delay.
 const BATCH_BYTES: usize = 256 * 1024;
 
+/// The connection timeout for a peer in the same region. Failed attempts are retried with
+/// exponential backoff.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The connection timeout for a peer in another region. A TLS link takes four round trips to open.

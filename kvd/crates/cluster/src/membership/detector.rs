@@ -22,7 +22,7 @@ use kvd_core::membership::liveness::{
 use kvd_core::membership::starvation::StarvationMonitor;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
-use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::sync::Mutex;
 use proto::v1::{GossipCall, Level, MemberReports, call};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -240,7 +240,7 @@ impl FailureDetector {
                     self.sync_members(&cluster);
                 }
                 report_status_change(&self.node, &cluster, &mut reported);
-                self.node.admission.set_round_trip(cluster.links.refresh_round_trip());
+                cluster.links.refresh_round_trip();
                 if let Some(swim) = self.swim.lock().as_mut() {
                     check_all_peers(&self.node, &cluster, swim);
                     next_check = next_check.max(swim.next_check(&cluster));

@@ -34,7 +34,8 @@ const INVITE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of nodes whose identity is requested concurrently.
 const IDENTIFY_CALLS_MAX: usize = 256;
 
-/// Maximum time that cluster creation waits for links, per [`IDENTIFY_CALLS_MAX`] members.
+/// Maximum time that cluster creation waits for links, per [`IDENTIFY_CALLS_MAX`] members. The
+/// remaining nodes join when they connect.
 const CONNECT_ALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates a cluster from the uninitialized nodes listed in `request`. The list must include this

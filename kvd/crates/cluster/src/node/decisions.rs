@@ -10,7 +10,8 @@ use kvd_core::version::object::Object;
 use kvd_runtime::sync::Mutex;
 use std::collections::{BTreeMap, HashMap};
 
-/// The maximum memory use of the cache, in bytes.
+/// The maximum memory use of the cache, in bytes. A write to an uncached key needs the prepare
+/// phase, and therefore two round trips.
 const CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The maximum encoded size of a cached register, in bytes.

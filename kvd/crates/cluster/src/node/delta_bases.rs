@@ -11,7 +11,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Maximum number of cached encodings. A node needs two for each of its overlay neighbors.
+/// Maximum number of cached encodings. A node needs two for each of its overlay neighbors. After an
+/// eviction, the next exchange with that peer is compressed without a base.
 const ENTRIES_MAX: usize = 32;
 
 /// Maximum total size of the cached encodings, in bytes.

@@ -9,7 +9,7 @@ use super::call_flow::flow_of;
 use kvd_core::admission::fair_queue::FairQueue;
 use kvd_core::admission::has_queue_space;
 use kvd_net::listener::trace::Trace;
-use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::sync::Mutex;
 use kvd_runtime::task;
 use kvd_runtime::{clock, threads};
 use proto::v1::{self, Answer, Call, ErrorCode, ErrorDetail, Outcome, answer, call};
@@ -41,7 +41,8 @@ pub enum Lane {
 /// Queue length and memory limits for one traffic class of calls to a peer.
 #[derive(Clone, Copy, Debug)]
 struct LaneLimits {
-    /// Maximum number of calls waiting to be sent.
+    /// Maximum number of calls waiting to be sent. At this limit or the size limit, a request fails
+    /// as if the peer were down, and a bulk call waits.
     calls: usize,
     /// Maximum total size, in KiB, of the objects in queued and in-flight RPCs.
     kib: usize,

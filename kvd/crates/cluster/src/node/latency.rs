@@ -2,7 +2,7 @@
 //! background work when the peer is busy.
 
 use kvd_runtime::clock;
-use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 

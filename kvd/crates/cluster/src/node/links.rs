@@ -10,7 +10,7 @@ use super::peer::Peer;
 use kvd_core::id::Uid;
 use kvd_core::placement::region::RegionId;
 use kvd_runtime::clock;
-use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::sync::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -18,7 +18,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
-/// The number of on-demand links above which the least recently used ones are closed early.
+/// The number of on-demand links above which the least recently used ones are closed early. At
+/// twice this number, calls to further peers fail.
 const ON_DEMAND_LINKS_KEPT: usize = 1024;
 
 /// The maximum number of on-demand links. At the limit, calls to further peers fail.
@@ -38,7 +39,9 @@ pub const BACKGROUND_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a link that still has calls in flight is checked for idleness again.
 const BUSY_RECHECK_DELAY: Duration = Duration::from_secs(1);
 
-/// The node-wide limits, in KiB, on request calls, on background calls and on queued responses.
+/// The node-wide limits, in KiB, on request calls, on background calls and on queued responses. At
+/// their limits, request calls fail, whereas background calls and responses wait. Responses smaller
+/// than 1 KiB are not counted.
 const REQUEST_KIB_MAX: usize = 512 * 1024;
 const BULK_KIB_MAX: usize = 128 * 1024;
 const RESPONSE_KIB_MAX: usize = 512 * 1024;
@@ -110,11 +113,10 @@ impl LinkPool {
         Duration::from_micros(self.longest_round_trip_us.load(Ordering::Relaxed))
     }
 
-    /// Recomputes and returns [`Self::longest_round_trip`].
-    pub(crate) fn refresh_round_trip(&self) -> Duration {
+    /// Recomputes [`Self::longest_round_trip`].
+    pub(crate) fn refresh_round_trip(&self) {
         let longest = self.open.lock().values().map(|it| it.round_trip()).max().unwrap_or_default();
         self.longest_round_trip_us.store(longest.as_micros() as u64, Ordering::Relaxed);
-        longest
     }
 
     /// Waits until links have been requested, and returns them. Closes idle links to make room.

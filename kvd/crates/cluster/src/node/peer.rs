@@ -16,7 +16,7 @@ use kvd_core::membership::round_trip::RoundTripFilter;
 use kvd_core::membership::start::RecordedStart;
 use kvd_core::placement::region::RegionId;
 use kvd_runtime::clock;
-use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::sync::Mutex;
 use proto::v1::{Beat, LayoutRef, NodeStats, QuotaReport, Stamp, answer, call};
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -14,7 +14,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Time after the last invitation at which the lost member is assumed to have been removed from its
-/// cluster. Members repeat their invitations every few seconds.
+/// cluster. Members repeat their invitations every few seconds. The blank node then stops
+/// suggesting that it replace that member.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 /// Maximum number of member addresses in the suggested command.

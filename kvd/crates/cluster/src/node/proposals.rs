@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// The maximum number of requests that wait for one key.
+/// The maximum number of requests that wait for one key. Further requests are rejected.
 const QUEUED_MAX: usize = 4096;
 
 /// The number of replicas that must take part in a round.

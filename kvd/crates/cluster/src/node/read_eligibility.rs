@@ -2,7 +2,7 @@
 //! excluded from read quorums until it is in sync again.
 
 use kvd_runtime::clock;
-use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::sync::Mutex;
 use kvd_storage::identity::DataDirectory;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;

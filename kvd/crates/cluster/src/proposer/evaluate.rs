@@ -18,7 +18,8 @@ use std::time::Duration;
 /// The maximum number of writes in a round. Their results must all fit in the session table.
 const WRITES_MAX: usize = 512;
 
-/// The time after which a round starts no further slow program.
+/// The time after which a round starts no further slow program. The remaining programs wait for the
+/// next round.
 const SLOW_PROGRAMS_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// The total size of the values and replies after which a round starts no further program of a kind.

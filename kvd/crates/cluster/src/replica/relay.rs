@@ -21,7 +21,8 @@ use tokio::time::Instant;
 /// Time beyond two round trips after which the coordinator bypasses a relay that has not responded.
 const RELAY_TIMEOUT: Duration = Duration::from_millis(750);
 
-/// The longest time that a relay waits for the other replicas.
+/// The longest time that a relay waits for the other replicas. The coordinator then sends the write
+/// directly to the replicas that have not responded.
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Time that a relay waits for the remaining replicas once enough have acknowledged the write.

@@ -45,7 +45,8 @@ const RESPONSE_BYTES_MAX: usize = REPLY_BYTES_MAX + UNRESERVED_BYTES_MAX;
 /// The maximum total size of the values that a batch requests from its first replicas.
 const FETCH_BYTES_MAX: usize = 4 * RESPONSE_BYTES_MAX;
 
-/// The same limit for a batch that cannot reserve memory, or has too few keys to need it.
+/// The same limit for a batch that cannot reserve memory, or has too few keys to need it. The
+/// remaining keys are read individually until the reply is full.
 const UNRESERVED_FETCH_BYTES_MAX: usize = 1024 * 1024;
 
 /// The latency assumed for a peer that has no recent read samples. It is high enough to result in

@@ -5,6 +5,8 @@ use super::{CALL_KEYS_MAX, CONCURRENCY_MAX, gets};
 use crate::forward::Forwarder;
 use crate::replication::{self, BatchedWriteResult, WritePlan};
 use crate::response::ReadPurpose;
+use crate::stages;
+use crate::write::{Arrival, Origin};
 use crate::write::{ClientWrite, Precedence, ValidatedWrite, WriteFields};
 use crate::{put, value};
 use bytes::Bytes;
@@ -40,7 +42,7 @@ pub(super) struct BatchItem {
     /// The index of the write within the batch.
     index: usize,
     request: ClientWrite,
-    is_forwarded: bool,
+    origin: Origin,
     /// The precedence of the first attempt, which is chosen when the write is routed.
     precedence: Precedence,
     started: Instant,
@@ -115,7 +117,7 @@ async fn write_distinct_keys(
         if !item.request.is_linearizable(node).unwrap_or(false) {
             item.request.ensure_request_id(clock::random_u128);
         }
-        if !item.is_forwarded {
+        if item.origin == Origin::Client {
             item.precedence = Precedence::now(item.precedence.window);
         }
         match choose_route(node, &item) {
@@ -156,7 +158,7 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchItem]) {
     let mut keyspaces = BTreeMap::<(String, String, Consistency), Vec<&mut BatchItem>>::new();
     for item in items {
         let WriteFields { keyspace: name, locality: (level, region), .. } = item.request.fields();
-        if !item.is_forwarded
+        if item.origin == Origin::Client
             && item.request.replaces_current_values()
             && let Ok(keyspace) = cluster.keyspace(name)
             && keyspace.conflicts == ConflictPolicy::Siblings
@@ -205,7 +207,8 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchItem]) {
 /// Chooses the execution route for a write. A write can be batched only if it needs no
 /// read-before-write, no fallback node and no memory reservation, and has only one replica config.
 fn choose_route(node: &Node, item: &BatchItem) -> Result<WriteRoute, Failure> {
-    let (fields, is_forwarded) = (item.request.fields(), item.is_forwarded);
+    let fields = item.request.fields();
+    let is_forwarded = item.origin == Origin::Peer;
     let precedence = item.precedence;
     // This covers the rank and the batched context read, whose result individual writes also use.
     precedence.window.check()?;
@@ -233,7 +236,7 @@ fn choose_route(node: &Node, item: &BatchItem) -> Result<WriteRoute, Failure> {
         return Ok(WriteRoute::Individual);
     }
     match write
-        .routing(node, &replica_sets, is_forwarded)
+        .routing(node, &replica_sets, item.origin)
         .choose_coordinator(|uid| write.is_reachable(uid))
     {
         Coordinator::Local if !(write.is_put() && node.admission.is_disk_full()) => {
@@ -366,9 +369,9 @@ impl BatchItem {
         window: WriteWindow,
         started: Instant,
     ) -> Self {
-        let is_forwarded = forwarded.is_some();
+        let origin = if forwarded.is_some() { Origin::Peer } else { Origin::Client };
         let precedence = forwarded.unwrap_or_else(|| Precedence::now(window));
-        Self { index, request, is_forwarded, precedence, started, has_nothing_to_delete: false }
+        Self { index, request, origin, precedence, started, has_nothing_to_delete: false }
     }
 
     fn is_delete(&self) -> bool {
@@ -388,7 +391,7 @@ impl BatchItem {
 
     async fn complete(self, node: &Arc<Node>, remaining: RemainingWork) -> IndexedResult {
         let (request, started) = (&self.request, self.started);
-        let is_from_client = !self.is_forwarded;
+
         let result = 'result: {
             let result = match remaining {
                 RemainingWork::Write => {
@@ -409,10 +412,15 @@ impl BatchItem {
                 RemainingWork::Replication(BatchedWriteResult::Acknowledged(reply)) => Ok(reply),
                 RemainingWork::Done(result) => result,
             };
-            put::finalize_write(node, request, result, self.precedence, is_from_client, started)
-                .await
+            stages::finish(
+                node,
+                request,
+                result,
+                Arrival { origin: self.origin, precedence: self.precedence, started },
+            )
+            .await
         };
-        if !is_from_client {
+        if self.origin == Origin::Peer {
             return (self.index, result);
         }
         match self.is_delete() {
@@ -427,7 +435,7 @@ impl BatchItem {
         node: &'a Arc<Node>,
         precedence: Precedence,
     ) -> BoxFuture<'a, Result<WriteReply, Failure>> {
-        let may_forward = !self.is_forwarded;
-        put::write(node, self.request.clone(), precedence, may_forward, self.started).boxed()
+        let arrival = Arrival { origin: self.origin, precedence, started: self.started };
+        stages::write(node, self.request.clone(), arrival).boxed()
     }
 }

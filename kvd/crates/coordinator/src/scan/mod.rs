@@ -39,7 +39,8 @@ const LIMIT_MAX: u32 = 1024;
 /// merged keys and the reply.
 const PAGE_BUILD_BYTES: usize = 16 * 1024 * 1024;
 
-/// Maximum number of scan pages that are built concurrently. Additional scan requests are queued.
+/// Maximum number of scan pages that are built concurrently. Additional scan requests are queued. A
+/// queued request fails with `OVERLOADED` after half of its timeout.
 const PAGE_BUILDS_MAX: usize = 16;
 
 /// Maximum number of concurrent page reads from the local store. The limit is shared by scans

@@ -40,11 +40,13 @@ const TARGETS_PER_WATCHER: usize = 4;
 const READS_MAX: usize = 128;
 const LISTINGS_MAX: usize = 8;
 
-/// The maximum memory for read results that watchers share.
+/// The maximum memory for read results that watchers share. Beyond the limit, each watcher performs
+/// its own reads.
 const CACHE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// The maximum number of group watchers that keep a full summary of their client's state, which
-/// uses up to about 40 KiB. The summaries of further watchers are compacted.
+/// uses up to about 40 KiB. The summaries of further watchers are compacted. Those watchers deliver
+/// more duplicates and list their groups more often.
 const FULL_VIEWS_MAX: usize = 256;
 
 /// The watches that a node serves, and the subscriptions that it holds as a replica.

@@ -16,7 +16,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The duration of a subscription's lease.
+/// The duration of a subscription's lease. The replica stops sending notifications when the lease
+/// ends.
 pub(super) const LEASE: Duration = Duration::from_secs(60);
 
 /// The timeout of a subscription or notification call, in addition to two network round trips.

@@ -8,7 +8,8 @@
 //! A clock is represented by its **base**: its reading in Unix microseconds, minus the local
 //! monotonic clock. A base stays constant while time passes, and changes when the clock is stepped.
 
-/// The maximum difference between two clocks that agree.
+/// The maximum difference between two clocks that agree. A node whose system clock is further from
+/// the reference uses the reference instead.
 pub const TOLERANCE_MS: u64 = 3000;
 
 /// The maximum round-trip time of a usable reading of a peer's clock. The error is half of that.

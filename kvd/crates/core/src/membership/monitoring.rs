@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 /// The number of live successors that a node monitors.
 const LIVE_SUCCESSORS: usize = 3;
 
-/// The maximum number of successors that a node monitors, including failed ones.
+/// The maximum number of successors that a node monitors, including failed ones. If too few of them
+/// are live, members without a link are reported as `unknown`.
 const SUCCESSORS_MAX: usize = 64;
 
 /// The multipliers that map a node's UID to the positions of its shortcuts. Any large odd numbers

@@ -14,7 +14,7 @@ use crate::version::hlc::Counter;
 use crate::version::vector::Actor;
 
 /// Maximum number of clients in a register's client table. When the table is full, the client that
-/// wrote least recently is evicted.
+/// wrote least recently is evicted. A retry from an evicted client has the outcome `unknown`.
 pub(super) const CLIENTS_MAX: usize = 64;
 
 const AGE_BITS: u32 = CLIENTS_MAX.ilog2();

@@ -34,19 +34,24 @@ const HAS_WRITE_TIME: u8 = 4;
 const HAS_TTL_START: u8 = 8;
 const HAS_SESSIONS: u8 = 16;
 
-/// Maximum number of applied writes in a register's request history.
+/// Maximum number of applied writes in a register's request history. A retry of an evicted request
+/// has the outcome `unknown`. If the client does not mark it as a retry, it is treated as a new
+/// request.
 pub(super) const WRITES_MAX: usize = 64;
 
-/// Maximum number of rejected and no-op requests in a register's request history.
+/// Maximum number of rejected and no-op requests in a register's request history. The oldest entry
+/// is evicted first.
 pub(super) const REFUSALS_MAX: usize = 32;
 
-/// Maximum number of retried requests in a register's request history.
+/// Maximum number of retried requests in a register's request history. If a first attempt arrives
+/// after its entry was evicted, it is treated as a new request.
 pub(super) const RETRIES_MAX: usize = 32;
 
 /// The maximum number of retried requests from protocol level 10.
 const LONG_RETRIES_MAX: usize = 255;
 
 /// The maximum number of clients of evicted writes that are remembered, from protocol level 10.
+/// Beyond the limit, every unrecorded retry without a session request ID has the outcome `unknown`.
 pub(super) const EVICTED_CLIENTS_MAX: usize = 1024;
 
 /// The request history of one register.

@@ -20,17 +20,19 @@ use proto_base::session::{session_of, time_us_of};
 /// window is either recognized as a duplicate or reported as having an unknown outcome.
 pub(super) const RETRY_WINDOW_MS: u64 = 60 * 60 * 1000;
 
-/// The maximum number of sessions in a register.
+/// The maximum number of sessions in a register. The oldest session is evicted first.
 pub(super) const SESSIONS_MAX: usize = 1024;
 
 /// The number of sessions that a register keeps regardless of their age.
 const SESSIONS_KEPT: usize = 64;
 
-/// The idle time after which a session without retries may be evicted.
+/// The idle time after which a session without retries may be evicted. A session that had a retry
+/// is kept for the retry window.
 const IDLE_MAX_MS: u64 = 60_000;
 
 /// The maximum number of sessions whose timestamps are in the future. It is low enough that they are
 /// never evicted, which would move the horizon into the future and block all other sessions.
+/// Requests from further such sessions are rejected.
 pub(super) const FUTURE_SESSIONS_MAX: usize = 256;
 
 /// The margin by which a timestamp may be ahead of the proposer's clock.

@@ -9,7 +9,8 @@ use std::time::Duration;
 const IN_DOUBT_MAX: u8 = u8::MAX;
 
 /// The maximum age at which a forwarded blind delete is applied. Its sender must outwait a lost
-/// attempt, so this also bounds the delay that a failed connection adds to the delete.
+/// attempt, so this also bounds the delay that a failed connection adds to the delete. An older
+/// delete is rejected, because it could remove later writes.
 const BLIND_DELETE_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Returns how long after it was sent a forwarded write with the given timeout may still be applied.

@@ -3,7 +3,8 @@
 /// The maximum number of partitions that one scan reads concurrently.
 const PARTITIONS_MAX: usize = 64;
 
-/// The maximum total size of the replica responses that one scan prefetches.
+/// The maximum total size of the replica responses that one scan prefetches. A partition that
+/// exceeds its equal share is read again when the scan reaches it.
 const PREFETCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The smallest cluster in which scans prefetch. In a smaller cluster, each replica stores so much

@@ -4,10 +4,12 @@
 use super::{KeyState, StateHash, hash_bytes};
 use bytes::Bytes;
 
-/// The maximum number of keys whose last delivered state is remembered.
+/// The maximum number of keys whose last delivered state is remembered. Older states can be
+/// delivered again as duplicates.
 const RECENT_KEYS_MAX: usize = 256;
 
-/// The maximum memory for the keys that expire next.
+/// The maximum memory for the keys that expire next. Keys that expire later are found by listing
+/// the group.
 const EXPIRY_BYTES_MAX: usize = 16 * 1024;
 
 /// The limits of a compacted view, for a node that has no memory for another full one.

@@ -21,7 +21,8 @@ use tokio::time::Instant;
 /// client cycles through a list of keys.
 const SAMPLE_PERIOD: u64 = 8;
 
-/// Maximum number of keys and key groups that the hot-key tracker counts at a time.
+/// Maximum number of keys and key groups that the hot-key tracker counts at a time. The least
+/// requested entry is evicted first.
 const GROUPS_MAX: usize = 64;
 
 /// Half-life of the request counts.

@@ -24,14 +24,16 @@ const RATE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between updates of the rate shares and size estimates of keyspaces with limits.
 const QUOTA_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of storage pages that the samples of the keyspaces without a size limit share.
+/// The number of storage pages that the samples of the keyspaces without a size limit share. The
+/// keyspaces with a size limit share an additional quarter. Each sample has at least two pages.
 const SAMPLED_PAGES: usize = 256;
 
 /// The approximate number of nodes that a sparse cluster polls. The results are extrapolated.
 const POLLED_NODES: usize = 256;
 
 /// A sample is cached for this multiple of the sampling time, which limits sampling to 2% of a core
-/// regardless of the polling rate.
+/// regardless of the polling rate. Keyspaces with a size limit are nevertheless sampled at least
+/// every 5 seconds.
 const REUSE_FACTOR: u32 = 50;
 
 /// The numbers of reads and writes in each keyspace at one point in time.

@@ -14,7 +14,8 @@ use proto::v1::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of nodes that are queried for their transfer status in a sparse cluster.
+/// Maximum number of nodes that are queried for their transfer status in a sparse cluster. Bytes
+/// and rates are extrapolated to the other nodes.
 const QUERIED_NODES_MAX: usize = 128;
 
 pub(super) async fn collect_transfer_status(

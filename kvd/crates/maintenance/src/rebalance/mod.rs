@@ -30,7 +30,7 @@ use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::membership::overlay;
 use kvd_core::placement::history::{Exemptions, History, SyncTask};
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::sync::Mutex;
 use kvd_runtime::{blocking, clock};
 use progress::StallTracker;
 use proto::token::Token;

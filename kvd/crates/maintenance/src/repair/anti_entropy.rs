@@ -50,7 +50,9 @@ const SUSPECTS_MAX: usize = 64;
 /// writes explain most of those leaves, and a recheck forces a checkpoint.
 const RECHECK_EVERY: u64 = 16;
 
+/// Timeout for a Merkle tree call. A timeout aborts the round.
 const TREE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a call that reads or repairs one key.
 const KEY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for requesting up-to-date Merkle hashes from a peer. The timeout is long because the

@@ -47,7 +47,9 @@ pub const BATCH_MAX: usize = 512;
 const _: () = assert!(ttl_purge::CALL_KEYS_MAX <= BATCH_MAX);
 
 /// Approximate memory limit for tracking tombstones during their grace period, in bytes. At the
-/// limit, additional tombstones are not tracked until the tracked ones have been collected.
+/// limit, additional tombstones are not tracked until the tracked ones have been collected. The
+/// memory holds about two million keys, which limits a node to collecting about 2,300 tombstones
+/// per second with the default grace period.
 const GRACE_TRACKER_BYTES: usize = 96 * 1024 * 1024;
 
 /// The number of keys that are read from the tombstone or expiry index at a time. Most of them need

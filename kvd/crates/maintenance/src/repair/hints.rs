@@ -14,7 +14,7 @@ use kvd_core::placement::region::Consistency;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::sync::Mutex;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::{HintTotals, record};
 use proto::v1::{

@@ -23,7 +23,9 @@ use tokio::time::Instant;
 const CHECKPOINT_SHARE: u32 = 10;
 
 /// The lower bound on the delay between the checkpoints that anti-entropy requests. The delay
-/// scales with the last checkpoint's duration, up to `CHECKPOINT_PAUSE_MAX`.
+/// scales with the last checkpoint's duration, up to `CHECKPOINT_PAUSE_MAX`. The scaling aims to
+/// limit these checkpoints to one tenth of the elapsed time. Waiting rounds share the next
+/// checkpoint.
 const CHECKPOINT_PAUSE_MIN: Duration = Duration::from_millis(250);
 const CHECKPOINT_PAUSE_MAX: Duration = Duration::from_secs(3);
 

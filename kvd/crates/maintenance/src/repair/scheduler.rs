@@ -15,7 +15,7 @@ use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::membership::read_eligibility;
 use kvd_net::errors::Failure;
-use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::sync::Mutex;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::identity::DirectoryError;
 use proto::v1::{
@@ -37,7 +37,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 const RECOVERY_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// The maximum age of a checkpoint that an automatic round reuses in a large cluster. Otherwise each
-/// of a node's many rounds would force a checkpoint and a merge of its sorted runs.
+/// of a node's many rounds would force a checkpoint and a merge of its sorted runs. The age is also
+/// limited to one tenth of the anti-entropy interval.
 const TREE_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// The pause between automatic rounds in a large cluster. It spreads out the rounds that become due

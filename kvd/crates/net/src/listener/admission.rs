@@ -64,8 +64,6 @@ pub struct AdmissionControl {
     /// adjusted. Contention means that at least [`LOADED_CONCURRENCY`] other requests were in
     /// flight.
     contended: AtomicU64,
-    /// The network round-trip time to the most distant peer, in milliseconds.
-    round_trip_ms: AtomicU64,
     /// Whether the node is shutting down. In-flight requests are allowed to finish.
     stopping: AtomicBool,
     /// The node's name if an operator has drained the node, or `None` otherwise. The name is used
@@ -105,7 +103,6 @@ impl Default for AdmissionControl {
             limit: AtomicUsize::new(admission::MIN_LIMIT),
             completed: AtomicU64::new(0),
             contended: AtomicU64::new(0),
-            round_trip_ms: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
             drained: ArcSwapOption::empty(),
             disk_full: AtomicBool::new(false),
@@ -215,14 +212,9 @@ impl AdmissionControl {
         }
     }
 
-    /// Records the network round-trip time to the most distant peer.
-    pub fn set_round_trip(&self, round_trip: Duration) {
-        self.round_trip_ms.store(round_trip.as_millis() as u64, Ordering::Relaxed);
-    }
-
     /// Periodically adjusts the concurrency limit to the measured throughput. Runs until the node
-    /// stops.
-    pub async fn run_limit_adjustment(self: Arc<Self>) {
+    /// stops. `round_trip` returns the round-trip time to the most distant peer.
+    pub async fn run_limit_adjustment(self: Arc<Self>, round_trip: impl Fn() -> Duration) {
         let mut admission = Admission::new(REQUESTS_MAX);
         let (mut before, mut last_tick) = (0, clock::now());
         for ticks in 1.. {
@@ -234,7 +226,7 @@ impl AdmissionControl {
             }
             let is_loaded = self.contended.swap(0, Ordering::Relaxed) >= LOADED_REQUESTS;
             preemption::set_loaded(is_loaded && ticks % LOADED_RESET_INTERVALS != 0);
-            let round_trip_ms = self.round_trip_ms.load(Ordering::Relaxed);
+            let round_trip_ms = round_trip().as_millis() as u64;
             self.large_writes.tick(round_trip_ms);
             admission.set_round_trip(round_trip_ms);
             admission.record_completed(now.saturating_sub(before), ms);

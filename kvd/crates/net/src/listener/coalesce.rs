@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::{JoinHandle, yield_now};
 use tonic::transport::server::Connected;
 
-/// Maximum number of buffered bytes.
+/// Maximum number of buffered bytes. A full buffer is flushed.
 const BUFFER_BYTES_MAX: usize = 32 * 1024;
 
 /// Size in bytes of the largest write that is buffered. Larger writes bypass the buffer to avoid

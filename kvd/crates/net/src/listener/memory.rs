@@ -372,7 +372,8 @@ where
 type UnreadBody = Arc<Mutex<Option<Body>>>;
 
 /// Maximum number of bytes to read and discard from the body of a rejected request. The limit is
-/// larger than any valid request.
+/// larger than any valid request. Draining the body lets the client receive the error. Beyond the
+/// limit, the connection is closed.
 const DRAINED_MAX: usize = 64 * 1024 * 1024;
 
 /// Reads and discards the remaining body of a rejected request. Otherwise, data arriving after the

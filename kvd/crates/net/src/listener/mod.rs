@@ -46,7 +46,7 @@ use crate::tls::Tls;
 use coalesce::CoalescingStream;
 use connect_rate::ConnectRateLimiter;
 use fair_share::FairShare;
-use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::sync::Mutex;
 use kvd_runtime::{clock, task};
 use proto::dial::{PREFACE, sending_away};
 use rustls::pki_types::CertificateDer;

@@ -22,7 +22,9 @@ use tonic::body::Body;
 use tower::{Service, ServiceExt};
 
 /// Maximum time between receiving a request's headers and sending the response headers. It is
-/// longer than any request deadline.
+/// longer than any request deadline. On a timeout, HTTP returns 408 and `not_applied` if the body
+/// is incomplete, and otherwise 504 and `unknown`. gRPC returns `CANCELLED`. A shorter
+/// `grpc-timeout` header also limits an HTTP upload.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// An infallible, cloneable HTTP service that handles the requests on a port.

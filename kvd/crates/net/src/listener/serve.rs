@@ -29,7 +29,8 @@ use tonic::transport::server::Connected;
 /// requests queue at the client.
 const STREAMS_MAX: u32 = 128;
 
-/// Maximum size of an HTTP/2 request's headers, in bytes.
+/// Maximum size of an HTTP/2 request's headers, in bytes. Exceeding the limit closes the
+/// connection.
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
 /// Maximum number of streams that a client may reset before the server has accepted them. Exceeding

@@ -20,7 +20,9 @@ pub(super) const BALLOTS_ENTRY: &str = "ballots";
 /// this far above the promised ballot so that it does not have to be rewritten for every promise.
 const CEILING_STEP_MS: u64 = 1_000;
 
-/// The number of hash buckets used to track which keys have had a tombstone collected.
+/// The number of hash buckets used to track which keys have had a tombstone collected. After a
+/// collection, a retry for any key in the same bucket has the outcome `unknown`, unless the request
+/// is in the key's history. After a restart, all keys share one bucket.
 const COLLECTED_BUCKETS: u32 = 65_536;
 
 /// Node-wide bounds on the timestamps of Paxos ballots.

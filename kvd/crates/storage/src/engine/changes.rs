@@ -13,7 +13,8 @@ use tokio::sync::Notify;
 /// The number of counters in the filter. With 10,000 watched tokens, 2% of other writes match.
 const FILTER_COUNTERS: usize = 1 << 17;
 
-/// The maximum number of queued changes.
+/// The maximum number of queued changes. An overflow invalidates all change lists, and all watches
+/// read again.
 const QUEUED_CHANGES_MAX: usize = 65_536;
 
 /// The changes to records with watched tokens.

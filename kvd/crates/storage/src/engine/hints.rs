@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// The number of existing hints that are counted in each step of the startup scan. Writes are
-/// blocked while a step runs.
+/// blocked while a step runs. Lag reports are incomplete until the scan ends.
 const COUNT_PAGE_HINTS: usize = 256;
 
 impl Store {

@@ -11,7 +11,8 @@ const BUSY_WRITES: usize = 8;
 /// The maximum time that a commit group waits for more writes.
 const LINGER_MAX: Duration = Duration::from_micros(600);
 
-/// The maximum pause between two commit groups while a checkpoint is running.
+/// The maximum pause between two commit groups while a checkpoint is running. Writes are not slowed
+/// further, so the write buffer may still fill up.
 const PAUSE_MAX: Duration = Duration::from_millis(150);
 
 /// The maximum pause between commit groups while sorted-run merges are falling behind. Only commit

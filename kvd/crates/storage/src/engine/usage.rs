@@ -11,7 +11,7 @@ use kvd_core::repair::merkle::{LEAVES, Span};
 use kvd_runtime::panics::enter_fail_stop;
 use proto_base::token::Token;
 
-/// The number of records after which a sample ends.
+/// The number of records after which a sample ends. The size of a larger keyspace is extrapolated.
 const SAMPLED_RECORDS_MAX: u64 = 4096;
 
 /// The maximum number of records in one page of a sample.

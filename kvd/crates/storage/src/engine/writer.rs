@@ -33,7 +33,8 @@ const THREAD: &str = "writer";
 /// The name of the node metadata entry that stores the upper bound on this node's dot counters.
 pub(super) const CLOCK_CEILING_ENTRY: &str = "clock_ceiling";
 
-/// The maximum number of jobs in one commit group. Further jobs wait for the next group.
+/// The maximum number of jobs in one commit group. Further jobs wait for the next group. All small
+/// merges from one peer message count as one job.
 const GROUP_WRITES_MAX: usize = 512;
 
 /// The size in bytes at which a commit group stops accepting newly arrived writes.

@@ -20,7 +20,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 /// A table's Bloom filter may use at most `1 / CACHE_DIVISOR` of the page cache size. Memory usage
-/// can be twice this limit while a replacement filter is being built.
+/// can be twice this limit while a replacement filter is being built. Each key needs one or two
+/// bytes. At the limit, the false positive rate rises, so more puts of new keys read a database
+/// page.
 pub(super) const CACHE_DIVISOR: usize = 16;
 
 /// The number of existing records that a checkpoint scans into a new Bloom filter for each record

@@ -41,7 +41,9 @@ const MERGE_DIVISOR: u64 = 2;
 /// The number of sorted runs in a database shard that triggers a merge. A higher value would slow
 /// down reads, which check the Bloom filter of every run. A lower value would increase write
 /// amplification. For example, with a limit of 16 runs and ten million keys, a merge would write
-/// one table page for every three merged records.
+/// one table page for every three merged records. Each flush waits for part of the merge, so that
+/// writes slow down evenly instead of stalling. At twice this number of runs, flushes wait for the
+/// whole merge.
 const RUNS_MAX: usize = 32;
 
 /// The total number of records in a database shard's sorted runs that triggers a merge. The limit

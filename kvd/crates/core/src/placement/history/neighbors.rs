@@ -5,7 +5,8 @@ use crate::id::{KeyspaceId, Uid};
 use crate::placement::layout::{Keyspace, Member};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The maximum number of members among which a majority is counted.
+/// The maximum number of members among which a majority is counted. All nodes use the members with
+/// the lowest UIDs, so any two majorities intersect.
 const MAJORITY_SAMPLE_MAX: usize = 255;
 
 /// The number of members on each side of a node, in UID order, that are always its neighbors.

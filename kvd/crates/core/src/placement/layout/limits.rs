@@ -7,7 +7,8 @@ pub const PARTITION_BITS: u32 = 8;
 pub const PARTITION_BITS_MAX: u32 = crate::placement::planner::BITS_MAX;
 
 /// The maximum number of removed nodes that a layout records. If a removed node reconnects, its
-/// record lets the cluster report why the connection is rejected.
+/// record lets the cluster report why the connection is rejected. Once a cluster setting has been
+/// changed, the limit is `MEMBERS_MAX` instead.
 pub const REMOVED_MAX: usize = 4096;
 
 /// Maximum size, in bytes, of the opaque note attached to a layout.
@@ -52,7 +53,7 @@ pub const KEYSPACES_MAX: usize = 256;
 /// Maximum number of keyspaces in a merged layout. It is higher than [`KEYSPACES_MAX`] because each
 /// side of a network partition may create that many keyspaces, and the two sides could never
 /// converge if their merge were rejected. A merge that exceeds this higher limit fails and requires
-/// operator intervention.
+/// operator intervention. The merge succeeds once enough keyspaces have been deleted.
 pub const KEYSPACES_MERGED_MAX: usize = 4096;
 
 /// The maximum length of a cluster, node, zone or keyspace name, in bytes.

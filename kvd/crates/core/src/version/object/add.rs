@@ -18,7 +18,8 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The maximum number of counter increments that a node tracks for deduplication, across all keys.
-/// If an increment is retried after its entry has been evicted, it may be applied twice.
+/// If an increment is retried after its entry has been evicted, it may be applied twice. Puts of
+/// numeric values count toward the limit, and a restart clears all entries.
 const TRACKED_MAX: usize = 65_536;
 
 /// The maximum length of a 64-bit integer formatted in decimal, including the sign.

@@ -18,11 +18,13 @@ use std::collections::BTreeSet;
 use std::hash::Hasher;
 
 /// The maximum number of version vector entries in a causal context. A context exceeds this limit
-/// only if it needs more entries to cover the values returned to the client.
+/// only if it needs more entries to cover the values returned to the client. The oldest entries are
+/// omitted, so that the context of one value stays under 512 characters.
 pub const CONTEXT_ENTRIES_MAX: usize = 16;
 
 /// The maximum number of counter parts that a causal context lists individually. A part is a
-/// counter shard, or a numeric sibling that counts toward the counter's sum.
+/// counter shard, or a numeric sibling that counts toward the counter's sum. Older parts are
+/// represented by a hash.
 pub const CONTEXT_PARTS_MAX: usize = 10;
 
 /// The decoded contents of a causal context: the writes that a client has seen.

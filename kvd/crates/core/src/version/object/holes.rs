@@ -19,7 +19,8 @@ use std::collections::BTreeSet;
 /// replica is least likely to have received their values.
 const HOLES_MAX: usize = 1024;
 
-/// The maximum total size of the expired values that a write keeps.
+/// The maximum total size of the expired values that a write keeps. The other expired values are
+/// replaced with holes.
 const EXPIRED_BYTES_MAX: usize = 64 * 1024;
 
 /// A range of one actor's dots.

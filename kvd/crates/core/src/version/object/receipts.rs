@@ -24,7 +24,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// removed only by retirement, because an unreachable node may hold another attempt.
 pub const RETRIED_MAX: usize = 1024;
 
-/// The maximum number of receipts for puts that are not known to have been retried.
+/// The maximum number of receipts for puts that are not known to have been retried. The oldest
+/// receipt is evicted first.
 const RECENT_MAX: usize = 16;
 
 /// The age, relative to the key's newest receipt, at which such a receipt is evicted.

@@ -12,11 +12,13 @@ use crate::version::vector::{Actor, Clock, Dot};
 use std::collections::BTreeSet;
 
 /// The maximum number of expired values that a write keeps if its preceding read did not reach all
-/// replicas. A replica that did not respond may hold a touch that extends their TTL.
+/// replicas. A replica that did not respond may hold a touch that extends their TTL. Beyond the
+/// limit, the newest expired values are replaced with holes.
 pub const EXPIRED_KEPT: usize = 16;
 
 /// The number of expired values at which a key rejects puts below protocol level 10, where a write
-/// cannot discard them without superseding them.
+/// cannot discard them without superseding them. The limit applies to puts with a context if at
+/// most N - W replicas respond.
 pub const EXPIRED_MAX: usize = 1024;
 
 /// A client write (put, delete, increment or touch) for the coordinator to apply.

@@ -10,10 +10,6 @@
 //! At the end of a run, all faults are healed, and the cluster must converge without losing data.
 
 mod changes;
-/// The linearizability checker for client histories.
-#[path = "../../../../../../tests/src/check/linearizability.rs"]
-#[allow(dead_code, unreachable_pub, reason = "it is a module of another crate too")]
-mod linearizability;
 mod moves;
 mod regions;
 mod registers;
@@ -32,6 +28,7 @@ use proto_base::token::Token;
 use requests::InFlightRequest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use test_support::linearizability;
 
 /// The number of simulated nodes.
 const NODES: usize = 8;

@@ -10,22 +10,25 @@ const PLACEHOLDER_VALUE: &str = "1";
 
 /// A command that a message or a documentation page tells users to run.
 #[allow(dead_code, reason = "each crate uses a part of it")]
-pub(crate) struct DocumentedCommand {
+pub struct DocumentedCommand {
     /// The file that contains the command.
-    pub(crate) location: String,
+    pub location: String,
     /// The word that precedes the command on its line.
-    pub(crate) before: String,
+    pub before: String,
     /// The command's arguments, with quotes and redirections removed.
-    pub(crate) words: Vec<String>,
+    pub words: Vec<String>,
     /// Whether the command appears as inline code in a sentence. An inline command may be
     /// incomplete, such as `nodes wait` without a node name.
-    pub(crate) is_inline: bool,
+    pub is_inline: bool,
 }
 
 /// Finds every example invocation of `program` in the documentation, and in the string literals and
 /// help text of all programs.
-pub(crate) fn find_all(program: &str) -> Vec<DocumentedCommand> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crates are in the workspace");
+pub fn find_all(program: &str) -> Vec<DocumentedCommand> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .ancestors()
+        .nth(2)
+        .expect("crates are in the workspace");
     let mut texts = Vec::new();
     for folder in ["kvctl/src", "kvd/crates", "kvd/src", "kvtop/src", "proto/src"] {
         for file in files(&root.join(folder), "rs") {
@@ -65,7 +68,7 @@ pub(crate) fn find_all(program: &str) -> Vec<DocumentedCommand> {
 }
 
 /// Asserts that at least `min_count` commands were found and that `parse` accepts all of them.
-pub(crate) fn assert_all_parse<E: Display>(
+pub fn assert_all_parse<E: Display>(
     documented: &[DocumentedCommand],
     min_count: usize,
     parse: impl Fn(&DocumentedCommand) -> Result<(), E>,

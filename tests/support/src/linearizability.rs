@@ -38,7 +38,8 @@ pub struct Step {
 }
 
 impl Step {
-    pub(super) fn is_valid_in(&self, state: State) -> bool {
+    /// Returns whether the step can occur in `state`.
+    pub fn is_valid_in(&self, state: State) -> bool {
         match self.observed {
             Observation::Any => true,
             Observation::Exactly(found) => found == state,
