@@ -183,8 +183,15 @@ fn wipe_and_isolate_n2(cluster: &mut Cluster) {
         std::fs::remove_dir_all(cluster.nodes[1].data_dir.join("store")).unwrap();
         cluster.nodes[1].start();
         cluster.nodes[0].start();
+        // kvctl could fail over to n1, so the request goes directly to n2.
+        let client = cluster.client(1);
         eventually("n2 to receive the layout", || {
-            run(cluster.kvctl_via(1, &["ring", "show"])).status.success().then_some(())
+            let request = proto::v1::ReadCopyRequest {
+                node: "n2".into(),
+                key: "k".into(),
+                ..Default::default()
+            };
+            cluster.block_on(client.admin().read_copy(request)).ok()
         });
         cluster.nodes[0].kill();
         (!cluster.read_copy(1, "n2", b"k").present).then_some(())

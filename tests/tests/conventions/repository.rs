@@ -2,11 +2,9 @@
 //! effects, file names, and consistency between the documentation and the code.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use tests::process::binary_path;
 use tests::readme;
 use tests::sources::{
     extract_production_lines, list_workspace_files, read_all_sources, read_sources_under,
@@ -282,32 +280,6 @@ fn has_heading(file: &Path, name: &str) -> bool {
             let mut headings = text.lines().filter(|line| line.starts_with('#'));
             headings.any(|line| named(line) == name)
         })
-}
-
-/// Extracts the `kvd` flags from a Markdown code span. A flag is attributed to `kvd` if it follows
-/// the word `kvd` or if no command precedes it.
-fn extract_kvd_flags(code: &str) -> Vec<&str> {
-    let mut program = "kvd";
-    let mut flags = Vec::new();
-    for (at, word) in code.split_whitespace().enumerate() {
-        match extract_flag(word) {
-            Some(flag) if program == "kvd" => flags.push(flag),
-            Some(_) => {}
-            None if at == 0 || word == "kvd" || word.starts_with("kvctl") => program = word,
-            None => {}
-        }
-    }
-    flags
-}
-
-/// Extracts the flag from a word by removing surrounding punctuation. For example, `--data-dir,`
-/// yields `--data-dir`.
-fn extract_flag(word: &str) -> Option<&str> {
-    let start = word.find("--")?;
-    let name = &word[start + 2..];
-    let end = name.find(|c: char| !c.is_ascii_lowercase() && !c.is_ascii_digit() && c != '-');
-    let end = end.unwrap_or(name.len());
-    (start <= 1 && end > 0).then(|| &word[start..start + 2 + end])
 }
 
 /// Checks that the packages and targets (such as `--test vote`) named in a cargo command exist in
