@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use tests::eventually;
+use tests::faults::Mount;
 use tests::process::{Cluster, run_ok, to_string_lossy};
 use tests::topology::{assert_all_present, parse_json_output, put_all};
 
@@ -32,9 +33,11 @@ fn independent_racing_commands_both_take_effect() {
     }
 }
 
-#[test(long)]
+#[test(long, needs(TMPFS))]
 fn node_is_marked_out_after_its_hold_and_gets_its_share_back() {
-    let mut cluster = Cluster::start(4);
+    // Re-replication is refused if the disk is nearly full, which the host's disk may be.
+    let disk = Mount::tmpfs(4096);
+    let mut cluster = Cluster::start_with(4, |node| node.data_dir = disk.path().join(&node.name));
     put_all(&cluster, &cluster.client(0), "default", 30, "v");
     kvctl(&cluster, "cluster set --out-after 10s --yes");
     kvctl(&cluster, "nodes hold n4 --for 1h --yes");

@@ -84,9 +84,11 @@ fn wrong_clock_raises_an_alert_until_it_is_corrected() {
     prometheus.wait_until_quiet();
 }
 
-#[test(needs(PROMETHEUS))]
+#[test(needs(PROMETHEUS, TMPFS))]
 fn rereplication_and_its_guards_raise_alerts() {
-    let mut cluster = Cluster::start(5);
+    // Re-replication is refused if the disk is nearly full, which the host's disk may be.
+    let disk = Mount::tmpfs(4096);
+    let mut cluster = Cluster::start_with(5, |node| node.data_dir = disk.path().join(&node.name));
     run_ok(cluster.kvctl(&["cluster", "set", "--out-after", "10s", "--yes"]));
     let prometheus = Prometheus::watch(&cluster);
     cluster.nodes[4].kill();
