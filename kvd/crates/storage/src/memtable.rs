@@ -92,16 +92,16 @@ impl Memtables {
         self.active.node_metadata.get(name).or_else(frozen)
     }
 
-    /// Scans the active and frozen memtables for up to `limit` records in `range` that match
-    /// `filter`. The end of the range must not be less than its start.
+    /// Scans both memtables from `start` (inclusive) to `end` for up to `limit` records that match
+    /// `filter`. `end` must not be less than `start`.
     pub fn scan_chunk(
         &self,
         space: Namespace,
-        range: (&[u8], Bound<&[u8]>),
+        start: &[u8],
+        end: Bound<&[u8]>,
         filter: ScanFilter<'_>,
         limit: usize,
     ) -> ScanChunk {
-        let (start, end) = range;
         let scan = |memtable: &Memtable| {
             let records = memtable.entries(space).range(start, end);
             ScanChunk::from_records(records, filter, limit)
@@ -114,12 +114,7 @@ impl Memtables {
 
     /// Scans both memtables for up to `limit` records in the given order, from `low` (inclusive) to
     /// `high` (exclusive). `high` must be greater than `low`.
-    pub fn scan_ordered(
-        &self,
-        (low, high): (&[u8], &[u8]),
-        order: Order,
-        limit: usize,
-    ) -> ScanChunk {
+    pub fn scan_ordered(&self, low: &[u8], high: &[u8], order: Order, limit: usize) -> ScanChunk {
         let scan = |memtable: &Memtable| {
             let records = memtable.records.range(low, Bound::Excluded(high));
             match order {
@@ -154,8 +149,13 @@ mod tests {
         assert_eq!(memtables.record(Namespace::Records, b"a").unwrap(), "new");
         assert_eq!(memtables.record(Namespace::Records, b"c").unwrap(), "3");
         let values = |start: &[u8]| -> Vec<Bytes> {
-            let range = (start, Bound::Unbounded);
-            let found = memtables.scan_chunk(Namespace::Records, range, ScanFilter::All, 9);
+            let found = memtables.scan_chunk(
+                Namespace::Records,
+                start,
+                Bound::Unbounded,
+                ScanFilter::All,
+                9,
+            );
             found.records.into_iter().map(|(_, value)| value).collect()
         };
         assert_eq!(values(b""), ["new", "2", "3"]);

@@ -206,6 +206,15 @@ pub fn extract_outline(stored: &Bytes) -> Option<Bytes> {
     Some(rest).filter(|_| flags & IS_PARTIAL == 0)
 }
 
+/// The location of a commit group or of an entry's value in the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LogLocation {
+    /// The number of the log segment.
+    pub segment: u64,
+    /// The byte offset within the segment.
+    pub offset: u64,
+}
+
 /// The location of a record in the value log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ValuePointer {
@@ -323,13 +332,10 @@ impl RecordSummary {
     }
 }
 
-/// Returns the database entry for a record that was written to the log at the given segment and
-/// offset. The entry is the record itself if it is small, and otherwise a pointer record.
-pub fn to_database_entry(
-    stored_key: &[u8],
-    record: &Bytes,
-    (segment, offset): (u64, u64),
-) -> Bytes {
+/// Returns the database entry for a record that was written to the log at `location`. The entry is
+/// the record itself if it is small, and otherwise a pointer record.
+pub fn to_database_entry(stored_key: &[u8], record: &Bytes, location: LogLocation) -> Bytes {
+    let LogLocation { segment, offset } = location;
     let is_small = record.len() < VALUE_LOG_RECORD_BYTES_MIN;
     let (Ok(offset), false) = (u32::try_from(offset), is_small) else { return record.clone() };
     let Ok(object) = decode(stored_key, record.clone()) else { return record.clone() };
@@ -545,7 +551,8 @@ mod tests {
     #[test]
     fn large_record_is_stored_as_a_pointer_with_the_same_summary() {
         let small = Bytes::from(encode(&sample_key(), &sample_object()));
-        assert_eq!(to_database_entry(&sample_key(), &small, (7, 4096)), small);
+        let location = LogLocation { segment: 7, offset: 4096 };
+        assert_eq!(to_database_entry(&sample_key(), &small, location), small);
         let dot = Dot { actor: Actor(5), counter: Counter::at_ms(9) };
         let value = Some(Value::Plain(vec![7; VALUE_LOG_RECORD_BYTES_MIN].into()));
         let record = Record {
@@ -561,7 +568,7 @@ mod tests {
         let large = Object::from_parts(sample_object().clock().clone(), [(dot, record)])
             .with_local_actor(local_actor);
         let large = Bytes::from(encode(&sample_key(), &large));
-        let pointer_record = to_database_entry(&sample_key(), &large, (7, 4096));
+        let pointer_record = to_database_entry(&sample_key(), &large, location);
         let length = large.len() as u32;
         assert_eq!(
             parse_value_pointer(&sample_key(), &pointer_record),

@@ -13,6 +13,31 @@ use std::collections::BTreeMap;
 /// The maximum number of records examined for one chunk, whether or not they match.
 pub const EXAMINED_RECORDS_MAX: usize = 16 * 1024;
 
+/// The size at which a database scan ends its chunk.
+#[derive(Clone, Copy, Debug)]
+pub struct ScanLimits {
+    /// The maximum number of matching records.
+    pub records: usize,
+    /// The maximum total size of the full records. The last record may exceed it.
+    pub bytes: usize,
+}
+
+impl ScanLimits {
+    /// Returns whether a chunk of the given size has reached either limit.
+    pub fn is_reached(self, records: usize, bytes: usize) -> bool {
+        records >= self.records || bytes >= self.bytes
+    }
+}
+
+/// How much of each object a scan returns.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ScanDetail {
+    /// Every object is returned with its values.
+    Full,
+    /// Large objects are returned without their values, which avoids reading the value log.
+    Outlines,
+}
+
 /// A filter that selects the records that a scan returns.
 #[derive(Clone, Copy, Debug)]
 pub enum ScanFilter<'a> {

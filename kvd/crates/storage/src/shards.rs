@@ -28,7 +28,7 @@ pub use runs::{MERGE_STEP_RECORDS, MergeProgress, MergedRecords};
 use super::disk::Disk;
 use super::memtable::Memtable;
 use super::record::{self, ValuePointer};
-use super::scan_chunk::{ScanChunk, ScanFilter};
+use super::scan_chunk::{ScanChunk, ScanFilter, ScanLimits};
 use super::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;
@@ -96,6 +96,18 @@ pub enum FlushTarget {
     Run,
 }
 
+/// How a shard file is opened.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OpenMode {
+    /// Creates the file, discarding any existing contents.
+    Create,
+    /// Opens a file that was closed cleanly.
+    Clean,
+    /// Opens a file after an unclean shutdown. The file is first evicted from the OS page cache,
+    /// because a failed sync can leave cached pages that never reached the disk.
+    Recover,
+}
+
 /// The identity and recovery metadata stored in the shard files.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardHeaders {
@@ -125,28 +137,19 @@ pub enum ShardError {
 }
 
 impl Shards {
-    /// Opens all database shard files, creating them if `is_new` is set.
-    ///
-    /// Set `is_trusted` only if the last shutdown was clean. If it is not set, the files are first
-    /// evicted from the OS page cache, because a failed sync can leave cached pages that never
-    /// reached the disk.
-    pub fn open(
-        disk: &dyn Disk,
-        (is_new, is_trusted): (bool, bool),
-        cache_bytes: usize,
-    ) -> Result<Self, ShardError> {
+    /// Opens or creates all database shard files.
+    pub fn open(disk: &dyn Disk, mode: OpenMode, cache_bytes: usize) -> Result<Self, ShardError> {
         let first_error = Arc::new(OnceLock::new());
         let cache_bytes = cache_bytes / SHARDS;
         let io_error = |error: io::Error| ShardError::Io(error.to_string());
         copy::remove_unfinished_copies(disk).map_err(io_error)?;
         let open = |index| {
             let name = shard_file_name(index);
-            let shard =
-                open_shard(disk, (index, &name), (is_new, is_trusted), cache_bytes, &first_error)?;
+            let shard = open_shard(disk, index, &name, mode, cache_bytes, &first_error)?;
             Ok(RwLock::new(Arc::new(shard)))
         };
         let databases = (0..SHARDS).map(open).collect::<Result<_, _>>()?;
-        if is_new {
+        if mode == OpenMode::Create {
             disk.sync_directory().map_err(io_error)?;
         }
         Ok(Self { databases, cache_bytes, first_error })
@@ -241,17 +244,19 @@ impl Shards {
     }
 
     /// Scans a database shard's table for records whose values are stored in the given log
-    /// segments, and returns their keys and locations. `range` is a pair `(after, limit)`: the scan
-    /// starts after the key `after` and stops once it has found at least `limit` records.
+    /// segments, and returns their keys and locations. The scan starts after the key `after` and
+    /// stops once it has found at least `limit` records.
     pub fn find_records_in_segments(
         &self,
-        (space, index): (Namespace, usize),
+        space: Namespace,
+        index: usize,
         segments: &BTreeSet<u64>,
-        range: (&[u8], usize),
+        after: &[u8],
+        limit: usize,
     ) -> Result<Vec<(Bytes, ValuePointer)>, DatabaseError> {
         catch_redb_panic(|| {
             let shard = self.shard(index);
-            shard.view(space)?.find_records_in_segments(segments, range)
+            shard.view(space)?.find_records_in_segments(segments, after, limit)
         })
     }
 
@@ -288,20 +293,19 @@ impl Shards {
         })
     }
 
-    /// Scans `range` for records that match `filter`, stopping after `limit` records or
-    /// approximately `bytes_max` bytes.
+    /// Scans from `start` (inclusive) to `end` for records that match `filter`.
     ///
-    /// When scanning hints, `range` must cover only one target node. The database shards are read
-    /// one after another, in token order, but hint keys sort by target node first. Results for
-    /// several target nodes would therefore not be in key order.
+    /// A scan of hints must cover only one target node. The database shards are read one after
+    /// another, in token order, but hint keys sort by target node first. Results for several target
+    /// nodes would therefore not be in key order.
     pub fn scan_chunk(
         &self,
         space: Namespace,
-        range: (&[u8], Bound<&[u8]>),
+        start: &[u8],
+        end: Bound<&[u8]>,
         filter: ScanFilter<'_>,
-        (limit, bytes_max): (usize, usize),
+        limits: ScanLimits,
     ) -> Result<ScanChunk, DatabaseError> {
-        let (start, end) = range;
         // The hints for one target node are spread over all shards.
         let (last_shard, last_leaf) = match (space, end) {
             (Namespace::Records, Bound::Included(end) | Bound::Excluded(end)) => {
@@ -313,8 +317,11 @@ impl Shards {
             let (mut found, mut bytes) = (ScanChunk::default(), 0);
             for index in shard_index(space, start)..=last_shard {
                 let shard = self.shard(index);
-                let left = (limit - found.records.len(), bytes_max - bytes);
-                let more = shard.view(space)?.scan_chunk(range, filter, left, last_leaf)?;
+                let left = ScanLimits {
+                    records: limits.records - found.records.len(),
+                    bytes: limits.bytes - bytes,
+                };
+                let more = shard.view(space)?.scan_chunk(start, end, filter, left, last_leaf)?;
                 bytes += more
                     .records
                     .iter()
@@ -326,7 +333,7 @@ impl Shards {
                     break;
                 }
                 if let Some((last, _)) = found.records.last()
-                    && (found.records.len() >= limit || bytes >= bytes_max)
+                    && limits.is_reached(found.records.len(), bytes)
                 {
                     found.through = Some(last.clone());
                     break;
@@ -343,28 +350,27 @@ impl Shards {
             let mut keys: Vec<Bytes> = Vec::new();
             for index in 0..SHARDS {
                 let shard = self.shard(index);
-                let (range, bounds) = ((start, Bound::Unbounded), (1, usize::MAX));
+                let limits = ScanLimits { records: 1, bytes: usize::MAX };
                 let view = shard.view(Namespace::Hints)?;
-                let found = view.scan_chunk(range, ScanFilter::All, bounds, LEAVES - 1)?;
+                let found =
+                    view.scan_chunk(start, Bound::Unbounded, ScanFilter::All, limits, LEAVES - 1)?;
                 keys.extend(found.into_first_key());
             }
             Ok(keys.into_iter().min())
         })
     }
 
-    /// Scans from `low` (inclusive) to `high` (exclusive) in the given order, stopping at `limit`
-    /// records or about `bytes_max` bytes. `high` must be greater than `low`, and both keys must
-    /// have the same token.
+    /// Scans from `low` (inclusive) to `high` (exclusive) in the given order. `high` must be
+    /// greater than `low`, and both keys must have the same token.
     pub fn scan_ordered(
         &self,
-        (low, high): (&[u8], &[u8]),
+        low: &[u8],
+        high: &[u8],
         order: Order,
-        (limit, bytes_max): (usize, usize),
+        limits: ScanLimits,
     ) -> Result<ScanChunk, DatabaseError> {
         let shard = self.shard(shard_index(Namespace::Records, low));
-        catch_redb_panic(|| {
-            shard.view(Namespace::Records)?.scan_ordered((low, high), order, (limit, bytes_max))
-        })
+        catch_redb_panic(|| shard.view(Namespace::Records)?.scan_ordered(low, high, order, limits))
     }
 
     /// Returns the total size of the live records and hints in each log segment, as of the last
@@ -488,7 +494,7 @@ impl Shards {
         catch_redb_panic(|| {
             let mut targets = [FlushTarget::Table; SHARDS];
             for (index, shard) in self.all_shards().enumerate() {
-                targets[index] = shard.flush((memtable, index), through, records[index])?;
+                targets[index] = shard.flush(memtable, index, through, records[index])?;
             }
             Ok(targets)
         })

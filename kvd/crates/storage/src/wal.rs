@@ -23,6 +23,6 @@ pub use format::{
     CommitGroup, Entry, Namespace, SEGMENT_BYTES, encoded_entry_size, is_segment_file,
     segment_of_position,
 };
-pub use replay::{Corruption, ReplayReport, read_entries};
+pub use replay::{Corruption, LogState, ReplayReport, read_entries};
 pub use spares::SparePool;
 pub use writer::Log;

@@ -5,7 +5,7 @@ use super::ballots::BALLOTS_ENTRY;
 use super::batch::Batch;
 use super::hint_arcs::HintChange;
 use super::hint_totals::encode_hint_key;
-use super::job::{PaxosResult, Relocation};
+use super::job::{PaxosResult, Relocation, RemovalReason};
 use super::retire;
 use super::state::StoreInner;
 use crate::error::StoreError;
@@ -68,7 +68,7 @@ pub(super) fn merge_object(
     batch.retirement_candidates.extend(retire::find_candidate(key, &copy));
     let amendment = match was_partial {
         true => None, // the value in the log may be the corrupt one
-        false => batch.build_amendment(store, (Namespace::Records, &stored_key), &copy)?,
+        false => batch.build_amendment(store, Namespace::Records, &stored_key, &copy)?,
     };
     let bytes = amendment.unwrap_or_else(|| record::encode(&stored_key, &copy).into());
     batch.put_record(stored_key, bytes, is_new);
@@ -196,14 +196,16 @@ pub(super) fn expose_corruption_to_anti_entropy(
 pub(super) fn remove_if_unchanged(
     store: &StoreInner,
     batch: &mut Batch,
-    (key, digest): (&Key, Digest),
-    only_tombstone: bool,
+    key: &Key,
+    digest: Digest,
+    reason: RemovalReason,
 ) -> Result<(), StoreError> {
     let stored_key = Bytes::from(record::build_stored_key(key));
     let Some(stored) = batch.stored_entry(store, Namespace::Records, &stored_key)? else {
         return Ok(());
     };
     let summary = record::summarize(&stored_key, &stored);
+    let only_tombstone = reason == RemovalReason::TombstoneCollection;
     if (summary.is_deleted_or_expired(clock::now_ms()) || !only_tombstone)
         && summary.digest == digest
     {
@@ -233,8 +235,10 @@ pub(super) fn remove_if_unchanged(
 pub(super) fn store_hint(
     store: &StoreInner,
     batch: &mut Batch,
-    (target, key): (Uid, &Key),
-    (object, local_actor): (&Object, Option<LocalActor>),
+    target: Uid,
+    key: &Key,
+    object: &Object,
+    local_actor: Option<LocalActor>,
     now_ms: u64,
 ) -> Result<(), StoreError> {
     let hint_key = encode_hint_key(target, &record::build_stored_key(key));
@@ -248,7 +252,7 @@ pub(super) fn store_hint(
     if local_actor.is_some() {
         hint = hint.with_local_actor(local_actor);
     }
-    let amendment = batch.build_amendment(store, (Namespace::Hints, &hint_key), &hint)?;
+    let amendment = batch.build_amendment(store, Namespace::Hints, &hint_key, &hint)?;
     if hint.is_partial() {
         record_lost_hint(store, batch, target);
         hint = hint.with_partial(false);
@@ -302,7 +306,8 @@ fn record_lost_hint(store: &StoreInner, batch: &mut Batch, target: Uid) {
 pub(super) fn drop_hint(
     store: &StoreInner,
     batch: &mut Batch,
-    (target, key): (Uid, &Key),
+    target: Uid,
+    key: &Key,
     digest: Option<Digest>,
 ) -> Result<(), StoreError> {
     let stored_key = record::build_stored_key(key);

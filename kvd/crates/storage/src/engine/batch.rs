@@ -107,7 +107,8 @@ impl Batch {
     pub(super) fn build_amendment(
         &self,
         store: &StoreInner,
-        (space, key): (Namespace, &Bytes),
+        space: Namespace,
+        key: &Bytes,
         copy: &Object,
     ) -> Result<Option<Bytes>, StoreError> {
         if !record::is_worth_amending(copy) {

@@ -64,8 +64,8 @@ pub(super) async fn run_checkpoint_thread(
                     store.merge_backlog_ms.store(0, Ordering::Relaxed);
                     let through = segments.iter().copied().max().unwrap_or(0);
                     store.stop_on_panic(THREAD, || {
-                        flush_memtable(&store, &memtable, (through, keys), &mut compactor)?;
-                        recycle_segments(&store, &spares, (through, &segments))?;
+                        flush_memtable(&store, &memtable, through, keys, &mut compactor)?;
+                        recycle_segments(&store, &spares, through, &segments)?;
                         merging.schedule_if_needed(&store)
                     })
                 }
@@ -253,7 +253,8 @@ fn choose_task(
 fn flush_memtable(
     store: &StoreInner,
     memtable: &Memtable,
-    (through, mut keys): (u64, [u64; SHARDS]),
+    through: u64,
+    mut keys: [u64; SHARDS],
     compactor: &mut Option<Compactor>,
 ) -> Result<(), StoreError> {
     store.ensure_space(reserve::estimate_checkpoint_bytes(memtable.bytes()))?;
@@ -288,7 +289,8 @@ fn flush_memtable(
 fn recycle_segments(
     store: &StoreInner,
     spares: &SparePool,
-    (through, closed): (u64, &[u64]),
+    through: u64,
+    closed: &[u64],
 ) -> Result<(), StoreError> {
     let live_bytes = store.shards.live_bytes_by_segment().map_err(|error| store.stop(&error))?;
     let flushed_segments = store.segments.written_bytes(through).into_keys();

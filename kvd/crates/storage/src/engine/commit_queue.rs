@@ -93,16 +93,16 @@ impl CommitQueue {
         }
     }
 
-    fn schedule(&mut self, job: QueuedJob) {
-        let keyspace = keys(&job.0).next().map(|key| key.keyspace().0);
-        self.has_new_small_write |= keyspace.is_some() && !is_large(&job);
-        let flow = FlowId(keyspace.unwrap_or(0)).for_size(size(&job));
-        self.scheduled.push_ordered(flow, size(&job), job, |a, b| conflicts(&a.0, &b.0));
+    fn schedule(&mut self, queued: QueuedJob) {
+        let keyspace = keys(&queued.job).next().map(|key| key.keyspace().0);
+        self.has_new_small_write |= keyspace.is_some() && !is_large(&queued);
+        let flow = FlowId(keyspace.unwrap_or(0)).for_size(size(&queued));
+        self.scheduled.push_ordered(flow, size(&queued), queued, |a, b| conflicts(&a.job, &b.job));
     }
 }
 
-fn size((_, kib): &QueuedJob) -> usize {
-    kib.num_permits() * 1024
+fn size(job: &QueuedJob) -> usize {
+    job.permit.num_permits() * 1024
 }
 
 fn is_large(job: &QueuedJob) -> bool {
@@ -165,7 +165,7 @@ mod tests {
                 synced: oneshot::channel().0,
             };
             let permit = Arc::new(Semaphore::new(1024)).try_acquire_many_owned(*kib).unwrap();
-            assert!(sender.try_send((job, permit)).is_ok());
+            assert!(sender.try_send(QueuedJob { job, permit }).is_ok());
         }
         let (mut queue, mut groups) = (CommitQueue::new(arrivals), Vec::new());
         while !queue.is_empty() {

@@ -6,7 +6,7 @@ use super::state::{PAGE_BYTES_MAX, StoreInner};
 use super::store::Store;
 use crate::error::StoreError;
 use crate::record;
-use crate::scan_chunk::{ScanChunk, ScanFilter};
+use crate::scan_chunk::{ScanChunk, ScanDetail, ScanFilter, ScanLimits};
 use crate::shards::{DatabaseError, UID_BYTES};
 use crate::wal::Namespace;
 use bytes::Bytes;
@@ -97,7 +97,7 @@ impl Store {
         };
         loop {
             let find = || self.inner.scan_hints(target, &start, limit);
-            let found = self.inner.resolve_scan(find, false);
+            let found = self.inner.resolve_scan(find, ScanDetail::Full);
             let found = found.map_err(|error| self.inner.stop(&error))?;
             let next = found.next_start();
             let page: Vec<_> = found
@@ -163,10 +163,14 @@ impl StoreInner {
         let (mut targets, mut next) = (Vec::new(), Some(Uid(0)));
         while let Some(from) = next {
             let start = from.to_bytes();
-            let range = (&start[..], Bound::Unbounded);
             // Read the memtables before the database, so that a concurrent flush cannot hide a hint.
-            let recent =
-                self.memtables.read().scan_chunk(Namespace::Hints, range, ScanFilter::All, 1);
+            let recent = self.memtables.read().scan_chunk(
+                Namespace::Hints,
+                &start,
+                Bound::Unbounded,
+                ScanFilter::All,
+                1,
+            );
             let older = self.shards.next_hint_key(&start)?;
             let first = recent.into_first_key().into_iter().chain(older).min();
             let Some(target) = first.and_then(|key| Uid::from_slice(key.get(..UID_BYTES)?)) else {
@@ -215,9 +219,11 @@ impl StoreInner {
     ) -> Result<ScanChunk, DatabaseError> {
         let end = target.0.checked_add(1).map(u128::to_be_bytes);
         let end = end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(&end[..]));
-        let (space, range, bounds) = (Namespace::Hints, (start, end), (limit, PAGE_BYTES_MAX));
-        let recent = self.memtables.read().scan_chunk(space, range, ScanFilter::All, limit);
-        let older = self.shards.scan_chunk(space, range, ScanFilter::All, bounds)?;
+        let limits = ScanLimits { records: limit, bytes: PAGE_BYTES_MAX };
+        let recent =
+            self.memtables.read().scan_chunk(Namespace::Hints, start, end, ScanFilter::All, limit);
+        let older =
+            self.shards.scan_chunk(Namespace::Hints, start, end, ScanFilter::All, limits)?;
         Ok(recent.merge_over(older, Order::Ascending))
     }
 }

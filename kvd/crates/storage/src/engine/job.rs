@@ -84,7 +84,19 @@ pub(super) type CompletionSender = oneshot::Sender<Result<(), StoreError>>;
 
 /// A queued job, together with the semaphore permit that counts its size against the queue's memory
 /// limit.
-pub(super) type QueuedJob = (Job, OwnedSemaphorePermit);
+pub(super) struct QueuedJob {
+    pub(super) job: Job,
+    pub(super) permit: OwnedSemaphorePermit,
+}
+
+/// The reason for removing a record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RemovalReason {
+    /// The key was deleted or has expired. A record with a live value is kept.
+    TombstoneCollection,
+    /// This node no longer owns the key.
+    NotOwned,
+}
 
 /// A request from value-log garbage collection to move a live record to the end of the log.
 #[derive(Clone)]
@@ -144,7 +156,7 @@ pub(super) enum Job {
     Remove {
         key: Key,
         digest: Digest,
-        only_tombstone: bool,
+        reason: RemovalReason,
         synced: CompletionSender,
     },
     /// Runs one phase of removing obsolete actors from a key's version vector. If `confirmed` is

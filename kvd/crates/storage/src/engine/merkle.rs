@@ -68,7 +68,8 @@ impl Store {
         &self,
         keyspace: KeyspaceId,
         leaf_index: u32,
-        (after, through): (Option<&Key>, Option<&Key>),
+        after: Option<&Key>,
+        through: Option<&Key>,
     ) -> Result<DigestPage, StoreError> {
         let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
@@ -81,7 +82,7 @@ impl Store {
         let mut page = DigestPage::default();
         loop {
             let filter = ScanFilter::Prefix(keyspace, b"");
-            let found = self.inner.scan_stored((&start, last), filter, DIGESTS_MAX);
+            let found = self.inner.scan_stored(&start, last, filter, DIGESTS_MAX);
             let found = found.map_err(|error| self.inner.stop(&error))?;
             let next = found.next_start();
             for (stored_key, value) in found.records {

@@ -14,8 +14,8 @@ use crate::memtable::{Memtable, Memtables};
 use crate::record;
 use crate::reserve::{self, Reserve};
 use crate::segments::Segments;
-use crate::shards::{self, DatabaseError, ShardError, Shards};
-use crate::wal::{self, Entry, Log, SparePool};
+use crate::shards::{self, DatabaseError, OpenMode, ShardError, Shards};
+use crate::wal::{self, Entry, Log, LogState, SparePool};
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::version::hlc::{Counter, HybridClock};
@@ -88,6 +88,17 @@ impl OpenError {
     }
 }
 
+/// The components of a store after recovery, before its threads have started.
+struct RecoveredStore {
+    disk: Arc<dyn Disk>,
+    reserve: Reserve,
+    shards: Shards,
+    segments: Segments,
+    log: Log,
+    /// The replayed entries that have not been flushed to the database.
+    memtable: Memtable,
+}
+
 impl Store {
     /// Opens the store on `disk`, creating its files if the store is new.
     ///
@@ -108,12 +119,15 @@ impl Store {
         let reserve = Reserve::open(Arc::clone(&disk), options.write_buffer_bytes);
         let reserve = reserve.map_err(io_error)?;
         reserve.ensure_space(reserve::START_BYTES).map_err(io_error)?;
-        let shards = Shards::open(
-            &*disk,
-            (directory.is_new(), directory.has_stop_mark()),
-            options.cache_bytes,
-        )
-        .map_err(|error| OpenError::from_shard_error(directory, error))?;
+        let mode = if directory.is_new() {
+            OpenMode::Create
+        } else if directory.has_stop_mark() {
+            OpenMode::Clean
+        } else {
+            OpenMode::Recover
+        };
+        let shards = Shards::open(&*disk, mode, options.cache_bytes)
+            .map_err(|error| OpenError::from_shard_error(directory, error))?;
         let headers = shards.read_headers().map_err(database_error)?;
         let uid = directory.uid().to_bytes();
         if let Some(database_uid) =
@@ -121,7 +135,7 @@ impl Store {
         {
             return Err(OpenError::node_mismatch(directory, *database_uid));
         }
-        let log_exists = directory.has_booted();
+        let log_state = if directory.has_booted() { LogState::Existing } else { LogState::New };
         let boot_id = directory.begin_boot(headers.stop_mark, &headers.boot_ids)?;
         shards.write_boot_id(uid, boot_id).map_err(database_error)?;
 
@@ -129,10 +143,10 @@ impl Store {
         // Every shard has applied the log up to the minimum. Some shards may be further ahead, and
         // replaying the rest of the log restores their newer states.
         let applied = headers.applied.iter().copied().min().unwrap_or(0);
-        let unread = (applied, log_exists);
-        let log = Log::open(Arc::clone(&disk), options.segment_bytes, unread, |location, entry| {
+        let apply = |location, entry: Entry| {
             memtable.insert(entry.into_database_entry(location).into_detached());
-        });
+        };
+        let log = Log::open(Arc::clone(&disk), options.segment_bytes, applied, log_state, apply);
         let (mut log, replayed) = log.map_err(io_error)?;
         directory.finish_boot(boot_id)?; // the log now exists
         directory.set_recovered_position(log.recovered_position());
@@ -148,7 +162,7 @@ impl Store {
             mark_lost_records(&shards, &missing, applied).map_err(database_error)?;
         }
         let log_bytes = log.closed_segments().len() as u64 * options.segment_bytes;
-        if needs_flush_before_serving((log_bytes, memtable.bytes()), options) {
+        if needs_flush_before_serving(log_bytes, memtable.bytes(), options) {
             reserve
                 .ensure_space(reserve::estimate_checkpoint_bytes(memtable.bytes()))
                 .map_err(io_error)?;
@@ -169,20 +183,18 @@ impl Store {
                  recovered from other replicas"
             );
         }
-        let started =
-            Self::start(directory, (disk, reserve), (shards, segments), (log, memtable), options);
-        let store = started.map_err(database_error)?;
+        let recovered = RecoveredStore { disk, reserve, shards, segments, log, memtable };
+        let store = Self::start(directory, recovered, options).map_err(database_error)?;
         store.inner.bad_records.store(replayed.corruptions.len() as u64, Ordering::Relaxed);
         Ok(store)
     }
 
     fn start(
         directory: &DataDirectory,
-        (disk, reserve): (Arc<dyn Disk>, Reserve),
-        (shards, segments): (Shards, Segments),
-        (mut log, memtable): (Log, Memtable),
+        recovered: RecoveredStore,
         options: &StoreOptions,
     ) -> Result<Self, DatabaseError> {
+        let RecoveredStore { disk, reserve, shards, segments, mut log, memtable } = recovered;
         let keys = shards.record_counts()?;
         let hints = hint_totals::load_totals(&shards, &memtable)?;
         let ceiling = match memtable.node_metadata.get(CLOCK_CEILING_ENTRY) {
@@ -244,7 +256,8 @@ impl Store {
             first_active_segment: AtomicU64::new(log.active_segment()),
             position: AtomicU64::new(log.recovered_position()),
         });
-        let ((taken, when_taken), spares) = (mpsc::channel(1), log.spares());
+        let spares = log.spares();
+        let (taken, when_taken) = mpsc::channel(1);
         log.notify_on_spare_taken(taken);
         let (collect, gc_requests) = mpsc::channel(1);
         let writer = Writer::new(Arc::downgrade(&inner), log, HybridClock::resume(ceiling));
@@ -266,7 +279,8 @@ impl Store {
 /// Returns whether the data replayed from the log is so large that it must be flushed before the
 /// store serves requests. This typically happens only after repeated crashes.
 fn needs_flush_before_serving(
-    (log_bytes, memtable_bytes): (u64, usize),
+    log_bytes: u64,
+    memtable_bytes: usize,
     options: &StoreOptions,
 ) -> bool {
     let memtable_max = 2 * options.write_buffer_bytes;
@@ -311,9 +325,11 @@ fn mark_lost_records(
         let mut after = Bytes::new();
         loop {
             let found = shards.find_records_in_segments(
-                (space, index),
+                space,
+                index,
                 missing,
-                (&after, MARK_BATCH_RECORDS),
+                &after,
+                MARK_BATCH_RECORDS,
             )?;
             let Some((last, _)) = found.last() else { break };
             after = last.clone();

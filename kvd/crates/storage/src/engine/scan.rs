@@ -4,7 +4,7 @@ use super::state::{PAGE_BYTES_MAX, StoreInner};
 use super::store::Store;
 use crate::error::StoreError;
 use crate::record;
-use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanChunk, ScanFilter};
+use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanChunk, ScanDetail, ScanFilter};
 use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::id::KeyspaceId;
@@ -43,9 +43,9 @@ impl Store {
         limit: usize,
     ) -> Result<Page, StoreError> {
         let _fail_stop = enter_fail_stop();
-        let found = self.scan_records((keyspace, from, to), prefix, limit, false)?;
+        let found = self.scan_records(keyspace, from, to, prefix, limit, ScanDetail::Full)?;
         let object = |key: &Bytes, value| self.inner.decode_or_empty_partial(key, value);
-        Ok(build_page(found, (keyspace, to), limit, object))
+        Ok(build_page(found, keyspace, to, limit, object))
     }
 
     /// Scans like [`Store::scan`], but returns only the metadata (outline) of large objects, which
@@ -59,18 +59,20 @@ impl Store {
         limit: usize,
     ) -> Result<Page<PageEntry>, StoreError> {
         let _fail_stop = enter_fail_stop();
-        let found = self.scan_records((keyspace, from, to), prefix, limit, true)?;
-        Ok(build_page(found, (keyspace, to), limit, |key, value| {
-            self.inner.decode_page_entry(key, value, true)
+        let found = self.scan_records(keyspace, from, to, prefix, limit, ScanDetail::Outlines)?;
+        Ok(build_page(found, keyspace, to, limit, |key, value| {
+            self.inner.decode_page_entry(key, value, ScanDetail::Outlines)
         }))
     }
 
     fn scan_records(
         &self,
-        (keyspace, from, to): (KeyspaceId, &ScanPosition, Token),
+        keyspace: KeyspaceId,
+        from: &ScanPosition,
+        to: Token,
         prefix: &[u8],
         limit: usize,
-        outlines: bool,
+        detail: ScanDetail,
     ) -> Result<ScanChunk, StoreError> {
         self.inner.check_running()?;
         let mut start = record::stored_key_from_parts(from.0, keyspace, &from.1);
@@ -78,19 +80,19 @@ impl Store {
             start.push(0); // start after this key
         }
         let filter = ScanFilter::Prefix(keyspace, prefix);
-        let find = || self.inner.scan_stored((&start, to), filter, limit.max(1));
-        let found = self.inner.resolve_scan(find, outlines);
+        let find = || self.inner.scan_stored(&start, to, filter, limit.max(1));
+        let found = self.inner.resolve_scan(find, detail);
         found.map_err(|error| self.inner.stop(&error))
     }
 
     /// Returns a page of the objects in one key group whose keys are in `range`, sorted in the
-    /// order that `range` specifies. If `outlines` is set, large objects are returned without their
-    /// values, as in [`Store::scan_outlines`].
+    /// order that `range` specifies.
     pub fn scan_group(
         &self,
         keyspace: KeyspaceId,
-        (token, range): (Token, &Range),
-        outlines: bool,
+        token: Token,
+        range: &Range,
+        detail: ScanDetail,
         limit: usize,
     ) -> Result<Page<PageEntry>, StoreError> {
         let _fail_stop = enter_fail_stop();
@@ -100,11 +102,10 @@ impl Store {
         }
         let [low, high] = [&range.low, &range.high]
             .map(|key| record::stored_key_from_parts(token, keyspace, key));
-        let mode = (range.order, outlines);
-        let found = self.inner.scan_key_group((&low, &high), mode, limit.max(1));
+        let found = self.inner.scan_key_group(&low, &high, range.order, detail, limit.max(1));
         let found = found.map_err(|error| self.inner.stop(&error))?;
-        let copied = |key: &Bytes, value| self.inner.decode_page_entry(key, value, outlines);
-        Ok(build_page(found, (keyspace, token), limit, copied))
+        let copied = |key: &Bytes, value| self.inner.decode_page_entry(key, value, detail);
+        Ok(build_page(found, keyspace, token, limit, copied))
     }
 
     /// Finds how far a scan of the keyspace can skip ahead from `from` without missing any records.
@@ -118,12 +119,16 @@ impl Store {
         self.inner.check_running()?;
         let Some(next) = from.0.checked_add(1).map(Token) else { return Ok(from) };
         // Read the memtables before the database, so that a concurrent flush cannot hide a record.
-        let range = (&next.to_bytes()[..], Bound::Unbounded);
+        let start = next.to_bytes();
         let filter = ScanFilter::Prefix(keyspace, b"");
-        let recent =
-            self.inner.memtables.read().scan_chunk(Namespace::Records, range, filter, 1).through;
+        let recent = self
+            .inner
+            .memtables
+            .read()
+            .scan_chunk(Namespace::Records, &start, Bound::Unbounded, filter, 1)
+            .through;
         // Read the runs before the Merkle tree, so that a concurrent merge cannot hide a record.
-        let in_runs = self.inner.shards.next_key_in_runs(keyspace, &next.to_bytes());
+        let in_runs = self.inner.shards.next_key_in_runs(keyspace, &start);
         let in_runs = in_runs.map_err(|error| self.inner.stop(&error))?;
         let leaf = self.inner.shards.next_leaf(keyspace.0, Span::leaf_of(next).first);
         let leaf = leaf.map_err(|error| self.inner.stop(&error))?;
@@ -145,8 +150,8 @@ impl Store {
     ) -> Result<VerifiedPage, StoreError> {
         let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
-        let found =
-            self.inner.scan_resolved((from, through), ScanFilter::All, EXAMINED_RECORDS_MAX);
+        let find = || self.inner.scan_stored(from, through, ScanFilter::All, EXAMINED_RECORDS_MAX);
+        let found = self.inner.resolve_scan(find, ScanDetail::Full);
         let found = found.map_err(|error| self.inner.stop(&error))?;
         let mut verified = VerifiedPage { next: found.next_start(), ..VerifiedPage::default() };
         for (stored_key, bytes) in found.records {
@@ -169,26 +174,24 @@ impl Store {
 }
 
 impl StoreInner {
-    /// Decodes a scanned record into a page entry. If `outlines` is set and the record's values are
-    /// in the value log, decodes only the object metadata.
-    fn decode_page_entry(&self, stored_key: &Bytes, value: Bytes, outlines: bool) -> PageEntry {
-        let outline = match outlines && record::parse_value_pointer(stored_key, &value).is_some() {
-            true => {
-                record::extract_outline(&value).and_then(|outline| Outline::decode(outline).ok())
-            }
-            false => None,
-        };
-        match outline {
-            Some(outline) => PageEntry::Outline(outline),
-            None => PageEntry::Full(self.decode_or_empty_partial(stored_key, value)),
+    /// Decodes a scanned record into a page entry. With [`ScanDetail::Outlines`], decodes only the
+    /// object metadata if the record's values are in the value log.
+    fn decode_page_entry(&self, stored_key: &Bytes, value: Bytes, detail: ScanDetail) -> PageEntry {
+        if detail == ScanDetail::Outlines
+            && record::parse_value_pointer(stored_key, &value).is_some()
+            && let Some(Ok(outline)) = record::extract_outline(&value).map(Outline::decode)
+        {
+            return PageEntry::Outline(outline);
         }
+        PageEntry::Full(self.decode_or_empty_partial(stored_key, value))
     }
 }
 
 /// Builds a page from a scan chunk, using `copy` to convert each stored key and value.
 fn build_page<Copy>(
     found: ScanChunk,
-    (keyspace, to): (KeyspaceId, Token),
+    keyspace: KeyspaceId,
+    to: Token,
     limit: usize,
     copy: impl Fn(&Bytes, Bytes) -> Copy,
 ) -> Page<Copy> {

@@ -24,8 +24,8 @@ impl Store {
         let (mut sizes, mut sampled, mut is_exact) = (BTreeMap::new(), 0_u64, true);
         for part in 0..SAMPLED_RANGES {
             let (first, last) = Token::range(part.into(), SAMPLED_RANGES.ilog2());
-            let range = (&first.to_bytes()[..], last);
-            let found = self.inner.scan_stored(range, ScanFilter::All, EXAMINED_RECORDS_MAX);
+            let start = first.to_bytes();
+            let found = self.inner.scan_stored(&start, last, ScanFilter::All, EXAMINED_RECORDS_MAX);
             let found = found.map_err(|error| self.inner.stop(&error))?;
             is_exact &= found.through.is_none();
             for (key, value) in found.records.iter().filter(|(_, value)| !value.is_empty()) {

@@ -11,7 +11,7 @@ use crate::error::StoreError;
 use crate::memtable::Memtables;
 use crate::record::{self, ValuePointer};
 use crate::reserve::Reserve;
-use crate::scan_chunk::{ScanChunk, ScanFilter};
+use crate::scan_chunk::{ScanChunk, ScanDetail, ScanFilter, ScanLimits};
 use crate::segments::Segments;
 use crate::shards::{DatabaseError, SHARDS, Shards, shard_file_name};
 use crate::wal::{Namespace, SparePool};
@@ -188,10 +188,12 @@ impl StoreInner {
         let jobs = self.jobs.lock().clone();
         let (job, error) = match jobs {
             None => (job, StoreError::Stopped("the node is shutting down".into())),
-            Some(jobs) => match jobs.try_send((job, permit)) {
+            Some(jobs) => match jobs.try_send(QueuedJob { job, permit }) {
                 Ok(()) => return,
-                Err(mpsc::error::TrySendError::Full((job, _))) => (job, StoreError::Overloaded),
-                Err(mpsc::error::TrySendError::Closed((job, _))) => {
+                Err(mpsc::error::TrySendError::Full(QueuedJob { job, .. })) => {
+                    (job, StoreError::Overloaded)
+                }
+                Err(mpsc::error::TrySendError::Closed(QueuedJob { job, .. })) => {
                     (job, StoreError::Stopped("the writer thread has exited".into()))
                 }
             },
@@ -276,25 +278,13 @@ impl StoreInner {
         })
     }
 
-    /// Scans approximately `limit` records that match `filter`, following value-log pointers to
-    /// return full records. `range` consists of the first stored key and the last token to scan,
-    /// both inclusive.
-    pub(super) fn scan_resolved(
-        &self,
-        range: (&[u8], Token),
-        filter: ScanFilter<'_>,
-        limit: usize,
-    ) -> Result<ScanChunk, DatabaseError> {
-        self.resolve_scan(|| self.scan_stored(range, filter, limit), false)
-    }
-
     /// Calls `find` to scan records, truncates the result to one page, and resolves value-log
-    /// pointers to full records. If `outlines` is set, pointer records that already contain the
-    /// object metadata are not resolved.
+    /// pointers to full records. With [`ScanDetail::Outlines`], pointer records that already
+    /// contain the object metadata are not resolved.
     pub(super) fn resolve_scan(
         &self,
         find: impl FnOnce() -> Result<ScanChunk, DatabaseError>,
-        outlines: bool,
+        detail: ScanDetail,
     ) -> Result<ScanChunk, DatabaseError> {
         let _reading = self.segments.read_guard();
         let mut found = find()?;
@@ -302,7 +292,8 @@ impl StoreInner {
         let pointers = found.records.iter().enumerate();
         let pointers = pointers.filter_map(|(at, (key, it))| {
             let pointer = record::parse_value_pointer(key, it)?;
-            (!outlines || record::extract_outline(it).is_none()).then_some((pointer, at))
+            let needs_record = detail == ScanDetail::Full || record::extract_outline(it).is_none();
+            needs_record.then_some((pointer, at))
         });
         let mut pointers: Vec<(ValuePointer, usize)> = pointers.collect();
         pointers.sort_unstable(); // read in log order
@@ -314,10 +305,12 @@ impl StoreInner {
         Ok(found)
     }
 
-    /// Scans like [`Self::scan_resolved`], but returns value-log pointers without resolving them.
+    /// Scans approximately `limit` records that match `filter`, from the stored key `start` to the
+    /// token `through`, both inclusive. Value-log pointers are returned unresolved.
     pub(super) fn scan_stored(
         &self,
-        (start, through): (&[u8], Token),
+        start: &[u8],
+        through: Token,
         filter: ScanFilter<'_>,
         limit: usize,
     ) -> Result<ScanChunk, DatabaseError> {
@@ -328,26 +321,29 @@ impl StoreInner {
             return Ok(ScanChunk::default());
         }
         let recent =
-            self.memtables.read().scan_chunk(Namespace::Records, (start, end), filter, limit);
-        let bounds = (limit, PAGE_BYTES_MAX);
-        let older = self.shards.scan_chunk(Namespace::Records, (start, end), filter, bounds)?;
+            self.memtables.read().scan_chunk(Namespace::Records, start, end, filter, limit);
+        let limits = ScanLimits { records: limit, bytes: PAGE_BYTES_MAX };
+        let older = self.shards.scan_chunk(Namespace::Records, start, end, filter, limits)?;
         Ok(recent.merge_over(older, Order::Ascending))
     }
 
-    /// Scans one page of records from a single key group, in the given order. `range` is a
-    /// non-empty, half-open range of stored keys within the group.
+    /// Scans one page of records from a single key group, in the given order. `low..high` must be a
+    /// non-empty range of stored keys within the group.
     pub(super) fn scan_key_group(
         &self,
-        range: (&[u8], &[u8]),
-        (order, outlines): (Order, bool),
+        low: &[u8],
+        high: &[u8],
+        order: Order,
+        detail: ScanDetail,
         limit: usize,
     ) -> Result<ScanChunk, DatabaseError> {
+        let limits = ScanLimits { records: limit, bytes: PAGE_BYTES_MAX };
         let find = || {
-            let recent = self.memtables.read().scan_ordered(range, order, limit);
-            let older = self.shards.scan_ordered(range, order, (limit, PAGE_BYTES_MAX))?;
+            let recent = self.memtables.read().scan_ordered(low, high, order, limit);
+            let older = self.shards.scan_ordered(low, high, order, limits)?;
             Ok(recent.merge_over(older, order))
         };
-        self.resolve_scan(find, outlines)
+        self.resolve_scan(find, detail)
     }
 
     /// Decodes the object in a record. If the record is corrupt, counts and logs the corruption and

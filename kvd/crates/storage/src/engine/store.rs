@@ -3,7 +3,9 @@
 
 use super::changes::ChangeQueue;
 use super::compaction::CompactionProgress;
-use super::job::{Completion, Job, KeyFilter, PrepareResult, PreparedWrite};
+use super::job::{
+    Completion, Job, KeyFilter, PrepareResult, PreparedWrite, QueuedJob, RemovalReason,
+};
 use super::state::{StoreInner, StoreMetrics};
 use crate::disk::DiskSpace;
 use crate::error::StoreError;
@@ -194,7 +196,8 @@ impl Store {
     pub fn collect_tombstone(&self, key: Key, digest: Digest) -> Completion<()> {
         let _fail_stop = enter_fail_stop();
         let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::Remove { key, digest, only_tombstone: true, synced }, 0);
+        let reason = RemovalReason::TombstoneCollection;
+        self.inner.submit(Job::Remove { key, digest, reason, synced }, 0);
         when_synced
     }
 
@@ -203,7 +206,8 @@ impl Store {
     pub fn drop_copy(&self, key: Key, digest: Digest) -> Completion<()> {
         let _fail_stop = enter_fail_stop();
         let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::Remove { key, digest, only_tombstone: false, synced }, 0);
+        let reason = RemovalReason::NotOwned;
+        self.inner.submit(Job::Remove { key, digest, reason, synced }, 0);
         when_synced
     }
 
@@ -352,7 +356,8 @@ impl Store {
         // permits.
         let jobs = self.inner.jobs.lock().take()?;
         let empty_permit = Arc::clone(&self.inner.queue_permits).try_acquire_many_owned(0).ok()?;
-        let _ = jobs.send((Job::Checkpoint { done }, empty_permit)).await; // see `flushed`
+        let queued = QueuedJob { job: Job::Checkpoint { done }, permit: empty_permit };
+        let _ = jobs.send(queued).await; // see `flushed`
         drop(jobs);
         // Join the writer first, because it may still be waiting for a checkpoint.
         let mut threads = std::mem::take(&mut *self.inner.threads.lock()).into_iter();

@@ -67,7 +67,8 @@ impl Throttle {
     pub(super) fn next_delay(
         &mut self,
         passed: Duration,
-        (consumed, remaining): (usize, usize),
+        consumed: usize,
+        remaining: usize,
         merges: Duration,
     ) -> Duration {
         // Fast merges imply a fast checkpoint.
@@ -145,12 +146,12 @@ mod tests {
         let mut throttle = Throttle { credit: THROTTLE_MAX };
         while !merges.is_zero() {
             remaining = remaining.checked_sub(group).expect("the write buffer must not run out");
-            let wait = throttle.next_delay(takes, (group, remaining), merges);
+            let wait = throttle.next_delay(takes, group, remaining, merges);
             assert!(wait < Duration::from_millis(250), "{wait:?}");
             merges = merges.saturating_sub(takes + wait);
         }
         assert!(remaining >= 4 * group, "some buffer must remain for the checkpoint itself");
-        assert_eq!(throttle.next_delay(takes, (group, 0), Duration::ZERO), Duration::ZERO);
+        assert_eq!(throttle.next_delay(takes, group, 0, Duration::ZERO), Duration::ZERO);
     }
 
     #[test]
@@ -158,7 +159,7 @@ mod tests {
         let (mut throttle, merges) = (Throttle::default(), Duration::from_secs(10));
         for consumed in [1024; 1000].into_iter().chain([2 << 20]) {
             let wait =
-                throttle.next_delay(Duration::from_millis(1), (consumed, 2 * BUFFER_BYTES), merges);
+                throttle.next_delay(Duration::from_millis(1), consumed, 2 * BUFFER_BYTES, merges);
             assert_eq!(wait, Duration::ZERO);
         }
     }

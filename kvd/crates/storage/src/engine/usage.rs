@@ -40,9 +40,8 @@ impl Store {
         self.inner.check_running()?;
         let (mut sample, mut start) = (KeyspaceSample::default(), Token(0).to_bytes().to_vec());
         for _ in 0..pages_max {
-            let (range, filter) =
-                ((&start[..], Token(u128::MAX)), ScanFilter::Prefix(keyspace, b""));
-            let page = self.inner.scan_stored(range, filter, PAGE_RECORDS);
+            let filter = ScanFilter::Prefix(keyspace, b"");
+            let page = self.inner.scan_stored(&start, Token(u128::MAX), filter, PAGE_RECORDS);
             let page = page.map_err(|error| self.inner.stop(&error))?;
             for (key, entry) in page.records.iter().filter(|(_, entry)| !entry.is_empty()) {
                 sample.records += 1;

@@ -124,7 +124,7 @@ impl Collector {
             disk_space if disk_space.total_bytes == 0 => usize::MAX,
             disk_space => (disk_space.free_bytes / segment_bytes) as usize,
         };
-        let plan = plan_gc(&written, &live, (segment_bytes, reason), fit);
+        let plan = plan_gc(&written, &live, segment_bytes, reason, fit);
         if plan.segments.is_empty() {
             store.reclaim_all.store(false, Ordering::Relaxed);
             return Ok(());
@@ -236,7 +236,8 @@ struct GcPlan {
 fn plan_gc(
     written: &BTreeMap<u64, u64>,
     live: &BTreeMap<u64, u64>,
-    (segment_bytes, reason): (u64, GcReason),
+    segment_bytes: u64,
+    reason: GcReason,
     fit: usize,
 ) -> GcPlan {
     let live_in = |segment: &u64| live.get(segment).copied().unwrap_or(0);
@@ -305,8 +306,10 @@ pub(super) fn find_live_records(
         let current = store.shards.get_many(namespace, logged().map(|(_, key, ..)| &key[..]))?;
         for ((space, key, record, at), stored) in logged().zip(current) {
             let Some(stored) = stored else { continue };
-            let location = record::parse_value_pointer(key, &stored);
-            if let Some(location) = location.filter(|it| (it.segment, it.offset.into()) == *at) {
+            if let Some(location) = record::parse_value_pointer(key, &stored)
+                && location.segment == at.segment
+                && u64::from(location.offset) == at.offset
+            {
                 let key = Bytes::copy_from_slice(key); // release the segment's buffer
                 let flush_count = (!record::is_amended(&stored)).then_some(flush_count);
                 live.push(Relocation {
@@ -331,9 +334,11 @@ pub(super) fn find_live_records_by_full_scan(
     let mut live = Vec::new();
     for (space, index) in shards::all_tables() {
         let found = store.shards.find_records_in_segments(
-            (space, index),
+            space,
+            index,
             &[segment].into(),
-            (&[], usize::MAX),
+            &[],
+            usize::MAX,
         )?;
         for (key, location) in found {
             let _reading = store.segments.read_guard();
@@ -394,7 +399,7 @@ mod tests {
             let live_in = |segment| if segment <= empty { segment * MIB } else { 15 * MIB };
             (1..=20).map(|segment| (segment, live_in(segment))).collect()
         };
-        let chosen = |empty, reason| plan_gc(&lengths, &live(empty), (16 * MIB, reason), 16);
+        let chosen = |empty, reason| plan_gc(&lengths, &live(empty), 16 * MIB, reason, 16);
         assert!(chosen(1, GcReason::DeadBytes).segments.is_empty());
         let plan = chosen(8, GcReason::DeadBytes);
         assert_eq!(
@@ -414,7 +419,7 @@ mod tests {
             "fewer segments should be collected when the disk is full"
         );
         let squeezed =
-            |fit| plan_gc(&lengths, &live(4), (16 * MIB, GcReason::DiskSpace), fit).segments;
+            |fit| plan_gc(&lengths, &live(4), 16 * MIB, GcReason::DiskSpace, fit).segments;
         assert_eq!((squeezed(2), squeezed(1)), (vec![1, 2], vec![]));
     }
 
@@ -424,7 +429,7 @@ mod tests {
             |short, long| (1..=80).map(|it| (it, if it <= 60 { short } else { long })).collect();
         let (written, live) = (all(8192, 16 * MIB), all(1024, 8 * MIB));
         for reason in [GcReason::DeadBytes, GcReason::All, GcReason::DiskSpace] {
-            let chosen = plan_gc(&written, &live, (16 * MIB, reason), 4).segments;
+            let chosen = plan_gc(&written, &live, 16 * MIB, reason, 4).segments;
             let long = chosen.iter().filter(|segment| **segment > 60).count();
             assert!((2..=4).contains(&long), "{reason:?}: {chosen:?}");
         }

@@ -11,7 +11,7 @@ use super::job::{CompletionSender, Job, PreparedWrite, QueuedJob, notify_all};
 use super::state::StoreInner;
 use super::{hint_totals, retire, throttle};
 use crate::error::StoreError;
-use crate::record::{self, PointerRecord};
+use crate::record::{self, LogLocation, PointerRecord};
 use crate::wal::{CommitGroup, Entry, Log, Namespace};
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, Uid};
@@ -44,6 +44,16 @@ const GATHERED_BYTES_MAX: usize = 128 * 1024;
 /// even if the memtable is not full. This bounds the amount of WAL that must be replayed after a
 /// restart.
 pub(super) const LOG_BYTES_PER_MEMTABLE_BYTE: usize = 4;
+
+/// A client write that this node coordinates.
+#[derive(Clone, Copy)]
+struct ClientWrite<'a> {
+    key: &'a Key,
+    intent: &'a WriteIntent,
+    now_ms: u64,
+    /// The actor ID to use if this node cannot reuse an earlier one for the key.
+    fresh_actor: Actor,
+}
 
 /// The state of the store's single writer thread.
 pub(super) struct Writer {
@@ -95,7 +105,8 @@ impl Writer {
             let Some(store) = self.store.upgrade() else { return };
             let stopped = store.stopped.borrow().clone();
             if let Some(reason) = stopped {
-                let reject = |(job, _): QueuedJob| job.reject(StoreError::Stopped(reason.clone()));
+                let reject =
+                    |queued: QueuedJob| queued.job.reject(StoreError::Stopped(reason.clone()));
                 group.drain(..).for_each(reject);
                 continue;
             }
@@ -124,7 +135,7 @@ impl Writer {
                 Ok(()) => self.freeze_if_needed(&store, batch.checkpoints).await,
                 Err(error) => {
                     notify_all(batch.checkpoints, &Err(error.clone()));
-                    group.drain(..).for_each(|(job, _)| job.reject(error.clone()));
+                    group.drain(..).for_each(|queued| queued.job.reject(error.clone()));
                 }
             }
         }
@@ -169,7 +180,7 @@ impl Writer {
         // The jobs are already dequeued, so none was submitted under a newer filter than this one.
         let filter = store.key_filter.read().clone();
         group.reverse(); // pop jobs one by one, so that those left after an error can be rejected
-        while let Some((job, _permit)) = group.pop() {
+        while let Some(QueuedJob { job, permit: _permit }) = group.pop() {
             if filter.as_ref().is_some_and(|filter| !job.is_accepted_by(filter)) {
                 job.reject(StoreError::NotHolder);
                 continue;
@@ -178,22 +189,16 @@ impl Writer {
                 Job::Coordinate {
                     key,
                     intent,
-                    fallback_for: fallback_primary,
+                    fallback_for,
                     now_ms,
                     fresh_actor,
                     prepared,
                     synced,
                 } => {
-                    let time_and_actor = (now_ms, fresh_actor);
-                    let done = match fallback_primary {
-                        None => self.coordinate(store, batch, &key, &intent, time_and_actor),
-                        Some(primary) => self.coordinate_as_fallback(
-                            store,
-                            batch,
-                            (primary, &key),
-                            &intent,
-                            time_and_actor,
-                        ),
+                    let write = ClientWrite { key: &key, intent: &intent, now_ms, fresh_actor };
+                    let done = match fallback_for {
+                        None => self.coordinate(store, batch, write),
+                        Some(primary) => self.coordinate_as_fallback(store, batch, primary, write),
                     };
                     match done {
                         Ok(done) => {
@@ -219,8 +224,8 @@ impl Writer {
                     batch.synced.push(synced);
                     let mut results = Vec::with_capacity(writes.len());
                     for (key, intent, fresh_actor) in writes {
-                        let time_and_actor = (now_ms, fresh_actor);
-                        match self.coordinate(store, batch, &key, &intent, time_and_actor) {
+                        let write = ClientWrite { key: &key, intent: &intent, now_ms, fresh_actor };
+                        match self.coordinate(store, batch, write) {
                             Err(stopped) if !matches!(stopped, StoreError::Refused(_)) => {
                                 let _ = prepared.send(Err(stopped.clone()));
                                 return Err(stopped);
@@ -257,16 +262,16 @@ impl Writer {
                     batch.synced.push(synced);
                     raise_ballot_floor(store, batch, through);
                 }
-                Job::Remove { key, digest, only_tombstone, synced } => {
+                Job::Remove { key, digest, reason, synced } => {
                     batch.synced.push(synced);
-                    remove_if_unchanged(store, batch, (&key, digest), only_tombstone)?;
+                    remove_if_unchanged(store, batch, &key, digest, reason)?;
                 }
                 Job::Retire { key, confirmed, synced } => {
                     batch.synced.push(synced);
                     retire::advance_retirement(store, batch, &key, confirmed)?;
                 }
                 Job::StoreHint { target, key, object, now_ms, synced } => {
-                    match store_hint(store, batch, (target, &key), (&object, None), now_ms) {
+                    match store_hint(store, batch, target, &key, &object, None, now_ms) {
                         Ok(()) => batch.synced.push(synced),
                         Err(full @ (StoreError::HintsFull | StoreError::AllHintsFull)) => {
                             let _ = synced.send(Err(full));
@@ -279,7 +284,7 @@ impl Writer {
                 }
                 Job::DropHint { target, key, digest, synced } => {
                     batch.synced.push(synced);
-                    drop_hint(store, batch, (target, &key), digest)?;
+                    drop_hint(store, batch, target, &key, digest)?;
                 }
                 Job::SetOverflow { target, overflowed, synced } => {
                     batch.synced.push(synced);
@@ -322,10 +327,10 @@ impl Writer {
         let writing = store.reserve.lock_log();
         let (began, bytes) = (clock::now(), batch.log.bytes());
         let written = self.log.append(&mut batch.log).and_then(|written| {
-            store.segments.set_written(written.0, self.log.active_bytes())?;
+            store.segments.set_written(written.segment, self.log.active_bytes())?;
             Ok(written)
         });
-        let (segment, offset) = written.map_err(|error| store.stop(&error))?;
+        let LogLocation { segment, offset } = written.map_err(|error| store.stop(&error))?;
         let elapsed = began.elapsed();
         store.metrics.log.record(elapsed);
         self.sizer.record(bytes, elapsed);
@@ -334,8 +339,9 @@ impl Writer {
         drop(writing);
         store.position.store(self.log.position(), Ordering::Release);
         let written = std::mem::take(&mut batch.written).into_iter();
-        let written =
-            written.map(|(entry, within)| entry.into_database_entry((segment, offset + within)));
+        let written = written.map(|(entry, within)| {
+            entry.into_database_entry(LogLocation { segment, offset: offset + within })
+        });
         let written: Vec<Entry> = written.collect();
         let mut recent = store.memtables.write();
         written.into_iter().for_each(|entry| recent.active.insert(entry));
@@ -360,27 +366,20 @@ impl Writer {
         &mut self,
         store: &StoreInner,
         batch: &mut Batch,
-        key: &Key,
-        intent: &WriteIntent,
-        (now_ms, fresh_actor): (u64, Actor),
+        write: ClientWrite<'_>,
     ) -> Result<PreparedWrite, StoreError> {
+        let ClientWrite { key, intent, now_ms, .. } = write;
         let stored_key = Bytes::from(record::build_stored_key(key));
         let without_values = |pointer_record: &PointerRecord| pointer_record.base_for_write(intent);
         let local = batch.current_object(store, &stored_key, without_values)?;
         let is_new = local.is_none();
         let incarnation = *store.incarnation.read();
-        let done = self.apply_client_write(
-            batch,
-            (key, local),
-            intent,
-            incarnation,
-            (now_ms, fresh_actor),
-        )?;
+        let done = self.apply_client_write(batch, write, local, incarnation)?;
         let bytes = Bytes::from(record::encode(&stored_key, &done.object));
         let object_at = bytes.len() - done.object.encoded_len();
         let encoded = bytes.slice(object_at..);
         let amendment =
-            batch.build_amendment(store, (Namespace::Records, &stored_key), &done.object)?;
+            batch.build_amendment(store, Namespace::Records, &stored_key, &done.object)?;
         batch.put_record(stored_key, amendment.unwrap_or(bytes), is_new);
         batch.retirement_candidates.extend(retire::find_candidate(key, &done.object));
         Ok(PreparedWrite::new(encoded, &done, intent, now_ms))
@@ -394,28 +393,16 @@ impl Writer {
         &mut self,
         store: &StoreInner,
         batch: &mut Batch,
-        (primary, key): (Uid, &Key),
-        intent: &WriteIntent,
-        (now_ms, fresh_actor): (u64, Actor),
+        primary: Uid,
+        write: ClientWrite<'_>,
     ) -> Result<PreparedWrite, StoreError> {
+        let ClientWrite { key, intent, now_ms, .. } = write;
         let hint_key = hint_totals::encode_hint_key(primary, &record::build_stored_key(key));
         let hint = batch.latest_record(store, Namespace::Hints, &hint_key)?;
         let local = hint.and_then(|bytes| record::decode(&hint_key, bytes).ok());
         let incarnation = *store.incarnation.read();
-        let done = self.apply_client_write(
-            batch,
-            (key, local),
-            intent,
-            incarnation,
-            (now_ms, fresh_actor),
-        )?;
-        store_hint(
-            store,
-            batch,
-            (primary, key),
-            (&done.object, done.object.local_actor()),
-            now_ms,
-        )?;
+        let done = self.apply_client_write(batch, write, local, incarnation)?;
+        store_hint(store, batch, primary, key, &done.object, done.object.local_actor(), now_ms)?;
         Ok(PreparedWrite::new(done.object.encode().into(), &done, intent, now_ms))
     }
 
@@ -424,11 +411,11 @@ impl Writer {
     fn apply_client_write(
         &mut self,
         batch: &mut Batch,
-        (key, local): (&Key, Option<Object>),
-        intent: &WriteIntent,
+        write: ClientWrite<'_>,
+        local: Option<Object>,
         incarnation: Incarnation,
-        (now_ms, fresh_actor): (u64, Actor),
     ) -> Result<AppliedWrite, StoreError> {
+        let ClientWrite { key, intent, now_ms, fresh_actor } = write;
         let dot_source = DotSource { incarnation, clock: &mut self.clock, now_ms, fresh_actor };
         let checksum = |number: &[u8]| record::compute_value_checksum(key.bytes(), Some(number));
         let done = match intent.action {
@@ -459,7 +446,7 @@ impl Writer {
         let merges = Duration::from_millis(store.merge_backlog_ms.load(Ordering::Relaxed));
         let remaining = (2 * limit).saturating_sub(usage);
         let passed = self.resumed_at.elapsed();
-        worker::sleep(self.throttle.next_delay(passed, (consumed, remaining), merges)).await;
+        worker::sleep(self.throttle.next_delay(passed, consumed, remaining, merges)).await;
         self.resumed_at = clock::now();
         if !merges.is_zero() {
             self.checkpoint_began = self.resumed_at;

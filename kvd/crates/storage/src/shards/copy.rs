@@ -13,8 +13,8 @@ use super::bulk::WriteMethod;
 use super::runs::{self, RUNS};
 use super::tables::{self, HINTS, RECORDS, table_definition};
 use super::{
-    DatabaseError, FlushTarget, META, META_STOP_MARK, MergedRecords, SHARDS, Shard, Shards,
-    catch_redb_panic, iter_shard_entries, open_shard, shard_file_name,
+    DatabaseError, FlushTarget, META, META_STOP_MARK, MergedRecords, OpenMode, SHARDS, Shard,
+    Shards, catch_redb_panic, iter_shard_entries, open_shard, shard_file_name,
 };
 use crate::disk::{Disk, RedbBackend};
 use crate::memtable::Memtable;
@@ -191,7 +191,7 @@ impl ShardCopy {
         let as_corrupt = |error: super::ShardError| DatabaseError::Corrupted(format!("{error:?}"));
         let (cache, errors) = (shards.cache_bytes, &shards.first_error);
         let new =
-            open_shard(disk, (index, &name), (false, true), cache, errors).map_err(as_corrupt)?;
+            open_shard(disk, index, &name, OpenMode::Clean, cache, errors).map_err(as_corrupt)?;
         disk.rename(&name, &shard_file_name(index))?;
         // The rename must be durable before a checkpoint writes to the file and recycles log
         // segments.

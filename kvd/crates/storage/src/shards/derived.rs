@@ -46,7 +46,8 @@ impl Shards {
                     let blocks = shard.begin_read()?.open_table(RUNS)?;
                     let range = (Bound::Included(start), Bound::Unbounded);
                     let next = runs::find_next_candidate_key(
-                        (&runs, &blocks),
+                        &runs,
+                        &blocks,
                         range,
                         ScanFilter::Prefix(keyspace, b""),
                     )?;

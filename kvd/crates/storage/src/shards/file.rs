@@ -5,8 +5,9 @@ use super::key_filter::{self, KeyFilter};
 use super::runs::{self, RUNS, Runs};
 use super::view::ShardView;
 use super::{
-    DatabaseError, FlushTarget, META, META_APPLIED, META_KEYS, META_SHARD, ShardError, as_os_error,
-    bulk, catch_redb_panic, iter_shard_entries, node_metadata_key, read_fixed_bytes, tables,
+    DatabaseError, FlushTarget, META, META_APPLIED, META_KEYS, META_SHARD, OpenMode, ShardError,
+    as_os_error, bulk, catch_redb_panic, iter_shard_entries, node_metadata_key, read_fixed_bytes,
+    tables,
 };
 use crate::disk::{Disk, RedbBackend};
 use crate::memtable::Memtable;
@@ -102,7 +103,8 @@ impl Shard {
     /// Flushes the entries of a memtable that belong to this shard.
     pub(super) fn flush(
         &self,
-        (memtable, index): (&Memtable, usize),
+        memtable: &Memtable,
+        index: usize,
         through: u64,
         count: u64,
     ) -> Result<FlushTarget, DatabaseError> {
@@ -194,8 +196,9 @@ fn put_node_metadata(
 
 pub(super) fn open_shard(
     disk: &dyn Disk,
-    (index, name): (usize, &str),
-    (is_new, is_trusted): (bool, bool),
+    index: usize,
+    name: &str,
+    mode: OpenMode,
     cache_bytes: usize,
     first_error: &Arc<OnceLock<String>>,
 ) -> Result<Shard, ShardError> {
@@ -204,6 +207,7 @@ pub(super) fn open_shard(
         Some(error) => ShardError::Io(error.to_string()),
         None => ShardError::Unusable(name.to_owned(), error.to_string()),
     };
+    let is_new = mode == OpenMode::Create;
     let file = disk.open(name).map_err(io_error)?;
     if is_new {
         // An interrupted first start may have left a partially written file.
@@ -215,7 +219,7 @@ pub(super) fn open_shard(
     // durable and overwrite pages that the last durable state still needs. A power failure before
     // the next sync would then destroy both states.
     file.sync().map_err(io_error)?;
-    if !is_trusted {
+    if mode != OpenMode::Clean {
         // Pages from a failed sync are marked clean, so the sync above did not write them. Evict
         // them.
         file.evict_cached().map_err(io_error)?;
@@ -238,9 +242,10 @@ pub(super) fn open_shard(
         let mut transaction = database.begin_write()?;
         // Compaction also opens files, and the next commit may be a long time away.
         transaction.set_quick_repair(true);
-        match is_old {
-            true => tables::upgrade_tables(&transaction)?,
-            false => tables::create_tables(&transaction)?,
+        if is_old {
+            tables::upgrade_tables(&transaction)?;
+        } else {
+            tables::create_tables(&transaction)?;
         }
         {
             let mut meta = transaction.open_table(META)?;

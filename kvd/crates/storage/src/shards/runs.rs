@@ -22,7 +22,7 @@ use redb::{
 };
 use std::collections::BinaryHeap;
 use std::iter::Peekable;
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -204,7 +204,7 @@ impl Run {
                 Ok(records) => records,
                 Err(error) => return vec![Err(error)],
             };
-            records.retain(|(key, _)| range_contains((start, end), key));
+            records.retain(|(key, _)| RangeBounds::<[u8]>::contains(&(start, end), &key[..]));
             if order == Order::Descending {
                 records.reverse();
             }
@@ -217,7 +217,8 @@ impl Run {
         &self,
         blocks: &BlockTable,
         range: KeyRange<'_>,
-        (filter, limit): (ScanFilter<'_>, usize),
+        filter: ScanFilter<'_>,
+        limit: usize,
         order: Order,
     ) -> Result<ScanChunk, DatabaseError> {
         let mut found = ScanChunk::default();
@@ -238,30 +239,17 @@ impl Run {
 /// Returns a lower bound on the first key in `range` that matches `filter`, across all the sorted
 /// runs. Returns `None` if no key in the range matches.
 pub(super) fn find_next_candidate_key(
-    (runs, blocks): (&Runs, &BlockTable),
+    runs: &Runs,
+    blocks: &BlockTable,
     range: KeyRange<'_>,
     filter: ScanFilter<'_>,
 ) -> Result<Option<Bytes>, DatabaseError> {
     let mut next = None;
     for run in runs.iter() {
-        let through = run.scan_chunk(blocks, range, (filter, 1), Order::Ascending)?.through;
+        let through = run.scan_chunk(blocks, range, filter, 1, Order::Ascending)?.through;
         next = next.into_iter().chain(through).min();
     }
     Ok(next)
-}
-
-fn range_contains((start, end): KeyRange<'_>, key: &[u8]) -> bool {
-    let is_after = match start {
-        Bound::Included(start) => start <= key,
-        Bound::Excluded(start) => start < key,
-        Bound::Unbounded => true,
-    };
-    is_after
-        && match end {
-            Bound::Included(end) => key <= end,
-            Bound::Excluded(end) => key < end,
-            Bound::Unbounded => true,
-        }
 }
 
 /// Reads all records of a block.

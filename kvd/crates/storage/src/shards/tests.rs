@@ -1,9 +1,9 @@
 //! Model-based tests that check the database shards against an in-memory map.
 
-use super::{SHARDS, ShardCopy, Shards, shard_index};
+use super::{OpenMode, SHARDS, ShardCopy, Shards, shard_index};
 use crate::disk::RealDisk;
 use crate::memtable::Memtable;
-use crate::scan_chunk::ScanFilter;
+use crate::scan_chunk::{ScanFilter, ScanLimits};
 use crate::wal::{Entry, Namespace, encoded_entry_size};
 use crate::{record, run};
 use bytes::Bytes;
@@ -71,7 +71,8 @@ fn make_database_entry(key: &Bytes, version: u64, length: u16) -> Bytes {
         value_type: Default::default(),
     };
     let record = record::encode(key, &Object::from_parts(clock, [(dot, record)]));
-    record::to_database_entry(key, &record.into(), (version, 4096))
+    let location = record::LogLocation { segment: version, offset: 4096 };
+    record::to_database_entry(key, &record.into(), location)
 }
 
 struct Model {
@@ -84,15 +85,15 @@ struct Model {
     had_runs: usize,
 }
 
-fn open_shards(dir: &TempDir, is_new: bool) -> Shards {
+fn open_shards(dir: &TempDir, mode: OpenMode) -> Shards {
     let disk = RealDisk::new(dir.path()).unwrap();
-    Shards::open(&disk, (is_new, true), 1 << 20).unwrap_or_else(|error| panic!("{error:?}"))
+    Shards::open(&disk, mode, 1 << 20).unwrap_or_else(|error| panic!("{error:?}"))
 }
 
 impl Model {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let shards = open_shards(&dir, true);
+        let shards = open_shards(&dir, OpenMode::Create);
         let records = BTreeMap::new();
         let mut model = Self { dir, shards, records, writes: 0, memtables: 0, had_runs: 0 };
         model.flush((0..KEYS).map(|key| (key, Some(9))), None);
@@ -154,8 +155,9 @@ impl Model {
             }
             Step::Reopen => {
                 let elsewhere = tempfile::tempdir().unwrap();
-                self.shards = open_shards(&elsewhere, true); // close the files before reopening them
-                self.shards = open_shards(&self.dir, false);
+                // Close the files before reopening them.
+                self.shards = open_shards(&elsewhere, OpenMode::Create);
+                self.shards = open_shards(&self.dir, OpenMode::Clean);
             }
         }
         self.had_runs += usize::from(!self.shards.pending_merges().is_empty());
@@ -183,10 +185,10 @@ impl Model {
         for filter in [ScanFilter::All, ScanFilter::Prefix(KEYSPACES[1], b"")] {
             let (mut from, mut found) = (Vec::new(), Vec::new());
             loop {
-                let range = (&from[..], Bound::Unbounded);
+                let limits = ScanLimits { records: 50, bytes: 1 << 20 };
                 let page = self
                     .shards
-                    .scan_chunk(Namespace::Records, range, filter, (50, 1 << 20))
+                    .scan_chunk(Namespace::Records, &from, Bound::Unbounded, filter, limits)
                     .unwrap();
                 let next = page.next_start();
                 found.extend(page.records.into_iter().filter(|(_, value)| !value.is_empty()));
@@ -210,8 +212,8 @@ impl Model {
             assert!(is_known, "a scan would skip this record");
         }
         let keys = (self.records.keys().next().unwrap(), self.records.keys().nth(40).unwrap());
-        let down =
-            self.shards.scan_ordered((keys.0, keys.1), Order::Descending, (99, 1 << 20)).unwrap();
+        let limits = ScanLimits { records: 99, bytes: 1 << 20 };
+        let down = self.shards.scan_ordered(keys.0, keys.1, Order::Descending, limits).unwrap();
         let found = down.records.iter().filter(|(_, value)| !value.is_empty());
         let expected = self.records.range::<Bytes, _>(keys.0..keys.1).rev();
         assert!(expected.eq(found.map(|(key, value)| (key, value))));

@@ -6,7 +6,7 @@ use super::tables::{self, table_definition};
 use super::{DatabaseError, OpenTable, Shard, leaf_index};
 use crate::record::{self, ValuePointer};
 use crate::run::{self, SharedFilter};
-use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanChunk, ScanFilter};
+use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanChunk, ScanFilter, ScanLimits};
 use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;
@@ -82,18 +82,15 @@ impl ShardView {
     pub(super) fn find_records_in_segments(
         &self,
         segments: &BTreeSet<u64>,
-        (after, limit): (&[u8], usize),
+        after: &[u8],
+        limit: usize,
     ) -> Result<Vec<(Bytes, ValuePointer)>, DatabaseError> {
+        let limits = ScanLimits { records: EXAMINED_RECORDS_MAX, bytes: usize::MAX };
         let mut located = Vec::new();
         let mut next = Some([after, &[0]].concat());
         while let Some(start) = next.take().filter(|_| located.len() < limit) {
-            let range = (&start[..], Bound::Unbounded);
-            let page = self.scan_chunk(
-                range,
-                ScanFilter::All,
-                (EXAMINED_RECORDS_MAX, usize::MAX),
-                LEAVES - 1,
-            )?;
+            let page =
+                self.scan_chunk(&start, Bound::Unbounded, ScanFilter::All, limits, LEAVES - 1)?;
             next = page.next_start();
             for (key, stored) in page.records {
                 let location = record::parse_value_pointer(&key, &stored);
@@ -104,28 +101,29 @@ impl ShardView {
         Ok(located)
     }
 
-    /// Scans a range for records that match `filter`. `bounds` is a pair of limits on the result:
-    /// the maximum record count and the approximate maximum size in bytes. `last_leaf` is the index
-    /// of the Merkle leaf in which the range ends.
+    /// Scans from `start` (inclusive) to `end` for records that match `filter`. `last_leaf` is the
+    /// index of the Merkle leaf in which the range ends.
     pub(super) fn scan_chunk(
         &self,
-        (start, end): (&[u8], Bound<&[u8]>),
+        start: &[u8],
+        end: Bound<&[u8]>,
         filter: ScanFilter<'_>,
-        bounds: (usize, usize),
+        limits: ScanLimits,
         last_leaf: u32,
     ) -> Result<ScanChunk, DatabaseError> {
-        let older = self.scan_table((start, end), filter, bounds, last_leaf)?;
+        let older = self.scan_table(start, end, filter, limits, last_leaf)?;
         let range = (Bound::Included(start), end);
-        self.overlay_runs(older, range, (filter, bounds.0), Order::Ascending)
+        self.overlay_runs(older, range, filter, limits.records, Order::Ascending)
     }
 
-    /// Scans from `low` (inclusive) to `high` (exclusive) in the given order, stopping at `limit`
-    /// records or about `bytes_max` bytes. `high` must be greater than `low`.
+    /// Scans from `low` (inclusive) to `high` (exclusive) in the given order. `high` must be
+    /// greater than `low`.
     pub(super) fn scan_ordered(
         &self,
-        (low, high): (&[u8], &[u8]),
+        low: &[u8],
+        high: &[u8],
         order: Order,
-        (limit, bytes_max): (usize, usize),
+        limits: ScanLimits,
     ) -> Result<ScanChunk, DatabaseError> {
         let mut entries = self.table.range::<&[u8]>(low..high)?;
         let (mut found, mut bytes) = (ScanChunk::default(), 0);
@@ -137,13 +135,13 @@ impl ShardView {
             let (key, value) = (key.value(), value.value());
             bytes += record::full_record_length(key, value);
             found.records.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-            if found.records.len() >= limit || bytes >= bytes_max {
+            if limits.is_reached(found.records.len(), bytes) {
                 found.through = Some(Bytes::copy_from_slice(key));
                 break;
             }
         }
         let range = (Bound::Included(low), Bound::Excluded(high));
-        self.overlay_runs(found, range, (ScanFilter::All, limit), order)
+        self.overlay_runs(found, range, ScanFilter::All, limits.records, order)
     }
 
     /// Merges the sorted runs' records for a key range into `older`, the result of scanning that
@@ -152,7 +150,8 @@ impl ShardView {
         &self,
         older: ScanChunk,
         (start, end): KeyRange<'_>,
-        filter: (ScanFilter<'_>, usize),
+        filter: ScanFilter<'_>,
+        limit: usize,
         order: Order,
     ) -> Result<ScanChunk, DatabaseError> {
         let reached = older.through.as_deref();
@@ -163,7 +162,7 @@ impl ShardView {
         };
         let mut newer = ScanChunk::default();
         for run in self.runs.iter() {
-            let found = run.scan_chunk(self.blocks()?, range, filter, order)?;
+            let found = run.scan_chunk(self.blocks()?, range, filter, limit, order)?;
             if found != ScanChunk::default() {
                 newer = newer.merge_over(found, order);
             }
@@ -173,9 +172,10 @@ impl ShardView {
 
     fn scan_table(
         &self,
-        (start, end): (&[u8], Bound<&[u8]>),
+        start: &[u8],
+        end: Bound<&[u8]>,
         filter: ScanFilter<'_>,
-        (limit, bytes_max): (usize, usize),
+        limits: ScanLimits,
         last_leaf: u32,
     ) -> Result<ScanChunk, DatabaseError> {
         let (mut found, mut bytes, mut examined) = (ScanChunk::default(), 0, 0);
@@ -194,9 +194,7 @@ impl ShardView {
                 } else {
                     skipped += 1;
                 }
-                if found.records.len() >= limit
-                    || bytes >= bytes_max
-                    || examined >= EXAMINED_RECORDS_MAX
+                if limits.is_reached(found.records.len(), bytes) || examined >= EXAMINED_RECORDS_MAX
                 {
                     found.through = Some(Bytes::copy_from_slice(key));
                     return Ok(found);

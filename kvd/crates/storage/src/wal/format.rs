@@ -13,7 +13,7 @@
 //! the entries. The salt prevents replay from accepting leftovers in a recycled segment, or a
 //! client's value that imitates a group.
 
-use crate::record;
+use crate::record::{self, LogLocation};
 use bytes::{Buf, BufMut, Bytes};
 
 /// The alignment of commit groups, in bytes. The value is chosen so that a disk sector or
@@ -73,9 +73,8 @@ pub enum Entry {
 }
 
 impl Entry {
-    /// Converts a WAL entry to its database representation. `location` is the segment number and
-    /// offset of the entry's value in the WAL.
-    pub fn into_database_entry(self, location: (u64, u64)) -> Self {
+    /// Converts a WAL entry, whose value was written at `location`, to its database representation.
+    pub fn into_database_entry(self, location: LogLocation) -> Self {
         match self {
             Self::Record { space, key, value } => {
                 let value = record::to_database_entry(&key, &value, location);

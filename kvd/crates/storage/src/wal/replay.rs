@@ -14,6 +14,7 @@ use super::format::{
     segment_file_name,
 };
 use crate::disk::{Disk, DiskFile};
+use crate::record::LogLocation;
 use bytes::Bytes;
 use std::io;
 
@@ -26,6 +27,15 @@ pub struct Corruption {
     /// The byte offset of the corruption, or `None` if groups are missing from the end of the
     /// segment.
     pub offset: Option<u64>,
+}
+
+/// Whether an earlier start is known to have created the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LogState {
+    /// No start has completed, so segments may be missing or incomplete.
+    New,
+    /// The log was created, so a missing segment or segment header indicates corruption.
+    Existing,
 }
 
 /// The result of replaying the log.
@@ -45,16 +55,16 @@ pub struct ReplayReport {
 pub(super) fn replay_segments(
     disk: &dyn Disk,
     segment_bytes: u64,
-    (applied, log_exists): (u64, bool),
+    applied: u64,
+    state: LogState,
     live: &[u64],
-    mut apply: impl FnMut((u64, u64), Entry),
+    mut apply: impl FnMut(LogLocation, Entry),
 ) -> io::Result<(ReplayReport, Option<(u64, u32)>)> {
     let mut replayed = ReplayReport::default();
     let mut before = None;
     let mut next = applied + 1;
-    let expected = (log_exists, segment_bytes);
     for &number in live {
-        if log_exists && number != next {
+        if state == LogState::Existing && number != next {
             replayed
                 .corruptions
                 .push(Corruption { segment: segment_file_name(next), offset: None });
@@ -68,9 +78,9 @@ pub(super) fn replay_segments(
             let segment = segment_file_name(previous);
             replayed.corruptions.push(Corruption { segment, offset: None });
         }
-        before = Some((number, segment.replay(expected, &mut replayed, &mut apply)));
+        before = Some((number, segment.replay(state, segment_bytes, &mut replayed, &mut apply)));
     }
-    if log_exists && live.is_empty() {
+    if state == LogState::Existing && live.is_empty() {
         replayed.corruptions.push(Corruption { segment: segment_file_name(next), offset: None });
     }
     Ok((replayed, before))
@@ -81,10 +91,10 @@ pub(super) fn replay_segments(
 pub fn read_entries(
     disk: &dyn Disk,
     number: u64,
-    mut take: impl FnMut((u64, u64), Entry),
+    mut take: impl FnMut(LogLocation, Entry),
 ) -> io::Result<()> {
     let segment = Segment::load(number, &*disk.open(&segment_file_name(number))?)?;
-    segment.replay((true, 0), &mut ReplayReport::default(), &mut take);
+    segment.replay(LogState::Existing, 0, &mut ReplayReport::default(), &mut take);
     Ok(())
 }
 
@@ -133,19 +143,20 @@ impl Segment {
     /// Applies the segment's commit groups. Returns the number of groups that the segment is known
     /// to have contained, including corrupt ones.
     ///
-    /// If `log_exists` is set, a missing header is reported as corruption, because kvd writes the
+    /// In an existing log, a missing header is reported as corruption, because kvd writes the
     /// header before it gives a segment file its final name. A segment shorter than `min_length` is
     /// reported as truncated.
     pub(super) fn replay(
         &self,
-        (log_exists, min_length): (bool, u64),
+        state: LogState,
+        min_length: u64,
         replayed: &mut ReplayReport,
-        apply: &mut impl FnMut((u64, u64), Entry),
+        apply: &mut impl FnMut(LogLocation, Entry),
     ) -> u32 {
         let (mut at, mut expected, mut first_unreadable) = (BLOCK, 0, None);
         let Some((_, salt)) = self.header() else {
             // Without the header's salt, no group can be verified.
-            if log_exists || self.has_group_headers() {
+            if state == LogState::Existing || self.has_group_headers() {
                 let segment = segment_file_name(self.number);
                 replayed.corruptions.push(Corruption { segment, offset: Some(0) });
             }
@@ -165,7 +176,8 @@ impl Segment {
                         replayed.corruptions.push(Corruption { segment, offset: Some(offset) });
                     }
                     for (offset, entry) in entries {
-                        apply((self.number, (at + offset) as u64), entry);
+                        let offset = (at + offset) as u64;
+                        apply(LogLocation { segment: self.number, offset }, entry);
                     }
                     replayed.groups += 1;
                     expected = index.saturating_add(1);

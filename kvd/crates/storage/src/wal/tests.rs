@@ -8,6 +8,7 @@ use super::spares::BUSY_SPARES_MIN;
 use super::*;
 use crate::disk::{Disk, RealDisk};
 use crate::mutation::fuzz_decoder;
+use crate::record::LogLocation;
 use bytes::{Buf, Bytes};
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ fn open_log(dir: &std::path::Path, applied: u64) -> (Log, ReplayReport, Vec<Entr
     let mut entries = Vec::new();
     let disk = Arc::new(RealDisk::new(dir).unwrap());
     let (log, replayed) =
-        Log::open(disk, SEGMENT_BYTES, (applied, true), |_, entry| entries.push(entry))
+        Log::open(disk, SEGMENT_BYTES, applied, LogState::Existing, |_, entry| entries.push(entry))
             .expect("failed to open the log");
     (log, replayed, entries)
 }
@@ -66,13 +67,13 @@ fn append_and_replay_report_the_same_value_location() {
     let mut group = CommitGroup::default();
     group.push_record(Namespace::Records, b"other", b"1");
     let within = group.push_record(Namespace::Records, b"key", b"the value");
-    let (segment, offset) = log.append(&mut group).unwrap();
-    let written = (segment, offset + within);
+    let LogLocation { segment, offset } = log.append(&mut group).unwrap();
+    let written = LogLocation { segment, offset: offset + within };
     drop(log);
     let file = std::fs::read(dir.path().join(segment_file_name(segment))).unwrap();
-    assert!(file[written.1 as usize..].starts_with(b"the value"));
+    assert!(file[written.offset as usize..].starts_with(b"the value"));
     let (mut places, disk) = (Vec::new(), Arc::new(RealDisk::new(dir.path()).unwrap()));
-    Log::open(disk, SEGMENT_BYTES, (0, true), |place, _| places.push(place)).unwrap();
+    Log::open(disk, SEGMENT_BYTES, 0, LogState::Existing, |place, _| places.push(place)).unwrap();
     assert_eq!(places.last(), Some(&written));
 }
 
@@ -313,10 +314,15 @@ fn a_mutated_group_with_a_valid_checksum_is_skipped_or_replayed() {
             Bytes::from([encode_segment_header(number, UNKNOWN_GROUP_COUNT, salt), group].concat());
         let mut replayed = ReplayReport::default();
         let segment = Segment { number, bytes: bytes.clone() };
-        segment.replay((true, 0), &mut replayed, &mut |(_, offset), entry| {
-            let (Entry::Record { value, .. } | Entry::NodeMetadata { value, .. }) = entry;
-            assert!(bytes[offset as usize..].starts_with(&value));
-        });
+        segment.replay(
+            LogState::Existing,
+            0,
+            &mut replayed,
+            &mut |LogLocation { offset, .. }, entry| {
+                let (Entry::Record { value, .. } | Entry::NodeMetadata { value, .. }) = entry;
+                assert!(bytes[offset as usize..].starts_with(&value));
+            },
+        );
         replayed.groups == 1
     });
 }

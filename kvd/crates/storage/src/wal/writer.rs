@@ -4,9 +4,10 @@ use super::format::{
     BLOCK, CommitGroup, Entry, UNKNOWN_GROUP_COUNT, encode_position, encode_segment_header,
     segment_file_name,
 };
-use super::replay::{ReplayReport, replay_segments};
+use super::replay::{LogState, ReplayReport, replay_segments};
 use super::spares::SparePool;
 use crate::disk::{Disk, DiskFile};
+use crate::record::LogLocation;
 use kvd_runtime::clock;
 use std::io;
 use std::sync::Arc;
@@ -40,14 +41,14 @@ impl Log {
     /// `apply` is called for each entry, with the segment number and offset of the entry's value.
     /// The entries of a segment share one buffer.
     ///
-    /// If `log_exists` is set, the segments are expected to be numbered consecutively from
-    /// `applied + 1`, and at least one must exist. Missing segments are reported as corruption in
-    /// the returned report.
+    /// The segments of an existing log must be numbered consecutively from `applied + 1`, and at
+    /// least one must exist. Missing segments are reported as corruption in the returned report.
     pub fn open(
         disk: Arc<dyn Disk>,
         segment_bytes: u64,
-        (applied, log_exists): (u64, bool),
-        apply: impl FnMut((u64, u64), Entry),
+        applied: u64,
+        state: LogState,
+        apply: impl FnMut(LogLocation, Entry),
     ) -> io::Result<(Self, ReplayReport)> {
         let files = disk.list()?;
         let spares = Arc::new(SparePool::open(Arc::clone(&disk), segment_bytes, &files)?);
@@ -57,7 +58,7 @@ impl Log {
         let last = numbers.last().copied().unwrap_or(0).max(applied);
         let (old, live): (Vec<u64>, Vec<u64>) = numbers.into_iter().partition(|n| *n <= applied);
         let (replayed, before) =
-            replay_segments(&*disk, segment_bytes, (applied, log_exists), &live, apply)?;
+            replay_segments(&*disk, segment_bytes, applied, state, &live, apply)?;
         // Everything up to and including segment `applied` is in the database.
         let recovered = before.map_or(0, |(number, groups)| encode_position(number, groups));
         let recovered = recovered.max(encode_position(applied, u32::MAX));
@@ -84,12 +85,11 @@ impl Log {
         Ok((log, replayed))
     }
 
-    /// Appends a commit group to the WAL and syncs it to disk. Returns the group's segment number
-    /// and offset.
+    /// Appends a commit group to the WAL and syncs it to disk. Returns the group's location.
     ///
     /// The caller must not append again after an error, because the failed group may or may not be
     /// on disk.
-    pub fn append(&mut self, group: &mut CommitGroup) -> io::Result<(u64, u64)> {
+    pub fn append(&mut self, group: &mut CommitGroup) -> io::Result<LogLocation> {
         let needed = group.padded_bytes();
         if self.offset + needed > self.length {
             self.spares.mark_busy();
@@ -98,7 +98,7 @@ impl Log {
         let bytes = group.seal(self.salt, self.number, self.index);
         self.file.write_at(self.offset, bytes)?;
         self.file.sync()?;
-        let location = (self.number, self.offset);
+        let location = LogLocation { segment: self.number, offset: self.offset };
         self.offset += needed;
         self.index += 1;
         self.appended += needed;

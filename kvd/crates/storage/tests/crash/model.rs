@@ -37,12 +37,19 @@ pub(crate) fn fail<T>(message: impl Into<String>) -> Result<T, Failure> {
 pub(crate) enum ModelWrite {
     Coordinate(WriteIntent),
     Merge(Object),
-    /// A TTL update (touch), given as its timestamp and the new expiry time in milliseconds.
-    Touch((u64, u64)),
+    /// A TTL update (touch).
+    Touch(TouchTimes),
     /// A tombstone removal that applies only if the stored object still has the given digest.
     CollectTombstone(Key, Digest),
     /// The unconditional removal of a hint.
     DropHint,
+}
+
+/// The timestamp of a TTL update and the expiry time that it sets.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TouchTimes {
+    pub(crate) now_ms: u64,
+    pub(crate) expiry_ms: u64,
 }
 
 /// The expected state of one key. It consists of the last acknowledged state and an ordered list of
@@ -123,7 +130,10 @@ pub(crate) fn make_touch_intent(expiry_ms: u64) -> WriteIntent {
 
 /// Applies a TTL update (touch) to the object `copy` and returns the updated object. Returns `None`
 /// if the object does not have exactly one value.
-pub(crate) fn apply_touch(copy: &Object, (now_ms, expiry_ms): (u64, u64)) -> Option<Object> {
+pub(crate) fn apply_touch(
+    copy: &Object,
+    TouchTimes { now_ms, expiry_ms }: TouchTimes,
+) -> Option<Object> {
     let clock = &mut HybridClock::resume(Counter(0));
     let dot_source =
         DotSource { incarnation: Incarnation(1), clock, now_ms, fresh_actor: Actor(0) };

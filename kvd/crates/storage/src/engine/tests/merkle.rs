@@ -123,7 +123,7 @@ fn merkle_tree_matches_the_stored_records() {
         for i in 0..40 {
             let key = make_key(&format!("k{i}"));
             let leaf_index = Span::leaf_of(key.token()).first;
-            let listed = store.list_digests(keyspace, leaf_index, (None, None)).unwrap();
+            let listed = store.list_digests(keyspace, leaf_index, None, None).unwrap();
             let (_, digest) = listed.records.iter().find(|(k, _)| k == key.bytes()).unwrap();
             leaves.entry(leaf_index).or_default().add(*digest);
         }
@@ -153,14 +153,14 @@ fn leaf_digests_are_complete_and_stay_within_the_leaf() {
     for name in &names {
         let key = make_key(name);
         let leaf_index = Span::leaf_of(key.token()).first;
-        let listed = store.list_digests(keyspace, leaf_index, (None, None)).unwrap();
+        let listed = store.list_digests(keyspace, leaf_index, None, None).unwrap();
         assert!(listed.records.iter().any(|(listed, _)| listed == key.bytes()), "{name}");
         if let Some(before) = leaf_index.checked_sub(1) {
             assert_eq!(
-                store.list_digests(keyspace, before, (Some(&key), None)).unwrap(),
+                store.list_digests(keyspace, before, Some(&key), None).unwrap(),
                 Default::default()
             );
         }
     }
-    assert_eq!(store.list_digests(keyspace, LEAVES - 1, (None, None)).unwrap(), Default::default());
+    assert_eq!(store.list_digests(keyspace, LEAVES - 1, None, None).unwrap(), Default::default());
 }

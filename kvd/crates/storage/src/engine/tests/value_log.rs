@@ -30,13 +30,14 @@ fn list_segment_files(dir: &Path) -> Vec<std::path::PathBuf> {
 fn overwrite(store: &Store, name: &str, value: &str, request: u128) {
     let seen = store.read(&make_key(name)).unwrap_or_default();
     let context = Some(seen.map_or_else(Clock::new, |copy| copy.clock().clone()));
-    write_with_context(store, name, (context, value), request);
+    write_with_context(store, name, context, value, request);
 }
 
 fn write_with_context(
     store: &Store,
     name: &str,
-    (context, value): (Option<Clock>, &str),
+    context: Option<Clock>,
+    value: &str,
     request: u128,
 ) {
     let value = Some(Value::Plain(value.to_owned().into()));
@@ -296,7 +297,7 @@ fn overwrite_does_not_read_the_old_value() {
         }
         corrupt_value(dir.path(), &format!("{old}{request}"));
         assert_eq!(store.read(&make_key(&name)), Err(StoreError::BadRecord));
-        write_with_context(&store, &name, (Some(Clock::from_dots([dot])), &new), request + 1);
+        write_with_context(&store, &name, Some(Clock::from_dots([dot])), &new, request + 1);
         let copy = store.read(&make_key(&name)).unwrap().unwrap();
         assert!(!copy.is_partial(), "the overwritten copy should be complete");
         assert_eq!(copy.live_values(0)[0].1.value, Some(Value::Plain(new.clone().into())));

@@ -4,7 +4,8 @@
 use super::{CrashRun, HINT_TARGET};
 use crate::completions::{METADATA_NAMES, check_rejects_all_operations, wait_for_result};
 use crate::model::{
-    Failure, ModelWrite, apply_touch, apply_write, fail, format_object, make_touch_intent,
+    Failure, ModelWrite, TouchTimes, apply_touch, apply_write, fail, format_object,
+    make_touch_intent,
 };
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, RequestId};
@@ -23,7 +24,7 @@ pub(super) enum PendingWrite {
     Coordinate(Key, WriteIntent, Actor, Completion<PreparedWrite>, Completion<()>),
     Merge(Key, Object, Completion<()>),
     /// A TTL update (touch) coordinated by this node, with its timestamp and the new expiry time.
-    Touch(Key, (u64, u64), Completion<()>),
+    Touch(Key, TouchTimes, Completion<()>),
     /// A merge of an object's outline (its metadata without its values) into the store.
     Outline(Key, Object, Completion<bool>, Completion<()>),
     CollectTombstone(Key, Digest, Completion<()>),
@@ -106,7 +107,8 @@ impl CrashRun {
         let (key, copy) = *self.rng.pick(&large);
         // The value must not expire, by the simulated clock or by the real one that tombstone
         // collection uses.
-        let times = (self.now_ms, u64::MAX / 2 + self.rng.below(1 << 20));
+        let expiry_ms = u64::MAX / 2 + self.rng.below(1 << 20);
+        let times = TouchTimes { now_ms: self.now_ms, expiry_ms };
         let (key, object) = (key.clone(), apply_touch(copy, times)?);
         let route = self.rng.below(3);
         let store = self.store();
@@ -123,8 +125,9 @@ impl CrashRun {
                 PendingWrite::Outline(key, object, merged, synced)
             }
             _ => {
-                let intent = make_touch_intent(times.1);
-                let (_, synced) = store.coordinate(key.clone(), intent, None, times.0, Actor(0));
+                let intent = make_touch_intent(expiry_ms);
+                let (_, synced) =
+                    store.coordinate(key.clone(), intent, None, times.now_ms, Actor(0));
                 PendingWrite::Touch(key, times, synced)
             }
         })
