@@ -23,7 +23,7 @@ use kvd_core::version::object::{
     RecentIncrements, Record, ReplicaRead, WriteAction, WriteIntent,
 };
 use kvd_core::version::vector::{Actor, Clock, Dot};
-use kvd_storage::record;
+use kvd_storage::record::{self, LogLocation};
 use std::path::Path;
 
 /// Asserts that the golden file `name` equals `written`, and returns the file's contents.
@@ -246,7 +246,7 @@ fn record_v3_matches_golden_file() {
     let whole = Bytes::from(record::encode(&stored_key, &object.with_local_actor(Some(mine))));
     let sample = assert_matches_golden_file(
         "record-v3.bin",
-        &record::to_database_entry(&stored_key, &whole, (2, 4096)),
+        &record::to_database_entry(&stored_key, &whole, LogLocation { segment: 2, offset: 4096 }),
     );
     let location =
         record::ValuePointer { segment: 2, offset: 4096, full_length: whole.len() as u32 };
@@ -376,7 +376,7 @@ fn record_v4_matches_golden_file() {
     let logged = Bytes::from(record::encode(&stored_key, &object));
     let pointer = record::decode_pointer_record(
         &stored_key,
-        &record::to_database_entry(&stored_key, &logged, (2, 4096)),
+        &record::to_database_entry(&stored_key, &logged, LogLocation { segment: 2, offset: 4096 }),
     );
     let expiry = Record { expires_at_ms: Some(5000), ..make_record(None, 0, 0) };
     let intent = WriteIntent { action: WriteAction::Touch, ..WriteIntent::new(None, expiry) };

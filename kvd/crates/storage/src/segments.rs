@@ -40,6 +40,22 @@ pub struct Segments {
     readers: RwLock<Arc<()>>,
 }
 
+/// The number of bytes written to each segment, live or dead, by segment number.
+#[derive(Debug)]
+pub struct WrittenBytes(pub BTreeMap<u64, u64>);
+
+/// The size of the records and hints that the database still points to, by segment number. A
+/// segment without live records has no entry.
+#[derive(PartialEq, Eq, Debug)]
+pub struct LiveBytes(pub BTreeMap<u64, u64>);
+
+impl LiveBytes {
+    /// Returns the live bytes of a segment, or `None` if it has no live records.
+    pub fn get(&self, segment: u64) -> Option<u64> {
+        self.0.get(&segment).copied()
+    }
+}
+
 /// The file length and the used length of a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Extent {
@@ -192,9 +208,10 @@ impl Segments {
     }
 
     /// Returns the number of bytes written to each segment whose number is at most `through`.
-    pub fn written_bytes(&self, through: u64) -> BTreeMap<u64, u64> {
+    pub fn written_bytes(&self, through: u64) -> WrittenBytes {
         let files = self.files.lock();
-        files.extents.range(..=through).map(|(number, extent)| (*number, extent.written)).collect()
+        let extents = files.extents.range(..=through);
+        WrittenBytes(extents.map(|(number, extent)| (*number, extent.written)).collect())
     }
 
     /// Unregisters the given segments after waiting for all readers that may still be using them.

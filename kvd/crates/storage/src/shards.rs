@@ -29,6 +29,7 @@ use super::disk::Disk;
 use super::memtable::Memtable;
 use super::record::{self, ValuePointer};
 use super::scan_chunk::{ScanChunk, ScanFilter, ScanLimits};
+use super::segments::LiveBytes;
 use super::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;
@@ -375,7 +376,7 @@ impl Shards {
 
     /// Returns the total size of the live records and hints in each log segment, as of the last
     /// checkpoint.
-    pub fn live_bytes_by_segment(&self) -> Result<BTreeMap<u64, u64>, DatabaseError> {
+    pub fn live_bytes_by_segment(&self) -> Result<LiveBytes, DatabaseError> {
         catch_redb_panic(|| {
             let mut live_bytes = BTreeMap::new();
             for shard in self.all_shards() {
@@ -384,7 +385,7 @@ impl Shards {
                     *live_bytes.entry(segment.value()).or_default() += bytes.value();
                 }
             }
-            Ok(live_bytes)
+            Ok(LiveBytes(live_bytes))
         })
     }
 

@@ -16,6 +16,7 @@ use kvd_core::version::object::{Object, Outline};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_storage::StoreError;
+use kvd_storage::scan_chunk::ScanDetail;
 use proto::token::Token;
 use proto::v1::{KeyRange, ScanAnswer, ScanCall, ScanEntry, answer, call};
 use std::sync::Arc;
@@ -222,7 +223,8 @@ async fn read_local_page(
     // Use a blocking thread, because a page may read thousands of uncached records.
     let walk = kvd_runtime::blocking::spawn(move || match selection {
         KeySelection::Group(range) => {
-            Ok((store.scan_group(keyspace, (to, &range), outlines, limit)?, None))
+            let detail = if outlines { ScanDetail::Outlines } else { ScanDetail::Full };
+            Ok((store.scan_group(keyspace, to, &range, detail, limit)?, None))
         }
         KeySelection::Prefix(prefix) => {
             let page = match outlines {

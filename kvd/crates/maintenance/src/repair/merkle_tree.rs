@@ -103,7 +103,7 @@ impl MerkleTree {
             let (mut all, mut after) = (DigestPage::default(), after);
             loop {
                 let page =
-                    store.list_digests(keyspace, leaf_index, (after.as_ref(), through.as_ref()))?;
+                    store.list_digests(keyspace, leaf_index, after.as_ref(), through.as_ref())?;
                 all.records.extend(page.records);
                 all.has_more = page.has_more;
                 if !all.has_more || all.records.len() >= limit {

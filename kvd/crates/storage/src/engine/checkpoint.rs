@@ -293,9 +293,9 @@ fn recycle_segments(
     closed: &[u64],
 ) -> Result<(), StoreError> {
     let live_bytes = store.shards.live_bytes_by_segment().map_err(|error| store.stop(&error))?;
-    let flushed_segments = store.segments.written_bytes(through).into_keys();
+    let flushed_segments = store.segments.written_bytes(through).0.into_keys();
     let dead: Vec<u64> =
-        flushed_segments.filter(|segment| !live_bytes.contains_key(segment)).collect();
+        flushed_segments.filter(|segment| live_bytes.get(*segment).is_none()).collect();
     store.segments.remove(&dead);
     let is_low_on_space = GcReason::current(store) == GcReason::DiskSpace;
     let recycled = dead.iter().try_for_each(|segment| spares.recycle(*segment, is_low_on_space));

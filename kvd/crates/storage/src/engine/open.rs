@@ -13,7 +13,7 @@ use crate::identity::{DataDirectory, DirectoryError};
 use crate::memtable::{Memtable, Memtables};
 use crate::record;
 use crate::reserve::{self, Reserve};
-use crate::segments::Segments;
+use crate::segments::{LiveBytes, Segments};
 use crate::shards::{self, DatabaseError, OpenMode, ShardError, Shards};
 use crate::wal::{self, Entry, Log, LogState, SparePool};
 use bytes::Bytes;
@@ -296,7 +296,8 @@ fn register_live_segments(
     log: &mut Log,
     segments: &Segments,
 ) -> Result<BTreeSet<u64>, DatabaseError> {
-    let (spares, mut live_bytes) = (log.spares(), shards.live_bytes_by_segment()?);
+    let spares = log.spares();
+    let LiveBytes(mut live_bytes) = shards.live_bytes_by_segment()?;
     for segment in log.take_applied_segments() {
         if segments.is_empty(segment)? {
             spares.recycle(segment, true)?;

@@ -7,6 +7,7 @@
 use super::job::{Job, Relocation};
 use super::state::StoreInner;
 use crate::error::StoreError;
+use crate::segments::{LiveBytes, WrittenBytes};
 use crate::shards::{self, DatabaseError};
 use crate::wal::{self, Entry, Namespace};
 use crate::{record, sorted_map};
@@ -82,15 +83,24 @@ impl GcReason {
 /// rounds.
 #[derive(Default)]
 struct Collector {
-    /// Maps each garbage-collected segment to the newest log segment that its live records were
-    /// moved to.
-    emptied: BTreeMap<u64, u64>,
+    /// The garbage-collected segments whose relocated records may not have been flushed yet.
+    emptied: BTreeMap<u64, EmptiedSegment>,
     /// Segments that still had live records after being garbage-collected. The next attempt locates
     /// those records with a full database scan.
     needs_full_scan: BTreeSet<u64>,
-    /// The segments that cannot be emptied because they contain a corrupt record. Each segment is
-    /// mapped to its live byte count.
-    stuck: BTreeMap<u64, u64>,
+    /// The segments that cannot be emptied because they contain a corrupt record.
+    stuck: BTreeMap<u64, StuckSegment>,
+}
+
+struct EmptiedSegment {
+    /// The newest log segment that the live records were moved to.
+    moved_to: u64,
+}
+
+struct StuckSegment {
+    /// The live bytes after the last attempt. If they change, the corrupt record may have been
+    /// repaired, so the segment becomes a candidate again.
+    live_bytes: u64,
 }
 
 /// Runs the garbage collection thread, which performs one round for each request from the
@@ -137,20 +147,22 @@ impl Collector {
                 && store.flush_count.load(Ordering::Acquire) != flush_count
         };
         for segment in plan.segments {
-            let live = match self.needs_full_scan.contains(&segment) {
-                true => find_live_records_by_full_scan(store, segment),
-                false => find_live_records(store, segment),
+            let live = if self.needs_full_scan.contains(&segment) {
+                find_live_records_by_full_scan(store, segment)
+            } else {
+                find_live_records(store, segment)
             };
             let live = live.map_err(|error| store.stop(&error))?;
-            let (mut moving, mut through) = (&live[..], 0);
+            let mut moving = &live[..];
+            let mut moved_to = 0;
             while !moving.is_empty() {
                 let bytes = relocate_batch(store, &mut moving).await?;
-                through = wal::segment_of_position(store.position.load(Ordering::Acquire));
+                moved_to = wal::segment_of_position(store.position.load(Ordering::Acquire));
                 let min_rate = if is_urgent() { URGENT_BYTES_PER_SECOND } else { 0.0 };
                 let rate = plan.bytes_per_second.max(min_rate);
                 sleep_unless_stopped(store, Duration::from_secs_f64(bytes as f64 / rate)).await?;
             }
-            self.emptied.insert(segment, through);
+            self.emptied.insert(segment, EmptiedSegment { moved_to });
             if is_urgent() || is_outdated() {
                 break;
             }
@@ -162,22 +174,22 @@ impl Collector {
     /// to and including `last` must have been flushed.
     fn select_candidates(
         &mut self,
-        mut written: BTreeMap<u64, u64>,
-        live: &BTreeMap<u64, u64>,
+        WrittenBytes(mut written): WrittenBytes,
+        live: &LiveBytes,
         last: u64,
-    ) -> BTreeMap<u64, u64> {
-        self.stuck.retain(|segment, bytes| live.get(segment) == Some(bytes)); // or repaired
-        for (segment, _) in self.emptied.extract_if(.., |_, through| *through <= last) {
-            match live.get(&segment) {
+    ) -> WrittenBytes {
+        self.stuck.retain(|segment, stuck| live.get(*segment) == Some(stuck.live_bytes));
+        for (segment, _) in self.emptied.extract_if(.., |_, emptied| emptied.moved_to <= last) {
+            match live.get(segment) {
                 Some(_) if self.needs_full_scan.insert(segment) => {} // retry with a database scan
-                Some(bytes) => _ = self.stuck.insert(segment, *bytes),
+                Some(live_bytes) => _ = self.stuck.insert(segment, StuckSegment { live_bytes }),
                 None => _ = self.needs_full_scan.remove(&segment),
             }
         }
         written.retain(|segment, _| {
             !self.stuck.contains_key(segment) && !self.emptied.contains_key(segment)
         });
-        written
+        WrittenBytes(written)
     }
 }
 
@@ -226,25 +238,25 @@ struct GcPlan {
     bytes_per_second: f64,
 }
 
-/// Selects the segments to garbage-collect. `written` and `live` give the total and live bytes of
-/// each segment, and `fit` is the number of additional segments that the disk has space for.
+/// Selects the segments to garbage-collect from those in `written`. `fit` is the number of
+/// additional segments that the disk has space for.
 ///
 /// Routine garbage collection aims to reduce the dead bytes to 75% of the trigger threshold.
 /// [`GcReason::All`] aims to reclaim as much as possible, and [`GcReason::DiskSpace`] aims to
 /// reclaim one segment's worth of space. The plan is empty if it would reclaim fewer than
 /// `segment_bytes` bytes.
 fn plan_gc(
-    written: &BTreeMap<u64, u64>,
-    live: &BTreeMap<u64, u64>,
+    WrittenBytes(written): &WrittenBytes,
+    live: &LiveBytes,
     segment_bytes: u64,
     reason: GcReason,
     fit: usize,
 ) -> GcPlan {
-    let live_in = |segment: &u64| live.get(segment).copied().unwrap_or(0);
+    let live_in = |segment: &u64| live.get(*segment).unwrap_or(0);
     let dead_in = |segment: &u64| written[segment].saturating_sub(live_in(segment));
-    let (used, dead_bytes): (u64, u64) =
-        (written.keys().map(live_in).sum(), written.keys().map(dead_in).sum());
-    let allowed = (DEAD_SEGMENTS_MIN * segment_bytes).max(used / DEAD_TO_LIVE_DIVISOR);
+    let live_bytes: u64 = written.keys().map(live_in).sum();
+    let dead_bytes: u64 = written.keys().map(dead_in).sum();
+    let allowed = (DEAD_SEGMENTS_MIN * segment_bytes).max(live_bytes / DEAD_TO_LIVE_DIVISOR);
     let (goal, max, bytes_per_second) = match reason {
         GcReason::DeadBytes if dead_bytes < allowed => (0, 0, 0.0),
         GcReason::DeadBytes => {
@@ -394,10 +406,10 @@ mod tests {
 
     #[test]
     fn emptiest_segments_are_selected_until_the_goal_is_met() {
-        let lengths: BTreeMap<u64, u64> = (1..=20).map(|segment| (segment, 16 * MIB)).collect();
-        let live = |empty: u64| -> BTreeMap<u64, u64> {
+        let lengths = WrittenBytes((1..=20).map(|segment| (segment, 16 * MIB)).collect());
+        let live = |empty: u64| {
             let live_in = |segment| if segment <= empty { segment * MIB } else { 15 * MIB };
-            (1..=20).map(|segment| (segment, live_in(segment))).collect()
+            LiveBytes((1..=20).map(|segment| (segment, live_in(segment))).collect())
         };
         let chosen = |empty, reason| plan_gc(&lengths, &live(empty), 16 * MIB, reason, 16);
         assert!(chosen(1, GcReason::DeadBytes).segments.is_empty());
@@ -427,7 +439,8 @@ mod tests {
     fn short_segments_do_not_starve_collection_of_full_length_segments() {
         let all =
             |short, long| (1..=80).map(|it| (it, if it <= 60 { short } else { long })).collect();
-        let (written, live) = (all(8192, 16 * MIB), all(1024, 8 * MIB));
+        let written = WrittenBytes(all(8192, 16 * MIB));
+        let live = LiveBytes(all(1024, 8 * MIB));
         for reason in [GcReason::DeadBytes, GcReason::All, GcReason::DiskSpace] {
             let chosen = plan_gc(&written, &live, 16 * MIB, reason, 4).segments;
             let long = chosen.iter().filter(|segment| **segment > 60).count();
@@ -438,11 +451,11 @@ mod tests {
     #[test]
     fn collected_segment_is_skipped_until_its_relocations_are_flushed() {
         let mut collector = Collector::default();
-        let lengths = || (1..=4).map(|segment| (segment, 16)).collect();
+        let lengths = || WrittenBytes((1..=4).map(|segment| (segment, 16)).collect());
         let mut candidates = |live: &[(u64, u64)], last| -> Vec<u64> {
-            let live = live.iter().copied().collect();
-            collector.emptied.entry(2).or_insert(6);
-            collector.select_candidates(lengths(), &live, last).into_keys().collect()
+            let live = LiveBytes(live.iter().copied().collect());
+            collector.emptied.entry(2).or_insert(EmptiedSegment { moved_to: 6 });
+            collector.select_candidates(lengths(), &live, last).0.into_keys().collect()
         };
         assert_eq!(candidates(&[(1, 9), (2, 9)], 5), [1, 3, 4]);
         assert_eq!(

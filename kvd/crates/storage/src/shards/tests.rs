@@ -4,6 +4,7 @@ use super::{OpenMode, SHARDS, ShardCopy, Shards, shard_index};
 use crate::disk::RealDisk;
 use crate::memtable::Memtable;
 use crate::scan_chunk::{ScanFilter, ScanLimits};
+use crate::segments::LiveBytes;
 use crate::wal::{Entry, Namespace, encoded_entry_size};
 use crate::{record, run};
 use bytes::Bytes;
@@ -179,7 +180,7 @@ impl Model {
         }
         assert_eq!(
             self.shards.live_bytes_by_segment().unwrap(),
-            live_bytes,
+            LiveBytes(live_bytes),
             "incorrect live byte counts would cause a segment to be recycled too early or never"
         );
         for filter in [ScanFilter::All, ScanFilter::Prefix(KEYSPACES[1], b"")] {

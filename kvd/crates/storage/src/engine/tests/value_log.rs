@@ -166,7 +166,7 @@ fn touch_keeps_the_record_location_and_survives_relocation() {
         put(&store, "k", &"large".repeat(1000), 1);
         run_checkpoint(&store);
         let live = store.inner.shards.live_bytes_by_segment().unwrap();
-        let segment = *live.keys().next().unwrap();
+        let segment = *live.0.keys().next().unwrap();
         let before_touch = find_live_records(&store.inner, segment).unwrap();
         let touched = touch(&store, "k", 5000);
         if is_checkpointed {
@@ -181,7 +181,7 @@ fn touch_keeps_the_record_location_and_survives_relocation() {
         store.inner.submit(Job::Relocate { relocations: moved, done }, 0);
         when_done.blocking_recv().unwrap().unwrap();
         run_checkpoint(&store);
-        assert!(!store.inner.shards.live_bytes_by_segment().unwrap().contains_key(&segment));
+        assert_eq!(store.inner.shards.live_bytes_by_segment().unwrap().get(segment), None);
         assert_eq!(read_copy(&store, "k"), touched);
     }
 }
@@ -249,7 +249,7 @@ fn corrupt_record_does_not_block_relocation_of_its_commit_group() {
     run_checkpoint(&store);
     corrupt_value(dir.path(), &value(9));
     let [segment] =
-        store.inner.shards.live_bytes_by_segment().unwrap().into_keys().collect::<Vec<_>>()[..]
+        store.inner.shards.live_bytes_by_segment().unwrap().0.into_keys().collect::<Vec<_>>()[..]
     else {
         panic!("the records should fit in one segment");
     };
