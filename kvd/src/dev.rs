@@ -109,15 +109,18 @@ pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
     std::fs::create_dir_all(&flags.dir)
         .with_context(|| format!("cannot create directory {}", flags.dir.display()))?;
     let mut settings = load_or_create_settings(&flags)?;
-    let ports = (settings.base_port, settings.advertised_address(0).port() + settings.nodes);
-    settings.redis_port = redis::choose_port(&flags.redis, ports, settings.nodes)?;
+    let next_port = settings.advertised_address(0).port() + settings.nodes;
+    settings.redis_port =
+        redis::choose_port(&flags.redis, settings.base_port, next_port, settings.nodes)?;
     settings.redis_addresses().into_iter().try_for_each(redis::check_available)?;
     let cert_dir = settings.tls.then(|| ensure_certificates(&flags.dir, &settings)).transpose()?;
     if !settings.regions.is_empty() {
         let routes = (0..settings.nodes)
             .map(|it| (settings.advertised_address(it), settings.listen_address(it)));
-        let delays =
-            (flags.region_delay.unwrap_or_default(), flags.region_jitter.unwrap_or_default());
+        let delays = wan::Delays {
+            round_trip: flags.region_delay.unwrap_or_default(),
+            jitter: flags.region_jitter.unwrap_or_default(),
+        };
         wan::start(&settings.regions, routes.collect(), delays, flags.dir.join(CUT_FILE)).await?;
     }
     let (exit_sender, mut exits) = mpsc::channel(usize::from(settings.nodes));

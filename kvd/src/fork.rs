@@ -24,8 +24,8 @@ pub(crate) async fn run(ForkFlags { data_dir, name, members }: ForkFlags) -> any
     let open_disk = || Ok(Arc::new(RealDisk::new(&store_dir)?) as _);
     let (directory, store) = server::open_store(&config, open_disk, SEGMENT_BYTES)?;
     let security =
-        Security::new(None, Default::default(), directory.path(), config.limits().age, None);
-    let node = server::restore_node(&config, (directory, store.clone()), String::new(), security)?;
+        Security::new(None, Default::default(), None, directory.path(), config.limits().age, None);
+    let node = server::restore_node(&config, directory, store.clone(), String::new(), security)?;
     let outcome = fork_cluster(&node, &name, &addresses).await;
     // No clean shutdown is recorded, so the copy never resumes the original's incarnation.
     let closed = blocking::spawn(move || store.close()).await?;

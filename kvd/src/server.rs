@@ -141,12 +141,19 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     // Install the signal handlers before the node announces itself or serves a request. The default
     // action would terminate the process without draining, and the node would restart with a new
     // incarnation.
-    let signals = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let terminate = signal(SignalKind::terminate())?;
+    let interrupt = signal(SignalKind::interrupt())?;
     let hangup = signal(SignalKind::hangup())?;
     let outgoing = select_source_address(listener.local_addr()?.ip(), &own_address);
-    let access = (access, config.access.clone());
-    let security = Security::new(tls, access, directory.path(), config.limits().age, outgoing);
-    let node = restore_node(&config, (directory, store), own_address, security)?;
+    let security = Security::new(
+        tls,
+        access,
+        config.access.clone(),
+        directory.path(),
+        config.limits().age,
+        outgoing,
+    );
+    let node = restore_node(&config, directory, store, own_address, security)?;
     warn_if_open_file_limit_is_low(&node, config.limits());
     node.spawn(reload_on_sighup(Arc::clone(&node), hangup));
     let client_threads = ClientThreads::start().context("failed to start the client threads")?;
@@ -172,7 +179,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
 
     systemd::notify_ready();
 
-    let shutdown = wait_for_shutdown_request(signals, config.stop_with_stdin);
+    let shutdown = wait_for_shutdown_request(terminate, interrupt, &config);
     let outcome = services.serve_until(shutdown).await;
     drop(client_threads);
     blocking::spawn(spans::finish).await?;
@@ -182,7 +189,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
 
 /// Closes the store, and records that the node shut down cleanly.
 pub(crate) async fn close_store(node: &Node) -> anyhow::Result<()> {
-    node.leases.save_clock(&node.store).await;
+    node.paxos.leases.save_clock(&node.store).await;
     let Some(mark) = node.store.shut_down().await else {
         return Err(anyhow!(
             "storage stopped during shutdown; the node will use a new incarnation when it restarts"
@@ -221,7 +228,8 @@ pub(crate) fn open_store(
 /// Creates the node and loads its persisted cluster state.
 pub(crate) fn restore_node(
     config: &Config,
-    (directory, store): (DataDirectory, Store),
+    directory: DataDirectory,
+    store: Store,
     address: String,
     security: Security,
 ) -> anyhow::Result<Arc<Node>> {
@@ -393,14 +401,16 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     let repair = RepairScheduler::new(node, &tree, &horizon, config.repair_every.0);
     let moves = Rebalancer::new(
         node,
-        (&tree, &scrub, &hints),
+        &tree,
+        &scrub,
+        &hints,
         &horizon,
         config.transfer_mib_per_second.bytes(),
     );
     {
         // Both refer to the node, so strong references would keep a stopped node in memory.
         let (moves, repair) = (Arc::downgrade(&moves), Arc::downgrade(&repair));
-        node.set_status_callback(move || match moves.upgrade().zip(repair.upgrade()) {
+        node.status.set_collector(move || match moves.upgrade().zip(repair.upgrade()) {
             Some((moves, repair)) => status::collect_node_stats(&moves, &repair),
             None => Default::default(),
         });
@@ -652,13 +662,14 @@ async fn wait_for_storage_failure(store: &Store) -> String {
 }
 
 /// Waits for a shutdown request and returns its cause. SIGTERM and SIGINT always request a
-/// shutdown. If `with_stdin` is set, EOF on standard input also does.
+/// shutdown. If `stop_with_stdin` is set, EOF on standard input also does.
 async fn wait_for_shutdown_request(
-    (mut terminate, mut interrupt): (Signal, Signal),
-    with_stdin: bool,
+    mut terminate: Signal,
+    mut interrupt: Signal,
+    config: &Config,
 ) -> &'static str {
     let stdin_ended = async {
-        if !with_stdin {
+        if !config.stop_with_stdin {
             return std::future::pending().await;
         }
         let (mut stdin, mut byte) = (tokio::io::stdin(), [0]);

@@ -13,8 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 pub use kvd_cluster::node::Node;
-pub use kvd_cluster::node::lane::Lane;
-pub use kvd_cluster::replica::merge_remote;
+pub use kvd_cluster::replica::{ReplicaTarget, merge_remote};
 pub use kvd_net::listener::Pipe;
 pub use kvd_runtime::clock::{now_ms, random_u64};
 pub use kvd_runtime::simulation::Process;
@@ -64,9 +63,9 @@ pub async fn start_node(
     let config = Config::resolve(Cli::try_parse_from(arguments)?.flags)?;
     let (directory, store) = server::open_store(&config, || Ok(disk), SEGMENT_BYTES)?;
     let (age, source) = (config.limits().age, Some(config.listen.0.ip()));
-    let security = Security::new(None, Default::default(), directory.path(), age, source);
+    let security = Security::new(None, Default::default(), None, directory.path(), age, source);
     let address = config.listen.0.to_string();
-    let node = server::restore_node(&config, (directory, store), address, security)?;
+    let node = server::restore_node(&config, directory, store, address, security)?;
     let runtime = Handle::current();
     let main = ConnectionSource::Pipes(ports.main);
     let mut services = server::start_services(&node, &config, main, &runtime).await?;

@@ -9,11 +9,10 @@ use super::reply::{respond, respond_to_read};
 use bytes::Bytes;
 use futures_util::Stream;
 use kvd_cluster::membership::forming;
-use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::presence::get_member_state;
 use kvd_cluster::node::wire::{keyspace_to_wire, layout_to_ref, region_to_wire};
 use kvd_cluster::node::{Node, compute_deadline};
-use kvd_cluster::replica::read_copy;
+use kvd_cluster::replica::{ReplicaTarget, read_copy};
 use kvd_coordinator::{dot_to_wire, value};
 use kvd_core::key::Key;
 use kvd_core::placement::preference::build_preference_list;
@@ -58,6 +57,12 @@ pub struct AdminService {
 
 /// Maximum number of concurrent cluster watch streams. Further watch requests are rejected.
 const WATCHES_MAX: usize = 256;
+
+/// A change to the cluster, as the audit log describes it.
+struct Mutation<'a> {
+    action: &'a str,
+    target: String,
+}
 
 impl AdminService {
     /// Creates the admin service for a node.
@@ -115,14 +120,13 @@ impl AdminService {
         work.await.unwrap_or_else(|_| Err(proto::error::status(&errors::interrupted_by_shutdown())))
     }
 
-    /// Runs an admin request that may or may not modify the cluster. If `is_mutation` is set,
+    /// Runs an admin request that may or may not modify the cluster. If `mutation` is set,
     /// delegates to [`Self::run_audited`]. Otherwise, the request is not audited and requires only
     /// permission to view cluster status.
-    async fn run_audited_if<T, R, F>(
+    async fn run_admin<T, R, F>(
         &self,
-        is_mutation: bool,
         request: Request<T>,
-        (action, target): (&str, String),
+        mutation: Option<Mutation<'_>>,
         handler: impl FnOnce(Arc<Daemon>, T) -> F + Send + 'static,
     ) -> Result<Response<R>, Status>
     where
@@ -130,7 +134,7 @@ impl AdminService {
         R: Message + 'static,
         F: Future<Output = Result<R, Failure>> + Send + 'static,
     {
-        if is_mutation {
+        if let Some(Mutation { action, target }) = mutation {
             return self.run_audited(request, action, target, handler, |_| String::new()).await;
         }
         check_status_access(&self.daemon.node, &request)?;
@@ -229,7 +233,8 @@ impl Admin for AdminService {
         let (is_mutation, target) = (request.get_ref().start, request.get_ref().node.clone());
         let handler =
             |daemon: Arc<Daemon>, params| async move { daemon.scrub.handle_request(params).await };
-        self.run_audited_if(is_mutation, request, ("scrub", target), handler).await
+        let mutation = is_mutation.then_some(Mutation { action: "scrub", target });
+        self.run_admin(request, mutation, handler).await
     }
 
     async fn hints(&self, request: Request<HintsRequest>) -> Result<Response<HintsReply>, Status> {
@@ -240,14 +245,16 @@ impl Admin for AdminService {
         let target = format!("{} {}", params.node, params.target);
         let handler =
             |daemon: Arc<Daemon>, params| async move { daemon.hints.handle_request(params).await };
-        self.run_audited_if(is_mutation, request, (&action, target), handler).await
+        let mutation = is_mutation.then_some(Mutation { action: &action, target });
+        self.run_admin(request, mutation, handler).await
     }
 
     async fn gc(&self, request: Request<GcRequest>) -> Result<Response<GcReply>, Status> {
         let is_mutation = request.get_ref().run;
         let handler =
             |daemon: Arc<Daemon>, params| async move { daemon.gc.handle_request(params).await };
-        self.run_audited_if(is_mutation, request, ("gc", String::new()), handler).await
+        let mutation = is_mutation.then_some(Mutation { action: "gc", target: String::new() });
+        self.run_admin(request, mutation, handler).await
     }
 
     async fn compact(
@@ -258,7 +265,8 @@ impl Admin for AdminService {
         let handler = |daemon: Arc<Daemon>, params| async move {
             compact::handle_compact_request(&daemon.node, params).await
         };
-        self.run_audited_if(is_mutation, request, ("compact", target), handler).await
+        let mutation = is_mutation.then_some(Mutation { action: "compact", target });
+        self.run_admin(request, mutation, handler).await
     }
 
     async fn certs(&self, request: Request<CertsRequest>) -> Result<Response<CertsReply>, Status> {
@@ -267,7 +275,7 @@ impl Admin for AdminService {
             certs::handle_certs_request(&daemon.node, params).await
         };
         if !is_mutation {
-            return self.run_audited_if(false, request, ("", target), handler).await;
+            return self.run_admin(request, None, handler).await;
         }
         let failed = |reply: &CertsReply| {
             let failed = reply.nodes.iter().filter(|view| !view.error.is_empty());
@@ -285,7 +293,7 @@ impl Admin for AdminService {
         let handler = |daemon: Arc<Daemon>, params| async move {
             events::handle_events_request(&daemon.node, params).await
         };
-        self.run_audited_if(false, request, ("", String::new()), handler).await
+        self.run_admin(request, None, handler).await
     }
 
     async fn get_partitions(
@@ -295,7 +303,7 @@ impl Admin for AdminService {
         check_status_access(&self.daemon.node, &request)?;
         let (node, repair) = (&self.daemon.node, &self.daemon.planner.repair);
         respond_to_read(
-            partitions::handle_partitions_request((node, repair), request.into_inner()).await,
+            partitions::handle_partitions_request(node, repair, request.into_inner()).await,
         )
     }
 
@@ -307,7 +315,8 @@ impl Admin for AdminService {
         let handler = |daemon: Arc<Daemon>, params| async move {
             daemon.planner.repair.handle_request(params).await
         };
-        self.run_audited_if(is_mutation, request, ("repair", target), handler).await
+        let mutation = is_mutation.then_some(Mutation { action: "repair", target });
+        self.run_admin(request, mutation, handler).await
     }
 
     async fn make_plan(&self, request: Request<MakePlanRequest>) -> Result<Response<Plan>, Status> {
@@ -335,7 +344,8 @@ impl Admin for AdminService {
         let handler = |daemon: Arc<Daemon>, params| async move {
             ops::handle_ops_request(&daemon.planner.rebalancer, params).await
         };
-        self.run_audited_if(is_mutation, request, (&action, target), handler).await
+        let mutation = is_mutation.then_some(Mutation { action: &action, target });
+        self.run_admin(request, mutation, handler).await
     }
 
     async fn drain(&self, request: Request<DrainRequest>) -> Result<Response<DrainReply>, Status> {
@@ -490,9 +500,9 @@ async fn read_copy_from_node(
         }
     };
     let name = cluster.name_of(target);
-    let lane = (Lane::Requests, target);
+    let replica = ReplicaTarget::request(target);
     let read = || async {
-        let copy = read_copy(node, &cluster, lane, &key, None, deadline_at).await;
+        let copy = read_copy(node, &cluster, replica, &key, None, deadline_at).await;
         let copy = copy.map_err(|error| errors::node_unreachable(&name, &error.describe()))?;
         let records = copy.object.siblings().values().cloned().collect();
         let values = value::decode_all(&key, records, deadline_at).await?;

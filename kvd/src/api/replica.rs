@@ -66,7 +66,7 @@ impl Replica for ReplicaService {
             disk_total_bytes: disk.usable_bytes(),
             disk_free_bytes: disk.free_bytes,
             protocol_level: node.features.supported.0,
-            process_id: node.process_id,
+            process_id: node.process.id,
             is_copy: claims::build_claim(node).is_copy,
         }))
     }
@@ -114,7 +114,7 @@ impl CallHandler for Daemon {
             if let Some(trace) = call.trace.take() {
                 // Handle a traced call on its own, because log events for a batch of calls cannot
                 // be attributed to one trace.
-                let work = Box::pin(self.handle_call(link, cluster, (stamp, received_at), call));
+                let work = Box::pin(self.handle_call(link, cluster, stamp, received_at, call));
                 Box::pin(Trace::from_wire(&trace).run_traced(work)).await;
                 continue;
             }
@@ -130,14 +130,14 @@ impl CallHandler for Daemon {
                     match self.try_read_inline(link, cluster, &request, received_at) {
                         Some(outcome) => link.respond(id, outcome).await,
                         None => {
-                            Box::pin(self.spawn_read(link, (id, deadline_ms), request, received_at))
+                            Box::pin(self.spawn_read(link, id, deadline_ms, request, received_at))
                                 .await
                         }
                     }
                 }
                 // Box these large futures so that they do not enlarge the future used for every
                 // read.
-                call => Box::pin(self.handle_call(link, cluster, (stamp, received_at), call)).await,
+                call => Box::pin(self.handle_call(link, cluster, stamp, received_at, call)).await,
             }
         }
         if !merges.is_empty() {
@@ -210,7 +210,8 @@ impl Daemon {
     async fn spawn_read(
         &self,
         link: &InboundConnection,
-        (id, deadline_ms): (u64, u32),
+        id: u64,
+        deadline_ms: u32,
         request: ReadCall,
         received_at: Instant,
     ) {
@@ -219,8 +220,7 @@ impl Daemon {
         let timeout = Duration::from_millis(deadline_ms.into());
         let lane = if link.is_bulk { Lane::Bulk } else { Lane::Requests };
         let until = corrupt::compute_repair_deadline(clock::now() + timeout);
-        let work =
-            async move { handlers::read_slow_path(&node, from, request, (lane, until)).await };
+        let work = async move { handlers::read_slow_path(&node, from, request, lane, until).await };
         link.spawn_tracked_call(id, timeout, part, catch_panic(work)).await;
     }
 
@@ -230,7 +230,8 @@ impl Daemon {
         &self,
         link: &InboundConnection,
         cluster: &Cluster,
-        (stamp, received_at): (&Stamp, Instant),
+        stamp: &Stamp,
+        received_at: Instant,
         call: Call,
     ) {
         let Call { id, body, deadline_ms, .. } = call;
@@ -242,7 +243,7 @@ impl Daemon {
             Some(call::Body::Read(request)) => {
                 match self.try_read_inline(link, cluster, &request, received_at) {
                     Some(outcome) => link.respond(id, outcome).await,
-                    None => self.spawn_read(link, (id, deadline_ms), request, received_at).await,
+                    None => self.spawn_read(link, id, deadline_ms, request, received_at).await,
                 }
             }
             Some(call::Body::Hints(request)) => {
@@ -416,15 +417,13 @@ impl Daemon {
                     let done = put::coordinate(&node, *request, interpreter, sent_at).await;
                     done.map(|reply| answer::Body::Coordinate(Box::new(reply)))
                 };
-                coordinate_forwarded_writes(link, (id, timeout), sent_at, part, Box::pin(work))
-                    .await;
+                coordinate_forwarded_writes(link, id, timeout, sent_at, part, Box::pin(work)).await;
             }
             Some(call::Body::CoordinateMany(request)) => {
                 let (batches, sent_at) =
                     (Arc::clone(&self.batches), estimate_send_time(&node, stamp));
                 let work = async move { batches.coordinate(request, sent_at).await };
-                coordinate_forwarded_writes(link, (id, timeout), sent_at, part, Box::pin(work))
-                    .await;
+                coordinate_forwarded_writes(link, id, timeout, sent_at, part, Box::pin(work)).await;
             }
             Some(call::Body::Scan(request)) => {
                 let (from, scans) = (link.from, Arc::clone(&self.scans));
@@ -560,7 +559,7 @@ fn record_key_accesses(call: &Call, is_bulk: bool) {
 
 /// Returns the earliest time at which the message with the header `stamp` can have been sent.
 fn estimate_send_time(node: &Node, stamp: &Stamp) -> Instant {
-    let age_ms = peer_clock::message_age_ms(stamp.recipient_uptime_ms, node.uptime_ms());
+    let age_ms = peer_clock::message_age_ms(stamp.recipient_uptime_ms, node.process.uptime_ms());
     clock::now() - Duration::from_millis(age_ms)
 }
 
@@ -571,7 +570,8 @@ fn estimate_send_time(node: &Node, stamp: &Stamp) -> Instant {
 /// replica, and a second attempt could then undo the client's later writes.
 async fn coordinate_forwarded_writes(
     link: &InboundConnection,
-    (id, timeout): (u64, Duration),
+    id: u64,
+    timeout: Duration,
     sent_at: Instant,
     part: Option<PeerCallSummary>,
     writes: BoxFuture<'static, Result<answer::Body, Failure>>,

@@ -22,7 +22,8 @@ const KEYSPACES: [(&str, bool); 2] = [("redis", true), ("redis-cache", false)];
 /// is the first port that the cluster does not use otherwise.
 pub(super) fn choose_port(
     flags: &DevRedisFlags,
-    (base_port, next_port): (u16, u16),
+    base_port: u16,
+    next_port: u16,
     nodes: u16,
 ) -> anyhow::Result<Option<u16>> {
     let default = if base_port == proto::DEFAULT_PORT { DEFAULT_PORT } else { next_port };
@@ -115,7 +116,7 @@ mod tests {
     #[test]
     fn default_port_depends_on_the_base_port() {
         let flags = DevRedisFlags { is_enabled: true, port: None };
-        let choose = |base_port: u16| choose_port(&flags, (base_port, base_port + 3), 3).unwrap();
+        let choose = |base_port: u16| choose_port(&flags, base_port, base_port + 3, 3).unwrap();
         assert_eq!(choose(proto::DEFAULT_PORT), Some(DEFAULT_PORT));
         assert_eq!(choose(9000), Some(9003));
     }

@@ -31,18 +31,24 @@ const CHUNKS_MAX: usize = 1024;
 #[derive(Clone)]
 struct Route {
     regions: [usize; 2],
-    /// The round-trip time and the maximum jitter.
-    delays: (Duration, Duration),
+    delays: Delays,
     /// The indexes of the regions that are cut off.
     cut: watch::Receiver<BTreeSet<usize>>,
 }
 
-/// Starts a proxy for each pair of an advertised address and a listen address. `delays` holds the
-/// round-trip time and the maximum jitter between regions.
+/// The latency between regions.
+#[derive(Clone, Copy)]
+pub(super) struct Delays {
+    pub(super) round_trip: Duration,
+    /// The maximum random delay that is added.
+    pub(super) jitter: Duration,
+}
+
+/// Starts a proxy for each pair of an advertised address and a listen address.
 pub(super) async fn start(
     regions: &[String],
     addresses: Vec<(SocketAddr, SocketAddr)>,
-    delays: (Duration, Duration),
+    delays: Delays,
     cut_file: PathBuf,
 ) -> anyhow::Result<()> {
     // The nodes must be able to reach each other when the cluster starts.
@@ -118,7 +124,7 @@ impl Route {
     async fn proxy(mut self, mut near: TcpStream, node: SocketAddr) -> Option<()> {
         if !self.is_local() {
             self.wait_until_open().await?;
-            sleep(self.delays.0).await; // the TCP handshake
+            sleep(self.delays.round_trip).await; // the TCP handshake
         }
         let mut far = TcpStream::connect(node).await.ok()?;
         near.set_nodelay(true).and(far.set_nodelay(true)).ok()?;
@@ -139,7 +145,7 @@ impl Route {
         mut destination: WriteHalf<'_>,
     ) -> Option<()> {
         let (sender, mut in_flight) = mpsc::channel::<(Instant, Vec<u8>)>(CHUNKS_MAX);
-        let (round_trip, jitter) = self.delays;
+        let Delays { round_trip, jitter } = self.delays;
         let read = async {
             let mut buffer = vec![0; CHUNK_BYTES];
             loop {

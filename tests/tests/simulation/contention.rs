@@ -69,7 +69,7 @@ fn check_increments(simulation: &Simulation, via: &[usize], fault: impl FnOnce()
 fn concurrent_requests_share_the_rounds_of_one_proposer() {
     let (simulation, nodes) = start();
     check_increments(&simulation, &nodes, || {});
-    let proposals = &simulation.node(nodes[0]).proposals;
+    let proposals = &simulation.node(nodes[0]).paxos.proposals;
     assert!(proposals.requests.get() >= 120 * INCREMENTS as u64);
     assert!(
         proposals.requests.get() >= 10 * proposals.rounds.get(),
@@ -109,7 +109,7 @@ fn library_retries_each_increment_exactly_once_after_the_proposer_crashes() {
         })
     }));
     tests::eventually("more writes than the history of opaque IDs covers", || {
-        (simulation.node(nodes[0]).proposals.requests.get() > 2000).then_some(())
+        (simulation.node(nodes[0]).paxos.proposals.requests.get() > 2000).then_some(())
     });
     assert!(!tasks[0].is_finished());
     simulation.crash(nodes[0]);

@@ -2,7 +2,7 @@
 //! in docs/internals/repair.md.
 
 use super::{Simulation, make_keyspace, name_of};
-use kvd::simulation::{Lane, merge_remote};
+use kvd::simulation::{ReplicaTarget, merge_remote};
 use kvd_core::key::Key;
 use proto::v1::{
     ClusterSettings, Conflicts, DeleteRequest, GetRequest, HintAction, HintsRequest, Keyspace,
@@ -374,7 +374,7 @@ fn repair_with_a_copy_from_a_dead_node_revives_nothing() {
     setup.delete();
     setup.wait_until_collected();
 
-    let target = (Lane::Requests, setup.simulation.node(survivor).uid);
+    let target = ReplicaTarget::request(setup.simulation.node(survivor).uid);
     let deadline = tokio::time::Instant::now() + tests::WAIT_TIMEOUT;
     let repair = merge_remote(&coordinator, &stale, target, &key, &copy, deadline);
     let rejection = setup.simulation.block_on(repair).unwrap_err().describe();

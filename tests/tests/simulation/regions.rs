@@ -169,8 +169,9 @@ fn a_value_crosses_each_link_once() {
     let put = PutRequest { value, ..put_in("default", Consistency::Local) };
     // The first anti-entropy rounds of a new cluster would also repair the writes in transit.
     eventually("the first anti-entropy rounds", || {
-        let is_checked =
-            |node: &Arc<Node>| node.status().checks.iter().filter(|it| it.ever).count() == 8;
+        let is_checked = |node: &Arc<Node>| {
+            node.status.collect().checks.iter().filter(|it| it.ever).count() == 8
+        };
         simulation.running_nodes().iter().all(is_checked).then_some(())
     });
     let before = simulation.network.wan_bytes();

@@ -51,7 +51,8 @@ impl Forwarder {
         &mut self,
         cluster: &Cluster,
         replicas: &[Uid],
-        (request, precedence): (&ClientWrite, Precedence),
+        request: &ClientWrite,
+        precedence: Precedence,
         deadline: Instant,
     ) -> ForwardResult {
         for &replica in replicas {

@@ -7,14 +7,14 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_cluster::membership::exchange::catch_up_layouts;
-use kvd_cluster::node::lane::{CallError, Lane};
+use kvd_cluster::node::lane::CallError;
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::{Cluster, KnownLayouts, Node, compute_deadline};
+use kvd_cluster::node::{Cluster, KnownLayouts, Locality, Node, compute_deadline};
 use kvd_cluster::replica::corrupt::read_with_repair;
 use kvd_cluster::replica::selection::rank_node;
 use kvd_cluster::replica::{
-    OutlineOrCopy, ReplicaCopy, is_layout_error, merge_local, read_hints, read_outline,
-    write_remote,
+    OutlineOrCopy, ReplicaCopy, ReplicaTarget, WritePayload, is_layout_error, merge_local,
+    read_hints, read_outline, write_remote,
 };
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::key::Key;
@@ -60,7 +60,7 @@ pub(super) async fn get_with_purpose(
     started: Instant,
 ) -> Result<GetReply, Failure> {
     if let Ok(cluster) = node.cluster() {
-        let locality = (request.consistency, &request.region[..]);
+        let locality = Locality::new(request.consistency, &request.region);
         request.timeout_ms =
             cluster.resolve_timeout_ms(&request.keyspace, locality, request.timeout_ms);
     }
@@ -106,7 +106,7 @@ async fn execute_get(
     let explain = request.explain || node.admission.slow.is_slow(started);
     let reply = values.map(|values| {
         let sibling =
-            |(it, value)| response::build_sibling((node, &get.cluster.sealer), &get.key, it, value);
+            |(it, value)| response::build_sibling(node, &get.cluster.sealer, &get.key, it, value);
         get.build_reply(
             visible.iter().zip(values).map(sibling).collect(),
             purpose.context_scope(now_ms),
@@ -190,7 +190,7 @@ pub(super) async fn read_merged(
         let key = Key::new(keyspace.id(), request.key.clone());
         let key = key.map_err(|error| errors::invalid_key(&error))?;
         let until = compute_deadline(started, request.timeout_ms);
-        let register = register::read_decided(node, &cluster, &key, (started, until)).await?;
+        let register = register::read_decided(node, &cluster, &key, started, until).await?;
         return Ok(register.into_object());
     }
     let (get, is_met) = read_replicas(node, request, started).await?;
@@ -220,7 +220,7 @@ async fn read_replicas_with_durability(
 ) -> Result<(Box<GetAttempt>, bool), Failure> {
     let until = compute_deadline(started, request.timeout_ms);
     loop {
-        let mut get = Box::new(GetAttempt::new(node, request, durable_on, (started, until))?);
+        let mut get = Box::new(GetAttempt::new(node, request, durable_on, started, until)?);
         match get.run().await {
             AttemptOutcome::Met => return Ok((get, true)),
             // A newly added member will be connected shortly.
@@ -292,14 +292,15 @@ impl GetAttempt {
         node: &Arc<Node>,
         request: &GetRequest,
         durable_on: Option<u8>,
-        (started, deadline): (Instant, Instant),
+        started: Instant,
+        deadline: Instant,
     ) -> Result<Self, Failure> {
         let cluster = node.cluster()?;
         let keyspace = cluster.keyspace(&request.keyspace)?;
         let key = Key::new(keyspace.id(), request.key.clone());
         let key = key.map_err(|error| errors::invalid_key(&error))?;
-        let consistency =
-            cluster.resolve_consistency(keyspace, (request.consistency, &request.region))?;
+        let consistency = cluster
+            .resolve_consistency(keyspace, Locality::new(request.consistency, &request.region))?;
         let n = keyspace.quorum_n_at(&consistency);
         let quorum = Quorum::new(n, "R", request.r, keyspace.r.min(n));
         let quorum = quorum.map_err(|error| errors::invalid_quorum(&error))?;
@@ -574,7 +575,8 @@ impl GetAttempt {
         }
         if for_values || target == node.uid {
             return Box::pin(async move {
-                let (sent_at, to) = (clock::now(), (Lane::Requests, target));
+                let sent_at = clock::now();
+                let to = ReplicaTarget::request(target);
                 let copy = read_with_repair(&node, &cluster, to, &key, read_layout, deadline).await;
                 ReplicaEvent::Copy(target, copy, sent_at.elapsed())
             });
@@ -607,15 +609,14 @@ impl GetAttempt {
         let known = self.repair_first.map(|_| self.known.clone());
         let has_values = |copy: &&Object| copy.siblings().keys().eq(object.siblings().keys());
         let copy = self.read.copies().get(&target).filter(has_values);
-        let encoded = (encoded, copy.and_then(|_| record::encode_outline_for_replicas(&object)));
+        let outline = copy.and_then(|_| record::encode_outline_for_replicas(&object));
+        let payload = WritePayload { object: encoded, outline };
         Box::pin(async move {
-            let done = match target == node.uid {
-                true => merge_local(&node, &key, object).await.map_err(CallError::Refused),
-                false => {
-                    write_remote(&cluster, (Lane::Requests, target), &key, encoded, known, deadline)
-                        .await
-                        .map(drop)
-                }
+            let done = if target == node.uid {
+                merge_local(&node, &key, object).await.map_err(CallError::Refused)
+            } else {
+                let replica = ReplicaTarget::request(target);
+                write_remote(&cluster, replica, &key, payload, known, deadline).await.map(drop)
             };
             ReplicaEvent::Repaired(target, done)
         })

@@ -21,6 +21,19 @@ use std::time::Duration;
 /// Maximum time that a put or delete waits for a best-effort read-before-write.
 const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The options of a read-before-write. The default is a best-effort read of one region's quorum.
+#[derive(Default)]
+struct ReadOptions {
+    r: Option<u8>,
+    /// The number of replicas on which the result is persisted before it is used. If set, fallback
+    /// nodes do not count toward the quorum.
+    durable_on: Option<u8>,
+    /// Whether the read extends to every region.
+    is_each: bool,
+    /// Whether the write fails if the read does.
+    is_required: bool,
+}
+
 impl ValidatedWrite {
     /// Returns the size of the key's stored values, if they are large and the write may keep them as
     /// siblings. Even a small write then loads and replicates all of them.
@@ -81,7 +94,8 @@ impl ValidatedWrite {
         // An increment needs no other region, because it sees every earlier increment at `each`.
         let is_each =
             self.consistency == Consistency::Each && self.intent.action == WriteAction::Touch;
-        self.read_into_intent(node, lease, (r, majority, is_each), is_required).await
+        let options = ReadOptions { r, durable_on: majority, is_each, is_required };
+        self.read_into_intent(node, lease, options).await
     }
 
     /// Reads the key from every reachable replica. Used when a value has expired locally, to check
@@ -107,9 +121,11 @@ impl ValidatedWrite {
             incomplete.map(|it| reachable(&it.members)).min().unwrap_or(keyspace.quorum_n());
         let can_read_each = keyspace.is_regional() && each_r > 0;
         let r = reachable(&replica_sets.read).clamp(1, self.quorum.n);
-        self.read_into_intent(node, lease, (Some(r), None, false), false).await?;
+        let options = ReadOptions { r: Some(r), ..ReadOptions::default() };
+        self.read_into_intent(node, lease, options).await?;
         if can_read_each && self.needs_wider_read() {
-            self.read_into_intent(node, lease, (Some(each_r), None, true), false).await?;
+            let options = ReadOptions { r: Some(each_r), is_each: true, ..ReadOptions::default() };
+            self.read_into_intent(node, lease, options).await?;
         }
         Ok(())
     }
@@ -129,15 +145,12 @@ impl ValidatedWrite {
                 || merged.expired_siblings(clock::now_ms()).len() > EXPIRED_KEPT)
     }
 
-    /// Reads the key and attaches the result to the pending write. If `durable_on` is `Some(n)`,
-    /// fallback nodes do not count toward the quorum, and the result is persisted on `n` replicas
-    /// before it is used. `is_each` extends the read to every region.
+    /// Reads the key and attaches the result to the pending write.
     async fn read_into_intent(
         &mut self,
         node: &Arc<Node>,
         lease: &ReadLease,
-        (r, durable_on, is_each): (Option<u8>, Option<u8>, bool),
-        is_required: bool,
+        ReadOptions { r, durable_on, is_each, is_required }: ReadOptions,
     ) -> Result<(), Failure> {
         // Leave the other half of the time for the write.
         let mut timeout = self.deadline.saturating_duration_since(clock::now()) / 2;

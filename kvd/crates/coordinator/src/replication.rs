@@ -11,12 +11,12 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, Shared, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_cluster::membership::exchange::catch_up_layouts;
-use kvd_cluster::node::lane::{CallError, Lane};
+use kvd_cluster::node::lane::CallError;
 use kvd_cluster::node::{Cluster, KnownLayouts, Node};
-use kvd_cluster::replica::relay::{WriteResponse, send_to_region};
+use kvd_cluster::replica::relay::{RegionWrite, WriteResponse, send_to_region};
 use kvd_cluster::replica::{
-    build_merge_call, build_merge_many_call, is_layout_error, store_hint_local, store_hint_remote,
-    write_remote,
+    ReplicaTarget, WritePayload, build_merge_call, build_merge_many_call, is_layout_error,
+    store_hint_local, store_hint_remote, write_remote,
 };
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
@@ -34,7 +34,6 @@ use proto::v1::{self, MergeCall, Outcome, ReplicaAnswer, WriteReply, replica_ans
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -174,7 +173,8 @@ pub(crate) async fn replicate_batch(
         let (keys, objects): (Vec<Key>, Vec<Bytes>) = members.iter().map(entry).unzip();
         let write = relay_call::Write::MergeMany(build_merge_many_call(&cluster, &keys, objects));
         let until = replication_deadline(&cluster, replicas[0], deadline);
-        let responses = send_to_region((node, &cluster), (replicas, *needed), write, until);
+        let write = RegionWrite { write, replicas, needed: *needed };
+        let responses = send_to_region(node, &cluster, write, until);
         let share = |response: WriteResponse| response.map(|it| it.map(Arc::from)).boxed().shared();
         calls.insert(replicas.clone(), responses.into_iter().map(share).collect());
     }
@@ -432,7 +432,7 @@ impl Replication {
             }
             steps = tokio::select! {
                 biased;
-                Some(ack) = self.in_flight.next() => self.handle_ack(ack),
+                Some((from, result)) = self.in_flight.next() => self.handle_ack(from, result),
                 () = &mut timer => {
                     if clock::now() >= deadline {
                         self.state.expire()
@@ -468,7 +468,7 @@ impl Replication {
         let (me, key) = (self.node.uid, &self.write.key);
         if self.write.cluster.history.is_foreign_key(me, key.keyspace(), key.token()) {
             // This node applied the write, and is no longer a replica of its key.
-            self.node.has_stray.store(true, Ordering::Relaxed);
+            self.node.layouts.flag_stray_records();
         }
         (self.replicas, self.stale) = (replica_sets.primaries, None);
         self.in_flight = FuturesUnordered::new();
@@ -518,9 +518,10 @@ impl Replication {
         node.spawn_on_current(async move {
             kvd_runtime::panics::inject_test_panic("background", self.write.key.bytes());
             let deadline = self.until;
-            while let Ok(Some(ack)) = tokio::time::timeout_at(deadline, self.in_flight.next()).await
+            while let Ok(Some((from, result))) =
+                tokio::time::timeout_at(deadline, self.in_flight.next()).await
             {
-                let steps = self.handle_ack(ack);
+                let steps = self.handle_ack(from, result);
                 self.execute_steps(steps);
             }
             let steps = self.state.expire();
@@ -528,7 +529,7 @@ impl Replication {
         });
     }
 
-    fn handle_ack(&mut self, (from, result): ReplicaAck) -> Vec<WriteStep> {
+    fn handle_ack(&mut self, from: Uid, result: Result<Option<Rank>, CallError>) -> Vec<WriteStep> {
         let error = result.as_ref().err().map(CallError::describe);
         self.responses.insert(from, (self.write.started.elapsed(), error));
         match result {
@@ -573,8 +574,9 @@ impl Replication {
             self.until = replication_deadline(&cluster, replicas[0], self.until);
             let call = build_merge_call(&self.write.key, Some(self.known.clone()));
             let write = relay_call::Write::Merge(MergeCall { object: self.object.clone(), ..call });
-            let targets = (&replicas[..], self.state.needed_from(&replicas));
-            let responses = send_to_region((&self.node, &cluster), targets, write, self.until);
+            let needed = self.state.needed_from(&replicas);
+            let write = RegionWrite { write, replicas: &replicas, needed };
+            let responses = send_to_region(&self.node, &cluster, write, self.until);
             for (to, response) in replicas.into_iter().zip(responses) {
                 let newer = |ranks: Vec<u64>| ranks.into_iter().find(|it| *it > 0).map(Rank);
                 self.sent.insert(to);
@@ -585,14 +587,16 @@ impl Replication {
     }
 
     fn send(&mut self, to: Uid) {
-        let (cluster, key) = (Arc::clone(&self.write.cluster), self.write.key.clone());
-        let object = (self.object.clone(), self.outline.clone());
+        let cluster = Arc::clone(&self.write.cluster);
+        let key = self.write.key.clone();
+        let payload = WritePayload { object: self.object.clone(), outline: self.outline.clone() };
         let deadline = replication_deadline(&cluster, to, self.write.deadline);
         let known = Some(self.known.clone());
         self.until = self.until.max(deadline);
         self.sent.insert(to);
         self.in_flight.push(Box::pin(async move {
-            (to, write_remote(&cluster, (Lane::Requests, to), &key, object, known, deadline).await)
+            let replica = ReplicaTarget::request(to);
+            (to, write_remote(&cluster, replica, &key, payload, known, deadline).await)
         }));
     }
 

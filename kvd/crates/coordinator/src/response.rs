@@ -37,7 +37,8 @@ pub(super) fn collect_visible_values(key: &Key, object: &Object, now_ms: u64) ->
 /// Builds one `Sibling` message for a response. `value` holds the decompressed bytes, or is empty
 /// if the client did not request values.
 pub(super) fn build_sibling(
-    (node, sealer): (&Node, &ContextSealer),
+    node: &Node,
+    sealer: &ContextSealer,
     key: &Key,
     visible: &VisibleValue,
     value: Bytes,

@@ -12,7 +12,7 @@ use super::forward::Forwarder;
 use super::register::WriteOrigin;
 use super::replication::{self, WritePlan};
 use super::write::{Arrival, Origin};
-use super::write::{ClientWrite, Precedence, ValidatedWrite, too_few_replicas_error};
+use super::write::{ClientWrite, Precedence, ValidatedWrite};
 use super::{register, value};
 use bytes::Bytes;
 use kvd_cluster::node::Node;
@@ -150,8 +150,7 @@ async fn forward(
     });
     let mut precedence = write.precedence();
     let replicas = write.rank_coordinators(node, replica_sets);
-    if let Some(result) = forwarder.send(cluster, &replicas, (request, precedence), *deadline).await
-    {
+    if let Some(result) = forwarder.send(cluster, &replicas, request, precedence, *deadline).await {
         return result;
     }
     // The client widens its window only in response to this error.
@@ -180,7 +179,7 @@ async fn forward(
         precedence.attempt.bypasses_replicas = bypasses_replicas;
         let fallbacks = write.find_fallbacks().nodes;
         if let Some(result) =
-            forwarder.send(cluster, &fallbacks, (request, precedence), *deadline).await
+            forwarder.send(cluster, &fallbacks, request, precedence, *deadline).await
         {
             return result;
         }
@@ -203,14 +202,7 @@ async fn coordinate_locally(
     let may_coordinate =
         write.intent.action != WriteAction::Touch || replica_sets.primaries.contains(&node.uid);
     let Some((state, steps)) = started.filter(|_| may_coordinate) else {
-        let ValidatedWrite { cluster, verb, key, started, .. } = &write;
-        return Err(write.explain_fallback_limit(too_few_replicas_error(
-            cluster,
-            (verb, key),
-            &replica_sets,
-            write.named_quorum(),
-            *started,
-        )));
+        return Err(write.too_few_replicas_error(&replica_sets));
     };
     if let Some(Value::Plain(sent)) = &write.intent.record.value {
         let stored =

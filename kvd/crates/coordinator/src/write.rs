@@ -5,7 +5,7 @@ use super::ttl::resolve_ttl_ms;
 use bytes::Bytes;
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::{Cluster, KnownLayouts, Node, compute_deadline};
+use kvd_cluster::node::{Cluster, KnownLayouts, Locality, Node, compute_deadline};
 use kvd_cluster::replica::corrupt;
 use kvd_cluster::replica::selection::rank_node;
 use kvd_core::id::{RequestId, Uid};
@@ -160,8 +160,7 @@ pub(crate) struct WriteFields<'a> {
     pub(crate) strict: Option<bool>,
     pub(crate) timeout_ms: u32,
     pub(crate) explain: bool,
-    /// The requested consistency level and region.
-    pub(crate) locality: (i32, &'a str),
+    pub(crate) locality: Locality<'a>,
 }
 
 impl WriteFields<'_> {
@@ -472,7 +471,7 @@ impl ClientWrite {
                 strict: put.strict,
                 timeout_ms: put.timeout_ms,
                 explain: put.explain,
-                locality: (put.consistency, &put.region),
+                locality: Locality::new(put.consistency, &put.region),
             },
             Self::Delete(delete) => WriteFields {
                 value: None,
@@ -490,7 +489,7 @@ impl ClientWrite {
                     &delete.keyspace,
                     &delete.key,
                     delete.timeout_ms,
-                    (delete.consistency, &delete.region[..]),
+                    Locality::new(delete.consistency, &delete.region),
                 )
             },
             Self::Add(add) => WriteFields {
@@ -503,13 +502,19 @@ impl ClientWrite {
                     &add.keyspace,
                     &add.key,
                     add.timeout_ms,
-                    (add.consistency, &add.region[..]),
+                    Locality::new(add.consistency, &add.region),
                 )
             },
             Self::Program(program) => WriteFields {
                 value: None,
                 request_id: &program.request_id,
-                ..base("write", &program.keyspace, &program.key, program.timeout_ms, (0, ""))
+                ..base(
+                    "write",
+                    &program.keyspace,
+                    &program.key,
+                    program.timeout_ms,
+                    Locality::default(),
+                )
             },
             Self::Touch(touch) => WriteFields {
                 action: WriteAction::Touch,
@@ -519,7 +524,7 @@ impl ClientWrite {
                     &touch.keyspace,
                     &touch.key,
                     touch.timeout_ms,
-                    (touch.consistency, &touch.region[..]),
+                    Locality::new(touch.consistency, &touch.region),
                 )
             },
         }
@@ -556,7 +561,9 @@ impl ClientWrite {
         let mut consistency = cluster.resolve_consistency(&keyspace, fields.locality)?;
         if action == WriteAction::Touch && keyspace.ttl_max_ms > 0 {
             // Otherwise a minority could keep a replaced value alive until its replacement is forgotten.
-            if keyspace.is_regional() && fields.locality.0 == proto::v1::Consistency::Local as i32 {
+            if keyspace.is_regional()
+                && fields.locality.consistency == proto::v1::Consistency::Local as i32
+            {
                 let reason =
                     "the keyspace has a maximum TTL, so a touch needs a majority in every region";
                 return Err(errors::invalid_argument(
@@ -617,7 +624,7 @@ impl ClientWrite {
             key,
             quorum,
             consistency,
-            region: fields.locality.1.to_owned(),
+            region: fields.locality.region.to_owned(),
             w: w.map(|_| quorum.needed),
             mode: resolve_mode(strict, &keyspace),
             strict,
@@ -804,17 +811,27 @@ impl ValidatedWrite {
     pub(crate) fn named_quorum(&self) -> (&'static str, u8) {
         (if self.needs_each_region() { errors::EACH_REGION } else { "W" }, self.quorum.needed)
     }
+
+    /// Returns the error for a write that is rejected up front because too few replicas are available
+    /// to reach the write quorum.
+    pub(crate) fn too_few_replicas_error(&self, replica_sets: &ReplicaSets) -> Failure {
+        self.explain_fallback_limit(errors::quorum_unmet(UnmetQuorum {
+            verb: self.verb,
+            key: self.key.bytes(),
+            quorum: self.named_quorum(),
+            acks: Vec::new(),
+            replicas: describe_availability(&self.cluster, replica_sets),
+            waited_ms: self.started.elapsed().as_millis(),
+            outcome: Some(Outcome::NotApplied),
+        }))
+    }
 }
 
-/// Returns the error for a write that is rejected up front because too few replicas are available
-/// to reach the write quorum.
-pub(crate) fn too_few_replicas_error(
+/// Returns the status of each primary replica for a write that was not sent to any of them.
+pub(crate) fn describe_availability(
     cluster: &Cluster,
-    (verb, key): (&str, &Key),
     replica_sets: &ReplicaSets,
-    quorum: (&str, u8),
-    started: Instant,
-) -> Failure {
+) -> Vec<ReplicaAnswer> {
     let replicas = replica_sets.primaries.iter().map(|uid| {
         let peer = cluster.peers.get(uid).filter(|peer| !peer.accepts_puts());
         ReplicaAnswer {
@@ -824,13 +841,5 @@ pub(crate) fn too_few_replicas_error(
             ..Default::default()
         }
     });
-    errors::quorum_unmet(UnmetQuorum {
-        verb,
-        key: key.bytes(),
-        quorum,
-        acks: Vec::new(),
-        replicas: replicas.collect(),
-        waited_ms: started.elapsed().as_millis(),
-        outcome: Some(Outcome::NotApplied),
-    })
+    replicas.collect()
 }

@@ -11,6 +11,7 @@ use crate::api::kv::traced;
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Response, StatusCode};
+use kvd_cluster::node::Locality;
 use kvd_coordinator::batch::KEYS_MAX;
 use kvd_core::quorum::sizes::Quorum;
 use kvd_net::access::Permission;
@@ -143,8 +144,9 @@ async fn execute_batch(
         check_http_right(&daemon.node, &head.extensions, Permission::Read, &keyspace)?;
         let cluster = daemon.node.cluster()?;
         let settings = cluster.keyspace(&keyspace)?;
-        let n =
-            settings.quorum_n_at(&cluster.resolve_consistency(settings, (consistency, &region))?);
+        let n = settings.quorum_n_at(
+            &cluster.resolve_consistency(settings, Locality::new(consistency, &region))?,
+        );
         Quorum::new(n, "R", r, settings.r.min(n)).map_err(|it| errors::invalid_quorum(&it))?;
     }
     // Run the writes first so that gets in the same batch see them.

@@ -178,7 +178,7 @@ async fn handle_put(
 ) -> Result<Response<Body>, Failure> {
     let params = QueryParameters::from_query(head.uri.query(), &["w", "strict", "timeout"])?;
     let options = Options::from_headers(&head.headers, Operation::Put)?;
-    let (only_if, context) = resolve_write_condition(daemon, head, &options, (&keyspace, &key))?;
+    let (only_if, context) = resolve_write_condition(daemon, head, &options, &keyspace, &key)?;
     let request = PutRequest {
         only_if: only_if.into(),
         retry: options.is_retry,
@@ -212,7 +212,7 @@ async fn handle_delete(
 ) -> Result<Response<Body>, Failure> {
     let params = QueryParameters::from_query(head.uri.query(), &["w", "strict", "timeout"])?;
     let options = Options::from_headers(&head.headers, Operation::Delete)?;
-    let (only_if, context) = resolve_write_condition(daemon, head, &options, (&keyspace, &key))?;
+    let (only_if, context) = resolve_write_condition(daemon, head, &options, &keyspace, &key)?;
     require_no_body(head, body, "a DELETE request must have an empty body").await?;
     let request = DeleteRequest {
         only_if: only_if.into(),
@@ -447,7 +447,8 @@ fn resolve_write_condition(
     daemon: &Daemon,
     head: &Parts,
     options: &Options,
-    (keyspace, key): (&str, &Bytes),
+    keyspace: &str,
+    key: &Bytes,
 ) -> Result<(OnlyIf, Option<Bytes>), Failure> {
     let node = &daemon.node;
     // Check access first, because the errors below and those from reading the value reveal keyspace

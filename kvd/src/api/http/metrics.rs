@@ -59,7 +59,7 @@ impl Collector for MetricsCollector {
         self.encode_requests(&mut writer)?;
         self.encode_watches(&mut writer)?;
         redis::encode(&mut writer, &self.0.redis)?;
-        let proposals = &self.0.node.proposals;
+        let proposals = &self.0.node.paxos.proposals;
         writer.write_counter(
             "kvd_paxos_rounds",
             "Paxos rounds that this node decided as the proposer",

@@ -281,7 +281,7 @@ impl Link {
                             self.node.layouts.set_removed_by(self.peer.uid, false);
                         }
                         (activity.last_received, activity.ever_received) = (clock::now(), true);
-                        activity.peer_clock.observe(stamp.uptime_ms, self.node.uptime_ms());
+                        activity.peer_clock.observe(stamp.uptime_ms, self.node.process.uptime_ms());
                         for response in
                             reply.answers.iter().filter(|answer| answer.id == HEARTBEAT_ID)
                         {
@@ -462,7 +462,7 @@ impl Link {
                     continue;
                 }
             }
-            tokio::time::sleep(self.node.scale_timeout(CHECK_INTERVAL)).await;
+            tokio::time::sleep(self.node.process.scale_timeout(CHECK_INTERVAL)).await;
         }
     }
 
@@ -493,7 +493,7 @@ impl Link {
         };
         let (limits, round_trip) = ([timeout, SUSPECT_AFTER, PROBE_AFTER], self.peer.round_trip());
         let [timeout, suspect_after, probe_after] = std::array::from_fn(|at| {
-            self.node.scale_timeout(limits[at]).max(round_trip * ROUND_TRIPS_MIN[at])
+            self.node.process.scale_timeout(limits[at]).max(round_trip * ROUND_TRIPS_MIN[at])
         });
         if silent > timeout {
             return Err(format!("did not respond for {} s", timeout.as_secs()));
@@ -530,7 +530,7 @@ impl Link {
         let has_timed_out =
             activity.last_timed_out.is_some_and(|sent| sent > activity.last_received);
         match has_timed_out
-            && activity.last_received.elapsed() > self.node.scale_timeout(SILENT_AFTER)
+            && activity.last_received.elapsed() > self.node.process.scale_timeout(SILENT_AFTER)
         {
             true => {
                 Err(format!("did not respond for {} s", activity.last_received.elapsed().as_secs()))
@@ -600,7 +600,8 @@ pub(super) async fn connect(node: &Node, peer: &Peer) -> Result<Connection, Conn
         None => CONNECT_TIMEOUT.max(peer.round_trip() * 8),
     };
     let address = &peer.address;
-    let (dial, timeout) = (node.security.dial_options(address), node.scale_timeout(timeout));
+    let (dial, timeout) =
+        (node.security.dial_options(address), node.process.scale_timeout(timeout));
     let connecting = async {
         match connect_native(&dial, address, timeout).await? {
             Some(connection) => Ok(connection),

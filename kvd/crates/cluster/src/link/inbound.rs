@@ -321,7 +321,7 @@ impl InboundConnection {
                 return None; // another process has been accepted as this member
             }
             let recorded =
-                unknown_layouts::record((&self.node, &cluster), self.from, &stamp, &request.calls);
+                unknown_layouts::record(&self.node, &cluster, self.from, &stamp, &request.calls);
             if let Err(failure) = recorded.await {
                 return Some(failure);
             }

@@ -31,7 +31,7 @@ pub(crate) async fn check_own_directory(node: &Arc<Node>) {
     let is_marked = matches!(node.store.node_metadata(COPY_ENTRY), Ok(Some(_)));
     node.duplicates.is_copy.store(is_marked, Ordering::Relaxed);
     if let Some(recorded) = own_address::find_outdated_address(node)
-        && probe_address(node, &recorded, node.uid, node.process_id).await == Occupant::OtherProcess
+        && probe_address(node, &recorded, node.uid, node.process.id).await == Occupant::OtherProcess
     {
         node.duplicates.is_copy.store(true, Ordering::Relaxed);
         let this = Arc::clone(node);
@@ -45,7 +45,7 @@ pub(crate) async fn check_own_directory(node: &Arc<Node>) {
 /// Returns the claim with which this node opens a link.
 pub fn build_claim(node: &Node) -> IdentityClaim {
     let is_copy = node.duplicates.is_copy.load(Ordering::Relaxed);
-    IdentityClaim { process_id: node.process_id, address: node.address.clone(), is_copy }
+    IdentityClaim { process_id: node.process.id, address: node.address.clone(), is_copy }
 }
 
 /// Marks this node's data directory as a copy, and requests shutdown.

@@ -87,7 +87,7 @@ async fn decide(
     build_child: &(dyn Fn(&History) -> Result<Layout, Failure> + Sync),
 ) -> Result<LayoutId, CommitError> {
     let _proposing = node.layouts.proposing.lock().await;
-    let until = clock::now() + node.scale_timeout(DECISION_TIMEOUT);
+    let until = clock::now() + node.process.scale_timeout(DECISION_TIMEOUT);
     let (mut seen, mut electorate) = (Ballot::default(), Electorate::Majority);
     // The layout that some voter may have accepted.
     let mut in_doubt: Option<Layout> = None;

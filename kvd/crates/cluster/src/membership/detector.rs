@@ -29,7 +29,6 @@ use rand::rngs::SmallRng;
 use std::collections::BTreeMap;
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -163,7 +162,7 @@ impl Swim {
         }
         for (after, event) in actions.timers {
             self.timers_set += 1;
-            let after = node.scale_timeout(after);
+            let after = node.process.scale_timeout(after);
             let due = match event {
                 // Gossip on the shared schedule, so that an idle node wakes up less often.
                 Timer::PeriodicGossip(_) => clock::next_tick(clock::now(), after),
@@ -254,8 +253,8 @@ impl FailureDetector {
             // A small cluster has too few links for reconnections to overload it.
             let late_ms =
                 if self.node.is_cluster_small() { 0 } else { next_check.elapsed().as_millis() };
-            let multiplier = starvation.observe(late_ms as u64, self.node.uptime_ms());
-            self.node.timeout_multiplier.store(multiplier, Ordering::Relaxed);
+            let multiplier = starvation.observe(late_ms as u64, self.node.process.uptime_ms());
+            self.node.process.set_timeout_multiplier(multiplier);
         }
     }
 
@@ -265,7 +264,7 @@ impl FailureDetector {
         let node = &self.node;
         let mut swim = self.swim.lock();
         let swim = swim.get_or_insert_with(|| Swim::new(node));
-        let now_ms = node.uptime_ms();
+        let now_ms = node.process.uptime_ms();
         swim.watches.retain(|uid, _| cluster.peers.contains_key(uid));
         for uid in cluster.peers.keys() {
             swim.watches
@@ -335,8 +334,7 @@ fn check_all_peers(node: &Arc<Node>, cluster: &Cluster, swim: &mut Swim) {
     swim.has_announced = false;
     for peer in cluster.peers.values() {
         if let Some(member) = members.get(&peer.uid) {
-            let has_other_links = linked > usize::from(peer.is_usable());
-            check_peer(node, cluster, swim, (peer, member), has_other_links);
+            check_peer(node, cluster, swim, peer, member, linked);
         }
     }
 }
@@ -345,8 +343,9 @@ fn check_peer(
     node: &Arc<Node>,
     cluster: &Cluster,
     swim: &mut Swim,
-    (peer, member): (&Peer, &Member<GossipIdentity>),
-    has_other_links: bool,
+    peer: &Peer,
+    member: &Member<GossipIdentity>,
+    linked_peers: usize,
 ) {
     let Some(watch) = swim.watches.get_mut(&peer.uid) else { return };
     let look = Observation {
@@ -357,8 +356,8 @@ fn check_peer(
         },
         seen: *member.id() != GossipIdentity::placeholder(peer.uid),
         linked: peer.is_usable(),
-        witnessed: has_other_links,
-        now_ms: node.uptime_ms(),
+        witnessed: linked_peers > usize::from(peer.is_usable()),
+        now_ms: node.process.uptime_ms(),
     };
     let step = watch.observe(look);
     update_liveness(node, cluster, peer, watch.state(), look.linked);

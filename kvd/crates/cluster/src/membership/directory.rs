@@ -60,7 +60,7 @@ impl DirectoryDetector {
         state.peers = Arc::clone(&cluster.peers);
         state.directory.publish(node.uid, node.member_status());
         let linked = cluster.linked_peers();
-        state.suspect_failed_links(&linked, node.uptime_ms());
+        state.suspect_failed_links(&linked, node.process.uptime_ms());
         state.update_permanent_links(node.uid, cluster, has_new_layout);
 
         let is_informed = !state.monitored.has_gap && linked.iter().any(|it| it.is_connected());
@@ -111,7 +111,7 @@ impl DirectoryDetector {
     /// Merges a peer's reports into the directory, and returns the response.
     pub(super) fn handle_reports(&self, node: &Node, received: &MemberReports) -> MemberReports {
         let Ok(cluster) = node.cluster() else { return MemberReports::default() };
-        let (mut state, now_ms) = (self.lock(), node.uptime_ms());
+        let (mut state, now_ms) = (self.lock(), node.process.uptime_ms());
         let before = state.directory.sequence();
         for (uid, report) in received.reports.iter().filter_map(report_from_wire) {
             if uid == node.uid || cluster.peers.contains_key(&uid) {
@@ -166,7 +166,8 @@ impl DetectorState {
     }
 
     fn update_liveness(&mut self, node: &Node, cluster: &Cluster, peer: &Peer) {
-        let gossiped = self.directory.state(peer.uid, cluster.peers.len(), node.uptime_ms());
+        let gossiped =
+            self.directory.state(peer.uid, cluster.peers.len(), node.process.uptime_ms());
         // A neighbor's heartbeats report its status sooner than the directory does.
         let status = self.directory.report(peer.uid).status;
         peer.record_gossip(gossiped, (!cluster.neighbors.contains(&peer.uid)).then_some(status));

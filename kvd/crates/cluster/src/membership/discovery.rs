@@ -29,7 +29,7 @@ const PROBES_MAX: usize = 32;
 pub(super) async fn run(node: Arc<Node>) {
     let former_address = find_outdated_address(&node);
     loop {
-        tokio::time::sleep((node.started.elapsed() / 10).clamp(INTERVAL_MIN, INTERVAL_MAX)).await;
+        tokio::time::sleep((node.process.uptime() / 10).clamp(INTERVAL_MIN, INTERVAL_MAX)).await;
         let Ok(cluster) = node.cluster() else { continue };
         if !node.has_feature(Feature::OrderedLayouts)
             || cluster.neighbor_peers().all(|it| it.is_usable())

@@ -155,9 +155,13 @@ pub(super) async fn put_metadata(node: &Node, name: &str, value: Vec<u8>) -> Res
 /// whether the exchange succeeded.
 pub async fn exchange_layouts(node: &Arc<Node>, peer: &Peer) -> bool {
     let Ok(cluster) = node.cluster() else { return false };
-    let outcome =
-        push_layouts(node, &cluster, peer, clock::now() + node.scale_timeout(EXCHANGE_TIMEOUT))
-            .await;
+    let outcome = push_layouts(
+        node,
+        &cluster,
+        peer,
+        clock::now() + node.process.scale_timeout(EXCHANGE_TIMEOUT),
+    )
+    .await;
     if let Err(error) = &outcome {
         tracing::warn!(peer = cluster.name_of(peer.uid), why = error, "failed to exchange layouts");
     }
@@ -316,7 +320,7 @@ pub async fn update_history(
 /// which forms the top of the tree along which updates spread.
 pub async fn push_to_peers(node: &Arc<Node>) {
     let Ok(cluster) = node.cluster() else { return };
-    let until = clock::now() + node.scale_timeout(EXCHANGE_TIMEOUT);
+    let until = clock::now() + node.process.scale_timeout(EXCHANGE_TIMEOUT);
     let mut behind: Vec<&Arc<Peer>> = match cluster.is_sparse {
         true => cluster.sampled_peers().collect(),
         false => cluster.peers.values().collect(),

@@ -238,7 +238,7 @@ pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
 pub(crate) fn spawn_introduction(node: &Arc<Node>, uid: Uid, address: String) {
     let this = Arc::clone(node);
     node.spawn(async move {
-        let Ok(_introducing) = this.introducing.try_lock() else { return };
+        let Some(_introducing) = this.invitations.try_start_introduction() else { return };
         // The snapshot contains the cluster secret, and the address may have been reassigned.
         let is_member = |it: IdentifyReply| {
             it.uid[..] == uid.to_bytes()

@@ -220,14 +220,15 @@ pub(super) async fn serve_call<F: Future<Output = Result<(), Failure>>>(
     }
     let missing = missing.into_iter().map(|id| id.to_bytes().to_vec().into()).collect();
     let cluster = node.cluster()?;
-    let build = || build_response((node, &cluster), from, &known, rebuilt, response_base);
+    let build = || build_response(node, &cluster, from, &known, rebuilt, response_base);
     Ok(LayoutAnswer { missing, ..node.offload(build) })
 }
 
 /// Encodes this node's history in the form that the caller used: relative to the history `rebuilt`
 /// from its progress delta, compressed against `dictionary`, or in full.
 fn build_response(
-    (node, cluster): (&Node, &Cluster),
+    node: &Node,
+    cluster: &Cluster,
     to: Uid,
     known: &BTreeSet<LayoutId>,
     rebuilt: Option<Arc<History>>,

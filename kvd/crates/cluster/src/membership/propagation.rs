@@ -41,13 +41,13 @@ pub async fn run(node: Arc<Node>) {
         node.layouts.exchange_needed.notified().await;
         let is_small = node.cluster().is_ok_and(|cluster| cluster.is_small());
         let delay = if is_small { SMALL_CLUSTER_DELAY } else { LARGE_CLUSTER_DELAY };
-        tokio::time::sleep(node.scale_timeout(delay)).await;
+        tokio::time::sleep(node.process.scale_timeout(delay)).await;
         let Ok(cluster) = node.cluster() else { continue };
         if std::mem::replace(&mut digest, cluster.digest) != cluster.digest {
             quiet_since = clock::now();
         }
         let is_recent = |(at, history): &(Instant, Arc<History>)| {
-            at.elapsed() < node.scale_timeout(SPARSE_PROGRESS_INTERVAL)
+            at.elapsed() < node.process.scale_timeout(SPARSE_PROGRESS_INTERVAL)
                 && history.has_same_layouts(&cluster.history)
         };
         if cluster.is_sparse && last_round.as_ref().is_some_and(is_recent) {
@@ -73,7 +73,8 @@ pub async fn run(node: Arc<Node>) {
         // The digests of the other peers are only as recent as their last heartbeat responses.
         let staleness = if cluster.is_sparse { node.heartbeat_interval() } else { Duration::ZERO };
         if !others.is_empty()
-            && quiet_since.elapsed() >= node.scale_timeout(RANDOM_EXCHANGE_DELAY) + staleness
+            && quiet_since.elapsed()
+                >= node.process.scale_timeout(RANDOM_EXCHANGE_DELAY) + staleness
         {
             quiet_since = clock::now();
             targets.push(&others[clock::random_u64() as usize % others.len()]);
@@ -85,7 +86,7 @@ pub async fn run(node: Arc<Node>) {
 fn has_recent_exchange(node: &Node, cluster: &Cluster, peer: &Peer) -> bool {
     node.layouts.progress_bases.list(peer.uid).first().is_some_and(|base| {
         base.role == ExchangeRole::Responder
-            && base.exchanged_at.elapsed() < node.scale_timeout(SPARSE_PROGRESS_INTERVAL)
+            && base.exchanged_at.elapsed() < node.process.scale_timeout(SPARSE_PROGRESS_INTERVAL)
             && base.history.has_same_layouts(&cluster.history)
     })
 }

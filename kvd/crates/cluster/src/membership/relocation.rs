@@ -69,7 +69,7 @@ fn is_in_sync_with_a_peer(cluster: &Cluster) -> bool {
 
 async fn announce(node: &Arc<Node>, from: &str) -> Result<(), Failure> {
     let (name, to) = (node.name(), &node.address);
-    if probe_address(node, from, node.uid, node.process_id).await == Occupant::OtherProcess {
+    if probe_address(node, from, node.uid, node.process.id).await == Occupant::OtherProcess {
         return Err(errors::duplicate_node(&name, from));
     }
     let moved = |history: &History| history.clone().with_address(node.uid, to.clone());

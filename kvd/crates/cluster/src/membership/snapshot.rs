@@ -13,7 +13,6 @@ use kvd_core::version::context::ContextSealer;
 use kvd_storage::KeyFilter;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How long the node that added a member keeps trying to invite it. Its neighbors never give up.
@@ -50,7 +49,7 @@ pub(super) fn install(node: &Node, id: ClusterId, secret: [u8; 16], history: His
     }
     if before.as_ref().is_some_and(|it| !it.history.undecided().changes.is_empty()) {
         // The replicas of a provisional keyspace change without a transition.
-        node.has_stray.store(true, Ordering::Relaxed);
+        node.layouts.flag_stray_records();
     }
     // A node that was removed as dead is in no layout by the time it learns of its removal.
     let region = history.region_of(node.uid).or(before.as_ref().map(|it| &it.region));

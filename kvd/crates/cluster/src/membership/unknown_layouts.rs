@@ -25,7 +25,8 @@ const PAIRS_MAX: usize = 4096;
 /// Durably records the layout in the message header `stamp` if this node does not know it. Must
 /// succeed before `calls` are handled.
 pub(crate) async fn record(
-    (node, cluster): (&Node, &Cluster),
+    node: &Node,
+    cluster: &Cluster,
     from: Uid,
     stamp: &Stamp,
     calls: &[Call],

@@ -198,7 +198,7 @@ pub async fn wait_for_check_in(node: &Node, from: Uid) {
         !cluster.neighbors.contains(&from)
             && cluster.neighbor_peers().any(|peer| peer.is_dormant() && !peer.has_confirmed())
     };
-    while node.started.elapsed() < RESUME_WITHIN
+    while node.process.uptime() < RESUME_WITHIN
         && node.identity.start().count > 1
         && node.layouts.cluster().is_some_and(is_pending)
     {
@@ -223,7 +223,7 @@ pub fn on_peer_confirmed(node: &Arc<Node>, peer: &Peer) {
     }
     screen_again_if_recovering(node, &cluster, peer);
     let resumable = node.identity.lock_directory().resumable_incarnation();
-    let Some(resumable) = resumable.filter(|_| node.started.elapsed() < RESUME_WITHIN) else {
+    let Some(resumable) = resumable.filter(|_| node.process.uptime() < RESUME_WITHIN) else {
         return;
     };
     let has_confirmed = |uid: &Uid| cluster.peers.get(uid).is_some_and(|peer| peer.has_confirmed());

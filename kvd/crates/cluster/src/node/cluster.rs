@@ -18,7 +18,7 @@ use kvd_runtime::metrics::AtomicCounter;
 use kvd_runtime::sync::Mutex;
 use proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
@@ -139,7 +139,7 @@ impl Cluster {
     pub fn resolve_consistency(
         &self,
         keyspace: &Keyspace,
-        (consistency, region): (i32, &str),
+        Locality { consistency, region }: Locality<'_>,
     ) -> Result<Consistency, Failure> {
         let home = match region {
             "" => self.region.clone(),
@@ -160,12 +160,17 @@ impl Cluster {
         }
     }
 
-    /// Returns `timeout_ms`, unless it is 0 and a request with these options waits for another
+    /// Returns `timeout_ms`, unless it is 0 and a request with this locality waits for another
     /// region. Such a request gets a longer default timeout.
-    pub fn resolve_timeout_ms(&self, keyspace: &str, options: (i32, &str), timeout_ms: u32) -> u32 {
+    pub fn resolve_timeout_ms(
+        &self,
+        keyspace: &str,
+        locality: Locality<'_>,
+        timeout_ms: u32,
+    ) -> u32 {
         let is_local = |keyspace: &Keyspace| {
             let is_here = self
-                .resolve_consistency(keyspace, options)
+                .resolve_consistency(keyspace, locality)
                 .is_ok_and(|it| it == Consistency::Local(self.region.clone()));
             is_here && !keyspace.is_global && keyspace.is_in_region(&self.region)
         };
@@ -229,6 +234,21 @@ pub(crate) struct Sighting {
     pub(crate) found: String,
 }
 
+/// The `consistency` and `region` options of a client request, before validation.
+#[derive(Clone, Copy, Default)]
+pub struct Locality<'a> {
+    /// The wire value of a [`v1::Consistency`].
+    pub consistency: i32,
+    /// The name of a region, or an empty string for this node's region.
+    pub region: &'a str,
+}
+
+impl<'a> Locality<'a> {
+    pub fn new(consistency: i32, region: &'a str) -> Self {
+        Self { consistency, region }
+    }
+}
+
 /// Holds the current [`Cluster`] snapshot and notifies subscribers when it is replaced.
 pub struct Layouts {
     cluster: ArcSwapOption<Cluster>,
@@ -264,6 +284,8 @@ pub struct Layouts {
     authored: Mutex<Option<LayoutId>>,
     /// The peers that have reported that this node was removed from the cluster.
     removed_by: Mutex<BTreeSet<Uid>>,
+    /// Whether the node may store keys for which it is not a replica.
+    has_stray_records: AtomicBool,
 }
 
 impl Default for Layouts {
@@ -273,6 +295,7 @@ impl Default for Layouts {
             changes: watch::Sender::new(()),
             changing: tokio::sync::Mutex::new(()),
             has_unsaved_progress: AtomicBool::new(false),
+            has_stray_records: AtomicBool::new(false),
             exchange_needed: Notify::new(),
             delta_bases: DeltaBases::default(),
             progress_bases: ProgressBases::default(),
@@ -335,5 +358,15 @@ impl Layouts {
     /// Returns the peers that have reported that this node was removed from the cluster.
     pub fn removed_by(&self) -> BTreeSet<Uid> {
         self.removed_by.lock().clone()
+    }
+
+    /// Requests a cleanup, because this node may store keys for which it is not a replica.
+    pub fn flag_stray_records(&self) {
+        self.has_stray_records.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether stray records were flagged since the last call.
+    pub fn take_stray_flag(&self) -> bool {
+        self.has_stray_records.swap(false, Ordering::Relaxed)
     }
 }

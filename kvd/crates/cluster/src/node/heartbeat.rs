@@ -6,35 +6,18 @@
 
 use super::peer::Peer;
 use super::{Node, wire};
-use kvd_core::id::Uid;
 use kvd_core::membership::feature::Feature;
 use kvd_core::membership::overlay;
 use kvd_runtime::clock;
-use kvd_runtime::sync::Mutex;
-use proto::v1::{Beat, NodeStats, PairCheck};
-use std::sync::Arc;
+use proto::v1::{Beat, NodeStats};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time for which collected statistics are reused, so that one round of brief heartbeats collects
-/// them only once.
-const STATS_CACHE_TTL: Duration = Duration::from_millis(50);
-
-/// Maximum number of anti-entropy results with unrepaired keys in a brief heartbeat.
-const DIVERGENT_CHECKS_MAX: usize = 8;
-
-/// The statistics that were last collected for brief heartbeats, with their collection time.
-#[derive(Default)]
-pub struct StatsCache(Mutex<Option<(Instant, Arc<SharedStats>)>>);
-
-/// The statistics that all brief heartbeats share, and the anti-entropy results for all peers.
-type SharedStats = (NodeStats, RepairResults);
-
 impl Node {
     /// Builds a heartbeat with this node's full statistics.
     pub fn build_heartbeat(&self) -> Beat {
-        self.heartbeat_with(self.status())
+        self.heartbeat_with(self.status.collect())
     }
 
     /// Builds the next periodic heartbeat for `peer`.
@@ -42,9 +25,7 @@ impl Node {
         if self.is_cluster_small() || !self.may_send_compact_messages(peer) {
             return self.build_heartbeat();
         }
-        let (shared, checks) = &*self.cached_stats();
-        let stats = NodeStats { checks: checks.abbreviate(peer.uid), ..shared.clone() };
-        Beat { brief: true, ..self.heartbeat_with(stats) }
+        Beat { brief: true, ..self.heartbeat_with(self.status.collect_brief(peer.uid)) }
     }
 
     /// Returns when the periodic heartbeat that follows one sent at `last` is due. All links use the
@@ -93,72 +74,5 @@ impl Node {
             quotas: self.quotas.reports(),
             interval_ms: self.heartbeat_interval().as_millis() as u32,
         }
-    }
-
-    fn cached_stats(&self) -> Arc<SharedStats> {
-        let mut cache = self.stats_cache.0.lock();
-        cache.take_if(|(collected_at, _)| collected_at.elapsed() >= STATS_CACHE_TTL);
-        let collect = || {
-            let mut stats = self.status();
-            let checks = RepairResults::new(std::mem::take(&mut stats.checks));
-            let hot = stats.hot.filter(|hot| hot.limits); // the health summary reports these
-            let (get_latency, put_latency, opinions) = (None, None, Vec::new());
-            (
-                clock::now(),
-                Arc::new((NodeStats { hot, get_latency, put_latency, opinions, ..stats }, checks)),
-            )
-        };
-        Arc::clone(&cache.get_or_insert_with(collect).1)
-    }
-}
-
-/// This node's latest anti-entropy result for each peer.
-struct RepairResults {
-    /// Sorted by peer.
-    all: Vec<PairCheck>,
-    /// The results that every brief heartbeat includes: the oldest one, which gives the time since
-    /// which this node has synchronized with every peer, and a few that have unrepaired keys.
-    notable: Vec<PairCheck>,
-}
-
-impl RepairResults {
-    fn new(mut all: Vec<PairCheck>) -> Self {
-        all.sort_unstable_by(|one, other| one.peer_uid.cmp(&other.peer_uid));
-        let stalest = all.iter().max_by_key(|check| (!check.ever, check.ago_ms));
-        let divergent = all.iter().filter(|check| check.differing > 0 && Some(*check) != stalest);
-        let notable = stalest.into_iter().chain(divergent.take(DIVERGENT_CHECKS_MAX));
-        Self { notable: notable.cloned().collect(), all }
-    }
-
-    /// Returns the result for `receiver`, followed by the notable results.
-    fn abbreviate(&self, receiver: Uid) -> Vec<PairCheck> {
-        let at = self.all.binary_search_by(|check| check.peer_uid[..].cmp(&receiver.to_bytes()));
-        let own = at.ok().map(|at| &self.all[at]);
-        own.into_iter().chain(self.notable.iter().filter(|it| Some(*it) != own)).cloned().collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn brief_heartbeat_keeps_the_receivers_the_stalest_and_the_divergent_results() {
-        let check = |peer: u128| PairCheck {
-            peer_uid: Uid(peer).to_bytes().to_vec().into(),
-            ever: true,
-            ago_ms: peer as u64,
-            ..PairCheck::default()
-        };
-        let abbreviate = |all: &[PairCheck], to| RepairResults::new(all.to_vec()).abbreviate(to);
-        let mut stats = NodeStats { checks: (0..1000).map(check).collect(), ..Default::default() };
-        assert_eq!(abbreviate(&stats.checks, Uid(5)), [check(5), check(999)]);
-        assert_eq!(abbreviate(&stats.checks, Uid(999)), [check(999)]);
-        stats.checks[7].ever = false;
-        stats.checks[9].differing = 1;
-        let expected = [5, 7, 9].map(|peer| stats.checks[peer].clone());
-        assert_eq!(abbreviate(&stats.checks, Uid(5)), expected);
-        stats.checks.iter_mut().for_each(|check| check.differing = 1);
-        assert!(abbreviate(&stats.checks, Uid(500)).len() <= DIVERGENT_CHECKS_MAX + 2);
     }
 }

@@ -12,27 +12,34 @@ pub mod features;
 pub mod fence;
 pub mod heartbeat;
 mod identity;
+mod invitations;
 pub mod lane;
 mod latency;
 mod leases;
 pub mod links;
 pub mod liveness;
+mod paxos;
 pub mod peer;
 mod predecessor;
 pub mod presence;
+mod process;
 pub mod proposals;
 pub mod quotas;
 mod read_eligibility;
 pub mod rejoin;
 mod security;
+mod status;
 pub mod survey;
 pub mod wire;
 
-pub use cluster::{Cluster, KnownLayouts, Layouts};
+pub use cluster::{Cluster, KnownLayouts, Layouts, Locality};
 pub(crate) use cluster::{Sighting, Voter};
 pub use identity::Identity;
+pub use paxos::PaxosState;
+pub use process::Process;
 pub use read_eligibility::ReadEligibility;
 pub use security::Security;
+pub use status::StatusReporter;
 
 use crate::node::events::EventLog;
 use clock_monitor::ClockMonitor;
@@ -40,30 +47,26 @@ use duplicates::Duplicates;
 use features::Features;
 use fence::Fence;
 use futures_util::future::{BoxFuture, FutureExt};
-use kvd_core::id::{KeyspaceId, Uid};
+use invitations::InvitationLimiter;
+use kvd_core::id::Uid;
 use kvd_core::membership::directory::MemberStatus;
 use kvd_core::membership::feature::{Feature, Level};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::admission::AdmissionControl;
 use kvd_net::listener::trace;
 use kvd_net::stats::Stats;
-use kvd_runtime::sync::Mutex;
-use kvd_runtime::{blocking, clock, panics};
+use kvd_runtime::{blocking, panics};
 use kvd_storage::Store;
 use kvd_storage::identity::DataDirectory;
 use leases::Leases;
 use links::LinkPool;
 use liveness::LivenessTable;
 use predecessor::Predecessor;
-use proto::session::SessionPool;
-use proto::v1::{NodeStats, Stamp};
+use proto::v1::Stamp;
 use rejoin::Rejoin;
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -74,82 +77,62 @@ const DEADLINE_DEFAULT: Duration = Duration::from_secs(2);
 /// The maximum timeout that a request can specify.
 const DEADLINE_MAX: Duration = Duration::from_secs(60);
 
-/// The maximum number of blank nodes that this node invites concurrently.
-const INVITATIONS_MAX: usize = 64;
-
 /// The state of one node, which is either a cluster member or an uninitialized (blank) node that is
 /// waiting to join a cluster.
 pub struct Node {
     /// The node's UID, generated when its data directory was created.
     pub uid: Uid,
-    /// A random ID that distinguishes this process from others with the same UID.
-    pub process_id: u64,
     /// The address that the node advertises to its peers.
     pub address: String,
     /// The node's data directory and its startup record (startup count and incarnation).
     pub identity: Identity,
+    /// The ID and the uptime of the current process.
+    pub process: Process,
+    /// The processes that run on copies of members' data directories.
+    pub duplicates: Duplicates,
+    /// The lost member that this node must replace, if the node is blank.
+    pub(crate) predecessor: Predecessor,
+
     /// The local storage engine.
     pub store: Store,
     /// Tracks whether this node's replicas count toward read quorums.
     pub read_eligibility: ReadEligibility,
+    /// The proposer and acceptor state for linearizable keyspaces.
+    pub paxos: PaxosState,
+
     /// The current snapshot of the cluster and its layouts.
     pub layouts: Layouts,
     /// The protocol levels of the cluster and its members.
     pub features: Features,
     /// The links to peers.
     pub links: Arc<LinkPool>,
-    /// Limits the number of concurrent invitations, each of which carries the whole layout history.
-    pub(crate) invitations: Semaphore,
-    /// Limits how often the layout history is sent to members that are far behind.
-    pub(crate) introducing: tokio::sync::Mutex<()>,
     /// The liveness state of each peer, as seen by this node.
     pub liveness: LivenessTable,
     /// The comparison of the system clock with the clocks of peers.
     pub clock: ClockMonitor,
     /// Whether this node has rejoined its cluster since it started.
     pub rejoin: Rejoin,
-    /// The processes that run on copies of members' data directories.
-    pub duplicates: Duplicates,
-    /// The lost member that this node must replace, if the node is blank.
-    pub(crate) predecessor: Predecessor,
+    /// The limits on sending the whole layout history to other nodes.
+    pub(crate) invitations: InvitationLimiter,
+
     /// The TLS configuration, access control list and audit log.
     pub security: Security,
     /// Admission control for client requests.
     pub admission: Arc<AdmissionControl>,
     /// The state of the keyspaces' rate limits and size limits.
     pub quotas: quotas::Quotas,
+
     /// Statistics about client requests.
     pub stats: Arc<Stats>,
+    /// The statistics that this node reports to its peers.
+    pub status: StatusReporter,
     /// The log of recent events, for operators.
     pub events: EventLog,
-    /// The requests that wait for a Paxos round on this node.
-    pub proposals: proposals::ProposalQueues,
-    pub(crate) decisions: decisions::DecisionCache,
-    /// The sessions in which this node submits linearizable writes on behalf of clients.
-    pub sessions: SessionPool,
-    /// The deadlines of values with a TTL in linearizable keyspaces.
-    pub leases: Arc<Leases>,
-    /// The truncated keyspaces for which this process has raised the ballot floor.
-    pub(crate) floored_keyspaces: Mutex<BTreeSet<KeyspaceId>>,
-    /// Whether the node stores any keys for which it is not a replica. Such keys must eventually be
-    /// removed from this node.
-    pub has_stray: AtomicBool,
-    /// The size of the files that hold the values that screening removed.
-    pub quarantine_bytes: AtomicU64,
-    /// The time at which the node's process started, in Unix milliseconds.
-    pub started_at_ms: u64,
-    pub started: Instant,
+
     /// A token that stops all background tasks when cancelled.
     pub stop: CancellationToken,
     /// The runtime for peer traffic and background work.
     threads: Handle,
-    /// A lock that is held while polling the peers for statistics, so that concurrent clients share
-    /// one poll.
-    pub stats_poll: tokio::sync::Mutex<()>,
-    /// The factor that [`Self::scale_timeout`] applies.
-    pub(crate) timeout_multiplier: AtomicU32,
-    stats_cache: heartbeat::StatsCache,
-    status: OnceLock<Box<dyn Fn() -> NodeStats + Send + Sync>>,
 }
 
 impl Node {
@@ -170,17 +153,15 @@ impl Node {
         features.init_typed_counters_timestamp(&store);
         Arc::new(Self {
             uid: directory.uid(),
-            process_id: clock::random_u64(),
             address,
             read_eligibility: ReadEligibility::from_directory(&directory),
             features,
-            leases: Leases::open(&store, directory.path().into(), lease_bytes_max),
+            paxos: PaxosState::new(Leases::open(&store, directory.path().into(), lease_bytes_max)),
             identity: Identity::new(directory),
             store,
             layouts: Layouts::default(),
             links: Arc::default(),
-            invitations: Semaphore::new(INVITATIONS_MAX),
-            introducing: tokio::sync::Mutex::default(),
+            invitations: InvitationLimiter::new(),
             liveness: LivenessTable::default(),
             clock: ClockMonitor::default(),
             rejoin: Rejoin::default(),
@@ -191,20 +172,10 @@ impl Node {
             quotas: quotas::Quotas::default(),
             stats: Arc::default(),
             events: EventLog::default(),
-            proposals: proposals::ProposalQueues::default(),
-            decisions: decisions::DecisionCache::default(),
-            sessions: SessionPool::default(),
-            floored_keyspaces: Mutex::default(),
-            has_stray: AtomicBool::new(false),
-            quarantine_bytes: AtomicU64::new(0),
-            started_at_ms: clock::now_ms(),
-            started: clock::now(),
+            status: StatusReporter::default(),
+            process: Process::start(),
             stop: CancellationToken::new(),
             threads: Handle::current(),
-            stats_poll: tokio::sync::Mutex::default(),
-            timeout_multiplier: AtomicU32::new(1),
-            stats_cache: heartbeat::StatsCache::default(),
-            status: OnceLock::new(),
         })
     }
 
@@ -289,27 +260,11 @@ impl Node {
             history: cluster.digest,
             protocol_level: self.features.supported.0,
             active_level: self.features.active_level().0,
-            uptime_ms: self.uptime_ms(),
+            uptime_ms: self.process.uptime_ms(),
             recipient_uptime_ms: 0,
             limits_fallbacks: cluster.history.limits_fallbacks(),
             is_ordered: cluster.history.is_ordered(),
         }
-    }
-
-    /// Extends a timeout or a delay of the control plane while this node is starved of CPU time. See
-    /// [`kvd_core::membership::starvation`].
-    pub fn scale_timeout(&self, timeout: Duration) -> Duration {
-        timeout * self.timeout_multiplier.load(Ordering::Relaxed)
-    }
-
-    /// Returns the time since the node started, in milliseconds.
-    pub fn uptime_ms(&self) -> u64 {
-        self.started.elapsed().as_millis() as u64
-    }
-
-    /// Returns the statistics that this node reports to its peers.
-    pub fn status(&self) -> NodeStats {
-        self.status.get().map(|status| status()).unwrap_or_default()
     }
 
     /// Returns the conditions of this node that every member must know.
@@ -329,12 +284,6 @@ impl Node {
             true => blocking::run_in_place(work),
             false => work(),
         }
-    }
-
-    /// Sets the callback that [`Self::status`] uses to collect statistics from subsystems outside
-    /// this crate.
-    pub fn set_status_callback(&self, status: impl Fn() -> NodeStats + Send + Sync + 'static) {
-        let _ = self.status.set(Box::new(status)); // called only once, at startup
     }
 
     /// Spawns `task` on the runtime for peer traffic and background work. The task is cancelled

@@ -34,7 +34,8 @@ impl Security {
     /// is the maximum connection age.
     pub fn new(
         tls: Option<Arc<Tls>>,
-        (access, access_file): (Access, Option<PathBuf>),
+        access: Access,
+        access_file: Option<PathBuf>,
         data_dir: &Path,
         age_max: Duration,
         outgoing: Option<IpAddr>,

@@ -53,7 +53,7 @@ impl Drop for Driver {
     fn drop(&mut self) {
         // After a panic, the key's next request must start a new task.
         if !self.is_closed {
-            self.node.proposals.abandon(&self.key);
+            self.node.paxos.proposals.abandon(&self.key);
         }
     }
 }
@@ -61,15 +61,15 @@ impl Drop for Driver {
 impl Driver {
     async fn run(mut self) {
         while !self.is_closed {
-            self.last = self.node.decisions.take(&self.key);
+            self.last = self.node.paxos.decisions.take(&self.key);
             while self.take_requests() {
                 let trace = self.requests.iter().find_map(|it| it.trace);
                 Trace::resume(trace, Box::pin(self.run_round())).await;
             }
             if let Some(last) = self.last.take() {
-                self.node.decisions.insert(&self.key, last);
+                self.node.paxos.decisions.insert(&self.key, last);
             }
-            self.is_closed = self.node.proposals.try_close(&self.key);
+            self.is_closed = self.node.paxos.proposals.try_close(&self.key);
         }
     }
 
@@ -79,7 +79,7 @@ impl Driver {
         // Without sessions, the request history cannot hold the results of a whole batch.
         let count_max = if self.node.has_feature(Feature::Sessions) { usize::MAX } else { 1 };
         let unfinished = std::mem::take(&mut self.requests);
-        self.requests = self.node.proposals.take_batch(&self.key, unfinished, count_max);
+        self.requests = self.node.paxos.proposals.take_batch(&self.key, unfinished, count_max);
         !self.requests.is_empty()
     }
 
@@ -107,9 +107,9 @@ impl Driver {
             }
             let commit_started = clock::now();
             if let Some(decided) = attempt.commit(batch.finish(), self.failures).await {
-                self.node.proposals.rounds.increment();
-                self.node.proposals.requests.increment_by(evaluated.len() as u64);
-                self.node.proposals.record_progress(&self.key, clock::now());
+                self.node.paxos.proposals.rounds.increment();
+                self.node.paxos.proposals.requests.increment_by(evaluated.len() as u64);
+                self.node.paxos.proposals.record_progress(&self.key, clock::now());
                 for Evaluated { request, outcome: done, register } in evaluated {
                     let decision = Decision {
                         register,

@@ -89,11 +89,11 @@ pub(super) async fn evaluate(
             batch.apply(&build_expiry(key, origin), &mut None, checksum);
         }
         if kind == Kind::SlowProgram {
-            node.proposals.record_progress(key, request.proposal.until);
+            node.paxos.proposals.record_progress(key, request.proposal.until);
         }
         let computed = run_program(batch, &mut request).await;
         if kind == Kind::SlowProgram {
-            node.proposals.record_progress(key, clock::now());
+            node.paxos.proposals.record_progress(key, clock::now());
         }
         match computed {
             Err(failure) => request.fail(failure),

@@ -35,14 +35,16 @@ pub async fn decide(node: &Arc<Node>, key: &Key, proposal: Proposal) -> Result<D
         responder,
     };
     let qualify = |failure| if is_read { errors::into_read_failure(failure) } else { failure };
-    if node.proposals.push(key, request).map_err(qualify)? {
+    if node.paxos.proposals.push(key, request).map_err(qualify)? {
         driver::start(node, key);
     }
     let timeout = until.saturating_duration_since(queued_at);
     let mut result = timeout_at(until - timeout / 4, &mut response).await;
     if result.is_err() {
         // The rejection must reach a forwarding node in time, or that node would assume a failure.
-        if node.proposals.has_progressed_since(key, queued_at + timeout / 2) && claim.try_take() {
+        if node.paxos.proposals.has_progressed_since(key, queued_at + timeout / 2)
+            && claim.try_take()
+        {
             return Err(qualify(errors::key_overloaded()));
         }
         // The margin lets a round with the same deadline report the state of each replica.

@@ -1,13 +1,13 @@
 //! One Paxos round: the prepare and accept phases over the local store and the peers.
 
 use crate::node::decisions::LastDecision;
-use crate::node::lane::{CallError, Lane};
+use crate::node::lane::CallError;
 use crate::node::peer::Peer;
 use crate::node::proposals::{Proposal, QueuedProposal, QuorumRequirement};
 use crate::node::{Cluster, KnownLayouts, Node};
-use crate::replica::acceptor::{AcceptorResponse, Promises, call_acceptor};
+use crate::replica::acceptor::{AcceptorCall, AcceptorResponse, Promises, call_acceptor};
 use crate::replica::selection::{compute_hedge_delay, mark_late, rank_node};
-use crate::replica::{is_layout_error, merge_local, merge_remote};
+use crate::replica::{ReplicaTarget, is_layout_error, merge_local, merge_remote};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
@@ -66,7 +66,7 @@ pub(super) struct DecidedRound {
     pub(super) last: Option<LastDecision>,
 }
 
-type AcceptorResult = (Uid, Result<Result<AcceptorResponse, BallotRejected>, CallError>);
+type AcceptorResult = Result<Result<AcceptorResponse, BallotRejected>, CallError>;
 
 impl RoundAttempt {
     /// Creates a round with the quorum and the deadline of `proposal`, and a ballot above `above`.
@@ -138,8 +138,8 @@ impl RoundAttempt {
             keeps_history: node.has_feature(Feature::RequestHistory),
             keeps_ttl_origin: node.has_feature(Feature::CounterTtl),
             keeps_times: node.has_feature(Feature::SkewRepair),
-            lease_age_ms: node.leases.age_ms(&self.current),
-            expired: node.leases.find_expired(&self.current),
+            lease_age_ms: node.paxos.leases.age_ms(&self.current),
+            expired: node.paxos.leases.find_expired(&self.current),
             collected: self.collected,
             is_clock_verified: node.clock.is_verified(),
         };
@@ -162,8 +162,12 @@ impl RoundAttempt {
             self.propagate_decision(&current, self.primaries_except(&holders));
             return Some(DecidedRound { holders, last: self.take_promises(current, self.ballot) });
         }
-        let register =
-            self.scope.node.leases.with_age(result.register.with_deadline(current.deadline()), 0);
+        let register = self
+            .scope
+            .node
+            .paxos
+            .leases
+            .with_age(result.register.with_deadline(current.deadline()), 0);
         let promisers = self.round.propose();
         let behind = self.primaries_except(&promisers);
         // The next ballot must also exceed the new version, so that revisions increase whichever
@@ -228,8 +232,8 @@ impl RoundAttempt {
                 let _ = match on == node.uid {
                     true => merge_local(node, key, object.clone()).await.is_ok(),
                     false => {
-                        let lane = (Lane::Requests, on);
-                        merge_remote(node, cluster, lane, key, &object, *until).await.is_ok()
+                        let target = ReplicaTarget::request(on);
+                        merge_remote(node, cluster, target, key, &object, *until).await.is_ok()
                     }
                 };
             }
@@ -261,13 +265,10 @@ impl RoundAttempt {
         let send_call = |on: Uid| {
             let (scope, shared) = (Arc::clone(&scope), Arc::clone(&shared));
             async move {
-                let (RoundScope { node, key, cluster, known, until }, (request, promises)) =
-                    (&*scope, &*shared);
-                (
-                    on,
-                    call_acceptor(node, (cluster, known), on, key, (request, promises), *until)
-                        .await,
-                )
+                let RoundScope { node, key, cluster, known, until } = &*scope;
+                let (request, promises) = &*shared;
+                let call = AcceptorCall { key, request, promises, known };
+                (on, call_acceptor(node, cluster, on, call, *until).await)
             }
         };
         let first =
@@ -285,14 +286,14 @@ impl RoundAttempt {
         while progress == RoundStatus::Pending || (all && progress == RoundStatus::QuorumReached) {
             let wakes_at = if later.is_empty() { until } else { hedge_at.min(until) };
             match tokio::time::timeout_at(wakes_at, responses.next()).await {
-                Ok(Some(response)) => {
-                    if !matches!(response, (_, Ok(Ok(_)))) {
+                Ok(Some((from, response))) => {
+                    if !matches!(response, Ok(Ok(_))) {
                         responses.extend(later.drain(..).map(send_call));
                     }
                     if let Some(wait) = straggler_wait.take() {
                         until = until.min(started + 2 * started.elapsed() + wait);
                     }
-                    progress = self.on_response(response, is_accept);
+                    progress = self.on_response(from, &shared.0, response);
                 }
                 Err(_) if !later.is_empty() => responses.extend(later.drain(..).map(send_call)),
                 Err(_) if until < scope.until => {
@@ -312,7 +313,13 @@ impl RoundAttempt {
         progress == RoundStatus::QuorumReached
     }
 
-    fn on_response(&mut self, (from, answer): AcceptorResult, is_accept: bool) -> RoundStatus {
+    fn on_response(
+        &mut self,
+        from: Uid,
+        request: &AcceptorRequest,
+        answer: AcceptorResult,
+    ) -> RoundStatus {
+        let is_accept = matches!(request, AcceptorRequest::Accept { .. });
         match answer {
             Ok(Ok(_)) if is_accept => self.round.record_accept(from),
             Ok(Ok(AcceptorResponse { register, starts, collected })) => {

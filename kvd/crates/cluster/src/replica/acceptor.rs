@@ -1,14 +1,14 @@
 //! The Paxos acceptor. This module sends prepare and accept requests to local or remote replicas,
 //! and handles such requests from peers.
 
-use super::layout_id_to_wire;
+use super::{find_peer, layout_id_to_wire};
 use crate::membership::exchange;
 use crate::node::lane::CallError;
 use crate::node::wire::{ballot_from_wire, ballot_to_wire, key_from_peer, parse_layout_id};
 use crate::node::{Cluster, KnownLayouts, Node};
 use crate::store_errors::store_error_to_failure;
 use bytes::Bytes;
-use kvd_core::id::{KeyspaceId, Uid};
+use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::paxos::deadlines::LeaseState;
 use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, Register};
@@ -36,25 +36,29 @@ pub struct AcceptorResponse {
 /// process starts) at the time of its promise.
 pub type Promises = BTreeMap<Uid, u64>;
 
-/// Sends a Paxos prepare or accept request to one replica of a key. `known` lists the layouts that
-/// the proposer knows.
+/// A Paxos prepare or accept request for one key.
+pub struct AcceptorCall<'a> {
+    pub key: &'a Key,
+    pub request: &'a AcceptorRequest,
+    pub promises: &'a Promises,
+    /// The layouts that the proposer knows.
+    pub known: &'a KnownLayouts,
+}
+
+/// Sends a Paxos request to one replica of its key.
 pub async fn call_acceptor(
     node: &Arc<Node>,
-    (cluster, known): (&Cluster, &KnownLayouts),
+    cluster: &Cluster,
     target: Uid,
-    key: &Key,
-    (request, promises): (&AcceptorRequest, &Promises),
+    AcceptorCall { key, request, promises, known }: AcceptorCall<'_>,
     deadline: Instant,
 ) -> Result<Result<AcceptorResponse, BallotRejected>, CallError> {
     if target == node.uid {
-        return apply_local(node, target, key, (request.clone(), promises), known)
+        return apply_local(node, target, key, request.clone(), promises, known)
             .await
             .map_err(CallError::Refused);
     }
-    let peer = cluster
-        .peers
-        .get(&target)
-        .ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
+    let peer = find_peer(cluster, target)?;
     let (ballot, object, next) = match &request {
         AcceptorRequest::Promise(ballot) => (ballot, Bytes::new(), None),
         AcceptorRequest::Accept { ballot, register, next } => {
@@ -63,7 +67,7 @@ pub async fn call_acceptor(
     };
     let lease_age_ms = match &request {
         AcceptorRequest::Promise(_) => 0,
-        AcceptorRequest::Accept { register, .. } => node.leases.age_ms(register),
+        AcceptorRequest::Accept { register, .. } => node.paxos.leases.age_ms(register),
     };
     let bytes = object.len() + key.bytes().len();
     let promise = |(uid, starts): (&Uid, &u64)| Promise {
@@ -88,7 +92,7 @@ pub async fn call_acceptor(
         }
         answer::Body::Decide(DecideAnswer { object, starts, collected, lease_age_ms, .. }) => {
             let register = decode_register(object).map_err(|error| CallError::Lost(error.what))?;
-            let register = node.leases.with_age(register, lease_age_ms);
+            let register = node.paxos.leases.with_age(register, lease_age_ms);
             Ok(Ok(AcceptorResponse { register, starts, collected }))
         }
         _ => Err(CallError::Lost("sent an unexpected response type".into())),
@@ -135,13 +139,14 @@ pub async fn handle_call(
         true => AcceptorRequest::Promise(ballot),
         false => {
             let next = item.next.as_ref().map_or(ballot, ballot_from_wire);
-            let register = node.leases.with_age(decode_register(item.object)?, item.lease_age_ms);
+            let register =
+                node.paxos.leases.with_age(decode_register(item.object)?, item.lease_age_ms);
             AcceptorRequest::Accept { ballot, register, next }
         }
     };
     let promise = |item: &Promise| Some((Uid::from_slice(&item.uid)?, item.starts));
     let promises = item.promises.iter().filter_map(promise).collect();
-    let response = apply_local(node, from, &key, (request, &promises), &known).await?;
+    let response = apply_local(node, from, &key, request, &promises, &known).await?;
     Ok(answer::Body::Decide(match response {
         Err(BallotRejected(above)) => {
             DecideAnswer { above: Some(ballot_to_wire(above)), ..DecideAnswer::default() }
@@ -151,7 +156,7 @@ pub async fn handle_call(
             above: None,
             starts,
             collected,
-            lease_age_ms: node.leases.age_ms(&register),
+            lease_age_ms: node.paxos.leases.age_ms(&register),
         },
     }))
 }
@@ -160,7 +165,8 @@ async fn apply_local(
     node: &Arc<Node>,
     from: Uid,
     key: &Key,
-    (request, promises): (AcceptorRequest, &Promises),
+    request: AcceptorRequest,
+    promises: &Promises,
     known: &KnownLayouts,
 ) -> Result<Result<AcceptorResponse, BallotRejected>, Failure> {
     // Check the layout both before and after the write, because a write under a superseded layout
@@ -170,7 +176,7 @@ async fn apply_local(
         return Err(errors::node_excluded_from_quorums());
     }
     let cluster = node.cluster()?;
-    raise_floor_for_new_generation(node, &cluster, key.keyspace()).await?;
+    node.paxos.raise_floor_for_new_generation(&node.store, &cluster, key.keyspace()).await?;
     let starts = node.identity.start().count;
     let starts_of = |uid: &Uid| match *uid == node.uid {
         true => Some(starts),
@@ -191,34 +197,12 @@ async fn apply_local(
     let synced = synced.await.map_err(|_| errors::storage_writer_exited())?;
     synced.map_err(|error| store_error_to_failure(&error))?;
     if let (Some(taken), Ok(before)) = (taken, &decided) {
-        node.leases.record(key, LeaseState::new(before).merge(taken));
+        node.paxos.leases.record(key, LeaseState::new(before).merge(taken));
     }
     check_layout(node, from, key, known).await?;
     let collected = node.store.max_collected_ballot_time(key);
     let decided = decided.map(|before| if taken.is_some() { Register::default() } else { before });
     Ok(decided.map(|register| AcceptorResponse { register, starts, collected }))
-}
-
-/// Raises the ballot floor above all earlier promises before this process first serves a keyspace
-/// that was truncated or recreated. A key's revisions then keep increasing across generations, even
-/// if an earlier proposer's clock was ahead.
-async fn raise_floor_for_new_generation(
-    node: &Node,
-    cluster: &Cluster,
-    keyspace: KeyspaceId,
-) -> Result<(), Failure> {
-    let floored = || node.floored_keyspaces.lock();
-    let is_first = cluster.layout.keyspace_by_id(keyspace).is_none_or(|it| it.generation == 0);
-    if is_first || floored().contains(&keyspace) {
-        return Ok(());
-    }
-    let raised = node.store.raise_ballot_floor(node.store.max_promised_time()).await;
-    let raised = raised.map_err(|_| errors::storage_writer_exited())?;
-    raised.map_err(|error| store_error_to_failure(&error))?;
-    let mut floored = floored();
-    floored.retain(|id| cluster.layout.keyspace_by_id(*id).is_some());
-    floored.insert(keyspace);
-    Ok(())
 }
 
 /// Checks that this node is a replica of the key, and that the proposer's layouts include all of

@@ -1,7 +1,7 @@
 //! Repairs corrupt local records by fetching them from the other replicas. The repair logic is in
 //! `kvd_core::repair::heal`.
 
-use super::{ReplicaCopy, build_read_call, read_copy, read_remote};
+use super::{ReplicaCopy, ReplicaTarget, build_read_call, read_copy, read_remote};
 use crate::node::lane::{CallError, Lane};
 use crate::node::{Cluster, Node, compute_deadline};
 use crate::store_errors::store_error_to_failure;
@@ -59,14 +59,14 @@ pub async fn repair_copy(
     let mut healing = Rebuild::new(&others, left);
     let counted = others.replicas.iter().map(|uid| (*uid, Some(others.read_layout)));
     let fetches = counted.chain(others.extra_nodes.iter().map(|uid| (*uid, None)));
-    let fetches = fetches.map(|(target, read_layout)| {
-        fetch_copy(node, &cluster, (lane, target), key, read_layout, until)
+    let fetches = fetches.map(|(uid, read_layout)| {
+        fetch_copy(node, &cluster, ReplicaTarget { uid, lane }, key, read_layout, until)
     });
     let mut fetches: FuturesUnordered<_> = fetches.collect();
     let mut until = until;
     while let Ok(Some((from, response))) = tokio::time::timeout_at(until, fetches.next()).await {
         if let Some((copy, counts)) = response {
-            healing.add_copy(from, &node.leases.record_copy(key, copy, 0), counts);
+            healing.add_copy(from, &node.paxos.leases.record_copy(key, copy, 0), counts);
         }
         if healing.is_done() {
             until = until.min(clock::now() + STRAGGLER_WAIT);
@@ -104,16 +104,16 @@ pub async fn repair_copy(
 pub async fn read_with_repair(
     node: &Arc<Node>,
     cluster: &Cluster,
-    (lane, target): (Lane, Uid),
+    target: ReplicaTarget,
     key: &Key,
     read_layout: Option<LayoutId>,
     deadline: Instant,
 ) -> Result<ReplicaCopy, CallError> {
-    if target != node.uid {
+    if target.uid != node.uid {
         let request = ReadCall { heal: true, ..build_read_call(key, read_layout) };
-        return Box::pin(read_remote(node, cluster, (lane, target), request, deadline)).await;
+        return Box::pin(read_remote(node, cluster, target, request, deadline)).await;
     }
-    let held = read_copy(node, cluster, (lane, target), key, read_layout, deadline).await;
+    let held = read_copy(node, cluster, target, key, read_layout, deadline).await;
     let is_intact = match &held {
         Ok(held) => !held.object.is_partial(),
         Err(error) => !error.is_corrupt_copy(),
@@ -121,8 +121,9 @@ pub async fn read_with_repair(
     if is_intact {
         return held;
     }
-    let healed = Box::pin(repair_copy(node, key, lane, compute_repair_deadline(deadline))).await;
-    match (read_copy(node, cluster, (lane, target), key, read_layout, deadline).await, healed) {
+    let healed =
+        Box::pin(repair_copy(node, key, target.lane, compute_repair_deadline(deadline))).await;
+    match (read_copy(node, cluster, target, key, read_layout, deadline).await, healed) {
         (Err(error), Ok(object)) if error.is_corrupt_copy() => {
             Ok(ReplicaCopy { object, counts_for_quorum: false })
         }
@@ -162,15 +163,15 @@ pub async fn repair_copies(
 async fn fetch_copy(
     node: &Arc<Node>,
     cluster: &Cluster,
-    (lane, target): (Lane, Uid),
+    target: ReplicaTarget,
     key: &Key,
     read_layout: Option<LayoutId>,
     until: Instant,
 ) -> (Uid, Option<(Object, bool)>) {
-    let response = match read_copy(node, cluster, (lane, target), key, read_layout, until).await {
+    let response = match read_copy(node, cluster, target, key, read_layout, until).await {
         Ok(held) => Some((held.object, held.counts_for_quorum && read_layout.is_some())),
         Err(error) if error.is_corrupt_copy() => Some((Object::corrupt(), false)),
         Err(_) => None,
     };
-    (target, response)
+    (target.uid, response)
 }

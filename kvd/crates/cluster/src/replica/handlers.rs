@@ -17,7 +17,6 @@ use proto::v1::{
     ErrorCode, HintAnswer, HintCall, MergeAnswer, MergeCall, ReadAnswer, ReadCall, answer,
 };
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
 /// Handles a read RPC from a peer by returning the local object or the stored hints for a key.
@@ -68,7 +67,7 @@ pub fn read_fast_path(
                 && let Ok(object) = Object::decode(copy.object.clone())
             {
                 let register = Register::from_object(object.with_local_actor(copy.local_actor));
-                answer.lease_age_ms = node.leases.age_ms(&register);
+                answer.lease_age_ms = node.paxos.leases.age_ms(&register);
             }
             (answer.object, answer.partial) = (copy.object, copy.is_partial);
         }
@@ -96,7 +95,8 @@ pub async fn read_slow_path(
     node: &Arc<Node>,
     from: Uid,
     request: ReadCall,
-    (lane, until): (Lane, Instant),
+    lane: Lane,
+    until: Instant,
 ) -> Result<answer::Body, Failure> {
     if let Some(read_layout) = parse_layout_id(&request.layout_id) {
         exchange::fetch_layout(node, from, read_layout).await;
@@ -156,7 +156,7 @@ pub async fn merge_all(
                 answers.push((id, Err(errors::layout_stale())));
             }
             Ok((key, object)) => {
-                let object = node.leases.record_copy(&key, object, request.lease_age_ms);
+                let object = node.paxos.leases.record_copy(&key, object, request.lease_age_ms);
                 merged.push((id, key.clone(), object.ranked_write(), request));
                 objects.push((key, object));
             }
@@ -243,7 +243,7 @@ async fn check_placement(
     let cluster = node.cluster()?;
     let is_foreign = cluster.history.is_foreign_key(node.uid, key.keyspace(), key.token());
     if is_foreign || cluster.layout.has_dropped(key.keyspace()) {
-        node.has_stray.store(true, Ordering::Relaxed);
+        node.layouts.flag_stray_records();
     }
     if let Some(newest) = parse_layout_id(&request.layout_id) {
         let sets = request.sets.iter().filter_map(|id| parse_layout_id(id)).collect();

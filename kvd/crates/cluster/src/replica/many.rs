@@ -1,7 +1,7 @@
 //! Handles batched read and write RPCs from peers. A batched RPC fails if the sender's layout is
 //! out of date for any key, or if a local record is not intact. The peer then falls back to one RPC per key.
 
-use super::read_encoded_within;
+use super::{KeyBatch, read_encoded_within};
 use crate::node::Node;
 use crate::node::wire::{key_from_peer, parse_layout_id};
 use crate::store_errors::store_error_to_failure;
@@ -17,7 +17,6 @@ use kvd_runtime::blocking;
 use kvd_storage::{Bounded, EncodedCopy, StoreError};
 use proto::v1::{MergeManyAnswer, MergeManyCall, ReadManyAnswer, ReadManyCall, answer};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// Maximum total size, in bytes, of the objects in a response to a peer that sets no limit. The
 /// response may exceed this limit if it contains only one object.
@@ -30,7 +29,8 @@ const INLINE_KEYS_MAX: usize = 8;
 /// Returns whether `check` accepts the sender's `layout` for every key.
 fn is_layout_current(
     node: &Node,
-    (layout, keys): (Option<LayoutId>, &[Key]),
+    layout: Option<LayoutId>,
+    keys: &[Key],
     check: impl Fn(&History, LayoutId, &Key) -> ConfigCoverage,
 ) -> bool {
     let (Ok(cluster), Some(layout)) = (node.cluster(), layout) else { return false };
@@ -56,7 +56,7 @@ pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::B
     let objects = objects.collect::<Result<Vec<_>, Failure>>()?;
     let keys: Vec<Key> = objects.iter().map(|(key, _)| key.clone()).collect();
     let is_current = || {
-        is_layout_current(node, (layout, &keys), |history, layout, key| {
+        is_layout_current(node, layout, &keys, |history, layout, key| {
             history.check_write((layout, &[]), key.keyspace(), key.token())
         })
     };
@@ -73,7 +73,7 @@ pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::B
     // Check again after the write, because a layout learned in the meantime may already have moved
     // reads elsewhere.
     if !is_current() {
-        node.has_stray.store(true, Ordering::Relaxed);
+        node.layouts.flag_stray_records();
         return Err(errors::coordinator_layout_stale());
     }
     let newer = ranked.into_iter().map(|(key, sent)| {
@@ -96,7 +96,8 @@ pub async fn read(node: &Arc<Node>, request: ReadManyCall) -> Result<answer::Bod
         _ if memory.is_err() => Some(UNRESERVED_BYTES_MAX),
         bytes => Some(bytes as usize),
     };
-    let copies = read_copies(node, (keys, request.outline), layout, bytes_max, |copy| {
+    let batch = KeyBatch { keys, outline: request.outline };
+    let copies = read_copies(node, batch, layout, bytes_max, |copy| {
         Some(match copy {
             Some(EncodedCopy::Full(copy)) => (copy.object, false),
             Some(EncodedCopy::Outline(outline)) => (outline, true),
@@ -107,15 +108,14 @@ pub async fn read(node: &Arc<Node>, request: ReadManyCall) -> Result<answer::Bod
     Ok(answer::Body::ReadMany(ReadManyAnswer { objects, is_outline }))
 }
 
-/// Reads a batch of keys from the local store for a request that this node coordinates. `outline`
-/// specifies, for each key, whether the values may be omitted.
+/// Reads a batch of keys from the local store for a request that this node coordinates.
 pub async fn read_local(
     node: &Arc<Node>,
-    (keys, outline): (Vec<Key>, Vec<bool>),
+    batch: KeyBatch,
     layout: LayoutId,
     bytes_max: usize,
 ) -> Result<Vec<BatchCopy>, Failure> {
-    read_copies(node, (keys, outline), Some(layout), Some(bytes_max), |copy| match copy {
+    read_copies(node, batch, Some(layout), Some(bytes_max), |copy| match copy {
         Some(EncodedCopy::Full(copy)) => Object::decode(copy.object).ok().map(BatchCopy::Full),
         Some(EncodedCopy::Outline(bytes)) => Outline::decode(bytes).ok().map(BatchCopy::Outline),
         None => Some(BatchCopy::Full(Object::default())),
@@ -127,7 +127,7 @@ pub async fn read_local(
 /// node is excluded from read quorums or no longer serves reads of the keys under `layout`.
 async fn read_copies<T: Send + 'static>(
     node: &Arc<Node>,
-    (keys, outline): (Vec<Key>, Vec<bool>),
+    KeyBatch { keys, outline }: KeyBatch,
     layout: Option<LayoutId>,
     bytes_max: Option<usize>,
     decode: fn(Option<EncodedCopy>) -> Option<T>,
@@ -167,7 +167,7 @@ async fn read_copies<T: Send + 'static>(
     let (found, keys) = found.map_err(|error: StoreError| store_error_to_failure(&error))?;
     // Check after reading, because once this replica is closed for reads, newer writes may exist
     // only elsewhere.
-    let is_current = is_layout_current(node, (layout, &keys), |history, layout, key| {
+    let is_current = is_layout_current(node, layout, &keys, |history, layout, key| {
         history.check_read(node.uid, layout, key.keyspace(), key.token())
     });
     match was_eligible && node.read_eligibility.is_eligible() && is_current {

@@ -17,6 +17,7 @@ pub mod relay;
 pub mod selection;
 
 use crate::node::lane::{CallError, Lane};
+use crate::node::peer::Peer;
 use crate::node::{Cluster, KnownLayouts, Node};
 use crate::store_errors::store_error_to_failure;
 use bytes::Bytes;
@@ -41,6 +42,29 @@ use proto::v1::{
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;
+
+/// The replica that an operation addresses, and the connection to use if that replica is remote.
+#[derive(Clone, Copy)]
+pub struct ReplicaTarget {
+    uid: Uid,
+    lane: Lane,
+}
+
+impl ReplicaTarget {
+    /// Addresses a replica on behalf of a client request.
+    pub fn request(uid: Uid) -> Self {
+        Self { uid, lane: Lane::Requests }
+    }
+
+    /// Addresses a replica for background work, which must not delay client requests.
+    pub fn bulk(uid: Uid) -> Self {
+        Self { uid, lane: Lane::Bulk }
+    }
+}
+
+fn find_peer(cluster: &Cluster, uid: Uid) -> Result<&Arc<Peer>, CallError> {
+    cluster.peers.get(&uid).ok_or_else(|| CallError::NotSent("is not a cluster member".into()))
+}
 
 /// Returns whether `error` was caused by a layout change. If so, a retry with the current layout
 /// may succeed.
@@ -76,21 +100,20 @@ pub async fn read_hints(
         return Ok(ReplicaCopy { object, counts_for_quorum: true });
     }
     let request = ReadCall { with_hints: true, ..build_read_call(key, None) };
-    read_remote(node, cluster, (Lane::Requests, target), request, deadline).await
+    read_remote(node, cluster, ReplicaTarget::request(target), request, deadline).await
 }
 
-/// Reads a key from one replica, without merging or repair. `lane` selects the peer connection if
-/// the replica is remote. If `read_layout` is set, the read fails when the replica no longer serves
-/// reads for that layout.
+/// Reads a key from one replica, without merging or repair. If `read_layout` is set, the read
+/// fails when the replica no longer serves reads for that layout.
 pub async fn read_copy(
     node: &Arc<Node>,
     cluster: &Cluster,
-    (lane, target): (Lane, Uid),
+    target: ReplicaTarget,
     key: &Key,
     read_layout: Option<LayoutId>,
     deadline: Instant,
 ) -> Result<ReplicaCopy, CallError> {
-    if target == node.uid {
+    if target.uid == node.uid {
         let was_eligible = node.read_eligibility.is_eligible(); // checked both before and after the read
         let object = loop {
             match node.store.read_within(key, read_memory::object_bytes_max().unwrap_or(usize::MAX))
@@ -109,14 +132,7 @@ pub async fn read_copy(
         return Ok(ReplicaCopy { object, counts_for_quorum });
     }
     // Boxed to keep the future of a local read small.
-    Box::pin(read_remote(
-        node,
-        cluster,
-        (lane, target),
-        build_read_call(key, read_layout),
-        deadline,
-    ))
-    .await
+    Box::pin(read_remote(node, cluster, target, build_read_call(key, read_layout), deadline)).await
 }
 
 /// Reads the local copy of a key in encoded form, unless it exceeds `bytes_max`. `as_outline`
@@ -154,35 +170,32 @@ fn build_read_call(key: &Key, read_layout: Option<LayoutId>) -> ReadCall {
 async fn read_remote(
     node: &Node,
     cluster: &Cluster,
-    to: (Lane, Uid),
+    target: ReplicaTarget,
     request: ReadCall,
     deadline: Instant,
 ) -> Result<ReplicaCopy, CallError> {
-    let answer = send_read(cluster, to, request, deadline).await?;
+    let answer = send_read(cluster, target, request, deadline).await?;
     let age_ms = answer.lease_age_ms;
     let mut copy = decode_copy(answer)?;
     if age_ms > 0 {
         copy.object =
-            node.leases.with_age(Register::from_object(copy.object), age_ms).into_object();
+            node.paxos.leases.with_age(Register::from_object(copy.object), age_ms).into_object();
     }
     Ok(copy)
 }
 
 async fn send_read(
     cluster: &Cluster,
-    (lane, target): (Lane, Uid),
+    target: ReplicaTarget,
     request: ReadCall,
     deadline: Instant,
 ) -> Result<ReadAnswer, CallError> {
-    let peer = cluster
-        .peers
-        .get(&target)
-        .ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
+    let peer = find_peer(cluster, target.uid)?;
     let bytes = request.key.len();
     loop {
         let bytes_max = read_memory::object_bytes_max().unwrap_or(0) as u64;
         let body = call::Body::Read(ReadCall { bytes_max, ..request.clone() });
-        match peer.call_on(lane, body, bytes, deadline).await? {
+        match peer.call_on(target.lane, body, bytes, deadline).await? {
             answer::Body::Read(answer) if answer.oversized_bytes == 0 => return Ok(answer),
             answer::Body::Read(answer) => {
                 read_memory::cover_object(answer.oversized_bytes as usize).await
@@ -230,7 +243,7 @@ pub async fn read_outline(
     deadline: Instant,
 ) -> Result<OutlineOrCopy, CallError> {
     let request = ReadCall { heal: true, outline: true, ..build_read_call(key, read_layout) };
-    let answer = send_read(cluster, (Lane::Requests, target), request, deadline).await?;
+    let answer = send_read(cluster, ReplicaTarget::request(target), request, deadline).await?;
     if answer.outline.is_empty() {
         return decode_copy(answer).map(OutlineOrCopy::Copy);
     }
@@ -242,23 +255,30 @@ pub async fn read_outline(
 pub async fn merge_remote(
     node: &Node,
     cluster: &Cluster,
-    to: (Lane, Uid),
+    target: ReplicaTarget,
     key: &Key,
     object: &Object,
     deadline: Instant,
 ) -> Result<(), CallError> {
     let merge = MergeCall {
         object: object.encode().into(),
-        lease_age_ms: node.leases.age_of_copy_ms(key.keyspace(), object),
+        lease_age_ms: node.paxos.leases.age_of_copy_ms(key.keyspace(), object),
         epoch: cluster.layout.depth(),
         ..build_merge_call(key, None)
     };
     let bytes = merge.object.len();
-    send_write(cluster, to, call::Body::Merge(merge), bytes, deadline).await.map(drop)
+    send_write(cluster, target, call::Body::Merge(merge), bytes, deadline).await.map(drop)
 }
 
-/// Writes an encoded object to a remote replica. If `outline` is set, sends only that metadata first,
-/// and sends the full object only if the peer needs it.
+/// An object that is encoded for [`write_remote`].
+pub struct WritePayload {
+    pub object: Bytes,
+    /// The object's metadata. If set, it is sent first, and the object follows only if the peer
+    /// needs it.
+    pub outline: Option<Bytes>,
+}
+
+/// Writes an encoded object to a remote replica.
 ///
 /// `known` lists the coordinator's layouts for a client write, and is `None` for a repair. The RPC
 /// fails if the peer knows of replicas that are missing from those layouts. The object may be
@@ -268,24 +288,25 @@ pub async fn merge_remote(
 /// newer than the one sent.
 pub async fn write_remote(
     cluster: &Cluster,
-    (lane, target): (Lane, Uid),
+    target: ReplicaTarget,
     key: &Key,
-    (object, outline): (Bytes, Option<Bytes>),
+    payload: WritePayload,
     known: Option<KnownLayouts>,
     deadline: Instant,
 ) -> Result<Option<Rank>, CallError> {
+    let WritePayload { object, outline } = payload;
     let merge = MergeCall { epoch: cluster.layout.depth(), ..build_merge_call(key, known) };
     if let Some(outline) = outline {
         let bytes = outline.len();
         let body = call::Body::Merge(MergeCall { outline, ..merge.clone() });
-        let stored = send_write(cluster, (lane, target), body, bytes, deadline).await?;
+        let stored = send_write(cluster, target, body, bytes, deadline).await?;
         if !stored.needs_object {
             return Ok(extract_newer_rank(&stored));
         }
     }
     let bytes = object.len();
     let body = call::Body::Merge(MergeCall { object, ..merge });
-    Ok(extract_newer_rank(&send_write(cluster, (lane, target), body, bytes, deadline).await?))
+    Ok(extract_newer_rank(&send_write(cluster, target, body, bytes, deadline).await?))
 }
 
 /// Builds a merge RPC without its object.
@@ -316,13 +337,19 @@ pub fn build_merge_many_call(
     }
 }
 
+/// The keys of a batched read.
+pub struct KeyBatch {
+    pub keys: Vec<Key>,
+    /// For each key, whether the replica may omit the values.
+    pub outline: Vec<bool>,
+}
+
 /// Reads several keys from a remote replica in one RPC. Fails if a partition is in transition or
 /// the peer is excluded from read quorums. The response covers the first keys, up to `bytes_max`.
-/// `outline` specifies, for each key, whether the peer may omit the values.
 pub async fn read_many_remote(
     cluster: &Cluster,
     target: Uid,
-    (keys, outline): (&[Key], Vec<bool>),
+    KeyBatch { keys, outline }: KeyBatch,
     bytes_max: usize,
     deadline: Instant,
 ) -> Result<Vec<BatchCopy>, CallError> {
@@ -334,10 +361,7 @@ pub async fn read_many_remote(
         bytes_max: bytes_max as u64,
     });
     let bytes = keys.iter().map(|key| key.bytes().len()).sum();
-    let peer = cluster
-        .peers
-        .get(&target)
-        .ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
+    let peer = find_peer(cluster, target)?;
     match peer.call(body, bytes, deadline).await? {
         answer::Body::ReadMany(read) => {
             let decode = |(index, bytes)| match read.is_outline.get(index) {
@@ -366,7 +390,7 @@ pub async fn store_hint_remote(
     let (keyspace, key) = (key.keyspace().0, key.bytes().clone());
     let home_uid = primary.to_bytes().to_vec().into();
     let body = call::Body::Hint(HintCall { home_uid, keyspace, key, object });
-    send_write(cluster, (Lane::Requests, target), body, bytes, deadline).await.map(drop)
+    send_write(cluster, ReplicaTarget::request(target), body, bytes, deadline).await.map(drop)
 }
 
 fn layout_id_to_wire(layout: Option<LayoutId>) -> Bytes {
@@ -376,16 +400,13 @@ fn layout_id_to_wire(layout: Option<LayoutId>) -> Bytes {
 /// Sends a merge or hint RPC and waits until the peer has persisted the write.
 async fn send_write(
     cluster: &Cluster,
-    (lane, target): (Lane, Uid),
+    target: ReplicaTarget,
     body: call::Body,
     bytes: usize,
     deadline: Instant,
 ) -> Result<MergeAnswer, CallError> {
-    let peer = cluster
-        .peers
-        .get(&target)
-        .ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
-    match peer.call_on(lane, body, bytes, deadline).await? {
+    let peer = find_peer(cluster, target.uid)?;
+    match peer.call_on(target.lane, body, bytes, deadline).await? {
         answer::Body::Merge(merged) => Ok(merged),
         answer::Body::Hint(_) => Ok(MergeAnswer::default()),
         _ => Err(CallError::Lost("sent an unexpected response type".into())),
@@ -407,7 +428,7 @@ pub async fn store_hint_local(
 
 /// Merges an object into the local store and waits until it is durable.
 pub async fn merge_local(node: &Node, key: &Key, object: Object) -> Result<(), Failure> {
-    let object = node.leases.record_copy(key, object, 0);
+    let object = node.paxos.leases.record_copy(key, object, 0);
     let synced = node.store.merge(key.clone(), object).await;
     synced
         .map_err(|_| errors::storage_writer_exited())?
@@ -468,8 +489,8 @@ pub async fn write_to_replicas_at(
             let merged = match *primary == node.uid {
                 true => merge_local(node, &key, object.clone()).await.map_err(CallError::Refused),
                 false => {
-                    let lane = (Lane::Bulk, *primary);
-                    merge_remote(node, cluster, lane, &key, object, until).await
+                    merge_remote(node, cluster, ReplicaTarget::bulk(*primary), &key, object, until)
+                        .await
                 }
             };
             (*primary, merged)

@@ -2,7 +2,7 @@
 //! the relay, passes the write on to the others and returns each replica's own response.
 
 use super::selection::rank_node;
-use super::{handlers, many};
+use super::{find_peer, handlers, many};
 use crate::node::lane::CallError;
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
@@ -32,35 +32,33 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
 /// replica's value if that is newer than the value sent, and 0 otherwise.
 pub type WriteResponse = BoxFuture<'static, Result<Vec<u64>, CallError>>;
 
-/// Sends `write` to `targets`, which must be in one region, and returns a response for each of
-/// them. If there are several, the write crosses the network once. `needed` is the number of
-/// acknowledgements that a client is waiting for.
+/// A write for the replicas in one region.
+pub struct RegionWrite<'a> {
+    pub write: Write,
+    pub replicas: &'a [Uid],
+    /// The number of acknowledgements from `replicas` that a client is waiting for.
+    pub needed: u8,
+}
+
+/// Sends a write to a region, and returns a response for each replica. If there are several, the
+/// write crosses the network once.
 ///
 /// Merging is idempotent, so a replica whose result the relay does not report is sent the write
 /// directly.
 pub fn send_to_region(
-    (node, cluster): (&Node, &Arc<Cluster>),
-    (targets, needed): (&[Uid], u8),
-    write: Write,
+    node: &Node,
+    cluster: &Arc<Cluster>,
+    RegionWrite { write, replicas, needed }: RegionWrite<'_>,
     deadline: Instant,
 ) -> Vec<WriteResponse> {
     let direct = |target| send_directly(Arc::clone(cluster), target, write.clone(), deadline);
-    if let [only] = targets {
+    if let [only] = replicas {
         return vec![direct(*only).boxed()];
     }
-    // Start at a random replica, so that the relays share the load.
-    let start = clock::random_u64() as usize % targets.len();
-    let rank = |uid: &&Uid| rank_node(node, cluster, **uid, |_: &Peer| 0);
-    let relay = *targets
-        .iter()
-        .cycle()
-        .skip(start)
-        .take(targets.len())
-        .min_by_key(rank)
-        .expect("a region has replicas");
+    let relay = choose_relay(node, cluster, replicas);
     let bypass_at = clock::now() + RELAY_TIMEOUT + 2 * cluster.longest_round_trip([&relay]);
-    let uids = targets.iter().map(|uid| uid.to_bytes().to_vec().into()).collect();
-    let request = RelayCall { write: Some(write.clone()), targets: uids, needed: needed.into() };
+    let targets = replicas.iter().map(|uid| uid.to_bytes().to_vec().into()).collect();
+    let request = RelayCall { write: Some(write.clone()), targets, needed: needed.into() };
     let call = call_peer(
         Arc::clone(cluster),
         relay,
@@ -70,7 +68,8 @@ pub fn send_to_region(
     );
     let call = call.map(|response| response.map(Arc::new)).boxed().shared();
     let respond = |(index, &target): (u64, &Uid)| {
-        let (call, direct) = (call.clone(), direct(target));
+        let call = call.clone();
+        let direct = direct(target);
         async move {
             let until = if target == relay { deadline } else { bypass_at };
             let response = tokio::time::timeout_at(until, call).await;
@@ -87,7 +86,15 @@ pub fn send_to_region(
         }
         .boxed()
     };
-    (0..).zip(targets).map(respond).collect()
+    (0..).zip(replicas).map(respond).collect()
+}
+
+fn choose_relay(node: &Node, cluster: &Cluster, replicas: &[Uid]) -> Uid {
+    // Start at a random replica, so that the relays share the load.
+    let start = clock::random_u64() as usize % replicas.len();
+    let candidates = replicas.iter().cycle().skip(start).take(replicas.len());
+    let rank = |uid: &&Uid| rank_node(node, cluster, **uid, |_: &Peer| 0);
+    *candidates.min_by_key(rank).expect("a region has replicas")
 }
 
 async fn send_directly(
@@ -107,9 +114,7 @@ async fn call_peer(
     bytes: usize,
     deadline: Instant,
 ) -> Result<answer::Body, CallError> {
-    let peer = cluster.peers.get(&target);
-    let peer = peer.ok_or_else(|| CallError::NotSent("is not a cluster member".into()))?;
-    peer.call(body, bytes, deadline).await
+    find_peer(&cluster, target)?.call(body, bytes, deadline).await
 }
 
 fn into_call(write: Write) -> call::Body {
@@ -147,7 +152,8 @@ pub async fn handle_call(
     let targets: Option<Vec<Uid>> = targets.iter().map(|uid| Uid::from_slice(uid)).collect();
     let targets = targets.filter(|it| it.len() <= 2 * usize::from(REPLICAS_MAX));
     let targets = targets.ok_or_else(|| invalid("the list of replicas is malformed"))?;
-    let (cluster, deadline) = (node.cluster()?, clock::now() + node.scale_timeout(REPLICA_TIMEOUT));
+    let (cluster, deadline) =
+        (node.cluster()?, clock::now() + node.process.scale_timeout(REPLICA_TIMEOUT));
     let store = |(id, target): (u64, Uid)| {
         let (cluster, write) = (Arc::clone(&cluster), write.clone());
         async move {

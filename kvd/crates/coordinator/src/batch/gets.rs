@@ -7,9 +7,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::{Cluster, Node, compute_deadline};
+use kvd_cluster::node::{Cluster, Locality, Node, compute_deadline};
 use kvd_cluster::replica::selection::{compute_hedge_delay, mark_late, rank_node};
-use kvd_cluster::replica::{many, read_many_remote};
+use kvd_cluster::replica::{KeyBatch, many, read_many_remote};
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::placement::layout::{Keyspace, Mode};
@@ -126,7 +126,7 @@ pub(super) async fn get_all(
 ) -> Result<GetManyReply, Failure> {
     let cluster = node.cluster()?;
     let keyspace = cluster.keyspace(&request.keyspace)?.clone();
-    let locality = (request.consistency, &request.region[..]);
+    let locality = Locality::new(request.consistency, &request.region);
     let consistency = cluster.resolve_consistency(&keyspace, locality)?;
     request.timeout_ms =
         cluster.resolve_timeout_ms(&request.keyspace, locality, request.timeout_ms);
@@ -243,12 +243,8 @@ impl BatchReader {
                 let part = |indexes: &[usize]| {
                     let bytes_max =
                         RESPONSE_BYTES_MAX.min(fetch_bytes / requested.len() * indexes.len());
-                    self.request_copies(
-                        *target,
-                        indexes.iter().map(key).unzip(),
-                        indexes,
-                        bytes_max,
-                    )
+                    let (keys, outline) = indexes.iter().map(key).unzip();
+                    self.request_copies(*target, KeyBatch { keys, outline }, indexes, bytes_max)
                 };
                 indexes.chunks(CALL_KEYS_MAX).map(part).collect::<Vec<_>>()
             };
@@ -325,13 +321,12 @@ impl BatchReader {
         compute_hedge_delay(&self.cluster, readers, usual_us)
     }
 
-    /// Requests the objects for `keys` from one replica. For each key, `outline` specifies whether
-    /// the values may be omitted, and `indexes` holds its position in the batch. The response may
-    /// cover only the first few keys.
+    /// Requests the objects for `batch` from one replica. `indexes` holds each key's position in the
+    /// client's batch. The response may cover only the first few keys.
     fn request_copies(
         &self,
         target: Uid,
-        (keys, outline): (Vec<Key>, Vec<bool>),
+        batch: KeyBatch,
         indexes: &[usize],
         bytes_max: usize,
     ) -> BoxFuture<'static, ReplicaResponse> {
@@ -339,13 +334,10 @@ impl BatchReader {
             (Arc::clone(&self.node), Arc::clone(&self.cluster), self.until);
         let indexes = indexes.to_vec();
         Box::pin(async move {
-            let copies = match target == node.uid {
-                true => many::read_local(&node, (keys, outline), cluster.layout.id(), bytes_max)
-                    .await
-                    .ok(),
-                false => read_many_remote(&cluster, target, (&keys, outline), bytes_max, until)
-                    .await
-                    .ok(),
+            let copies = if target == node.uid {
+                many::read_local(&node, batch, cluster.layout.id(), bytes_max).await.ok()
+            } else {
+                read_many_remote(&cluster, target, batch, bytes_max, until).await.ok()
             };
             (target, indexes, copies)
         })
@@ -373,7 +365,7 @@ impl BatchReader {
                 ReadPurpose::ReturnValues => value::decode_verified(key, &it.record)?,
                 ReadPurpose::Replace => Bytes::new(),
             };
-            Ok(response::build_sibling((&self.node, sealer), key, it, value))
+            Ok(response::build_sibling(&self.node, sealer, key, it, value))
         };
         let siblings = visible.iter().map(sibling).collect::<Result<_, Failure>>()?;
         let context = sealer.seal_context(key, &object.context(self.purpose.context_scope(now_ms)));

@@ -157,17 +157,18 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchItem]) {
     let Ok(cluster) = node.cluster() else { return };
     let mut keyspaces = BTreeMap::<(String, String, Consistency), Vec<&mut BatchItem>>::new();
     for item in items {
-        let WriteFields { keyspace: name, locality: (level, region), .. } = item.request.fields();
+        let WriteFields { keyspace: name, locality, .. } = item.request.fields();
         if item.origin == Origin::Client
             && item.request.replaces_current_values()
             && let Ok(keyspace) = cluster.keyspace(name)
             && keyspace.conflicts == ConflictPolicy::Siblings
         {
             // A delete must not succeed at `each` while another region still has a value.
-            let is_each =
-                item.is_delete() && level == Consistency::Each as i32 && keyspace.is_regional();
+            let is_each = item.is_delete()
+                && locality.consistency == Consistency::Each as i32
+                && keyspace.is_regional();
             let consistency = if is_each { Consistency::Each } else { Consistency::Unspecified };
-            let read = (name.to_owned(), region.to_owned(), consistency);
+            let read = (name.to_owned(), locality.region.to_owned(), consistency);
             keyspaces.entry(read).or_default().push(item);
         }
     }

@@ -22,7 +22,9 @@ use tokio::time::Instant;
 
 /// Converts a client's write into the change to apply to the key's register.
 pub(super) async fn build_change(
-    (node, cluster, keyspace): (&Node, &Cluster, &Keyspace),
+    node: &Node,
+    cluster: &Cluster,
+    keyspace: &Keyspace,
     write: &ClientWrite,
     key: &Key,
     until: Instant,

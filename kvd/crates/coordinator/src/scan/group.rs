@@ -22,15 +22,26 @@ use kvd_net::errors::{self, Failure};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Returns up to `limit` records of the group `prefix` that follow the key `after`, and the replicas
-/// that the page covers. A strict keyspace needs a read quorum, and a sloppy one any complete copy.
+/// A request for up to `limit` records of the group `prefix` that follow the key `after`.
+pub(crate) struct GroupPageRequest<'a> {
+    pub(crate) prefix: &'a Key,
+    pub(crate) after: &'a Bytes,
+    pub(crate) limit: usize,
+}
+
+/// Returns a page of a group, and the replicas that the page covers. A strict keyspace needs a read
+/// quorum, and a sloppy one any complete copy.
 pub(crate) async fn read_group_page(
     scans: &Arc<ScanExecutor>,
-    (cluster, sets, mode): (&Cluster, &ReplicaSets, Mode),
-    (prefix, after): (&Key, &Bytes),
-    (limit, until): (usize, Instant),
+    cluster: &Cluster,
+    sets: &ReplicaSets,
+    mode: Mode,
+    GroupPageRequest { prefix, after, limit }: GroupPageRequest<'_>,
+    until: Instant,
 ) -> Result<(MergedPage, Vec<Uid>), Failure> {
-    let (node, keyspace, token) = (&scans.node, prefix.keyspace(), prefix.token());
+    let node = &scans.node;
+    let keyspace = prefix.keyspace();
+    let token = prefix.token();
     let range = Range::from_prefix(keyspace, prefix.bytes(), (b"", b""), Order::Ascending);
     let range =
         range.ok_or_else(|| errors::internal_error("a watched prefix names no key group"))?;
@@ -51,7 +62,7 @@ pub(crate) async fn read_group_page(
             let (from, selection) = ((token, Bytes::new()), KeySelection::Group(range.clone()));
             let (to, limit, bytes_max) = (token, limit as u32, None);
             let request = PageRequest { keyspace, from, to, selection, outlines, limit, bytes_max };
-            read_page(scans, cluster, (replica, sets.read_layout), request, until)
+            read_page(scans, cluster, replica, sets.read_layout, request, until)
         });
         let responses = join_all(reads.collect::<Vec<_>>()).await;
         for ((replica, _), response) in requests.into_iter().zip(responses) {
@@ -82,7 +93,7 @@ pub(crate) async fn read_group_page(
                 && responded.into_iter().any(|it| !sets.unsynced.contains(it)));
         if !is_met {
             let partition = cluster.layout.partition_of(token);
-            let mut failure = errors::scan_quorum_unmet(partition, (count, needed), &reasons);
+            let mut failure = errors::scan_quorum_unmet(partition, count, needed, &reasons);
             failure.advice =
                 "resume the watch when the replicas are available\nkvctl nodes list".into();
             return Err(failure);

@@ -9,12 +9,12 @@ mod prefetch;
 mod replica;
 mod scanner;
 
-pub(crate) use group::read_group_page;
+pub(crate) use group::{GroupPageRequest, read_group_page};
 pub use replica::handle_scan_call;
 
 use super::value;
 use bytes::Bytes;
-use kvd_cluster::node::{Cluster, Node, compute_deadline};
+use kvd_cluster::node::{Cluster, Locality, Node, compute_deadline};
 use kvd_core::key::{Key, extract_group_prefix};
 use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::Keyspace;
@@ -84,7 +84,7 @@ async fn scan_page(
     request: ScanRequest,
     started: Instant,
 ) -> Result<ScanReply, Failure> {
-    let locality = (request.consistency, &request.region[..]);
+    let locality = Locality::new(request.consistency, &request.region);
     let timeout_ms =
         scans.node.cluster()?.resolve_timeout_ms(&request.keyspace, locality, request.timeout_ms);
     let deadline = compute_deadline(started, timeout_ms);
@@ -148,7 +148,7 @@ async fn scan_page(
     scanner.prefetched.clear();
     let Scanner { cluster, keyspace, page, responses, .. } = scanner;
     let bytes = page.bytes;
-    let reply = move || page.into_reply((&node, &cluster, &keyspace), &responses, next);
+    let reply = move || page.into_reply(&node, &cluster, &keyspace, &responses, next);
     value::run_or_offload(deadline, bytes, reply).await?
 }
 

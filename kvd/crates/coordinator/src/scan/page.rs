@@ -111,7 +111,9 @@ impl PageBuilder {
     /// Builds the reply, including the cursor for the next page.
     pub(super) fn into_reply(
         mut self,
-        (node, cluster, keyspace): (&Node, &Cluster, &Keyspace),
+        node: &Node,
+        cluster: &Cluster,
+        keyspace: &Keyspace,
         responses: &ResponseSummary,
         next: Option<ScanPosition>,
     ) -> Result<ScanReply, Failure> {
@@ -129,7 +131,7 @@ impl PageBuilder {
                     true => Bytes::new(),
                     false => value::decode_verified(&key, &it.record)?,
                 };
-                Ok(response::build_sibling((node, &cluster.sealer), &key, it, value))
+                Ok(response::build_sibling(node, &cluster.sealer, &key, it, value))
             });
             let siblings = siblings.collect::<Result<_, Failure>>();
             let context = object.context(ContextScope::VisibleAt(self.now_ms));

@@ -136,7 +136,7 @@ pub async fn handle_scan_call(
     let entry = |(key, copy): (Bytes, PageEntry)| match copy {
         PageEntry::Full(object) => {
             let partial = object.is_partial();
-            let lease_age_ms = node.leases.age_of_copy_ms(keyspace, &object);
+            let lease_age_ms = node.paxos.leases.age_of_copy_ms(keyspace, &object);
             ScanEntry {
                 key,
                 object: object.encode().into(),
@@ -172,7 +172,8 @@ pub async fn handle_scan_call(
 pub(super) async fn read_page(
     scans: &Arc<ScanExecutor>,
     cluster: &Cluster,
-    (target, read_layout): (Uid, LayoutId),
+    target: Uid,
+    read_layout: LayoutId,
     request: PageRequest,
     until: Instant,
 ) -> Result<PageResponse, CallError> {

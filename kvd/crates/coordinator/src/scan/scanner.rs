@@ -215,7 +215,7 @@ impl Scanner {
         if !responses.complete && (is_strict || self.require_complete) {
             let partition = self.cluster.layout.partition_of(token);
             let reasons = responses.failure_messages(&self.cluster);
-            return Err(errors::scan_quorum_unmet(partition, (intact, replica_sets.r), &reasons));
+            return Err(errors::scan_quorum_unmet(partition, intact, replica_sets.r, &reasons));
         }
         let mut merged = merge_pages(keyspace, pages, self.order());
         // The newest copy of a register may be a proposal that was never decided.
@@ -260,7 +260,7 @@ impl Scanner {
         let mut asked: Vec<Uid> = first.copied().collect();
         let (layout, (_, last)) = (replica_sets.read_layout, self.token_range_at(from.0));
         let request = |uid: Uid, outlines: bool| {
-            self.request_page((uid, layout), from.clone(), outlines, bytes_max)
+            self.request_page(uid, layout, from.clone(), outlines, bytes_max)
         };
         let (mut bytes, mut empty_ranges) = (0, Vec::new());
         let (mut pages, mut missing) =
@@ -319,7 +319,8 @@ impl Scanner {
 
     fn request_page(
         &self,
-        (replica, layout): (Uid, LayoutId),
+        replica: Uid,
+        layout: LayoutId,
         from: ScanPosition,
         outlines: bool,
         bytes_max: Option<u32>,
@@ -342,7 +343,7 @@ impl Scanner {
             if is_empty {
                 return (replica, Ok(PageResponse::default()));
             }
-            (replica, read_page(&scans, &cluster, (replica, layout), request, until).await)
+            (replica, read_page(&scans, &cluster, replica, layout, request, until).await)
         }
     }
 }

@@ -73,7 +73,7 @@ impl Publisher {
     }
 
     pub(super) fn handle_subscribe(&self, from: Uid, request: &SubscribeCall) -> SubscribeAnswer {
-        let now_ms = self.node.uptime_ms();
+        let now_ms = self.node.process.uptime_ms();
         let lease = (from, now_ms + u64::from(request.lease_ms).min(LEASE.as_millis() as u64));
         let table = &mut self.lock().table;
         // The response must include every write that this replica has acknowledged.
@@ -141,7 +141,7 @@ impl Publisher {
 
     /// Removes the subscriptions whose leases have ended.
     pub(super) fn expire_leases(&self) {
-        let removed = self.lock().table.expire(self.node.uptime_ms());
+        let removed = self.lock().table.expire(self.node.process.uptime_ms());
         removed.iter().for_each(|target| self.node.store.changes().unwatch(target.key.token()));
     }
 

@@ -1,16 +1,15 @@
 //! Reads the current state of watched keys. These reads are ordinary quorum or linearizable reads,
 //! but they bypass admission control and request statistics.
 
-use crate::scan::{ScanExecutor, read_group_page};
+use crate::scan::{GroupPageRequest, ScanExecutor, read_group_page};
 use crate::{get, register, response, value};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
-use kvd_cluster::node::lane::Lane;
-use kvd_cluster::node::{Cluster, Node, compute_deadline};
+use kvd_cluster::node::{Cluster, Locality, Node, compute_deadline};
 use kvd_cluster::proposer::synchronize_key;
 use kvd_cluster::replica::corrupt::read_with_repair;
-use kvd_cluster::replica::write_to_replicas;
+use kvd_cluster::replica::{ReplicaTarget, write_to_replicas};
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::paxos::Register;
@@ -85,14 +84,14 @@ impl Source {
         self.check_keyspace(cluster)?;
         let keyspace = cluster.keyspace(&self.keyspace)?;
         let consistency =
-            cluster.resolve_consistency(keyspace, (self.consistency, &self.region))?;
+            cluster.resolve_consistency(keyspace, Locality::new(self.consistency, &self.region))?;
         let place = (keyspace.id(), self.target.key.token());
         preference::compute_replica_sets_at(&cluster.history, place, None, &consistency)
             .ok_or_else(errors::keyspace_dropped)
     }
 
     fn timeout_ms(&self, cluster: &Cluster) -> u32 {
-        cluster.resolve_timeout_ms(&self.keyspace, (self.consistency, &self.region), 0)
+        cluster.resolve_timeout_ms(&self.keyspace, Locality::new(self.consistency, &self.region), 0)
     }
 }
 
@@ -130,7 +129,7 @@ impl<S> Reader<'_, S> {
         let (until, notified) = (self.deadline(&cluster), self.notifications.subscribe());
         let mut copies = Vec::new();
         for replica in &reporters {
-            let from = (Lane::Requests, *replica);
+            let from = ReplicaTarget::request(*replica);
             copies.push(read_with_repair(self.node, &cluster, from, &key, None, until));
         }
         let (object, copies) = tokio::join!(self.read_quorum(&cluster, &key), join_all(copies));
@@ -147,7 +146,7 @@ impl<S> Reader<'_, S> {
                 }
             }
         }
-        let object = self.wait_until_covered(&cluster, &key, (object, notified), &reported).await?;
+        let object = self.wait_until_covered(&cluster, &key, object, notified, &reported).await?;
         self.build_reading(&cluster, key, object).await
     }
 
@@ -158,11 +157,12 @@ impl<S> Reader<'_, S> {
         after: &Bytes,
     ) -> Result<Listing, Failure> {
         let cluster = self.node.cluster()?;
-        let (sets, prefix) = (self.source.replica_sets(&cluster)?, &self.source.target.key);
-        let replicas = (&*cluster, &sets, cluster.keyspace(&self.source.keyspace)?.mode);
-        let limits = (LISTED_KEYS_MAX, self.deadline(&cluster));
+        let sets = self.source.replica_sets(&cluster)?;
+        let mode = cluster.keyspace(&self.source.keyspace)?.mode;
+        let request =
+            GroupPageRequest { prefix: &self.source.target.key, after, limit: LISTED_KEYS_MAX };
         let (mut merged, covered) =
-            read_group_page(scans, replicas, (prefix, after), limits).await?;
+            read_group_page(scans, &cluster, &sets, mode, request, self.deadline(&cluster)).await?;
         let keyspace = self.source.target.key.keyspace();
         if keyspace.is_linearizable() {
             merged.mark_expired_leases(keyspace, clock::now_ms());
@@ -199,8 +199,9 @@ impl<S> Reader<'_, S> {
         let key = self.parse_key(&key)?;
         if is_divergent {
             let notified = self.notifications.subscribe();
-            let first = (self.read_quorum(cluster, &key).await?, notified);
-            object = Box::pin(self.wait_until_covered(cluster, &key, first, &object)).await?;
+            let first = self.read_quorum(cluster, &key).await?;
+            object =
+                Box::pin(self.wait_until_covered(cluster, &key, first, notified, &object)).await?;
         }
         self.build_reading(cluster, key, object).await
     }
@@ -234,7 +235,8 @@ impl<S> Reader<'_, S> {
         &self,
         cluster: &Cluster,
         key: &Key,
-        (mut object, mut notified): (Object, watch::Receiver<S>),
+        mut object: Object,
+        mut notified: watch::Receiver<S>,
         reported: &Object,
     ) -> Result<Object, Failure> {
         let mut repair_at = None;
@@ -283,7 +285,7 @@ impl<S> Reader<'_, S> {
         read_memory::cover_object(bytes).await;
         let build = move || match key.keyspace().is_linearizable() {
             true => describe_register(&cluster, &key, &Register::from_object(object)),
-            false => describe_object((&node, &cluster), &key, &object),
+            false => describe_object(&node, &cluster, &key, &object),
         };
         value::run_or_offload(deadline, bytes, build).await?
     }
@@ -321,7 +323,8 @@ fn describe_register(
 }
 
 fn describe_object(
-    (node, cluster): (&Node, &Cluster),
+    node: &Node,
+    cluster: &Cluster,
     key: &Key,
     object: &Object,
 ) -> Result<Reading, Failure> {
@@ -335,7 +338,7 @@ fn describe_object(
         let (dot, record) = (it.dot, &it.record);
         hash = hash.with_value(dot, record.checksum, record.expires_at_ms.unwrap_or(0));
         let value = value::decode_verified(key, record)?;
-        item.siblings.push(response::build_sibling((node, &cluster.sealer), key, it, value));
+        item.siblings.push(response::build_sibling(node, &cluster.sealer, key, it, value));
     }
     let expires_at_ms = visible.iter().filter_map(|it| it.record.expires_at_ms).min();
     let stored =

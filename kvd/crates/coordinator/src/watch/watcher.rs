@@ -5,7 +5,7 @@ use super::hub::{POLL_INTERVAL, WatchHub};
 use super::read::{Reading, Source};
 use super::topic::{Resources, Signal, Topic, TopicState};
 use bytes::Bytes;
-use kvd_cluster::node::Cluster;
+use kvd_cluster::node::{Cluster, Locality};
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::watch::cursor::Progress;
@@ -190,8 +190,9 @@ impl Watcher {
         let (topic, resources) = (&self.topic, &self.hub.resources);
         let mut state = topic.state.lock().await;
         topic.synchronize(resources, &mut state, generation).await?;
-        let progress = (&mut self.progress, &mut self.has_retried_lists);
-        let outcome = advance(progress, topic, resources, &mut state).await;
+        let outcome =
+            advance(&mut self.progress, &mut self.has_retried_lists, topic, resources, &mut state)
+                .await;
         state.failure = outcome.as_ref().err().cloned();
         drop(state);
         let (delivery, readings) = outcome?;
@@ -218,7 +219,8 @@ impl Watcher {
 
 /// Performs the next read of a watch, and records its result in `progress` if it succeeds.
 async fn advance(
-    (progress, has_retried): (&mut Progress, &mut bool),
+    progress: &mut Progress,
+    has_retried: &mut bool,
     topic: &Topic,
     resources: &Resources,
     state: &mut TopicState,
@@ -275,7 +277,7 @@ fn collect_states(readings: &[Arc<Reading>]) -> Vec<&KeyState> {
 
 fn resolve_source(cluster: &Cluster, request: &WatchRequest) -> Result<Source, Failure> {
     let keyspace = cluster.keyspace(&request.keyspace)?;
-    cluster.resolve_consistency(keyspace, (request.consistency, &request.region))?;
+    cluster.resolve_consistency(keyspace, Locality::new(request.consistency, &request.region))?;
     let is_group = request.key.is_empty();
     if is_group == request.prefix.is_empty() {
         let reason = "a watch requires either a key or the prefix of a key group, but not both";

@@ -72,7 +72,7 @@ fn abbreviate(view: &mut NodeView) {
 fn collect_member_stats(node: &Node, cluster: &Cluster, selection: &Selection) -> Vec<MemberStats> {
     let member_stats = cluster.history.members().into_iter().map(|member| {
         let stats = match cluster.peers.get(&member.uid) {
-            None => Some((node.status(), clock::now_ms())),
+            None => Some((node.status.collect(), clock::now_ms())),
             // The client cannot see the poll errors of nodes outside its page.
             Some(_) if selection.page.is_some() && selection.silent.contains_key(&member.uid) => {
                 None

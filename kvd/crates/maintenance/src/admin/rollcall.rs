@@ -67,7 +67,7 @@ pub async fn detailed_cluster_view(
     // Requests in a full mesh poll the same peers, so they wait for each other and share the results.
     let (polling, limit) = match cluster.is_sparse {
         true => (None, SPARSE_POLL_TIMEOUT),
-        false => (Some(node.stats_poll.lock().await), POLLING_MAX),
+        false => (Some(node.status.lock_peer_poll().await), POLLING_MAX),
     };
     peers.retain(|peer| peer.is_usable() && peer.needs_stats_poll(STATS_AGE_MAX));
     poll_peers(&cluster, peers, limit).await;

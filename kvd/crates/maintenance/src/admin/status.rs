@@ -6,7 +6,6 @@ use crate::repair::partitions::hint_totals_to_wire;
 use crate::repair::scheduler::RepairScheduler;
 use proto::histogram;
 use proto::v1::NodeStats;
-use std::sync::atomic::Ordering;
 
 /// Collects this node's current statistics.
 pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> NodeStats {
@@ -29,7 +28,7 @@ pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> 
         data_bytes: facts.data_bytes,
         disk_total_bytes: disk.usable_bytes(),
         disk_free_bytes: disk.free_bytes,
-        started_at_ms: node.started_at_ms,
+        started_at_ms: node.process.started_at_ms,
         bad_records: facts.bad_records,
         hints: hint_totals_to_wire(node, node.store.hint_totals()),
         checks: repair.latest_results(),
@@ -42,7 +41,7 @@ pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> 
         stopping: node.admission.is_stopping(),
         duplicates: node.duplicates.list(),
         collection_horizon_ms: Some(repair.horizon.get_ms()),
-        quarantine_bytes: node.quarantine_bytes.load(Ordering::Relaxed),
+        quarantine_bytes: node.status.quarantine_bytes(),
         screening: node.fence().check().is_err(),
         clock_offset_ms: node.clock.offset_ms(),
         throttling: stats.traffic.is_throttling(),

@@ -283,9 +283,9 @@ fn classify_membership(cluster: &Cluster, uid: Uid) -> Membership {
 fn build_local_node_view(node: &Node, cluster: &Cluster, base_view: NodeView) -> NodeView {
     NodeView {
         state: NodeState::Up.into(),
-        since_ms: node.started_at_ms,
+        since_ms: node.process.started_at_ms,
         layout: Some(layout_to_ref(&cluster.layout)),
-        stats: Some(node.status()),
+        stats: Some(node.status.collect()),
         stats_at_ms: clock::now_ms(),
         version: kvd_version(),
         protocol_level: node.features.supported.0,

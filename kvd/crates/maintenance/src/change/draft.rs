@@ -45,7 +45,7 @@ impl Draft {
         let sizes = SizeEstimates::collect(node, &cluster).await;
         let moving_sizes = node.offload(|| sizes.list_moving(&cluster.layout, &child));
         let plan = node.offload(|| {
-            effects::build_plan(planner, (&cluster, sizes), &intent, requested, &child)
+            effects::build_plan(planner, &cluster, sizes, &intent, requested, &child)
         })?;
         Ok(Self { cluster, intent, plan, moving_sizes })
     }

@@ -46,7 +46,8 @@ const FORCE_SECOND_MAJORITY: &str = "second-majority";
 /// Builds the plan for a change that produces the layout `child`.
 pub(super) fn build_plan(
     planner: &Planner,
-    (cluster, sizes): (&Cluster, SizeEstimates),
+    cluster: &Cluster,
+    sizes: SizeEstimates,
     intent: &ResolvedChanges,
     changes: Vec<v1::Change>,
     child: &Layout,

@@ -79,7 +79,7 @@ pub(super) async fn resolve_changes(
     keyspaces::reject_mixed_truncation(&intent.changes)?;
     if !intent.dead.is_empty() {
         intent.gaps =
-            partitions::find_data_gaps((node, &planner.repair), cluster, &intent.dead).await;
+            partitions::find_data_gaps(node, &planner.repair, cluster, &intent.dead).await;
         intent.regions_in_sync_at_ms =
             regions::find_last_sync_times(node, cluster, &intent.dead).await;
     }

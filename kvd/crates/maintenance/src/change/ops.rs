@@ -211,14 +211,14 @@ async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply
     let cancelled = collect_cancellation_times(&cluster.history);
     for (layout, counts) in cluster.history.layouts().iter().zip(&all) {
         let Some(note) = note_from_layout(layout) else { continue };
-        let mut op = op_from_note(moves, (layout.id(), layout.depth()), &note, &cancelled);
+        let mut op = op_from_note(moves, layout.id(), layout.depth(), &note, &cancelled);
         fill_progress(node, &cluster, layout, counts, &transfer_statuses, &mut op);
         ops.push(op);
     }
     for (id, settled) in cluster.history.settled() {
         for past in settled.past.iter().filter(|past| !past.note.is_empty()) {
             let note = decode_operation_note(&past.note);
-            let mut op = op_from_note(moves, (past.id, past.depth), &note, &cancelled);
+            let mut op = op_from_note(moves, past.id, past.depth, &note, &cancelled);
             if op.ended_at_ms == 0 {
                 op.ended_at_ms = past.ended_at_ms;
             }
@@ -242,7 +242,7 @@ async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply
     });
     for change in &cluster.history.undecided().changes {
         let note = provisional_note(change);
-        let mut op = op_from_note(moves, (change.id, change.epoch), &note, &cancelled);
+        let mut op = op_from_note(moves, change.id, change.epoch, &note, &cancelled);
         (op.provisional, op.layout) = (true, Some(layout_to_ref(&cluster.layout)));
         if op.state() != OpState::Cancelled && change.cancels.is_none() {
             op.set_state(OpState::Running);
@@ -287,7 +287,8 @@ fn collect_cancellation_times(history: &History) -> BTreeMap<String, u64> {
 
 fn op_from_note(
     moves: &Rebalancer,
-    (id, depth): (LayoutId, u64),
+    id: LayoutId,
+    depth: u64,
     note: &Note,
     cancelled: &BTreeMap<String, u64>,
 ) -> Op {

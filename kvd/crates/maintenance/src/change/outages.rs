@@ -23,7 +23,7 @@ pub(super) fn observe(node: &Node, uid: Uid) -> Observation {
     let liveness = node.liveness.get(uid);
     let for_ms = liveness.duration().as_millis() as u64;
     match liveness.state {
-        _ if uid == node.uid => Observation::Up { for_ms: node.uptime_ms() },
+        _ if uid == node.uid => Observation::Up { for_ms: node.process.uptime_ms() },
         State::Up => Observation::Up { for_ms },
         State::Down => Observation::Down { for_ms },
         State::Suspect | State::Unknown => Observation::Down { for_ms: 0 },

@@ -121,7 +121,8 @@ pub(super) async fn find_last_sync_times(
     };
     let (body, asked_ms) = (call::Body::Stats(StatsCall {}), clock::now_ms());
     let reports =
-        survey::call_selected(node, cluster, &survivors, body, || node.status(), extract).await;
+        survey::call_selected(node, cluster, &survivors, body, || node.status.collect(), extract)
+            .await;
     let region_of = |uid: &[u8]| cluster.history.region_of(Uid::from_slice(uid)?);
     let last_sync = |region: &RegionId| {
         let checks =

@@ -51,7 +51,8 @@ impl SizeEstimates {
             reports.into_iter().filter_map(|(name, sizes)| Some((*uids.get(&name)?, sizes.ok()?)));
         let reports: Vec<(Uid, NodeSizes)> = reports.collect();
         let others = cluster.peers.values().filter_map(|peer| Some((peer.uid, peer.stats()?.0)));
-        let stats: BTreeMap<Uid, NodeStats> = others.chain([(node.uid, node.status())]).collect();
+        let stats: BTreeMap<Uid, NodeStats> =
+            others.chain([(node.uid, node.status.collect())]).collect();
         let disks = stats.iter().map(|(uid, stats)| {
             let used = stats.disk_total_bytes.saturating_sub(stats.disk_free_bytes);
             (*uid, (stats.disk_total_bytes, used))
@@ -212,7 +213,7 @@ impl DataMovement {
             let counts = !compared.contains_key(&tables);
             let difference = compared
                 .entry(tables)
-                .or_insert_with_key(|(was, is)| compare_tables((before, was), (after, is), bits));
+                .or_insert_with_key(|(was, is)| compare_tables(before, was, after, is, bits));
             moved.transitions += if tuned { 1_u64 << bits } else { difference.partitions };
             let total_bytes = sizes.keyspace_bytes.get(id).copied().unwrap_or(0);
             for (&uid, &copies) in &difference.arriving {
@@ -248,8 +249,10 @@ struct TableDifference {
 
 /// Compares two partition tables, each split into 2^`bits` partitions.
 fn compare_tables(
-    (before, old): (&Layout, &TableKey),
-    (after, new): (&Layout, &TableKey),
+    before: &Layout,
+    old: &TableKey,
+    after: &Layout,
+    new: &TableKey,
     bits: u32,
 ) -> TableDifference {
     let old = before.tables()[old].relabelled(before.members(), after.members());

@@ -55,7 +55,7 @@ pub(super) fn add_reports(node: &Node, cluster: &Cluster, progress: &mut [Transi
     for (layout, progress) in cluster.history.layouts().iter().zip(progress) {
         for (uid, inbound) in &mut progress.by_node {
             let reports = if *uid == node.uid {
-                Some(node.status().fetched)
+                Some(node.status.collect().fetched)
             } else {
                 cluster
                     .peers

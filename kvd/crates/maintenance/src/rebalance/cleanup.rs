@@ -21,7 +21,6 @@ use proto::token::Token;
 use proto::v1::Level;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// Drops the partitions that no active layout assigns to this node. A partition is dropped only
 /// after a write quorum of its replicas and all of its new replicas are in sync with this node. If
@@ -207,7 +206,7 @@ pub(super) async fn complete_handoff(
     rebalancer.tree.refresh().await.map_err(|failure| failure.what)?;
     for keyspace in cluster.layout.keyspaces().keys() {
         if !find_unowned_partitions(rebalancer, cluster, *keyspace).await?.is_empty() {
-            node.has_stray.store(true, Ordering::Relaxed);
+            node.layouts.flag_stray_records();
             return Ok(());
         }
     }

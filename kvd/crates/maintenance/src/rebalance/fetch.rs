@@ -200,7 +200,7 @@ async fn store_page(
         let object = Object::decode(entry.object);
         let object =
             object.map_err(|error| format!("sent a record that cannot be decoded: {error}"))?;
-        let object = node.leases.record_copy(&key, object, entry.lease_age_ms);
+        let object = node.paxos.leases.record_copy(&key, object, entry.lease_age_ms);
         token = Some(key.token());
         // A record that is partial on the source stays partial here.
         merging.push(node.store.merge(key, object.with_partial(entry.partial)));
@@ -212,7 +212,7 @@ async fn store_page(
     if let Some((token, cluster)) = token.zip(node.layouts.cluster())
         && cluster.history.is_foreign_key(node.uid, keyspace, token)
     {
-        node.has_stray.store(true, Ordering::Relaxed);
+        node.layouts.flag_stray_records();
     }
     let through = page.through_token.first_chunk::<16>();
     let through = through.map(|token| Token(u128::from_be_bytes(*token)));

@@ -141,7 +141,9 @@ impl Rebalancer {
     /// rate.
     pub fn new(
         node: &Arc<Node>,
-        (tree, scrub, hints): (&Arc<MerkleTree>, &Arc<Scrubber>, &Arc<HintedHandoff>),
+        tree: &Arc<MerkleTree>,
+        scrub: &Arc<Scrubber>,
+        hints: &Arc<HintedHandoff>,
         horizon: &Arc<CollectionHorizon>,
         bytes_per_second: u64,
     ) -> Arc<Self> {
@@ -221,7 +223,7 @@ pub async fn run_rebalancer(rebalancer: Arc<Rebalancer>) {
             // Many nodes report progress at once, so process several of their updates together.
             let is_paced = cluster.is_sparse && !cluster.history.is_settled();
             let pause = if is_paced { SPARSE_CLUSTER_PAUSE } else { LARGE_CLUSTER_PAUSE };
-            tokio::time::sleep(node.scale_timeout(pause)).await;
+            tokio::time::sleep(node.process.scale_timeout(pause)).await;
         }
         if has_work && stored.elapsed() > CHECKPOINT_INTERVAL {
             stored = clock::now();
@@ -257,7 +259,7 @@ pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
             has_moved |= std::mem::replace(&mut released, count) != count;
         }
         // A write that was in flight when the layout settled may have left a stray record.
-        let has_stray = node.has_stray.swap(false, Ordering::Relaxed);
+        let has_stray = node.layouts.take_stray_flag();
         if has_stray {
             // The record may belong to a dropped keyspace that was already purged.
             rebalancer.dropped.lock().clear();

@@ -84,17 +84,18 @@ async fn sync_with_all_peers(
             let spans = work.entry(need.span_group_id()).or_default();
             spans.push(Span::for_partition(need.partition, 1 << bits));
         }
-        let is_lossy = partner_states[&uid] == PartnerState::LostData;
+        let state = partner_states[&uid];
         Some(async move {
             (
                 uid,
                 indexes,
                 anti_entropy::sync_with_peer(
-                    (&rebalancer.node, &rebalancer.tree),
+                    &rebalancer.node,
+                    &rebalancer.tree,
                     cluster,
                     peer,
                     work,
-                    is_lossy,
+                    state,
                 )
                 .await,
             )
@@ -205,7 +206,8 @@ pub(super) async fn run_sync_tasks(
             &rebalancer.node,
             task,
             &task.source_layout,
-            (&task.candidates, task.needed),
+            &task.candidates,
+            task.needed,
         ));
         let also = task.extra_sources.iter();
         requirements.extend(also.map(|it| {
@@ -213,7 +215,8 @@ pub(super) async fn run_sync_tasks(
                 &rebalancer.node,
                 task,
                 &it.source_layout,
-                (&it.candidates, it.needed),
+                &it.candidates,
+                it.needed,
             )
         }));
         of_task.push(first..requirements.len());
@@ -237,7 +240,8 @@ fn build_sync_requirement(
     node: &Node,
     task: &SyncTask,
     under: &LayoutId,
-    (candidates, needed): (&[Uid], usize),
+    candidates: &[Uid],
+    needed: usize,
 ) -> SyncRequirement {
     let others = candidates.iter().copied().filter(|uid| *uid != node.uid);
     // This node counts as one of the required replicas if it is a candidate and has not lost data.

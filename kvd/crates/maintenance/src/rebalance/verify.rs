@@ -49,7 +49,7 @@ struct Verification {
 }
 
 impl Verifications {
-    fn is_verified(&self, peer: &Peer, (bits, partition): (u32, u32)) -> bool {
+    fn is_verified(&self, peer: &Peer, bits: u32, partition: u32) -> bool {
         let verification = self.0.get(&peer.uid).filter(|verification| verification.is_valid(peer));
         verification.is_some_and(|verification| verification.parts.contains(bits, partition))
     }
@@ -86,9 +86,8 @@ pub(super) async fn verify_new_owners(
     requirements: &mut [SyncRequirement],
 ) -> BTreeMap<Uid, String> {
     let bits = cluster.history.partition_bits();
-    let has = |peer: &Peer, partition| {
-        rebalancer.verifications.lock().is_verified(peer, (bits, partition))
-    };
+    let has =
+        |peer: &Peer, partition| rebalancer.verifications.lock().is_verified(peer, bits, partition);
     let usable = |uid: &Uid| cluster.peers.get(uid).filter(|peer| peer.is_usable());
     let mut requested: BTreeMap<Uid, BTreeSet<u32>> = BTreeMap::new();
     let turn = rebalancer.verification_rounds.fetch_add(1, Ordering::Relaxed);

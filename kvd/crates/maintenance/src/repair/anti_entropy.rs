@@ -9,11 +9,12 @@ use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_cluster::proposer;
 use kvd_cluster::replica::corrupt::read_with_repair;
-use kvd_cluster::replica::{ReplicaCopy, merge_local, merge_remote, read_copy};
+use kvd_cluster::replica::{ReplicaCopy, ReplicaTarget, merge_local, merge_remote, read_copy};
 use kvd_core::id::{KeyspaceId, LayoutId};
 use kvd_core::key::Key;
 use kvd_core::membership::round_trip::pipeline_depth;
 use kvd_core::paxos::Register;
+use kvd_core::placement::partners::PartnerState;
 use kvd_core::repair::anti_entropy::{
     Divergence, KeyRange, MerkleDescent, RecordRun, SPANS_MAX, find_divergent_keys,
     find_divergent_runs, find_shared_spans,
@@ -104,7 +105,8 @@ impl<'a> AntiEntropyRound<'a> {
     /// Creates an anti-entropy round with `peer`. After each batch, `on_repaired` is called with
     /// the number of keys that were repaired.
     pub fn new(
-        (node, tree): (&'a Arc<Node>, &'a MerkleTree),
+        node: &'a Arc<Node>,
+        tree: &'a MerkleTree,
         cluster: &'a Arc<Cluster>,
         peer: &'a Arc<Peer>,
         on_repaired: Option<&'a (dyn Fn(u64) + Send + Sync)>,
@@ -138,20 +140,21 @@ pub type SpanGroups = BTreeMap<SpanGroupId, Vec<Span>>;
 pub type SpanGroupId = (KeyspaceId, LayoutId, Option<LayoutId>);
 
 /// Synchronizes the given Merkle tree spans with a peer. Returns the ranges that still diverge, and
-/// the most recent error message. If `is_lossy` is set, only the keys that the peer has are merged.
+/// the most recent error message. If the peer has lost data, only the keys that it has are merged.
 ///
 /// # Errors
 ///
 /// Fails if the round was aborted. The state of every span is then unknown.
 pub async fn sync_with_peer(
-    (node, tree): (&Arc<Node>, &MerkleTree),
+    node: &Arc<Node>,
+    tree: &MerkleTree,
     cluster: &Arc<Cluster>,
     peer: &Arc<Peer>,
     work: SpanGroups,
-    is_lossy: bool,
+    peer_state: PartnerState,
 ) -> Result<(Divergence<SpanGroupId>, String), String> {
-    let mut round = AntiEntropyRound::new((node, tree), cluster, peer, None);
-    round.is_lossy = is_lossy;
+    let mut round = AntiEntropyRound::new(node, tree, cluster, peer, None);
+    round.is_lossy = peer_state == PartnerState::LostData;
     for (id, mut spans) in work {
         let (keyspace, under, origin) = id;
         spans.sort_unstable();
@@ -518,8 +521,10 @@ impl AntiEntropyRound<'_> {
     async fn repair_key(&self, key: &Key) -> KeyRepairOutcome {
         let deadline = clock::now() + KEY_TIMEOUT;
         let (node, cluster, peer) = (self.node, self.cluster, self.peer.uid);
-        let ours = read_with_repair(node, cluster, (Lane::Bulk, node.uid), key, None, deadline);
-        let theirs = read_with_repair(node, cluster, (Lane::Bulk, peer), key, None, deadline);
+        let ours =
+            read_with_repair(node, cluster, ReplicaTarget::bulk(node.uid), key, None, deadline);
+        let theirs =
+            read_with_repair(node, cluster, ReplicaTarget::bulk(peer), key, None, deadline);
         let (ours, theirs) = join(ours, theirs).await;
         let (ours, theirs) = match (self.extract_object(ours), self.extract_object(theirs)) {
             (Ok(ours), Ok(theirs)) => (ours, theirs),
@@ -545,7 +550,8 @@ impl AntiEntropyRound<'_> {
         let (we_lack, they_lack) = (!ours.agrees_with(&merged), !theirs.agrees_with(&merged));
         if they_lack {
             let sent =
-                merge_remote(node, cluster, (Lane::Bulk, peer), key, &merged, deadline).await;
+                merge_remote(node, cluster, ReplicaTarget::bulk(peer), key, &merged, deadline)
+                    .await;
             if let Err(error) = sent {
                 return build_failed_outcome(
                     "failed to send the merged object to the peer",
@@ -598,9 +604,10 @@ impl AntiEntropyRound<'_> {
         owed: Option<Object>,
         until: Instant,
     ) -> KeyRepairOutcome {
-        let (node, cluster, lane) = (self.node, self.cluster, Lane::Bulk);
-        let ours_now = read_copy(node, cluster, (lane, node.uid), key, None, until);
-        let theirs_now = read_copy(node, cluster, (lane, self.peer.uid), key, None, until);
+        let Self { node, cluster, .. } = *self;
+        let ours_now = read_copy(node, cluster, ReplicaTarget::bulk(node.uid), key, None, until);
+        let theirs_now =
+            read_copy(node, cluster, ReplicaTarget::bulk(self.peer.uid), key, None, until);
         let (Ok(ours_now), Ok(theirs_now)) = join(ours_now, theirs_now).await else {
             return KeyRepairOutcome::Failed("failed to re-read the key after merging".into());
         };

@@ -365,7 +365,7 @@ impl CollectionPass<'_> {
     /// another node coordinates tombstone collection.
     async fn collect_page(&mut self, keys: Vec<Key>) -> Result<(), String> {
         let (now_ms, grace_period_ms) =
-            (self.node.uptime_ms(), self.grace_period.as_millis() as u64);
+            (self.node.process.uptime_ms(), self.grace_period.as_millis() as u64);
         let mut due = Vec::new();
         for key in keys {
             tokio::task::consume_budget().await; // a full page takes several milliseconds
@@ -468,7 +468,7 @@ impl CollectionPass<'_> {
         candidates: Vec<TombstoneCandidate>,
     ) -> Vec<TombstoneCandidate> {
         let responses = self.query_holders(&candidates, false).await;
-        let now_ms = self.node.uptime_ms();
+        let now_ms = self.node.process.uptime_ms();
         let grace_period_ms = self.grace_period.as_millis() as u64;
         let mut confirmed = Vec::new();
         for (it, responses) in candidates.into_iter().zip(responses) {

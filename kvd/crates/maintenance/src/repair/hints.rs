@@ -2,10 +2,10 @@
 //! becomes reachable again. The delivery rate adapts to the target's load.
 
 use bytes::Bytes;
-use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_cluster::replica::{
-    is_layout_error, merge_remote, store_hint_remote, write_to_replicas, write_to_replicas_at,
+    ReplicaTarget, is_layout_error, merge_remote, store_hint_remote, write_to_replicas,
+    write_to_replicas_at,
 };
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
@@ -138,7 +138,8 @@ impl HintedHandoff {
             }
             let round: Vec<_> = pending.drain(..window.min(pending.len())).collect();
             let started = clock::now();
-            let sent = round.iter().map(|hint| deliver_hint(node, cluster, target, hint));
+            let sent =
+                round.iter().map(|(key, object)| deliver_hint(node, cluster, target, key, object));
             let accepted = futures_util::future::join_all(sent).await;
             // The time on the network says nothing about the target's load.
             let took = started.elapsed().saturating_sub(round_trip);
@@ -210,7 +211,7 @@ impl HintedHandoff {
             {
                 after = Some(last.clone());
                 for (key, object) in &page {
-                    if let Err(reason) = hand_off_hint(node, cluster, target, (key, object)).await {
+                    if let Err(reason) = hand_off_hint(node, cluster, target, key, object).await {
                         let name = cluster.name_of(target);
                         *self.handoff_error.lock() =
                             Some(format!("failed to hand off hints for {name}: {reason}"));
@@ -238,7 +239,7 @@ impl HintedHandoff {
                 });
                 let handoffs = page
                     .iter()
-                    .map(|(key, object)| hand_off_hint(node, cluster, target, (key, object)));
+                    .map(|(key, object)| hand_off_hint(node, cluster, target, key, object));
                 futures_util::future::try_join_all(handoffs).await.map_err(|reason| {
                     format!("failed to hand off hints for {}: {reason}", cluster.name_of(target))
                 })?;
@@ -364,10 +365,10 @@ async fn deliver_hint(
     node: &Arc<Node>,
     cluster: &Cluster,
     target: Uid,
-    hint: &(Key, Object),
+    key: &Key,
+    object: &Object,
 ) -> bool {
-    let (key, object) = hint;
-    let (to, until) = ((Lane::Bulk, target), clock::now() + DELIVERY_TIMEOUT);
+    let until = clock::now() + DELIVERY_TIMEOUT;
     // A former replica would store the write before rejecting it, and its region may no longer be
     // allowed to hold the keyspace.
     let is_foreign = cluster.regions.len() > 1
@@ -375,7 +376,8 @@ async fn deliver_hint(
     // A truncated generation has no replicas, so redirecting its hint discards it.
     let has_moved = is_foreign
         || cluster.layout.has_newer_generation(key.keyspace())
-        || match merge_remote(node, cluster, to, key, object, until).await {
+        || match merge_remote(node, cluster, ReplicaTarget::bulk(target), key, object, until).await
+        {
             Ok(()) => false,
             Err(error) if is_layout_error(&error) => true,
             Err(_) => return false,
@@ -441,7 +443,8 @@ async fn hand_off_hint(
     node: &Arc<Node>,
     cluster: &Arc<Cluster>,
     target: Uid,
-    (key, object): (&Key, &Object),
+    key: &Key,
+    object: &Object,
 ) -> Result<(), String> {
     let until = clock::now() + DELIVERY_TIMEOUT;
     // Another region that is cut off must not block the handoff. Its members receive the write through

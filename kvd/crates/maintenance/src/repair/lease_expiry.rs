@@ -83,7 +83,7 @@ async fn run_clock_loop(node: &Node) {
     loop {
         wait_for_linearizable_keyspace(node).await;
         clock::sleep_until_tick(CLOCK_SAVE_INTERVAL).await;
-        node.leases.save_clock(&node.store).await;
+        node.paxos.leases.save_clock(&node.store).await;
     }
 }
 
@@ -99,7 +99,7 @@ async fn run_spill_loop(node: &Node) {
 
 /// Returns whether the deadline file is usable.
 async fn spill_deadlines(node: &Node) -> bool {
-    let result = node.leases.spill_and_load().await;
+    let result = node.paxos.leases.spill_and_load().await;
     if let Err(error) = &result {
         tracing::warn!(
             %error,
@@ -115,7 +115,7 @@ async fn run_expiry_loop(node: &Arc<Node>) {
         wait_for_linearizable_keyspace(node).await;
         let Ok(cluster) = node.cluster() else { continue };
         let (mut due, mut longest_round) = (Vec::new(), Duration::ZERO);
-        for (key, origin, overdue) in node.leases.expired() {
+        for (key, origin, overdue) in node.paxos.leases.expired() {
             let replica_sets = preference::compute_replica_sets(
                 &cluster.history,
                 key.keyspace(),
@@ -125,7 +125,7 @@ async fn run_expiry_loop(node: &Arc<Node>) {
             let primaries =
                 replica_sets.map(|replica_sets| replica_sets.primaries).unwrap_or_default();
             let Some(rank) = primaries.iter().position(|uid| *uid == node.uid) else {
-                node.leases.remove(&key, origin);
+                node.paxos.leases.remove(&key, origin);
                 continue;
             };
             // A Paxos round has two phases.
@@ -141,11 +141,11 @@ async fn run_expiry_loop(node: &Arc<Node>) {
         let salt = clock::random_u128();
         due.sort_by_key(|(rank, key, _)| (*rank > 0).then(|| (*rank, key.token().0 ^ salt)));
         let ending = due.into_iter().map(|(_, key, origin)| async move {
-            if !node.leases.is_due(&key, origin) {
+            if !node.paxos.leases.is_due(&key, origin) {
                 return;
             }
             match proposer::expire_lease(node, &key, origin, clock::now() + timeout).await {
-                Ok(()) => node.leases.remove(&key, origin),
+                Ok(()) => node.paxos.leases.remove(&key, origin),
                 Err(why) => tracing::debug!(why = why.what, "failed to delete an expired value"),
             }
         });
@@ -157,7 +157,7 @@ async fn run_expiry_loop(node: &Arc<Node>) {
 async fn scan_for_leases(node: &Arc<Node>, tree: &MerkleTree) {
     let (mut after, mut can_spill) = (None, true);
     loop {
-        let leases = Arc::clone(&node.leases);
+        let leases = Arc::clone(&node.paxos.leases);
         let read = move |store: &Store| {
             let mut page =
                 store.expired_keys_from(encode_ttl(0), after.as_ref(), u64::MAX, SCAN_PAGE_SIZE)?;

@@ -42,7 +42,8 @@ pub async fn count_existing_hints(node: Arc<Node>) {
 /// Handles a `GetPartitions` request. Collects the members' reports and returns the status of each
 /// partition in the keyspace.
 pub async fn handle_partitions_request(
-    (node, repair): (&Arc<Node>, &RepairScheduler),
+    node: &Arc<Node>,
+    repair: &RepairScheduler,
     request: GetPartitionsRequest,
 ) -> Result<PartitionsReply, Failure> {
     let cluster = node.cluster()?;
@@ -52,7 +53,7 @@ pub async fn handle_partitions_request(
         "" => None,
         name => Some(layout.member_named(name).ok_or_else(|| errors::node_not_found(name))?.uid),
     };
-    let reports = collect_reports((node, repair), &cluster, node_filter).await?;
+    let reports = collect_reports(node, repair, &cluster, node_filter).await?;
     Ok(node.offload(|| build_partitions_reply(node, &cluster, keyspace, node_filter, &reports)))
 }
 
@@ -156,7 +157,8 @@ fn collect_last_known_stats(node: &Node) -> Vec<LastWord> {
 /// consists of writes that the dead node had and the surviving node lacks. The result is keyed by
 /// `(surviving node, dead node)`.
 pub async fn find_data_gaps(
-    (node, repair): (&Arc<Node>, &RepairScheduler),
+    node: &Arc<Node>,
+    repair: &RepairScheduler,
     cluster: &Cluster,
     dead: &[Uid],
 ) -> BTreeMap<(Uid, Uid), DataGap> {
@@ -198,7 +200,8 @@ pub async fn find_data_gaps(
 }
 
 async fn collect_reports(
-    (node, repair): (&Arc<Node>, &RepairScheduler),
+    node: &Arc<Node>,
+    repair: &RepairScheduler,
     cluster: &Cluster,
     node_filter: Option<Uid>,
 ) -> Result<Vec<MemberReport>, Failure> {

@@ -97,7 +97,8 @@ impl PeerRepairState {
     fn is_due(
         &self,
         interval: Option<Duration>,
-        (revoked_at, layout): (Option<Instant>, LayoutId),
+        revoked_at: Option<Instant>,
+        layout: LayoutId,
         up_since_ms: u64,
         now: Instant,
     ) -> bool {
@@ -186,9 +187,8 @@ impl RepairScheduler {
                 let (is_due, is_requested) = {
                     let mut pairs = self.pairs.lock();
                     let pair = pairs.entry(peer.uid).or_default();
-                    let state = (revoked_at, layout);
                     (
-                        pair.is_due(self.interval, state, connected_ms, clock::now()),
+                        pair.is_due(self.interval, revoked_at, layout, connected_ms, clock::now()),
                         pair.is_requested,
                     )
                 };
@@ -196,7 +196,7 @@ impl RepairScheduler {
                     continue;
                 }
                 if is_requested || revoked_at.is_some() || cluster.is_small() {
-                    self.run_round(&cluster, (peer, connected_ms), Duration::ZERO).await;
+                    self.run_round(&cluster, peer, connected_ms, Duration::ZERO).await;
                     continue;
                 }
                 // A round with any other peer opens a link to another region. Spread those rounds
@@ -215,9 +215,9 @@ impl RepairScheduler {
                 let connected_for = clock::now_ms().saturating_sub(connected_ms);
                 let slack = Duration::from_millis(connected_for).min(TREE_AGE_MAX);
                 let slack = slack.min(self.interval.unwrap_or_default() / 10);
-                self.run_round(&cluster, (peer, connected_ms), slack).await;
+                self.run_round(&cluster, peer, connected_ms, slack).await;
                 if is_neighbor {
-                    tokio::time::sleep(node.scale_timeout(ROUND_PAUSE.min(slack))).await;
+                    tokio::time::sleep(node.process.scale_timeout(ROUND_PAUSE.min(slack))).await;
                 }
             }
         }
@@ -228,7 +228,8 @@ impl RepairScheduler {
     async fn run_round(
         &self,
         cluster: &Arc<Cluster>,
-        (peer, up_since_ms): (&Arc<Peer>, u64),
+        peer: &Arc<Peer>,
+        up_since_ms: u64,
         slack: Duration,
     ) {
         let node = &self.node;
@@ -246,8 +247,7 @@ impl RepairScheduler {
                 pair.view.repaired_last += keys;
             });
         };
-        let mut round =
-            AntiEntropyRound::new((node, &self.tree), cluster, peer, Some(&on_repaired));
+        let mut round = AntiEntropyRound::new(node, &self.tree, cluster, peer, Some(&on_repaired));
         round.horizon = (!slack.is_zero()).then(|| began - slack);
         let outcome = round.compare_and_repair().await;
         let is_recovery_aborted = outcome.is_err() && !node.read_eligibility.is_eligible();
@@ -442,16 +442,16 @@ mod tests {
         let now = clock::now();
         let (interval, layout) = (Some(Duration::from_secs(600)), LayoutId(1));
         let never = PeerRepairState::default();
-        assert!(never.is_due(interval, (None, layout), 7, now), "no round has run yet");
-        assert!(!never.is_due(None, (None, layout), 7, now), "automatic repair is disabled");
+        assert!(never.is_due(interval, None, layout, 7, now), "no round has run yet");
+        assert!(!never.is_due(None, None, layout, 7, now), "automatic repair is disabled");
         let later = now + Duration::from_secs(60);
         let done =
             PeerRepairState { peer_up_since_ms: 7, due: Some(later), ..PeerRepairState::default() };
-        assert!(!done.is_due(interval, (None, layout), 7, now));
-        assert!(done.is_due(interval, (None, layout), 7, later));
-        assert!(done.is_due(interval, (None, layout), 8, now), "the peer has reconnected");
+        assert!(!done.is_due(interval, None, layout, 7, now));
+        assert!(done.is_due(interval, None, layout, 7, later));
+        assert!(done.is_due(interval, None, layout, 8, now), "the peer has reconnected");
         let off = |pair: &PeerRepairState, revoked_at| {
-            pair.is_due(None, (Some(revoked_at), layout), 7, now)
+            pair.is_due(None, Some(revoked_at), layout, 7, now)
         };
         assert!(off(&done, now), "this node lost data");
         let tried = PeerRepairState {
@@ -474,8 +474,8 @@ mod tests {
         assert!(off(&other, now), "the clean round used an older layout");
         let requested = PeerRepairState { is_requested: true, ..done };
         assert!(
-            requested.is_due(interval, (None, layout), 7, now)
-                && requested.is_due(None, (None, layout), 7, now)
+            requested.is_due(interval, None, layout, 7, now)
+                && requested.is_due(None, None, layout, 7, now)
         );
     }
 }

@@ -5,8 +5,8 @@ use super::horizon::CollectionHorizon;
 use super::merkle_tree::MerkleTree;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::{Cluster, Node};
+use kvd_cluster::replica::ReplicaTarget;
 use kvd_cluster::replica::corrupt::read_with_repair;
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::key::Key;
@@ -23,7 +23,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -82,7 +81,7 @@ impl Screener {
         loop {
             let quarantine = Arc::clone(&self.quarantine);
             let bytes = blocking::spawn(move || quarantine.size_bytes()).await.unwrap_or(0);
-            node.quarantine_bytes.store(bytes, Ordering::Relaxed);
+            node.status.set_quarantine_bytes(bytes);
             let since = tokio::select! {
                 since = node.fence().wait_for_screening() => since,
                 () = clock::sleep_until_tick(FILE_CHECK_INTERVAL), if bytes > 0 => continue,
@@ -333,7 +332,9 @@ async fn read_reference(
     under: LayoutId,
 ) -> Result<Object, String> {
     let deadline = clock::now() + CALL_TIMEOUT;
-    match read_with_repair(node, cluster, (Lane::Bulk, uid), key, Some(under), deadline).await {
+    match read_with_repair(node, cluster, ReplicaTarget::bulk(uid), key, Some(under), deadline)
+        .await
+    {
         Ok(copy) if copy.counts_for_quorum || copy.object.is_partial() => Ok(copy.object),
         Ok(_) => Err(format!("{} has lost data", cluster.name_of(uid))),
         Err(error) if error.is_corrupt_copy() => Ok(Object::default()),

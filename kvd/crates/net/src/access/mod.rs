@@ -232,25 +232,26 @@ impl Access {
         keyspace: &str,
     ) -> Result<(), Failure> {
         let keyspace = if keyspace.is_empty() { "default" } else { keyspace };
-        self.authorize(credentials, (right, Some(keyspace)), |it| grants(it, right, keyspace))
+        self.authorize(credentials, right, Some(keyspace), |it| grants(it, right, keyspace))
     }
 
     /// Checks that the client is allowed to administer the cluster.
     pub fn check_admin(&self, credentials: Credentials<'_>) -> Result<(), Failure> {
         let right = Permission::Admin;
-        self.authorize(credentials, (right, None), |rights| grants(rights, right, ANY_KEYSPACE))
+        self.authorize(credentials, right, None, |rights| grants(rights, right, ANY_KEYSPACE))
     }
 
     /// Checks that the client is allowed to view the cluster's status. Any permission on any
     /// keyspace is sufficient.
     pub fn check_status_access(&self, credentials: Credentials<'_>) -> Result<(), Failure> {
-        self.authorize(credentials, (Permission::Read, None), |rights| !rights.is_empty())
+        self.authorize(credentials, Permission::Read, None, |rights| !rights.is_empty())
     }
 
     fn authorize(
         &self,
         credentials: Credentials<'_>,
-        (right, keyspace): (Permission, Option<&str>),
+        right: Permission,
+        keyspace: Option<&str>,
         is_sufficient: impl FnOnce(&Rights) -> bool,
     ) -> Result<(), Failure> {
         if !self.is_enabled {

@@ -143,7 +143,7 @@ pub fn repair_quorum_unmet(
 
 /// Returns the error for a scan that set `require_complete` but did not reach a read quorum on
 /// `partition`. `reason` lists the error from each failed replica.
-pub fn scan_quorum_unmet(partition: u32, (got, needed): (usize, u8), reason: &[String]) -> Failure {
+pub fn scan_quorum_unmet(partition: u32, got: usize, needed: u8, reason: &[String]) -> Failure {
     let message = format!("scan of partition {partition} needed R={needed}, got {got}");
     let mut detail = new_failure(ErrorCode::QuorumUnmet, message, reason.join(", "));
     detail.advice =

@@ -169,6 +169,15 @@ enum Port {
     Redis(mpsc::Sender<redis::RedisConnection>),
 }
 
+/// A TCP connection that has been accepted but not yet authenticated.
+struct AcceptedSocket {
+    stream: std::net::TcpStream,
+    from: SocketAddr,
+    /// Whether the source address belongs to a cluster member.
+    is_member: bool,
+    is_redis: bool,
+}
+
 /// A node's listener, which accepts connections and enforces the connection limits.
 pub struct Listener {
     tls: Option<Arc<Tls>>,
@@ -377,8 +386,8 @@ impl Listener {
                     Ok(reservation) => reservation,
                     Err(reason) => return this.log.warn(&address.to_string(), &reason),
                 };
-                let established =
-                    this.establish_connection(stream, from, (is_member, reservation), is_redis);
+                let socket = AcceptedSocket { stream, from, is_member, is_redis };
+                let established = this.establish_connection(socket, reservation);
                 let established = tokio::time::timeout(HANDSHAKE_MAX, established);
                 let established = established.await.unwrap_or_else(|_| {
                     Err(format!(
@@ -466,10 +475,8 @@ impl Listener {
     /// reason for rejecting the connection.
     async fn establish_connection(
         self: &Arc<Self>,
-        stream: std::net::TcpStream,
-        from: SocketAddr,
-        (is_member, reservation): (bool, Reservation),
-        is_redis: bool,
+        AcceptedSocket { stream, from, is_member, is_redis }: AcceptedSocket,
+        reservation: Reservation,
     ) -> Result<EstablishedConnection, String> {
         let stream = TcpStream::from_std(stream).map_err(|error| error.to_string())?;
         // Without `TCP_NODELAY`, a small message would wait up to 40 ms for the ACK of the previous

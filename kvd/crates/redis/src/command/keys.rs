@@ -7,13 +7,18 @@ use crate::slot::Deadline;
 use bytes::Bytes;
 use kvd_runtime::clock;
 
-/// The unit of a time argument in milliseconds, and whether the time is a Unix timestamp.
-type TimeFormat = (i64, bool);
+/// The format of a time argument.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct TimeFormat {
+    unit_ms: i64,
+    /// Whether the time is a Unix timestamp.
+    is_absolute: bool,
+}
 
-const SECONDS: TimeFormat = (1000, false);
-const MILLISECONDS: TimeFormat = (1, false);
-const UNIX_SECONDS: TimeFormat = (1000, true);
-const UNIX_MILLISECONDS: TimeFormat = (1, true);
+const SECONDS: TimeFormat = TimeFormat { unit_ms: 1000, is_absolute: false };
+const MILLISECONDS: TimeFormat = TimeFormat { unit_ms: 1, is_absolute: false };
+const UNIX_SECONDS: TimeFormat = TimeFormat { unit_ms: 1000, is_absolute: true };
+const UNIX_MILLISECONDS: TimeFormat = TimeFormat { unit_ms: 1, is_absolute: true };
 
 /// Parses the arguments that follow the key. The caller has checked their number.
 pub(super) fn parse_operation(name: &str, arguments: &[Bytes]) -> Result<Operation, Error> {
@@ -22,7 +27,7 @@ pub(super) fn parse_operation(name: &str, arguments: &[Bytes]) -> Result<Operati
         let expiry = SetExpiry::Until(parse_positive_time(name, &arguments[0], format)?);
         Ok(Operation::Set(Set { expiry, ..set(1) }))
     };
-    let ttl = |(unit_ms, is_absolute): TimeFormat| Operation::Ttl {
+    let ttl = |TimeFormat { unit_ms, is_absolute }| Operation::Ttl {
         unit_ms: unit_ms as u64,
         is_absolute,
     };
@@ -178,13 +183,9 @@ fn parse_positive_time(name: &str, text: &[u8], format: TimeFormat) -> Result<De
     }
 }
 
-fn to_deadline(
-    name: &str,
-    time: i64,
-    (unit_ms, is_absolute): TimeFormat,
-) -> Result<Deadline, Error> {
-    match time.checked_mul(unit_ms) {
-        Some(ms) if is_absolute => Ok(Deadline::AtMs(ms)),
+fn to_deadline(name: &str, time: i64, format: TimeFormat) -> Result<Deadline, Error> {
+    match time.checked_mul(format.unit_ms) {
+        Some(ms) if format.is_absolute => Ok(Deadline::AtMs(ms)),
         Some(ms) if ms.checked_add_unsigned(clock::now_ms()).is_some() => Ok(Deadline::AfterMs(ms)),
         _ => Err(invalid_time_error(name)),
     }

@@ -37,7 +37,7 @@ async fn recover(node: &Arc<Node>, seen: &mut Ballot) -> Result<(), Failure> {
         return Ok(());
     }
     let stagger = clock::jitter(STAGGER * node.cluster()?.history.majority_sample().len() as u32);
-    tokio::time::sleep(node.scale_timeout(ABANDONED_AFTER) + stagger).await;
+    tokio::time::sleep(node.process.scale_timeout(ABANDONED_AFTER) + stagger).await;
 
     let _proposing = node.layouts.proposing.lock().await;
     let (cluster, voter) = (node.cluster()?, voter::lock(node).await?);
@@ -45,7 +45,7 @@ async fn recover(node: &Arc<Node>, seen: &mut Ballot) -> Result<(), Failure> {
         return Ok(());
     }
     // Any votes that this node has forgotten were cast before it started.
-    let (loss, may_rejoin) = (voter.recorded_loss, node.started.elapsed() > PHASE_DURATION_MAX);
+    let (loss, may_rejoin) = (voter.recorded_loss, node.process.uptime() > PHASE_DURATION_MAX);
     drop(voter);
     *seen = before.promised.max(*seen);
     let outcome = run_round(node, &cluster, &Electorate::Majority, seen, None).await.outcome;

@@ -90,7 +90,7 @@ async fn run_phase(
     seen: &mut Ballot,
     request: VoteCall,
 ) -> Result<Tally, RoundOutcome> {
-    let until = clock::now() + node.scale_timeout(PHASE_TIMEOUT).min(PHASE_DURATION_MAX);
+    let until = clock::now() + node.process.scale_timeout(PHASE_TIMEOUT).min(PHASE_DURATION_MAX);
     let mut calls = FuturesUnordered::new();
     for &uid in voters.iter().filter(|uid| cluster.is_usable(**uid)) {
         let request = request.clone();
