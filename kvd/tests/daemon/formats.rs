@@ -288,9 +288,7 @@ fn sample_counter() -> Object {
         let (incarnation, fresh_actor) = (Incarnation(step.into()), Actor(step));
         let minter = DotSource { incarnation, clock: &mut clock, now_ms: 1 + step, fresh_actor };
         let done = match action {
-            WriteAction::Add(by) => {
-                additions.coordinate(Some(object), (&intent, by), |_| 0, minter)
-            }
+            WriteAction::Add(by) => additions.coordinate(Some(object), &intent, by, |_| 0, minter),
             _ => Object::coordinate(Some(object), &intent, minter),
         };
         object = done.unwrap().object.with_local_actor(None);

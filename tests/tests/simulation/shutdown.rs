@@ -14,5 +14,5 @@ fn stopping_node_does_not_spin_on_its_pending_transfers() {
     let joining = simulation.node(3);
     joining.admission.stop();
     tests::time::sleep(Duration::from_secs(10));
-    assert!(!joining.cluster().unwrap().history.sync_tasks(joining.uid).is_empty());
+    assert!(!joining.cluster().unwrap().history.transitions().sync_tasks(joining.uid).is_empty());
 }

@@ -165,7 +165,11 @@ impl Scenario {
         let history = Arc::clone(&simulation.node(0).cluster().unwrap().history);
         let keys = (0..60).map(|number| simulation.stored_key("default", &format!("gone{number}")));
         let (collectable, blocked): (Vec<Key>, Vec<Key>) = keys.partition(|key| {
-            history.find_tombstone_holders(key.keyspace(), key.token()).unwrap().is_subset(&up)
+            history
+                .holders()
+                .find_tombstone_holders(key.keyspace(), key.token())
+                .unwrap()
+                .is_subset(&up)
         });
         for key in collectable.iter().chain(&blocked).map(Key::bytes) {
             let put = PutRequest { key: key.clone(), ..Default::default() };

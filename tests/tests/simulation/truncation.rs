@@ -278,8 +278,8 @@ fn joins_complete_if_their_data_is_truncated_before_it_has_moved() {
     add_node(&mut simulation);
     simulation.wait_for_all_nodes("the first join to wait only for n4", |node, _| {
         node.cluster().is_ok_and(|it| {
-            it.history.released_partition_count(absent) > 0
-                && it.history.sync_tasks(node.uid).is_empty()
+            it.history.transitions().released_partition_count(absent) > 0
+                && it.history.transitions().sync_tasks(node.uid).is_empty()
         })
     });
     add_node(&mut simulation);

@@ -304,9 +304,14 @@ impl GetAttempt {
         let n = keyspace.quorum_n_at(&consistency);
         let quorum = Quorum::new(n, "R", request.r, keyspace.r.min(n));
         let quorum = quorum.map_err(|error| errors::invalid_quorum(&error))?;
-        let place = (key.keyspace(), key.token());
-        let replica_sets =
-            preference::compute_replica_sets_at(&cluster.history, place, None, &consistency);
+
+        let replica_sets = preference::compute_replica_sets_at(
+            &cluster.history,
+            key.keyspace(),
+            key.token(),
+            None,
+            &consistency,
+        );
         let mut replica_sets = replica_sets.ok_or_else(errors::keyspace_dropped)?;
         let regions = replica_sets.write[..replica_sets.read_by_region.len()].to_vec();
         if let Some(durable_on) = durable_on {
@@ -316,10 +321,17 @@ impl GetAttempt {
             }
         }
         let mode = if durable_on.is_some() { Mode::Strict } else { keyspace.mode };
+        let placement = route::KeyPlacement {
+            layout: &cluster.layout,
+            keyspace: key.keyspace(),
+            token: key.token(),
+            replica_sets: &replica_sets,
+            mode,
+        };
         let spec = route::build_read_spec(
-            (&cluster.layout, key.keyspace(), key.token()),
-            (n, request.r.map(|_| quorum.needed)),
-            (&replica_sets, mode),
+            placement,
+            n,
+            request.r.map(|_| quorum.needed),
             |uid| rank_node(node, &cluster, uid, Peer::read_latency_us),
             |uid| cluster.is_usable(uid),
         );

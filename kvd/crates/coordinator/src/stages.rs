@@ -110,7 +110,7 @@ async fn route(
     let is_up = |uid| !bypasses_replicas && write.is_reachable(uid);
     // Older releases forward a write to a fallback without marking it, but only under a limit.
     let is_sent_to_fallback = || {
-        (bypasses_replicas || write.cluster.history.limits_fallbacks())
+        (bypasses_replicas || write.cluster.history.holders().limits_fallbacks())
             && routing.needs_fallback_coordinator(is_up)
     };
     match routing.choose_coordinator(is_up) {

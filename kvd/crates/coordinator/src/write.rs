@@ -698,7 +698,8 @@ impl ValidatedWrite {
         let (keyspace, token) = (self.key.keyspace(), self.key.token());
         let replica_sets = preference::compute_replica_sets_at(
             &self.cluster.history,
-            (keyspace, token),
+            keyspace,
+            token,
             self.w,
             &self.consistency,
         );
@@ -733,7 +734,7 @@ impl ValidatedWrite {
     /// Returns whether the cluster's fallback limit, if any, allows node `uid` to store the write.
     fn may_be_stored_on(&self, uid: Uid, replica_sets: &ReplicaSets) -> bool {
         replica_sets.primaries.contains(&uid)
-            || self.cluster.history.may_store(uid, self.key.keyspace(), self.key.token())
+            || self.cluster.history.holders().may_store(uid, self.key.keyspace(), self.key.token())
     }
 
     /// Returns the peers that can currently act as fallbacks for the write.
@@ -788,9 +789,14 @@ impl ValidatedWrite {
     /// Builds the specification for the replication state machine, with this node as the
     /// coordinator.
     pub(crate) fn build_write_spec(&self, node: &Node, replica_sets: &ReplicaSets) -> WriteSpec {
-        let place = (&*self.cluster.layout, self.key.keyspace(), self.key.token());
-        let accepts = |uid| self.can_be_sent_to(uid, replica_sets);
-        route::build_write_spec(place, (node.uid, replica_sets, self.mode), accepts)
+        let placement = route::KeyPlacement {
+            layout: &self.cluster.layout,
+            keyspace: self.key.keyspace(),
+            token: self.key.token(),
+            replica_sets,
+            mode: self.mode,
+        };
+        route::build_write_spec(placement, node.uid, |uid| self.can_be_sent_to(uid, replica_sets))
     }
 
     /// Returns whether the write waits for several regions of a regional keyspace.

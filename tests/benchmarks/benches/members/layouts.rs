@@ -121,10 +121,10 @@ impl Transition {
         let wave = |thirds: usize| acknowledge(&start, &members[..members.len() * thirds / 3]);
         let mut steps: Vec<History> = (1..=3).map(wave).collect();
         let mut replicas = members.clone();
-        replicas.retain(|uid| !start.partitions_in_transition_of(*uid).is_empty());
+        replicas.retain(|uid| !start.transitions().partitions_in_transition_of(*uid).is_empty());
         let mut history = start.clone();
         for &uid in &replicas {
-            history = history.with_synced(uid, &history.sync_tasks(uid));
+            history = history.with_synced(uid, &history.transitions().sync_tasks(uid));
         }
         steps.push(history.clone());
         for &uid in &replicas {

@@ -186,7 +186,7 @@ impl Probe {
         fallbacks.retain(|uid| {
             uses_fallbacks
                 && self.is_stable(*uid)
-                && cluster.history.may_store(*uid, keyspace.id(), token)
+                && cluster.history.holders().may_store(*uid, keyspace.id(), token)
                 && configs.iter().all(|config| !config.members.contains(uid))
         });
         let mut groups = configs.iter().flat_map(|config| {

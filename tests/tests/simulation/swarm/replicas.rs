@@ -153,7 +153,7 @@ pub(super) fn check_healed(world: &World) -> Result<(), String> {
             (node.read_eligibility.is_eligible(), "has not recovered its data"),
             (view.history.is_settled(), "has not settled its layout"),
             (view.history.undecided().changes.is_empty(), "has provisional changes"),
-            (view.history.former_holders().next().is_none(), "lists former holders"),
+            (view.history.holders().former_holders().next().is_none(), "lists former holders"),
             (view.layout.awaited_members().next().is_none(), "has not given a node its share back"),
             (
                 view.peers.values().all(|it| it.is_usable() && it.accepts_puts()),
@@ -192,15 +192,18 @@ pub(super) fn log_layouts(world: &World) {
         let Ok(cluster) = node.cluster() else { continue };
         let history = &cluster.history;
         let awaited = Vec::from_iter(
-            history.iter_members().filter(|it| history.is_awaiting(it.uid)).map(|it| &it.name),
+            history
+                .iter_members()
+                .filter(|it| history.settlement().is_awaiting(it.uid))
+                .map(|it| &it.name),
         );
         report::log(format_args!(
             "{}: history {:x}, {} layouts, {} partitions to synchronize, can settle: {}, awaits {awaited:?}",
             node.name(),
             cluster.digest,
             history.layouts().len(),
-            history.sync_tasks(node.uid).len(),
-            history.can_settle(&Default::default()),
+            history.transitions().sync_tasks(node.uid).len(),
+            history.settlement().can_settle(&Default::default()),
         ));
     }
 }

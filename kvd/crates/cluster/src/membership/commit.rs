@@ -146,7 +146,7 @@ async fn decide(
 }
 
 fn no_majority_failure(cluster: &Cluster, responses: usize) -> Failure {
-    let voters = cluster.history.majority_sample().len();
+    let voters = cluster.history.topology().majority_sample().len();
     let noun = if voters == cluster.layout.members().len() { "nodes" } else { "voting nodes" };
     let reason = match 2 * responses > voters {
         true => format!(
@@ -221,5 +221,8 @@ fn too_many_layouts_failure(node: &Node, error: &HistoryError) -> Failure {
 /// Returns an unreachable peer without which the newest layout cannot settle, if there is one.
 fn find_awaited_peer(node: &Node, cluster: &Cluster) -> Option<Uid> {
     let absent = presence::list_unreachable_members(node, cluster);
-    absent.iter().copied().find(|uid| cluster.history.find_wait_reason(*uid, &absent).is_some())
+    absent
+        .iter()
+        .copied()
+        .find(|uid| cluster.history.settlement().find_wait_reason(*uid, &absent).is_some())
 }

@@ -117,7 +117,7 @@ async fn poll_sample(cluster: &Cluster) -> Vec<&Arc<Peer>> {
 
 /// Describes how many nodes this node and `peers` sampled peers amount to, unless they are a majority.
 fn describe_minority(node: &Node, cluster: &Cluster, peers: usize) -> Option<String> {
-    let sample = cluster.history.majority_sample();
+    let sample = cluster.history.topology().majority_sample();
     let is_complete = sample.len() == cluster.layout.members().len();
     let count = peers + usize::from(is_complete || sample.iter().any(|it| it.uid == node.uid));
     let noun = if is_complete { "nodes" } else { "sampled nodes" };

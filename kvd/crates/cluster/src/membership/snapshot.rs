@@ -75,10 +75,10 @@ pub(super) fn install(node: &Node, id: ClusterId, secret: [u8; 16], history: His
     let mut regions = BTreeSet::from([region.clone()]);
     regions.extend(peers.values().filter_map(|peer| peer.remote_region.clone()));
     let mut neighbors = match is_sparse {
-        true => history.neighbors(node.uid),
+        true => history.topology().neighbors(node.uid),
         false => peers.keys().copied().collect(),
     };
-    let rollback_monitors = &history.remote_neighbors(node.uid) - &neighbors;
+    let rollback_monitors = &history.topology().remote_neighbors(node.uid) - &neighbors;
     neighbors.extend(&rollback_monitors);
     let cluster = Arc::new(Cluster {
         id,
@@ -124,6 +124,6 @@ fn create_peer(node: &Node, member: Member, own_region: &RegionId, is_sparse: bo
 
 /// Returns the filter that keeps this node from storing keys of which it is not a holder.
 fn build_key_filter(me: Uid, history: &Arc<History>) -> Option<KeyFilter> {
-    let history = history.limits_fallbacks().then(|| Arc::clone(history))?;
-    Some(Arc::new(move |key: &Key| history.may_store(me, key.keyspace(), key.token())))
+    let history = history.holders().limits_fallbacks().then(|| Arc::clone(history))?;
+    Some(Arc::new(move |key: &Key| history.holders().may_store(me, key.keyspace(), key.token())))
 }

@@ -115,12 +115,16 @@ impl Cluster {
 
     /// Returns the peers in [`History::majority_sample`].
     pub fn sampled_peers(&self) -> impl Iterator<Item = &Arc<Peer>> {
-        self.history.majority_sample().into_iter().filter_map(|member| self.peers.get(&member.uid))
+        self.history
+            .topology()
+            .majority_sample()
+            .into_iter()
+            .filter_map(|member| self.peers.get(&member.uid))
     }
 
     /// Returns whether this node can reach a majority of the voters.
     pub fn is_majority_reachable(&self) -> bool {
-        let voters = self.history.majority_sample();
+        let voters = self.history.topology().majority_sample();
         2 * voters.iter().filter(|it| self.is_usable(it.uid)).count() > voters.len()
     }
 
@@ -212,7 +216,7 @@ impl Cluster {
     /// Checks whether a write was sent to all replicas that this node's layout history requires for
     /// `key`. `known` identifies the layouts that the write's coordinator used.
     pub fn check_write_coverage(&self, key: &Key, known: &KnownLayouts) -> ConfigCoverage {
-        self.history.check_write((known.newest, &known.sets), key.keyspace(), key.token())
+        self.history.fencing().check_write(known.newest, &known.sets, key.keyspace(), key.token())
     }
 }
 

@@ -78,8 +78,9 @@ pub fn read_fast_path(
     // Check after reading, because once this replica is closed for reads, newer writes may exist
     // only elsewhere.
     let now = node.cluster().ok()?;
-    let may_read =
-        |read_layout| now.history.check_read(node.uid, read_layout, key.keyspace(), key.token());
+    let may_read = |read_layout| {
+        now.history.fencing().check_read(node.uid, read_layout, key.keyspace(), key.token())
+    };
     match parse_layout_id(&request.layout_id).map(may_read) {
         None | Some(ConfigCoverage::Known) => {}
         Some(ConfigCoverage::Stale) => return Some(Err(errors::replica_closed_for_reads())),
@@ -134,7 +135,9 @@ pub async fn merge_all(
     let mut outlines = Vec::new();
     for (id, mut request) in requests {
         if request.epoch > 0
-            && node.cluster().is_ok_and(|it| it.history.predates_dead_removal(request.epoch))
+            && node
+                .cluster()
+                .is_ok_and(|it| it.history.fencing().predates_dead_removal(request.epoch))
         {
             answers.push((id, Err(errors::coordinator_layout_stale())));
             continue;
@@ -190,7 +193,8 @@ pub async fn merge_all(
 /// if that could change the answer.
 async fn may_store(node: &Arc<Node>, from: Uid, key: &Key, request: &MergeCall) -> bool {
     let is_allowed = || {
-        node.cluster().is_ok_and(|it| it.history.may_store(node.uid, key.keyspace(), key.token()))
+        node.cluster()
+            .is_ok_and(|it| it.history.holders().may_store(node.uid, key.keyspace(), key.token()))
     };
     is_allowed()
         || match parse_layout_id(&request.layout_id) {

@@ -57,7 +57,7 @@ pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::B
     let keys: Vec<Key> = objects.iter().map(|(key, _)| key.clone()).collect();
     let is_current = || {
         is_layout_current(node, layout, &keys, |history, layout, key| {
-            history.check_write((layout, &[]), key.keyspace(), key.token())
+            history.fencing().check_write(layout, &[], key.keyspace(), key.token())
         })
     };
     if !is_current() {
@@ -168,7 +168,7 @@ async fn read_copies<T: Send + 'static>(
     // Check after reading, because once this replica is closed for reads, newer writes may exist
     // only elsewhere.
     let is_current = is_layout_current(node, layout, &keys, |history, layout, key| {
-        history.check_read(node.uid, layout, key.keyspace(), key.token())
+        history.fencing().check_read(node.uid, layout, key.keyspace(), key.token())
     });
     match was_eligible && node.read_eligibility.is_eligible() && is_current {
         true => Ok(found),

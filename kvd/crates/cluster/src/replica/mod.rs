@@ -158,7 +158,8 @@ fn read_encoded_within(
 fn may_read(node: &Node, key: &Key, read_layout: LayoutId) -> bool {
     let Ok(cluster) = node.cluster() else { return false };
     let (keyspace, token) = (key.keyspace(), key.token());
-    cluster.history.check_read(node.uid, read_layout, keyspace, token) == ConfigCoverage::Known
+    cluster.history.fencing().check_read(node.uid, read_layout, keyspace, token)
+        == ConfigCoverage::Known
 }
 
 fn build_read_call(key: &Key, read_layout: Option<LayoutId>) -> ReadCall {
@@ -478,7 +479,8 @@ pub async fn write_to_replicas_at(
 ) -> Result<(), String> {
     let replica_sets = preference::compute_replica_sets_at(
         &cluster.history,
-        (key.keyspace(), key.token()),
+        key.keyspace(),
+        key.token(),
         None,
         consistency,
     );

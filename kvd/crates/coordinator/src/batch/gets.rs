@@ -199,7 +199,8 @@ impl BatchReader {
         let Self { node, cluster, .. } = self;
         let replica_sets = preference::compute_replica_sets_at(
             &cluster.history,
-            (key.keyspace(), key.token()),
+            key.keyspace(),
+            key.token(),
             None,
             &self.consistency,
         )?;

@@ -42,12 +42,12 @@ pub(crate) async fn read_group_page(
     let node = &scans.node;
     let keyspace = prefix.keyspace();
     let token = prefix.token();
-    let range = Range::from_prefix(keyspace, prefix.bytes(), (b"", b""), Order::Ascending);
+    let range = Range::from_prefix(keyspace, prefix.bytes(), b"", b"", Order::Ascending);
     let range =
         range.ok_or_else(|| errors::internal_error("a watched prefix names no key group"))?;
     let range = if after.is_empty() { range } else { range.after(after) };
     let rank = |uid| rank_node(node, cluster, uid, Peer::read_latency_us);
-    let mut quorums = route::select_regional_readers(sets, (mode, None), rank);
+    let mut quorums = route::select_regional_readers(sets, mode, None, rank);
     if quorums.is_empty() {
         let members = route::select_readers(sets, mode, sets.r, rank);
         quorums.push(WriteSet { members, needed: sets.r });
@@ -99,9 +99,14 @@ pub(crate) async fn read_group_page(
             return Err(failure);
         }
     }
-    let known = (cluster.layout.id(), &sets.origins[..]);
+
     if mode == Mode::Strict
-        && node.cluster()?.history.check_write(known, keyspace, token) != ConfigCoverage::Known
+        && node.cluster()?.history.fencing().check_write(
+            cluster.layout.id(),
+            &sets.origins,
+            keyspace,
+            token,
+        ) != ConfigCoverage::Known
     {
         return Err(errors::layout_stale());
     }

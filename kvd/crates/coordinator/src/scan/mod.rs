@@ -178,10 +178,10 @@ fn resolve_group_range(
     cursor: Option<&ScanPosition>,
 ) -> Result<Option<(Token, Range)>, Failure> {
     let order = if request.reverse { Order::Descending } else { Order::Ascending };
-    let ends = (&request.from[..], &request.to[..]);
-    let Some(range) = Range::from_prefix(keyspace.id(), &request.prefix, ends, order) else {
-        return match (request.reverse, ends) {
-            (false, ([], [])) => Ok(None),
+    let ScanRequest { prefix, from, to, .. } = request;
+    let Some(range) = Range::from_prefix(keyspace.id(), prefix, from, to, order) else {
+        return match (request.reverse, &from[..], &to[..]) {
+            (false, [], []) => Ok(None),
             _ => Err(errors::keys_not_ordered(keyspace)),
         };
     };

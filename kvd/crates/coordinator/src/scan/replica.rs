@@ -125,7 +125,7 @@ pub async fn handle_scan_call(
     // only elsewhere.
     if let Some(read_layout) = read_layout {
         let cluster = node.cluster()?;
-        if cluster.history.check_read(node.uid, read_layout, keyspace, token)
+        if cluster.history.fencing().check_read(node.uid, read_layout, keyspace, token)
             != ConfigCoverage::Known
         {
             tracing::debug!(%sender, "rejected scan: this node no longer serves reads under the requested layout");
@@ -185,7 +185,9 @@ pub(super) async fn read_page(
         let (keyspace, token) = (request.keyspace, request.from.0);
         let response = read_local_page(scans, request).await;
         let now = node.cluster().map_err(CallError::Refused)?;
-        if now.history.check_read(target, read_layout, keyspace, token) != ConfigCoverage::Known {
+        if now.history.fencing().check_read(target, read_layout, keyspace, token)
+            != ConfigCoverage::Known
+        {
             return Err(CallError::Refused(errors::replica_closed_for_reads()));
         }
         let (page, empty_through) =

@@ -171,7 +171,7 @@ impl Scanner {
     /// Returns the replicas of `token`, or `None` if the keyspace has been dropped.
     pub(super) fn replica_sets_at(&self, token: Token) -> Option<ReplicaSets> {
         let (history, keyspace) = (&self.cluster.history, self.keyspace.id());
-        preference::compute_replica_sets_at(history, (keyspace, token), None, &self.consistency)
+        preference::compute_replica_sets_at(history, keyspace, token, None, &self.consistency)
     }
 
     fn is_group_scan(&self) -> bool {
@@ -231,9 +231,14 @@ impl Scanner {
         let node = &self.scans.node;
         let page =
             divergent::resolve_divergent_keys(node, &self.get, merged, self.deadline).await?;
-        let known = (self.cluster.layout.id(), &replica_sets.origins[..]);
+
         if is_strict
-            && node.cluster()?.history.check_write(known, keyspace, token) != ConfigCoverage::Known
+            && node.cluster()?.history.fencing().check_write(
+                self.cluster.layout.id(),
+                &replica_sets.origins,
+                keyspace,
+                token,
+            ) != ConfigCoverage::Known
         {
             return Ok((RoundResult::Stale(node.uid), responses));
         }
@@ -251,7 +256,7 @@ impl Scanner {
     ) -> Result<QuorumRead, Uid> {
         let rank = |uid| rank_node(&self.scans.node, &self.cluster, uid, Peer::read_latency_us);
         let mode = self.keyspace.mode;
-        let mut regions = route::select_regional_readers(replica_sets, (mode, None), rank);
+        let mut regions = route::select_regional_readers(replica_sets, mode, None, rank);
         if regions.is_empty() {
             let members = route::select_readers(replica_sets, mode, replica_sets.r, rank);
             regions.push(WriteSet { members, needed: replica_sets.r });

@@ -74,7 +74,7 @@ impl Publisher {
 
     pub(super) fn handle_subscribe(&self, from: Uid, request: &SubscribeCall) -> SubscribeAnswer {
         let now_ms = self.node.process.uptime_ms();
-        let lease = (from, now_ms + u64::from(request.lease_ms).min(LEASE.as_millis() as u64));
+        let until_ms = now_ms + u64::from(request.lease_ms).min(LEASE.as_millis() as u64);
         let table = &mut self.lock().table;
         // The response must include every write that this replica has acknowledged.
         self.record_changes(table);
@@ -85,7 +85,7 @@ impl Publisher {
                 return None;
             }
             let since = subscription.since.map(wire::position_from_wire);
-            let result = table.subscribe(lease, &target, since, clock::random_u64)?;
+            let result = table.subscribe(from, until_ms, &target, since, clock::random_u64)?;
             if result.is_new_target {
                 self.node.store.changes().watch(target.key.token());
             }

@@ -85,9 +85,15 @@ impl Source {
         let keyspace = cluster.keyspace(&self.keyspace)?;
         let consistency =
             cluster.resolve_consistency(keyspace, Locality::new(self.consistency, &self.region))?;
-        let place = (keyspace.id(), self.target.key.token());
-        preference::compute_replica_sets_at(&cluster.history, place, None, &consistency)
-            .ok_or_else(errors::keyspace_dropped)
+        let token = self.target.key.token();
+        preference::compute_replica_sets_at(
+            &cluster.history,
+            keyspace.id(),
+            token,
+            None,
+            &consistency,
+        )
+        .ok_or_else(errors::keyspace_dropped)
     }
 
     fn timeout_ms(&self, cluster: &Cluster) -> u32 {

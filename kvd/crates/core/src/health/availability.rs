@@ -277,13 +277,18 @@ impl<'a> PartitionView<'a> {
         let is_default_quorum =
             head.keyspace_by_id(id).is_some_and(|it| asked(it) == asked(keyspace));
         // Fast path: most partitions have a single replica set.
-        let is_open = history.partitions_in_transition().binary_search(&(id, partition)).is_ok();
+        let is_open = history
+            .transitions()
+            .partitions_in_transition()
+            .binary_search(&(id, partition))
+            .is_ok();
         let replica_sets = match is_open {
             false => build_stable_replica_sets(history, keyspace, token, region),
             true => {
                 let replica_sets = preference::compute_replica_sets_at(
                     history,
-                    (id, token),
+                    id,
+                    token,
                     (!is_default_quorum).then_some(keyspace.w),
                     &region.cloned().map_or(Consistency::Each, Consistency::Local),
                 );
@@ -571,9 +576,14 @@ mod tests {
                 .unwrap()
         }
 
-        /// Returns the layout, keyspace ID and token of the key under test.
-        fn key_location(&self) -> (&Layout, KeyspaceId, Token) {
-            (self.history.head(), self.keyspace.id(), self.token)
+        fn placement<'a>(&'a self, replica_sets: &'a ReplicaSets) -> route::KeyPlacement<'a> {
+            route::KeyPlacement {
+                layout: self.history.head(),
+                keyspace: self.keyspace.id(),
+                token: self.token,
+                replica_sets,
+                mode: self.keyspace.mode,
+            }
         }
 
         /// Sends a put to node `at` and returns whether the put succeeded. Returns `None` if the
@@ -615,11 +625,7 @@ mod tests {
             }
             let takes = |uid: Uid| self.is_up(uid) && !self.is_full(uid);
             let replica_sets = self.replica_sets();
-            let spec = route::build_write_spec(
-                self.key_location(),
-                (at, &replica_sets, self.keyspace.mode),
-                takes,
-            );
+            let spec = route::build_write_spec(self.placement(&replica_sets), at, takes);
             let Ok((mut write, steps)) = Write::start(spec) else { return Some(false) };
             let stored = steps.iter().filter_map(|step| match step {
                 WriteStep::Send(to) | WriteStep::SendHinted { to, .. } => Some(*to),
@@ -637,9 +643,9 @@ mod tests {
             let default = self.history.head().keyspace_by_id(self.keyspace.id()).unwrap();
             let asked = (own != (default.r, default.w)).then_some(self.keyspace.r);
             let spec = route::build_read_spec(
-                self.key_location(),
-                (7, asked),
-                (&replica_sets, self.keyspace.mode),
+                self.placement(&replica_sets),
+                7,
+                asked,
                 |_| NodeRank::from_latency(0),
                 |uid| uid == at || self.is_up(uid),
             );
@@ -704,7 +710,8 @@ mod tests {
             let mut moving = before.with_child(child.unwrap()).unwrap();
             for member in moving.members() {
                 histories.push(moving.clone());
-                moving = moving.with_synced(member.uid, &moving.sync_tasks(member.uid));
+                moving =
+                    moving.with_synced(member.uid, &moving.transitions().sync_tasks(member.uid));
                 moving = moving.with_closed(member.uid).unwrap_or(moving);
             }
         }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 ///
 /// Without a fallback limit, any member can hold a hint, so all of them are returned.
 pub fn find_hint_holders(history: &History, target: Uid) -> BTreeSet<Uid> {
-    if !history.has_bounded_holders() {
+    if !history.holders().has_bounded_holders() {
         return history.iter_members().map(|it| it.uid).filter(|uid| *uid != target).collect();
     }
     let mut layouts = Vec::from_iter(history.layouts());

@@ -107,14 +107,10 @@ impl<'a> LagIndex<'a> {
     }
 
     /// Looks for data that `target` lacks, like [`find_data_gap`].
-    pub fn find_data_gap(
-        &self,
-        target: Uid,
-        (other, received_at_ms): (Uid, u64),
-    ) -> Option<DataGap> {
+    pub fn find_data_gap(&self, target: Uid, other: Uid, received_at_ms: u64) -> Option<DataGap> {
         let own = |uid: Uid| self.reports_about(uid).iter().copied().find(|it| it.0 == uid);
         let pair = [target.min(other), target.max(other)].into_iter().filter_map(own);
-        find_gap_in(target, (other, received_at_ms), &Vec::from_iter(pair))
+        find_gap_in(target, other, received_at_ms, &Vec::from_iter(pair))
     }
 
     pub(super) fn reports_about(&self, target: Uid) -> &[&'a NamedReport] {
@@ -213,15 +209,17 @@ pub enum Evidence {
 /// `received_at_ms` is the time at which the report from `other` was received.
 pub fn find_data_gap(
     target: Uid,
-    (other, received_at_ms): (Uid, u64),
+    other: Uid,
+    received_at_ms: u64,
     reports: &[NamedReport],
 ) -> Option<DataGap> {
-    LagIndex::new(reports).find_data_gap(target, (other, received_at_ms))
+    LagIndex::new(reports).find_data_gap(target, other, received_at_ms)
 }
 
 fn find_gap_in(
     target: Uid,
-    (other, received_at_ms): (Uid, u64),
+    other: Uid,
+    received_at_ms: u64,
     reports: &[&NamedReport],
 ) -> Option<DataGap> {
     let check =
@@ -330,7 +328,7 @@ mod tests {
             let last = LagReport { hints: [(one, hints_held)].into(), ..LagReport::default() };
             let own = LagReport { sync_status: [(dead, check)].into(), ..LagReport::default() };
             let reports = [(dead, "n9".into(), Some(last)), (one, "n1".into(), Some(own))];
-            find_data_gap(one, (dead, 1000), &reports)
+            find_data_gap(one, dead, 1000, &reports)
         };
         let matched = |at| SyncStatus { matched_at_ms: Some(at), ..SyncStatus::default() };
         let found = |by, at| Some(DataGap { evidence: by, matched_at_ms: Some(at) });
@@ -354,7 +352,7 @@ mod tests {
         assert_eq!(gap_of(make_hint_stats(0, 0), divergent), found(Evidence::Divergence, 400));
         let reports = [(dead, "n9".into(), None), (one, "n1".into(), Some(LagReport::default()))];
         let silence = DataGap { evidence: Evidence::NoReport, matched_at_ms: None };
-        assert_eq!(find_data_gap(one, (dead, 0), &reports), Some(silence));
+        assert_eq!(find_data_gap(one, dead, 0, &reports), Some(silence));
     }
 
     #[test]

@@ -107,7 +107,8 @@ impl<'a> RegionOutage<'a> {
                 && history.region_of(uid) == Some(&member.region)
         };
         // An operation that is waiting for this member can complete only once the member is out.
-        let is_awaited = || history.find_wait_reason(member.uid, &[member.uid].into()).is_some();
+        let is_awaited =
+            || history.settlement().find_wait_reason(member.uid, &[member.uid].into()).is_some();
         match oldest.awaited_members().chain(head.awaited_members()).any(is_moving) && !is_awaited()
         {
             true => Err(Guard::Busy),

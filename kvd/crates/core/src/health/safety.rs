@@ -248,7 +248,7 @@ pub fn estimate_data_loss(
     let is_sloppy =
         history.head().keyspace_by_id(keyspace).is_some_and(|it| it.mode == Mode::Sloppy);
     let former_holders =
-        Vec::from_iter(history.former_holders().filter(|(uid, _)| dead.contains(uid)));
+        Vec::from_iter(history.holders().former_holders().filter(|(uid, _)| dead.contains(uid)));
     // A live node that lost data does not count as a copy, however much it has recovered so far.
     let is_lossy =
         |uid: &Uid| node_states.up.contains(uid) && !node_states.read_eligible.contains(uid);
@@ -443,7 +443,7 @@ mod tests {
     fn old_replica_set_is_required_until_closed() {
         let (history, fourth) = make_cluster_with_joining_node();
         let all = make_all_nodes_up(&history);
-        let open = history.partitions_in_transition().len() as u32;
+        let open = history.transitions().partitions_in_transition().len() as u32;
         let old = history.head().members().iter().find(|it| it.uid != fourth.uid).unwrap().uid;
         // With one node of the old set {1,2,3} down, writes need both of the others. The fourth
         // node does not help.
@@ -489,7 +489,7 @@ mod tests {
         let mut moved = history.clone();
         for _ in 0..3 {
             for member in moved.members() {
-                moved = moved.with_synced(member.uid, &moved.sync_tasks(member.uid));
+                moved = moved.with_synced(member.uid, &moved.transitions().sync_tasks(member.uid));
                 moved = moved.with_closed(member.uid).unwrap_or(moved);
             }
         }

@@ -34,7 +34,7 @@ pub(super) fn map_partitions<T: Copy>(
     };
     let by_slot: Vec<u8> = head.members().iter().map(encode).collect();
     let table = &head.tables()[&keyspace.table()];
-    let moving = history.partitions_in_transition();
+    let moving = history.transitions().partitions_in_transition();
     let mut moving = moving[moving.partition_point(|it| it.0 < id)..].iter().peekable();
     let (mut known, mut last) = (BTreeMap::<u64, T>::new(), None::<(u64, T)>);
     let evaluate_at = |at: u32| {

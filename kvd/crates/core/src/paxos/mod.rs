@@ -329,7 +329,7 @@ impl Register {
         };
         let record = self.0.siblings().values().next().cloned().unwrap_or(tombstone);
         let version = self.version().unwrap_or(UNWRITTEN);
-        Self::from_parts((self.clients().clone(), history), version, record, ballot)
+        Self::from_parts(self.clients().clone(), history, version, record, ballot)
     }
 
     /// Returns the register's state after writing `record`, with only the header of `history`. If
@@ -341,14 +341,14 @@ impl Register {
         ballot: Ballot,
         now_ms: u64,
     ) -> Self {
-        let requests = match history {
+        let (clients, history) = match history {
             None => (clients::record_request(self.clients(), record.request), Bytes::new()),
             Some(history) if history.has_evicted_writes() => {
                 (ClientTable::new(), history.encode_header().into())
             }
             Some(history) => (self.clients().clone(), history.encode_header().into()),
         };
-        Self::from_parts(requests, self.next_version(ballot, now_ms), record, ballot)
+        Self::from_parts(clients, history, self.next_version(ballot, now_ms), record, ballot)
     }
 
     fn next_version(&self, ballot: Ballot, now_ms: u64) -> Dot {
@@ -360,12 +360,12 @@ impl Register {
     }
 
     fn from_parts(
-        requests: (ClientTable, Bytes),
+        clients: ClientTable,
+        history: Bytes,
         version: Dot,
         record: Record,
         ballot: Ballot,
     ) -> Self {
-        let (clients, history) = requests;
         let record = Record { rank: Some(Rank(ballot.time)), ..record };
         let clock = Clock::from_parts(clients, [version, ballot.dot()].into());
         Self(Object::from_parts(clock, [(ballot.dot(), record)]).with_history(history))

@@ -24,7 +24,7 @@
 //! revoked, so each node's knowledge only grows and updates may arrive in any order.
 //!
 //! The newest layout is *settled*, and the older ones are dropped, when its transitions are
-//! complete. See [`History::can_settle`].
+//! complete. See [`Settlement::can_settle`].
 //!
 //! Layouts form a chain, because each one is decided by consensus. Below protocol level 10, they
 //! can be concurrent, and are then merged.
@@ -49,6 +49,7 @@ mod progress;
 mod rebase;
 mod settlement;
 mod steps;
+mod transitions;
 mod truncation;
 mod undecided;
 
@@ -56,11 +57,16 @@ pub use blockers::WaitReason;
 pub use config::{KeyspacePartition, ReplicaConfig};
 pub use delta::ProgressDelta;
 pub use fencing::ConfigCoverage;
+pub use fencing::Fencing;
 pub use group::QuorumGroup;
+pub use holders::Holders;
 pub use marks::{PartitionSet, TransitionMark, TransitionMarks};
+pub use neighbors::Topology;
 pub use progress::{FetchReport, InboundProgress, KeyspaceSizes, TransitionProgress, Volume};
 pub use settlement::Exemptions;
+pub use settlement::Settlement;
 pub use steps::{SyncSource, SyncTask};
+pub use transitions::Transitions;
 pub use undecided::{AddressRecord, BackupRecord, PROVISIONAL_CHANGES_MAX, Undecided};
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
@@ -177,6 +183,10 @@ pub struct RebalanceControl {
 
 /// A node's view of the active layouts and of the transitions between them. See the module
 /// documentation.
+///
+/// A history stores and merges this state, and computes the replica configurations. The decisions
+/// that depend on it belong to five read-only views: [`Fencing`], [`Holders`], [`Topology`],
+/// [`Transitions`] and [`Settlement`].
 #[derive(Clone, Debug)]
 pub struct History {
     /// The active layouts in topological order, ancestors first.
@@ -294,6 +304,26 @@ impl History {
         Ok(history)
     }
 
+    pub fn fencing(&self) -> Fencing<'_> {
+        Fencing { history: self }
+    }
+
+    pub fn holders(&self) -> Holders<'_> {
+        Holders { history: self }
+    }
+
+    pub fn topology(&self) -> Topology<'_> {
+        Topology { history: self }
+    }
+
+    pub fn settlement(&self) -> Settlement<'_> {
+        Settlement { history: self }
+    }
+
+    pub fn transitions(&self) -> Transitions<'_> {
+        Transitions { history: self }
+    }
+
     /// Returns the newest layout.
     pub fn head(&self) -> &Arc<Layout> {
         &self.layouts[self.head]
@@ -370,20 +400,6 @@ impl History {
     /// Returns the region of a node in any active layout.
     pub fn region_of(&self, uid: Uid) -> Option<&RegionId> {
         self.layouts.iter().rev().find_map(|layout| Some(&layout.member(uid)?.region))
-    }
-
-    /// Returns whether node `me` should accept that it has been removed from the cluster.
-    /// `reported_by` contains the nodes that reported the removal.
-    ///
-    /// A majority of the others in [`Self::majority_sample`] must confirm the removal. One report is
-    /// not enough, because the removal may have been reverted without the reporting node's
-    /// knowledge. Nodes that are also leaving are not counted, because they may shut down before
-    /// they can be queried.
-    pub fn is_removal_confirmed(&self, me: Uid, reported_by: &BTreeSet<Uid>) -> bool {
-        let stay =
-            self.majority_sample().into_iter().map(|member| member.uid).filter(|uid| *uid != me);
-        let confirmations = stay.clone().filter(|uid| reported_by.contains(uid)).count();
-        confirmations * 2 > stay.count()
     }
 
     /// Returns the keyspaces of all active layouts.
@@ -486,28 +502,6 @@ impl History {
         Ok(next.with_handed_off(&self.handed_off).with_undecided(&self.undecided))
     }
 
-    /// Merges layout acknowledgements and handoff reports. For each node, keeps the layout that
-    /// comes later in the topological order of the active layouts.
-    fn merge_acknowledgements(
-        &mut self,
-        acknowledged: &BTreeMap<Uid, LayoutId>,
-        handed_off: &BTreeMap<Uid, LayoutId>,
-    ) {
-        let position = |id: &LayoutId| self.layouts.iter().rposition(|it| it.id() == *id);
-        for (ours, theirs) in
-            [(&mut self.acknowledged, acknowledged), (&mut self.handed_off, handed_off)]
-        {
-            for (uid, layout) in theirs {
-                if ours.get(uid).and_then(position) < position(layout) {
-                    ours.insert(*uid, *layout);
-                }
-            }
-        }
-        if self.is_settled() {
-            self.drop_stale_progress();
-        }
-    }
-
     /// Returns the history with updated rebalancing settings.
     pub fn with_control(&self, paused: Option<bool>, bytes_per_second: Option<u64>) -> Self {
         let mut next = self.clone();
@@ -580,6 +574,36 @@ impl History {
             self.handed_off.clear();
             self.marks = TransitionMarks::default();
         }
+    }
+
+    /// Creates the history of a fork of this settled cluster, whose disks hold the same data.
+    pub fn fork(&self, layout: Layout) -> Self {
+        let mut fork = Self::new(layout);
+        for settled in fork.settled.values_mut() {
+            settled
+                .former_holders
+                .extend(self.holders().former_holders().map(|(uid, it)| (*uid, it.clone())));
+        }
+        fork
+    }
+
+    /// Returns whether the layout at index `ancestor` is the layout at index `at` or one of its
+    /// ancestors.
+    fn has_ancestor(&self, at: usize, ancestor: usize) -> bool {
+        // Fast path: each layout in between is the only parent of the next one.
+        let is_in_chain = |at: usize| self.layouts[at].parents() == [self.layouts[at - 1].id()];
+        if ancestor <= at && (ancestor + 1..=at).all(is_in_chain) {
+            return true;
+        }
+        let (mut ancestry, mut to_visit) = (BitSet::from_iter([at]), vec![at]);
+        while let Some(at) = to_visit.pop() {
+            let layout = &self.layouts[at];
+            let past = self.settled.get(&layout.id()).into_iter().flat_map(|it| &it.past);
+            let before = layout.parents().iter().copied().chain(past.map(|past| past.id));
+            let before = before.filter_map(|id| self.position(id));
+            to_visit.extend(before.filter(|one| ancestry.insert(*one)));
+        }
+        ancestry.contains(ancestor)
     }
 }
 

@@ -153,7 +153,7 @@ pub fn compute_replica_sets(
     token: Token,
     w: Option<u8>,
 ) -> Option<ReplicaSets> {
-    compute_replica_sets_at(history, (keyspace, token), w, &Consistency::Each)
+    compute_replica_sets_at(history, keyspace, token, w, &Consistency::Each)
 }
 
 /// Computes the replica sets for a request, or returns `None` if the keyspace is unknown or was
@@ -168,7 +168,8 @@ pub fn compute_replica_sets(
 /// without replicas uses the keyspace's first region, or all regions while the first one changes.
 pub fn compute_replica_sets_at(
     history: &History,
-    (keyspace, token): (KeyspaceId, Token),
+    keyspace: KeyspaceId,
+    token: Token,
     w: Option<u8>,
     consistency: &Consistency,
 ) -> Option<ReplicaSets> {

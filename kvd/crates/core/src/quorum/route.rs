@@ -45,6 +45,17 @@ pub fn sort_by_rank(nodes: &[Uid], rank: impl Fn(Uid) -> NodeRank) -> Vec<Uid> {
     order
 }
 
+/// The placement of one key, from which the parameters of its reads and writes are built.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyPlacement<'a> {
+    /// The newest layout, which determines the fallbacks.
+    pub layout: &'a Layout,
+    pub keyspace: KeyspaceId,
+    pub token: Token,
+    pub replica_sets: &'a ReplicaSets,
+    pub mode: Mode,
+}
+
 // === Writes ===
 
 /// The inputs for choosing the coordinator of a write.
@@ -149,10 +160,11 @@ impl WriteRouting<'_> {
 /// Builds the parameters for a write coordinated by node `me`. The `accepts` callback reports
 /// whether a given node is up and can accept the write.
 pub fn build_write_spec(
-    (layout, keyspace, token): (&Layout, KeyspaceId, Token),
-    (me, replica_sets, mode): (Uid, &ReplicaSets, Mode),
+    placement: KeyPlacement<'_>,
+    me: Uid,
     accepts: impl Fn(Uid) -> bool,
 ) -> WriteSpec {
+    let KeyPlacement { layout, keyspace, token, replica_sets, mode } = placement;
     let primaries = &replica_sets.primaries;
     let is_primary = primaries.contains(&me);
     let is_down = |uid: &Uid| !is_primary || (*uid != me && !accepts(*uid));
@@ -255,7 +267,8 @@ pub fn select_readers(
 /// quorum. `r` overrides that quorum. The result is empty unless the read needs several regions.
 pub fn select_regional_readers(
     replica_sets: &ReplicaSets,
-    (mode, r): (Mode, Option<u8>),
+    mode: Mode,
+    r: Option<u8>,
     rank: impl Fn(Uid) -> NodeRank,
 ) -> Vec<WriteSet> {
     let mut regions = replica_sets.regional_read_quorums(r);
@@ -306,14 +319,15 @@ pub fn select_batch_readers(
 /// Builds the parameters of a get. `n` is the keyspace's replication factor, and `r` is the read
 /// quorum specified in the request, if any.
 pub fn build_read_spec(
-    (layout, keyspace, token): (&Layout, KeyspaceId, Token),
-    (n, r): (u8, Option<u8>),
-    (replica_sets, mode): (&ReplicaSets, Mode),
+    placement: KeyPlacement<'_>,
+    n: u8,
+    r: Option<u8>,
     rank: impl Fn(Uid) -> NodeRank,
     is_up: impl Fn(Uid) -> bool,
 ) -> Result<ReadSpec, TooFewReadableReplicas> {
+    let KeyPlacement { layout, keyspace, token, replica_sets, mode } = placement;
     // Use the R of the config that is read, regardless of the newest layout.
-    let mut regions = select_regional_readers(replica_sets, (mode, r), &rank);
+    let mut regions = select_regional_readers(replica_sets, mode, r, &rank);
     let needed = match regions.is_empty() {
         true => r.unwrap_or(replica_sets.r).min(replica_sets.write[0].members.len() as u8),
         false => regions.iter().map(|region| region.needed).sum(),

@@ -90,7 +90,8 @@ impl Range {
     pub fn from_prefix(
         keyspace: KeyspaceId,
         prefix: &[u8],
-        (from, to): (&[u8], &[u8]),
+        from: &[u8],
+        to: &[u8],
         order: Order,
     ) -> Option<Self> {
         extract_group_prefix(keyspace, prefix)?;
@@ -305,7 +306,7 @@ mod tests {
     #[test]
     fn range_requires_a_key_group() {
         let of = |keyspace, prefix: &[u8]| {
-            Range::from_prefix(keyspace, prefix, (b"", b""), Order::Ascending)
+            Range::from_prefix(keyspace, prefix, b"", b"", Order::Ascending)
         };
         let grouped = KeyspaceId::with_marker("events", Some(b'/'), false);
         assert_eq!(of(grouped, b"ann"), None);
@@ -325,7 +326,7 @@ mod tests {
             let keyspace = KeyspaceId::with_marker("events", Some(b'/'), false);
             let order = if down { Order::Descending } else { Order::Ascending };
             let prefix = [b"g/", &prefix[..]].concat();
-            let range = Range::from_prefix(keyspace, &prefix, (&from, &to), order).unwrap();
+            let range = Range::from_prefix(keyspace, &prefix,&from, &to, order).unwrap();
             let has = |range: &Range, key: &[u8]| range.low <= key && key < range.high;
             let key = Bytes::from([&prefix[..], &rest].concat());
             let expected = rest >= from && (to.is_empty() || rest < to);

@@ -72,14 +72,8 @@ impl<Work: Ord> Divergence<Work> {
 
     /// Returns whether the anti-entropy round left a partition in sync. `work` is the work item
     /// that covers the partition. The ring has 2^`bits` partitions.
-    pub fn is_in_sync(
-        &self,
-        work: &Work,
-        keyspace: KeyspaceId,
-        (partition, bits): (u32, u32),
-    ) -> bool {
-        self.is_compared(work)
-            && self.divergent_keys_in(keyspace, (partition, bits)).next().is_none()
+    pub fn is_in_sync(&self, work: &Work, keyspace: KeyspaceId, partition: u32, bits: u32) -> bool {
+        self.is_compared(work) && self.divergent_keys_in(keyspace, partition, bits).next().is_none()
     }
 
     fn is_compared(&self, work: &Work) -> bool {
@@ -89,7 +83,8 @@ impl<Work: Ord> Divergence<Work> {
     fn divergent_keys_in(
         &self,
         keyspace: KeyspaceId,
-        (partition, bits): (u32, u32),
+        partition: u32,
+        bits: u32,
     ) -> impl Iterator<Item = &(KeyspaceId, Token)> {
         let (first, last) = Token::range(partition, bits);
         self.keys.range((keyspace, first)..=(keyspace, last))
@@ -176,7 +171,8 @@ pub type KeyRange = (Option<Key>, Option<Key>);
 pub fn find_divergent_runs(
     keyspace: KeyspaceId,
     after: Option<&Key>,
-    (runs, more): (&[RecordRun], bool),
+    runs: &[RecordRun],
+    more: bool,
     ours: &[(Bytes, Digest)],
 ) -> Vec<KeyRange> {
     let key = |bytes: &Bytes| Key::new(keyspace, bytes.clone()).ok();
@@ -224,14 +220,12 @@ mod tests {
         let mut divergence: Divergence<u8> = Divergence::default();
         divergence.add_key(one, Token::range(3, 8).1);
         divergence.add_failed_work(7);
-        assert!(!divergence.is_in_sync(&0, one, (3, 8)) && !divergence.is_in_sync(&0, one, (7, 9)));
-        assert!(divergence.is_in_sync(&0, one, (6, 9)) && divergence.is_in_sync(&0, one, (4, 8)));
-        assert!(
-            divergence.is_in_sync(&0, other, (3, 8)) && !divergence.is_in_sync(&7, other, (3, 8))
-        );
+        assert!(!divergence.is_in_sync(&0, one, 3, 8) && !divergence.is_in_sync(&0, one, 7, 9));
+        assert!(divergence.is_in_sync(&0, one, 6, 9) && divergence.is_in_sync(&0, one, 4, 8));
+        assert!(divergence.is_in_sync(&0, other, 3, 8) && !divergence.is_in_sync(&7, other, 3, 8));
         (0..DIVERGENT_KEYS_MAX as u128).for_each(|at| divergence.add_key(other, Token(at)));
         assert!(
-            !divergence.is_in_sync(&0, one, (4, 8)),
+            !divergence.is_in_sync(&0, one, 4, 8),
             "after an overflow, any partition may have divergent keys"
         );
     }
@@ -341,7 +335,7 @@ mod tests {
                         && end.as_ref().is_none_or(|end| key(bytes) <= *end)
                 };
                 let window: Vec<_> = ours.iter().filter(is_in).cloned().collect();
-                found.extend(find_divergent_runs(keyspace, after.as_ref(), (runs, more), &window));
+                found.extend(find_divergent_runs(keyspace, after.as_ref(),runs, more, &window));
                 after = end;
             }
             let is_found = |number: &u32| {

@@ -242,7 +242,7 @@ mod tests {
         let remove = Change::Remove { uid: other, lost: false };
         let next = history.head().with_changes(&[alone, remove], Vec::new(), None).unwrap();
         let mut history = history.with_child(next).unwrap();
-        let tasks = history.sync_tasks(one);
+        let tasks = history.transitions().sync_tasks(one);
         history = history.with_synced(one, &tasks);
         history = history.with_closed(one).unwrap();
         history = history.with_closed(other).unwrap();

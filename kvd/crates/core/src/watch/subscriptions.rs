@@ -63,7 +63,8 @@ impl SubscriptionTable {
     /// must be created. Returns `None` if the table is full.
     pub fn subscribe(
         &mut self,
-        (subscriber, until_ms): (Uid, u64),
+        subscriber: Uid,
+        until_ms: u64,
         target: &Target,
         since: Option<Position>,
         list_id: impl FnOnce() -> u64,

@@ -247,11 +247,12 @@ fn list_that_evicted_a_change_is_not_continuous() {
 fn subscriptions_expire_and_lists_outlive_them() {
     let mut table = SubscriptionTable::new(2);
     let (group, key) = (make_group("g/"), Target { key: make_key("g/a"), is_group: false });
-    let lease = (Uid(1), 1_000);
-    let start = table.subscribe(lease, &group, None, || 5).unwrap().changes.unwrap().position;
-    assert!(!table.subscribe(lease, &key, None, || 6).unwrap().was_subscribed);
-    assert!(table.subscribe(lease, &key, None, || 6).unwrap().was_subscribed);
-    assert_eq!(table.subscribe(lease, &make_group("h/"), None, || 7), None);
+
+    let start =
+        table.subscribe(Uid(1), 1_000, &group, None, || 5).unwrap().changes.unwrap().position;
+    assert!(!table.subscribe(Uid(1), 1_000, &key, None, || 6).unwrap().was_subscribed);
+    assert!(table.subscribe(Uid(1), 1_000, &key, None, || 6).unwrap().was_subscribed);
+    assert_eq!(table.subscribe(Uid(1), 1_000, &make_group("h/"), None, || 7), None);
     table.record_change(&make_key("g/a"));
     table.record_change(&make_key("h/a"));
     assert_eq!(table.take_pending(Uid(1), 10), [group.clone(), key.clone()]);
@@ -259,7 +260,7 @@ fn subscriptions_expire_and_lists_outlive_them() {
     table.record_change(&make_key("g/b"));
     assert_eq!(table.pending_subscribers().count(), 0);
     assert_eq!(table.expire(60_999), []);
-    let resumed = table.subscribe((Uid(2), 61_000), &group, Some(start), || 8).unwrap();
+    let resumed = table.subscribe(Uid(2), 61_000, &group, Some(start), || 8).unwrap();
     assert_eq!(resumed.changes.unwrap().keys, ["g/a", "g/b"]);
     assert_eq!(table.expire(121_000), [group]);
 }
@@ -268,7 +269,7 @@ fn subscriptions_expire_and_lists_outlive_them() {
 fn largest_lists_are_evicted_at_the_total_limit() {
     let mut table = SubscriptionTable::new(100);
     let subscribe = |table: &mut SubscriptionTable, prefix: &str, since| {
-        let result = table.subscribe((Uid(1), 1_000), &make_group(prefix), since, || 1);
+        let result = table.subscribe(Uid(1), 1_000, &make_group(prefix), since, || 1);
         result.unwrap().changes.unwrap()
     };
     let start = Some(subscribe(&mut table, "small/", None).position);

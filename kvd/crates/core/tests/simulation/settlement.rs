@@ -45,7 +45,7 @@ fn advance(mut history: History, absent: &[Uid]) -> History {
     let live =
         Vec::from_iter(history.iter_members().map(|it| it.uid).filter(|it| !absent.contains(it)));
     for &uid in live.iter().cycle().take(3 * live.len()) {
-        let mut tasks = history.sync_tasks(uid);
+        let mut tasks = history.transitions().sync_tasks(uid);
         tasks.retain(|task| {
             task.candidates.iter().filter(|it| live.contains(it)).count() >= task.needed
         });
@@ -70,7 +70,9 @@ fn held_by(history: &History, uid: Uid) -> BTreeSet<Token> {
 fn queried_at(history: &History, uid: Uid) -> BTreeSet<Token> {
     assert!(history.is_settled());
     tokens()
-        .filter(|it| history.find_tombstone_holders(keyspace(), *it).unwrap().contains(&uid))
+        .filter(|it| {
+            history.holders().find_tombstone_holders(keyspace(), *it).unwrap().contains(&uid)
+        })
         .collect()
 }
 
@@ -86,7 +88,7 @@ fn prediction_matches_the_outcome_for_every_quorum() {
         let next = change(&advance(change(&first, &[quorum]), &[]), &[mark_out(uids[0])]);
         let must_wait = w == 3 || (r, w) == (3, 1);
         assert_eq!(
-            next.find_wait_reason(uids[0], &[uids[0]].into()).is_some(),
+            next.settlement().find_wait_reason(uids[0], &[uids[0]].into()).is_some(),
             must_wait,
             "R={r} W={w}"
         );
@@ -101,7 +103,7 @@ fn stale_coordinator_is_rejected_before_and_after_settlement() {
     let next = change(&first, &[mark_out(uids[0])]);
     for history in [advance(next.clone(), &uids[..1]), next] {
         assert_eq!(
-            history.check_write((first.head().id(), &[]), keyspace(), token),
+            history.fencing().check_write(first.head().id(), &[], keyspace(), token),
             ConfigCoverage::Stale
         );
     }
@@ -141,16 +143,16 @@ fn new_fallback_stores_nothing_until_a_previous_holder_knows_it() {
     let old = find_holders(first.head(), keyspace(), Token(0)).unwrap();
     let next = change(&first, &[Change::FallbacksMax(Some(2))]);
     let new = find_holders(next.head(), keyspace(), Token(0)).unwrap().pop().unwrap();
-    assert!(!advance(next.clone(), &old).may_store(new, keyspace(), Token(0)));
-    assert!(advance(next, &old[1..]).may_store(new, keyspace(), Token(0)));
+    assert!(!advance(next.clone(), &old).holders().may_store(new, keyspace(), Token(0)));
+    assert!(advance(next, &old[1..]).holders().may_store(new, keyspace(), Token(0)));
 }
 
 #[test]
 fn copy_from_before_a_dead_removal_is_rejected_before_the_removal_settles() {
     let (first, uids) = start(5);
     let next = change(&first, &[Change::Remove { uid: uids[0], lost: true }]);
-    assert!(next.predates_dead_removal(first.head().depth()));
-    assert!(!change(&next, &[]).predates_dead_removal(next.head().depth()));
+    assert!(next.fencing().predates_dead_removal(first.head().depth()));
+    assert!(!change(&next, &[]).fencing().predates_dead_removal(next.head().depth()));
 }
 
 #[test]
@@ -159,7 +161,7 @@ fn layout_does_not_settle_with_an_empty_replica() {
     let grow = reweight(&first, uids[0], 2);
     let blocked = advance(change(&first, std::slice::from_ref(&grow)), &uids[..1]);
     assert_eq!(
-        blocked.find_wait_reason(uids[0], &[uids[0]].into()),
+        blocked.settlement().find_wait_reason(uids[0], &[uids[0]].into()),
         Some(WaitReason::NewReplica(keyspace()))
     );
     let deferred = advance(change(&first, &[grow, Change::Avoid([uids[0]].into())]), &uids[..1]);

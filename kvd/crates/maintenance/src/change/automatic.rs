@@ -91,7 +91,7 @@ pub fn handle_observe_call(node: &Node, call: &ObserveCall) -> ObserveAnswer {
 }
 
 async fn is_confirmed(node: &Arc<Node>, cluster: &Cluster, uid: Uid, claim: Observation) -> bool {
-    let mut neighbors = node.offload(|| cluster.history.neighbors(uid));
+    let mut neighbors = node.offload(|| cluster.history.topology().neighbors(uid));
     neighbors.insert(node.uid);
     let request = ObserveCall { uid: uid.to_bytes().to_vec().into() };
     let decode = |answer| match answer {

@@ -65,8 +65,9 @@ fn build_wait_warnings(cluster: &Cluster, child: &Layout, down: &BTreeSet<Uid>) 
     let alone = alone.ok().filter(|_| next.is_ordered());
     let (mut awaited, mut awaited_earlier) = (BTreeMap::<_, Vec<String>>::new(), Vec::new());
     for uid in down {
-        let Some(reason) = next.find_wait_reason(*uid, down) else { continue };
-        match alone.as_ref().map_or(Some(reason), |it| it.find_wait_reason(*uid, down)) {
+        let Some(reason) = next.settlement().find_wait_reason(*uid, down) else { continue };
+        match alone.as_ref().map_or(Some(reason), |it| it.settlement().find_wait_reason(*uid, down))
+        {
             Some(reason) => awaited.entry(reason).or_default().push(cluster.name_of(*uid)),
             None => awaited_earlier.push(cluster.name_of(*uid)),
         }
@@ -74,7 +75,7 @@ fn build_wait_warnings(cluster: &Cluster, child: &Layout, down: &BTreeSet<Uid>) 
     let up =
         BTreeSet::from_iter(next.iter_members().map(|it| it.uid).filter(|it| !down.contains(it)));
     let is_fenced = child.truncated().next().is_some()
-        && child.truncated().all(|it| cluster.history.is_fenced_by(it, &up));
+        && child.truncated().all(|it| cluster.history.fencing().is_fenced_by(it, &up));
     let effect =
         if is_fenced { "the disk space is not reclaimed" } else { "this operation stays pending" };
     let mut warnings = Vec::new();

@@ -153,7 +153,7 @@ fn find_failed_joins(cluster: &Cluster, intent: &ResolvedChanges) -> Vec<FailedJ
     if !intent.cancels.is_empty() || (removed.is_empty() && out.is_empty()) {
         return Vec::new();
     }
-    let progress = cluster.history.compute_progress(|_| KeyspaceSizes::new());
+    let progress = cluster.history.transitions().compute_progress(|_| KeyspaceSizes::new());
     let transitions = cluster.history.layouts().windows(2).zip(&progress[1..]);
     Vec::from_iter(transitions.filter_map(|(pair, progress)| {
         let mut joining =

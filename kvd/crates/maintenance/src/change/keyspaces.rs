@@ -127,7 +127,7 @@ pub(super) fn resolve_truncation(
     }
     let keyspace = cluster.keyspace(name)?;
     node.require_feature(Feature::Truncation)?;
-    if keyspace.is_linearizable() && cluster.history.is_rebalancing(keyspace.id()) {
+    if keyspace.is_linearizable() && cluster.history.transitions().is_rebalancing(keyspace.id()) {
         let reason = format!(
             "cannot truncate linearizable keyspace {name} while it is being rebalanced, because a lock could have two holders"
         );

@@ -164,7 +164,8 @@ fn is_in_progress(history: &History, name: &str) -> bool {
 
 /// Returns whether the transition to the layout `id` is still in progress.
 fn is_transition_in_progress(history: &History, id: LayoutId) -> bool {
-    let layouts = history.layouts().iter().zip(history.compute_progress(planned_sizes));
+    let layouts =
+        history.layouts().iter().zip(history.transitions().compute_progress(planned_sizes));
     let mut this = layouts.filter(|(layout, _)| layout.id() == id);
     this.any(|(_, progress)| !is_transition_complete(history, id, &progress))
 }
@@ -173,7 +174,7 @@ fn is_transition_in_progress(history: &History, id: LayoutId) -> bool {
 /// it must have settled. A truncation is complete once the old generation is fenced.
 fn is_transition_complete(history: &History, id: LayoutId, progress: &TransitionProgress) -> bool {
     let is_acknowledged =
-        || history.is_truncation_complete(id).unwrap_or(id != history.head().id());
+        || history.fencing().is_truncation_complete(id).unwrap_or(id != history.head().id());
     history.settled().contains_key(&id) || (progress.is_complete() && is_acknowledged())
 }
 
@@ -191,6 +192,7 @@ fn is_operation_complete(
             && node.offload(|| {
                 cluster
                     .decided
+                    .settlement()
                     .is_blocked_only_by_earlier_layouts(&presence::list_down_members(node, cluster))
             }))
 }
@@ -199,7 +201,7 @@ async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply
     let node = &moves.node;
     let cluster = node.cluster()?;
     let history = Arc::clone(&cluster.history);
-    let mut all = blocking::spawn(move || history.compute_progress(planned_sizes))
+    let mut all = blocking::spawn(move || history.transitions().compute_progress(planned_sizes))
         .await
         .map_err(|_| errors::internal_error("failed to compute the progress of operations"))?;
     let transfer_statuses = match cluster.history.is_settled() {
@@ -323,7 +325,7 @@ fn find_pending_handoff(cluster: &Cluster, reported: &[Stuck], since_ms: u64) ->
     let reported = BTreeSet::from_iter(reported.iter().map(|it| it.node.as_str()));
     let members = cluster.layout.members().iter();
     let pending = members.filter(|it| {
-        !cluster.history.has_handed_off(it.uid)
+        !cluster.history.holders().has_handed_off(it.uid)
             && (cluster.is_usable(it.uid) || !cluster.history.is_ordered())
             && !reported.contains(it.name.as_str())
     });
@@ -404,7 +406,7 @@ pub fn summarize_operations(
     }
     let (paused, cancelled) = (history.control().paused, collect_cancellation_times(history));
     let (mut all, mut newest_moving) = (Vec::new(), None);
-    let mut progress = history.compute_progress(planned_sizes);
+    let mut progress = history.transitions().compute_progress(planned_sizes);
     transfers::add_reports(node, cluster, &mut progress);
     for (layout, counts) in history.layouts().iter().zip(progress) {
         let Some(note) = note_from_layout(layout) else { continue };

@@ -89,7 +89,7 @@ fn select_involved_nodes(
             () if is_leaving && !history.has_acknowledged_head(uid) => Some(1),
             () if is_leaving => None,
             () if copies().next().is_some() => Some(2),
-            () if !history.partitions_in_transition_of(uid).is_empty() => Some(3),
+            () if !history.transitions().partitions_in_transition_of(uid).is_empty() => Some(3),
             () => None,
         }
     };

@@ -196,7 +196,7 @@ pub(super) async fn complete_handoff(
     cluster: &Arc<Cluster>,
 ) -> Result<(), String> {
     let node = &rebalancer.node;
-    if cluster.history.has_outgoing_partitions(node.uid) {
+    if cluster.history.transitions().has_outgoing_partitions(node.uid) {
         return Ok(());
     }
     // The store now rejects misplaced writes. Wait for those that it accepted earlier.

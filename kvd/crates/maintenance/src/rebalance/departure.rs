@@ -42,7 +42,7 @@ pub(super) async fn should_shut_down(node: &Arc<Node>, cluster: &Cluster) -> boo
 
 fn is_removed(node: &Node, cluster: &Cluster) -> bool {
     (cluster.history.is_settled() && cluster.layout.member(node.uid).is_none())
-        || cluster.history.is_removal_confirmed(node.uid, &node.layouts.removed_by())
+        || cluster.history.topology().is_removal_confirmed(node.uid, &node.layouts.removed_by())
 }
 
 /// Returns whether every connected member, and at least one member, knows that the removal is complete.

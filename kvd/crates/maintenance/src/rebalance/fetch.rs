@@ -65,7 +65,7 @@ pub(super) fn spawn_fetch_task(rebalancer: &Arc<Rebalancer>, tasks: Vec<(Transfe
                     return; // the partitions were split, so this ID now refers to a different range
                 }
                 let part = [(task.keyspace, task.partition)];
-                let tasks = cluster.history.sync_tasks_among(node.uid, part);
+                let tasks = cluster.history.transitions().sync_tasks_among(node.uid, part);
                 let Some(task) = tasks.into_iter().find(|now| now.origin == task.origin) else {
                     return;
                 };

@@ -254,7 +254,7 @@ pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
                         && !cluster.layout.differs_only_by_keyspace_list(&it.layout))
             });
             let (history, me) = (Arc::clone(&cluster.history), node.uid);
-            let count = blocking::spawn(move || history.released_partition_count(me));
+            let count = blocking::spawn(move || history.transitions().released_partition_count(me));
             let count = count.await.unwrap_or(usize::MAX);
             has_moved |= std::mem::replace(&mut released, count) != count;
         }
@@ -271,7 +271,7 @@ pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
             || swept.is_none_or(|at| at.elapsed() > SWEEP_EVERY)
             || (!is_open && cleanup::has_dropped_keyspace_data(&rebalancer));
         if !is_due {
-            if cluster.history.needs_handoff_report(node.uid) {
+            if cluster.history.holders().needs_handoff_report(node.uid) {
                 let outcome = cleanup::complete_handoff(&rebalancer, &cluster).await;
                 rebalancer.set_handoff_blocker(outcome.err());
             }
@@ -312,7 +312,7 @@ async fn advance_transition(rebalancer: &Arc<Rebalancer>) -> Result<bool, Failur
         return Ok(false);
     }
     let history = Arc::clone(&cluster.history);
-    let tasks = blocking::spawn(move || history.sync_tasks(me));
+    let tasks = blocking::spawn(move || history.transitions().sync_tasks(me));
     let tasks = tasks
         .await
         .map_err(|_| errors::internal_error("failed to list the partitions to synchronize"))?;
@@ -346,7 +346,7 @@ async fn try_settle(rebalancer: &Rebalancer) -> Result<bool, Failure> {
     let absent = presence::list_down_members(node, &cluster);
     let mut exemptions = Exemptions { skips_handoffs: !absent.is_empty(), absent };
     let (history, assumed) = (Arc::clone(&cluster.decided), exemptions.clone());
-    if !blocking::spawn(move || history.can_settle(&assumed)).await.unwrap_or(false) {
+    if !blocking::spawn(move || history.settlement().can_settle(&assumed)).await.unwrap_or(false) {
         return Ok(cluster
             .peers
             .values()
@@ -383,7 +383,7 @@ async fn fetch_and_sync_partitions(
     for task in tasks {
         let id = (task.keyspace, bits, task.partition, task.origin);
         if !task.is_new {
-            if cluster.history.unsynced_new_replicas(&task).is_empty() {
+            if cluster.history.transitions().unsynced_new_replicas(&task).is_empty() {
                 ready.push(task);
             }
             continue;

@@ -110,8 +110,11 @@ pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
     let down = candidates.iter().filter(is_down);
     let absent = presence::list_unreachable_members(&moves.node, cluster);
     let explain = |peer: &Arc<Peer>| {
-        let reason =
-            cluster.history.find_wait_reason(peer.uid, &absent)?.describe(&cluster.history);
+        let reason = cluster
+            .history
+            .settlement()
+            .find_wait_reason(peer.uid, &absent)?
+            .describe(&cluster.history);
         Some((peer.uid, format!("{}; it is needed because {reason}", peer.unavailable_reason())))
     };
     let down: BTreeMap<Uid, String> = moves.node.offload(|| down.filter_map(explain).collect());
@@ -120,12 +123,16 @@ pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
     }
     let mut stalls: BTreeMap<(Uid, &'static str), (KeyspaceId, u32, u32)> = BTreeMap::new();
     // In a sparse cluster, each node reports only the partitions that it stores.
-    let own = cluster.history.partitions_in_transition_of(moves.node.uid);
+    let own = cluster.history.transitions().partitions_in_transition_of(moves.node.uid);
     let is_reported =
         |partition: &&(KeyspaceId, u32)| !cluster.is_sparse || own.binary_search(partition).is_ok();
     for &uid in down.keys() {
-        for &(keyspace, partition) in
-            cluster.history.partitions_in_transition_of(uid).iter().filter(is_reported)
+        for &(keyspace, partition) in cluster
+            .history
+            .transitions()
+            .partitions_in_transition_of(uid)
+            .iter()
+            .filter(is_reported)
         {
             let configs = cluster.history.partition_configs(keyspace, partition);
             let Some((newest, before)) = configs.split_last() else { continue };
@@ -140,7 +147,7 @@ pub(super) fn record_down_node_stalls(moves: &Rebalancer, cluster: &Cluster) {
             }
         }
     }
-    for uid in down.keys().filter(|uid| cluster.history.is_awaiting(**uid)) {
+    for uid in down.keys().filter(|uid| cluster.history.settlement().is_awaiting(**uid)) {
         if cluster.layout.member(*uid).is_none() {
             stalls.insert((*uid, "hand over"), (KeyspaceId(0), 0, 1));
         } else if !stalls.keys().any(|(stalled, _)| stalled == uid) {
@@ -282,7 +289,8 @@ impl Rebalancer {
         // A blocked handoff stalls the transition only if this node is leaving, or if the cluster
         // limits its fallbacks.
         let me = self.node.uid;
-        let is_awaited = cluster.layout.member(me).is_none() || !cluster.history.has_handed_off(me);
+        let is_awaited =
+            cluster.layout.member(me).is_none() || !cluster.history.holders().has_handed_off(me);
         let blocker = self.handoff_blocker.lock().clone();
         if let Some((reason, since_ms)) =
             blocker.filter(|(_, since)| is_awaited && exceeds_stall_threshold(*since, now_ms))

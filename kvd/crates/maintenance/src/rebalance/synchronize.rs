@@ -110,9 +110,10 @@ async fn sync_with_all_peers(
             Err(reason) => (None, reason),
         };
         for at in indexes {
-            let (id, place) =
-                (requirements[at].span_group_id(), (requirements[at].partition, bits));
-            let is_equal = divergent.as_ref().is_some_and(|it| it.is_in_sync(&id, id.0, place));
+            let id = requirements[at].span_group_id();
+            let partition = requirements[at].partition;
+            let is_equal =
+                divergent.as_ref().is_some_and(|it| it.is_in_sync(&id, id.0, partition, bits));
             equal[at] += usize::from(is_equal && partner_states[&uid] == PartnerState::Available);
             if !is_equal {
                 compared.in_sync[at] = Err(Some(uid));
@@ -285,7 +286,7 @@ pub async fn check_sync_allowed(
         let (first, end) = (place(span.first), place(span.end() - 1) + 1);
         for partition in first..end {
             let token = Token::range(partition as u32, bits).0;
-            let may = history.check_sync_source(node.uid, (origin, under), keyspace, token);
+            let may = history.fencing().check_sync_source(node.uid, origin, under, keyspace, token);
             if may != ConfigCoverage::Known {
                 return Err(errors::replica_closed_for_reads());
             }

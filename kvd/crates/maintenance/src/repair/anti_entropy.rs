@@ -410,7 +410,7 @@ impl AntiEntropyRound<'_> {
             return Ok((self.find_divergent_keys(&ours, &theirs), next));
         }
         let mut keys = Vec::new();
-        for key_range in find_divergent_runs(keyspace, window.0.as_ref(), (&runs, more), &ours) {
+        for key_range in find_divergent_runs(keyspace, window.0.as_ref(), &runs, more, &ours) {
             let ours = self.read_local_digests(keyspace, leaf_index, key_range.clone());
             let theirs = self.fetch_all_peer_digests(keyspace, leaf_index, key_range);
             let (ours, theirs) = join(ours, theirs).await;
@@ -561,8 +561,8 @@ impl AntiEntropyRound<'_> {
         }
         let owed = (takes_over && key.keyspace().is_linearizable()).then(|| theirs.clone());
         // Under a fallback limit, a former replica hands off its copy but may not update it.
-        let is_handoff =
-            !takes_over && !cluster.history.may_store(node.uid, key.keyspace(), key.token());
+        let is_handoff = !takes_over
+            && !cluster.history.holders().may_store(node.uid, key.keyspace(), key.token());
         if is_handoff && we_lack && !they_lack {
             return KeyRepairOutcome::Repaired;
         }

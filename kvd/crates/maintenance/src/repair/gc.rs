@@ -202,7 +202,7 @@ impl TombstoneCollector {
             || match params.horizons {
                 true => params.tombstones.iter().all(is_stable),
                 // The collector has the same layout, and skips the partitions in transition.
-                false => cluster.history.has_bounded_holders(),
+                false => cluster.history.holders().has_bounded_holders(),
             };
         if params.layout_id[..] != cluster.layout.id().to_bytes() || !is_settled {
             return Err(errors::layout_stale());
@@ -395,7 +395,7 @@ impl CollectionPass<'_> {
         if self.node.admission.is_stopping() {
             return Err("this node is stopping".into());
         }
-        if self.cluster.history.has_bounded_holders() {
+        if self.cluster.history.holders().has_bounded_holders() {
             return Ok(());
         }
         if !self.cluster.history.is_settled() {
@@ -428,8 +428,9 @@ impl CollectionPass<'_> {
     fn find_available_holders(&mut self, key: &Key) -> Option<Holders> {
         let (history, keyspace, token) = (&self.cluster.history, key.keyspace(), key.token());
         let partition = (keyspace, token.partition(history.partition_bits()));
-        let entry = self.holders.entry(history.has_bounded_holders().then_some(partition));
-        let find = || history.find_tombstone_holders(keyspace, token).map(Arc::new);
+        let entry =
+            self.holders.entry(history.holders().has_bounded_holders().then_some(partition));
+        let find = || history.holders().find_tombstone_holders(keyspace, token).map(Arc::new);
         let Some(holders) = entry.or_insert_with(find) else {
             self.in_transition += 1;
             return None;

@@ -235,7 +235,7 @@ impl HintedHandoff {
                 let Some((last, _)) = page.last() else { break };
                 after = Some(last.clone());
                 page.retain(|(key, _)| {
-                    !cluster.history.may_keep_hint(node.uid, key.keyspace(), key.token())
+                    !cluster.history.holders().may_keep_hint(node.uid, key.keyspace(), key.token())
                 });
                 let handoffs = page
                     .iter()
@@ -454,7 +454,7 @@ async fn hand_off_hint(
         None => Consistency::Each,
     };
     write_to_replicas_at(node, cluster, key, object, &consistency, until).await?;
-    if cluster.history.limits_fallbacks() {
+    if cluster.history.holders().limits_fallbacks() {
         // A hint that moved between holders could evade the queries of a tombstone collector. The
         // target receives the write through anti-entropy instead.
         flag_for_repair(node, cluster, target, key).await?;

@@ -194,7 +194,7 @@ pub async fn find_data_gaps(
     let pairs = left.flat_map(|of| dead.iter().map(move |dead| (of, *dead)));
     let found = pairs.filter_map(|(of, dead)| {
         let reported_at_ms = last_reports.get(&dead).map_or(0, |(at_ms, _)| *at_ms);
-        Some(((of, dead), index.find_data_gap(of, (dead, reported_at_ms))?))
+        Some(((of, dead), index.find_data_gap(of, dead, reported_at_ms)?))
     });
     node.offload(|| found.collect())
 }

@@ -166,7 +166,9 @@ impl RepairScheduler {
             }
             // A node that has lost data may also need the replicas of older layouts.
             let mut partners = match revoked_at.is_some() || cluster.is_small() {
-                true if cluster.is_sparse => Vec::from_iter(cluster.history.co_replicas(node.uid)),
+                true if cluster.is_sparse => {
+                    Vec::from_iter(cluster.history.topology().co_replicas(node.uid))
+                }
                 true => cluster.peers.keys().copied().collect(),
                 false => self.peers_sharing_partitions(&cluster),
             };

@@ -420,7 +420,7 @@ impl Writer {
         let checksum = |number: &[u8]| record::compute_value_checksum(key.bytes(), Some(number));
         let done = match intent.action {
             WriteAction::Add(by) => {
-                self.additions.coordinate(local, (intent, by), checksum, dot_source)?
+                self.additions.coordinate(local, intent, by, checksum, dot_source)?
             }
             WriteAction::Write | WriteAction::Touch => {
                 Object::coordinate(local, intent, dot_source)?

@@ -36,7 +36,8 @@ async fn recover(node: &Arc<Node>, seen: &mut Ballot) -> Result<(), Failure> {
     if !before.needs_round() {
         return Ok(());
     }
-    let stagger = clock::jitter(STAGGER * node.cluster()?.history.majority_sample().len() as u32);
+    let stagger =
+        clock::jitter(STAGGER * node.cluster()?.history.topology().majority_sample().len() as u32);
     tokio::time::sleep(node.process.scale_timeout(ABANDONED_AFTER) + stagger).await;
 
     let _proposing = node.layouts.proposing.lock().await;

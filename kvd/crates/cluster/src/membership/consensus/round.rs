@@ -62,7 +62,9 @@ pub(in crate::membership) async fn run_round(
     own: Option<Bytes>,
 ) -> Round {
     let voters = match electorate {
-        Electorate::Majority => cluster.history.majority_sample().iter().map(|it| it.uid).collect(),
+        Electorate::Majority => {
+            cluster.history.topology().majority_sample().iter().map(|it| it.uid).collect()
+        }
         Electorate::Survivors(voters) => voters.clone(),
     };
     *seen = Ballot::new_above(*seen, clock::now_ms(), clock::random_u64());

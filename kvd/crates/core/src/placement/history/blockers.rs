@@ -1,5 +1,6 @@
 //! Determines which absent members a transition must wait for, and why.
 
+use super::Settlement;
 use super::{History, QuorumGroup, ReplicaConfig};
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::holders::find_holders;
@@ -60,58 +61,65 @@ impl WaitReason {
     }
 }
 
-impl History {
+impl Settlement<'_> {
     /// Returns why the newest layout cannot settle without `uid`, assuming that the members in
     /// `absent` stay down and all others do their part.
-    pub fn find_wait_reason(&self, uid: Uid, absent: &BTreeSet<Uid>) -> Option<WaitReason> {
+    pub fn find_wait_reason(self, uid: Uid, absent: &BTreeSet<Uid>) -> Option<WaitReason> {
         self.find_acknowledgement_reason(uid, absent).or_else(|| {
-            self.partitions_in_transition_of(uid).iter().find_map(|&(keyspace, partition)| {
-                self.find_move_reason(
-                    uid,
-                    absent,
-                    keyspace,
-                    &self.partition_configs(keyspace, partition),
-                )
-            })
+            self.history.transitions().partitions_in_transition_of(uid).iter().find_map(
+                |&(keyspace, partition)| {
+                    self.find_move_reason(
+                        uid,
+                        absent,
+                        keyspace,
+                        &self.history.partition_configs(keyspace, partition),
+                    )
+                },
+            )
         })
     }
 
     /// Returns whether the live members have acknowledged the newest layout, and only the earlier
     /// transitions need the members in `absent`.
-    pub fn is_blocked_only_by_earlier_layouts(&self, absent: &BTreeSet<Uid>) -> bool {
-        let [_, .., parent, head] = &self.layouts[..] else { return false };
-        let is_blocked =
-            |it: &Self| absent.iter().any(|uid| it.find_wait_reason(*uid, absent).is_some());
-        self.is_ordered()
+    pub fn is_blocked_only_by_earlier_layouts(self, absent: &BTreeSet<Uid>) -> bool {
+        let [_, .., parent, head] = &self.history.layouts[..] else { return false };
+        let is_blocked = |it: &History| {
+            absent.iter().any(|uid| it.settlement().find_wait_reason(*uid, absent).is_some())
+        };
+        self.history.is_ordered()
             && head
                 .members()
                 .iter()
-                .all(|it| absent.contains(&it.uid) || self.has_acknowledged_head(it.uid))
-            && is_blocked(self)
-            && Self::new(Layout::clone(parent))
+                .all(|it| absent.contains(&it.uid) || self.history.has_acknowledged_head(it.uid))
+            && is_blocked(self.history)
+            && History::new(Layout::clone(parent))
                 .with_decided_child(Layout::clone(head))
                 .is_ok_and(|it| !is_blocked(&it))
     }
 
     /// Returns why `uid` must acknowledge the newest layout before it can settle.
     pub(super) fn find_acknowledgement_reason(
-        &self,
+        self,
         uid: Uid,
         absent: &BTreeSet<Uid>,
     ) -> Option<WaitReason> {
-        if self.is_settled() || self.is_lost(uid) || self.region_of(uid).is_none() {
+        if self.history.is_settled()
+            || self.history.is_lost(uid)
+            || self.history.region_of(uid).is_none()
+        {
             return None;
         }
-        if !self.is_ordered() {
+        if !self.history.is_ordered() {
             return self.is_awaiting(uid).then_some(WaitReason::Unordered);
         }
-        let is_informed = |uid: Uid| !absent.contains(&uid) || self.has_acknowledged_head(uid);
-        let (head, voters) = (self.head(), self.majority_sample());
+        let is_informed =
+            |uid: Uid| !absent.contains(&uid) || self.history.has_acknowledged_head(uid);
+        let (head, voters) = (self.history.head(), self.history.topology().majority_sample());
         match () {
             () if is_informed(uid) => None,
             () if head.member(uid).is_none() => Some(WaitReason::Leaving),
-            () if self.layouts[0].member(uid).is_none()
-                && !self.acknowledged.contains_key(&uid)
+            () if self.history.layouts[0].member(uid).is_none()
+                && !self.history.acknowledged.contains_key(&uid)
                 && !head.outage(uid).is_out =>
             {
                 Some(WaitReason::Joining)
@@ -120,6 +128,7 @@ impl History {
                 Some(WaitReason::Majority)
             }
             () => self
+                .history
                 .keyspaces()
                 .into_iter()
                 .find_map(|it| self.find_keyspace_reason(uid, it, &is_informed)),
@@ -127,54 +136,59 @@ impl History {
     }
 
     fn find_keyspace_reason(
-        &self,
+        self,
         uid: Uid,
         keyspace: KeyspaceId,
         is_informed: &dyn Fn(Uid) -> bool,
     ) -> Option<WaitReason> {
         let tokens = || {
-            self.partitions_of(uid, keyspace)
+            self.history
+                .partitions_of(uid, keyspace)
                 .into_iter()
-                .map(|it| Token::range(it, self.partition_bits()).0)
+                .map(|it| Token::range(it, self.history.partition_bits()).0)
         };
-        if self.is_dropped(keyspace) {
+        if self.history.is_dropped(keyspace) {
             let knows_of_drop = |uid: Uid| {
-                let acknowledged = self.acknowledged.get(&uid).and_then(|id| self.position(*id));
+                let acknowledged =
+                    self.history.acknowledged.get(&uid).and_then(|id| self.history.position(*id));
                 is_informed(uid)
-                    || acknowledged.is_some_and(|at| self.layouts[at].has_dropped(keyspace))
+                    || acknowledged.is_some_and(|at| self.history.layouts[at].has_dropped(keyspace))
             };
-            let mut active =
-                tokens().flat_map(|it| self.configs(keyspace, it)).filter(|it| !it.is_retired);
+            let mut active = tokens()
+                .flat_map(|it| self.history.configs(keyspace, it))
+                .filter(|it| !it.is_retired);
             let can_serve = active
                 .any(|it| it.group_of(uid).is_some_and(|group| !group.is_fenced(knows_of_drop)));
             return can_serve.then_some(WaitReason::Unfenced(keyspace));
         }
         // Those holders could collect a tombstone without querying the new holder.
         let has_unknown_holder = |token: Token| {
-            self.layouts.iter().filter_map(|it| find_holders(it, keyspace, token)).any(|old| {
-                old.iter().all(|it| !is_informed(*it) || self.is_lost(*it))
-                    && old.contains(&uid)
-                    && find_holders(self.head(), keyspace, token)
-                        .is_none_or(|new| new.iter().any(|it| !old.contains(it)))
-            })
+            self.history.layouts.iter().filter_map(|it| find_holders(it, keyspace, token)).any(
+                |old| {
+                    old.iter().all(|it| !is_informed(*it) || self.history.is_lost(*it))
+                        && old.contains(&uid)
+                        && find_holders(self.history.head(), keyspace, token)
+                            .is_none_or(|new| new.iter().any(|it| !old.contains(it)))
+                },
+            )
         };
-        (self.limits_fallbacks() && tokens().any(has_unknown_holder))
+        (self.history.holders().limits_fallbacks() && tokens().any(has_unknown_holder))
             .then_some(WaitReason::UninformedHolders(keyspace))
     }
 
     fn find_move_reason(
-        &self,
+        self,
         uid: Uid,
         absent: &BTreeSet<Uid>,
         keyspace: KeyspaceId,
         configs: &[ReplicaConfig],
     ) -> Option<WaitReason> {
-        let (newest, earlier) = configs.split_last().filter(|_| !self.is_lost(uid))?;
+        let (newest, earlier) = configs.split_last().filter(|_| !self.history.is_lost(uid))?;
         let must_sync = newest.members.contains(&uid) && !newest.synced.contains(&uid);
         if must_sync && ReplicaConfig::is_new_replica(uid, earlier) {
             return Some(WaitReason::NewReplica(keyspace));
         }
-        if must_sync && !self.is_ordered() {
+        if must_sync && !self.history.is_ordered() {
             return Some(WaitReason::Unordered);
         }
         let blocks_flip = must_sync
@@ -188,7 +202,7 @@ impl History {
         let blocks_close = configs.windows(2).filter(|pair| !pair[0].is_retired).any(|pair| {
             pair[0].groups().filter(is_open).any(|group| {
                 let unable = group.readable_members().filter(|it| absent.contains(it)).count();
-                !self.is_group_kept(&group, &pair[1])
+                !self.history.is_group_kept(&group, &pair[1])
                     && group.members.len() - unable < group.threshold(&pair[1])
             })
         });

@@ -5,7 +5,7 @@ use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::layout::{Keyspace, Layout};
 use crate::placement::region::{RegionCounts, RegionId};
 use proto_base::token::Token;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 /// The replica set, R and W of one partition of a keyspace, together with the progress of its
 /// transition.
@@ -215,7 +215,7 @@ impl History {
     /// Computes the replica configurations for a token, and a mapping from each layout to the index
     /// of the configuration that it uses. The result does not include transition progress (which
     /// replicas have synced or closed).
-    fn compute_config_lineage(
+    pub(super) fn compute_config_lineage(
         &self,
         keyspace: KeyspaceId,
         token: Token,
@@ -388,70 +388,21 @@ impl History {
         keyspaces.into_iter().flat_map(move |id| (0..partitions).map(move |at| (id, at)))
     }
 
-    /// Returns the partitions that are in transition, meaning that they have more than one replica
-    /// configuration.
-    pub fn partitions_in_transition(&self) -> &[KeyspacePartition] {
-        let all = |_| (0..1_u32 << self.partition_bits()).collect();
-        self.index.in_transition.get_or_init(|| self.select_in_transition(all))
-    }
-
-    /// Returns the partitions in transition among the `candidates` of each keyspace.
-    fn select_in_transition(
-        &self,
-        candidates: impl Fn(KeyspaceId) -> Vec<u32>,
-    ) -> Vec<KeyspacePartition> {
-        let bits = self.partition_bits();
-        let is_open = |&(keyspace, partition): &KeyspacePartition| {
-            let token = Token::range(partition, bits).0;
-            !self.has_single_config(keyspace, token)
-                && self.compute_config_lineage(keyspace, token).0.len() > 1
-        };
-        let keyspaces = self.head().keyspaces().keys().copied();
-        let changed = keyspaces.filter(|keyspace| self.stable_origin(*keyspace).is_none());
-        let partitions = changed.flat_map(|id| candidates(id).into_iter().map(move |at| (id, at)));
-        partitions.filter(is_open).collect()
-    }
-
-    /// Returns the partitions that are in transition and have `uid` as a replica in any active layout.
-    /// A node's own transition steps concern only these partitions.
-    pub fn partitions_in_transition_of(&self, uid: Uid) -> &[KeyspacePartition] {
-        if self.is_settled() {
-            return &[];
+    /// Returns the partitions of `keyspace` that list `uid` as a replica in any active layout, in
+    /// ascending order. The ring has 2^[`History::partition_bits`] partitions.
+    pub fn partitions_of(&self, uid: Uid, keyspace: KeyspaceId) -> Vec<u32> {
+        let (bits, mut partitions) = (self.partition_bits(), Vec::new());
+        for layout in self.change_points(keyspace).iter().map(|at| &self.layouts[*at]) {
+            let Some((policy, slot)) = layout.keyspace_by_id(keyspace).zip(layout.slot(uid)) else {
+                continue;
+            };
+            let shift = bits - layout.partition_bits();
+            let own = layout.tables()[&policy.table()].partitions_of(slot);
+            partitions.extend(own.flat_map(|it| it << shift..(it + 1) << shift));
         }
-        let by_node = self.index.in_transition_by_node.get_or_init(|| {
-            let members = self.layouts.iter().flat_map(|layout| layout.members());
-            members.map(|member| (member.uid, OnceLock::new())).collect()
-        });
-        let select = || self.select_in_transition(|keyspace| self.partitions_of(uid, keyspace));
-        by_node.get(&uid).map_or(&[], |partitions| partitions.get_or_init(select))
-    }
-
-    /// Returns the number of partitions in transition that node `me` used to store and may now drop.
-    pub fn released_partition_count(&self, me: Uid) -> usize {
-        let own = self.partitions_in_transition_of(me).iter();
-        own.filter(|(keyspace, partition)| !self.is_replica_of(me, *keyspace, *partition)).count()
-    }
-
-    /// Calls `visit` with the keyspace ID, partition number and replica configurations of each
-    /// partition that is in transition. Only keyspaces in the newest layout are visited.
-    pub fn for_each_in_transition(&self, visit: impl FnMut(KeyspaceId, u32, &[ReplicaConfig])) {
-        self.for_each_in_transition_among(self.partitions_in_transition().iter().copied(), visit);
-    }
-
-    pub(super) fn for_each_in_transition_among(
-        &self,
-        parts: impl IntoIterator<Item = KeyspacePartition>,
-        mut visit: impl FnMut(KeyspaceId, u32, &[ReplicaConfig]),
-    ) {
-        if self.is_settled() {
-            return;
-        }
-        for (keyspace, partition) in parts {
-            let configs = self.partition_configs(keyspace, partition);
-            if configs.len() > 1 {
-                visit(keyspace, partition, &configs);
-            }
-        }
+        partitions.sort_unstable();
+        partitions.dedup();
+        partitions
     }
 }
 

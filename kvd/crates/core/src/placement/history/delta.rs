@@ -101,6 +101,39 @@ impl History {
         let deltas = self.index.deltas.get_or_init(|| vec![OnceLock::new(); self.layouts.len()]);
         Some((base.id(), deltas[at].get_or_init(|| layout.encode_delta(base))))
     }
+
+    /// Returns the newest layout under which each node has handed off the data that it may not hold.
+    pub fn handed_off(&self) -> &BTreeMap<Uid, LayoutId> {
+        &self.handed_off
+    }
+
+    /// Returns the history with additional entries for [`Self::handed_off`].
+    pub fn with_handed_off(mut self, entries: &BTreeMap<Uid, LayoutId>) -> Self {
+        self.merge_acknowledgements(&BTreeMap::new(), entries);
+        self
+    }
+
+    /// Merges layout acknowledgements and handoff reports. For each node, keeps the layout that
+    /// comes later in the topological order of the active layouts.
+    pub(super) fn merge_acknowledgements(
+        &mut self,
+        acknowledged: &BTreeMap<Uid, LayoutId>,
+        handed_off: &BTreeMap<Uid, LayoutId>,
+    ) {
+        let position = |id: &LayoutId| self.layouts.iter().rposition(|it| it.id() == *id);
+        for (ours, theirs) in
+            [(&mut self.acknowledged, acknowledged), (&mut self.handed_off, handed_off)]
+        {
+            for (uid, layout) in theirs {
+                if ours.get(uid).and_then(position) < position(layout) {
+                    ours.insert(*uid, *layout);
+                }
+            }
+        }
+        if self.is_settled() {
+            self.drop_stale_progress();
+        }
+    }
 }
 
 /// Returns the entries of `map` that are absent from `base` or have another value there. Walking
@@ -133,7 +166,10 @@ mod tests {
         let mut history = first.with_child(child).unwrap();
         assert_eq!(history.progress_since(&first), None);
         for me in first.members().iter().skip(1).map(|member| member.uid) {
-            let next = history.with_synced(me, &history.sync_tasks(me)).with_closed(me).unwrap();
+            let next = history
+                .with_synced(me, &history.transitions().sync_tasks(me))
+                .with_closed(me)
+                .unwrap();
             let delta = next.progress_since(&history).unwrap();
             assert!(delta.marks.iter().all(|((_, _, author), _)| *author == me));
             assert!(delta.acknowledged.keys().eq([&me]));
@@ -153,7 +189,7 @@ mod tests {
         let base = first.with_child(child).unwrap();
         assert!(!base.adds_only_progress_of_others(&first, me));
         for (next, is_progress) in [
-            (base.with_synced(me, &base.sync_tasks(me)), true),
+            (base.with_synced(me, &base.transitions().sync_tasks(me)), true),
             (base.with_closed(me).unwrap(), true),
             (base.clone().with_handed_off(&BTreeMap::from([(me, base.head().id())])), true),
             (base.with_control(Some(true), None), false),

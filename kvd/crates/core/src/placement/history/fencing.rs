@@ -1,6 +1,6 @@
 //! The checks with which a replica rejects requests that are based on outdated layouts.
 
-use super::{BitSet, History, ReplicaConfig};
+use super::{History, ReplicaConfig};
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use proto_base::token::Token;
 
@@ -17,7 +17,13 @@ pub enum ConfigCoverage {
     Ahead,
 }
 
-impl History {
+/// Decides whether a request is based on current layouts, and when a truncation takes effect.
+#[derive(Clone, Copy, Debug)]
+pub struct Fencing<'a> {
+    pub(super) history: &'a History,
+}
+
+impl Fencing<'_> {
     /// Checks whether a coordinator's write covers every replica configuration that this node
     /// considers active for the key. If it does not, the write must not count toward a quorum.
     ///
@@ -29,68 +35,59 @@ impl History {
     /// layout that sorts before `theirs`. It is assumed to know only `theirs`, the ancestors of
     /// `theirs`, and the layouts in `sets`.
     pub fn check_write(
-        &self,
-        (theirs, sets): (LayoutId, &[LayoutId]),
+        self,
+        theirs: LayoutId,
+        sets: &[LayoutId],
         keyspace: KeyspaceId,
         token: Token,
     ) -> ConfigCoverage {
-        if self.is_settled() && theirs == self.head().id() {
+        if self.history.is_settled() && theirs == self.history.head().id() {
             return ConfigCoverage::Known;
         }
-        let Some(at) = self.position(theirs) else {
-            return if self.is_past(theirs) {
+        let Some(at) = self.history.position(theirs) else {
+            return if self.history.is_past(theirs) {
                 ConfigCoverage::Stale
             } else {
                 ConfigCoverage::Ahead
             };
         };
-        if self.is_dropped(keyspace) {
+        if self.history.is_dropped(keyspace) {
             return ConfigCoverage::Stale;
         }
         let known = |config: &ReplicaConfig| {
-            let is_ancestor = |origin| self.has_ancestor(at, origin);
-            sets.contains(&config.origin) || self.position(config.origin).is_some_and(is_ancestor)
+            let is_ancestor = |origin| self.history.has_ancestor(at, origin);
+            sets.contains(&config.origin)
+                || self.history.position(config.origin).is_some_and(is_ancestor)
         };
-        let active = self.configs(keyspace, token);
+        let active = self.history.configs(keyspace, token);
         let mut active = active.iter().filter(|config| !config.is_retired);
         if active.all(known) { ConfigCoverage::Known } else { ConfigCoverage::Stale }
-    }
-
-    /// Returns whether the layout at index `ancestor` is the layout at index `at` or one of its
-    /// ancestors.
-    pub(super) fn has_ancestor(&self, at: usize, ancestor: usize) -> bool {
-        // Fast path: each layout in between is the only parent of the next one.
-        let is_in_chain = |at: usize| self.layouts[at].parents() == [self.layouts[at - 1].id()];
-        if ancestor <= at && (ancestor + 1..=at).all(is_in_chain) {
-            return true;
-        }
-        let (mut ancestry, mut to_visit) = (BitSet::from_iter([at]), vec![at]);
-        while let Some(at) = to_visit.pop() {
-            let layout = &self.layouts[at];
-            let past = self.settled.get(&layout.id()).into_iter().flat_map(|it| &it.past);
-            let before = layout.parents().iter().copied().chain(past.map(|past| past.id));
-            let before = before.filter_map(|id| self.position(id));
-            to_visit.extend(before.filter(|one| ancestry.insert(*one)));
-        }
-        ancestry.contains(ancestor)
     }
 
     /// Checks whether node `me` may serve reads and anti-entropy requests for a key. `under`
     /// identifies the layout that the requester used to select replicas.
     pub fn check_read(
-        &self,
+        self,
         me: Uid,
         under: LayoutId,
         keyspace: KeyspaceId,
         token: Token,
     ) -> ConfigCoverage {
-        if self.layouts.len() == 1 && under == self.head().id() {
+        if self.history.layouts.len() == 1 && under == self.history.head().id() {
             return ConfigCoverage::Known;
         }
-        if self.position(under).is_none() {
-            return if self.is_past(under) { ConfigCoverage::Stale } else { ConfigCoverage::Ahead };
+        if self.history.position(under).is_none() {
+            return if self.history.is_past(under) {
+                ConfigCoverage::Stale
+            } else {
+                ConfigCoverage::Ahead
+            };
         }
-        match self.config_at(under, keyspace, token).filter(|_| !self.is_dropped(keyspace)) {
+        match self
+            .history
+            .config_at(under, keyspace, token)
+            .filter(|_| !self.history.is_dropped(keyspace))
+        {
             Some(config) if config.is_retired || config.closed.contains(&me) => {
                 ConfigCoverage::Stale
             }
@@ -106,13 +103,14 @@ impl History {
     /// The node must already know the new configuration. Otherwise, it could keep acknowledging
     /// writes that the new replicas never receive.
     pub fn check_sync_source(
-        &self,
+        self,
         me: Uid,
-        (origin, under): (LayoutId, LayoutId),
+        origin: LayoutId,
+        under: LayoutId,
         keyspace: KeyspaceId,
         token: Token,
     ) -> ConfigCoverage {
-        match self.contains_layout(origin) {
+        match self.history.contains_layout(origin) {
             true => self.check_read(me, under, keyspace, token),
             false => ConfigCoverage::Ahead,
         }
@@ -121,10 +119,10 @@ impl History {
     /// Returns whether a copy that was read at `epoch` may come from a node that has since been removed
     /// as dead. Such a node is not asked about tombstones, so its values may have been deleted. Without
     /// a fallback limit, collection waits until the sender has learned of the removal.
-    pub fn predates_dead_removal(&self, epoch: u64) -> bool {
-        let head = self.head();
+    pub fn predates_dead_removal(self, epoch: u64) -> bool {
+        let head = self.history.head();
         epoch < head.depth()
-            && self.limits_fallbacks()
+            && self.history.holders().limits_fallbacks()
             && head.removed().values().any(|it| it.lost && it.stamp > epoch)
     }
 }

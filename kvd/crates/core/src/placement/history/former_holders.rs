@@ -2,51 +2,34 @@
 //! report. Tombstone collection keeps querying the member about them, and removing the member as
 //! dead can lose writes to them.
 
-use super::{History, PartitionSet};
+use super::Holders;
+use super::PartitionSet;
 use crate::id::Uid;
 use crate::placement::holders::{find_holder_slots, slots_to_uids};
 use crate::placement::layout::{Keyspace, Layout, TableKey};
 use std::collections::{BTreeMap, BTreeSet};
 
-impl History {
+impl<'a> Holders<'a> {
     /// Returns the former holders. See [`super::SettledLayout::former_holders`].
-    pub fn former_holders(&self) -> impl Iterator<Item = (&Uid, &PartitionSet)> {
-        self.settled.values().flat_map(|settled| &settled.former_holders)
+    pub fn former_holders(self) -> impl Iterator<Item = (&'a Uid, &'a PartitionSet)> {
+        self.history.settled.values().flat_map(|settled| &settled.former_holders)
     }
 
     /// Returns whether `uid` has yet to report a handoff. Without a fallback limit, only a former holder
     /// reports, and settlement does not wait for it.
-    pub fn needs_handoff_report(&self, uid: Uid) -> bool {
-        match self.head().fallbacks_max() {
+    pub fn needs_handoff_report(self, uid: Uid) -> bool {
+        match self.history.head().fallbacks_max() {
             Some(_) => !self.has_handed_off(uid),
             None => self.former_holders().any(|(former, _)| *former == uid),
         }
     }
 
-    /// Records that `me` stores nothing that the newest layout forbids.
-    pub fn with_handoff_report(mut self, me: Uid) -> Self {
-        self.settled.values_mut().for_each(|settled| _ = settled.former_holders.remove(&me));
-        let report = BTreeMap::from([(me, self.head().id())]);
-        self.with_handed_off(&report)
-    }
-
-    /// Creates the history of a fork of this settled cluster, whose disks hold the same data.
-    pub fn fork(&self, layout: Layout) -> Self {
-        let mut fork = Self::new(layout);
-        for settled in fork.settled.values_mut() {
-            settled
-                .former_holders
-                .extend(self.former_holders().map(|(uid, it)| (*uid, it.clone())));
-        }
-        fork
-    }
-
     /// Returns the former holders that remain if the newest layout settles now.
-    pub(super) fn collect_former_holders(&self) -> BTreeMap<Uid, PartitionSet> {
-        let is_limited = self.head().fallbacks_max().is_some();
-        let pending = self.head().members().iter().filter(|it| {
+    pub(super) fn collect_former_holders(self) -> BTreeMap<Uid, PartitionSet> {
+        let is_limited = self.history.head().fallbacks_max().is_some();
+        let pending = self.history.head().members().iter().filter(|it| {
             self.needs_handoff_report(it.uid)
-                || (!is_limited && !self.has_acknowledged_head(it.uid))
+                || (!is_limited && !self.history.has_acknowledged_head(it.uid))
         });
         if is_limited && !self.has_bounded_holders() {
             return pending.map(|it| (it.uid, PartitionSet::full())).collect();
@@ -58,7 +41,7 @@ impl History {
         for (uid, inherited) in self.former_holders() {
             found.entry(*uid).and_modify(|partitions| partitions.merge(inherited));
         }
-        let (head, bits) = (self.head(), self.partition_bits());
+        let (head, bits) = (self.history.head(), self.history.partition_bits());
         let holders = |layout: &Layout, table: &TableKey, partition: u32| {
             let (partition, limit) = (
                 partition >> (bits - layout.partition_bits()),
@@ -69,8 +52,11 @@ impl History {
                 &find_holder_slots(layout, table, partition, limit.unwrap_or_default()),
             )
         };
-        let changes =
-            self.layouts.windows(2).filter(|it| !it[1].differs_only_by_keyspace_list(&it[0]));
+        let changes = self
+            .history
+            .layouts
+            .windows(2)
+            .filter(|it| !it[1].differs_only_by_keyspace_list(&it[0]));
         for layout in changes.map(|pair| &pair[0]) {
             let tables =
                 |old: &Keyspace| Some((old.table(), head.keyspace_by_id(old.id())?.table()));

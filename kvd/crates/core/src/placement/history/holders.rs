@@ -5,96 +5,87 @@
 //! layouts. `docs/internals/repair.md` gives the rules and the safety argument.
 
 use super::History;
-use crate::id::{KeyspaceId, LayoutId, Uid};
+use crate::id::{KeyspaceId, Uid};
 use crate::placement::holders::find_holders;
 use proto_base::token::Token;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-impl History {
+/// Decides which nodes may store a key, and which may still store one.
+#[derive(Clone, Copy, Debug)]
+pub struct Holders<'a> {
+    pub(super) history: &'a History,
+}
+
+impl Holders<'_> {
     /// Returns whether any active layout limits the number of fallbacks.
-    pub fn limits_fallbacks(&self) -> bool {
-        self.layouts.iter().any(|layout| layout.fallbacks_max().is_some())
+    pub fn limits_fallbacks(self) -> bool {
+        self.history.layouts.iter().any(|layout| layout.fallbacks_max().is_some())
     }
 
     /// Returns whether every active layout limits the number of fallbacks. Otherwise, any member may
     /// hold a hint for any key.
-    pub fn has_bounded_holders(&self) -> bool {
-        self.layouts.iter().all(|layout| layout.fallbacks_max().is_some())
+    pub fn has_bounded_holders(self) -> bool {
+        self.history.layouts.iter().all(|layout| layout.fallbacks_max().is_some())
     }
 
     /// Returns whether node `uid` may store a new copy of a key, or a hint for it.
     ///
     /// A fallback must be a holder in every active layout. A tombstone collector that does not know
     /// the newest layout yet would not query a node that only the newest layout names.
-    pub fn may_store(&self, uid: Uid, keyspace: KeyspaceId, token: Token) -> bool {
+    pub fn may_store(self, uid: Uid, keyspace: KeyspaceId, token: Token) -> bool {
         if !self.limits_fallbacks() {
             return true;
         }
-        let mut holders = self.layouts.iter().filter_map(|it| find_holders(it, keyspace, token));
-        !self.change_points(keyspace).is_empty()
-            && (!self.is_foreign_key(uid, keyspace, token) || holders.all(|it| it.contains(&uid)))
+        let mut holders =
+            self.history.layouts.iter().filter_map(|it| find_holders(it, keyspace, token));
+        !self.history.change_points(keyspace).is_empty()
+            && (!self.history.is_foreign_key(uid, keyspace, token)
+                || holders.all(|it| it.contains(&uid)))
     }
 
     /// Returns whether node `uid` may keep a hint for a key once the newest layout has settled.
-    pub fn may_keep_hint(&self, uid: Uid, keyspace: KeyspaceId, token: Token) -> bool {
-        find_holders(self.head(), keyspace, token).is_none_or(|holders| holders.contains(&uid))
+    pub fn may_keep_hint(self, uid: Uid, keyspace: KeyspaceId, token: Token) -> bool {
+        find_holders(self.history.head(), keyspace, token)
+            .is_none_or(|holders| holders.contains(&uid))
     }
 
     /// Returns the nodes that must confirm the collection of a key's tombstone, or `None` if the
     /// tombstone must be kept until a layout transition completes.
     pub fn find_tombstone_holders(
-        &self,
+        self,
         keyspace: KeyspaceId,
         token: Token,
     ) -> Option<BTreeSet<Uid>> {
         if !self.has_bounded_holders() {
-            let members = self.head().members().iter().map(|member| member.uid);
-            return self.is_settled().then(|| members.collect());
+            let members = self.history.head().members().iter().map(|member| member.uid);
+            return self.history.is_settled().then(|| members.collect());
         }
-        let holders = self.layouts.iter().filter_map(|it| find_holders(it, keyspace, token));
-        let bits = self.partition_bits();
+        let holders =
+            self.history.layouts.iter().filter_map(|it| find_holders(it, keyspace, token));
+        let bits = self.history.partition_bits();
         let former =
             self.former_holders().filter(|(_, it)| it.contains(bits, token.partition(bits)));
         let holders: BTreeSet<Uid> = holders.flatten().chain(former.map(|(uid, _)| *uid)).collect();
         // A holder that was removed as dead may be alive behind a network partition, and may have
         // passed its hints to the replicas of a layout that this node does not know.
-        let is_complete = !holders.iter().any(|uid| self.is_lost(*uid));
-        (is_complete && self.has_single_config(keyspace, token)).then_some(holders)
+        let is_complete = !holders.iter().any(|uid| self.history.is_lost(*uid));
+        (is_complete && self.history.has_single_config(keyspace, token)).then_some(holders)
     }
 
     /// Returns whether node `uid` is known to store nothing that the newest layout forbids. A leaving
     /// node reports its handoff by acknowledging the layout instead.
-    pub fn has_handed_off(&self, uid: Uid) -> bool {
-        let head = self.head();
-        let keeps_holders = || self.layouts.iter().all(|it| head.differs_only_by_keyspace_list(it));
+    pub fn has_handed_off(self, uid: Uid) -> bool {
+        let head = self.history.head();
+        let keeps_holders =
+            || self.history.layouts.iter().all(|it| head.differs_only_by_keyspace_list(it));
         let is_former_holder =
-            || self.settled.values().any(|it| it.former_holders.contains_key(&uid));
+            || self.history.settled.values().any(|it| it.former_holders.contains_key(&uid));
         head.fallbacks_max().is_none()
-            || self.handed_off.get(&uid) == Some(&head.id())
+            || self.history.handed_off.get(&uid) == Some(&head.id())
             || head.member(uid).is_none()
             || (!is_former_holder()
-                && (self.is_settled() || *self.index.keeps_holders.get_or_init(keeps_holders)))
-    }
-
-    /// Returns whether node `me` still accepts writes for a partition that the newest layout assigns
-    /// to other nodes.
-    pub fn has_outgoing_partitions(&self, me: Uid) -> bool {
-        self.partitions_in_transition_of(me).iter().any(|&(keyspace, partition)| {
-            let newest = self.partition_configs(keyspace, partition).pop();
-            self.is_replica_of(me, keyspace, partition)
-                && newest.is_some_and(|config| !config.members.contains(&me))
-        })
-    }
-
-    /// Returns the newest layout under which each node has handed off the data that it may not hold.
-    pub fn handed_off(&self) -> &BTreeMap<Uid, LayoutId> {
-        &self.handed_off
-    }
-
-    /// Returns the history with additional entries for [`Self::handed_off`].
-    pub fn with_handed_off(mut self, entries: &BTreeMap<Uid, LayoutId>) -> Self {
-        self.merge_acknowledgements(&BTreeMap::new(), entries);
-        self
+                && (self.history.is_settled()
+                    || *self.history.index.keeps_holders.get_or_init(keeps_holders)))
     }
 }
 
@@ -103,6 +94,7 @@ mod tests {
     use super::*;
     use crate::placement::layout::Change;
     use crate::placement::layout::samples::sample_layout;
+    use std::collections::BTreeMap;
 
     fn apply(history: &History, change: Change) -> History {
         let child = history.head().with_changes(&[change], Vec::new(), None).unwrap();
@@ -122,12 +114,12 @@ mod tests {
         }
         for member in history.members() {
             assert!(!history.settle(1, &Default::default()));
-            assert_eq!(history.find_tombstone_holders(keyspace, Token(0)), None);
+            assert_eq!(history.holders().find_tombstone_holders(keyspace, Token(0)), None);
             let entry = BTreeMap::from([(member.uid, history.head().id())]);
             history = history.merge(&history.clone().with_handed_off(&entry)).unwrap();
         }
         assert!(history.settle(1, &Default::default()));
-        assert_eq!(history.find_tombstone_holders(keyspace, Token(0)).unwrap().len(), 5);
+        assert_eq!(history.holders().find_tombstone_holders(keyspace, Token(0)).unwrap().len(), 5);
     }
 
     #[test]
@@ -137,7 +129,7 @@ mod tests {
         let uid = find_holders(before.head(), keyspace, Token(0)).unwrap()[3];
         let during = apply(&before, Change::Remove { uid, lost: true });
         assert!(during.has_single_config(keyspace, Token(0)));
-        assert_eq!(during.find_tombstone_holders(keyspace, Token(0)), None);
+        assert_eq!(during.holders().find_tombstone_holders(keyspace, Token(0)), None);
     }
 
     #[test]
@@ -148,17 +140,17 @@ mod tests {
         let (keyspace, mut changed) = (before.head().keyspace("default").unwrap().id(), 0);
         for partition in 0..before.head().partitions() {
             let token = Token::range(partition, before.partition_bits()).0;
-            let [old, both, new] =
-                [&before, &during, &after].map(|it| it.find_tombstone_holders(keyspace, token));
+            let [old, both, new] = [&before, &during, &after]
+                .map(|it| it.holders().find_tombstone_holders(keyspace, token));
             assert_eq!(both.is_some(), during.configs(keyspace, token).len() == 1);
             let (Some(old), Some(both), Some(new)) = (old, both, new) else { continue };
             let members = during.members().into_iter().map(|member| member.uid);
-            let storing = members.filter(|uid| during.may_store(*uid, keyspace, token));
+            let storing = members.filter(|uid| during.holders().may_store(*uid, keyspace, token));
             assert_eq!(BTreeSet::from_iter(storing), &old & &new);
             assert_eq!(both, &old | &new);
             changed += usize::from(old != new);
         }
         assert!(changed > 0);
-        assert!(!before.may_store(before.members()[0].uid, KeyspaceId(1), Token(0)));
+        assert!(!before.holders().may_store(before.members()[0].uid, KeyspaceId(1), Token(0)));
     }
 }

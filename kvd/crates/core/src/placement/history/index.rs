@@ -62,6 +62,13 @@ impl History {
         let build = || index_keyspaces(&self.layouts, &self.predecessors, self.keyspaces());
         self.index.keyspaces.get_or_init(build).get(&keyspace)
     }
+
+    /// Returns whether an active layout contains `keyspace`, but the newest layout does not.
+    pub fn is_dropped(&self, keyspace: KeyspaceId) -> bool {
+        !self.is_settled()
+            && self.head().keyspace_by_id(keyspace).is_none()
+            && !self.change_points(keyspace).is_empty()
+    }
 }
 
 fn index_keyspaces(

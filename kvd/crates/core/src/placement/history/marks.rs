@@ -190,6 +190,22 @@ pub struct TransitionMarks {
 }
 
 impl TransitionMarks {
+    /// Records under `key` the progress that `mark` has for one partition.
+    pub(super) fn copy_partition(
+        &mut self,
+        key: MarkKey,
+        mark: &TransitionMark,
+        bits: u32,
+        partition: u32,
+    ) {
+        if mark.synced.contains(bits, partition) {
+            self.mark_synced(key, bits, partition);
+        }
+        if mark.closed.contains(bits, partition) {
+            self.mark_closed(key, bits, partition);
+        }
+    }
+
     /// Iterates over all transition progress records and their keys.
     pub fn iter(&self) -> impl Iterator<Item = (&MarkKey, &TransitionMark)> {
         self.all.iter().map(|(key, mark)| (key, &**mark))
@@ -201,7 +217,7 @@ impl TransitionMarks {
     }
 
     /// Merges the transition progress in `mark` into the record stored for `key`.
-    pub fn merge_mark(&mut self, key: (LayoutId, KeyspaceId, Uid), mark: &TransitionMark) {
+    pub fn merge_mark(&mut self, key: MarkKey, mark: &TransitionMark) {
         let ours = Arc::make_mut(self.all.entry(key).or_default());
         ours.synced.merge(&mark.synced);
         ours.closed.merge(&mark.closed);
@@ -212,21 +228,11 @@ impl TransitionMarks {
         self.all.get(&key).map(Arc::as_ref)
     }
 
-    pub(super) fn mark_synced(
-        &mut self,
-        key: (LayoutId, KeyspaceId, Uid),
-        bits: u32,
-        partition: u32,
-    ) -> bool {
+    pub(super) fn mark_synced(&mut self, key: MarkKey, bits: u32, partition: u32) -> bool {
         Arc::make_mut(self.all.entry(key).or_default()).synced.insert(bits, partition)
     }
 
-    pub(super) fn mark_closed(
-        &mut self,
-        key: (LayoutId, KeyspaceId, Uid),
-        bits: u32,
-        partition: u32,
-    ) -> bool {
+    pub(super) fn mark_closed(&mut self, key: MarkKey, bits: u32, partition: u32) -> bool {
         Arc::make_mut(self.all.entry(key).or_default()).closed.insert(bits, partition)
     }
 

@@ -16,45 +16,37 @@ const ADJACENT_MEMBERS: usize = 2;
 /// of links to a node whose region is much smaller than the rest of the cluster.
 const REMOTE_DISTANCE_MAX: usize = 32;
 
-impl History {
-    /// Returns the partitions of `keyspace` that list `uid` as a replica in any active layout, in
-    /// ascending order. The ring has 2^[`History::partition_bits`] partitions.
-    pub fn partitions_of(&self, uid: Uid, keyspace: KeyspaceId) -> Vec<u32> {
-        let (bits, mut partitions) = (self.partition_bits(), Vec::new());
-        for layout in self.change_points(keyspace).iter().map(|at| &self.layouts[*at]) {
-            let Some((policy, slot)) = layout.keyspace_by_id(keyspace).zip(layout.slot(uid)) else {
-                continue;
-            };
-            let shift = bits - layout.partition_bits();
-            let own = layout.tables()[&policy.table()].partitions_of(slot);
-            partitions.extend(own.flat_map(|it| it << shift..(it + 1) << shift));
-        }
-        partitions.sort_unstable();
-        partitions.dedup();
-        partitions
-    }
+/// Selects the nodes that a node connects to, and the voters.
+#[derive(Clone, Copy, Debug)]
+pub struct Topology<'a> {
+    pub(super) history: &'a History,
+}
 
+impl<'a> Topology<'a> {
     /// Returns the other replicas of `me`'s partitions in all active layouts.
-    pub fn co_replicas(&self, me: Uid) -> BTreeSet<Uid> {
+    pub fn co_replicas(self, me: Uid) -> BTreeSet<Uid> {
         self.find_co_replicas(me, |_, _| true)
     }
 
     /// Returns the nodes with which `me` keeps permanent links in a sparse cluster, in addition to
-    /// [`History::remote_neighbors`]. The relation is symmetric.
+    /// [`Topology::remote_neighbors`]. The relation is symmetric.
     ///
     /// These are the co-replicas with which it forms quorums: those in its own region, and those in
     /// any region for a global keyspace. A few adjacent members of its region are added, so that even
     /// a node without such co-replicas has peers that check its clock and remember its starts.
-    pub fn neighbors(&self, me: Uid) -> BTreeSet<Uid> {
-        let region = self.region_of(me);
-        let mut found =
-            self.find_co_replicas(me, |is_global, uid| is_global || self.region_of(uid) == region);
-        if let Some(slot) = self.head().slot(me) {
-            let (before, after) = self.head().members().split_at(slot.into());
+    pub fn neighbors(self, me: Uid) -> BTreeSet<Uid> {
+        let region = self.history.region_of(me);
+        let mut found = self.find_co_replicas(me, |is_global, uid| {
+            is_global || self.history.region_of(uid) == region
+        });
+        if let Some(slot) = self.history.head().slot(me) {
+            let (before, after) = self.history.head().members().split_at(slot.into());
             let ring = after[1..].iter().chain(before).filter(|it| Some(&it.region) == region);
             let adjacent =
                 ring.clone().take(ADJACENT_MEMBERS).chain(ring.rev().take(ADJACENT_MEMBERS));
-            found.extend(adjacent.map(|member| member.uid).filter(|uid| !self.is_lost(*uid)));
+            found.extend(
+                adjacent.map(|member| member.uid).filter(|uid| !self.history.is_lost(*uid)),
+            );
         }
         found
     }
@@ -62,9 +54,9 @@ impl History {
     /// Returns the members of other regions that check `me` for a rollback, which its own region
     /// cannot do if `me` is its only node, or if the whole region has been restored. Each member is
     /// paired with the next member of another region in UID order. The relation is symmetric.
-    pub fn remote_neighbors(&self, me: Uid) -> BTreeSet<Uid> {
-        let Some(slot) = self.head().slot(me) else { return BTreeSet::new() };
-        let (before, after) = self.head().members().split_at(slot.into());
+    pub fn remote_neighbors(self, me: Uid) -> BTreeSet<Uid> {
+        let Some(slot) = self.history.head().slot(me) else { return BTreeSet::new() };
+        let (before, after) = self.history.head().members().split_at(slot.into());
         let ring = after[1..].iter().chain(before);
         let is_remote = |it: &&Member| it.region != after[0].region;
         let next = ring.clone().take(REMOTE_DISTANCE_MAX).find(is_remote);
@@ -73,37 +65,55 @@ impl History {
         previous.take(REMOTE_DISTANCE_MAX).chain(next).map(|member| member.uid).collect()
     }
 
-    fn find_co_replicas(&self, me: Uid, is_selected: impl Fn(bool, Uid) -> bool) -> BTreeSet<Uid> {
+    fn find_co_replicas(self, me: Uid, is_selected: impl Fn(bool, Uid) -> bool) -> BTreeSet<Uid> {
         // Keyspaces with the same placement in every layout have the same replicas.
         let placement = |id: KeyspaceId| -> Vec<_> {
             let describe = |it: &Keyspace| (it.is_global, it.table());
-            self.layouts.iter().map(|layout| layout.keyspace_by_id(id).map(describe)).collect()
+            self.history
+                .layouts
+                .iter()
+                .map(|layout| layout.keyspace_by_id(id).map(describe))
+                .collect()
         };
         let distinct =
-            BTreeMap::from_iter(self.keyspaces().into_iter().map(|it| (placement(it), it)));
+            BTreeMap::from_iter(self.history.keyspaces().into_iter().map(|it| (placement(it), it)));
         let mut found = BTreeSet::new();
         for (placement, keyspace) in distinct {
             let is_global = placement.iter().flatten().any(|(is_global, _)| *is_global);
-            for partition in self.partitions_of(me, keyspace) {
-                let configs = self.partition_configs(keyspace, partition).into_iter();
+            for partition in self.history.partitions_of(me, keyspace) {
+                let configs = self.history.partition_configs(keyspace, partition).into_iter();
                 let replicas = configs.flat_map(|config| config.members);
                 found.extend(replicas.filter(|uid| is_selected(is_global, *uid)));
             }
         }
-        found.retain(|uid| *uid != me && !self.is_lost(*uid));
+        found.retain(|uid| *uid != me && !self.history.is_lost(*uid));
         found
     }
 
     /// Returns the voters, which are the members among which a majority is counted. Polling every
     /// member of a large cluster would take too long, so these are the members with the lowest UIDs that
     /// are not out. UIDs are random, so the voters are a sample of the cluster.
-    pub fn majority_sample(&self) -> Vec<&Member> {
-        let (head, members) = (self.head(), self.head().members().iter());
+    pub fn majority_sample(self) -> Vec<&'a Member> {
+        let (head, members) = (self.history.head(), self.history.head().members().iter());
         let has_voters = members.clone().any(|it| !head.outage(it.uid).is_out);
         members
             .filter(|it| !has_voters || !head.outage(it.uid).is_out)
             .take(MAJORITY_SAMPLE_MAX)
             .collect()
+    }
+
+    /// Returns whether node `me` should accept that it has been removed from the cluster.
+    /// `reported_by` contains the nodes that reported the removal.
+    ///
+    /// A majority of the others in [`Self::majority_sample`] must confirm the removal. One report is
+    /// not enough, because the removal may have been reverted without the reporting node's
+    /// knowledge. Nodes that are also leaving are not counted, because they may shut down before
+    /// they can be queried.
+    pub fn is_removal_confirmed(self, me: Uid, reported_by: &BTreeSet<Uid>) -> bool {
+        let stay =
+            self.majority_sample().into_iter().map(|member| member.uid).filter(|uid| *uid != me);
+        let confirmations = stay.clone().filter(|uid| reported_by.contains(uid)).count();
+        confirmations * 2 > stay.count()
     }
 }
 
@@ -125,9 +135,11 @@ mod tests {
             let expected =
                 Vec::from_iter(all.filter(|it| history.is_replica_of(me, keyspace, *it)));
             assert_eq!(history.partitions_of(me, keyspace), expected);
-            let neighbors = history.neighbors(me);
+            let neighbors = history.topology().neighbors(me);
             assert!(history.layouts().iter().all(|it| it.neighbors(me).is_subset(&neighbors)));
-            assert!(neighbors.iter().all(|other| history.neighbors(*other).contains(&me)));
+            assert!(
+                neighbors.iter().all(|other| history.topology().neighbors(*other).contains(&me))
+            );
         }
     }
 }

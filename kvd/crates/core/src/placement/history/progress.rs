@@ -1,7 +1,8 @@
 //! Computes the progress of each layout transition as a single ratio. All nodes report the same
 //! ratio, because they compute it from the shared layout history.
 
-use super::{History, ReplicaConfig, Uid};
+use super::Transitions;
+use super::{ReplicaConfig, Uid};
 use crate::id::KeyspaceId;
 use crate::placement::layout::Layout;
 use std::collections::BTreeMap;
@@ -174,19 +175,19 @@ impl TransitionProgress {
     }
 }
 
-impl History {
+impl Transitions<'_> {
     /// Returns the transition progress of each active layout, in layout order and without the nodes' reports.
     /// `sizes` returns the estimates with which a layout was planned.
     pub fn compute_progress(
-        &self,
+        self,
         sizes: impl Fn(&Layout) -> KeyspaceSizes,
     ) -> Vec<TransitionProgress> {
-        let sizes = Vec::from_iter(self.layouts.iter().map(|layout| sizes(layout)));
-        let partitions = f64::from(1_u32 << self.partition_bits());
-        let mut all = vec![TransitionProgress::default(); self.layouts.len()];
+        let sizes = Vec::from_iter(self.history.layouts.iter().map(|layout| sizes(layout)));
+        let partitions = f64::from(1_u32 << self.history.partition_bits());
+        let mut all = vec![TransitionProgress::default(); self.history.layouts.len()];
         self.for_each_in_transition(|keyspace, _, configs| {
             for config in configs.iter().filter(|config| !config.is_initial()) {
-                if let Some(at) = self.position(config.origin) {
+                if let Some(at) = self.history.position(config.origin) {
                     let bytes =
                         sizes[at].get(&keyspace).map_or(0.0, |size| *size as f64 / partitions);
                     all[at].add_config(config, configs, Volume { copies: 1.0, bytes });
@@ -196,7 +197,8 @@ impl History {
         for (at, progress) in all.iter_mut().enumerate() {
             let leavers = self.leaving_nodes(at);
             let gone = |uid: &&Uid| {
-                self.acknowledged.get(uid).and_then(|id| self.position(*id)) >= Some(at)
+                self.history.acknowledged.get(uid).and_then(|id| self.history.position(*id))
+                    >= Some(at)
             };
             progress.leaving_nodes =
                 (leavers.len() as u64, leavers.iter().filter(gone).count() as u64);
@@ -208,13 +210,14 @@ impl History {
 
     /// Returns the nodes that must hand off their data because the layout at index `at` removes
     /// them.
-    fn leaving_nodes(&self, at: usize) -> Vec<Uid> {
-        let layout = &self.layouts[at];
+    fn leaving_nodes(self, at: usize) -> Vec<Uid> {
+        let layout = &self.history.layouts[at];
         let removed = layout.removed().iter();
         let by_this =
-            removed.filter(|(uid, it)| it.stamp == layout.depth() && !self.is_lost(**uid));
+            removed.filter(|(uid, it)| it.stamp == layout.depth() && !self.history.is_lost(**uid));
         // Ignore nodes that were removed before the oldest active layout.
-        let is_here = |uid: &Uid| self.layouts[..at].iter().any(|it| it.member(*uid).is_some());
+        let is_here =
+            |uid: &Uid| self.history.layouts[..at].iter().any(|it| it.member(*uid).is_some());
         by_this.map(|(uid, _)| *uid).filter(is_here).collect()
     }
 }

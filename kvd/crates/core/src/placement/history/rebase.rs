@@ -1,7 +1,7 @@
 //! Updates the transition marks when layouts are added or pruned.
 
 use super::{BitSet, History, PartitionSet, TransitionMark, TransitionMarks};
-use crate::id::{KeyspaceId, LayoutId, Uid};
+use crate::id::{KeyspaceId, LayoutId};
 use proto_base::token::Token;
 use std::collections::BTreeMap;
 
@@ -34,14 +34,12 @@ impl History {
             }
             let bits = self.partition_bits().max(mark.synced.bits()).max(mark.closed.bits());
             for partition in mark.marked_partitions(bits) {
-                let which =
-                    (mark.synced.contains(bits, partition), mark.closed.contains(bits, partition));
                 let origin = origins.entry((*layout, *keyspace, bits, partition));
                 let origin = origin.or_insert_with(|| {
                     self.origin_at(*layout, *keyspace, Token::range(partition, bits).0)
                 });
                 if let Some(origin) = *origin {
-                    insert_marks(&mut out, (origin, *keyspace, *uid), (bits, partition), which);
+                    out.copy_partition((origin, *keyspace, *uid), mark, bits, partition);
                 }
             }
         }
@@ -63,33 +61,12 @@ impl History {
             // Keep a mark only for partitions in which its config survives.
             let bits = self.partition_bits().max(mark.synced.bits()).max(mark.closed.bits());
             for partition in mark.marked_partitions(bits) {
-                let (synced, closed) =
-                    (mark.synced.contains(bits, partition), mark.closed.contains(bits, partition));
                 let token = Token::range(partition, bits).0;
                 if self.origin_at(root, *keyspace, token) == Some(*layout) {
-                    insert_marks(
-                        &mut out,
-                        (root, *keyspace, *uid),
-                        (bits, partition),
-                        (synced, closed),
-                    );
+                    out.copy_partition((root, *keyspace, *uid), mark, bits, partition);
                 }
             }
         }
         out
-    }
-}
-
-fn insert_marks(
-    out: &mut TransitionMarks,
-    key: (LayoutId, KeyspaceId, Uid),
-    (bits, partition): (u32, u32),
-    (synced, closed): (bool, bool),
-) {
-    if synced {
-        out.mark_synced(key, bits, partition);
-    }
-    if closed {
-        out.mark_closed(key, bits, partition);
     }
 }

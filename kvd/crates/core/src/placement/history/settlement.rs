@@ -18,21 +18,70 @@ pub struct Exemptions {
     pub skips_handoffs: bool,
 }
 
-impl History {
-    /// Marks the newest layout as settled if [`Self::can_settle`] allows it, and returns whether it did.
-    pub fn settle(&mut self, now_ms: u64, exemptions: &Exemptions) -> bool {
-        self.can_settle(exemptions) && self.settle_now(now_ms)
-    }
+/// Decides whether the newest layout can settle, and which nodes it waits for.
+#[derive(Clone, Copy, Debug)]
+pub struct Settlement<'a> {
+    pub(super) history: &'a History,
+}
 
+impl Settlement<'_> {
     /// Returns whether all transitions to the newest layout are complete:
     ///
     /// - Every older config is retired.
     /// - Every new replica and every live replica has synced.
     /// - Every live member has acknowledged the layout, and no [`super::WaitReason`] applies to the others.
-    pub fn can_settle(&self, exemptions: &Exemptions) -> bool {
+    pub fn can_settle(self, exemptions: &Exemptions) -> bool {
         // Check the members first, because listing the partitions examines the whole ring.
         self.has_required_reports(exemptions)
-            && self.partitions_in_transition().iter().all(|it| self.has_moved(*it, exemptions))
+            && self
+                .history
+                .transitions()
+                .partitions_in_transition()
+                .iter()
+                .all(|it| self.has_moved(*it, exemptions))
+    }
+
+    /// Returns whether node `uid` has yet to acknowledge the newest layout or to hand off data.
+    pub fn is_awaiting(self, uid: Uid) -> bool {
+        !(self.history.has_acknowledged_head(uid) && self.history.holders().has_handed_off(uid))
+    }
+
+    fn has_required_reports(self, Exemptions { absent, skips_handoffs }: &Exemptions) -> bool {
+        let is_exempt = |uid: Uid| {
+            self.history.is_ordered()
+                && (absent.contains(&uid)
+                    || (*skips_handoffs && self.history.has_acknowledged_head(uid)))
+        };
+        let mut members = self.history.layouts.iter().flat_map(|layout| layout.members());
+        !self.history.is_settled()
+            && members.all(|it| {
+                !self.is_awaiting(it.uid) || self.history.is_lost(it.uid) || is_exempt(it.uid)
+            })
+            && absent.iter().all(|uid| self.find_acknowledgement_reason(*uid, absent).is_none())
+    }
+
+    fn has_moved(self, (keyspace, partition): KeyspacePartition, exemptions: &Exemptions) -> bool {
+        let configs = self.history.partition_configs(keyspace, partition);
+        let Some((newest, earlier)) = configs.split_last() else { return true };
+        // An absent replica that keeps the partition has merely missed some writes.
+        let is_exempt = |uid: Uid| {
+            self.history.is_ordered()
+                && newest.is_readable
+                && exemptions.absent.contains(&uid)
+                && !ReplicaConfig::is_new_replica(uid, earlier)
+        };
+        let is_done =
+            |uid: &Uid| newest.synced.contains(uid) || newest.lost.contains(uid) || is_exempt(*uid);
+        let needs_sync = !newest.initial && self.history.head().keyspace_by_id(keyspace).is_some();
+        earlier.iter().all(|config| config.is_retired)
+            && (!needs_sync || newest.members.iter().all(is_done))
+    }
+}
+
+impl History {
+    /// Marks the newest layout as settled if [`Settlement::can_settle`] allows it, and returns whether it did.
+    pub fn settle(&mut self, now_ms: u64, exemptions: &Exemptions) -> bool {
+        self.settlement().can_settle(exemptions) && self.settle_now(now_ms)
     }
 
     /// Settles the newest layout like [`Self::settle`], but checks only the given partitions. Used
@@ -43,47 +92,13 @@ impl History {
         exemptions: &Exemptions,
         parts: impl IntoIterator<Item = KeyspacePartition>,
     ) -> bool {
-        self.has_required_reports(exemptions)
-            && parts.into_iter().all(|it| self.has_moved(it, exemptions))
+        self.settlement().has_required_reports(exemptions)
+            && parts.into_iter().all(|it| self.settlement().has_moved(it, exemptions))
             && self.settle_now(now_ms)
     }
 
-    /// Returns whether node `uid` has yet to acknowledge the newest layout or to hand off data.
-    pub fn is_awaiting(&self, uid: Uid) -> bool {
-        !(self.has_acknowledged_head(uid) && self.has_handed_off(uid))
-    }
-
-    fn has_required_reports(&self, Exemptions { absent, skips_handoffs }: &Exemptions) -> bool {
-        let is_exempt = |uid: Uid| {
-            self.is_ordered()
-                && (absent.contains(&uid) || (*skips_handoffs && self.has_acknowledged_head(uid)))
-        };
-        let mut members = self.layouts.iter().flat_map(|layout| layout.members());
-        !self.is_settled()
-            && members
-                .all(|it| !self.is_awaiting(it.uid) || self.is_lost(it.uid) || is_exempt(it.uid))
-            && absent.iter().all(|uid| self.find_acknowledgement_reason(*uid, absent).is_none())
-    }
-
-    fn has_moved(&self, (keyspace, partition): KeyspacePartition, exemptions: &Exemptions) -> bool {
-        let configs = self.partition_configs(keyspace, partition);
-        let Some((newest, earlier)) = configs.split_last() else { return true };
-        // An absent replica that keeps the partition has merely missed some writes.
-        let is_exempt = |uid: Uid| {
-            self.is_ordered()
-                && newest.is_readable
-                && exemptions.absent.contains(&uid)
-                && !ReplicaConfig::is_new_replica(uid, earlier)
-        };
-        let is_done =
-            |uid: &Uid| newest.synced.contains(uid) || newest.lost.contains(uid) || is_exempt(*uid);
-        let needs_sync = !newest.initial && self.head().keyspace_by_id(keyspace).is_some();
-        earlier.iter().all(|config| config.is_retired)
-            && (!needs_sync || newest.members.iter().all(is_done))
-    }
-
     fn settle_now(&mut self, now_ms: u64) -> bool {
-        let former_holders = self.collect_former_holders();
+        let former_holders = self.holders().collect_former_holders();
         let settled = SettledLayout { at_ms: now_ms, past: Vec::new(), former_holders };
         self.settled.insert(self.head().id(), settled);
         // The settings applied to the transition that just ended. Reset them so that the next

@@ -1,9 +1,11 @@
 //! The steps that a node performs during a transition: syncing, closing and acknowledging.
 
+use super::Transitions;
 use super::{History, KeyspacePartition, QuorumGroup, ReplicaConfig};
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use proto_base::token::Token;
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 /// A task to synchronize one partition onto a node, so that the node counts as synced in a new
 /// replica configuration.
@@ -54,17 +56,17 @@ impl SyncSource {
     }
 }
 
-impl History {
+impl Transitions<'_> {
     /// Returns the pending partition sync tasks of node `me`. Tasks that have no usable source
     /// replicas are omitted.
-    pub fn sync_tasks(&self, me: Uid) -> Vec<SyncTask> {
+    pub fn sync_tasks(self, me: Uid) -> Vec<SyncTask> {
         self.sync_tasks_among(me, self.partitions_in_transition_of(me).iter().copied())
     }
 
     /// Returns the pending sync tasks of node `me` for the given partitions only. See
-    /// [`History::sync_tasks`].
+    /// [`Transitions::sync_tasks`].
     pub fn sync_tasks_among(
-        &self,
+        self,
         me: Uid,
         parts: impl IntoIterator<Item = KeyspacePartition>,
     ) -> Vec<SyncTask> {
@@ -78,8 +80,8 @@ impl History {
                 {
                     continue;
                 }
-                let place = (keyspace, partition, self.partition_bits());
-                tasks.extend(build_sync_task(me, place, configs, at));
+                let bits = self.history.partition_bits();
+                tasks.extend(build_sync_task(me, keyspace, partition, bits, configs, at));
             }
         });
         tasks
@@ -91,8 +93,9 @@ impl History {
     /// The old replicas stop receiving writes after the switch, so switching earlier would leave the
     /// partition with fewer complete replicas. This applies to a new replica that is down too, until
     /// it is removed as dead.
-    pub fn unsynced_new_replicas(&self, task: &SyncTask) -> Vec<Uid> {
-        let configs = self.configs(task.keyspace, Token::range(task.partition, task.bits).0);
+    pub fn unsynced_new_replicas(self, task: &SyncTask) -> Vec<Uid> {
+        let configs =
+            self.history.configs(task.keyspace, Token::range(task.partition, task.bits).0);
         let held = |uid: &Uid| {
             let readable = configs.iter().filter(|it| it.is_readable && it.origin != task.origin);
             readable.into_iter().any(|config| config.members.contains(uid))
@@ -101,9 +104,11 @@ impl History {
         let members = config
             .into_iter()
             .flat_map(|config| config.members.iter().filter(|uid| !config.synced.contains(uid)));
-        members.copied().filter(|uid| !held(uid) && !self.is_lost(*uid)).collect()
+        members.copied().filter(|uid| !held(uid) && !self.history.is_lost(*uid)).collect()
     }
+}
 
+impl History {
     /// Returns a copy of the history in which node `me` is marked as synced for each task in
     /// `done`.
     pub fn with_synced(&self, me: Uid, done: &[SyncTask]) -> Self {
@@ -124,7 +129,10 @@ impl History {
     /// stopped serving reads under every superseded replica configuration. Returns `None` if
     /// nothing would change.
     pub fn with_closed(&self, me: Uid) -> Option<Self> {
-        self.with_closed_among(me, self.partitions_in_transition_of(me).iter().copied())
+        self.with_closed_among(
+            me,
+            self.transitions().partitions_in_transition_of(me).iter().copied(),
+        )
     }
 
     /// Behaves like [`History::with_closed`], but closes superseded replica configurations only in
@@ -135,7 +143,7 @@ impl History {
         parts: impl IntoIterator<Item = KeyspacePartition>,
     ) -> Option<Self> {
         let (mut next, bits, mut any) = (Cow::Borrowed(self), self.partition_bits(), false);
-        self.for_each_in_transition_among(parts, |keyspace, partition, configs| {
+        self.transitions().for_each_in_transition_among(parts, |keyspace, partition, configs| {
             let flipped = || configs.iter().filter(|config| config.is_readable);
             for (at, config) in configs.iter().enumerate() {
                 let ours = config.members.contains(&me) && !config.closed.contains(&me);
@@ -169,6 +177,13 @@ impl History {
     pub fn has_acknowledged_head(&self, me: Uid) -> bool {
         self.acknowledged.get(&me) == Some(&self.head().id())
     }
+
+    /// Records that `me` stores nothing that the newest layout forbids.
+    pub fn with_handoff_report(mut self, me: Uid) -> Self {
+        self.settled.values_mut().for_each(|settled| _ = settled.former_holders.remove(&me));
+        let report = BTreeMap::from([(me, self.head().id())]);
+        self.with_handed_off(&report)
+    }
 }
 
 /// Builds the sync task of node `me` for the replica configuration at index `at`, or returns `None`
@@ -179,7 +194,9 @@ impl History {
 /// number of replicas that have not been removed as dead.
 fn build_sync_task(
     me: Uid,
-    (keyspace, partition, bits): (KeyspaceId, u32, u32),
+    keyspace: KeyspaceId,
+    partition: u32,
+    bits: u32,
     configs: &[ReplicaConfig],
     at: usize,
 ) -> Option<SyncTask> {

@@ -25,7 +25,7 @@ fn make_child_layout(history: &History, change: Change) -> Layout {
 
 /// Performs every transition step available to `me`, assuming that all synchronization succeeds.
 fn run_transition_steps(history: &History, me: Uid) -> History {
-    let tasks = history.sync_tasks(me);
+    let tasks = history.transitions().sync_tasks(me);
     let mut next = history.with_synced(me, &tasks);
     if let Some(closed) = next.with_closed(me) {
         next = closed;
@@ -65,15 +65,21 @@ fn adding_a_node_goes_through_learn_sync_flip_and_close() {
     // Learn: a coordinator that does not know the new layout cannot write to the partitions that
     // move.
     let old = first.head().id();
-    assert_eq!(next.check_write((old, &[]), default_keyspace_id(), moved), ConfigCoverage::Stale);
-    assert_eq!(next.check_write((old, &[]), default_keyspace_id(), kept), ConfigCoverage::Known);
     assert_eq!(
-        first.check_write((next.head().id(), &[]), default_keyspace_id(), kept),
+        next.fencing().check_write(old, &[], default_keyspace_id(), moved),
+        ConfigCoverage::Stale
+    );
+    assert_eq!(
+        next.fencing().check_write(old, &[], default_keyspace_id(), kept),
+        ConfigCoverage::Known
+    );
+    assert_eq!(
+        first.fencing().check_write(next.head().id(), &[], default_keyspace_id(), kept),
         ConfigCoverage::Ahead
     );
 
     // Sync: the fourth node must synchronize with two of the three old replicas.
-    let tasks = next.sync_tasks(fourth.uid);
+    let tasks = next.transitions().sync_tasks(fourth.uid);
     let task = tasks.iter().find(|task| Token::range(task.partition, 8).0 == moved).unwrap();
     assert_eq!((task.needed, task.candidates.len(), task.is_new), (2, 3, true));
     assert_eq!((task.origin, task.source_layout), (next.head().id(), old));
@@ -83,18 +89,18 @@ fn adding_a_node_goes_through_learn_sync_flip_and_close() {
 
     // Flip.
     let kept_by = new(&once).members.iter().copied().find(|uid| *uid != fourth.uid).unwrap();
-    let twice = once.with_synced(kept_by, &once.sync_tasks(kept_by));
+    let twice = once.with_synced(kept_by, &once.transitions().sync_tasks(kept_by));
     assert!(new(&twice).is_readable && !twice.configs(default_keyspace_id(), moved)[0].is_retired);
 
     // Close: the replicas of the old set close it.
     let closed = twice.with_closed(kept_by).unwrap();
     assert_eq!(
-        closed.check_read(kept_by, old, default_keyspace_id(), moved),
+        closed.fencing().check_read(kept_by, old, default_keyspace_id(), moved),
         ConfigCoverage::Stale
     );
     let new_id = next.head().id();
     assert_eq!(
-        closed.check_read(kept_by, new_id, default_keyspace_id(), moved),
+        closed.fencing().check_read(kept_by, new_id, default_keyspace_id(), moved),
         ConfigCoverage::Known
     );
     let acknowledged = closed.with_closed(fourth.uid).unwrap();
@@ -118,7 +124,10 @@ fn adding_a_node_goes_through_learn_sync_flip_and_close() {
     assert_eq!(end.head().id(), new_id);
     assert_eq!(end.settled()[&new_id].past[0].id, old);
     assert!(end.marks().is_empty() && end.contains_layout(old));
-    assert_eq!(end.check_write((old, &[]), default_keyspace_id(), kept), ConfigCoverage::Stale);
+    assert_eq!(
+        end.fencing().check_write(old, &[], default_keyspace_id(), kept),
+        ConfigCoverage::Stale
+    );
 }
 
 #[test]
@@ -132,7 +141,7 @@ fn quorum_change_uses_the_same_transition_as_a_replica_change() {
     assert_eq!((configs[0].r, configs[0].w, configs[1].r, configs[1].w), (2, 2, 1, 3));
     assert!(configs[0].is_readable && !configs[1].is_readable);
     let me = configs[0].members[0];
-    let task = &next.sync_tasks(me)[0];
+    let task = &next.transitions().sync_tasks(me)[0];
     assert_eq!((task.needed, task.is_new), (2, false));
     assert!(task.candidates.contains(&me), "the node should be one of its own candidates");
     assert!(run_to_completion(next).is_settled());
@@ -297,12 +306,19 @@ fn coordinator_missing_an_intermediate_merge_is_stale() {
             |config: &ReplicaConfig| received.iter().any(|it| it.origin == config.origin);
         if open.iter().any(|config| !config.is_retired && !is_received(config)) {
             missed += 1;
-            let covers = replica.check_write((all.head().id(), &[]), default_keyspace_id(), token);
+            let covers =
+                replica.fencing().check_write(all.head().id(), &[], default_keyspace_id(), token);
             assert_eq!(covers, ConfigCoverage::Stale);
             // A node also cannot be a sync source for a config that it does not know.
             let origin = open.iter().find(|config| !is_received(config)).unwrap().origin;
             let may = |history: &History, under: &ReplicaConfig| {
-                history.check_sync_source(me, (origin, under.origin), default_keyspace_id(), token)
+                history.fencing().check_sync_source(
+                    me,
+                    origin,
+                    under.origin,
+                    default_keyspace_id(),
+                    token,
+                )
             };
             assert_eq!(may(&all, &received[0]), ConfigCoverage::Ahead);
             assert_eq!(may(&replica, &open[0]), ConfigCoverage::Known);
@@ -314,9 +330,14 @@ fn coordinator_missing_an_intermediate_merge_is_stale() {
                 token,
                 None,
             );
-            let known = (replica.head().id(), &parties.unwrap().origins[..]);
+            let origins = parties.unwrap().origins;
             assert_eq!(
-                replica.check_write(known, default_keyspace_id(), token),
+                replica.fencing().check_write(
+                    replica.head().id(),
+                    &origins,
+                    default_keyspace_id(),
+                    token
+                ),
                 ConfigCoverage::Known
             );
         }
@@ -331,7 +352,7 @@ fn sync_is_recorded_under_the_current_config_origin() {
     for member in all.head().members() {
         // The node starts synchronizing before it learns of the smaller merge and finishes
         // afterwards.
-        let tasks = all.sync_tasks(member.uid);
+        let tasks = all.transitions().sync_tasks(member.uid);
         let done = all.merge(&less).unwrap().with_synced(member.uid, &tasks);
         let of_less = |((layout, ..), _): (&(LayoutId, _, _), _)| *layout == less.head().id();
         renamed += done.marks().iter().filter(|it| of_less(*it)).count();
@@ -361,15 +382,15 @@ fn losing_a_synced_replica_does_not_make_config_readable() {
     let moved = open.next().expect("the sixth node should receive a partition");
     let of = |history: &History| history.configs(default_keyspace_id(), moved)[1].clone();
     let [lost_node, synced, empty] = of(&next).members[..] else { panic!("expected 3 replicas") };
-    let next = next.with_synced(lost_node, &next.sync_tasks(lost_node));
-    let next = next.with_synced(synced, &next.sync_tasks(synced));
+    let next = next.with_synced(lost_node, &next.transitions().sync_tasks(lost_node));
+    let next = next.with_synced(synced, &next.transitions().sync_tasks(synced));
     assert!(!of(&next).is_readable);
     let next = next
         .with_child(make_child_layout(&next, Change::Remove { uid: lost_node, lost: true }))
         .unwrap();
     assert_eq!(of(&next).write_quorum(3), 2);
     assert!(!of(&next).is_readable, "a read with R=1 could reach the empty replica");
-    let next = next.with_synced(empty, &next.sync_tasks(empty));
+    let next = next.with_synced(empty, &next.transitions().sync_tasks(empty));
     assert!(of(&next).is_readable);
 }
 
@@ -420,7 +441,7 @@ fn splitting_partitions_preserves_configs() {
     let next = first.with_child(make_child_layout(&first, Change::Add(more.remove(0)))).unwrap();
     assert_eq!((next.head().partition_bits(), next.partition_bits()), (9, 9));
     let mut open = 0;
-    next.for_each_in_transition(|_, _, _| open += 1);
+    next.transitions().for_each_in_transition(|_, _, _| open += 1);
     assert!((1..=140).contains(&open), "{open} of 512 partitions moved when the 13th node joined");
     assert!(run_to_completion(next).is_settled());
 }
@@ -434,7 +455,8 @@ fn sync_marks_keep_their_range_when_partitions_split() {
     (tuned.r, tuned.w) = (1, 3);
     let next = first.with_child(make_child_layout(&first, Change::SetKeyspace(tuned))).unwrap();
     let me = next.head().members()[0].uid;
-    let task = next.sync_tasks(me).into_iter().find(|task| task.partition > 1).unwrap();
+    let task =
+        next.transitions().sync_tasks(me).into_iter().find(|task| task.partition > 1).unwrap();
     // The node learns of a new member while it is synchronizing.
     let finer = next.with_child(make_child_layout(&next, Change::Add(more.remove(0)))).unwrap();
     assert_eq!((next.partition_bits(), finer.partition_bits()), (8, 9));
@@ -482,12 +504,12 @@ fn sync_prefers_an_intact_config_over_a_newer_degraded_one() {
     let next = first.with_child(make_child_layout(&first, Change::Add(fourth.clone()))).unwrap();
     // The new node dies after its copies have become readable but before the old configs are
     // closed.
-    let flipped = next.with_synced(fourth.uid, &next.sync_tasks(fourth.uid));
+    let flipped = next.with_synced(fourth.uid, &next.transitions().sync_tasks(fourth.uid));
     let lost_node = Change::Remove { uid: fourth.uid, lost: true };
     let dead = flipped.with_child(make_child_layout(&flipped, lost_node)).unwrap();
     let mut again = 0;
     for member in dead.head().members() {
-        for task in dead.sync_tasks(member.uid) {
+        for task in dead.transitions().sync_tasks(member.uid) {
             let token = Token::range(task.partition, task.bits).0;
             let old = &dead.configs(default_keyspace_id(), token)[0];
             assert_eq!((task.source_layout, task.needed), (old.origin, 1), "{task:?}");
@@ -552,7 +574,7 @@ fn progress_is_monotonic_and_continues_after_the_transfer() {
             return true;
         }
         let at = history.layouts().iter().position(|layout| layout.id() == op).unwrap();
-        let progress = &history.compute_progress(|_| KeyspaceSizes::new())[at];
+        let progress = &history.transitions().compute_progress(|_| KeyspaceSizes::new())[at];
         let (ratio, last) = (progress.ratio(), *seen.last().unwrap());
         assert!(ratio >= last && ratio < 1.0, "{ratio} after {last}: {progress:?}");
         assert_eq!((progress.copies, progress.leaving_nodes.0), (256, 1));
@@ -564,7 +586,7 @@ fn progress_is_monotonic_and_continues_after_the_transfer() {
     };
     for _ in 0..8 {
         for me in now.members().iter().map(|member| member.uid) {
-            for tasks in now.sync_tasks(me).chunks(32) {
+            for tasks in now.transitions().sync_tasks(me).chunks(32) {
                 now = now.with_synced(me, tasks);
                 observe(&now);
             }
@@ -575,12 +597,13 @@ fn progress_is_monotonic_and_continues_after_the_transfer() {
     assert!(observe(&now));
     // Copies that are fetched but not yet synced count too, and are never counted twice.
     let ratio = |history: &History, fetched: f64| {
-        let mut progress = history.compute_progress(|_| KeyspaceSizes::new()).remove(1);
+        let mut progress =
+            history.transitions().compute_progress(|_| KeyspaceSizes::new()).remove(1);
         progress.by_node.get_mut(&fourth.uid).unwrap().report.fetched.copies = fetched;
         progress.ratio()
     };
     assert_eq!([0.0, 128.0, 999.0].map(|fetched| ratio(&open, fetched)), [0.0, 0.475, 0.95]);
-    let all = open.with_synced(fourth.uid, &open.sync_tasks(fourth.uid));
+    let all = open.with_synced(fourth.uid, &open.transitions().sync_tasks(fourth.uid));
     assert_eq!(ratio(&all, 256.0), ratio(&all, 0.0));
     let steps = seen.windows(2).filter(|pair| pair[0] < pair[1]).count();
     assert_eq!(steps, 256 / 32, "each batch of copies should advance the ratio: {seen:?}");
@@ -605,21 +628,21 @@ fn removal_needs_confirmation_from_a_majority_of_remaining_nodes() {
         first.with_child(first.head().with_changes(&changes, Vec::new(), None).unwrap()).unwrap();
     let received = |at: &[usize]| at.iter().map(|at| uids[*at]).collect::<BTreeSet<Uid>>();
     assert!(
-        two.is_removal_confirmed(uids[4], &received(&[0, 1])),
+        two.topology().is_removal_confirmed(uids[4], &received(&[0, 1])),
         "both remaining nodes confirm the removal"
     );
     assert!(
-        !two.is_removal_confirmed(uids[4], &received(&[0])),
+        !two.topology().is_removal_confirmed(uids[4], &received(&[0])),
         "one confirmation should not be a majority"
     );
     assert!(
-        !two.is_removal_confirmed(uids[4], &received(&[2, 3])),
+        !two.topology().is_removal_confirmed(uids[4], &received(&[2, 3])),
         "leaving nodes should not count"
     );
     // A node that has not seen the change needs a majority of all the members that it knows.
-    assert!(!first.is_removal_confirmed(uids[4], &received(&[0, 1])));
-    assert!(first.is_removal_confirmed(uids[4], &received(&[0, 1, 2])));
-    assert!(!first.is_removal_confirmed(uids[4], &received(&[])));
+    assert!(!first.topology().is_removal_confirmed(uids[4], &received(&[0, 1])));
+    assert!(first.topology().is_removal_confirmed(uids[4], &received(&[0, 1, 2])));
+    assert!(!first.topology().is_removal_confirmed(uids[4], &received(&[])));
 }
 
 #[test]
@@ -634,7 +657,7 @@ fn concurrently_created_keyspace_syncs_from_both_replica_sets() {
     let id = both.head().keyspace("k").unwrap().id();
     let me = both.head().members()[0].uid;
     let tasks: Vec<SyncTask> =
-        both.sync_tasks(me).into_iter().filter(|task| task.keyspace == id).collect();
+        both.transitions().sync_tasks(me).into_iter().filter(|task| task.keyspace == id).collect();
     assert!(!tasks.is_empty());
     for task in &tasks {
         let mut from: Vec<LayoutId> =
@@ -645,7 +668,10 @@ fn concurrently_created_keyspace_syncs_from_both_replica_sets() {
         assert!(task.extra_sources.iter().all(|source| source.needed > 0));
     }
     assert!(
-        both.sync_tasks(me).iter().all(|task| task.keyspace == id || task.extra_sources.is_empty())
+        both.transitions()
+            .sync_tasks(me)
+            .iter()
+            .all(|task| task.keyspace == id || task.extra_sources.is_empty())
     );
     assert!(run_to_completion(both).is_settled());
 }
@@ -680,7 +706,7 @@ fn old_replica_no_longer_owns_key_after_transition() {
     let (first, fourth) = make_cluster_and_new_member();
     let next = first.with_child(make_child_layout(&first, Change::Add(fourth.clone()))).unwrap();
     let token = |part: &KeyspacePartition| Token::range(part.1, 8).0;
-    let moved = next.partitions_in_transition().iter().map(token).next().unwrap();
+    let moved = next.transitions().partitions_in_transition().iter().map(token).next().unwrap();
     let old = next.configs(default_keyspace_id(), moved)[0].members.clone();
     let new = next.configs(default_keyspace_id(), moved)[1].members.clone();
     let leaver = *old.iter().find(|uid| !new.contains(uid)).unwrap();
@@ -831,14 +857,14 @@ fn keyspace_creations_have_their_own_limit_and_leave_other_keyspaces_stable() {
         history.stable_origin(KeyspaceId::from_name("k9")),
         Some(history.layouts()[10].id())
     );
-    assert!(history.partitions_in_transition().is_empty());
+    assert!(history.transitions().partitions_in_transition().is_empty());
 
     let grown =
         history.with_child(make_child_layout(&history, Change::Add(fourth.clone()))).unwrap();
     assert_eq!(grown.stable_origin(default_keyspace_id()), None);
-    let own = grown.partitions_in_transition_of(fourth.uid);
-    assert!(!own.is_empty() && own == grown.partitions_in_transition());
-    assert_eq!(grown.released_partition_count(first.head().members()[0].uid), 0);
+    let own = grown.transitions().partitions_in_transition_of(fourth.uid);
+    assert!(!own.is_empty() && own == grown.transitions().partitions_in_transition());
+    assert_eq!(grown.transitions().released_partition_count(first.head().members()[0].uid), 0);
 }
 
 #[test]

@@ -8,39 +8,24 @@
 //! also fences that key in the old one. This does not hold while a partition has several replica
 //! sets, so a linearizable keyspace cannot be truncated during its rebalancing.
 
-use super::{History, QuorumGroup, ReplicaConfig};
+use super::Fencing;
+use super::QuorumGroup;
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use std::collections::BTreeSet;
 
-impl History {
-    /// Returns whether an active layout contains `keyspace`, but the newest layout does not.
-    pub fn is_dropped(&self, keyspace: KeyspaceId) -> bool {
-        !self.is_settled()
-            && self.head().keyspace_by_id(keyspace).is_none()
-            && !self.change_points(keyspace).is_empty()
-    }
-
-    /// Returns whether any partition of `keyspace` has more than one active replica configuration.
-    pub fn is_rebalancing(&self, keyspace: KeyspaceId) -> bool {
-        let mut partitions = self.partitions_in_transition().iter();
-        partitions.any(|&(id, partition)| {
-            let is_active = |config: &&ReplicaConfig| !config.is_retired;
-            id == keyspace
-                && self.partition_configs(id, partition).iter().filter(is_active).count() > 1
-        })
-    }
-
+impl Fencing<'_> {
     /// Returns whether all keyspaces that the layout `id` truncated are fenced, or `None` if that
     /// layout is not active or truncated nothing.
-    pub fn is_truncation_complete(&self, id: LayoutId) -> Option<bool> {
-        let at = self.position(id)?;
-        let mut truncated = self.layouts[at].truncated().peekable();
+    pub fn is_truncation_complete(self, id: LayoutId) -> Option<bool> {
+        let at = self.history.position(id)?;
+        let mut truncated = self.history.layouts[at].truncated().peekable();
         truncated.peek()?;
         let has_acknowledged = |uid: Uid| {
-            let acknowledged = self.acknowledged.get(&uid).and_then(|id| self.position(*id));
-            acknowledged.is_some_and(|newest| self.has_ancestor(newest, at))
+            let acknowledged =
+                self.history.acknowledged.get(&uid).and_then(|id| self.history.position(*id));
+            acknowledged.is_some_and(|newest| self.history.has_ancestor(newest, at))
         };
-        let informed = self.members().into_iter().map(|member| member.uid);
+        let informed = self.history.members().into_iter().map(|member| member.uid);
         let informed = informed.filter(|uid| has_acknowledged(*uid)).collect();
         Some(truncated.all(|keyspace| self.is_fenced_by(keyspace, &informed)))
     }
@@ -49,23 +34,24 @@ impl History {
     ///
     /// A majority of the members must also be informed. The next truncation consults a majority
     /// first, so it cannot create the same generation again and keep the writes made in between.
-    pub fn is_fenced_by(&self, keyspace: KeyspaceId, informed: &BTreeSet<Uid>) -> bool {
-        let members = self.majority_sample();
+    pub fn is_fenced_by(self, keyspace: KeyspaceId, informed: &BTreeSet<Uid>) -> bool {
+        let members = self.history.topology().majority_sample();
         let informed_members = members.iter().filter(|it| informed.contains(&it.uid)).count();
         let lacks_quorum = |group: QuorumGroup<'_>| group.is_fenced(|uid| informed.contains(&uid));
         let is_partition_fenced = |partition: u32| {
-            let configs = self.partition_configs(keyspace, partition);
+            let configs = self.history.partition_configs(keyspace, partition);
             configs.iter().all(|config| config.is_retired || config.groups().all(lacks_quorum))
         };
         2 * informed_members > members.len()
-            && (0..1 << self.partition_bits()).all(is_partition_fenced)
+            && (0..1 << self.history.partition_bits()).all(is_partition_fenced)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+
     use crate::placement::history::ConfigCoverage;
+    use crate::placement::history::History;
     use crate::placement::layout::samples::sample_layout;
     use crate::placement::layout::{Change, Keyspace};
     use crate::placement::preference::compute_replica_sets;
@@ -93,8 +79,11 @@ mod tests {
         assert_eq!(after.head().tables(), before.head().tables());
         let (stale, token) = (before.head().id(), Token(7));
         let replica = before.configs(old.id(), token)[0].members[0];
-        assert_eq!(after.check_write((stale, &[]), old.id(), token), ConfigCoverage::Stale);
-        assert_eq!(after.check_read(replica, stale, old.id(), token), ConfigCoverage::Stale);
+        assert_eq!(after.fencing().check_write(stale, &[], old.id(), token), ConfigCoverage::Stale);
+        assert_eq!(
+            after.fencing().check_read(replica, stale, old.id(), token),
+            ConfigCoverage::Stale
+        );
         assert!(compute_replica_sets(&after, old.id(), token, None).is_none());
         assert_eq!(default_keyspace(&truncate(&after)).generation, 2);
     }
@@ -109,7 +98,7 @@ mod tests {
             let id = history.head().id();
             for (count, member) in (1..).zip(history.members()) {
                 history = history.with_closed(member.uid).unwrap();
-                let is_complete = history.is_truncation_complete(id);
+                let is_complete = history.fencing().is_truncation_complete(id);
                 assert_eq!(is_complete, Some(count >= needed), "R={r} W={w}, {count} nodes");
             }
         }

@@ -99,7 +99,8 @@ impl Keyspace {
         compute_keyspace_id(
             self.name_at_creation(),
             self.generation,
-            (self.group_by, self.is_linearizable()),
+            self.group_by,
+            self.is_linearizable(),
         )
     }
 
@@ -266,7 +267,8 @@ impl Keyspace {
 fn compute_keyspace_id(
     name: &str,
     generation: u32,
-    (group_by, is_linearizable): (Option<u8>, bool),
+    group_by: Option<u8>,
+    is_linearizable: bool,
 ) -> KeyspaceId {
     let recreated = (generation > 0).then(|| format!("{name}\0{generation}")); // names cannot contain a zero byte
     let name = recreated.as_deref().unwrap_or(name);
@@ -295,7 +297,7 @@ pub(super) struct DroppedKeyspace {
 
 impl DroppedKeyspace {
     pub(super) fn id(&self) -> KeyspaceId {
-        compute_keyspace_id(&self.name, self.generation, (self.group_by, self.was_linearizable))
+        compute_keyspace_id(&self.name, self.generation, self.group_by, self.was_linearizable)
     }
 
     pub(super) fn new(keyspace: Keyspace, stamp: u64) -> Self {

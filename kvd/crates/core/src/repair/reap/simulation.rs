@@ -373,7 +373,8 @@ fn counter_with_reset_requires_cluster_confirmation_for_removal() {
         let local = Some(cluster.copies[0].clone());
         let done = RecentIncrements::default().coordinate(
             local,
-            (&intent, 1),
+            &intent,
+            1,
             |_| 0,
             cluster.make_dot_source(),
         );

@@ -53,13 +53,14 @@ impl RecentIncrements {
     pub fn coordinate(
         &mut self,
         local: Option<Object>,
-        (intent, delta): (&WriteIntent, i64),
+        intent: &WriteIntent,
+        delta: i64,
         checksum: impl FnOnce(&[u8]) -> u32,
         dot_source: DotSource<'_>,
     ) -> Result<AppliedWrite, WriteRejection> {
         let mut object = intent.base_object(local);
         self.record_increments_from(&object); // the node may have restarted since the first attempt
-        if let Some(dot) = self.find_earlier_attempt((intent.record.request, delta), &object) {
+        if let Some(dot) = self.find_earlier_attempt(intent.record.request, delta, &object) {
             return Ok(AppliedWrite { object, dot, ceiling: None });
         }
         if intent.skew_repair.is_some() {
@@ -69,7 +70,7 @@ impl RecentIncrements {
         i64::try_from(sum).map_err(|_| WriteRejection::NotANumber)?;
         let done = match intent.uses_metadata || object.metadata.has_counter() {
             true => object.add_to_shard(intent, delta, dot_source)?,
-            false => object.add_to_sibling((&intent.record, delta), checksum, dot_source)?,
+            false => object.add_to_sibling(&intent.record, delta, checksum, dot_source)?,
         };
         self.record_increments_from(&done.object);
         Ok(done)
@@ -101,11 +102,7 @@ impl RecentIncrements {
 
     /// Returns the dot of an earlier attempt of the same increment, if that attempt has already
     /// been applied to `copy`.
-    fn find_earlier_attempt(
-        &self,
-        (request, delta): (RequestId, i64),
-        copy: &Object,
-    ) -> Option<Dot> {
+    fn find_earlier_attempt(&self, request: RequestId, delta: i64, copy: &Object) -> Option<Dot> {
         let made = |holder, request| self.versions.get(&(holder, request)).copied();
         let mut shards = copy.metadata.counter().into_iter().flat_map(|counter| &counter.shards);
         let in_shard = shards.find_map(|(&actor, shard)| {
@@ -197,7 +194,8 @@ impl Object {
 
     fn add_to_sibling(
         self,
-        (template, delta): (&Record, i64),
+        template: &Record,
+        delta: i64,
         checksum: impl FnOnce(&[u8]) -> u32,
         dot_source: DotSource<'_>,
     ) -> Result<AppliedWrite, WriteRejection> {
@@ -287,7 +285,7 @@ mod tests {
             let copy = Some(self.copy.clone());
             self.copy = self
                 .increments
-                .coordinate(copy, (&template, delta), crc32fast::hash, dot_source)?
+                .coordinate(copy, &template, delta, crc32fast::hash, dot_source)?
                 .object;
             self.copy.sum(1)
         }

@@ -257,7 +257,7 @@ mod tests {
             fresh_actor: Actor(actor),
         };
         let mut increments = RecentIncrements::default();
-        increments.coordinate(Some(base.clone()), (&add, 1), |_| 0, source).unwrap().object
+        increments.coordinate(Some(base.clone()), &add, 1, |_| 0, source).unwrap().object
     }
 
     #[test]

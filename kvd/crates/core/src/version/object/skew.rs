@@ -98,12 +98,8 @@ mod tests {
         let clock = &mut HybridClock::resume(Counter(0));
         let source =
             DotSource { incarnation: Incarnation(1), clock, now_ms, fresh_actor: Actor(now_ms) };
-        let done = RecentIncrements::default().coordinate(
-            Some(object.clone()),
-            (&intent, 1),
-            |_| 0,
-            source,
-        );
+        let done =
+            RecentIncrements::default().coordinate(Some(object.clone()), &intent, 1, |_| 0, source);
         Object::decode(done.unwrap().object.encode().into()).unwrap()
     }
 

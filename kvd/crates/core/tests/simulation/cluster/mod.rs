@@ -580,7 +580,7 @@ impl Sim {
 
     fn deliver(&mut self, Envelope { from, to, starts, body }: Envelope) {
         let is_cut = !self.nodes[to].is_up || self.group[from] != self.group[to];
-        if is_cut || !self.is_from_latest_start((from, to), starts) {
+        if is_cut || !self.is_from_latest_start(from, to, starts) {
             return;
         }
         let carries_layouts = matches!(body, Message::Gossip(_) | Message::SyncRequest(_));
@@ -590,16 +590,16 @@ impl Sim {
         match body {
             Message::Gossip(history) => self.merge_history(to, &history),
             Message::Store { op, key, copy, known } => {
-                self.on_store_request((from, to), op, (key, copy), known)
+                self.on_store_request(from, to, op, key, copy, known)
             }
             Message::Hint { op, key, copy } => {
                 self.nodes[to].hints[key] |= copy;
                 self.send(to, from, Message::StoreResponse { op, is_stale: false });
             }
             Message::StoreResponse { op, is_stale } => self.on_store_response(op, from, is_stale),
-            Message::Read { op, key, under } => self.on_read_request((from, to), op, key, under),
+            Message::Read { op, key, under } => self.on_read_request(from, to, op, key, under),
             Message::ReadResponse { op, copy } => self.on_read_response(op, from, copy),
-            Message::SyncRequest(compare) => self.on_sync_request((from, to), compare),
+            Message::SyncRequest(compare) => self.on_sync_request(from, to, compare),
             Message::SyncResponse { compare, copy } => {
                 self.on_sync_response(to, from, &compare, copy)
             }
@@ -617,7 +617,7 @@ impl Sim {
                 self.on_paxos_response(op, uid_for_node(from), is_take, paxos_response)
             }
             Message::RegisterRead { op, key, under } => {
-                let copy = self.read_accepted((from, to), key, under);
+                let copy = self.read_accepted(from, to, key, under);
                 self.send(to, from, Message::RegisterReadResponse { op, copy });
             }
             Message::RegisterReadResponse { op, copy } => {
@@ -625,10 +625,10 @@ impl Sim {
             }
             Message::Learn { key, register } => self.learn_register(to, key, &register),
             Message::Repair { key, register, under } => {
-                self.on_repair_request((from, to), key, (&register, under));
+                self.on_repair_request(from, to, key, &register, under);
             }
             Message::RepairResponse { key, register, under, through } => {
-                self.on_repair_response((from, to), key, (&register, through), under);
+                self.on_repair_response(from, to, key, &register, through, under);
             }
         }
     }

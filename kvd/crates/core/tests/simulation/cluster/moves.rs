@@ -128,7 +128,7 @@ impl Sim {
     fn begin_sync(&mut self, at: usize) {
         let (me, history) = (uid_for_node(at), Arc::clone(&self.nodes[at].history));
         self.nodes[at].sync = None;
-        let tasks = history.sync_tasks_among(me, self.key_partitions(&history));
+        let tasks = history.transitions().sync_tasks_among(me, self.key_partitions(&history));
         if tasks.is_empty() {
             return;
         }
@@ -227,7 +227,8 @@ impl Sim {
                 at,
                 from,
                 request,
-                (&copy.register, copy.promised_through),
+                &copy.register,
+                copy.promised_through,
             );
         }
         self.merge_copy(at, request.key, &copy);

@@ -117,7 +117,7 @@ impl Sim {
 
     /// Records the restart count in an incoming message. Returns `false` if the sender is known to
     /// have restarted since it sent the message.
-    pub(super) fn is_from_latest_start(&mut self, (from, to): (usize, usize), starts: u64) -> bool {
+    pub(super) fn is_from_latest_start(&mut self, from: usize, to: usize, starts: u64) -> bool {
         let known = &mut self.nodes[to].registers.starts[from];
         *known = starts.max(*known);
         *known == starts
@@ -138,7 +138,7 @@ impl Sim {
     // === Clients ===
 
     pub(super) fn read_register(&mut self, at: usize, key: usize) {
-        self.submit_request(at, key, Change::read(), (Observation::Any, None));
+        self.submit_request(at, key, Change::read(), Observation::Any, None);
     }
 
     /// Checks that a read and a write both succeed when they run sequentially, without contention.
@@ -210,7 +210,7 @@ impl Sim {
             condition,
             operation: Operation::Write(record),
         };
-        self.submit_request(at, key, change, (observed, Some(is_put.then_some(number))));
+        self.submit_request(at, key, change, observed, Some(is_put.then_some(number)));
     }
 
     fn submit_request(
@@ -218,7 +218,8 @@ impl Sim {
         at: usize,
         key: usize,
         change: Change,
-        (observed, written): (Observation, Option<State>),
+        observed: Observation,
+        written: Option<State>,
     ) {
         if self.requests.len() >= REQUESTS_MAX && !self.healed {
             return;
@@ -232,7 +233,7 @@ impl Sim {
             step,
             is_not_applied: false,
         });
-        self.start_proposal((at, key), change, ProposalPurpose::Request(number));
+        self.start_proposal(at, key, change, ProposalPurpose::Request(number));
     }
 
     fn retry_request(&mut self, at: usize) -> bool {
@@ -250,7 +251,7 @@ impl Sim {
         let request = &mut self.requests[number];
         request.change.attempt = Attempt::Retry;
         let (key, change) = (request.key, request.change.clone());
-        self.start_proposal((at, key), change, ProposalPurpose::Request(number));
+        self.start_proposal(at, key, change, ProposalPurpose::Request(number));
         true
     }
 
@@ -374,11 +375,12 @@ impl Sim {
     /// serve reads for the layout given in `under`.
     pub(super) fn read_accepted(
         &mut self,
-        (from, to): (usize, usize),
+        from: usize,
+        to: usize,
         key: usize,
         under: LayoutId,
     ) -> Option<Register> {
-        let may = self.read_copy_if_allowed((from, to), key, under).is_some();
+        let may = self.read_copy_if_allowed(from, to, key, under).is_some();
         let ours = &self.nodes[to].registers;
         let votes = ours.counts_toward_quorums() || self.bug == Some(Bug::VotesAfterDataLoss);
         (may && votes).then(|| ours.keys[key].clone())
@@ -402,7 +404,8 @@ impl Sim {
         at: usize,
         from: usize,
         sync_request: &SyncMessage,
-        (theirs, through): (&Register, u64),
+        theirs: &Register,
+        through: u64,
     ) {
         let ours = &mut self.nodes[at].registers;
         match sync_request.stage {
@@ -481,9 +484,11 @@ impl Sim {
     /// Handles an anti-entropy request from a node that lost its data.
     pub(super) fn on_repair_request(
         &mut self,
-        (from, to): (usize, usize),
+        from: usize,
+        to: usize,
         key: usize,
-        (register, under): (&Register, LayoutId),
+        register: &Register,
+        under: LayoutId,
     ) {
         // The nodes reconnect and exchange layouts.
         if !self.exchange_layouts(to, from) {
@@ -497,9 +502,11 @@ impl Sim {
 
     pub(super) fn on_repair_response(
         &mut self,
-        (from, to): (usize, usize),
+        from: usize,
+        to: usize,
         key: usize,
-        (theirs, through): (&Register, u64),
+        theirs: &Register,
+        through: u64,
         under: LayoutId,
     ) {
         let ours = &mut self.nodes[to].registers;

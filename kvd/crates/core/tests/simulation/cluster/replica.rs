@@ -9,9 +9,11 @@ impl Sim {
     /// quorum.
     pub(super) fn on_store_request(
         &mut self,
-        (from, to): (usize, usize),
+        from: usize,
+        to: usize,
         op: u64,
-        (key, copy): (usize, WriteMask),
+        key: usize,
+        copy: WriteMask,
         known: KnownLayouts,
     ) {
         self.nodes[to].copies[key] |= copy;
@@ -32,19 +34,25 @@ impl Sim {
         key: usize,
         known: &KnownLayouts,
     ) -> ConfigCoverage {
-        self.nodes[at].history.check_write((known.0, &known.1), self.keyspace, self.keys[key])
+        self.nodes[at].history.fencing().check_write(
+            known.0,
+            &known.1,
+            self.keyspace,
+            self.keys[key],
+        )
     }
 
     /// Handles a read request. The replica returns its data only if it still serves reads for the
     /// layout given in `under`.
     pub(super) fn on_read_request(
         &mut self,
-        (from, to): (usize, usize),
+        from: usize,
+        to: usize,
         op: u64,
         key: usize,
         under: LayoutId,
     ) {
-        let copy = self.read_copy_if_allowed((from, to), key, under);
+        let copy = self.read_copy_if_allowed(from, to, key, under);
         self.trace_event(|_| {
             format!("n{to} serves a read of k{key} to n{from}, op {op}: {copy:?}")
         });
@@ -53,7 +61,8 @@ impl Sim {
 
     pub(super) fn read_copy_if_allowed(
         &mut self,
-        (from, to): (usize, usize),
+        from: usize,
+        to: usize,
         key: usize,
         under: LayoutId,
     ) -> Option<WriteMask> {
@@ -65,16 +74,17 @@ impl Sim {
     }
 
     fn check_read(&self, at: usize, key: usize, under: LayoutId) -> ConfigCoverage {
-        self.nodes[at].history.check_read(uid_for_node(at), under, self.keyspace, self.keys[key])
+        self.nodes[at].history.fencing().check_read(
+            uid_for_node(at),
+            under,
+            self.keyspace,
+            self.keys[key],
+        )
     }
 
     /// Handles a synchronization request. As in the daemon, the replica's eligibility as a sync
     /// source is checked both before and after the transfer.
-    pub(super) fn on_sync_request(
-        &mut self,
-        (from, to): (usize, usize),
-        request: moves::SyncMessage,
-    ) {
+    pub(super) fn on_sync_request(&mut self, from: usize, to: usize, request: moves::SyncMessage) {
         let key = request.key;
         if request.stage == moves::SyncStage::Promises {
             let copy = Some(self.read_key_copy(to, key));
@@ -82,8 +92,14 @@ impl Sim {
         }
         self.merge_copy(to, key, &request.copy);
         let may = |sim: &Self| {
-            let (of, key) = ((request.origin, request.under), sim.keys[request.key]);
-            sim.nodes[to].history.check_sync_source(uid_for_node(to), of, sim.keyspace, key)
+            let key = sim.keys[request.key];
+            sim.nodes[to].history.fencing().check_sync_source(
+                uid_for_node(to),
+                request.origin,
+                request.under,
+                sim.keyspace,
+                key,
+            )
         };
         if may(self) == ConfigCoverage::Ahead {
             self.exchange_layouts(to, from);

@@ -65,7 +65,7 @@ impl Sim {
     ) -> Option<ReplicaSets> {
         let token = self.keys[key];
         let mut replica_sets =
-            preference::compute_replica_sets_at(history, (self.keyspace, token), w, consistency)?;
+            preference::compute_replica_sets_at(history, self.keyspace, token, w, consistency)?;
         let configs = history.configs(self.keyspace, token);
         match self.bug {
             Some(Bug::ReadBeforeSync) => {
@@ -228,8 +228,14 @@ impl Sim {
         let knows_reachability = is_sloppy || !self.rng.one_in(4);
         let accepts = |uid: Uid| !knows_reachability || self.can_reach(at, node_index(uid));
         let mode = if is_sloppy { Mode::Sloppy } else { Mode::Strict };
-        let place = (&**known.head(), self.keyspace, self.keys[key]);
-        route::build_write_spec(place, (uid_for_node(at), replica_sets, mode), accepts)
+        let placement = route::KeyPlacement {
+            layout: known.head(),
+            keyspace: self.keyspace,
+            token: self.keys[key],
+            replica_sets,
+            mode,
+        };
+        route::build_write_spec(placement, uid_for_node(at), accepts)
     }
 
     fn apply_write_steps(&mut self, id: u64, steps: Vec<WriteStep>) {
@@ -344,14 +350,16 @@ impl Sim {
         let r = self.random_quorum(&Arc::clone(&self.nodes[at].history));
         let consistency = self.random_consistency(at);
         let required = (self.acked[key] | self.seen[key]) & self.writes_visible_at(&consistency);
-        self.start_get_attempt(at, key, (required, r, consistency), 1);
+        self.start_get_attempt(at, key, required, r, consistency, 1);
     }
 
     fn start_get_attempt(
         &mut self,
         at: usize,
         key: usize,
-        (required, r, consistency): (WriteMask, Option<u8>, Consistency),
+        required: WriteMask,
+        r: Option<u8>,
+        consistency: Consistency,
         tries: u8,
     ) {
         let known = Arc::clone(&self.nodes[at].history);
@@ -360,9 +368,15 @@ impl Sim {
         };
         let ranks = self.random_ranks();
         let spec = route::build_read_spec(
-            (known.head(), self.keyspace, self.keys[key]),
-            (replica_sets.primaries.len() as u8, r),
-            (&replica_sets, Mode::Strict),
+            route::KeyPlacement {
+                layout: known.head(),
+                keyspace: self.keyspace,
+                token: self.keys[key],
+                replica_sets: &replica_sets,
+                mode: Mode::Strict,
+            },
+            replica_sets.primaries.len() as u8,
+            r,
             |uid| ranks[node_index(uid)],
             |_| true,
         );
@@ -397,7 +411,7 @@ impl Sim {
         let InFlightState::Get { required: must, r, .. } = op.work else { return };
         if op.attempts < TRIES_MAX {
             self.exchange_layouts(op.at, with);
-            self.start_get_attempt(op.at, op.key, (must, r, op.consistency), op.attempts + 1);
+            self.start_get_attempt(op.at, op.key, must, r, op.consistency, op.attempts + 1);
         }
     }
 

@@ -54,7 +54,7 @@ impl Node {
         let local = Some(self.copy.clone());
         match intent.action {
             WriteAction::Add(by) => {
-                self.increments.coordinate(local, (intent, by), |_| 0, dot_source)
+                self.increments.coordinate(local, intent, by, |_| 0, dot_source)
             }
             _ => Object::coordinate(local, intent, dot_source),
         }

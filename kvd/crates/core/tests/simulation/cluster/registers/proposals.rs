@@ -74,12 +74,13 @@ impl Sim {
         key: usize,
         then: Option<(usize, SyncMessage)>,
     ) {
-        self.start_proposal((at, key), Change::read(), ProposalPurpose::Sync(then.map(Box::new)));
+        self.start_proposal(at, key, Change::read(), ProposalPurpose::Sync(then.map(Box::new)));
     }
 
     pub(super) fn start_proposal(
         &mut self,
-        (at, key): (usize, usize),
+        at: usize,
+        key: usize,
         change: Change,
         task: ProposalPurpose,
     ) {
