@@ -4,13 +4,13 @@ use crate::args::{KeyArg, KeyArgs};
 use crate::error::Failure;
 use crate::value::{from_base64, from_hex};
 use bytes::Bytes;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use proto::KEY_BYTES_MAX;
 use proto::format::hex;
 pub(crate) use proto::format::key as to_display_string;
 use proto::shell::quoted;
 use sha2::{Digest, Sha256};
 use std::ffi::OsString;
-use std::fmt::Write;
 use std::os::unix::ffi::OsStringExt;
 
 /// Maximum length, in bytes, of a file name derived from a key. The limit is low enough that the
@@ -67,15 +67,11 @@ pub(crate) fn to_shell_argument(key: &[u8]) -> String {
 /// be too long. A `~` in the key is always encoded, so that the name cannot be confused with one
 /// that has a sibling index suffix such as `~0`.
 pub(crate) fn to_file_name(key: &[u8]) -> String {
-    let mut name = String::with_capacity(key.len());
-    for (position, byte) in key.iter().enumerate() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | b'-' => name.push(*byte as char),
-            b'.' if position > 0 => name.push('.'),
-            _ => {
-                let _ = write!(name, "%{byte:02X}");
-            }
-        }
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
+    let mut name = percent_encode(key, ESCAPED).to_string();
+    // A leading dot would hide the file or refer to a directory.
+    if name.starts_with('.') {
+        name.replace_range(..1, "%2E");
     }
     if name.len() > FILE_NAME_BYTES_MAX {
         return format!("sha256-{}", proto::format::hex(&Sha256::digest(key)));

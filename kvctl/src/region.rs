@@ -88,8 +88,7 @@ impl Locality {
         }
     }
 
-    /// Returns the options as HTTP query parameters, each preceded by `&`. `encode` percent-encodes
-    /// one byte.
+    /// Returns the options as HTTP query parameters, each preceded by `&`.
     pub(crate) fn to_query(&self) -> String {
         let consistency = match self.consistency {
             Consistency::Unspecified => "",

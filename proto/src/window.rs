@@ -5,7 +5,7 @@
 //! clock is irrelevant.
 
 use crate::v1::{ErrorCode, ErrorDetail};
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
@@ -61,14 +61,14 @@ pub(crate) struct NodeClock(Mutex<Option<ClockSample>>);
 
 impl NodeClock {
     pub(crate) fn sample(&self) -> Option<ClockSample> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 
     pub(crate) fn record(&self, response: &MetadataMap, sent_at: Instant) {
         let text = response.get(TIME_HEADER).and_then(|value| value.to_str().ok());
         let Some(node_ms) = text.and_then(|text| text.parse::<u64>().ok()) else { return };
         let received_at = Instant::now();
-        let mut sample = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sample = self.0.lock();
         let fastest = sample.as_ref().map_or(Duration::MAX, |it| it.round_trip);
         let round_trip = fastest.min(received_at - sent_at);
         let reported = response.get(LEVEL_HEADER).and_then(|it| it.to_str().ok()?.parse().ok());

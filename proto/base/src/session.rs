@@ -4,9 +4,10 @@
 //! request. The ID is a UUIDv8 of the form `SSSSSSSS-SSSS-8000-800T-TTTTTTTTTTTT`, where `S` is the
 //! random session ID and `T` is a timestamp in Unix microseconds that increases with each request.
 
+use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// The protocol level from which a cluster accepts session request IDs.
 pub const PROTOCOL_LEVEL: u32 = 10;
@@ -73,7 +74,7 @@ impl SessionPool {
     /// Returns the ID for a new request to `key`. `random` is called if a new session is needed.
     pub fn lease(&self, key: impl Hash, now_ms: u64, random: impl FnOnce() -> u64) -> SessionLease {
         let key_hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(key);
-        let (mut state, now_us) = (self.lock(), now_ms.saturating_mul(1000).min(TIME_MASK));
+        let (mut state, now_us) = (self.0.lock(), now_ms.saturating_mul(1000).min(TIME_MASK));
         if state.last_us >= (now_us + CLOCK_STEP_MAX_US).min(TIME_MASK) {
             (state.sessions, state.last_us) = (Vec::new(), 0);
         }
@@ -92,10 +93,6 @@ impl SessionPool {
             id: build_request_id(session, state.last_us),
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, PoolState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl SessionLease {
@@ -107,7 +104,7 @@ impl SessionLease {
     /// Ends the session, so that no later request supersedes this one. Call this if the request may be
     /// retried after the lease has been dropped.
     pub fn end_session(&self) {
-        if let Some(session) = self.pool.lock().sessions.get_mut(self.slot) {
+        if let Some(session) = self.pool.0.lock().sessions.get_mut(self.slot) {
             session.take_if(|it| build_request_id(*it, time_us_of(self.id)) == self.id);
         }
     }
@@ -115,7 +112,7 @@ impl SessionLease {
 
 impl Drop for SessionLease {
     fn drop(&mut self) {
-        let keys = &mut self.pool.lock().keys;
+        let keys = &mut self.pool.0.lock().keys;
         match keys.get_mut(&self.key_hash) {
             Some(slots) if slots.idle.len() + 1 < slots.allocated => {
                 _ = slots.idle.insert(self.slot)
@@ -158,7 +155,7 @@ mod tests {
                 }
             }
             held.clear();
-            prop_assert!(pool.lock().keys.is_empty());
+            prop_assert!(pool.0.lock().keys.is_empty());
         }
     }
 }

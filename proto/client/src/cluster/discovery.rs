@@ -2,10 +2,11 @@
 
 use super::seed::Rejection;
 use crate::ring::Ring;
+use parking_lot::Mutex;
 use proto::client::Client;
 use proto::format::hex;
 use proto::v1::{GetLayoutRequest, LayoutView, LocateRequest};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
@@ -30,13 +31,13 @@ struct State {
 
 impl Discovery {
     pub(super) fn ring(&self) -> Option<Arc<Ring>> {
-        self.lock().ring.clone()
+        self.0.lock().ring.clone()
     }
 
     /// Returns whether the caller should refresh the ring, because the last check is older than
     /// `interval`. The caller must then call [`Self::finish_refresh`].
     pub(super) fn begin_refresh(&self, interval: Duration) -> bool {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let is_due =
             !state.is_refreshing && state.checked_at.is_some_and(|at| at.elapsed() >= interval);
         state.is_refreshing |= is_due;
@@ -45,15 +46,11 @@ impl Discovery {
 
     /// Records a check, and the new ring if it found one.
     pub(super) fn finish_refresh(&self, ring: Option<Ring>) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         (state.checked_at, state.is_refreshing) = (Some(Instant::now()), false);
         if let Some(ring) = ring {
             state.ring = Some(Arc::new(ring));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,8 +1,9 @@
 //! Gives all attempts of a write one identity. See [`WriteAttempt`].
 
+use parking_lot::Mutex;
 use proto::v1::{ErrorDetail, WriteAttempt};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 
 /// The maximum number of writer IDs that are kept for later calls.
 const IDLE_MAX: usize = 1024;
@@ -31,7 +32,7 @@ struct Lease {
 
 impl Writers {
     fn lease(&self) -> Arc<Lease> {
-        let idle = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let idle = self.0.lock().pop();
         let random = || u64::from(crate::random::number());
         let writer = idle.unwrap_or_else(|| Writer { id: random() << 32 | random(), sequence: 0 });
         Arc::new(Lease { writer, pool: self.clone(), is_reusable: AtomicBool::new(true) })
@@ -40,7 +41,7 @@ impl Writers {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let mut idle = self.pool.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.pool.0.lock();
         if let Some(sequence) = self.writer.sequence.checked_add(1)
             && self.is_reusable.load(Relaxed)
             && idle.len() < IDLE_MAX

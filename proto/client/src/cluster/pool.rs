@@ -7,10 +7,11 @@ use super::link::Link;
 use crate::retry::{double, jitter};
 use crate::ring::Node;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use proto::client::Client;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -110,11 +111,11 @@ impl Pool {
     /// Returns whether the pool has a working connection to `address`.
     pub(super) fn is_connected(&self, address: &str) -> bool {
         let is_ready = |slot: &Slot| matches!(&slot.state, State::Ready(link) if !link.is_failed());
-        self.lock().get(address).is_some_and(is_ready)
+        self.slots.lock().get(address).is_some_and(is_ready)
     }
 
     fn check_out(self: &Arc<Self>, node: &Node, open: Open<'_>) -> Checkout {
-        let (mut slots, now) = (self.lock(), Instant::now());
+        let (mut slots, now) = (self.slots.lock(), Instant::now());
         let (mut idle, mut failures) = (None::<Arc<Link>>, 0);
         if let Some(slot) = slots.get_mut(&node.address) {
             match &slot.state {
@@ -159,7 +160,7 @@ impl Pool {
     }
 
     fn finish_connecting(&self, address: &str, client: Option<Client>, idle: Option<Arc<Link>>) {
-        let mut slots = self.lock();
+        let mut slots = self.slots.lock();
         let Some(slot) = slots.get_mut(address) else { return };
         match client {
             Some(client) => {
@@ -176,7 +177,7 @@ impl Pool {
     /// Returns a random open connection in the region of `node`, so that the seed does not have to
     /// forward all requests while the pool is at its connection limit.
     fn select_substitute(&self, node: &Node) -> Option<Arc<Link>> {
-        let slots = self.lock();
+        let slots = self.slots.lock();
         let local = slots.values().filter(|slot| slot.region == node.region);
         let links = Vec::from_iter(local.filter_map(|slot| match &slot.state {
             State::Ready(link) if !link.is_failed() && link.idle_time() < IDLE_AFTER => Some(link),
@@ -184,10 +185,6 @@ impl Pool {
         }));
         let index = (crate::random::number() as usize).checked_rem(links.len())?;
         Some(Arc::clone(links[index]))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, Slot>> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,9 +4,10 @@ use super::Cluster;
 use super::link::Link;
 use super::pool::IDLE_AFTER;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use proto::client::{Client, Unreachable};
 use proto::dial::DialError;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
@@ -80,13 +81,13 @@ impl Rejection {
 impl SeedLink {
     /// Returns the most recent connection, even if it has failed.
     pub(super) fn current(&self) -> Option<Arc<Link>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.lock().clone()
     }
 
     /// Makes later calls use `client`.
     pub(super) fn replace(&self, client: Client) -> Arc<Link> {
         let link = Link::new(client, false);
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&link));
+        *self.current.lock() = Some(Arc::clone(&link));
         link
     }
 
@@ -136,7 +137,7 @@ async fn connect_to_any(
     let rejections = Mutex::new(Vec::new());
     let record = |rejection: Rejection| {
         let error = DialError::from(rejection.describe());
-        rejections.lock().unwrap_or_else(PoisonError::into_inner).push(rejection);
+        rejections.lock().push(rejection);
         error
     };
     let accept = |client: Client| async move {
@@ -148,7 +149,7 @@ async fn connect_to_any(
     };
     let connected = cluster.config().dialer.connect(candidates, accept).await;
     connected.map_err(|nodes| {
-        let rejections = rejections.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let rejections = rejections.into_inner();
         ConnectFailure { nodes, rejection: rejections.into_iter().max_by_key(Rejection::severity) }
     })
 }
