@@ -15,13 +15,12 @@ use crate::args::ConnectOptions;
 use crate::change::AdminRequest;
 use crate::event::{Event, FeedEvent};
 use crate::state::{DetailQuery, HISTORY_SPAN, Millis, PageQuery};
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use proto::bearer::TokenSource;
-use proto::client::Client;
+use proto::client::{Client, race_connections};
 use proto::dial::Dial;
 use proto::tls::{ClientFiles, ClientTls};
 use proto::v1::{ClusterView, GetClusterRequest, NodeState, WatchClusterRequest};
+use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -34,10 +33,6 @@ const EVENTS_MAX: usize = 16;
 
 /// Timeout for connecting to a node and, separately, for receiving its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Delay between starting connection attempts to successive endpoints. Earlier attempts continue
-/// concurrently.
-const CONNECT_STAGGER: Duration = Duration::from_millis(200);
 
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -189,35 +184,25 @@ impl ClusterWatcher {
     async fn connect_to_any(&self, lost: Option<&str>) -> Option<NodeConnection> {
         let endpoints = self.ordered_endpoints(lost);
         let total = endpoints.len();
-        let page = self.page.borrow().clone();
-        let mut waiting = (1..).zip(endpoints).peekable();
-        let mut racing = FuturesUnordered::new();
-        let mut foreign_node = None;
-        loop {
-            match waiting.next() {
-                Some((position, endpoint)) => {
-                    self.emit_event(FeedEvent::Trying {
-                        endpoint: endpoint.clone(),
-                        position,
-                        total,
-                    })
-                    .await;
-                    racing.push(connect_to_node(endpoint, &self.tls, self.token.as_ref(), &page));
+        let page = &self.page.borrow().clone();
+        let foreign_node = OnceLock::new();
+        let connect = |index: usize| {
+            let endpoint = endpoints[index].clone();
+            let foreign_node = &foreign_node;
+            async move {
+                let trying =
+                    FeedEvent::Trying { endpoint: endpoint.clone(), position: index + 1, total };
+                self.emit_event(trying).await;
+                match connect_to_node(endpoint, &self.tls, self.token.as_ref(), page).await {
+                    Ok(found) if self.is_monitored_cluster(&found.view) => return Ok(found),
+                    Ok(found) => drop(foreign_node.set(found)),
+                    Err(failure) => self.emit_event(failure).await,
                 }
-                None if racing.is_empty() => return foreign_node,
-                None => {}
+                Err(())
             }
-            let outcome = tokio::select! {
-                outcome = racing.next() => outcome,
-                () = sleep(CONNECT_STAGGER), if waiting.peek().is_some() => None,
-            };
-            match outcome {
-                Some(Ok(found)) if self.is_monitored_cluster(&found.view) => return Some(found),
-                Some(Ok(found)) => foreign_node = foreign_node.or(Some(found)),
-                Some(Err(failure)) => self.emit_event(failure).await,
-                None => {}
-            }
-        }
+        };
+        let member = race_connections(total, connect).await;
+        member.ok().or(foreign_node.into_inner())
     }
 
     /// Forwards the node's cluster samples to the UI event loop until the stream ends. Returns the

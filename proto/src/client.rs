@@ -8,9 +8,9 @@ use crate::v1::admin_client::AdminClient;
 use crate::v1::kv_client::KvClient;
 use crate::window::{ClockSample, NOT_AFTER_HEADER, NodeClock};
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, TryFutureExt};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -95,44 +95,25 @@ impl Client {
         R: Future<Output = Result<(), DialError>>,
     {
         let accept = &accept;
-        let begin = |(position, endpoint): (usize, &String)| {
-            let endpoint = endpoint.clone();
+        let begin = |index: usize| {
+            let endpoint = endpoints[index].clone();
             async move {
-                let connected = async {
-                    if token.is_some() {
-                        check_transport(&endpoint, dial.tls.is_some())
-                            .map_err(|why| DialError { why: why.into(), is_tls: true })?;
-                    }
-                    let channel = dial.channel(&endpoint, timeout, enable_keepalive).await?;
-                    let authorization = token.map(BearerToken::to_metadata);
-                    let client = Self { channel, endpoint, authorization, clock: Arc::default() };
-                    accept(client.clone()).await.map(|()| client)
-                };
-                (position, connected.await)
+                if token.is_some() {
+                    check_transport(&endpoint, dial.tls.is_some())
+                        .map_err(|why| DialError { why: why.into(), is_tls: true })?;
+                }
+                let channel = dial.channel(&endpoint, timeout, enable_keepalive).await?;
+                let authorization = token.map(BearerToken::to_metadata);
+                let client = Self { channel, endpoint, authorization, clock: Arc::default() };
+                accept(client.clone()).await.map(|()| client)
             }
         };
-        let mut waiting = endpoints.iter().enumerate();
-        let mut racing = FuturesUnordered::new();
-        let mut failed = Vec::new();
-        loop {
-            match waiting.next() {
-                Some(next) => racing.push(begin(next)),
-                None if racing.is_empty() => break,
-                None => {}
-            }
-            let outcome = tokio::select! {
-                outcome = racing.next() => outcome,
-                () = tokio::time::sleep(ATTEMPT_DELAY), if waiting.len() > 0 => None,
-            };
-            match outcome {
-                Some((_, Ok(client))) => return Ok(client),
-                Some((position, Err(why))) => failed.push((position, why)),
-                None => {}
-            }
-        }
-        failed.sort_unstable_by_key(|(position, _)| *position);
-        let is_tls = !failed.is_empty() && failed.iter().all(|(_, refused)| refused.is_tls);
-        let tried = failed.into_iter().map(|(at, refused)| (endpoints[at].clone(), refused.why));
+        let failed = match race_connections(endpoints.len(), begin).await {
+            Ok(client) => return Ok(client),
+            Err(failed) => failed,
+        };
+        let is_tls = !failed.is_empty() && failed.iter().all(|refused| refused.is_tls);
+        let tried = endpoints.iter().cloned().zip(failed.into_iter().map(|refused| refused.why));
         Err(Unreachable { tried: tried.collect(), is_tls })
     }
 
@@ -205,6 +186,35 @@ impl Client {
     pub fn admin(&self) -> AdminClient<Channel> {
         AdminClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
+}
+
+/// Calls `connect` for the indexes below `count`, with the overlap that [`Client::connect`] describes.
+/// Returns the first success, or all errors in index order.
+pub async fn race_connections<T, E, F: Future<Output = Result<T, E>>>(
+    count: usize,
+    connect: impl Fn(usize) -> F,
+) -> Result<T, Vec<E>> {
+    let mut waiting = 0..count;
+    let mut racing = FuturesUnordered::new();
+    let mut failed = Vec::new();
+    loop {
+        match waiting.next() {
+            Some(index) => racing.push(connect(index).map_err(move |error| (index, error))),
+            None if racing.is_empty() => break,
+            None => {}
+        }
+        let outcome = tokio::select! {
+            outcome = racing.next() => outcome,
+            () = tokio::time::sleep(ATTEMPT_DELAY), if !waiting.is_empty() => None,
+        };
+        match outcome {
+            Some(Ok(connection)) => return Ok(connection),
+            Some(Err(failure)) => failed.push(failure),
+            None => {}
+        }
+    }
+    failed.sort_unstable_by_key(|(index, _)| *index);
+    Err(failed.into_iter().map(|(_, error)| error).collect())
 }
 
 fn enable_keepalive(endpoint: Endpoint) -> Endpoint {
