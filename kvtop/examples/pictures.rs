@@ -93,7 +93,7 @@ fn frame_to_svg(frame: &Buffer, background: Background) -> String {
                 styles[*at] == styles[from] && classify_glyph(cells[*at].symbol()) == kind
             };
             let to = (from..width).take_while(same).last().unwrap_or(from) + 1;
-            draw_run(&mut out, &cells[from..to], styles[from], (from, row), bg);
+            draw_run(&mut out, &cells[from..to], styles[from], from, row, bg);
             from = to;
         }
     }
@@ -106,7 +106,8 @@ fn draw_run(
     out: &mut String,
     cells: &[Cell],
     style: CellStyle,
-    (column, row): (usize, usize),
+    column: usize,
+    row: usize,
     page_bg: Rgb,
 ) {
     let (x, y, width) = (column * CELL.0, row * CELL.1, cells.len() * CELL.0);
@@ -125,10 +126,10 @@ fn draw_run(
         return block(y as f64 + from * high, (to - from) * high, style.fg);
     }
     if classify_glyph(cells[0].symbol()) == GlyphKind::Braille {
-        return draw_braille(out, cells, style.fg, (x, y));
+        return draw_braille(out, cells, style.fg, x, y);
     }
     if classify_glyph(cells[0].symbol()) == GlyphKind::Border {
-        return draw_borders(out, cells, style.fg, (x, y));
+        return draw_borders(out, cells, style.fg, x, y);
     }
     let text: String = cells.iter().map(Cell::symbol).collect();
     let start = text.len() - text.trim_start().len();
@@ -151,7 +152,7 @@ fn draw_run(
 
 /// Draws box-drawing characters as a single SVG path, because font glyphs would leave gaps between
 /// cells.
-fn draw_borders(out: &mut String, cells: &[Cell], fg: Rgb, (x, y): (usize, usize)) {
+fn draw_borders(out: &mut String, cells: &[Cell], fg: Rgb, x: usize, y: usize) {
     let mut path = String::new();
     for (at, cell) in cells.iter().enumerate() {
         let (x, middle) = (x + at * CELL.0, (x + at * CELL.0 + 4, y + 9));
@@ -170,7 +171,7 @@ fn draw_borders(out: &mut String, cells: &[Cell], fg: Rgb, (x, y): (usize, usize
 }
 
 /// Draws the braille characters of a chart, with a dashed line for each column of dots.
-fn draw_braille(out: &mut String, cells: &[Cell], fg: Rgb, (x, y): (usize, usize)) {
+fn draw_braille(out: &mut String, cells: &[Cell], fg: Rgb, x: usize, y: usize) {
     const COLUMN_MASKS: [u32; 2] = [0x47, 0xb8];
     let mut path = String::new();
     for (at, cell) in cells.iter().enumerate() {

@@ -64,7 +64,14 @@ pub const DISK_WARN_PERCENT: u64 = 85;
 
 /// The warning and critical thresholds for data imbalance, as a relative deviation from a node's
 /// fair share.
-pub const SHARE_THRESHOLDS: (f64, f64) = (0.10, 0.25);
+pub const SHARE_THRESHOLDS: Thresholds<f64> = Thresholds { warn: 0.10, critical: 0.25 };
+
+/// The values from which a metric is shown as a warning and as critical.
+#[derive(Clone, Copy, Debug)]
+pub struct Thresholds<T> {
+    pub warn: T,
+    pub critical: T,
+}
 
 /// The severity of a condition, ordered from least to most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,10 +93,10 @@ impl Severity {
         }
     }
 
-    fn from_thresholds(value: f64, (warn, critical): (f64, f64)) -> Self {
-        if value >= critical {
+    fn from_thresholds(value: f64, thresholds: Thresholds<f64>) -> Self {
+        if value >= thresholds.critical {
             Self::Critical
-        } else if value >= warn {
+        } else if value >= thresholds.warn {
             Self::Warn
         } else {
             Self::Ok
@@ -202,7 +209,7 @@ impl Cluster {
             self.history.push(point);
             for node in &self.nodes {
                 let series = self.node_series.entry(node.uid.clone()).or_default();
-                series.record(node, (before, now), view.observed_at_ms);
+                series.record(node, before, now, view.observed_at_ms);
             }
         }
         self.view = view;

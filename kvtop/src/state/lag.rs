@@ -1,11 +1,11 @@
 //! Tracks each node's replication lag, including its recent history and whether the node is
 //! catching up.
 
-use super::{Millis, Node, Severity};
+use super::{Millis, Node, Severity, Thresholds};
 use std::collections::VecDeque;
 
 /// The warning and critical thresholds for replica lag.
-pub const LAG_THRESHOLDS: (Millis, Millis) = (10_000, 60_000);
+pub const LAG_THRESHOLDS: Thresholds<Millis> = Thresholds { warn: 10_000, critical: 60_000 };
 
 /// The warning threshold, in milliseconds, for the time since anti-entropy last verified that a
 /// node is in sync with a peer.
@@ -88,8 +88,8 @@ impl Lag {
     pub fn severity(self, now: Millis) -> Severity {
         match self.age(now) {
             None => Severity::Unknown,
-            Some(age) if age >= LAG_THRESHOLDS.1 => Severity::Critical,
-            Some(age) if age >= LAG_THRESHOLDS.0 => Severity::Warn,
+            Some(age) if age >= LAG_THRESHOLDS.critical => Severity::Critical,
+            Some(age) if age >= LAG_THRESHOLDS.warn => Severity::Warn,
             Some(_) => Severity::Ok,
         }
     }

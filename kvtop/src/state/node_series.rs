@@ -64,12 +64,7 @@ impl Default for NodeSeries {
 impl NodeSeries {
     /// Records the node's metrics for the interval between two samples. `observed_at` is the sample
     /// time on the connected node's clock.
-    pub(super) fn record(
-        &mut self,
-        node: &Node,
-        (from, to): (Millis, Millis),
-        observed_at: Millis,
-    ) {
+    pub(super) fn record(&mut self, node: &Node, from: Millis, to: Millis, observed_at: Millis) {
         let of = |value: fn(&Load) -> Option<f64>| node.load.as_ref().and_then(value);
         let stats = node.view.stats.as_ref();
         let kept = stats.map(|stats| {

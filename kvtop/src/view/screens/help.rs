@@ -4,6 +4,7 @@ use crate::app::App;
 use crate::keymap::{BINDINGS, PAGE_BINDINGS};
 use crate::state::{
     CHECKED_WARN_AGE, DISK_WARN_PERCENT, LAG_THRESHOLDS, SHARE_THRESHOLDS, STATS_AGE_MAX, Severity,
+    Thresholds,
 };
 use crate::view::canvas::Canvas;
 use crate::view::number::format_percentage;
@@ -71,9 +72,9 @@ fn build_help_lines(app: &App) -> Vec<String> {
     lines.push(format!(
         "  lag      age of the oldest write known to be missing; {} from {} s, {} {} s",
         severity_symbol(Severity::Warn),
-        LAG_THRESHOLDS.0 / 1000,
+        LAG_THRESHOLDS.warn / 1000,
         severity_symbol(Severity::Critical),
-        LAG_THRESHOLDS.1 / 1000
+        LAG_THRESHOLDS.critical / 1000
     ));
     lines.push("           3m12s+ is a lower bound: other missing writes may be older".into());
     lines.push(format!(
@@ -105,13 +106,13 @@ fn build_help_lines(app: &App) -> Vec<String> {
     lines
 }
 
-fn format_thresholds((warn, critical): (f64, f64)) -> String {
+fn format_thresholds(thresholds: Thresholds<f64>) -> String {
     let whole = |ratio: f64| format_percentage(ratio).replace(".0%", "%");
     format!(
         "{} from {}, {} from {}",
         severity_symbol(Severity::Warn),
-        whole(warn),
+        whole(thresholds.warn),
         severity_symbol(Severity::Critical),
-        whole(critical)
+        whole(thresholds.critical)
     )
 }

@@ -352,7 +352,7 @@ fn format_strip_title(partitions_per_cell: usize, max_width: usize) -> String {
         0 | 1 => "Lag on the ring 00..ff".to_owned(),
         partitions_per_cell => format!("Lag, cell = worst of {partitions_per_cell}"),
     };
-    let (warn, critical) = (LAG_THRESHOLDS.0 / 1000, LAG_THRESHOLDS.1 / 1000);
+    let (warn, critical) = (LAG_THRESHOLDS.warn / 1000, LAG_THRESHOLDS.critical / 1000);
     let full = format!("{description}   · 0  o <{warn}s  ! <{critical}s  X more  ? unknown");
     if width(&full) <= max_width { full } else { description }
 }
