@@ -3,6 +3,7 @@
 //! The connection is established lazily. Requests go to one node unless a bulk command enables
 //! routing, so that a command with few requests does not pay for discovery.
 
+pub(crate) mod batch;
 pub(crate) mod views;
 
 use crate::config::Settings;
@@ -13,6 +14,7 @@ use crate::seeds::Seeds;
 use crate::time::now_ms;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
+use kvd_client::bulk::Transport;
 use kvd_client::cluster::{
     Attempt, AttemptLog, CONNECTIONS_DEFAULT, Call, CallError, Cause, Cluster, Config,
     ConnectFailure, Dialer, Rejection, RetryMode, SeedSource, learn_clock,
@@ -162,21 +164,11 @@ impl Connection {
         route: Route<'_>,
         request: impl Fn(Duration) -> R + Send + Sync,
     ) -> Result<R::Reply, Failure> {
-        self.call_with_attempt(action, policy, route, |it: &Attempt| request(it.budget)).await
-    }
-
-    /// Performs an RPC like [`Self::call_routed`], and passes each attempt's details to `request`.
-    pub(crate) async fn call_with_attempt<R: Rpc>(
-        &self,
-        action: &str,
-        policy: RetryPolicy,
-        route: Route<'_>,
-        request: impl Fn(&Attempt) -> R + Send + Sync,
-    ) -> Result<R::Reply, Failure> {
+        let request = |attempt: &Attempt| request(attempt.budget);
         self.call_in(&AttemptLog::default(), action, policy, route, request).await
     }
 
-    /// Like [`Self::call_with_attempt`], but continues the writes whose attempts `log` describes.
+    /// Like [`Self::call_routed`], but continues the writes whose attempts `log` describes.
     pub(crate) async fn call_in<R: Rpc>(
         &self,
         log: &AttemptLog,
@@ -185,24 +177,7 @@ impl Connection {
         route: Route<'_>,
         request: impl Fn(&Attempt) -> R + Send + Sync,
     ) -> Result<R::Reply, Failure> {
-        let locality = self.locality();
-        let timeout = &self.settings().timeout;
-        let request = |attempt: &Attempt| locality.apply(request(attempt));
-        let started = Instant::now();
-        if policy == RetryPolicy::OrderedWrite && !self.routing.initialized() {
-            let link = self.cluster.select(route).await.map_err(|it| connect_error(&it))?;
-            learn_clock(link.client(), connect_timeout(self.settings()).min(*timeout / 2)).await;
-        }
-        let timeout = timeout.saturating_sub(started.elapsed());
-        loop {
-            match self.cluster.call_in(log, Call { route, policy, timeout }, &request).await {
-                // A bulk command slows down to the keyspace's rate limit instead of failing.
-                Err(error) if self.routing.initialized() && is_rate_limited(&error) => {
-                    tokio::time::sleep(RATE_LIMIT_PAUSE).await
-                }
-                reply => return reply.map_err(|error| call_error(&error, action)),
-            }
-        }
+        self.send(log, policy, route, request).await.map_err(|error| call_error(&error, action))
     }
 
     /// Returns the retry policy for puts and deletes. In a last-write-wins keyspace, no context
@@ -298,6 +273,38 @@ impl Connection {
     /// Switches to another node for later calls, if one is reachable.
     pub(crate) async fn switch_node(&self) {
         self.cluster.switch_seed().await;
+    }
+}
+
+impl Transport for Connection {
+    async fn send<R: Rpc>(
+        &self,
+        log: &AttemptLog,
+        policy: RetryPolicy,
+        route: Route<'_>,
+        request: impl Fn(&Attempt) -> R + Send + Sync,
+    ) -> Result<R::Reply, CallError> {
+        let locality = self.locality();
+        let timeout = &self.settings().timeout;
+        let request = |attempt: &Attempt| locality.apply(request(attempt));
+        let started = Instant::now();
+        if policy == RetryPolicy::OrderedWrite && !self.routing.initialized() {
+            let link = self.cluster.select(route).await.map_err(|failure| CallError {
+                cause: Cause::Unreachable(failure),
+                unusable: Vec::new(),
+                is_in_doubt: false,
+            })?;
+            learn_clock(link.client(), connect_timeout(self.settings()).min(*timeout / 2)).await;
+        }
+        let timeout = timeout.saturating_sub(started.elapsed());
+        loop {
+            match self.cluster.call_in(log, Call { route, policy, timeout }, &request).await {
+                // A bulk command slows down to the keyspace's rate limit instead of failing.
+                Err(error) if self.routing.initialized() && is_rate_limited(&error) => {}
+                reply => return reply,
+            }
+            tokio::time::sleep(RATE_LIMIT_PAUSE).await;
+        }
     }
 }
 

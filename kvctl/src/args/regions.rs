@@ -27,16 +27,19 @@ pub(crate) enum RegionsCommand {
     },
     /// Remove a region from every keyspace, and remove its nodes
     #[command(after_help = "Examples:\n  kvctl regions remove ap --dry-run")]
-    Remove {
-        /// Name of the region
-        #[arg(value_name = "REGION")]
-        region: String,
-        /// The region is permanently lost, so its nodes cannot hand off their data
-        #[arg(long)]
-        dead: bool,
-        #[command(flatten)]
-        propose: ProposeOptions,
-    },
+    Remove(RemoveRegionArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RemoveRegionArgs {
+    /// Name of the region
+    #[arg(value_name = "REGION")]
+    pub region: String,
+    /// The region is permanently lost, so its nodes cannot hand off their data
+    #[arg(long)]
+    pub dead: bool,
+    #[command(flatten)]
+    pub propose: ProposeOptions,
 }
 
 /// The regions of a keyspace.

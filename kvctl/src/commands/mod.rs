@@ -221,10 +221,10 @@ fn dispatch<'a>(
             regions::list_links(settings, connection).boxed()
         }
         Command::Regions(RegionsCommand::Rename { region, name, propose }) => {
-            topology::regions::rename(settings, connection, (region, name), propose).boxed()
+            topology::regions::rename(settings, connection, region, name, propose).boxed()
         }
-        Command::Regions(RegionsCommand::Remove { region, dead, propose }) => {
-            topology::regions::remove(settings, connection, (region, dead), propose).boxed()
+        Command::Regions(RegionsCommand::Remove(args)) => {
+            topology::regions::remove(settings, connection, args).boxed()
         }
         Command::Ring(RingCommand::Views) => views::run(settings, connection).boxed(),
         Command::Ring(RingCommand::History) => history::run(settings, connection).boxed(),

@@ -1,7 +1,11 @@
 //! Batches of any size, which are split into one request per destination.
 
+use crate::bulk::{
+    BatchCall, BatchItem, Recovery, Transport, missing_outcome_error, split_into_batches,
+};
 use crate::cluster::{
-    Attempt, AttemptLog, Call, Node, RetryPolicy, Route, may_succeed_elsewhere, server_timeout_ms,
+    Attempt, AttemptLog, Call, CallError, Node, RetryPolicy, Route, may_succeed_elsewhere,
+    server_timeout_ms,
 };
 use crate::entry::Entry;
 use crate::error::{Error, ErrorKind, Outcome};
@@ -9,19 +13,10 @@ use crate::keyspace::Keyspace;
 use crate::write::{PreparedWrite, Write, WriteResult};
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
-use proto::v1::{
-    BatchWrite, GetManyRequest, PutManyRequest, PutOutcome, WriteManyRequest, batch_write,
-    get_outcome, put_outcome,
-};
-use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use proto::rpc::Rpc;
+use proto::v1::{GetManyRequest, batch_write, get_outcome};
+use std::collections::{HashMap, HashSet};
 use tokio::time::Instant;
-
-/// Maximum number of keys per request if the keyspace's kind is unknown.
-const KEYS_MAX: usize = 256;
-
-/// The size of the keys and values at which a request is full.
-const REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// Maximum number of concurrent requests of one batch.
 const REQUESTS_MAX: usize = 8;
@@ -43,7 +38,9 @@ impl Keyspace {
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Vec<Result<Entry, Error>> {
         let keys = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).enumerate();
-        let requests = self.split(keys.collect(), |key| (key, key.len()));
+        let requests = split_into_batches(&self.cluster, &self.name, keys.collect(), |(_, key)| {
+            (key, key.len())
+        });
         let requests = requests.into_iter().map(|(node, keys)| self.get_chunk(node, keys).boxed());
         let requests = stream::iter(Vec::from_iter(requests));
         sort_results(requests.buffer_unordered(self.requests_max()).concat().await)
@@ -76,8 +73,11 @@ impl Keyspace {
                     Err(error) => results.push((index, Err(error))),
                 }
             }
-            let requests = self.split(prepared, |write| (write.key(), write.size())).into_iter();
-            let requests = requests.map(|(node, writes)| self.write_chunk(node, writes).boxed());
+            let requests = split_into_batches(&self.cluster, &self.name, prepared, |(_, write)| {
+                (write.key(), write.size())
+            });
+            let requests =
+                requests.into_iter().map(|(node, writes)| self.write_chunk(node, writes).boxed());
             let requests = stream::iter(Vec::from_iter(requests));
             for (index, result) in requests.buffer_unordered(self.requests_max()).concat().await {
                 if let Some((key, may_replace)) = keys.remove(&index)
@@ -101,28 +101,6 @@ impl Keyspace {
         }
     }
 
-    /// Groups items into requests. `describe` returns an item's key and size.
-    fn split<T>(
-        &self,
-        items: Vec<Indexed<T>>,
-        describe: fn(&T) -> (&Bytes, usize),
-    ) -> Vec<(Option<Node>, Vec<Indexed<T>>)> {
-        let ring = self.cluster.ring();
-        let keys_max = ring.and_then(|ring| Some(ring.placement(&self.name)?.batch_keys_max()));
-        let (mut open, mut full) = (BTreeMap::<_, (usize, Vec<_>)>::new(), Vec::new());
-        for item in items {
-            let (key, size) = describe(&item.1);
-            let node = self.cluster.batch_destination(&self.name, key);
-            let (bytes, items) = open.entry(node.clone()).or_default();
-            *bytes += size;
-            items.push(item);
-            if items.len() >= keys_max.unwrap_or(KEYS_MAX) || *bytes >= REQUEST_BYTES_MAX {
-                full.extend(open.remove_entry(&node));
-            }
-        }
-        full.into_iter().chain(open).map(|(node, (_, items))| (node, items)).collect()
-    }
-
     async fn get_chunk(
         &self,
         node: Option<Node>,
@@ -139,7 +117,9 @@ impl Keyspace {
                 consistency: self.consistency.into(),
                 region: self.region.clone(),
             };
-            let (call, started) = (self.batch_call(&node, RetryPolicy::Read), Instant::now());
+            let route = node.as_ref().map_or(Route::Any, Route::Node);
+            let call = Call { route, policy: RetryPolicy::Read, timeout: self.timeout };
+            let started = Instant::now();
             let reply = self.cluster.call(call, request).await.map_err(Error::from);
             let outcomes = match reply.map(|reply| reply.outcomes) {
                 Ok(outcomes) if (1..=keys.len()).contains(&outcomes.len()) => outcomes,
@@ -180,50 +160,27 @@ impl Keyspace {
         node: Option<Node>,
         writes: Vec<Indexed<PreparedWrite>>,
     ) -> Vec<Indexed<Result<WriteResult, Error>>> {
-        let (started, was_in_doubt) = (Instant::now(), AtomicBool::new(false));
-        let is_once = writes.iter().any(|(_, write)| self.write_policy(write) == RetryPolicy::Once);
-        let policy = if is_once { RetryPolicy::Once } else { RetryPolicy::Write };
-        let log = AttemptLog::for_batch();
-        let outcomes =
-            self.send_writes(&log, self.batch_call(&node, policy), &writes, &was_in_doubt).await;
-        let was_in_doubt = was_in_doubt.into_inner();
-        let (mut results, mut retries) = (Vec::new(), Vec::new());
-        for (position, (index, mut write)) in writes.into_iter().enumerate() {
-            let log = log.for_retry();
-            let (error, may_retry) = match outcomes.as_ref().map(|it| it.get(position)) {
-                Ok(Some(PutOutcome { outcome: Some(outcome) })) => match outcome.clone() {
-                    put_outcome::Outcome::Stored(reply) => {
-                        let was_in_doubt = was_in_doubt || write.is_in_doubt();
-                        results.push((
-                            index,
-                            Ok(WriteResult { was_in_doubt, ..WriteResult::from(reply) }),
-                        ));
-                        continue;
-                    }
-                    put_outcome::Outcome::Failed(detail) => {
-                        if detail.outcome() == proto::v1::Outcome::Unknown {
-                            log.record_unknown_outcome(Some(&detail));
-                        }
-                        let may_retry = may_succeed_elsewhere(&detail);
-                        (Error::from_detail(detail), may_retry)
-                    }
-                },
-                Ok(_) => (missing_outcome_error().in_doubt_if(true), false),
-                // The request was not repeated, but some of its writes may be repeatable.
-                Err(error) if is_once && error.is_transient() => (error.clone(), true),
-                // Older releases do not accept deletes in a batch.
-                Err(error) => (error.clone(), error.kind() == ErrorKind::Unsupported),
+        let started = Instant::now();
+        let mut results = Vec::new();
+        let mut retries = Vec::new();
+        let call = BatchCall {
+            node: node.as_ref(),
+            policy: RetryPolicy::Write,
+            recovery: Recovery::Individually,
+        };
+        let writes = writes.into_iter().map(|(index, write)| Item { keyspace: self, index, write });
+        let batch = call.send(self, writes, |Item { index, write, .. }, result| {
+            let failure = match result.reply {
+                Ok(reply) => {
+                    let was_in_doubt = result.was_request_in_doubt || write.is_in_doubt();
+                    results.push((index, Ok(WriteResult { was_in_doubt, ..reply.into() })));
+                    return;
+                }
+                Err(failure) => *failure,
             };
-            let is_unknown = was_in_doubt || error.outcome() == Outcome::Unknown;
-            if is_unknown {
-                write.record_unknown_outcome(error.used_context());
-            }
-            let error = error.in_doubt_if(write.is_in_doubt());
+            let error = Error::from(failure.cause).in_doubt_if(write.is_in_doubt());
             write.preserve_request_id(&error);
-            if !may_retry || (is_unknown && self.write_policy(&write) == RetryPolicy::Once) {
-                results.push((index, Err(error)));
-                continue;
-            }
+            let Some(log) = failure.resend else { return results.push((index, Err(error))) };
             let retry = async move {
                 match self.with_time_left(started) {
                     Some(keyspace) => (index, keyspace.send_write(&write, &log).await),
@@ -231,48 +188,52 @@ impl Keyspace {
                 }
             };
             retries.push(retry.boxed());
-        }
+        });
+        batch.await;
         results
             .extend(stream::iter(retries).buffer_unordered(RETRIES_MAX).collect::<Vec<_>>().await);
         results
     }
+}
 
-    /// Sends one request. The outcomes describe only its last attempt, so `was_in_doubt` is set if
-    /// an earlier attempt may have taken effect.
-    async fn send_writes(
+impl Transport for Keyspace {
+    async fn send<R: Rpc>(
         &self,
         log: &AttemptLog,
-        call: Call<'_>,
-        writes: &[Indexed<PreparedWrite>],
-        was_in_doubt: &AtomicBool,
-    ) -> Result<Vec<PutOutcome>, Error> {
-        let begin = |attempt: &Attempt| {
-            was_in_doubt.store(attempt.is_retry, Relaxed);
-            (Attempt { context: None, ..attempt.clone() }, server_timeout_ms(attempt.budget))
-        };
-        if writes.iter().all(|(_, write)| !write.is_delete) {
-            let request = |attempt: &Attempt| {
-                let (attempt, timeout_ms) = begin(attempt);
-                let puts = writes.iter().map(|(_, write)| write.to_put(&attempt)).collect();
-                PutManyRequest { puts, timeout_ms }
-            };
-            return Ok(self.cluster.call_in(log, call, request).await?.outcomes);
-        }
-        let request = |attempt: &Attempt| {
-            let (attempt, timeout_ms) = begin(attempt);
-            let build = |(_, write): &Indexed<PreparedWrite>| BatchWrite {
-                write: Some(match write.is_delete {
-                    true => batch_write::Write::Delete(write.to_delete(&attempt)),
-                    false => batch_write::Write::Put(write.to_put(&attempt)),
-                }),
-            };
-            WriteManyRequest { writes: writes.iter().map(build).collect(), timeout_ms }
-        };
-        Ok(self.cluster.call_in(log, call, request).await?.outcomes)
+        policy: RetryPolicy,
+        route: Route<'_>,
+        request: impl Fn(&Attempt) -> R + Send + Sync,
+    ) -> Result<R::Reply, CallError> {
+        self.cluster.call_in(log, Call { route, policy, timeout: self.timeout }, request).await
+    }
+}
+
+/// A write with its position in the batch.
+struct Item<'a> {
+    keyspace: &'a Keyspace,
+    index: usize,
+    write: PreparedWrite,
+}
+
+impl BatchItem for Item<'_> {
+    fn is_delete(&self) -> bool {
+        self.write.is_delete
     }
 
-    fn batch_call<'a>(&self, node: &'a Option<Node>, policy: RetryPolicy) -> Call<'a> {
-        Call { route: node.as_ref().map_or(Route::Any, Route::Node), policy, timeout: self.timeout }
+    fn build(&self, attempt: &Attempt) -> batch_write::Write {
+        if self.write.is_delete {
+            batch_write::Write::Delete(self.write.to_delete(attempt))
+        } else {
+            batch_write::Write::Put(self.write.to_put(attempt))
+        }
+    }
+
+    fn is_repeatable(&self) -> bool {
+        self.keyspace.write_policy(&self.write) != RetryPolicy::Once
+    }
+
+    fn record_unknown_outcome(&mut self, context: Option<&Bytes>) {
+        self.write.record_unknown_outcome(context);
     }
 }
 
@@ -307,8 +268,4 @@ fn sort_results<T>(mut results: Vec<Indexed<T>>) -> Vec<T> {
 fn blocked_error() -> Error {
     let message = "the write was not sent, because an earlier write to its key could replace it";
     Error::new(ErrorKind::Unavailable, message)
-}
-
-fn missing_outcome_error() -> Error {
-    Error::new(ErrorKind::Internal, "the batch response does not have one outcome per item")
 }

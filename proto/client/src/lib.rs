@@ -17,6 +17,7 @@
 //! ```
 
 mod batch;
+pub mod bulk;
 mod client;
 pub mod cluster;
 mod entry;

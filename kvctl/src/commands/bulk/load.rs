@@ -21,17 +21,19 @@ use crate::commands::data::put::{PutParams, read_current_values, send_put, stric
 use crate::config::Settings;
 use crate::confirm::confirm_if_protected;
 use crate::connection::Connection;
+use crate::connection::batch::item_error;
 use crate::error::{Failure, FailureDetails};
 use crate::exit::Exit;
 use crate::output::progress::{Progress, ProgressTotals};
 use crate::value::check_size;
 use crate::{counter, key, output, value};
-use batcher::{BatchOutcome, Batcher};
+use batcher::Batcher;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use kvd_client::cluster::AttemptLog;
 use proto::v1::replica_answer::Verdict;
-use proto::v1::{GetReply, Keyspace, Mode, OnlyIf, get_outcome, put_outcome};
+use proto::v1::{GetReply, Keyspace, Mode, OnlyIf, PutRequest, get_outcome};
 use puts::{
     DesiredState, KeyAction, PlannedPut, merge_empty_values, merge_identical_values, plan_key,
     sum_integers,
@@ -77,7 +79,10 @@ const ATTEMPTS_MAX: usize = 4;
 const UNKNOWN_FIELDS_MAX: usize = 16;
 
 /// An item to load, paired with the semaphore permit that accounts for its memory use.
-type BudgetedItem = (LoadItem, OwnedSemaphorePermit);
+struct BudgetedItem {
+    item: LoadItem,
+    permit: OwnedSemaphorePermit,
+}
 
 /// The JSON output for a key that could not be loaded.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -294,7 +299,9 @@ fn spawn_reader(items: Items) -> mpsc::Receiver<Result<BudgetedItem, Failure>> {
                 return;
             };
             let failed = item.is_err();
-            if to.blocking_send(item.map(|item| (item, permits))).is_err() || failed {
+            if to.blocking_send(item.map(|item| BudgetedItem { item, permit: permits })).is_err()
+                || failed
+            {
                 return;
             }
         }
@@ -328,10 +335,10 @@ impl Loader<'_> {
                         stopped = Some(unsettled_limit_error());
                         at_end = true;
                     }
-                    Some(Ok(item)) => {
-                        self.warn_about_unknown_fields(&item.0, &mut reported_fields, &progress);
-                        checks_padding = checks_padding && !self.warn_if_padded(&item.0, &progress);
-                        let first = queues.start_or_enqueue(item.0.key.clone(), item);
+                    Some(Ok(next)) => {
+                        self.warn_about_unknown_fields(&next.item, &mut reported_fields, &progress);
+                        checks_padding = checks_padding && !self.warn_if_padded(&next.item, &progress);
+                        let first = queues.start_or_enqueue(next.item.key.clone(), next);
                         loading.extend(first.map(|item| self.load_item(item)));
                     }
                     end => {
@@ -449,7 +456,8 @@ impl Loader<'_> {
         }
     }
 
-    async fn load_item(&self, (item, _permit): BudgetedItem) -> KeyResult {
+    async fn load_item(&self, budgeted: BudgetedItem) -> KeyResult {
+        let BudgetedItem { item, permit: _permit } = budgeted;
         let LoadItem {
             key,
             values,
@@ -635,32 +643,32 @@ impl Loader<'_> {
         let put = |context: Bytes| async {
             let (settings, quorum) = (self.settings, &self.options.quorum);
             let (value, request_id) = (value.clone(), request_id.clone());
-            let what = (value.clone(), context.clone(), request_id.clone());
-            let mut request = batcher::build_put_request(settings, key, what, only_if, quorum);
-            request.value_type = value_type as i32;
-            let log = match self.batcher.put(request, expiry).await {
-                BatchOutcome::Done(put_outcome::Outcome::Stored(reply)) => return Ok(reply),
-                BatchOutcome::Done(put_outcome::Outcome::Failed(detail)) => {
-                    let status = proto::error::status(&detail);
-                    return Err(Failure::from_status(
-                        &status,
-                        &format!("put {}", key::to_display_string(key)),
-                    ));
-                }
-                BatchOutcome::NotSent => None,
-                BatchOutcome::Unknown(log) => Some(log),
+            let request = PutRequest {
+                keyspace: settings.keyspace.clone(),
+                key: key.clone(),
+                value: value.clone(),
+                value_type: value_type as i32,
+                context: context.clone(),
+                request_id: request_id.clone(),
+                only_if: only_if.into(),
+                w: quorum.w,
+                strict: strict_override(quorum),
+                ..PutRequest::default()
+            };
+            let (log, retry) = match self.batcher.put(request, expiry).await {
+                Some(Ok(reply)) => return Ok(reply),
+                Some(Err(failure)) => match failure.resend {
+                    Some(log) => (log, failure.is_in_doubt),
+                    None => {
+                        let action = format!("put {}", key::to_display_string(key));
+                        return Err(item_error(&failure, &action));
+                    }
+                },
+                None => (AttemptLog::default(), false),
             };
             let _permit = self.unbatched_permits.acquire().await;
-            let write = PutParams::new(key, (value, context), self.target.ttl_ms(expiry))?;
-            let retry = log.is_some();
-            let write = PutParams {
-                value_type,
-                request_id,
-                only_if,
-                retry,
-                log: log.unwrap_or_default(),
-                ..write
-            };
+            let write = PutParams::new(key, value, context, self.target.ttl_ms(expiry))?;
+            let write = PutParams { value_type, request_id, only_if, retry, log, ..write };
             let reply = Box::pin(send_put(settings, self.connection, write, quorum)).await;
             reply.map_err(|failure| if retry { failure.with_unknown_outcome() } else { failure })
         };

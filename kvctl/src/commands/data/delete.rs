@@ -4,7 +4,7 @@
 pub(crate) mod bulk;
 pub(crate) mod list;
 mod prefix;
-pub(super) mod send;
+pub(crate) mod send;
 
 use super::get::not_found_error;
 use super::put::{
@@ -20,10 +20,10 @@ use crate::{key, output, value};
 use bytes::Bytes;
 use proto::v1::{DeleteRequest, Mode, OnlyIf};
 use schemars::JsonSchema;
+use send::send_delete;
 use serde::Serialize;
 
 pub(crate) use prefix::PrefixDeleteOutput;
-pub(crate) use send::send_delete;
 
 /// The JSON output of a delete that found no value.
 #[derive(Debug, JsonSchema, Serialize)]

@@ -56,7 +56,7 @@ pub(crate) async fn run(
         check_no_markers(&value)?;
         check_size(value.len())?;
         let ttl_ms = remaining_ttl(&found.siblings, now_ms());
-        let write = PutParams::new(&key, (value, found.context), ttl_ms)?;
+        let write = PutParams::new(&key, value, found.context, ttl_ms)?;
         let value_type = found.siblings.first().map(Sibling::stored_type).unwrap_or_default();
         send_put(settings, connection, PutParams { value_type, ..write }, &args.quorum).await
     };

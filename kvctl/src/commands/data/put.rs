@@ -64,7 +64,8 @@ impl<'a> PutParams<'a> {
     /// is generated for the put.
     pub(crate) fn new(
         key: &'a Bytes,
-        (value, context): (Bytes, Bytes),
+        value: Bytes,
+        context: Bytes,
         ttl_ms: Option<u64>,
     ) -> Result<Self, Failure> {
         let (only_if, explain, request_id) = (OnlyIf::Unspecified, false, generate_request_id()?);
@@ -111,7 +112,7 @@ pub(crate) async fn run(
                 Err(failure) => return Err(failure),
             },
         };
-        let write = PutParams::new(&key, (bytes.clone(), context), args.ttl)?;
+        let write = PutParams::new(&key, bytes.clone(), context, args.ttl)?;
         let write = PutParams { only_if, explain: args.explain, ..write };
         tries += 1;
         match send_put(settings, connection, write, &args.quorum).await {

@@ -70,7 +70,7 @@ pub(crate) async fn run(
         }
         check_size(value.len())?;
         let ttl_ms = remaining_ttl(&found.siblings, now_ms());
-        let write = PutParams::new(&key, (value, found.context), ttl_ms)?;
+        let write = PutParams::new(&key, value, found.context, ttl_ms)?;
         let reply = send_put(settings, connection, write, &args.quorum).await?;
         if reply.siblings <= 1 {
             print_write_result(settings, "kvctl.resolve/v1", &key, reply)?;

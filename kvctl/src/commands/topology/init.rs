@@ -46,7 +46,7 @@ pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Fai
 }
 
 fn build_init_request(args: &InitArgs) -> Result<InitClusterRequest, Failure> {
-    let members = build_new_members(&args.members, (&args.region, &args.zone), &args.weight)?;
+    let members = build_new_members(&args.members, &args.region, &args.zone, &args.weight)?;
     let KeyspaceOptions {
         n,
         r,
@@ -79,7 +79,8 @@ fn build_init_request(args: &InitArgs) -> Result<InitClusterRequest, Failure> {
 /// and weights.
 pub(crate) fn build_new_members(
     named: &[(String, String)],
-    (regions, zones): (&[String], &[String]),
+    regions: &[String],
+    zones: &[String],
     weights: &[u32],
 ) -> Result<Vec<NewMember>, Failure> {
     let zones = expand_per_member("--zone", zones, named.len(), &String::new())?;

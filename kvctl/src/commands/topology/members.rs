@@ -79,7 +79,7 @@ pub(crate) async fn add(
     connection: &Connection,
     args: AddNodesArgs,
 ) -> Result<Exit, Failure> {
-    let members = build_new_members(&args.members, (&args.region, &args.zone), &args.weight)?;
+    let members = build_new_members(&args.members, &args.region, &args.zone, &args.weight)?;
     if !args.region.is_empty() {
         super::regions::require_region_support(connection).await?;
     }

@@ -1,7 +1,7 @@
 //! `regions rename` and `regions remove`.
 
 use super::propose::propose;
-use crate::args::ProposeOptions;
+use crate::args::{ProposeOptions, RemoveRegionArgs};
 use crate::commands::cluster::regions::find_region;
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -28,7 +28,8 @@ pub(super) async fn require_region_support(connection: &Connection) -> Result<()
 pub(crate) async fn rename(
     settings: &Settings,
     connection: &Connection,
-    (region, name): (String, String),
+    region: String,
+    name: String,
     options: ProposeOptions,
 ) -> Result<Exit, Failure> {
     require_region_support(connection).await?;
@@ -40,9 +41,9 @@ pub(crate) async fn rename(
 pub(crate) async fn remove(
     settings: &Settings,
     connection: &Connection,
-    (region, dead): (String, bool),
-    options: ProposeOptions,
+    args: RemoveRegionArgs,
 ) -> Result<Exit, Failure> {
+    let RemoveRegionArgs { region, dead, propose: options } = args;
     let view = connection.fetch_view().await?;
     let stored_there = find_region(&view, &region)?.keyspaces;
     let keyspaces = view.keyspaces.iter().filter_map(|it| it.keyspace.as_ref());

@@ -4,6 +4,7 @@ use super::identity::Identity;
 use super::{Call, Cluster};
 use crate::retry::RetryPolicy;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message;
 use proto::v1::{
     DeleteRequest, ErrorDetail, LocateRequest, PutManyReply, PutManyRequest, PutRequest,
@@ -11,7 +12,6 @@ use proto::v1::{
 };
 use proto::window::ClockSample;
 use std::any::Any;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -101,7 +101,7 @@ impl AttemptLog {
     /// Creates the log for a call that retries some of this call's writes under the same identity.
     #[must_use]
     pub fn for_retry(&self) -> Self {
-        Self(Mutex::new(State { identity: self.lock().identity.clone(), ..State::default() }))
+        Self(Mutex::new(State { identity: self.0.lock().identity.clone(), ..State::default() }))
     }
 
     /// Prepares the request of an attempt. Returns the end of its window on the node's clock, or
@@ -114,7 +114,7 @@ impl AttemptLog {
         clock: Option<ClockSample>,
         budget: Duration,
     ) -> Option<u64> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.current = None;
         let mut items = state.list_items(request)?;
         let ring = cluster.ring();
@@ -160,15 +160,15 @@ impl AttemptLog {
     /// Records that the latest attempt missed its window. Other failures do not widen the window,
     /// because that would only prolong the wait after a lost attempt.
     pub(super) fn widen(&self) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if let Some((start, end)) = state.current {
             state.length_min = (end.max(Instant::now()) - start) * 2;
         }
     }
 
     /// Records that the latest attempt had an unknown outcome, and the node's response, if any.
-    pub fn record_unknown_outcome(&self, response: Option<&ErrorDetail>) {
-        let mut state = self.lock();
+    pub(crate) fn record_unknown_outcome(&self, response: Option<&ErrorDetail>) {
+        let mut state = self.0.lock();
         state.identity.record_unknown_outcome(response);
         if response.is_none() {
             state.lost_until = state.lost_until.max(state.current.map(|(_, end)| end));
@@ -177,7 +177,7 @@ impl AttemptLog {
 
     /// Records a successful reply, which reports whether a forwarding node retried a put.
     pub(super) fn record_reply(&self, reply: &Bytes) {
-        let state = self.lock();
+        let state = self.0.lock();
         if !state.identity.has_writer() {
             return;
         }
@@ -198,27 +198,23 @@ impl AttemptLog {
     /// rank in the future could outrank later writes whose quorum does not overlap.
     /// A lost attempt that read its context after the retry could replace the retry's successor.
     pub(super) fn earliest_retry(&self) -> Option<Instant> {
-        let state = self.lock();
+        let state = self.0.lock();
         state.lost_until.filter(|_| state.is_sequential)
     }
 
     pub(super) fn lost_until(&self) -> Option<Instant> {
-        self.lock().lost_until
+        self.0.lock().lost_until
     }
 
     /// Returns whether the call must resend the batch items that missed their window.
     pub(super) fn retries_items(&self) -> bool {
-        let state = self.lock();
+        let state = self.0.lock();
         state.is_batch && !state.is_retried_by_caller
     }
 
     /// Limits further attempts to the batch items with the given sorted indexes.
     pub(super) fn set_pending(&self, indexes: Vec<usize>) {
-        self.lock().pending = Some(indexes);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().pending = Some(indexes);
     }
 }
 

@@ -277,7 +277,7 @@ impl KeyspaceCopier<'_> {
         let mut file = None;
         self.for_each_page(number, false, |_, items| {
             for item in items {
-                self.write_key(&mut file, &mut part, (&item.key, &item.siblings, &item.context))?;
+                self.write_key(&mut file, &mut part, &item.key, &item.siblings, &item.context)?;
             }
             Ok(())
         })
@@ -317,7 +317,9 @@ impl KeyspaceCopier<'_> {
         &self,
         file: &mut Option<DataFileWriter>,
         part: &mut PartitionBackup,
-        (key, siblings, context): (&[u8], &[proto::v1::Sibling], &[u8]),
+        key: &[u8],
+        siblings: &[proto::v1::Sibling],
+        context: &[u8],
     ) -> Result<(), Failure> {
         // Report a corrupt value and continue, because a partial backup is better than none.
         if let Some(failure) = siblings.iter().find_map(|it| verify_checksum(key, it).err()) {
@@ -407,7 +409,7 @@ impl KeyspaceCopier<'_> {
             self.for_each_page(earlier.partition, false, |_, items| {
                 read += items.iter().flat_map(|it| &it.siblings).map(|it| it.size).sum::<u64>();
                 items.iter().filter(|it| changed.contains(&it.key)).try_for_each(|it| {
-                    self.write_key(&mut file, &mut part, (&it.key, &it.siblings, &it.context))
+                    self.write_key(&mut file, &mut part, &it.key, &it.siblings, &it.context)
                 })
             })
             .await?;
@@ -425,14 +427,16 @@ impl KeyspaceCopier<'_> {
                 for (key, outcome) in asked.zip(outcomes) {
                     let Some(reply) = self.extract_reply(&key, outcome) else { continue };
                     read += reply.siblings.iter().map(|it| it.value.len() as u64).sum::<u64>();
-                    match reply.siblings.is_empty() {
-                        true => {
-                            self.get_or_create_writer(&mut file, &part)?.write_deletion(&key)?
-                        }
-                        false => {
-                            let held = (&key[..], &reply.siblings[..], &reply.context[..]);
-                            self.write_key(&mut file, &mut part, held)?;
-                        }
+                    if reply.siblings.is_empty() {
+                        self.get_or_create_writer(&mut file, &part)?.write_deletion(&key)?;
+                    } else {
+                        self.write_key(
+                            &mut file,
+                            &mut part,
+                            &key,
+                            &reply.siblings,
+                            &reply.context,
+                        )?;
                     }
                 }
             }

@@ -74,7 +74,7 @@ impl Transport {
                 timeout_ms: server_timeout_ms(budget),
                 ..Default::default()
             };
-            let reply = grpc.call(options, ("get", RetryPolicy::Read), route, request).await?;
+            let reply = grpc.call(options, "get", RetryPolicy::Read, route, request).await?;
             let values = reply.siblings.into_iter().map(|sibling| sibling.value);
             return Ok(StoredValues { values: values.collect(), context: reply.context });
         }
@@ -89,7 +89,8 @@ impl Transport {
     pub(super) async fn put(
         &mut self,
         options: &RequestOptions,
-        (number, put): (u64, u32),
+        number: u64,
+        put: u32,
         context: Option<Bytes>,
     ) -> Result<(), Failure> {
         let (key, value) =
@@ -109,7 +110,7 @@ impl Transport {
                 retry: was_sent.swap(true, Relaxed),
                 ..Default::default()
             };
-            return grpc.call(options, ("put", RetryPolicy::Write), route, request).await.map(drop);
+            return grpc.call(options, "put", RetryPolicy::Write, route, request).await.map(drop);
         }
         let context = context.map(|context| context::to_text(&context));
         let header = context.as_deref().map(|context| (CONTEXT, context));
@@ -133,7 +134,7 @@ impl Transport {
                 replace: true,
                 ..Default::default()
             };
-            let reply = grpc.call(options, ("delete", RetryPolicy::Write), route, request);
+            let reply = grpc.call(options, "delete", RetryPolicy::Write, route, request);
             return reply.await.map(drop);
         }
         let path = options.build_http_path(&key, "w", None);
@@ -197,7 +198,8 @@ impl Grpc<'_> {
     async fn call<R: Rpc>(
         &self,
         options: &RequestOptions,
-        (action, policy): (&str, RetryPolicy),
+        action: &str,
+        policy: RetryPolicy,
         route: Route<'_>,
         request: impl Fn(Duration) -> R + Send + Sync,
     ) -> Result<R::Reply, Failure> {

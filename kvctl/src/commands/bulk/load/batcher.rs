@@ -5,26 +5,18 @@ use super::expiry::Expiry;
 use super::queues::{Batch, Queues};
 use super::target::TargetKeyspace;
 use super::unsettled::UnsettledKeys;
-use crate::args::WriteQuorum;
-use crate::commands::data::put::strict_override;
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kvd_client::cluster::{Attempt, AttemptLog, Node, may_succeed_elsewhere};
-use proto::v1::{
-    GetManyRequest, GetOutcome, OnlyIf, Outcome, PutManyRequest, PutRequest, get_outcome,
-    put_outcome,
-};
+use kvd_client::bulk::{BatchCall, BatchItem, ItemFailure, Recovery, batch_keys_max};
+use kvd_client::cluster::{Attempt, Node};
+use proto::v1::{GetManyRequest, GetOutcome, PutRequest, WriteReply, batch_write, get_outcome};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::coop::unconstrained;
-
-/// Maximum number of keys per batch if the requests are not routed.
-const KEYS_MAX: usize = 256;
 
 /// Maximum number of batch RPCs in flight. The limit applies separately to gets and puts.
 const CALLS_MAX: usize = 4;
@@ -42,8 +34,7 @@ struct PendingGet {
     caller: oneshot::Sender<GetOutcome>,
 }
 
-/// A put that is waiting to be batched. The `retry` field of the request records whether an earlier
-/// attempt may have been applied.
+/// A put that is waiting to be batched.
 struct PendingPut {
     request: PutRequest,
     expiry: Expiry,
@@ -57,15 +48,26 @@ pub(super) struct Batcher {
     unsettled: Arc<UnsettledKeys>,
 }
 
-/// The result of submitting a put to the batcher.
-#[allow(clippy::large_enum_variant, reason = "almost every put ends as `Done`")]
-pub(super) enum BatchOutcome {
-    Done(put_outcome::Outcome),
-    /// The put was not batched, so the caller must send it individually.
-    NotSent,
-    /// The batch request failed, so the put may or may not have been applied. The caller must
-    /// resend the put and mark it as a retry.
-    Unknown(AttemptLog),
+type BatchOutcome = Result<WriteReply, Box<ItemFailure>>;
+
+/// A put whose TTL is computed for each attempt, so that waiting does not extend its expiry.
+struct ExpiringPut<'a> {
+    put: PendingPut,
+    target: &'a TargetKeyspace,
+}
+
+impl BatchItem for ExpiringPut<'_> {
+    fn is_delete(&self) -> bool {
+        false
+    }
+
+    fn build(&self, attempt: &Attempt) -> batch_write::Write {
+        batch_write::Write::Put(PutRequest {
+            ttl_ms: self.target.ttl_ms(self.put.expiry),
+            retry: attempt.is_retry,
+            ..self.put.request.clone()
+        })
+    }
 }
 
 /// The receiving end of a [`Batcher`], which holds the requests waiting to be sent.
@@ -107,18 +109,15 @@ impl Batcher {
         matches!(outcome.outcome, Some(get_outcome::Outcome::Found(_))).then_some(outcome)
     }
 
-    /// Sends a put as part of a batch, if possible.
-    pub(super) async fn put(&self, put: PutRequest, expiry: Expiry) -> BatchOutcome {
+    /// Sends a put as part of a batch. Returns `None` if the caller must send it individually.
+    pub(super) async fn put(&self, put: PutRequest, expiry: Expiry) -> Option<BatchOutcome> {
         if put.value.len() > VALUE_BYTES_MAX {
-            return BatchOutcome::NotSent;
+            return None;
         }
         let (caller, response) = oneshot::channel();
-        if self.puts.send(PendingPut { request: put, expiry, caller }).is_err() {
-            return BatchOutcome::NotSent;
-        }
-        unconstrained(response)
-            .await
-            .unwrap_or_else(|_| BatchOutcome::Unknown(AttemptLog::default()))
+        self.puts.send(PendingPut { request: put, expiry, caller }).ok()?;
+        // Every put that is sent gets a result, because the queue runs for as long as the loader.
+        unconstrained(response).await.ok()
     }
 }
 
@@ -133,8 +132,7 @@ impl BatchQueue {
         r: u32,
     ) {
         let (cluster, keyspace) = (connection.cluster(), &settings.keyspace[..]);
-        let keys_max = cluster.ring().and_then(|it| Some(it.placement(keyspace)?.batch_keys_max()));
-        let keys_max = keys_max.unwrap_or(KEYS_MAX);
+        let keys_max = batch_keys_max(cluster, keyspace);
         let sender = Sender { connection, target, keyspace, r, unsettled: self.unsettled };
         let gets = run_batches(
             self.gets,
@@ -176,87 +174,22 @@ impl Sender<'_> {
     }
 
     async fn send_puts(&self, Batch { node, items }: Batch<PendingPut>) -> Batch<PendingPut> {
-        let log = AttemptLog::default();
-        let mut items = self.try_puts(&log, node.as_ref(), items).await;
-        if !items.is_empty() {
-            items = self.try_puts(&log.for_retry(), None, items).await;
-        }
-        Batch { node: None, items }
-    }
-
-    /// Sends puts to `node`, or else to a seed. Returns the puts that must be retried at a seed.
-    async fn try_puts(
-        &self,
-        log: &AttemptLog,
-        node: Option<&Node>,
-        items: Vec<PendingPut>,
-    ) -> Vec<PendingPut> {
-        let route = node.map_or(Route::Any, Route::Node);
-        let was_repeated = AtomicBool::new(false);
-        let request = |attempt: &Attempt| {
-            was_repeated.store(attempt.is_retry, Ordering::Relaxed);
-            // The TTL is computed per attempt, so that waiting does not extend the expiry.
-            let build = |put: &PendingPut| PutRequest {
-                ttl_ms: self.target.ttl_ms(put.expiry),
-                retry: attempt.is_retry || put.request.retry,
-                ..put.request.clone()
-            };
-            let puts = items.iter().map(build).collect();
-            PutManyRequest { puts, timeout_ms: server_timeout_ms(attempt.budget) }
+        let target = self.target;
+        let is_last_write_wins = !target.keeps_siblings() && !target.is_linearizable();
+        let call = BatchCall {
+            node: node.as_ref(),
+            policy: self.connection.write_policy(self.keyspace),
+            recovery: Recovery::AtSeedOrIndividually,
         };
-        let policy = self.connection.write_policy(self.keyspace);
-        let reply = self.connection.call_in(log, "put many keys", policy, route, request).await;
-        let (was_repeated, mut again) = (was_repeated.into_inner(), Vec::new());
-        let is_in_doubt = was_repeated || reply.as_ref().is_err_and(|it| it.is_outcome_unknown());
-        if is_in_doubt && !self.target.keeps_siblings() && !self.target.is_linearizable() {
-            items.iter().for_each(|put| self.unsettled.insert(&put.request.key));
-        }
-        let mut outcomes = reply.map(|reply| reply.outcomes).unwrap_or_default().into_iter();
-        for mut put in items {
-            let Some(mut outcome) = outcomes.next().and_then(|it| it.outcome) else {
-                let _ = put.caller.send(BatchOutcome::Unknown(log.for_retry()));
-                continue;
-            };
-            if let put_outcome::Outcome::Failed(detail) = &mut outcome {
-                if detail.outcome() == Outcome::Unknown {
-                    log.record_unknown_outcome(Some(detail));
-                }
-                put.request.retry |= was_repeated || detail.outcome() == Outcome::Unknown;
-                // The replica may be cut off from its peers while the seed is not.
-                if node.is_some() && may_succeed_elsewhere(detail) {
-                    again.push(put);
-                    continue;
-                }
-                if put.request.retry && detail.outcome() != Outcome::Unknown {
-                    detail.set_outcome(Outcome::Unknown);
-                    detail.state =
-                        "an earlier attempt may have been stored (outcome: unknown)".into();
-                }
+        let puts = items.into_iter().map(|put| ExpiringPut { put, target });
+        let batch = call.send(self.connection, puts, |ExpiringPut { put, .. }, result| {
+            if result.was_request_in_doubt && is_last_write_wins {
+                self.unsettled.insert(&put.request.key);
             }
-            let _ = put.caller.send(BatchOutcome::Done(outcome));
-        }
-        again
-    }
-}
-
-/// Builds the `PutRequest` for one entry of a batch put.
-pub(super) fn build_put_request(
-    settings: &Settings,
-    key: &Bytes,
-    (value, context, request_id): (Bytes, Bytes, Bytes),
-    only_if: OnlyIf,
-    quorum: &WriteQuorum,
-) -> PutRequest {
-    PutRequest {
-        keyspace: settings.keyspace.clone(),
-        key: key.clone(),
-        value,
-        context,
-        request_id,
-        only_if: only_if.into(),
-        w: quorum.w,
-        strict: strict_override(quorum),
-        ..PutRequest::default()
+            let _ = put.caller.send(result.reply); // the caller may have been cancelled
+        });
+        batch.await;
+        Batch { node: None, items: Vec::new() }
     }
 }
 

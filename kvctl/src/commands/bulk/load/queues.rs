@@ -1,12 +1,10 @@
 //! Collects requests into batches by destination, and selects the next batch to send. This module
 //! performs no I/O.
 
+use kvd_client::bulk::BATCH_BYTES_MAX;
 use kvd_client::cluster::Node;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
-
-/// The size of the keys and values at which a batch is full.
-const BATCH_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// The age at which a partial batch is preferred to larger ones, so that it cannot wait forever.
 const WAIT_MAX: Duration = Duration::from_secs(5);

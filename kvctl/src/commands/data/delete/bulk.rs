@@ -4,31 +4,21 @@
 //! unless the keyspace ignores contexts.
 
 use super::list::{DeleteBatch, DeleteList, DeleteListReader, EXAMPLES_MAX};
-use super::send::BatchDeleter;
+use super::send::{BATCHES_MAX, BatchDeleter, CHUNK_KEYS};
 use crate::args::WriteQuorum;
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
+use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::progress::{Progress, ProgressTotals};
 use crate::{key, value};
 use bytes::Bytes;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use kvd_client::bulk::split_into_batches;
 use kvd_client::cluster::Node;
 use proto::format::counted;
 use proto::v1::{GetRequest, WriteReply};
 use serde_json::json;
-use std::collections::BTreeMap;
-
-/// Maximum number of keys per batch if the requests are not routed.
-const BATCH_KEYS_MAX: usize = 256;
-
-/// Number of consecutive keys that are sorted into batches by destination. The list is in token
-/// order, so these keys belong to few partitions.
-const CHUNK_KEYS: usize = 16 * 1024;
-
-/// Maximum number of batches in flight.
-const BATCHES_MAX: usize = 4;
 
 /// Maximum number of concurrent reads per batch, for keys whose delete was rejected as outdated.
 const READS_MAX: usize = 16;
@@ -119,24 +109,17 @@ fn read_batches(
     connection: &Connection,
     reader: &mut DeleteListReader,
 ) -> Result<Vec<(Option<Node>, DeleteBatch)>, Failure> {
-    let (cluster, keyspace) = (connection.cluster(), &settings.keyspace);
-    let keys_max = cluster.ring().and_then(|it| Some(it.placement(keyspace)?.batch_keys_max()));
-    let Some(keys_max) = keys_max else {
-        return Ok(reader.next_batch(BATCH_KEYS_MAX)?.into_iter().map(|it| (None, it)).collect());
+    let entries = std::iter::from_fn(|| reader.next_batch(1).transpose()).take(CHUNK_KEYS);
+    let entries = entries.collect::<Result<Vec<_>, _>>()?;
+    let batches = split_into_batches(connection.cluster(), &settings.keyspace, entries, |it| {
+        it.deletions[0].key_and_size()
+    });
+    let merge = |entries: Vec<DeleteBatch>| DeleteBatch {
+        bytes: entries.iter().map(|it| it.bytes).sum(),
+        deletions: entries.into_iter().flat_map(|it| it.deletions).collect(),
     };
-    let (mut open, mut full) = (BTreeMap::<Option<Node>, DeleteBatch>::new(), Vec::new());
-    for _ in 0..CHUNK_KEYS {
-        let Some(DeleteBatch { deletions, bytes }) = reader.next_batch(1)? else { break };
-        let node = cluster.batch_destination(keyspace, &deletions[0].key);
-        let batch = open.entry(node.clone()).or_default();
-        batch.deletions.extend(deletions);
-        batch.bytes += bytes;
-        if batch.deletions.len() == keys_max {
-            full.extend(open.remove_entry(&node));
-        }
-    }
-    full.extend(open);
-    Ok(full)
+    // The caller takes the batches from the end.
+    Ok(batches.into_iter().rev().map(|(node, entries)| (node, merge(entries))).collect())
 }
 
 async fn delete_batch(
@@ -146,9 +129,7 @@ async fn delete_batch(
     node: Option<Node>,
     batch: DeleteBatch,
 ) -> (DeleteBatch, Vec<KeyOutcome>) {
-    let results =
-        deleter.delete(&batch.deletions, node.as_ref().map_or(Route::Any, Route::Node)).await;
-    let results = results.unwrap_or_else(|failure| vec![Err(failure); batch.deletions.len()]);
+    let results = deleter.delete(&batch.deletions, node.as_ref()).await;
     let outcomes = batch.deletions.iter().zip(results);
     let outcomes: Vec<_> = outcomes
         .map(|(it, result)| classify_result(settings, connection, &it.key, result))

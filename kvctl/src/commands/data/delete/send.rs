@@ -3,21 +3,28 @@
 use crate::args::WriteQuorum;
 use crate::commands::data::put::{generate_request_id, strict_override};
 use crate::config::Settings;
+use crate::connection::batch::item_error;
 use crate::connection::{Connection, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::key;
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
-use kvd_client::cluster::{Attempt, AttemptLog, may_succeed_elsewhere};
-use proto::v1::{
-    BatchWrite, DeleteRequest, Outcome, PutOutcome, WriteManyRequest, WriteReply, batch_write,
-    put_outcome,
-};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt};
+use kvd_client::bulk::{ItemFailure, split_into_batches};
+use kvd_client::cluster::{AttemptLog, Node};
+use proto::v1::{DeleteRequest, WriteReply, batch_write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Maximum number of concurrent single deletes per batch, if the node does not accept deletes in
 /// batches.
 const SINGLE_DELETES_MAX: usize = 64;
+
+/// Number of consecutive keys that are sorted into batches by destination. A listing is in token
+/// order, so these keys belong to few partitions.
+pub(crate) const CHUNK_KEYS: usize = 16 * 1024;
+
+/// Maximum number of batches in flight.
+pub(super) const BATCHES_MAX: usize = 4;
 
 /// A key to delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +32,12 @@ pub(crate) struct Deletion {
     pub key: Bytes,
     /// The causal context of the values to delete. An empty context deletes all current values.
     pub context: Bytes,
+}
+
+impl Deletion {
+    pub(super) fn key_and_size(&self) -> (&Bytes, usize) {
+        (&self.key, self.key.len() + self.context.len())
+    }
 }
 
 /// Sends a delete request. Retries reuse the same request ID.
@@ -59,121 +72,71 @@ impl<'a> BatchDeleter<'a> {
         Self { settings, connection, quorum, can_batch: AtomicBool::new(true) }
     }
 
-    /// Deletes at most 1,024 distinct keys. Returns one result per key, in order, or an error if the
-    /// whole batch failed.
+    /// Deletes any number of distinct keys. Yields each key with its result, in no particular order.
+    pub(crate) fn delete_all(
+        &self,
+        deletions: Vec<Deletion>,
+    ) -> BoxStream<'_, (Bytes, Result<WriteReply, Failure>)> {
+        let cluster = self.connection.cluster();
+        let batches =
+            split_into_batches(cluster, &self.settings.keyspace, deletions, Deletion::key_and_size);
+        let batches = stream::iter(batches).map(move |(node, deletions)| async move {
+            let results = self.delete(&deletions, node.as_ref()).await;
+            stream::iter(deletions.into_iter().map(|it| it.key).zip(results))
+        });
+        batches.buffer_unordered(BATCHES_MAX).flatten().boxed()
+    }
+
+    /// Deletes at most 1,024 distinct keys at `node`, or else at a seed. Returns one result per key, in
+    /// order.
     pub(crate) async fn delete(
         &self,
         deletions: &[Deletion],
-        route: Route<'_>,
-    ) -> Result<Vec<Result<WriteReply, Failure>>, Failure> {
-        let deletes = deletions.iter().map(|deletion| self.build_request(deletion));
-        let deletes = deletes.collect::<Result<Vec<_>, Failure>>()?;
-        let (log, mut is_in_doubt) = (&AttemptLog::default(), false);
-        if self.can_batch.load(Ordering::Relaxed) {
-            match self.send_batch(log, &deletes, route).await {
-                Err(failure) if failure.is_unimplemented() => {
-                    // A newer node may have received the batch before the connection failed over.
-                    is_in_doubt = failure.is_outcome_unknown();
-                    self.can_batch.store(false, Ordering::Relaxed);
-                }
-                result => return result,
-            }
+        node: Option<&Node>,
+    ) -> Vec<Result<WriteReply, Failure>> {
+        let ids: Vec<Bytes> = match deletions.iter().map(|_| generate_request_id()).collect() {
+            Ok(ids) => ids,
+            Err(failure) => return vec![Err(failure); deletions.len()],
+        };
+        let request = |index: usize| self.build_request(&deletions[index], &ids[index]);
+        let indexes = 0..deletions.len();
+        if !self.can_batch.load(Ordering::Relaxed) {
+            let send = |index| send_single(self.connection, AttemptLog::default(), request(index));
+            return stream::iter(indexes).map(send).buffered(SINGLE_DELETES_MAX).collect().await;
         }
-        let singles = deletes.into_iter().map(|delete| async move {
-            let result = send_single(
-                self.connection,
-                log.for_retry(),
-                DeleteRequest { retry: is_in_doubt, ..delete },
-            );
-            mark_unknown_if(is_in_doubt, result.await)
+        let writes = indexes.map(request).map(batch_write::Write::Delete).collect();
+        let replies = self.connection.write_batch(&self.settings.keyspace, node, writes).await;
+        let results = replies.into_iter().enumerate().map(|(index, reply)| match reply {
+            Ok(reply) => std::future::ready(Ok(reply)).left_future(),
+            Err(failure) => self.resend_or_fail(request(index), *failure).boxed().right_future(),
         });
-        let singles: Vec<_> = singles.collect();
-        Ok(stream::iter(singles).buffered(SINGLE_DELETES_MAX).collect().await)
+        stream::iter(Vec::from_iter(results)).buffered(SINGLE_DELETES_MAX).collect().await
     }
 
-    fn build_request(&self, deletion: &Deletion) -> Result<DeleteRequest, Failure> {
-        Ok(DeleteRequest {
+    async fn resend_or_fail(
+        &self,
+        delete: DeleteRequest,
+        failure: ItemFailure,
+    ) -> Result<WriteReply, Failure> {
+        let Some(log) = failure.resend else { return Err(item_error(&failure, "delete keys")) };
+        self.can_batch.store(false, Ordering::Relaxed);
+        // A newer node may have received the batch before the connection failed over.
+        let retry = failure.is_in_doubt;
+        let reply = send_single(self.connection, log, DeleteRequest { retry, ..delete }).await;
+        reply.map_err(|failure| if retry { failure.with_unknown_outcome() } else { failure })
+    }
+
+    fn build_request(&self, deletion: &Deletion, request_id: &Bytes) -> DeleteRequest {
+        DeleteRequest {
             keyspace: self.settings.keyspace.clone(),
             key: deletion.key.clone(),
             context: deletion.context.clone(),
             replace: deletion.context.is_empty(),
             w: self.quorum.w,
             strict: strict_override(self.quorum),
-            request_id: generate_request_id()?,
+            request_id: request_id.clone(),
             ..DeleteRequest::default()
-        })
-    }
-
-    async fn send_batch(
-        &self,
-        log: &AttemptLog,
-        deletes: &[DeleteRequest],
-        route: Route<'_>,
-    ) -> Result<Vec<Result<WriteReply, Failure>>, Failure> {
-        let (outcomes, is_in_doubt) = self.call(log, deletes, route).await?;
-        // The replica may be cut off from its peers while the seed is not.
-        let is_routed = !matches!(route, Route::Any);
-        let is_transient = |index: &usize| match &outcomes[*index].outcome {
-            Some(put_outcome::Outcome::Failed(detail)) => may_succeed_elsewhere(detail),
-            _ => false,
-        };
-        let failed = Vec::from_iter((0..deletes.len()).filter(|it| is_routed && is_transient(it)));
-        let results = outcomes.into_iter().map(outcome_to_result);
-        let mut results = Vec::from_iter(results.map(|it| mark_unknown_if(is_in_doubt, it)));
-        if failed.is_empty() {
-            return Ok(results);
         }
-        let again = Vec::from_iter(failed.iter().map(|&index| DeleteRequest {
-            retry: results[index].as_ref().is_err_and(Failure::is_outcome_unknown),
-            ..deletes[index].clone()
-        }));
-        let (outcomes, is_in_doubt) = match self.call(&log.for_retry(), &again, Route::Any).await {
-            Ok((outcomes, is_in_doubt)) => {
-                (outcomes.into_iter().map(outcome_to_result).collect(), is_in_doubt)
-            }
-            Err(failure) => (vec![Err(failure); again.len()], false),
-        };
-        for ((index, delete), result) in failed.into_iter().zip(again).zip(outcomes) {
-            results[index] = mark_unknown_if(is_in_doubt || delete.retry, result);
-        }
-        Ok(results)
-    }
-
-    /// Returns the outcomes of the last attempt, and whether an earlier one may have been applied.
-    async fn call(
-        &self,
-        log: &AttemptLog,
-        deletes: &[DeleteRequest],
-        route: Route<'_>,
-    ) -> Result<(Vec<PutOutcome>, bool), Failure> {
-        let is_in_doubt = AtomicBool::new(false);
-        let request = |attempt: &Attempt| {
-            is_in_doubt.store(attempt.is_retry, Ordering::Relaxed);
-            let writes = deletes.iter().map(|delete| {
-                let delete =
-                    DeleteRequest { retry: attempt.is_retry || delete.retry, ..delete.clone() };
-                BatchWrite { write: Some(batch_write::Write::Delete(delete)) }
-            });
-            WriteManyRequest {
-                writes: writes.collect(),
-                timeout_ms: server_timeout_ms(attempt.budget),
-            }
-        };
-        let keyspace = deletes.first().map_or("", |delete| delete.keyspace.as_str());
-        let policy = self.connection.write_policy(keyspace);
-        let reply = self.connection.call_in(log, "delete keys", policy, route, request);
-        let outcomes = reply.await?.outcomes;
-        if outcomes.len() != deletes.len() {
-            return Err(missing_outcome_error());
-        }
-        for item in &outcomes {
-            if let Some(put_outcome::Outcome::Failed(detail)) = &item.outcome
-                && detail.outcome() == Outcome::Unknown
-            {
-                log.record_unknown_outcome(Some(detail));
-            }
-        }
-        Ok((outcomes, is_in_doubt.load(Ordering::Relaxed)))
     }
 }
 
@@ -199,26 +162,4 @@ async fn send_single(
             }
         })
         .await
-}
-
-fn outcome_to_result(outcome: PutOutcome) -> Result<WriteReply, Failure> {
-    match outcome.outcome {
-        Some(put_outcome::Outcome::Stored(reply)) => Ok(reply),
-        Some(put_outcome::Outcome::Failed(detail)) => {
-            Err(Failure::from_status(&proto::error::status(&detail), "delete"))
-        }
-        None => Err(missing_outcome_error()),
-    }
-}
-
-fn missing_outcome_error() -> Failure {
-    Failure::internal("the batch response does not have one outcome per delete")
-        .with_unknown_outcome()
-}
-
-fn mark_unknown_if(
-    is_in_doubt: bool,
-    result: Result<WriteReply, Failure>,
-) -> Result<WriteReply, Failure> {
-    result.map_err(|failure| if is_in_doubt { failure.with_unknown_outcome() } else { failure })
 }

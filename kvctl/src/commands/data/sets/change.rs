@@ -6,12 +6,13 @@ use crate::args::WriteQuorum;
 use crate::commands::data::delete::send::{BatchDeleter, Deletion};
 use crate::commands::data::put::{generate_request_id, strict_override};
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
+use crate::connection::batch::item_error;
+use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::{key, output, value};
 use bytes::Bytes;
-use proto::v1::{GetManyRequest, PutManyRequest, PutOutcome, PutRequest, get_outcome, put_outcome};
+use proto::v1::{GetManyRequest, PutRequest, batch_write, get_outcome};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::json;
@@ -104,7 +105,7 @@ impl SetChange<'_> {
         let with_values = self.find_keys_with_values(keys).await?;
         let mut puts = Vec::with_capacity(keys.len());
         for key in keys.iter().filter(|key| !with_values.contains(*key)) {
-            puts.push(PutRequest {
+            puts.push(batch_write::Write::Put(PutRequest {
                 keyspace: self.settings.keyspace.clone(),
                 key: key.clone(),
                 // Rewrite existing members too, because only a new write survives a concurrent
@@ -115,24 +116,17 @@ impl SetChange<'_> {
                 ttl_ms,
                 request_id: generate_request_id()?,
                 ..PutRequest::default()
-            });
+            }));
         }
-        let reply = self
-            .connection
-            .call_with_attempt("sadd", RetryPolicy::OrderedWrite, Route::Any, |attempt| {
-                let retry = attempt.is_retry;
-                let puts = puts.iter().map(|put| PutRequest { retry, ..put.clone() }).collect();
-                PutManyRequest { puts, timeout_ms: server_timeout_ms(attempt.budget) }
-            })
-            .await?;
-        let mut outcomes = reply.outcomes.into_iter().map(put_outcome_to_result);
-        let outcome = |key: &Bytes| match with_values.contains(key) {
-            true => Err(value_exists_error(key)),
-            false => outcomes.next().unwrap_or_else(|| {
-                Err(Failure::internal("the batch response is missing a put outcome"))
-            }),
+        let mut replies =
+            self.connection.write_batch(&self.settings.keyspace, None, puts).await.into_iter();
+        let outcome = |key: &Bytes| {
+            if with_values.contains(key) {
+                return Some(Err(value_exists_error(key)));
+            }
+            Some(replies.next()?.map(drop).map_err(|failure| item_error(&failure, "sadd")))
         };
-        Ok(keys.iter().map(outcome).collect())
+        Ok(keys.iter().map_while(outcome).collect())
     }
 
     /// Returns the subset of `keys` that have a non-empty value. Adding such a key as a set member
@@ -189,18 +183,8 @@ impl SetChange<'_> {
 
 async fn remove_members(deleter: &BatchDeleter<'_>, keys: &[Bytes]) -> BatchResult {
     let deletions = keys.iter().map(|key| Deletion { key: key.clone(), context: Bytes::new() });
-    let replies = deleter.delete(&Vec::from_iter(deletions), Route::Any).await?;
+    let replies = deleter.delete(&Vec::from_iter(deletions), None).await;
     Ok(replies.into_iter().map(|reply| reply.map(drop)).collect())
-}
-
-fn put_outcome_to_result(put: PutOutcome) -> Result<(), Failure> {
-    match put.outcome {
-        Some(put_outcome::Outcome::Stored(_)) => Ok(()),
-        Some(put_outcome::Outcome::Failed(detail)) => {
-            Err(Failure::from_status(&proto::error::status(&detail), "sadd"))
-        }
-        None => Err(Failure::internal("the batch response is missing a put outcome")),
-    }
 }
 
 fn value_exists_error(key: &[u8]) -> Failure {

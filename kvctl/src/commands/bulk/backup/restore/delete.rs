@@ -1,11 +1,10 @@
 //! The last phase of an exact restore, which deletes the keys that are not in the backup.
 
-use super::spool::{Deletion, DeletionList};
+use super::spool::DeletionList;
 use crate::args::WriteQuorum;
 use crate::commands::bulk::load::FailedKey;
-use crate::commands::data::delete::send_delete;
+use crate::commands::data::delete::send::{BatchDeleter, CHUNK_KEYS, Deletion};
 use crate::commands::data::get::fetch_key;
-use crate::commands::data::put::strict_override;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -14,12 +13,11 @@ use crate::output::progress::{Progress, ProgressTotals};
 use crate::output::{self, print_note};
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use proto::format::counted;
-use proto::v1::DeleteRequest;
+use proto::v1::WriteReply;
 
-/// Maximum number of deletes in flight.
-const PARALLEL: usize = 64;
+/// Maximum number of concurrent reads of keys whose delete was rejected as outdated.
+const READS_MAX: usize = 64;
 
 /// Deletes the keys from the keyspace in `settings`, except those that still have a live value in
 /// the backup at `now_ms`. Prints each failed key as a line of JSON.
@@ -31,32 +29,43 @@ pub(super) async fn delete_keys(
     now_ms: u64,
 ) -> Result<Exit, Failure> {
     connection.enable_routing().await?;
-    let (mut waiting, mut in_flight) = (deletions.read_all()?, FuturesUnordered::new());
+    let deleter = BatchDeleter::new(settings, connection, quorum);
+    let mut waiting = deletions.read_all()?;
     let mut progress = Progress::new(settings, "delete", None);
     let mut totals = ProgressTotals::default();
     loop {
-        while in_flight.len() < PARALLEL
+        let mut chunk = Vec::new();
+        while chunk.len() < CHUNK_KEYS
             && let Some(deletion) = waiting.next().transpose()?
         {
             if deletion.not_before_ms <= now_ms {
-                in_flight.push(delete_key(settings, connection, quorum, deletion));
+                chunk.push(Deletion { key: deletion.key, context: deletion.context });
             }
         }
-        match in_flight.next().await {
-            None => break,
-            Some((_, Ok(()))) => totals.keys += 1,
-            // The remaining keys would only fail slowly, one by one.
-            Some((_, Err(failure))) if failure.code() == "UNREACHABLE" => {
-                progress.finish();
-                return Err(failure);
-            }
-            Some((key, Err(failure))) => {
-                totals.failed += 1;
-                let line = output::to_json_line(&FailedKey::new(&key, &failure))?;
-                progress.suspend(|| output::write(line.as_bytes()))?;
-            }
+        if chunk.is_empty() {
+            break;
         }
-        progress.show(&totals);
+        let mut results = deleter
+            .delete_all(chunk)
+            .map(|(key, result)| confirm_delete(settings, connection, key, result))
+            .buffer_unordered(READS_MAX)
+            .boxed();
+        while let Some((key, result)) = results.next().await {
+            match result {
+                Ok(()) => totals.keys += 1,
+                // The remaining keys would only fail slowly, one by one.
+                Err(failure) if failure.code() == "UNREACHABLE" => {
+                    progress.finish();
+                    return Err(failure);
+                }
+                Err(failure) => {
+                    totals.failed += 1;
+                    let line = output::to_json_line(&FailedKey::new(&key, &failure))?;
+                    progress.suspend(|| output::write(line.as_bytes()))?;
+                }
+            }
+            progress.show(&totals);
+        }
     }
     let seconds = progress.finish().as_secs_f64();
     let (keys, keyspace, failed) = (counted(totals.keys, "key"), &settings.keyspace, totals.failed);
@@ -66,16 +75,14 @@ pub(super) async fn delete_keys(
     Ok(if failed == 0 { Exit::Ok } else { Exit::Partial })
 }
 
-/// Deletes the values that the comparison saw. Returns the key and the outcome.
-async fn delete_key(
+/// Checks that a delete left the key without a value. Returns the key and the outcome.
+async fn confirm_delete(
     settings: &Settings,
     connection: &Connection,
-    quorum: &WriteQuorum,
-    Deletion { key, context, .. }: Deletion,
+    key: Bytes,
+    result: Result<WriteReply, Failure>,
 ) -> (Bytes, Result<(), Failure>) {
-    let (w, strict) = (quorum.w, strict_override(quorum));
-    let delete = DeleteRequest { key: key.clone(), context, w, strict, ..DeleteRequest::default() };
-    let outcome = match send_delete(settings, connection, delete).await {
+    let outcome = match result {
         // In a linearizable keyspace, the condition also fails if the value has expired since.
         Err(failure) if failure.code() == "CONDITION_FAILED" => {
             match fetch_key(settings, connection, &key, None, false).await {
