@@ -5,11 +5,11 @@
 //! without a completion line is indeterminate.
 
 use anyhow::{Context, bail};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::time::Instant;
 
 /// The maximum number of operations in a history. The load generator stops when it reaches this
@@ -279,7 +279,7 @@ impl Recorder {
     /// Records an invocation and returns its ID. Returns `None` if the history is full, in which
     /// case the caller must not send the request.
     pub fn invoke(&self, session: u32, key: &str, action: Action) -> Option<u64> {
-        let mut history = self.lock();
+        let mut history = self.history.lock();
         if history.ops.len() >= OPS_MAX {
             return None;
         }
@@ -299,7 +299,7 @@ impl Recorder {
 
     /// Records the outcome of an operation.
     pub fn complete(&self, id: u64, nodes: Vec<String>, outcome: Outcome) {
-        let mut history = self.lock();
+        let mut history = self.history.lock();
         let at = self.now_ns();
         let op = &mut history.ops[id as usize];
         (op.ended_ns, op.nodes, op.outcome) = (Some(at), nodes, outcome);
@@ -307,12 +307,12 @@ impl Recorder {
 
     /// Returns a copy of the history recorded so far.
     pub fn history(&self) -> History {
-        self.lock().clone()
+        self.history.lock().clone()
     }
 
     /// Returns the number of operations invoked so far.
     pub fn len(&self) -> usize {
-        self.lock().ops.len()
+        self.history.lock().ops.len()
     }
 
     /// Returns whether no operation has been invoked.
@@ -322,10 +322,6 @@ impl Recorder {
 
     fn now_ns(&self) -> u64 {
         self.started.elapsed().as_nanos() as u64
-    }
-
-    fn lock(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

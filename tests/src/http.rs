@@ -56,11 +56,12 @@ impl HttpResponse {
 /// Sends one request on a new connection.
 pub fn send_request(
     address: &str,
-    (method, path): (&str, &str),
+    method: &str,
+    path: &str,
     headers: &[(&str, &str)],
     body: &[u8],
 ) -> HttpResponse {
-    send_request_on(&mut connect(address), (method, path), headers, body)
+    send_request_on(&mut connect(address), method, path, headers, body)
 }
 
 /// Opens a connection with a read timeout.
@@ -76,11 +77,12 @@ pub fn connect(address: &str) -> TcpStream {
 /// Sends one request with `Connection: close` on an existing connection.
 pub fn send_request_on(
     stream: &mut (impl Read + Write),
-    (method, path): (&str, &str),
+    method: &str,
+    path: &str,
     headers: &[(&str, &str)],
     body: &[u8],
 ) -> HttpResponse {
-    let head = format_head((method, path), &[&[("connection", "close")], headers].concat(), body);
+    let head = format_head(method, path, &[&[("connection", "close")], headers].concat(), body);
     send_raw(stream, &[head.as_bytes(), body].concat(), method == "HEAD")
 }
 
@@ -121,7 +123,8 @@ impl Connection {
     /// Sends one request, reconnecting first if the node has closed the connection.
     pub async fn send(
         &mut self,
-        (method, path): (&str, &str),
+        method: &str,
+        path: &str,
         headers: &[(&str, &str)],
         body: &[u8],
     ) -> io::Result<HttpResponse> {
@@ -131,7 +134,7 @@ impl Connection {
             *self = Self::open(&self.address).await?;
         }
         let mut stream = self.stream.take().ok_or(io::ErrorKind::NotConnected)?;
-        let head = format_head((method, path), headers, body);
+        let head = format_head(method, path, headers, body);
         stream.write_all(&[head.as_bytes(), body].concat()).await?;
         let mut received = Vec::with_capacity(2048);
         let (mut response, body_at) = loop {
@@ -158,7 +161,7 @@ async fn read_more(stream: &mut Box<dyn Stream>, received: &mut Vec<u8>) -> io::
 }
 
 /// Formats the request line and headers.
-fn format_head((method, path): (&str, &str), headers: &[(&str, &str)], body: &[u8]) -> String {
+fn format_head(method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> String {
     let mut head = format!("{method} {path} HTTP/1.1\r\nhost: kvd\r\n");
     if !body.is_empty() || method == "PUT" {
         head += &format!("content-length: {}\r\n", body.len());

@@ -15,6 +15,7 @@
 //! - [`pki`] creates valid and invalid certificates.
 //! - [`s3`] runs an S3 server for the backup tests.
 //! - [`sources`] and [`readme`] read the source files and the documentation.
+//! - [`host`] describes the machine and reads the CPU time of a process.
 //! - [`time`] lets the same clients run in real time and in a simulation.
 //! - [`eventually`] polls with a deadline, and [`try_three_times`] retries a timing-sensitive step.
 
@@ -22,6 +23,7 @@ pub mod check;
 pub mod dev;
 pub mod faults;
 pub mod history;
+pub mod host;
 pub mod http;
 pub mod json_schema;
 pub mod ledger;

@@ -7,13 +7,14 @@ use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use proto::MESSAGE_BYTES_MAX;
 use proto::dial::Dial;
 use proto::v1::watch_client::WatchClient;
 use proto::v1::{ScanItem, Sibling, WatchReply, WatchRequest};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
@@ -75,8 +76,8 @@ impl Mirror {
                     Transport::Grpc => follow_stream(address, &mut next, &shared).await,
                     Transport::Http => follow_polls(address, &mut next, &shared).await,
                 };
-                lock(&shared).error = ended.err().map(|error| format!("{error:#}"));
-                lock(&shared).resumes += 1;
+                shared.lock().error = ended.err().map(|error| format!("{error:#}"));
+                shared.lock().resumes += 1;
                 tokio::time::sleep(RESUME_DELAY).await;
             }
         });
@@ -85,7 +86,7 @@ impl Mirror {
 
     /// Returns what the mirror has received so far.
     pub fn received(&self) -> Received {
-        lock(&self.received).clone()
+        self.received.lock().clone()
     }
 
     /// Returns whether the mirror holds exactly the watched part of `listing`.
@@ -93,7 +94,7 @@ impl Mirror {
         let WatchRequest { key, prefix, .. } = &self.request;
         let is_watched =
             |it: &Bytes| if key.is_empty() { it.starts_with(prefix) } else { it == key };
-        let received = lock(&self.received);
+        let received = self.received.lock();
         received.resets > 0
             && !received.is_in_snapshot
             && received.contents.iter().eq(listing.iter().filter(|(key, _)| is_watched(key)))
@@ -151,7 +152,7 @@ async fn follow_polls(
     loop {
         let cursor = URL_SAFE_NO_PAD.encode(&request.cursor);
         let path = format!("/v1/watch/{}{target}cursor={cursor}", request.keyspace);
-        let response = connection.send(("GET", &path), &[], b"").await?;
+        let response = connection.send("GET", &path, &[], b"").await?;
         ensure!(response.status == 200, "{}", response.json());
         request.cursor =
             apply_reply(received, parse_reply(&response.json()).context("malformed reply")?);
@@ -182,7 +183,7 @@ fn parse_reply(reply: &Value) -> Option<WatchReply> {
 
 /// Applies a reply and returns its cursor.
 fn apply_reply(received: &Mutex<Received>, reply: WatchReply) -> Bytes {
-    let received = &mut *lock(received);
+    let received = &mut *received.lock();
     if reply.reset {
         received.contents.clear();
         (received.resets, received.is_in_snapshot) = (received.resets + 1, true);
@@ -199,8 +200,4 @@ fn apply_reply(received: &Mutex<Received>, reply: WatchReply) -> Bytes {
     received.is_in_snapshot &= reply.more;
     received.error = None;
     reply.cursor
-}
-
-fn lock(received: &Mutex<Received>) -> MutexGuard<'_, Received> {
-    received.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -14,10 +14,10 @@
 use crate::faults::{run_checked, run_privileged};
 use crate::process::{Cluster, Node};
 use crate::requirements::{NETWORK, UnmetRequirement, require_linux, require_root, require_tools};
+use parking_lot::Mutex;
 use std::fs;
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 
 /// The port on which every node listens.
 const PORT: u16 = 7400;
@@ -113,13 +113,13 @@ impl Net {
 
     /// Removes all network faults.
     pub fn heal(&self) {
-        let mut rules = self.rules.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rules = self.rules.lock();
         rules.clear();
         apply_rules(&rules);
     }
 
     fn add_rules(&self, more: impl IntoIterator<Item = String>) {
-        let mut rules = self.rules.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rules = self.rules.lock();
         rules.extend(more);
         apply_rules(&rules);
     }

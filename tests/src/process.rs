@@ -2,6 +2,7 @@
 //! its own data directory.
 
 use crate::{eventually, random_bytes};
+use parking_lot::Mutex;
 use proto::client::Client;
 use proto::dial::Dial;
 use proto::error::detail;
@@ -14,7 +15,6 @@ use std::io::Write;
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -631,7 +631,7 @@ pub fn reserve_ports(count: u16) -> u16 {
         let bytes = random_bytes(2);
         let first = 10_000 + u16::from_be_bytes([bytes[0], bytes[1]]) % 20_000;
         let markers: Vec<UdpSocket> = (first..first + count).map(reserve).collect::<Option<_>>()?;
-        RESERVED.lock().unwrap_or_else(PoisonError::into_inner).extend(markers);
+        RESERVED.lock().extend(markers);
         Some(first)
     })
 }

@@ -11,33 +11,44 @@ use proto::v1::{DeleteRequest, ErrorCode, GetRequest, OnlyIf, Outcome, PutReques
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+/// The settings and progress that all clients of one run share.
+pub struct RegisterLoad {
+    /// The connection settings.
+    pub dial: Dial,
+    /// The node addresses.
+    pub nodes: Vec<String>,
+    /// The number of distinct keys.
+    pub keys: usize,
+    /// The origin of the recorded timestamps.
+    pub started_at: Instant,
+    /// Whether the clients should stop after their current operation.
+    pub should_stop: AtomicBool,
+    /// The number of operations sent so far.
+    pub sent: AtomicU64,
+}
+
 /// Sends random operations to randomly chosen nodes, without retries. Returns the recorded
 /// operations, each paired with the index of its key.
 ///
 /// # Panics
 ///
 /// Panics if a read returns a value that no test client could have written.
-pub async fn run_client(
-    (client_id, keys): (u64, usize),
-    (dial, nodes): (Dial, Vec<String>),
-    mut rng: Rng,
-    started_at: Instant,
-    (should_stop, done): (&AtomicBool, &AtomicU64),
-) -> Vec<(usize, Step)> {
+pub async fn run_client(load: &RegisterLoad, client_id: u64, mut rng: Rng) -> Vec<(usize, Step)> {
+    let RegisterLoad { dial, nodes, started_at, .. } = load;
     let mut clients: Vec<Option<Client>> = nodes.iter().map(|_| None).collect();
     let (mut steps, mut number) = (Vec::new(), client_id << 32);
     // The last value read from each key, and its context.
-    let mut seen: Vec<Option<(u64, Bytes)>> = vec![None; keys];
-    while !should_stop.load(Ordering::Relaxed) {
+    let mut seen: Vec<Option<(u64, Bytes)>> = vec![None; load.keys];
+    while !load.should_stop.load(Ordering::Relaxed) {
         tokio::time::sleep(Duration::from_millis(2)).await;
-        let (at, key) = (rng.below(nodes.len()), rng.below(keys));
+        let (at, key) = (rng.below(nodes.len()), rng.below(load.keys));
         if clients[at].is_none() {
             let node = [nodes[at].clone()];
-            clients[at] = Client::connect_by(&dial, &node, Duration::from_millis(300)).await.ok();
+            clients[at] = Client::connect_by(dial, &node, Duration::from_millis(300)).await.ok();
         }
         let Some(mut kv) = clients[at].as_ref().map(Client::kv) else { continue };
         number += 1;
-        done.fetch_add(1, Ordering::Relaxed);
+        load.sent.fetch_add(1, Ordering::Relaxed);
         let (keyspace, name, timeout_ms) = ("locks".to_owned(), format!("any-{key}"), 1000);
         let asked = started_at.elapsed().as_nanos() as u64;
         let choice = rng.below(8);

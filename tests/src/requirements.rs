@@ -6,11 +6,12 @@
 //! denies a required permission, the test is always ignored rather than failed.
 
 use crate::faults::{Mount, SyscallFault};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::ToSocketAddrs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 /// A prerequisite that the machine or the environment must meet for a test to run.
 #[derive(Clone, Copy)]
@@ -190,7 +191,7 @@ pub(crate) fn find_skip_reason(needs: &[Requirement]) -> Result<Option<String>, 
     static PROBED: Mutex<BTreeMap<&str, Result<(), UnmetRequirement>>> =
         Mutex::new(BTreeMap::new());
     for need in needs {
-        let mut probed = PROBED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut probed = PROBED.lock();
         let Err(unmet) = probed.entry(need.name).or_insert_with(need.probe) else { continue };
         let reason = format!("needs {}: {}", need.name, unmet.reason.lines().next().unwrap_or(""));
         let is_required =

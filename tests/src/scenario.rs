@@ -17,8 +17,21 @@ use proto::v1::{
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// The default (N, R, W) for both test keyspaces.
-const QUORUM: (u32, u32, u32) = (3, 2, 2);
+/// The replication settings of a scenario's keyspaces.
+#[derive(Clone, Copy, PartialEq)]
+pub struct Quorum {
+    /// The number of replicas.
+    pub n: u32,
+    /// The read quorum.
+    pub r: u32,
+    /// The write quorum.
+    pub w: u32,
+}
+
+impl Quorum {
+    /// The settings of a new cluster's `default` keyspace.
+    pub const DEFAULT: Self = Self { n: 3, r: 2, w: 2 };
+}
 
 /// The client timeout for one operation, including its retry. It is long enough that a machine
 /// stall of one or two seconds does not cause a failed request.
@@ -75,25 +88,24 @@ impl Scenario {
     /// Starts the workload on an existing cluster. The cluster's nodes must have been configured
     /// with [`configure_fast_repair`].
     pub fn from_cluster(cluster: Cluster, change: impl Fn(LoadOptions) -> LoadOptions) -> Self {
-        Self::with_quorum(cluster, QUORUM, change)
+        Self::with_quorum(cluster, Quorum::DEFAULT, change)
     }
 
     /// Like [`Self::from_cluster`], but with the given N, R and W.
     pub fn with_quorum(
         cluster: Cluster,
-        (n, r, w): (u32, u32, u32),
+        quorum: Quorum,
         change: impl Fn(LoadOptions) -> LoadOptions,
     ) -> Self {
-        let [n_arg, r_arg, w_arg] = [n, r, w].map(|number| number.to_string());
-        let quorum = ["--n", &n_arg, "--r", &r_arg, "--w", &w_arg];
-        if (n, r, w) != QUORUM {
+        let [n_arg, r_arg, w_arg] = [quorum.n, quorum.r, quorum.w].map(|number| number.to_string());
+        let flags = ["--n", &n_arg, "--r", &r_arg, "--w", &w_arg];
+        if quorum != Quorum::DEFAULT {
             run_ok(
-                cluster
-                    .kvctl(&[&["quorum", "set", "-k", "default", "--yes"], &quorum[..]].concat()),
+                cluster.kvctl(&[&["quorum", "set", "-k", "default", "--yes"], &flags[..]].concat()),
             );
         }
         let create = ["keyspaces", "create", "strict", "--mode", "strict"];
-        run_ok(cluster.kvctl(&[&create, &quorum[..]].concat()));
+        run_ok(cluster.kvctl(&[&create, &flags[..]].concat()));
         let seed = choose_test_seed();
         let sloppy = LoadOptions { seed, deadline: DEADLINE, ..LoadOptions::default() };
         // Use a different seed, so that a value leaking from one keyspace into the other is
@@ -102,12 +114,12 @@ impl Scenario {
             seed: seed + 1,
             keyspace: "strict".into(),
             strict: true,
-            has_minority_reads: 2 * r <= n,
+            has_minority_reads: 2 * quorum.r <= quorum.n,
             ..sloppy.clone()
         };
         let start = |options| Load::start(&cluster.nodes, change(options));
         let loads = [sloppy, strict].map(start).into();
-        let scenario = Self { cluster, loads, n, extra_keys: Vec::new() };
+        let scenario = Self { cluster, loads, n: quorum.n, extra_keys: Vec::new() };
         scenario.run_operations_fast(200);
         scenario
     }

@@ -4,12 +4,13 @@
 
 use crate::process::{Cluster, run_ok};
 use crate::rng::Rng;
+use parking_lot::Mutex;
 use proto::client::Client;
 use proto::v1::{GetRequest, PutRequest};
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// A kind of abusive traffic. Each attacker thread sends one kind repeatedly, using a new
@@ -140,15 +141,15 @@ fn record_through_proxy(address: &str, run_client: impl FnOnce(&str)) -> Vec<Vec
             let Ok(client) = client else { return };
             let Ok(server) = TcpStream::connect(&to) else { return };
             let sent = Arc::new(Mutex::new(Vec::new()));
-            all.lock().expect("mutex poisoned").push(Arc::clone(&sent));
+            all.lock().push(Arc::clone(&sent));
             let (from_client, to_server) = (clone_stream(&client), clone_stream(&server));
             std::thread::spawn(move || forward_bytes(from_client, to_server, Some(&sent)));
             std::thread::spawn(move || forward_bytes(server, client, None));
         }
     });
     run_client(&proxy);
-    let recorded = recorded.lock().expect("mutex poisoned");
-    recorded.iter().map(|sent| sent.lock().expect("mutex poisoned").clone()).collect()
+    let recorded = recorded.lock();
+    recorded.iter().map(|sent| sent.lock().clone()).collect()
 }
 
 fn clone_stream(stream: &TcpStream) -> TcpStream {
@@ -159,7 +160,7 @@ fn forward_bytes(mut from: TcpStream, mut to: TcpStream, keep: Option<&Mutex<Vec
     let mut bytes = [0; 16 * 1024];
     while let Ok(read @ 1..) = from.read(&mut bytes) {
         if let Some(keep) = keep {
-            keep.lock().expect("mutex poisoned").extend(&bytes[..read]);
+            keep.lock().extend(&bytes[..read]);
         }
         if to.write_all(&bytes[..read]).is_err() {
             break;

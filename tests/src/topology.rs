@@ -4,7 +4,7 @@
 use crate::eventually;
 use crate::load::LoadOptions;
 use crate::process::{Cluster, Node, to_string_lossy};
-use crate::scenario::{Scenario, ScenarioReport, configure_fast_repair};
+use crate::scenario::{Quorum, Scenario, ScenarioReport, configure_fast_repair};
 use proto::client::Client;
 use proto::error::detail;
 use proto::v1::{
@@ -44,17 +44,6 @@ pub fn make_replace_change(node: &str, with: &Node, dead: bool) -> Change {
 pub fn make_weight_change(node: &str, weight: u32) -> Change {
     let set = SetNode { node: node.into(), weight: Some(weight), ..SetNode::default() };
     wrap_change(change::Change::Set(set))
-}
-
-/// Returns a change that sets a node's zone and weight.
-pub fn make_zone_and_weight_change(node: &str, zone: &str, weight: u32) -> Change {
-    let (zone, weight) = (Some(zone.into()), Some(weight));
-    wrap_change(change::Change::Set(SetNode {
-        node: node.into(),
-        zone,
-        weight,
-        ..SetNode::default()
-    }))
 }
 
 /// Returns a change that sets the number of zones that each partition's replicas must span.
@@ -283,7 +272,7 @@ pub fn assert_no_failed_requests(report: &ScenarioReport) {
 
 /// Starts a scenario in which rebalancing takes several seconds, by loading more data and
 /// throttling transfers.
-pub fn start_throttled_scenario(nodes: usize, quorum: (u32, u32, u32)) -> Scenario {
+pub fn start_throttled_scenario(nodes: usize, quorum: Quorum) -> Scenario {
     let cluster = Cluster::start_with(nodes, configure_fast_repair);
     let scenario = Scenario::with_quorum(cluster, quorum, |options| LoadOptions {
         keys: 80,
@@ -376,7 +365,8 @@ pub fn put(
     cluster: &Cluster,
     client: &Client,
     keyspace: &str,
-    (key, value): (&str, Vec<u8>),
+    key: &str,
+    value: Vec<u8>,
     w: Option<u32>,
 ) -> Result<(), tonic::Status> {
     let (keyspace, key, value) = (keyspace.into(), key.to_owned().into(), value.into());
@@ -412,7 +402,7 @@ pub fn format_test_key(i: usize) -> String {
 pub fn put_all(cluster: &Cluster, client: &Client, keyspace: &str, count: usize, value: &str) {
     for i in 0..count {
         let value = format!("{value}-{i}").into_bytes();
-        put(cluster, client, keyspace, (&format_test_key(i), value), None).expect("put failed");
+        put(cluster, client, keyspace, &format_test_key(i), value, None).expect("put failed");
     }
 }
 

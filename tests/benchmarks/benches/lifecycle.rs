@@ -6,12 +6,11 @@
 //! `KVD_BENCH_NODES` is the initial number of nodes, and defaults to 100.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
-pub mod measure;
-
 use proto::v1::{ClusterView, GetClusterRequest, NodeState};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 use tests::check::assert_consistent;
+use tests::host;
 use tests::load::{Load, LoadOptions, Summary};
 use tests::process::{Cluster, Node, run_ok, start_all};
 use tests::rng::choose_test_seed;
@@ -23,8 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
 fn main() {
-    let size = measure::number_from_env("KVD_BENCH_NODES", 100) as usize;
-    println!("{}", measure::describe_machine());
+    let size = host::number_from_env("KVD_BENCH_NODES", 100) as usize;
+    println!("{}", host::describe_machine());
     let mut began = Instant::now();
     let mut report = |step: &str| {
         println!("{step:<16} {:>5.0} s", began.elapsed().as_secs_f64());

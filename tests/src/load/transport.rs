@@ -179,7 +179,7 @@ async fn send_http(connection: &mut Connection, request: &Request) -> Result<Rep
     });
     let headers = [("kvd-context", &context[..]), ("kvd-request-id", &id[..])];
     let headers: Vec<_> = headers.into_iter().filter(|(_, text)| !text.is_empty()).collect();
-    let response = connection.send((method, &path), &headers, value).await;
+    let response = connection.send(method, &path, &headers, value).await;
     let response = response.map_err(|error| Status::unavailable(error.to_string()))?;
     let context = context::from_text(response.header("kvd-context")).unwrap_or_default();
     let values = match (request, response.status) {

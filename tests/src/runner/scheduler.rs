@@ -4,7 +4,7 @@
 //! sampling interval in which the machine had idle CPU time. A slow or busy machine therefore runs
 //! fewer tests concurrently, which keeps their requests from timing out.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Condvar, Mutex};
 use std::time::Duration;
 
 /// The maximum number of concurrent tests per core. It limits the CPU load if many idle tests
@@ -58,16 +58,14 @@ impl Scheduler {
 
     /// Blocks until a test may start.
     pub(super) fn admit(&self) -> Permit<'_> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let ticket = state.tickets;
         state.tickets += 1;
-        let turn = self.changed.wait_while(state, |state| state.admitted < ticket);
-        state = turn.unwrap_or_else(PoisonError::into_inner);
+        self.changed.wait_while(&mut state, |state| state.admitted < ticket);
         let is_full = |state: &mut SchedulerState| state.running >= self.cores;
         while is_full(&mut state) {
             let before = read_machine_busy_seconds();
-            let waited = self.changed.wait_timeout_while(state, SAMPLE_INTERVAL, is_full);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            self.changed.wait_while_for(&mut state, is_full, SAMPLE_INTERVAL);
             let limit = BUSY_FRACTION_MAX * self.cores as f64 * SAMPLE_INTERVAL.as_secs_f64();
             if before.zip(read_machine_busy_seconds()).is_some_and(|(from, to)| to - from < limit) {
                 break;
@@ -78,15 +76,11 @@ impl Scheduler {
         self.changed.notify_all();
         Permit(self)
     }
-
-    fn lock(&self) -> MutexGuard<'_, SchedulerState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
-        self.0.lock().running -= 1;
+        self.0.state.lock().running -= 1;
         self.0.changed.notify_all();
     }
 }

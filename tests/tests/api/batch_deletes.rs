@@ -10,7 +10,7 @@ use tests::scenario::wait_until_no_hints;
 
 fn post(cluster: &Cluster, via: usize, keyspace: &str, body: &str) -> HttpResponse {
     let path = format!("/v1/kv/{keyspace}?timeout=30s");
-    send_request(&cluster.nodes[via].address, ("POST", &path), &[], body.as_bytes())
+    send_request(&cluster.nodes[via].address, "POST", &path, &[], body.as_bytes())
 }
 
 /// Sends a batch as a JSON array, asserts that every item succeeded, and returns the results.
@@ -77,7 +77,7 @@ fn writes_to_one_key_run_in_order_and_deletes_are_counted_as_deletes() {
     );
     assert!(!cluster.read_copy(0, "n1", b"c").present, "an absent key needs no tombstone");
 
-    let metrics = send_request(&cluster.nodes[0].address, ("GET", "/metrics"), &[], b"");
+    let metrics = send_request(&cluster.nodes[0].address, "GET", "/metrics", &[], b"");
     let metrics = to_string_lossy(&metrics.body);
     let is_delete_count =
         |line: &&str| line.starts_with("kvd_requests_total") && line.contains("kind=\"delete\"");

@@ -44,8 +44,7 @@ fn findings_clear_when_they_are_fixed_and_only_complete_backups_count() {
     cluster.nodes[0].start();
     assert!(!kvctl(&cluster, &backup).status.success());
     wait_for_findings(&cluster, 0, &["healthy", "gc-unblocked", "backup"]);
-    let metrics = to_string_lossy(
-        &send_request(&cluster.nodes[0].address, ("GET", "/metrics"), &[], b"").body,
-    );
+    let metrics =
+        to_string_lossy(&send_request(&cluster.nodes[0].address, "GET", "/metrics", &[], b"").body);
     assert_eq!(metrics.matches("kvd_keyspace_backup_timestamp_seconds{").count(), 2);
 }

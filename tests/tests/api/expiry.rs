@@ -102,13 +102,13 @@ fn ttl_of_a_put_overrides_the_keyspace_default() {
     ]));
     let expires = |key: &str| {
         let (address, path) = (&cluster.nodes[1].address, format!("/v1/kv/codes/{key}"));
-        let answer = send_request(address, ("GET", &path), &[], b"");
+        let answer = send_request(address, "GET", &path, &[], b"");
         assert_eq!(answer.status, 200);
         !answer.header("kvd-expires-at-ms").is_empty()
     };
     let put = |key: &str, headers: &[(&str, &str)]| {
         let (address, path) = (&cluster.nodes[0].address, format!("/v1/kv/codes/{key}"));
-        send_request(address, ("PUT", &path), headers, b"v").status
+        send_request(address, "PUT", &path, headers, b"v").status
     };
     assert_eq!((put("a", &[]), put("b", &[("kvd-ttl", "0")])), (204, 204));
     assert_eq!((expires("a"), expires("b")), (true, false));
@@ -125,7 +125,7 @@ fn touch_extends_expiry_and_a_later_put_replaces_the_value() {
     for keyspace in ["default", "sessions"] {
         let path = format!("/v1/kv/{keyspace}/session");
         let http = |method, headers: &[(&str, &str)], value: &[u8]| {
-            send_request(&cluster.nodes[1].address, (method, &path), headers, value)
+            send_request(&cluster.nodes[1].address, method, &path, headers, value)
         };
         assert_eq!(http("PATCH", &[("kvd-ttl", "1h")], b"").json()["code"], "KEY_UNKNOWN");
         assert_eq!(http("PUT", &[("kvd-ttl", "2s")], b"v").status, 204);
@@ -184,7 +184,7 @@ fn removing_an_expired_value_keeps_a_later_tombstone() {
     let address = cluster.nodes[0].address.clone();
     let write = |method, key: &str, headers: &[(&str, &str)]| {
         let body: &[u8] = if method == "PUT" { b"v" } else { b"" };
-        let answer = send_request(&address, (method, &format!("/v1/kv/s/{key}")), headers, body);
+        let answer = send_request(&address, method, &format!("/v1/kv/s/{key}"), headers, body);
         assert_eq!(answer.status, 204, "{}", to_string_lossy(&answer.body));
     };
     // The marker expires last: once it has been removed, the other two have been considered.
@@ -192,7 +192,7 @@ fn removing_an_expired_value_keeps_a_later_tombstone() {
         write("PUT", key, &[("kvd-ttl", "100ms")]);
     }
     eventually("the values to expire", || {
-        (send_request(&address, ("GET", "/v1/kv/s/marker"), &[], b"").status == 404).then_some(())
+        (send_request(&address, "GET", "/v1/kv/s/marker", &[], b"").status == 404).then_some(())
     });
     // `gc run` exits with 12 while a layout transition is in progress or a node is not yet
     // connected.
@@ -230,12 +230,13 @@ fn removing_an_expired_value_keeps_a_later_tombstone() {
 fn send_with_ttl(
     cluster: &Cluster,
     via: usize,
-    request: (&str, &str),
+    method: &str,
+    path: &str,
     ttl: &str,
     body: &[u8],
 ) -> u16 {
-    let (method, path) = (request.0, format!("/v1/kv/{}", request.1));
-    send_request(&cluster.nodes[via].address, (method, &path), &[("kvd-ttl", ttl)], body).status
+    let path = format!("/v1/kv/{path}");
+    send_request(&cluster.nodes[via].address, method, &path, &[("kvd-ttl", ttl)], body).status
 }
 
 #[test(needs(NETWORK))]
@@ -249,19 +250,16 @@ fn overwrite_on_an_isolated_replica_survives_touches_of_the_old_value() {
         let stored_on_n3 =
             |keyspace, key: &str| cluster.read_copy_in(keyspace, 2, "n3", key.as_bytes());
         let marker = (0..).map(|number| format!("m{number}")).find(|key| {
-            assert_eq!(
-                send_with_ttl(&cluster, 2, ("PUT", &format!("marks/{key}")), "4s", b"v"),
-                204
-            );
+            assert_eq!(send_with_ttl(&cluster, 2, "PUT", &format!("marks/{key}"), "4s", b"v"), 204);
             stored_on_n3("marks", key).present
         });
         let marker = marker.unwrap();
         for key in ["s/replaced?w=3", "s/extended?w=3"] {
-            assert_eq!(send_with_ttl(&cluster, 0, ("PUT", key), "4s", b"old"), 204);
+            assert_eq!(send_with_ttl(&cluster, 0, "PUT", key, "4s", b"old"), 204);
         }
 
         let n3 = &cluster.nodes[2].address;
-        let read = send_request(n3, ("GET", "/v1/kv/s/replaced"), &[], b"");
+        let read = send_request(n3, "GET", "/v1/kv/s/replaced", &[], b"");
         net.split(&[0, 1], &[2]);
         std::thread::scope(|scope| {
             let faults = scope.spawn(|| {
@@ -270,13 +268,13 @@ fn overwrite_on_an_isolated_replica_survives_touches_of_the_old_value() {
                 let context = read.header("kvd-context");
                 let headers = [("kvd-context", context), ("kvd-ttl", "1s")];
                 assert_eq!(
-                    send_request(n3, ("PUT", "/v1/kv/s/replaced?w=1"), &headers, b"new").status,
+                    send_request(n3, "PUT", "/v1/kv/s/replaced?w=1", &headers, b"new").status,
                     204
                 );
                 // The marker has one replica and expires last. Once it is removed, n3 has had the
                 // opportunity to remove the other two keys unilaterally.
                 let path = format!("marks/{marker}");
-                assert_eq!(send_with_ttl(&cluster, 2, ("PUT", &path), "4s", b"v"), 204);
+                assert_eq!(send_with_ttl(&cluster, 2, "PUT", &path, "4s", b"v"), 204);
                 eventually("n3 to remove the marker", || {
                     // The command updates the expiry index, and then fails because the other
                     // members are unreachable.
@@ -290,7 +288,7 @@ fn overwrite_on_an_isolated_replica_survives_touches_of_the_old_value() {
             });
             eventually("the partition to outlast the maximum TTL", || {
                 for key in ["s/replaced", "s/extended"] {
-                    assert_ne!(send_with_ttl(&cluster, 0, ("PATCH", key), "4s", b""), 404, "{key}");
+                    assert_ne!(send_with_ttl(&cluster, 0, "PATCH", key, "4s", b""), 404, "{key}");
                 }
                 faults.is_finished().then_some(())
             });
@@ -299,11 +297,11 @@ fn overwrite_on_an_isolated_replica_survives_touches_of_the_old_value() {
         net.heal();
         let (replaced, extended) = eventually("a read of all replicas", || {
             // Both values must still be extended, or they would simply expire.
-            send_with_ttl(&cluster, 0, ("PATCH", "s/replaced"), "4s", b"");
-            send_with_ttl(&cluster, 0, ("PATCH", "s/extended"), "4s", b"");
+            send_with_ttl(&cluster, 0, "PATCH", "s/replaced", "4s", b"");
+            send_with_ttl(&cluster, 0, "PATCH", "s/extended", "4s", b"");
             let get = |key| {
                 let path = format!("/v1/kv/s/{key}?r=3&timeout=300ms");
-                let answer = send_request(&cluster.nodes[0].address, ("GET", &path), &[], b"");
+                let answer = send_request(&cluster.nodes[0].address, "GET", &path, &[], b"");
                 (answer.status < 500).then(|| (answer.status, to_string_lossy(&answer.body)))
             };
             Some((get("replaced")?, get("extended")?))
@@ -325,7 +323,7 @@ fn a_touch_neither_rewrites_nor_resends_a_large_value() {
         let mut cluster =
             net.start_cluster_with(3, |node| node.env.push(("KVD_REPAIR_EVERY", "off".into())));
         let value: Vec<u8> = (0..VALUE_BYTES).map(|at| (at % 251) as u8).collect();
-        assert_eq!(send_with_ttl(&cluster, 0, ("PUT", "default/k?w=3"), "1h", &value), 204);
+        assert_eq!(send_with_ttl(&cluster, 0, "PUT", "default/k?w=3", "1h", &value), 204);
         let counter = |position: usize, file: &str, label: &str| -> u64 {
             let path = format!("/proc/{}/{file}", cluster.nodes[position].pid());
             let all = std::fs::read_to_string(path).unwrap();
@@ -336,7 +334,7 @@ fn a_touch_neither_rewrites_nor_resends_a_large_value() {
         let (written_before, sent_before) = (written(), sent());
         for turn in 0..TOUCHES {
             let via = turn as usize % 3;
-            assert_eq!(send_with_ttl(&cluster, via, ("PATCH", "default/k"), "2h", b""), 204);
+            assert_eq!(send_with_ttl(&cluster, via, "PATCH", "default/k", "2h", b""), 204);
         }
         // The margin is for the log, which may fill a spare segment with zeros at any time.
         let limit = TOUCHES * VALUE_BYTES / 2;
@@ -348,7 +346,7 @@ fn a_touch_neither_rewrites_nor_resends_a_large_value() {
 
         // A replica that lacks the value must receive it before it acknowledges the touch.
         cluster.nodes[2].kill();
-        assert_eq!(send_with_ttl(&cluster, 0, ("PUT", "default/missed"), "1h", &value), 204);
+        assert_eq!(send_with_ttl(&cluster, 0, "PUT", "default/missed", "1h", &value), 204);
         for position in 0..2 {
             let node = format!("n{}", position + 1);
             run_ok(cluster.kvctl(&["hints", "pause", "--node", &node]));
@@ -359,7 +357,7 @@ fn a_touch_neither_rewrites_nor_resends_a_large_value() {
             let copy = |node| cluster.read_copy_in("default", 0, node, key.as_bytes());
             eventually("the touch to reach n3", || {
                 let path = format!("default/{key}");
-                assert_eq!(send_with_ttl(&cluster, 0, ("PATCH", &path), "3h", b""), 204);
+                assert_eq!(send_with_ttl(&cluster, 0, "PATCH", &path, "3h", b""), 204);
                 (copy("n3").digest == copy("n1").digest).then_some(())
             });
             assert!(copy("n3").copies[0].value == value, "{key}");

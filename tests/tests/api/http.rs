@@ -18,7 +18,7 @@ fn send_checked_request(
     headers: &[(&str, &str)],
     body: &[u8],
 ) -> HttpResponse {
-    let answer = send_request(&node.address, (method, path), headers, body);
+    let answer = send_request(&node.address, method, path, headers, body);
     let contract: Value =
         serde_json::from_str(include_str!("../../../kvd/src/api/http/openapi.json")).unwrap();
     let path = path.split('?').next().unwrap();
@@ -124,7 +124,7 @@ fn ring_describes_the_placement_and_is_sent_only_after_a_change() {
     let changed = refresh(node).json();
     assert!(changed["version"].as_u64() > ring["version"].as_u64(), "{}", changed["version"]);
     assert_eq!(send_get(node, "/v1/ring?keyspace=events").status, 400);
-    assert_eq!(send_request(&node.address, ("POST", "/v1/ring"), &[], b"").status, 405);
+    assert_eq!(send_request(&node.address, "POST", "/v1/ring", &[], b"").status, 405);
 }
 
 #[test]
@@ -279,7 +279,7 @@ fn invalid_requests_are_rejected_with_a_reason_and_store_nothing() {
     for (method, path, status) in
         [("TRACE", "/v1/kv/default/k", 405), ("PUT", "/healthz", 405), ("GET", "/nothing", 404)]
     {
-        assert_eq!(send_request(&node.address, (method, path), &[], b"").status, status, "{path}");
+        assert_eq!(send_request(&node.address, method, path, &[], b"").status, status, "{path}");
     }
 
     let raw = |bytes: &[u8]| send_raw(&mut connect(&node.address), bytes, false).status;
@@ -333,7 +333,7 @@ fn https_requests_are_authorized_by_client_certificate() {
         let name = ServerName::try_from("localhost").unwrap();
         let session = rustls::ClientConnection::new(Arc::new(config), name).unwrap();
         let mut stream = rustls::StreamOwned::new(session, connect(&node.address));
-        send_request_on(&mut stream, (method, path), &[], b"").status
+        send_request_on(&mut stream, method, path, &[], b"").status
     };
     assert_eq!(ask_as(true, "PUT", "/v1/kv/default/k"), 204);
     assert_eq!(ask_as(true, "GET", "/v1/kv/default/k"), 200);

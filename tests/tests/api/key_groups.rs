@@ -28,7 +28,7 @@ fn make_key_names(keys: impl IntoIterator<Item = u32>) -> Vec<String> {
 }
 
 fn list_over_http(cluster: &Cluster, query: &str) -> HttpResponse {
-    send_request(&cluster.nodes[1].address, ("GET", &format!("/v1/kv/events?{query}")), &[], b"")
+    send_request(&cluster.nodes[1].address, "GET", &format!("/v1/kv/events?{query}"), &[], b"")
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn invalid_key_group_requests_are_rejected_with_a_hint() {
 }
 
 fn list_status_over_http(cluster: &Cluster, query: &str) -> u16 {
-    send_request(&cluster.nodes[0].address, ("GET", &format!("/v1/kv/events?{query}")), &[], b"")
+    send_request(&cluster.nodes[0].address, "GET", &format!("/v1/kv/events?{query}"), &[], b"")
         .status
 }
 
@@ -230,12 +230,7 @@ fn group_listing_fails_over_from_a_paused_replica() {
     load_keys(&cluster, 0, (0..8).map(|group| format!("{group}/k")), "v");
     let address = &cluster.nodes[0].address;
     let list = |group| {
-        send_request(
-            address,
-            ("GET", &format!("/v1/kv/events?prefix={group}/&timeout=4s")),
-            &[],
-            b"",
-        )
+        send_request(address, "GET", &format!("/v1/kv/events?prefix={group}/&timeout=4s"), &[], b"")
     };
     // The coordinator may prefer either of the other replicas.
     for frozen in &cluster.nodes[1..] {

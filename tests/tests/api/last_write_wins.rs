@@ -43,9 +43,14 @@ fn a_late_acknowledgement_of_a_batch_does_not_crash_the_coordinator() {
     create_keyspace(&cluster);
     for round in 0..50 {
         let body = format!(r#"{{"key":"k{round}","value":"1"}}"#);
-        let target = ("POST", "/v1/kv/sessions");
-        let response =
-            tests::http::send_request(&cluster.nodes[0].address, target, &[], body.as_bytes());
+        let path = "/v1/kv/sessions";
+        let response = tests::http::send_request(
+            &cluster.nodes[0].address,
+            "POST",
+            path,
+            &[],
+            body.as_bytes(),
+        );
         assert_eq!((response.status, response.header("kvd-failed")), (200, ""));
     }
     for node in &mut cluster.nodes {

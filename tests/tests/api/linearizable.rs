@@ -12,7 +12,7 @@ use tests::eventually;
 use tests::faults::Shim;
 use tests::http::send_request;
 use tests::process::{Cluster, run, run_ok, to_string_lossy};
-use tests::register_client::run_client;
+use tests::register_client::{RegisterLoad, run_client};
 use tests::rng::{Rng, choose_test_seed};
 use tests::topology::{
     apply_changes, extract_error_code, make_add_change, make_remove_change, parse_json_output,
@@ -272,31 +272,28 @@ fn check_list_history(mut observed: Vec<ListObservation>) {
 /// distinct keys. Returns the number of operations performed.
 fn check_registers_are_linearizable(
     cluster: &mut Cluster,
-    (clients, keys): (u64, usize),
+    clients: u64,
+    keys: usize,
     inject_faults: impl FnOnce(&mut Cluster, &AtomicU64),
 ) -> usize {
     let seed = choose_test_seed();
     let nodes: Vec<String> = cluster.nodes.iter().map(|node| node.address.clone()).collect();
-    let (dial, is_stopped, done) = (cluster.dial(), AtomicBool::new(false), AtomicU64::new(0));
+    let load = &RegisterLoad {
+        dial: cluster.dial(),
+        nodes,
+        keys,
+        started_at: Instant::now(),
+        should_stop: AtomicBool::new(false),
+        sent: AtomicU64::new(0),
+    };
     let steps = std::thread::scope(|scope| {
-        let (is_stopped, done) = (&is_stopped, &done);
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let working = scope.spawn(move || {
-            let began = Instant::now();
-            let workers = (1..=clients).map(|client_id| {
-                let endpoints = (dial.clone(), nodes.clone());
-                run_client(
-                    (client_id, keys),
-                    endpoints,
-                    Rng::new(seed ^ client_id),
-                    began,
-                    (is_stopped, done),
-                )
-            });
+            let workers = (1..=clients).map(|id| run_client(load, id, Rng::new(seed ^ id)));
             runtime.block_on(futures_util::future::join_all(workers))
         });
-        inject_faults(cluster, done);
-        is_stopped.store(true, Ordering::Relaxed);
+        inject_faults(cluster, &load.sent);
+        load.should_stop.store(true, Ordering::Relaxed);
         working.join().unwrap().concat()
     });
     let mut steps_by_key = vec![Vec::new(); keys];
@@ -317,7 +314,7 @@ fn check_registers_are_linearizable(
 
 #[test]
 fn random_operations_are_linearizable_under_crashes_and_pauses() {
-    check_registers_are_linearizable(&mut start_cluster(3), (8, 6), |cluster, _| {
+    check_registers_are_linearizable(&mut start_cluster(3), 8, 6, |cluster, _| {
         for victim in [0, 1, 2] {
             let_clients_run();
             cluster.nodes[victim].kill();
@@ -335,7 +332,7 @@ fn random_operations_are_linearizable_under_crashes_and_pauses() {
 fn one_million_operations_are_linearizable() {
     let target_steps = std::env::var("KVD_STEPS").map_or(1_000_000, |steps| steps.parse().unwrap());
     let count =
-        check_registers_are_linearizable(&mut start_cluster(3), (64, 4000), |cluster, done| {
+        check_registers_are_linearizable(&mut start_cluster(3), 64, 4000, |cluster, done| {
             for round in 0.. {
                 let steps = done.load(Ordering::Relaxed);
                 eprintln!("round {round}: {steps} steps");
@@ -522,13 +519,13 @@ fn lock_is_released_after_its_ttl_and_not_before() {
 /// failed.
 fn increment(cluster: &Cluster, via: usize, path: &str, headers: &[(&str, &str)]) -> Option<i64> {
     let path = format!("/v1/kv/{path}?add=1");
-    let answer = send_request(&cluster.nodes[via].address, ("POST", &path), headers, b"");
+    let answer = send_request(&cluster.nodes[via].address, "POST", &path, headers, b"");
     (answer.status == 200).then(|| to_string_lossy(&answer.body).parse().unwrap())
 }
 
 fn get_expiry_header(cluster: &Cluster, via: usize, path: &str) -> String {
     let answer =
-        send_request(&cluster.nodes[via].address, ("GET", &format!("/v1/kv/{path}")), &[], b"");
+        send_request(&cluster.nodes[via].address, "GET", &format!("/v1/kv/{path}"), &[], b"");
     answer.header("kvd-expires-at-ms").to_owned()
 }
 
@@ -591,8 +588,7 @@ fn value_expires_although_its_node_keeps_restarting() {
     for round in 0..8 {
         let started = Instant::now();
         let is_gone = eventually("the value to expire or a restart to be due", || {
-            let status =
-                send_request(&node.address, ("GET", "/v1/kv/locks/token"), &[], b"").status;
+            let status = send_request(&node.address, "GET", "/v1/kv/locks/token", &[], b"").status;
             (status == 404 || started.elapsed() > TTL / 3).then_some(status == 404)
         });
         if is_gone {
@@ -629,7 +625,7 @@ fn http_supports_conditional_writes_and_increments() {
     let cluster = start_cluster(3);
     let (node, other) = (&cluster.nodes[0].address, &cluster.nodes[2].address);
     let put = |headers: &[(&str, &str)], value: &[u8]| {
-        send_request(node, ("PUT", "/v1/kv/locks/k"), headers, value)
+        send_request(node, "PUT", "/v1/kv/locks/k", headers, value)
     };
     let first = put(&[("if-none-match", "*")], b"1");
     assert_eq!(first.status, 204);
@@ -639,14 +635,12 @@ fn http_supports_conditional_writes_and_increments() {
     let second = put(&[("if-match", &tag)], b"2");
     assert_eq!((second.status, put(&[("if-match", &tag)], b"3").status), (204, 412));
     assert_eq!(put(&[("if-match", "\"nonsense\"")], b"3").status, 400);
-    assert_eq!(send_request(other, ("GET", "/v1/kv/locks/k"), &[], b"").body, b"2");
-    let add =
-        |query: &str| send_request(other, ("POST", &format!("/v1/kv/locks/{query}")), &[], b"");
+    assert_eq!(send_request(other, "GET", "/v1/kv/locks/k", &[], b"").body, b"2");
+    let add = |query: &str| send_request(other, "POST", &format!("/v1/kv/locks/{query}"), &[], b"");
     assert_eq!((add("k?add=40").body, add("k?add=-2").body), (b"42".to_vec(), b"40".to_vec()));
     assert_eq!(put(&[], b"text").status, 204);
     assert_eq!((add("k?add=1").status, add("k").status), (409, 400));
-    let elsewhere =
-        send_request(node, ("PUT", "/v1/kv/default/k"), &[("if-none-match", "*")], b"1");
+    let elsewhere = send_request(node, "PUT", "/v1/kv/default/k", &[("if-none-match", "*")], b"1");
     assert_eq!(elsewhere.status, 400);
     assert!(to_string_lossy(&elsewhere.body).contains("--mode linearizable"));
     let listed = parse_json_output(&run_ok(cluster.kvctl(&["-k", "locks", "ls", "-o", "json"])));

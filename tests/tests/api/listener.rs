@@ -16,7 +16,7 @@ use tests::siege::encode_http2_frame;
 const KEY_PATH: &str = "/v1/kv/default/k";
 
 fn send_get(address: &str, path: &str) -> HttpResponse {
-    send_request(address, ("GET", path), &[], b"")
+    send_request(address, "GET", path, &[], b"")
 }
 
 #[track_caller]
@@ -27,7 +27,7 @@ fn assert_error_response(answer: &HttpResponse, status: u16, outcome: &str) {
 
 /// Sends the headers and the first byte of a request body, then stalls. Returns the node's
 /// response.
-fn send_stalled_upload(address: &str, (method, path): (&str, &str), headers: &str) -> HttpResponse {
+fn send_stalled_upload(address: &str, method: &str, path: &str, headers: &str) -> HttpResponse {
     let request = format!(
         "{method} {path} HTTP/1.1\r\nhost: kvd\r\nconnection: close\r\ncontent-length: 100\r\n{headers}\r\n\0"
     );
@@ -41,22 +41,23 @@ fn timed_out_upload_gets_an_http_error_with_the_correct_outcome() {
     let cluster = Cluster::start(1);
     let address = &cluster.nodes[0].address;
     let timeout = "grpc-timeout: 1S\r\n";
-    for target in [("PUT", KEY_PATH), ("POST", "/v1/kv/default")] {
-        assert_error_response(&send_stalled_upload(address, target, timeout), 408, "not_applied");
+    for (method, path) in [("PUT", KEY_PATH), ("POST", "/v1/kv/default")] {
+        assert_error_response(
+            &send_stalled_upload(address, method, path, timeout),
+            408,
+            "not_applied",
+        );
     }
     assert_eq!(send_get(address, KEY_PATH).status, 404);
 
     // An add is rejected for having a body, and is not applied while the body is outstanding.
-    let added = send_stalled_upload(
-        address,
-        ("POST", &format!("{KEY_PATH}?add=7")),
-        "grpc-timeout: 5S\r\n",
-    );
+    let added =
+        send_stalled_upload(address, "POST", &format!("{KEY_PATH}?add=7"), "grpc-timeout: 5S\r\n");
     assert_error_response(&added, 400, "not_applied");
     assert_eq!(send_get(address, KEY_PATH).status, 404);
 
     let grpc = format!("{timeout}content-type: application/grpc\r\n");
-    let cancelled = send_stalled_upload(address, ("POST", "/kvd.v1.Kv/Put"), &grpc);
+    let cancelled = send_stalled_upload(address, "POST", "/kvd.v1.Kv/Put", &grpc);
     assert_eq!(cancelled.header("grpc-status"), "1", "{cancelled:?}");
 }
 
@@ -66,8 +67,7 @@ fn put_with_an_expired_grpc_timeout_gets_an_accurate_http_response() {
     let address = &cluster.nodes[0].address;
     for number in 0..20 {
         let path = format!("{KEY_PATH}{number}");
-        let put =
-            send_request(address, ("PUT", &path), &[("grpc-timeout", "1u")], &[7; 256 * 1024]);
+        let put = send_request(address, "PUT", &path, &[("grpc-timeout", "1u")], &[7; 256 * 1024]);
         assert_eq!(put.header("grpc-status"), "", "{put:?}");
         match put.status {
             204 => assert_eq!(send_get(address, &path).status, 200),
@@ -85,17 +85,17 @@ fn http_paths_ignore_the_grpc_content_type() {
     let cluster = Cluster::start(1);
     let address = &cluster.nodes[0].address;
     let grpc = [("content-type", "application/grpc")];
-    assert_eq!(send_request(address, ("PUT", KEY_PATH), &grpc, b"v").status, 204);
-    assert_eq!(send_request(address, ("GET", KEY_PATH), &grpc, b"").body, b"v");
-    let batch = send_request(address, ("POST", "/v1/kv/default"), &grpc, br#"{"key":"k"}"#);
+    assert_eq!(send_request(address, "PUT", KEY_PATH, &grpc, b"v").status, 204);
+    assert_eq!(send_request(address, "GET", KEY_PATH, &grpc, b"").body, b"v");
+    let batch = send_request(address, "POST", "/v1/kv/default", &grpc, br#"{"key":"k"}"#);
     assert_eq!(batch.json()["values"][0]["value"], "v");
     assert_error_response(
-        &send_request(address, ("POST", "/healthz"), &grpc, b""),
+        &send_request(address, "POST", "/healthz", &grpc, b""),
         405,
         "not_applied",
     );
     assert_error_response(
-        &send_request(address, ("POST", "/nowhere"), &grpc, b""),
+        &send_request(address, "POST", "/nowhere", &grpc, b""),
         404,
         "not_applied",
     );
@@ -110,7 +110,7 @@ fn grpc_paths_require_the_grpc_content_type() {
     let message = [&[0, 0, 0, 0, put.len() as u8], &put[..]].concat();
     let post = |path, content_type: Option<&str>| {
         let headers = Vec::from_iter(content_type.map(|it| ("content-type", it)));
-        send_request(address, ("POST", path), &headers, &message)
+        send_request(address, "POST", path, &headers, &message)
     };
     for path in [
         "/kvd.v1.Kv/Put",
@@ -168,7 +168,7 @@ fn head_response_has_no_body_on_any_path() {
     let cluster =
         Cluster::start_with(1, |node| node.env.push(("KVD_METRICS_LISTEN", metrics.clone())));
     let address = &cluster.nodes[0].address;
-    assert_eq!(send_request(address, ("PUT", KEY_PATH), &[], b"v").status, 204);
+    assert_eq!(send_request(address, "PUT", KEY_PATH, &[], b"v").status, 204);
     let paths = [
         "/healthz",
         "/readyz",
@@ -187,7 +187,7 @@ fn head_response_has_no_body_on_any_path() {
             assert!(!has_bodiless_http2_response(address, "GET", path), "{path}");
             assert!(has_bodiless_http2_response(address, "HEAD", path), "{path}");
             let (head, get) =
-                (send_request(address, ("HEAD", path), &[], b""), send_get(address, path));
+                (send_request(address, "HEAD", path, &[], b""), send_get(address, path));
             assert_eq!((head.status, head.body.len()), (get.status, 0), "{path}");
             assert_eq!(head.header("content-length"), get.body.len().to_string(), "{path}");
         }
@@ -238,7 +238,7 @@ fn a_stored_write_is_acknowledged_when_response_memory_is_exhausted() {
     let cluster = Cluster::start_with(1, |node| node.env.push(("KVD_CLIENT_MIB", "64".into())));
     let address = &cluster.nodes[0].address;
     let counter = "/v1/kv/default/counter";
-    assert_eq!(send_request(address, ("PUT", KEY_PATH), &[], &[b'v'; 30]).status, 204);
+    assert_eq!(send_request(address, "PUT", KEY_PATH, &[], &[b'v'; 30]).status, 204);
 
     let upload = |sent: usize| {
         let mut stream = connect(address);
@@ -254,7 +254,7 @@ fn a_stored_write_is_acknowledged_when_response_memory_is_exhausted() {
         });
     };
     let large = "/v1/kv/default/large";
-    assert_eq!(send_request(address, ("PUT", large), &[], &[b'v'; SMALL_BYTES + 1]).status, 204);
+    assert_eq!(send_request(address, "PUT", large, &[], &[b'v'; SMALL_BYTES + 1]).status, 204);
 
     // Unfinished uploads hold all but 28 bytes of the 32 MiB that one address may use, and of the 2 MiB
     // that is reserved for small requests.
@@ -266,12 +266,12 @@ fn a_stored_write_is_acknowledged_when_response_memory_is_exhausted() {
 
     // The request fits, and its response does not.
     let batch =
-        send_request(address, ("POST", "/v1/kv/default"), &[], br#"{"key":"b","value":"12345"}"#);
+        send_request(address, "POST", "/v1/kv/default", &[], br#"{"key":"b","value":"12345"}"#);
     assert_eq!((batch.status, batch.header("kvd-failed")), (200, ""), "{batch:?}");
 
     uploads.iter_mut().for_each(|stream| stream.write_all(&[0; 6]).unwrap());
     wait_until_refused("/v1/kv/default/b");
-    let add = send_request(address, ("POST", &format!("{counter}?add=1000000")), &[], b"");
+    let add = send_request(address, "POST", &format!("{counter}?add=1000000"), &[], b"");
     assert_eq!((add.status, &add.body[..]), (200, &b"1000000"[..]), "{add:?}");
 }
 
@@ -308,7 +308,7 @@ fn only_the_owner_can_access_the_data_directory() {
     let mut cluster = Cluster::start(1);
     let node = &mut cluster.nodes[0];
     let dir = node.data_dir.clone();
-    assert_eq!(send_request(&node.address, ("PUT", KEY_PATH), &[], b"v").status, 204);
+    assert_eq!(send_request(&node.address, "PUT", KEY_PATH, &[], b"v").status, 204);
     assert!(node.stop().success());
     assert!(
         dir.join("audit.jsonl").exists()
@@ -358,7 +358,7 @@ fn cross_origin_requests_are_rejected() {
     let cluster = Cluster::start(1);
     let address = &cluster.nodes[0].address;
     let batch = |headers: &[(&str, &str)]| {
-        send_request(address, ("POST", "/v1/kv/default"), headers, br#"{"key":"k","value":"v"}"#)
+        send_request(address, "POST", "/v1/kv/default", headers, br#"{"key":"k","value":"v"}"#)
     };
     for headers in [
         &[("origin", "http://other.example")][..],
@@ -371,11 +371,11 @@ fn cross_origin_requests_are_rejected() {
         assert_error_response(&batch(headers), 403, "not_applied");
     }
     let preflight = [("origin", "http://other.example"), ("access-control-request-method", "PUT")];
-    let preflight = send_request(address, ("OPTIONS", KEY_PATH), &preflight, b"");
+    let preflight = send_request(address, "OPTIONS", KEY_PATH, &preflight, b"");
     assert_eq!((preflight.status, preflight.header("access-control-allow-origin")), (403, ""));
     let read = |destination| {
         let headers = [("sec-fetch-site", "cross-site"), ("sec-fetch-dest", destination)];
-        send_request(address, ("GET", KEY_PATH), &headers, b"")
+        send_request(address, "GET", KEY_PATH, &headers, b"")
     };
     assert_error_response(&read("script"), 403, "");
     assert_eq!(read("document").status, 404, "a link can be followed, and nothing was stored");
@@ -402,25 +402,25 @@ fn allowed_origin_receives_cors_headers() {
         ("access-control-request-method", "PUT"),
         ("access-control-request-headers", "kvd-context,kvd-ttl"),
     ];
-    let preflight = send_request(address, ("OPTIONS", KEY_PATH), &headers, b"");
+    let preflight = send_request(address, "OPTIONS", KEY_PATH, &headers, b"");
     assert_eq!(preflight.status, 204);
     assert_eq!(preflight.header("access-control-allow-methods"), "PUT");
     assert_eq!(preflight.header("access-control-allow-headers"), "kvd-context,kvd-ttl");
 
     let headers = [origin, ("sec-fetch-site", "cross-site")];
-    let put = send_request(address, ("PUT", KEY_PATH), &headers, b"v");
+    let put = send_request(address, "PUT", KEY_PATH, &headers, b"v");
     let exposed: Vec<&str> = put.header("access-control-expose-headers").split(", ").collect();
     assert!(
         put.status == 204 && exposed.contains(&"kvd-context") && exposed.contains(&"etag"),
         "{put:?}"
     );
-    let error = send_request(address, ("GET", "/v1/kv/unknown/k"), &headers, b"");
+    let error = send_request(address, "GET", "/v1/kv/unknown/k", &headers, b"");
     for answer in [preflight, put, error] {
         assert_eq!(answer.header("access-control-allow-origin"), origin.1, "{answer:?}");
     }
     let lookalike = [("origin", "https://app.example.other.example")];
     assert_error_response(
-        &send_request(address, ("PUT", KEY_PATH), &lookalike, b"v"),
+        &send_request(address, "PUT", KEY_PATH, &lookalike, b"v"),
         403,
         "not_applied",
     );
@@ -489,7 +489,7 @@ mod panics {
     }
 
     fn send_put(node: &Node, path: &str) -> HttpResponse {
-        send_request(&node.address, ("PUT", &format!("/v1/kv/{path}")), &[], b"v")
+        send_request(&node.address, "PUT", &format!("/v1/kv/{path}"), &[], b"v")
     }
 
     /// Asserts that every node has logged all of its panics, still serves requests, and shuts down
@@ -512,14 +512,14 @@ mod panics {
         let (key, path) = ("panic-at-coordinator", "/v1/kv/default/panic-at-coordinator");
         for method in ["PUT", "DELETE"] {
             assert_error_response(
-                &send_request(&node.address, (method, path), &[], b""),
+                &send_request(&node.address, method, path, &[], b""),
                 504,
                 "unknown",
             );
         }
         assert_error_response(&send_get(&node.address, path), 500, "");
         let batch = format!(r#"{{"key":"{key}","value":"v"}}"#);
-        let batch = send_request(&node.address, ("POST", "/v1/kv/default"), &[], batch.as_bytes());
+        let batch = send_request(&node.address, "POST", "/v1/kv/default", &[], batch.as_bytes());
         assert_error_response(&batch, 504, "unknown");
 
         let mut kv = cluster.client(0).kv();

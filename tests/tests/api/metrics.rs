@@ -14,7 +14,7 @@ use tests::sources::{read_workspace_file, workspace_root};
 /// Scrapes `/metrics` and returns the sample values. Each map key is the exported metric name,
 /// including its labels.
 fn scrape_metrics(address: &str) -> BTreeMap<String, f64> {
-    let answer = send_request(address, ("GET", "/metrics"), &[], b"");
+    let answer = send_request(address, "GET", "/metrics", &[], b"");
     assert_eq!(answer.status, 200, "{answer:?}");
     assert!(answer.header("content-type").starts_with("application/openmetrics-text"));
     let page = to_string_lossy(&answer.body);
@@ -53,8 +53,8 @@ fn metrics_count_requests_and_label_peers_by_name() {
     for key in ["a", "b", "c"] {
         run_ok(cluster.kvctl_via(0, &["put", key, "v", "--blind"]));
     }
-    send_request(&cluster.nodes[0].address, ("GET", "/v1/kv/default/a"), &[], b"");
-    send_request(&cluster.nodes[0].address, ("GET", "/v1/kv/nowhere/a"), &[], b"");
+    send_request(&cluster.nodes[0].address, "GET", "/v1/kv/default/a", &[], b"");
+    send_request(&cluster.nodes[0].address, "GET", "/v1/kv/nowhere/a", &[], b"");
     cluster.nodes[2].kill();
     tests::eventually("n3 to be down", || {
         let found = scrape_metrics(&metrics);
@@ -76,8 +76,8 @@ fn metrics_count_requests_and_label_peers_by_name() {
         (found["kvd_lag_unreported_peers"] == 1.0 && found["kvd_lag_seconds"] == 0.0).then_some(())
     });
     // The metrics port does not serve the key-value API.
-    assert_eq!(send_request(&metrics, ("GET", "/v1/kv/default/a"), &[], b"").status, 404);
-    assert_eq!(send_request(&metrics, ("GET", "/readyz"), &[], b"").status, 200);
+    assert_eq!(send_request(&metrics, "GET", "/v1/kv/default/a", &[], b"").status, 404);
+    assert_eq!(send_request(&metrics, "GET", "/readyz", &[], b"").status, 200);
     // A peer that connects to the metrics port by mistake is disconnected.
     let mut lost = TcpStream::connect(&metrics).unwrap();
     lost.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();

@@ -1,8 +1,9 @@
 //! Tests for exporting spans to an OpenTelemetry collector. They require the `otlp` feature.
 
+use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::net::TcpListener;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tests::eventually;
@@ -81,7 +82,7 @@ impl UnaryService<ExportRequest> for Collector {
 
     fn call(&mut self, exported: Request<ExportRequest>) -> Self::Future {
         let scopes = exported.into_inner().resource_spans.into_iter().flat_map(|it| it.scope_spans);
-        self.0.lock().unwrap().extend(scopes.flat_map(|it| it.spans));
+        self.0.lock().extend(scopes.flat_map(|it| it.spans));
         std::future::ready(Ok(Response::new(())))
     }
 }
@@ -121,7 +122,7 @@ fn send_traced_put(cluster: &Cluster, key: &str, flags: &str) {
     let path = format!("/v1/kv/default/{key}?w=3");
     let traced = format!("00-{TRACE_ID}-{PARENT_SPAN_ID}-{flags}");
     let node = &cluster.nodes[0].address;
-    assert_eq!(send_request(node, ("PUT", &path), &[("traceparent", &traced)], b"v").status, 204);
+    assert_eq!(send_request(node, "PUT", &path, &[("traceparent", &traced)], b"v").status, 204);
 }
 
 #[test(needs(OTLP))]
@@ -148,7 +149,7 @@ fn collector_receives_coordinator_span_with_replica_child_spans() {
     let (root_span, spans) = eventually(
         "both replica spans to be exported as children of the coordinator's span",
         || {
-            let spans = exported.lock().unwrap().clone();
+            let spans = exported.lock().clone();
             let root_span = spans.iter().find(|span| span.name == "put")?.clone();
             let writes =
                 spans.iter().filter(|span| span.name == "write" && span.parent_id == root_span.id);

@@ -23,7 +23,7 @@ fn limits(cluster: &Cluster, name: &str) -> Value {
 }
 
 fn metrics(address: &str) -> String {
-    to_string_lossy(&send_request(address, ("GET", "/metrics"), &[], b"").body)
+    to_string_lossy(&send_request(address, "GET", "/metrics", &[], b"").body)
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn full_keyspace_rejects_only_new_data_and_can_be_restored() {
                 metrics(&node.address).contains(&line).then_some(())
             });
             let response =
-                send_request(&node.address, ("PUT", &format!("/v1/kv/{name}/k")), &[], b"v");
+                send_request(&node.address, "PUT", &format!("/v1/kv/{name}/k"), &[], b"v");
             assert_eq!(
                 (response.status, &response.json()["outcome"]),
                 (507, &json!("not_applied"))
@@ -53,7 +53,8 @@ fn full_keyspace_rejects_only_new_data_and_can_be_restored() {
             .replace('\'', "\"");
         let response = send_request(
             &cluster.nodes[0].address,
-            ("POST", &format!("/v1/kv/{name}")),
+            "POST",
+            &format!("/v1/kv/{name}"),
             &[],
             batch.as_bytes(),
         );
@@ -106,8 +107,8 @@ fn rate_limit_rejects_excess_requests_and_slows_down_bulk_commands() {
     let address = &cluster.nodes[0].address;
     // This batch uses up the node's share for many minutes.
     let batch = "{\"key\":\"k\"}\n".repeat(1000);
-    assert_eq!(send_request(address, ("POST", "/v1/kv/db0"), &[], batch.as_bytes()).status, 200);
-    let response = send_request(address, ("PUT", "/v1/kv/db0/k"), &[], b"v");
+    assert_eq!(send_request(address, "POST", "/v1/kv/db0", &[], batch.as_bytes()).status, 200);
+    let response = send_request(address, "PUT", "/v1/kv/db0/k", &[], b"v");
     assert_eq!((response.status, &response.json()["outcome"]), (429, &json!("not_applied")));
     assert!(response.header("retry-after").parse::<u32>().unwrap() > 500, "{response:?}");
     RedisClient::select(&cluster.nodes[0], 0)

@@ -104,7 +104,7 @@ fn batches_read_only_what_fits_in_their_reply() {
             let path = format!("/v1/kv/{keyspace}?timeout=60s");
             let body = "{\"key\":\"large\"}\n".repeat(1000);
             let response =
-                send_request(&cluster.nodes[0].address, ("POST", &path), &[], body.as_bytes());
+                send_request(&cluster.nodes[0].address, "POST", &path, &[], body.as_bytes());
             assert_eq!(response.header("kvd-failed"), "999", "{keyspace}");
         }
         for (number, node) in (0..).zip(&cluster.nodes) {
@@ -182,7 +182,7 @@ fn watch_delivers_the_keys_that_did_not_fit_in_earlier_replies() {
         let mut missing = keys.to_vec();
         while !missing.is_empty() {
             let path = format!("/v1/watch/rooms?prefix=a/&keys_only=true&cursor={cursor}");
-            let reply = send_request(&cluster.nodes[0].address, ("GET", &path), &[], b"").json();
+            let reply = send_request(&cluster.nodes[0].address, "GET", &path, &[], b"").json();
             let items = reply["items"].as_array().unwrap();
             assert_eq!(items.len(), 1, "{reply}");
             missing.retain(|key| items[0]["key"] != *key);

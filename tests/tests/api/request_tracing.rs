@@ -23,7 +23,7 @@ fn slow_request_is_logged_with_its_trace_id_and_replica_timings() {
     let node = &cluster.nodes[0];
     let traced = format!("00-{TRACE_ID}-00f067aa0ba902b7-01");
     let put =
-        |path: &str| send_request(&node.address, ("PUT", path), &[("traceparent", &traced)], b"v");
+        |path: &str| send_request(&node.address, "PUT", path, &[("traceparent", &traced)], b"v");
     assert_eq!(put("/v1/kv/default/quick?w=3").status, 204);
     cluster.nodes[2].signal(Signal::STOP);
     assert_eq!(put("/v1/kv/default/slow?w=3&timeout=600ms").status, 504);
@@ -68,8 +68,7 @@ fn replicas_log_slow_writes_with_the_trace_id_of_the_request() {
         let trace = format!("{number:032x}");
         let traced = format!("00-{trace}-00f067aa0ba902b7-01");
         let path = "/v1/kv/pairs/large";
-        let stored =
-            send_request(&node.address, ("PUT", path), &[("traceparent", &traced)], &value);
+        let stored = send_request(&node.address, "PUT", path, &[("traceparent", &traced)], &value);
         assert_eq!(stored.status, 204, "{stored:?}");
         let logged = eventually("the other replica to log its slow write", || {
             let others = cluster.nodes.iter().filter(|it| it.name != node.name);

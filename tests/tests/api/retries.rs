@@ -20,7 +20,7 @@ fn make_request_id(number: u128) -> String {
 }
 
 fn send_post(cluster: &Cluster, via: usize, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
-    send_request(&cluster.nodes[via].address, ("POST", &format!("/v1/kv/{path}")), headers, b"")
+    send_request(&cluster.nodes[via].address, "POST", &format!("/v1/kv/{path}"), headers, b"")
 }
 
 /// Sends a request for a key in the `locks` keyspace.
@@ -33,7 +33,7 @@ fn send_lock_request(
 ) -> HttpResponse {
     let separator = if key.contains('?') { '&' } else { '?' };
     let path = format!("/v1/kv/locks/{key}{separator}timeout=30s");
-    send_request(&node.address, (method, &path), headers, body.as_bytes())
+    send_request(&node.address, method, &path, headers, body.as_bytes())
 }
 
 fn now_ms() -> u64 {
@@ -72,7 +72,7 @@ fn write_forwarded_to_a_paused_replica_is_not_reported_as_not_applied() {
     others(Signal::STOP);
     let answers: Vec<HttpResponse> = std::thread::scope(|scope| {
         let put =
-            |key| send_request(node, ("PUT", &format!("/v1/kv/locks/{key}?timeout=1s")), &[], b"v");
+            |key| send_request(node, "PUT", &format!("/v1/kv/locks/{key}?timeout=1s"), &[], b"v");
         let all: Vec<_> = (0..12).map(|key| scope.spawn(move || put(key))).collect();
         all.into_iter().map(|it| it.join().unwrap()).collect()
     });
@@ -80,7 +80,7 @@ fn write_forwarded_to_a_paused_replica_is_not_reported_as_not_applied() {
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
     for (key, answer) in answers.iter().enumerate() {
         let found = eventually("a majority to respond", || {
-            let got = send_request(node, ("GET", &format!("/v1/kv/locks/{key}")), &[], b"");
+            let got = send_request(node, "GET", &format!("/v1/kv/locks/{key}"), &[], b"");
             Some(got.status).filter(|status| *status < 500)
         });
         match answer.status {
@@ -97,7 +97,7 @@ fn rejected_lock_request_is_not_applied_when_a_paused_replica_resumes() {
     let all = |method, headers: &[(&str, &str)], timeout| -> Vec<u16> {
         let one = |key| {
             let path = format!("/v1/kv/locks/{key}?timeout={timeout}");
-            send_request(node, (method, &path), headers, b"").status
+            send_request(node, method, &path, headers, b"").status
         };
         std::thread::scope(|scope| {
             let all: Vec<_> = (0..12).map(|key| scope.spawn(move || one(key))).collect();
@@ -126,7 +126,7 @@ fn identified_attempts_do_not_replace_later_writes() {
     tests::topology::wait_until_protocol_level_active(&cluster);
     let send = |method, keyspace: &str, headers: &[(&str, &str)], body: &str| {
         let path = format!("/v1/kv/{keyspace}/k?timeout=30s");
-        send_request(&cluster.nodes[0].address, (method, &path), headers, body.as_bytes())
+        send_request(&cluster.nodes[0].address, method, &path, headers, body.as_bytes())
     };
     let id = make_request_id(1);
     let put = |keyspace, attempt: &str, retry| {
@@ -184,7 +184,7 @@ fn retrying_an_increment_across_a_partition_does_not_lose_other_increments() {
     assert_eq!((add(&cluster, 1, 100, 2), add(&cluster, 1, 1, 3)), (100, 101));
     cluster.nodes[0].start();
     cluster.wait_until_up(0, &["n1", "n2"]);
-    let both = send_request(&cluster.nodes[0].address, ("GET", "/v1/kv/one/n?r=2"), &[], b"");
+    let both = send_request(&cluster.nodes[0].address, "GET", "/v1/kv/one/n?r=2", &[], b"");
     assert_eq!(parse_sum(&both), 202);
     eventually("the counter to include both shards", || {
         (add(&cluster, 0, 0, 4) == 202).then_some(())
@@ -353,12 +353,8 @@ fn list_runs_consensus_on_a_key_whose_replicas_disagree() {
     cluster.nodes[1].kill();
     cluster.nodes[2].start();
     let list = eventually("a complete list", || {
-        let list = send_request(
-            &cluster.nodes[0].address,
-            ("GET", "/v1/kv/locks?complete=true"),
-            &[],
-            b"",
-        );
+        let list =
+            send_request(&cluster.nodes[0].address, "GET", "/v1/kv/locks?complete=true", &[], b"");
         Some(list).filter(|list| list.status == 200)
     });
     assert_eq!(list.json()["values"][0]["value"], "new");

@@ -4,9 +4,6 @@ mod auto_traits;
 mod delays;
 mod locks;
 mod routing;
-#[expect(dead_code, reason = "the test calls the example without its main function")]
-#[path = "../../../proto/client/examples/tour.rs"]
-mod tour;
 
 use super::tokens::Tokens;
 use futures_util::{StreamExt, TryStreamExt};
@@ -15,9 +12,10 @@ use kvd_client::{
     WatchEvent, Write,
 };
 use rustix::process::Signal;
+use std::process::Command;
 use std::time::Duration;
 use tests::WAIT_TIMEOUT;
-use tests::process::{Cluster, run_ok};
+use tests::process::{Cluster, binary_path, run_ok, to_string_lossy};
 
 fn create_keyspaces(cluster: &Cluster, keyspaces: &[&str]) {
     for args in keyspaces {
@@ -62,7 +60,9 @@ fn example_in_the_guide_runs() {
     assert!(tests::sources::read_workspace_file("docs/guides/rust.md").contains(example));
     let cluster = Cluster::start(3);
     create_keyspaces(&cluster, &["locks --mode linearizable"]);
-    cluster.block_on(tour::run(cluster.nodes[0].address.clone())).unwrap();
+    let mut tour = Command::new(binary_path("examples/tour"));
+    let output = tour.arg(&cluster.nodes[0].address).output().unwrap();
+    assert!(output.status.success(), "{}", to_string_lossy(&output.stderr));
     assert_eq!(run_ok(cluster.kvctl(&["get", "visits"])), b"1");
     assert_eq!(run_ok(cluster.kvctl(&["get", "price:4999"])), b"9.99");
 

@@ -92,7 +92,7 @@ fn dial_without_certificate(cluster: &Cluster) -> Dial {
     Dial { tls: ClientTls::load(&without_certificate(cluster)).unwrap(), from: None }
 }
 
-fn send_https(cluster: &Cluster, token: &str, request: (&str, &str)) -> HttpResponse {
+fn send_https(cluster: &Cluster, token: &str, method: &str, path: &str) -> HttpResponse {
     let mut config =
         client_config(roots(cluster.files.ca.as_ref().unwrap()).unwrap(), None).unwrap();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -101,7 +101,7 @@ fn send_https(cluster: &Cluster, token: &str, request: (&str, &str)) -> HttpResp
     let mut stream = rustls::StreamOwned::new(session, connect(&cluster.nodes[0].address));
     let bearer = format!("Bearer {token}");
     let header = (!token.is_empty()).then_some(("authorization", bearer.as_str()));
-    send_request_on(&mut stream, request, header.as_slice(), b"")
+    send_request_on(&mut stream, method, path, header.as_slice(), b"")
 }
 
 /// Runs `program` with an environment that contains only `variables`.
@@ -161,15 +161,15 @@ fn token_rights_are_enforced_and_audited_over_grpc_and_http() {
     // A token overrides the certificate that it is sent with.
     assert_denied(kvctl("app", &["scrub", "start"]).with_tls(&cluster.files), "token app");
 
-    let status = |request| send_https(&cluster, &tokens.secret("app"), request).status;
-    assert_eq!(status(("GET", "/v1/kv/default/k")), 200);
-    assert_eq!(status(("DELETE", "/v1/kv/default/k")), 204);
-    assert_eq!(status(("GET", "/metrics")), 200);
-    assert_eq!(status(("PUT", "/v1/kv/single/k")), 403);
-    let unknown = send_https(&cluster, &(tokens.secret("app") + "0"), ("GET", "/metrics"));
+    let status = |method, path| send_https(&cluster, &tokens.secret("app"), method, path).status;
+    assert_eq!(status("GET", "/v1/kv/default/k"), 200);
+    assert_eq!(status("DELETE", "/v1/kv/default/k"), 204);
+    assert_eq!(status("GET", "/metrics"), 200);
+    assert_eq!(status("PUT", "/v1/kv/single/k"), 403);
+    let unknown = send_https(&cluster, &(tokens.secret("app") + "0"), "GET", "/metrics");
     assert_eq!((unknown.status, &unknown.json()["code"]), (401, &"TOKEN_INVALID".into()));
     assert!(unknown.header("www-authenticate").starts_with("Bearer "));
-    let missing = send_https(&cluster, "", ("GET", "/v1/kv/default/k"));
+    let missing = send_https(&cluster, "", "GET", "/v1/kv/default/k");
     assert_eq!(missing.status, 403);
     assert_eq!(missing.header("www-authenticate"), "Bearer realm=\"kvd\"");
 
@@ -248,8 +248,7 @@ fn tokens_work_without_tls_on_loopback_from_every_source() {
     assert!(cluster.nodes[0].log().contains("does not cover the node-to-node API"));
     assert_denied(cluster.kvctl(&["status"]), "CERTIFICATE_WANTED");
     let (secret, header) = (tokens.secret("app"), format!("Bearer {}", tokens.secret("app")));
-    let put =
-        send_request(address, ("PUT", "/v1/kv/default/k"), &[("authorization", &header)], b"v");
+    let put = send_request(address, "PUT", "/v1/kv/default/k", &[("authorization", &header)], b"v");
     assert_eq!(put.status, 204);
 
     let config = tokens.path("config.toml");
@@ -318,7 +317,7 @@ fn token_appears_in_no_log_error_or_debug_bundle() {
     let (secret, node) = (tokens.secret("ops"), &cluster.nodes[0]);
     let mut outputs = Vec::new();
     for token in [secret.clone(), secret.clone() + "0", secret.clone() + "!"] {
-        outputs.push(format!("{:?}", send_https(&cluster, &token, ("PUT", "/v1/kv/default/k"))));
+        outputs.push(format!("{:?}", send_https(&cluster, &token, "PUT", "/v1/kv/default/k")));
         let ca = cluster.files.ca.as_ref().unwrap().to_str().unwrap();
         let variables = [
             ("KVCTL_TOKEN", token.as_str()),

@@ -35,7 +35,7 @@ fn every_transport_is_reported_through_another_node_and_keys_are_escaped() {
     let batch = "{\"key\":\"k\"}\n".repeat(100);
     eventually("the load to be reported", || {
         for path in ["/v1/kv/default", "/v1/kv/limited", "/v1/kv/limited"] {
-            send_request(&cluster.nodes[1].address, ("POST", path), &[], batch.as_bytes());
+            send_request(&cluster.nodes[1].address, "POST", path, &[], batch.as_bytes());
         }
         run(cluster.kvctl_via(1, &["-k", "absent", "get", "k"]));
         let report =

@@ -36,7 +36,7 @@ fn run_kvctl(cluster: &Cluster, command: &str) -> String {
 }
 
 fn http_get(cluster: &Cluster, via: usize, path: &str) -> HttpResponse {
-    send_request(&cluster.nodes[via].address, ("GET", path), &[], b"")
+    send_request(&cluster.nodes[via].address, "GET", path, &[], b"")
 }
 
 fn read_metric(cluster: &Cluster, via: usize, name: &str) -> usize {

@@ -13,7 +13,7 @@ fn node_with_an_empty_volume_suggests_a_replace_command_that_works() {
     cluster.nodes[2].start();
     let address = &cluster.nodes[2].address;
     let replace = format!("nodes replace n3 --dead --with n3={address}");
-    let probe = || send_request(address, ("GET", "/readyz"), &[], b"");
+    let probe = || send_request(address, "GET", "/readyz", &[], b"");
     eventually("n3 to log the command", || cluster.nodes[2].log().contains(&replace).then_some(()));
     assert_eq!((probe().status, &probe().json()["code"]), (503, &"BLANK".into()));
 

@@ -99,5 +99,5 @@ fn every_delete_removes_a_value_that_an_unreachable_region_has_extended() {
 fn send(cluster: &Cluster, via: usize, method: &str, path: &str, ttl: Option<&str>) -> u16 {
     let header = ttl.map(|ttl| ("kvd-ttl", ttl));
     let path = format!("/v1/kv/{path}");
-    send_request(&cluster.nodes[via].address, (method, &path), header.as_slice(), b"").status
+    send_request(&cluster.nodes[via].address, method, &path, header.as_slice(), b"").status
 }

@@ -16,7 +16,7 @@ const NODES: usize = 16;
 /// Returns the sum of a counter over all nodes.
 fn sum_counter(cluster: &Cluster, name: &str) -> u64 {
     let scrape = |node: &Node| {
-        let page = send_request(&node.address, ("GET", "/metrics"), &[], b"").body;
+        let page = send_request(&node.address, "GET", "/metrics", &[], b"").body;
         let page = to_string_lossy(&page);
         let value = page.lines().find_map(|line| line.strip_prefix(name)).unwrap();
         value.trim().parse::<u64>().unwrap()

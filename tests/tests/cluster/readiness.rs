@@ -12,7 +12,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 fn probe(node: &Node) -> HttpResponse {
-    send_request(&node.address, ("GET", "/readyz"), &[], b"")
+    send_request(&node.address, "GET", "/readyz", &[], b"")
 }
 
 fn wait_until_ready(node: &Node) {
@@ -40,7 +40,7 @@ fn check_grpc_health(cluster: &Cluster, position: usize) -> ServingStatus {
 fn wait_until_writable(node: &Node, query: &str) {
     eventually(&format!("{} to accept a write", node.name), || {
         let path = format!("/v1/kv/default/k{query}");
-        (send_request(&node.address, ("PUT", &path), &[], b"v").status == 204).then_some(())
+        (send_request(&node.address, "PUT", &path, &[], b"v").status == 204).then_some(())
     });
 }
 
@@ -55,7 +55,7 @@ fn restarted_node_that_no_peer_can_reach_is_not_ready() {
     n3.start();
     wait_until_unready_because(n3, "n1 and n2 respond but have not connected to this node");
     assert_throughout(Duration::from_secs(1), || assert_eq!(probe(n3).status, 503));
-    assert_eq!(send_request(&n3.address, ("GET", "/healthz"), &[], b"").status, 200);
+    assert_eq!(send_request(&n3.address, "GET", "/healthz", &[], b"").status, 200);
     assert_eq!(check_grpc_health(&cluster, 2), ServingStatus::NotServing);
 
     let n3 = &mut cluster.nodes[2];
@@ -131,7 +131,7 @@ fn node_with_a_wiped_database_is_ready_only_after_it_has_recovered() {
     std::fs::remove_dir_all(cluster.nodes[2].data_dir.join("store")).unwrap();
     cluster.nodes[2].start();
     wait_until_ready(&cluster.nodes[2]);
-    let metrics = send_request(&cluster.nodes[2].address, ("GET", "/metrics"), &[], b"");
+    let metrics = send_request(&cluster.nodes[2].address, "GET", "/metrics", &[], b"");
     assert!(String::from_utf8_lossy(&metrics.body).contains("\nkvd_has_vote 1"));
     assert!(cluster.read_copy(2, "n3", b"k").present);
 }

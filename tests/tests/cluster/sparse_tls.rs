@@ -95,7 +95,7 @@ fn connect_tls(
 
 fn count_on_demand_links(cluster: &Cluster, index: usize) -> usize {
     let mut stream = connect_tls(cluster, &cluster.nodes[index].address, Some("http/1.1"));
-    let text = to_string_lossy(&send_request_on(&mut stream, ("GET", "/metrics"), &[], b"").body);
+    let text = to_string_lossy(&send_request_on(&mut stream, "GET", "/metrics", &[], b"").body);
     let count = text.lines().find_map(|it| it.strip_prefix("kvd_peer_links{kind=\"on_demand\"} "));
     count.expect(&text).parse::<f64>().unwrap() as usize
 }

@@ -199,7 +199,7 @@ fn batch_deletes_are_applied_or_rejected_in_a_mixed_version_cluster() {
             Vec::from_iter((0..60).map(|set| format!(r#"{{"key":"s{set}/m",{fields}}}"#)));
         let (address, body) = (&mixed.nodes[via].address, documents.concat());
         let response =
-            send_request(address, ("POST", "/v1/kv/one?timeout=30s"), &[], body.as_bytes());
+            send_request(address, "POST", "/v1/kv/one?timeout=30s", &[], body.as_bytes());
         assert_eq!(response.header("kvd-failed"), "", "{}", to_string_lossy(&response.body));
         response.status
     };
@@ -485,7 +485,7 @@ fn check_data_types_survive_upgrade(older: Build<'_>) {
     let request = |cluster: &Cluster, via: usize, method, path: &str, headers: &[(&str, &str)]| {
         let body: &[u8] = if method == "PUT" { b"v" } else { b"" };
         let path = format!("/v1/kv/{path}");
-        let answer = send_request(&cluster.nodes[via].address, (method, &path), headers, body);
+        let answer = send_request(&cluster.nodes[via].address, method, &path, headers, body);
         assert!(
             answer.status < 300,
             "{method} {path}: {} {}",
@@ -546,7 +546,7 @@ fn check_data_types_survive_upgrade(older: Build<'_>) {
                 assert_kvctl_refused(cluster.kvctl_via(2, &incr), "requires protocol level 4");
                 let path = format!("/v1/kv/{keyspace}/gated?add=1");
                 let refused =
-                    send_request(&cluster.nodes[0].address, ("POST", &path), &with_ttl, b"");
+                    send_request(&cluster.nodes[0].address, "POST", &path, &with_ttl, b"");
                 assert_eq!(refused.json()["code"], "UPGRADE_REQUIRED");
             }
         }
@@ -635,7 +635,7 @@ fn keys_and_settings_written_at_level_9_are_preserved() {
     let retry = [("kvd-request-id", "0123456789abcdef0123456789abcdef"), ("kvd-retry", "true")];
     for part in ["flushed", "logged"] {
         let path = format!("/v1/kv/registers/{part}-retried?add=5");
-        let response = send_request(&cluster.nodes[0].address, ("POST", &path), &retry, b"");
+        let response = send_request(&cluster.nodes[0].address, "POST", &path, &retry, b"");
         assert_eq!(to_string_lossy(&response.body), "5");
     }
 }

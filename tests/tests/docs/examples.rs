@@ -99,26 +99,21 @@ const GO: Requirement = Requirement { name: "Go", probe: || require_optional_too
 
 #[test(needs(PYTHON))]
 fn python_examples_print_the_documented_output() {
-    check_example_programs("python", "it.py", &[&python_interpreter()], ("print(", "# "));
+    check_example_programs("python", "it.py", &[&python_interpreter()], "print(", "# ");
 }
 
 #[test(needs(NODE_JS))]
 fn javascript_example_prints_the_documented_output() {
-    check_example_programs("javascript", "it.js", &["node"], ("console.log(", "// "));
+    check_example_programs("javascript", "it.js", &["node"], "console.log(", "// ");
 }
 
 #[test(needs(GO))]
 fn go_example_prints_the_documented_output() {
-    check_example_programs("go", "it.go", &["go", "run"], ("fmt.Println(", "// "));
+    check_example_programs("go", "it.go", &["go", "run"], "fmt.Println(", "// ");
 }
 
 /// Runs the guides' example programs that are written in `language`, and checks their output.
-fn check_example_programs(
-    language: &str,
-    file: &str,
-    run: &[&str],
-    (print, comment): (&str, &str),
-) {
+fn check_example_programs(language: &str, file: &str, run: &[&str], print: &str, comment: &str) {
     let pages = ["python", "applications", "retries", "locks", "examples"];
     let text = pages.map(|name| read_page(&format!("{GUIDES}{name}.md"))).concat();
     let dir = tempfile::tempdir().unwrap();

@@ -41,7 +41,7 @@ fn metric_reference_is_current() {
         Cluster::start_blank_tls_with(1, |it| it.env.push(("KVD_METRICS_LISTEN", address.clone())))
             .init_with(&["--region", "eu"]);
     run_ok(cluster.kvctl(&["put", "k", "v"]));
-    let page = to_string_lossy(&send_request(&address, ("GET", "/metrics"), &[], b"").body);
+    let page = to_string_lossy(&send_request(&address, "GET", "/metrics", &[], b"").body);
     let mut rows = Vec::new();
     for family in page.split("# HELP ").skip(1) {
         let mut lines = family.lines();

@@ -3,9 +3,10 @@
 use super::page::{PAGE_BYTES, Page};
 use super::trace;
 use kvd::simulation::{Disk, DiskFile, DiskSpace, random_u64};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 pub(super) const INJECTED_ERROR: &str = "injected disk error";
 
@@ -64,9 +65,9 @@ impl File {
 impl SimulatedDisk {
     /// Returns the disk as it would be after a power failure, without any injected fault.
     pub(super) fn after_crash(&self) -> Self {
-        let mut files = self.files.lock().unwrap().clone();
+        let mut files = self.files.lock().clone();
         for file in files.values_mut() {
-            let recovered = file.lock().unwrap().after_crash();
+            let recovered = file.lock().after_crash();
             *file = Arc::new(Mutex::new(recovered));
         }
         Self { files: Mutex::new(files), faults: Arc::default() }
@@ -74,34 +75,34 @@ impl SimulatedDisk {
 
     /// Sets whether other programs have filled the disk beyond the node's watermark.
     pub(super) fn set_full(&self, is_full: bool) {
-        self.faults.lock().unwrap().is_full = is_full;
+        self.faults.lock().is_full = is_full;
     }
 
     pub(super) fn fail_after_syncs(&self, syncs: u32) {
-        self.faults.lock().unwrap().syncs_left = Some(syncs);
+        self.faults.lock().syncs_left = Some(syncs);
     }
 }
 
 impl Disk for SimulatedDisk {
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.files.lock().unwrap().keys().cloned().collect())
+        Ok(self.files.lock().keys().cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        let mut files = self.files.lock().unwrap();
+        let mut files = self.files.lock();
         let file = Arc::clone(files.entry(name.into()).or_default());
         Ok(Box::new(SimulatedFile { file, faults: Arc::clone(&self.faults) }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut files = self.files.lock().unwrap();
+        let mut files = self.files.lock();
         let file = files.remove(from).ok_or(io::ErrorKind::NotFound)?;
         files.insert(to.into(), file);
         Ok(())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.files.lock().unwrap().remove(name).map(drop).ok_or(io::ErrorKind::NotFound.into())
+        self.files.lock().remove(name).map(drop).ok_or(io::ErrorKind::NotFound.into())
     }
 
     fn sync_directory(&self) -> io::Result<()> {
@@ -109,12 +110,12 @@ impl Disk for SimulatedDisk {
     }
 
     fn len(&self, name: &str) -> io::Result<u64> {
-        let files = self.files.lock().unwrap();
-        Ok(files.get(name).ok_or(io::ErrorKind::NotFound)?.lock().unwrap().current.len)
+        let files = self.files.lock();
+        Ok(files.get(name).ok_or(io::ErrorKind::NotFound)?.lock().current.len)
     }
 
     fn disk_space(&self) -> DiskSpace {
-        let free_percent = if self.faults.lock().unwrap().is_full { 1 } else { 90 };
+        let free_percent = if self.faults.lock().is_full { 1 } else { 90 };
         let free_bytes = CAPACITY_BYTES / 100 * free_percent;
         DiskSpace { total_bytes: CAPACITY_BYTES, free_bytes, root_reserved_bytes: 0 }
     }
@@ -145,11 +146,11 @@ fn split_into_pages(
 
 impl DiskFile for SimulatedFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.file.lock().unwrap().current.len)
+        Ok(self.file.lock().current.len)
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let contents = &self.file.lock().unwrap().current;
+        let contents = &self.file.lock().current;
         if offset + out.len() as u64 > contents.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -164,7 +165,7 @@ impl DiskFile for SimulatedFile {
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         trace::record(format_args!("disk {offset}"), data);
-        let File { current: contents, dirty, .. } = &mut *self.file.lock().unwrap();
+        let File { current: contents, dirty, .. } = &mut *self.file.lock();
         contents.len = contents.len.max(offset + data.len() as u64);
         for (page, start, range) in split_into_pages(offset, data.len()) {
             let base = contents.pages.get(&page).map(Arc::as_ref);
@@ -175,7 +176,7 @@ impl DiskFile for SimulatedFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let File { current: contents, dirty, .. } = &mut *self.file.lock().unwrap();
+        let File { current: contents, dirty, .. } = &mut *self.file.lock();
         contents.len = len;
         dirty.extend(contents.pages.split_off(&len.div_ceil(PAGE_BYTES)).into_keys());
         if let Some(last) = contents.pages.get_mut(&(len / PAGE_BYTES)) {
@@ -187,10 +188,10 @@ impl DiskFile for SimulatedFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        if let Some(left) = &mut self.faults.lock().unwrap().syncs_left {
+        if let Some(left) = &mut self.faults.lock().syncs_left {
             *left = left.checked_sub(1).ok_or(io::Error::other(INJECTED_ERROR))?;
         }
-        let File { current, synced, dirty } = &mut *self.file.lock().unwrap();
+        let File { current, synced, dirty } = &mut *self.file.lock();
         synced.len = current.len;
         for number in dirty.drain(..) {
             match current.pages.get(&number) {

@@ -7,13 +7,14 @@ use super::pipe::Pipe;
 use super::trace;
 use futures_util::FutureExt;
 use kvd::simulation::Ports;
+use parking_lot::Mutex;
 use proto::dial::Stream;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tests::rng::Rng;
@@ -115,28 +116,28 @@ impl Network {
     }
 
     pub(super) fn set_region(&self, address: IpAddr, region: &str) {
-        self.regions.lock().unwrap().insert(address, region.into());
+        self.regions.lock().insert(address, region.into());
     }
 
     fn crosses_regions(&self, from: IpAddr, to: IpAddr) -> bool {
-        let regions = self.regions.lock().unwrap();
+        let regions = self.regions.lock();
         regions.get(&from).is_some_and(|region| Some(region) != regions.get(&to))
     }
 
     /// Removes all cuts and additional delays.
     pub(crate) fn heal(&self) {
         self.cuts.send_replace(BTreeSet::new());
-        self.delays.lock().unwrap().clear();
+        self.delays.lock().clear();
     }
 
     /// Delays the traffic from `from` to `to`.
     pub(super) fn delay(&self, from: IpAddr, to: IpAddr, delay: Duration) {
-        self.delays.lock().unwrap().insert((from, to), delay);
+        self.delays.lock().insert((from, to), delay);
     }
 
     /// Ends the open streams from `from` to `to`. Bytes in the other direction still arrive.
     pub(super) fn close(self: &Arc<Self>, from: IpAddr, to: IpAddr) {
-        let flows = self.hosts.lock().unwrap().get(&from).map(|host| host.flows.clone());
+        let flows = self.hosts.lock().get(&from).map(|host| host.flows.clone());
         let flows = flows.iter().flatten().filter_map(Weak::upgrade).filter(|flow| flow.to == to);
         flows.for_each(|flow| self.send(&flow, &[]));
     }
@@ -149,16 +150,16 @@ impl Network {
     pub(super) fn listen(&self, address: IpAddr) -> Ports {
         let [main, redis] = [(); 2].map(|()| mpsc::channel(1024));
         let host = Host { main: main.0, redis: redis.0, flows: Vec::new() };
-        self.hosts.lock().unwrap().insert(address, host);
+        self.hosts.lock().insert(address, host);
         Ports { main: main.1, redis: redis.1 }
     }
 
     /// Resets all connections from and to `address`, and refuses new ones.
     pub(super) fn disconnect(&self, address: IpAddr) {
-        let Some(Host { flows, .. }) = self.hosts.lock().unwrap().remove(&address) else { return };
+        let Some(Host { flows, .. }) = self.hosts.lock().remove(&address) else { return };
         for flow in flows.iter().filter_map(Weak::upgrade) {
             // Bytes that are already on their way to another region still arrive.
-            flow.pipe.lock().unwrap().reset(Instant::now() + self.wan_delay(&flow));
+            flow.pipe.lock().reset(Instant::now() + self.wan_delay(&flow));
         }
     }
 
@@ -194,7 +195,7 @@ impl Network {
 
     /// Adds a connection to the node at `address`. Returns its accept queue, unless it is down.
     fn register(&self, address: SocketAddr, flows: &[Arc<Flow>]) -> Option<mpsc::Sender<Accepted>> {
-        let mut hosts = self.hosts.lock().unwrap();
+        let mut hosts = self.hosts.lock();
         let Host { main, redis, flows: known } = hosts.get_mut(&address.ip())?;
         if known.len() + flows.len() > known.capacity() {
             known.retain(|flow| flow.strong_count() > 0);
@@ -206,7 +207,7 @@ impl Network {
 
     /// Sends `bytes`, or the end of the stream if `bytes` is empty.
     fn send(self: &Arc<Self>, flow: &Arc<Flow>, bytes: &[u8]) {
-        let (Flow { from, to, .. }, mut pipe) = (&**flow, flow.pipe.lock().unwrap());
+        let (Flow { from, to, .. }, mut pipe) = (&**flow, flow.pipe.lock());
         if pipe.is_closed() {
             return;
         }
@@ -225,7 +226,7 @@ impl Network {
             let (network, flow) = (Arc::clone(self), Arc::clone(flow));
             tokio::spawn(async move {
                 network.wait_until_uncut(flow.from, flow.to).await;
-                flow.pipe.lock().unwrap().release(network.choose_arrival(&flow));
+                flow.pipe.lock().release(network.choose_arrival(&flow));
             });
         }
     }
@@ -252,12 +253,12 @@ impl Network {
     }
 
     fn choose_delay(&self, from: IpAddr, to: IpAddr) -> Duration {
-        let extra = self.delays.lock().unwrap().get(&(from, to)).copied();
+        let extra = self.delays.lock().get(&(from, to)).copied();
         self.random_delay(DELAY_MS_MAX) + extra.unwrap_or_default()
     }
 
     fn random_delay(&self, max_ms: usize) -> Duration {
-        Duration::from_millis(1 + self.rng.lock().unwrap().below(max_ms) as u64)
+        Duration::from_millis(1 + self.rng.lock().below(max_ms) as u64)
     }
 }
 
@@ -267,7 +268,7 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.inbound.pipe.lock().unwrap().poll_read(context, out).map(Ok)
+        self.inbound.pipe.lock().poll_read(context, out).map(Ok)
     }
 }
 
@@ -277,7 +278,7 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let mut pipe = self.outbound.pipe.lock().unwrap();
+        let mut pipe = self.outbound.pipe.lock();
         if pipe.is_reset() {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
@@ -304,7 +305,7 @@ impl Drop for Socket {
     fn drop(&mut self) {
         // There is no current runtime if the test's thread is exiting.
         if Handle::try_current().is_ok() {
-            self.inbound.pipe.lock().unwrap().close();
+            self.inbound.pipe.lock().close();
             self.network.send(&self.outbound, &[]);
         }
     }

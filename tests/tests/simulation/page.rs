@@ -1,10 +1,11 @@
 //! The pages of all simulated disks. They are stored in one temporary file that is never synced, so
 //! the operating system can evict them when a large cluster needs the memory.
 
+use parking_lot::Mutex;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{LazyLock, Mutex};
 
 pub(super) const PAGE_BYTES: u64 = 4096;
 
@@ -24,7 +25,7 @@ impl Page {
             base.read(0, &mut bytes);
         }
         bytes[start..][..data.len()].copy_from_slice(data);
-        let free = FREE_OFFSETS.lock().unwrap().pop();
+        let free = FREE_OFFSETS.lock().pop();
         let offset = free.unwrap_or_else(|| FILE_BYTES.fetch_add(PAGE_BYTES, Ordering::Relaxed));
         FILE.write_all_at(&bytes, offset).unwrap();
         Self(offset)
@@ -37,6 +38,6 @@ impl Page {
 
 impl Drop for Page {
     fn drop(&mut self) {
-        FREE_OFFSETS.lock().unwrap().push(self.0);
+        FREE_OFFSETS.lock().push(self.0);
     }
 }

@@ -1,11 +1,12 @@
 //! The trace of a simulation: every network write, disk write and client result, with its virtual
 //! time. Two runs of a seed must have the same trace.
 
+use parking_lot::Mutex;
 use std::fmt::Arguments;
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::Path;
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
 use tokio::time::Instant;
 
 struct Trace {
@@ -26,9 +27,9 @@ pub(super) fn start(path: &Path) {
 pub(super) fn record(event: Arguments<'_>, bytes: &[u8]) {
     let Some(Trace { start, file }) = TRACE.get() else { return };
     let (at, checksum) = (start.elapsed().as_millis(), crc32fast::hash(bytes));
-    writeln!(file.lock().unwrap(), "{at} {event} {} {checksum:x}", bytes.len()).unwrap();
+    writeln!(file.lock(), "{at} {event} {} {checksum:x}", bytes.len()).unwrap();
 }
 
 pub(super) fn flush() {
-    TRACE.get().into_iter().for_each(|trace| trace.file.lock().unwrap().flush().unwrap());
+    TRACE.get().into_iter().for_each(|trace| trace.file.lock().flush().unwrap());
 }

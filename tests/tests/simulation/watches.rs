@@ -43,7 +43,8 @@ impl Simulation {
         via: usize,
         keyspace: &str,
         numbers: Range<usize>,
-        (value, ttl_ms): (&str, u64),
+        value: &str,
+        ttl_ms: u64,
     ) {
         let put = |it| PutRequest { ttl_ms: Some(ttl_ms), ..make_put(keyspace, it, value) };
         let mut puts: Vec<PutRequest> = numbers.map(put).collect();
@@ -60,7 +61,7 @@ impl Simulation {
     fn get_over_http(&self, via: usize, path: &str) -> HttpResponse {
         let response = self.block_on(async {
             let mut connection = Connection::open(&self.addresses()[via]).await.unwrap();
-            connection.send(("GET", path), &[], b"").await.unwrap()
+            connection.send("GET", path, &[], b"").await.unwrap()
         });
         assert_eq!(response.status, 200, "{response:?}");
         response
@@ -146,18 +147,18 @@ fn mirrors_follow_crashes_rebalancing_expiry_and_truncation() {
     let order = simulation.preference_list("strict", WATCHED_KEY);
     let replicas: Vec<usize> = order[..3].iter().copied().filter(|it| *it != 0).collect();
     let (serving, other) = (replicas[0], *order[3..].iter().find(|it| **it != 0).unwrap());
-    let put_all = |simulation: &Simulation, numbers: Range<usize>, value| {
-        names.iter().for_each(|it| simulation.put_group(0, it, numbers.clone(), value));
+    let put_all = |simulation: &Simulation, numbers: Range<usize>, value, ttl_ms| {
+        names.iter().for_each(|it| simulation.put_group(0, it, numbers.clone(), value, ttl_ms));
     };
-    put_all(&simulation, 0..KEYS, ("first", 0));
+    put_all(&simulation, 0..KEYS, "first", 0);
     let route = [serving, other, 0];
     let mirrors: Vec<Mirror> =
         names.iter().flat_map(|it| simulation.start_mirrors(it, &route)).collect();
     simulation.assert_mirrored(0, &mirrors, KEYS, "the start");
 
-    put_all(&simulation, 0..20, ("second", 0));
+    put_all(&simulation, 0..20, "second", 0);
     simulation.crash(serving);
-    put_all(&simulation, 0..10, ("during the crash", 0));
+    put_all(&simulation, 0..10, "during the crash", 0);
     for keyspace in &names {
         let PutRequest { keyspace, key, .. } = make_put(keyspace, 100, "");
         simulation.call_until_ok(
@@ -168,14 +169,14 @@ fn mirrors_follow_crashes_rebalancing_expiry_and_truncation() {
     simulation.assert_mirrored(0, &mirrors, KEYS - 1, "the crash of the serving replica");
     simulation.restart(serving);
     simulation.wait_until_healed();
-    put_all(&simulation, 0..10, ("after the restart", 0));
+    put_all(&simulation, 0..10, "after the restart", 0);
     simulation.assert_mirrored(0, &mirrors, KEYS - 1, "the restart");
     assert_resets(&mirrors, 1);
 
     // One replica that the listing covered remains, so the watches can continue.
     let removal = make_remove_change(&format!("n{}", serving + 1), false);
     simulation.apply(vec![removal], &[]).unwrap();
-    put_all(&simulation, 0..10, ("during the move", 0));
+    put_all(&simulation, 0..10, "during the move", 0);
     let (first, leaving) =
         (&simulation.running_nodes()[0], simulation.running_nodes()[serving].uid);
     eventually("the node to leave", || {
@@ -183,10 +184,10 @@ fn mirrors_follow_crashes_rebalancing_expiry_and_truncation() {
     });
     simulation.crash(serving);
     simulation.wait_until_settled();
-    put_all(&simulation, 5..15, ("after the move", 0));
+    put_all(&simulation, 5..15, "after the move", 0);
     simulation.assert_mirrored(0, &mirrors, KEYS - 1, "rebalancing");
 
-    put_all(&simulation, 0..40, ("brief", 3_000));
+    put_all(&simulation, 0..40, "brief", 3_000);
     simulation.assert_mirrored(0, &mirrors, KEYS - 41, "expiry");
     assert_resets(&mirrors, 1);
     const CHANGES: usize = 20 + 10 + 1 + 10 + 10 + 10 + 2 * 40;
@@ -200,7 +201,7 @@ fn mirrors_follow_crashes_rebalancing_expiry_and_truncation() {
         |name: &String| Change { change: Some(ChangeKind::TruncateKeyspace(name.clone())) };
     simulation.apply(names.iter().map(truncate).collect(), &["data-loss"]).unwrap();
     simulation.wait_until_settled();
-    put_all(&simulation, 0..2, ("new", 0));
+    put_all(&simulation, 0..2, "new", 0);
     simulation.assert_mirrored(0, &mirrors, 2, "truncation");
     assert_resets(&mirrors, 2);
 
@@ -221,18 +222,18 @@ fn watch_survives_idleness_partitions_and_the_loss_of_all_replicas() {
     simulation.wait_until_settled();
     let order = simulation.preference_list("data", WATCHED_KEY);
     let (replicas, serving, writer) = (&order[..3], order[3], order[4]);
-    simulation.put_group(writer, "data", 0..KEYS, ("first", 0));
+    simulation.put_group(writer, "data", 0..KEYS, "first", 0);
     let mirrors = simulation.start_mirrors("data", &[serving]);
     simulation.assert_mirrored(writer, &mirrors, KEYS, "the start");
 
     // The streams outlive their first leases.
     time::sleep(Duration::from_secs(70));
-    simulation.put_group(writer, "data", 0..1, ("after a pause", 0));
+    simulation.put_group(writer, "data", 0..1, "after a pause", 0);
     simulation.assert_mirrored(writer, &mirrors, KEYS, "a pause");
     mirrors.iter().for_each(|it| assert_eq!(it.received().resumes, 0, "{}", describe(it)));
 
     simulation.isolate(&[serving]);
-    simulation.put_group(writer, "data", 0..2, ("during a partition", 0));
+    simulation.put_group(writer, "data", 0..2, "during a partition", 0);
     time::sleep(Duration::from_secs(3));
     simulation.network.heal();
     simulation.assert_mirrored(writer, &mirrors, KEYS, "a partition");
@@ -268,7 +269,7 @@ fn watchers_of_one_target_share_their_reads() {
         mirrors.into_iter().filter(|it| it.transport == Transport::Grpc).collect();
     simulation.assert_mirrored(serving, &mirrors, 0, "the start");
     let before = simulation.network.peer_bytes();
-    simulation.put_group(serving, "data", 0..1, (&value, 0));
+    simulation.put_group(serving, "data", 0..1, &value, 0);
     simulation.assert_mirrored(serving, &mirrors, 1, "a put");
     // The put and the listing transfer the value about 4 times, and 3 notifications cause up to 12
     // more transfers. Each of the 20 watchers would add at least 2 if it read on its own.
@@ -284,7 +285,7 @@ fn long_polls_with_a_current_cursor_share_the_cached_read() {
     simulation.create_keyspace(0, make_grouped("data", Mode::Strict));
     simulation.wait_until_settled();
     let (serving, value) = (simulation.preference_list("data", WATCHED_KEY)[3], "v".repeat(50_000));
-    simulation.put_group(serving, "data", 0..1, (&value, 0));
+    simulation.put_group(serving, "data", 0..1, &value, 0);
     let path = format!("/v1/watch/data/{WATCHED_KEY}");
     let snapshot = simulation.get_over_http(serving, &path).json();
     let path = format!("{path}?cursor={}", snapshot["cursor"].as_str().unwrap());
@@ -297,7 +298,7 @@ fn long_polls_with_a_current_cursor_share_the_cached_read() {
     // Each poll would transfer the value at least once if it read on its own.
     let transfers = (simulation.network.peer_bytes() - before) as usize / value.len();
     assert!(transfers < POLLS / 2, "{transfers}");
-    simulation.put_group(serving, "data", 0..1, ("changed", 0));
+    simulation.put_group(serving, "data", 0..1, "changed", 0);
     assert_eq!(count_items("30s"), 1);
 }
 
@@ -311,14 +312,14 @@ fn watch_polls_replicas_that_reject_subscriptions() {
         let mut connection = Connection::open(&simulation.addresses()[0]).await.unwrap();
         for number in 0..16 {
             let path = format!("/v1/watch/data?prefix={number}/");
-            assert_eq!(connection.send(("GET", &path), &[], b"").await.unwrap().status, 200);
+            assert_eq!(connection.send("GET", &path, &[], b"").await.unwrap().status, 200);
         }
     });
     let mirrors = simulation.start_mirrors("data", &[1]);
     simulation.assert_mirrored(0, &mirrors, 0, "the start");
     let started = time::now();
     for (keys, value) in [(1, "first"), (2, "second")] {
-        simulation.put_group(0, "data", 0..keys, (value, 0));
+        simulation.put_group(0, "data", 0..keys, value, 0);
         simulation.assert_mirrored(0, &mirrors, keys, value);
     }
     time::sleep(Duration::from_secs(6));
@@ -360,7 +361,7 @@ fn waiting_watcher_reads_again_when_a_new_watcher_subscribes() {
     simulation.assert_mirrored(replicas[0], &mirrors, 0, "the start");
     assert!(replicas.iter().all(is_full));
     eventually("the subscriptions to end", || (!replicas.iter().any(is_full)).then_some(()));
-    simulation.put_group(replicas[0], "data", 0..1, ("final", 0));
+    simulation.put_group(replicas[0], "data", 0..1, "final", 0);
     mirrors.push(start_mirror());
     simulation.assert_mirrored(replicas[0], &mirrors, 1, "the second watch");
 }
@@ -378,10 +379,10 @@ fn watch_receives_writes_from_another_region_and_fails_over_to_it() {
     simulation.wait_until_settled();
     let mirrors = simulation.start_mirrors("data", &[0, 3]);
     simulation.assert_mirrored(3, &mirrors, 0, "the start");
-    simulation.put_group(3, "data", 0..5, ("from us", 0));
+    simulation.put_group(3, "data", 0..5, "from us", 0);
     simulation.assert_mirrored(3, &mirrors, 5, "a remote write");
     (0..3).for_each(|it| simulation.crash(it));
-    simulation.put_group(3, "data", 0..6, ("after the failover", 0));
+    simulation.put_group(3, "data", 0..6, "after the failover", 0);
     simulation.assert_mirrored(3, &mirrors, 6, "the failover");
     let expected = [(Bytes::from("after the failover"), 0)];
     assert!(mirrors.iter().all(|it| it.received().contents[WATCHED_KEY.as_bytes()] == expected));

@@ -6,9 +6,10 @@ use kvd_cluster::membership::mark_encoding::MarkEncoding;
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Member};
+use parking_lot::Mutex;
 use proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// The encoding that the daemon uses at the newest protocol level.
 pub(crate) const ENCODING: MarkEncoding = MarkEncoding::Sparse;
@@ -55,7 +56,7 @@ impl PeerHistory {
     }
 
     pub(crate) fn snapshot(&self) -> Arc<Snapshot> {
-        Arc::clone(&self.current.lock().unwrap())
+        Arc::clone(&self.current.lock())
     }
 
     /// Precomputes the transition that adds `member` to `base`, without publishing it.
@@ -64,23 +65,23 @@ impl PeerHistory {
         let child = parent.with_changes(&[Change::Add(member)], Vec::new(), None).unwrap();
         let (base_id, delta) =
             (id_field(parent.id().to_bytes()), child.encode_delta(parent).into());
-        self.deltas.lock().unwrap().insert(child.id(), v1::LayoutDelta { base_id, delta });
+        self.deltas.lock().insert(child.id(), v1::LayoutDelta { base_id, delta });
         Transition::plan(base.with_child(child).unwrap())
     }
 
     pub(crate) fn merge(&self, other: &History) {
-        let _merging = self.merging.lock().unwrap();
+        let _merging = self.merging.lock();
         let before = self.snapshot();
         let merged = before.history.merge(other).unwrap();
         if merged != before.history {
             let next = Snapshot::new(merged);
-            *self.current.lock().unwrap() = next;
+            *self.current.lock() = next;
         }
     }
 
     /// Merges a history from the daemon. Returns the IDs of the layouts that it lacked.
     pub(crate) fn merge_received(&self, mut received: v1::History) -> Vec<LayoutId> {
-        let mut last = self.last_received.lock().unwrap();
+        let mut last = self.last_received.lock();
         let ours = self.snapshot();
         if documents::referenced_layout_ids(&received).is_subset(&layout_ids(&ours.history)) {
             received.layouts.clear();
@@ -98,7 +99,7 @@ impl PeerHistory {
 
     /// Encodes the history for the daemon, which has the oldest active layout and those in `known`.
     pub(crate) fn encode(&self, known: &BTreeSet<LayoutId>) -> v1::History {
-        let (ours, deltas) = (self.snapshot(), self.deltas.lock().unwrap());
+        let (ours, deltas) = (self.snapshot(), self.deltas.lock());
         let newer = ours.history.layouts()[1..].iter().map(|layout| layout.id());
         let unknown = newer.filter(|id| !known.contains(id));
         let deltas = unknown.filter_map(|id| deltas.get(&id).cloned()).collect();

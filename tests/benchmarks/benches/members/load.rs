@@ -1,6 +1,5 @@
 //! Sends client requests to the daemon, and measures their CPU time and latency.
 
-use crate::measure;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use kvd_core::id::Uid;
@@ -10,6 +9,7 @@ use proto::client::Client;
 use proto::v1::{GetRequest, PutRequest};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
+use tests::host;
 use tests::process::Cluster;
 
 const LOCAL_KEYS: usize = 2048;
@@ -56,12 +56,12 @@ impl<'a> Workload<'a> {
 
     fn measure_cpu_us(&mut self, operation: Operation, passes: usize) -> f64 {
         let (client, pid) = (&self.cluster.client(0), self.cluster.nodes[0].pid());
-        let before = measure::cpu_us(pid);
+        let before = host::cpu_us(pid);
         for _ in 0..passes {
             let requests = self.entries.iter_mut().map(|entry| entry.request(client, operation));
             self.cluster.block_on(stream::iter(requests).for_each_concurrent(CONCURRENCY, |it| it));
         }
-        (measure::cpu_us(pid) - before) as f64 / (passes * self.entries.len()) as f64
+        (host::cpu_us(pid) - before) as f64 / (passes * self.entries.len()) as f64
     }
 
     /// Sends one request at a time while `work` runs. Returns the longest latency in milliseconds.

@@ -29,8 +29,6 @@ mod addresses;
 mod layouts;
 mod links;
 mod load;
-#[path = "../measure/mod.rs"]
-pub mod measure;
 mod peers;
 mod script;
 
@@ -40,8 +38,9 @@ use load::Workload;
 use peers::Peers;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
+use tests::host;
 use tests::http::send_request;
-use tests::process::{Cluster, reserve_address, run_ok};
+use tests::process::{Cluster, read_memory_usage_kib, reserve_address, run_ok};
 
 /// Time for the daemon to open its links and to learn the state of every member.
 const WARM_UP: Duration = Duration::from_secs(10);
@@ -64,7 +63,7 @@ fn main() {
     let sizes = std::env::var("KVD_BENCH_NODES").unwrap_or_else(|_| "100,1000,5000,20000".into());
     let sizes: Vec<usize> = sizes.split(',').map(|size| size.parse().unwrap()).collect();
     assert!(sizes.iter().all(|size| *size >= 20), "KVD_BENCH_NODES: each size must be at least 20");
-    println!("{}", measure::describe_machine());
+    println!("{}", host::describe_machine());
     let columns: Vec<Column> = sizes.iter().map(|size| measure_size(*size)).collect();
     print_row("members", sizes.iter().map(|size| *size as f64), 0);
     for (row, &(label, first)) in columns[0].iter().enumerate() {
@@ -103,11 +102,11 @@ fn measure_size(size: usize) -> Column {
 
     peers.adopt_daemon();
     sleep(WARM_UP);
-    let (cpu_us, bytes) = (measure::cpu_us(pid), script.traffic_bytes());
+    let (cpu_us, bytes) = (host::cpu_us(pid), script.traffic_bytes());
     let idle_ms = time_ms(|| sleep(IDLE_PERIOD));
-    record("idle CPU, % of a core", (measure::cpu_us(pid) - cpu_us) as f64 / 10.0 / idle_ms);
+    record("idle CPU, % of a core", (host::cpu_us(pid) - cpu_us) as f64 / 10.0 / idle_ms);
     record("idle traffic, kB/s", (script.traffic_bytes() - bytes) as f64 / idle_ms);
-    record("idle memory, MiB", measure::read_memory_usage_kib(pid).0 as f64 / 1024.0);
+    record("idle memory, MiB", read_memory_usage_kib(pid).0 as f64 / 1024.0);
     record("idle links, inbound and outbound", script.open_links() as f64);
 
     local.measure_puts(1); // creates the keys, so that every measured put is an overwrite
@@ -136,14 +135,14 @@ fn measure_size(size: usize) -> Column {
     record("kvctl keyspaces create, ms", create_ms);
 
     record("kvctl status, ms", time_ms(|| drop(run_ok(cluster.kvctl(&["status"])))));
-    let scrape = || assert_eq!(send_request(&metrics, ("GET", "/metrics"), &[], &[]).status, 200);
+    let scrape = || assert_eq!(send_request(&metrics, "GET", "/metrics", &[], &[]).status, 200);
     record("metrics scrape, ms", time_ms(scrape));
 
     // This phase is last because the links that it opens would affect the other phases.
     record("remote put, CPU us", remote.measure_puts(1));
     record("remote get, CPU us", remote.measure_gets(1));
     record("links after remote requests", script.open_links() as f64);
-    record("peak memory, MiB", measure::read_memory_usage_kib(pid).1 as f64 / 1024.0);
+    record("peak memory, MiB", read_memory_usage_kib(pid).1 as f64 / 1024.0);
 
     script.assert_no_failure();
     drop((local, remote));

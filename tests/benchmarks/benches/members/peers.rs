@@ -96,7 +96,7 @@ impl Peers {
         let layout = Arc::clone(script.history.snapshot().history.head());
         script.announce(layout.members());
         for &uid in list_neighbors(&layout, script.daemon).difference(&script.down) {
-            if script.queues.lock().unwrap().contains_key(&uid) {
+            if script.queues.lock().contains_key(&uid) {
                 continue;
             }
             // Without TLS, the daemon recognizes a peer by its source address.
@@ -109,7 +109,7 @@ impl Peers {
             });
             let (queue, calls) = mpsc::channel(QUEUED_CALLS_MAX);
             queue.try_send((call::Body::Beat(script.build_heartbeat(true)), None)).unwrap();
-            script.queues.lock().unwrap().insert(uid, queue);
+            script.queues.lock().insert(uid, queue);
             self.runtime.spawn(links::send_calls(link, uid, calls));
             if !is_sparse(&layout) {
                 let daemon = GossipIdentity::placeholder(script.daemon);
@@ -132,7 +132,7 @@ impl Peers {
 
     /// Sends the stored object of `key` to the daemon, as a write under `layout`.
     pub(crate) fn replicate(&self, key: Bytes, layout: &Layout) {
-        let object = self.script.objects.lock().unwrap()[&key].clone();
+        let object = self.script.objects.lock()[&key].clone();
         self.call(call::Body::Merge(v1::MergeCall {
             keyspace: layout.keyspace(DEFAULT_KEYSPACE).unwrap().id().0,
             key,
@@ -154,7 +154,7 @@ impl Peers {
 
     /// Calls the daemon from one of its neighbors. Panics if the call fails.
     fn call(&self, body: call::Body) -> answer::Body {
-        let queue = self.script.queues.lock().unwrap().values().next().unwrap().clone();
+        let queue = self.script.queues.lock().values().next().unwrap().clone();
         let (caller, response) = oneshot::channel();
         let response = self.wait_for(async {
             queue.send((body, Some(caller))).await.ok()?;

@@ -15,12 +15,13 @@ use kvd_core::version::hlc::{Counter, HybridClock};
 use kvd_core::version::object::{DotSource, Object, Record, WriteIntent};
 use kvd_core::version::vector::Actor;
 use kvd_storage::record::compute_value_checksum;
+use parking_lot::Mutex;
 use proto::build::{COMMIT, VERSION};
 use proto::v1::{self, answer, call, coordinate_call};
 use std::collections::{BTreeSet, HashMap};
+use std::sync::OnceLock;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use tests::time::now_ms;
 use tokio::sync::{mpsc, oneshot};
@@ -159,14 +160,14 @@ impl Script {
                 Answer::Coordinate(Box::new(v1::WriteReply { siblings: 1, ..Default::default() }))
             }
             Call::Read(call) => {
-                let object = self.objects.lock().unwrap().get(&call.key).cloned();
+                let object = self.objects.lock().get(&call.key).cloned();
                 let object = object.unwrap_or_default();
                 Answer::Read(v1::ReadAnswer { object, ..Default::default() })
             }
             // An empty tree is correct until the first put, and always for the partitions that move.
             // Elsewhere it would make the daemon repair every key.
             Call::Tree(call) => {
-                if call.layout_id.is_empty() && !self.objects.lock().unwrap().is_empty() {
+                if call.layout_id.is_empty() && !self.objects.lock().is_empty() {
                     return refuse("scripted peers have no Merkle tree");
                 }
                 let sums = vec![Bytes::from_static(&[0; 16]); call.spans.len()];
@@ -191,7 +192,7 @@ impl Script {
     fn store(&self, key: &[u8], object: &[u8]) {
         if !object.is_empty() {
             let [key, object] = [key, object].map(Bytes::copy_from_slice);
-            self.objects.lock().unwrap().insert(key, object);
+            self.objects.lock().insert(key, object);
         }
     }
 
@@ -231,7 +232,7 @@ impl Script {
         let mut packet = Vec::<u8>::new();
         PacketCodec.encode_header(&header, &mut packet).unwrap();
         let body = call::Body::Gossip(v1::GossipCall { packet: packet.into() });
-        if let Some(queue) = self.queues.lock().unwrap().get(&peer) {
+        if let Some(queue) = self.queues.lock().get(&peer) {
             let _ = queue.try_send((body, None));
         }
     }
@@ -272,7 +273,7 @@ impl Script {
     }
 
     fn merge_announcements(&self, entries: impl Iterator<Item = (Uid, Announcement)>) {
-        let mut known = self.announcements.lock().unwrap();
+        let mut known = self.announcements.lock();
         for (uid, announcement) in entries {
             known.merge(uid, announcement);
         }
@@ -284,7 +285,7 @@ impl Script {
             let (uid, level) = (Uid::from_slice(&it.uid).unwrap(), Level(it.protocol_level));
             (uid, Announcement { start: it.start, level, version: it.version, commit: it.commit })
         }));
-        let known = self.announcements.lock().unwrap();
+        let known = self.announcements.lock();
         let members = known.iter().map(|(uid, it)| v1::Announcement {
             uid: id_field(uid.to_bytes()),
             start: it.start,

@@ -1,8 +1,9 @@
 //! An HTTP proxy in front of the S3 server that records requests and injects faults.
 
+use parking_lot::Mutex;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// What the proxy does with one request.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,12 +56,12 @@ impl Proxy {
 
     /// Sets the function that selects an action from a request's head, and clears the log.
     pub(super) fn set_rule(&self, rule: impl FnMut(&str) -> Action + Send + 'static) {
-        *self.state.lock().unwrap() = State { rule: Box::new(rule), log: Vec::new() };
+        *self.state.lock() = State { rule: Box::new(rule), log: Vec::new() };
     }
 
     /// Counts the logged requests that match.
     pub(super) fn count(&self, matches: impl Fn(&str, Action) -> bool) -> usize {
-        let state = self.state.lock().unwrap();
+        let state = self.state.lock();
         state.log.iter().filter(|(head, action)| matches(head, *action)).count()
     }
 }
@@ -70,7 +71,7 @@ fn relay(mut client: TcpStream, upstream: &str, state: &Mutex<State>) -> io::Res
     let mut reader = BufReader::new(client.try_clone()?);
     let (head, mut body) = read_message(&mut reader)?;
     let action = {
-        let mut state = state.lock().unwrap();
+        let mut state = state.lock();
         let action = (state.rule)(&head);
         state.log.push((head.clone(), action));
         action

@@ -41,6 +41,12 @@ if has_counters; then k incr count/changed --by 100; k incr count/added; k delet
 if has_siblings; then k put cart/pair c --resolve; k put user/added other --blind; fi
 "#;
 
+/// Every value of every keyspace, and the corresponding expiry times.
+struct Contents {
+    values: Vec<String>,
+    expiries: Vec<u64>,
+}
+
 struct Site {
     cluster: Cluster,
     server: S3Server,
@@ -66,8 +72,7 @@ impl Site {
         }
     }
 
-    /// Returns every value of every keyspace, and the corresponding expiry times.
-    fn read_contents(&self) -> (Vec<String>, Vec<u64>) {
+    fn read_contents(&self) -> Contents {
         let mut entries = Vec::new();
         for name in KEYSPACES.map(|(name, _)| name).into_iter().chain(["default"]) {
             for line in to_string_lossy(&self.run(&format!("kvctl -k {name} dump")).stdout).lines()
@@ -78,14 +83,16 @@ impl Site {
             }
         }
         entries.sort();
-        entries.into_iter().unzip()
+        let (values, expiries) = entries.into_iter().unzip();
+        Contents { values, expiries }
     }
 
     #[track_caller]
-    fn assert_contents(&self, (values, expiries): &(Vec<String>, Vec<u64>)) {
+    fn assert_contents(&self, expected: &Contents) {
         let found = self.read_contents();
-        assert_eq!(found.0, *values);
-        let drift_ms = found.1.iter().zip(expiries).map(|(a, b)| a.abs_diff(*b)).max();
+        assert_eq!(found.values, expected.values);
+        let drift_ms =
+            found.expiries.iter().zip(&expected.expiries).map(|(a, b)| a.abs_diff(*b)).max();
         assert!(drift_ms < Some(EXPIRY_TOLERANCE_MS), "an expiry moved by {drift_ms:?} ms");
     }
 }

@@ -41,14 +41,10 @@ impl Coverage {
                 let options =
                     RequestOption::ALL.into_iter().filter(|it| transport.can_send(op, *it));
                 let options: Vec<RequestOption> = options.collect();
-                for at_replica in [false, true] {
-                    all.pairs.extend(list_feature_pairs(
-                        keyspace,
-                        (op, transport, at_replica),
-                        &options,
-                    ));
+                for route in [false, true].map(Feature::AtReplica) {
+                    all.pairs.extend(list_feature_pairs(keyspace, op, transport, route, &options));
                 }
-                for cell @ (.., option) in list_cells(keyspace, (op, transport), &options) {
+                for cell @ (.., option) in list_cells(keyspace, op, transport, &options) {
                     let accepts = |option| spec.accepts(op, option, transport, keyspace.kind);
                     let is_supported = spec.allows(op, keyspace) && option.is_none_or(accepts);
                     *all.cells.entry(cell).or_default() |= is_supported;
@@ -104,16 +100,22 @@ fn list_combinations(keyspace: &Keyspace, step: &Step) -> (Vec<(Feature, Feature
     }
     let options: Vec<RequestOption> =
         step.settings.iter().map(|setting| setting.option()).collect();
-    let request = (step.op, step.transport, step.at_replica);
     (
-        list_feature_pairs(keyspace, request, &options),
-        list_cells(keyspace, (step.op, step.transport), &options),
+        list_feature_pairs(
+            keyspace,
+            step.op,
+            step.transport,
+            Feature::AtReplica(step.at_replica),
+            &options,
+        ),
+        list_cells(keyspace, step.op, step.transport, &options),
     )
 }
 
 fn list_cells(
     keyspace: &Keyspace,
-    (op, transport): (Op, Transport),
+    op: Op,
+    transport: Transport,
     options: &[RequestOption],
 ) -> Vec<Cell> {
     let options = options.iter().copied().map(Some).chain([None]);
@@ -122,13 +124,15 @@ fn list_cells(
 
 fn list_feature_pairs(
     keyspace: &Keyspace,
-    (op, transport, at_replica): (Op, Transport, bool),
+    op: Op,
+    transport: Transport,
+    route: Feature,
     options: &[RequestOption],
 ) -> Vec<(Feature, Feature)> {
     let mut features = vec![
         Feature::Op(op),
         Feature::Transport(transport),
-        Feature::AtReplica(at_replica),
+        route,
         Feature::Kind(keyspace.kind),
         Feature::Strict(keyspace.is_strict),
         Feature::Ttl(keyspace.ttl),

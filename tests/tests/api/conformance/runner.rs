@@ -32,6 +32,12 @@ const GROUP_ATTEMPTS_MAX: usize = 10_000;
 /// The values and expiry times that a dump or backup saved, indexed by key.
 type Snapshot = Vec<Vec<(Bytes, u64)>>;
 
+/// The first step at which the cluster and the model disagreed.
+pub(crate) struct StepFailure {
+    pub(crate) at: usize,
+    pub(crate) reason: String,
+}
+
 pub(crate) struct Runner<'a> {
     pub(crate) spec: &'a Spec,
     pub(crate) keyspace: &'a Keyspace,
@@ -41,9 +47,9 @@ pub(crate) struct Runner<'a> {
 impl Runner<'_> {
     /// Runs `steps` on previously unused keys. Returns one entry per step: `Some(true)` if the
     /// request succeeded, `Some(false)` if it did not, and `None` if the step sent no request.
-    pub(crate) fn run(&mut self, steps: &[Step]) -> Result<Vec<Option<bool>>, (usize, String)> {
+    pub(crate) fn run(&mut self, steps: &[Step]) -> Result<Vec<Option<bool>>, StepFailure> {
         let mut sequence = SequenceRun::new(self.spec, self.keyspace, self.clients);
-        let run = |(at, step)| sequence.run_step(step).map_err(|reason| (at, reason));
+        let run = |(at, step)| sequence.run_step(step).map_err(|reason| StepFailure { at, reason });
         let result = steps.iter().enumerate().map(run).collect();
         // A backup or an unordered list reads the whole keyspace, so it has to stay small.
         sequence.clients.clean_up(self.keyspace, &sequence.group);
@@ -52,14 +58,19 @@ impl Runner<'_> {
 
     /// Shrinks a failing sequence by removing steps and options while the failure still reproduces.
     /// Returns a description of the shrunk sequence and its failure.
-    pub(crate) fn shrink(&mut self, steps: &[Step], (at, mut reason): (usize, String)) -> String {
+    pub(crate) fn shrink(&mut self, steps: &[Step], failure: StepFailure) -> String {
+        let StepFailure { at, mut reason } = failure;
         let (mut steps, until) = (steps[..=at].to_vec(), Instant::now() + SHRINK_TIME_LIMIT);
         let mut skipped = 0;
         while Instant::now() < until {
             let Some(candidate) = generate_shrink_candidates(&steps).nth(skipped) else { break };
             match self.run(&candidate) {
                 Ok(_) => skipped += 1,
-                Err((at, now)) => (steps, reason, skipped) = (candidate[..=at].to_vec(), now, 0),
+                Err(failure) => {
+                    steps = candidate[..=failure.at].to_vec();
+                    reason = failure.reason;
+                    skipped = 0;
+                }
             }
         }
         let steps: String = steps.iter().map(|step| format!("  {step:?}\n")).collect();

@@ -4,13 +4,13 @@
 use super::client::Clients;
 use super::coverage::Coverage;
 use super::generator::Generator;
-use super::runner::Runner;
+use super::runner::{Runner, StepFailure};
 use super::spec::Spec;
 use super::step::{
     GC_AFTER_MS, HOUR_MS, Keyspace, Op, REGIONS, Setting, Step, Transport, TtlPolicy,
 };
+use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::Mutex;
 use tests::process::{Cluster, run_ok};
 use tests::rng::{Rng, choose_test_seed};
 
@@ -55,7 +55,7 @@ fn every_response_matches_the_reference_model() {
             scope.spawn(|| run_worker(&spec, Clients::connect(&addresses), &progress, operations));
         }
     });
-    let progress = progress.into_inner().unwrap();
+    let progress = progress.into_inner();
     if let Some(failure) = progress.failure {
         panic!("the cluster and the model disagree {failure}");
     }
@@ -80,7 +80,7 @@ fn repeated_loads_match_the_reference_model() {
     run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
     for keyspace in &keyspaces {
         let mut runner = Runner { spec: &spec, keyspace, clients: &mut clients };
-        if let Err((at, reason)) = runner.run(&steps) {
+        if let Err(StepFailure { at, reason }) = runner.run(&steps) {
             panic!("step {at} in {keyspace:?}: {reason}");
         }
     }
@@ -88,7 +88,7 @@ fn repeated_loads_match_the_reference_model() {
 
 fn run_worker(spec: &Spec, mut clients: Clients, progress: &Mutex<RunProgress>, operations: usize) {
     loop {
-        let mut shared = progress.lock().unwrap();
+        let mut shared = progress.lock();
         let extra = if shared.untested.is_complete() { 0 } else { EXTRA_OPERATIONS_MAX };
         if shared.failure.is_some() || shared.operations >= operations + extra {
             return;
@@ -101,7 +101,7 @@ fn run_worker(spec: &Spec, mut clients: Clients, progress: &Mutex<RunProgress>, 
         let mut runner = Runner { spec, keyspace: &keyspace, clients: &mut clients };
         let result = runner.run(&steps);
 
-        let mut shared = progress.lock().unwrap();
+        let mut shared = progress.lock();
         match result {
             Ok(results) => {
                 for (step, has_succeeded) in steps.iter().zip(results).filter(|it| it.1.is_some()) {
@@ -116,11 +116,11 @@ fn run_worker(spec: &Spec, mut clients: Clients, progress: &Mutex<RunProgress>, 
             Err(_) if shared.failure.is_some() => return,
             Err(failure) => {
                 // The other workers stop. If shrinking fails, this message remains.
-                eprintln!("mismatch in {keyspace:?}: {}", failure.1);
-                shared.failure = Some(failure.1.clone());
+                eprintln!("mismatch in {keyspace:?}: {}", failure.reason);
+                shared.failure = Some(failure.reason.clone());
                 drop(shared);
                 let shrunk = runner.shrink(&steps, failure);
-                progress.lock().unwrap().failure = Some(shrunk);
+                progress.lock().failure = Some(shrunk);
             }
         }
     }

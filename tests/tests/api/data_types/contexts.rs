@@ -149,7 +149,7 @@ fn contexts_clocks_and_counters_stay_small_after_crashes() {
     idle.get_from_all_replicas(2).expect_status(404);
     wait_for_actor_retirement(&cluster, &value);
 
-    let reset = counter.send(1, ("DELETE", ""), &[old_counter.context()], b"");
+    let reset = counter.send(1, "DELETE", "", &[old_counter.context()], b"");
     match reset.status() {
         204 => assert_eq!(counter.get_from_all_replicas(2).sum(), 3),
         _ => {
@@ -217,7 +217,7 @@ fn keys_whose_clocks_grew_before_an_upgrade_are_writable_afterwards() {
     // An older release eventually rejects these writes, which leaves the keys unwritable.
     for key in [put, deleted] {
         for _ in 0..select_size(200, 4200) {
-            key.send(fallbacks[0], ("PUT", ""), &[], b"old");
+            key.send(fallbacks[0], "PUT", "", &[], b"old");
         }
     }
     let adds = (0..140).filter(|_| counter.add(fallbacks[0], 1, &[]).status() == 200).count();

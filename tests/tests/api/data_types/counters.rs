@@ -17,18 +17,14 @@ fn every_kind_of_read_returns_a_counter_as_one_sum() {
     assert_eq!([key.add(0, 10, &[]).sum(), key.add(1, 20, &[]).sum()], [10, 30]);
     for via in 0..3 {
         assert_eq!(key.get(via).values(), ["30"]);
-        let head = key.send(via, ("HEAD", ""), &[], b"").expect_status(200);
+        let head = key.send(via, "HEAD", "", &[], b"").expect_status(200);
         assert_eq!(head.0.header("content-length"), "2");
     }
     let [sum] = &key.get_siblings(&cluster)[..] else { panic!("{:?}", key.get_siblings(&cluster)) };
     assert_eq!((&sum.value[..], sum.size, sum.is_counter), (&b"30"[..], 2, true));
     for (method, body) in [("GET", ""), ("POST", r#"{"key":"hits"}"#)] {
-        let line = send_request(
-            &cluster.nodes[2].address,
-            (method, "/v1/kv/default"),
-            &[],
-            body.as_bytes(),
-        );
+        let line =
+            send_request(&cluster.nodes[2].address, method, "/v1/kv/default", &[], body.as_bytes());
         let values = line.json()["values"].as_array().unwrap().clone();
         assert_eq!(values.iter().map(|it| &it["value"]).collect::<Vec<_>>(), ["30"], "{method}");
     }
@@ -205,7 +201,7 @@ fn strict_increment_without_a_read_quorum_is_not_applied() {
         ["strict", "sloppy"].map(|keyspace| KeyHandle::new(&cluster, keyspace, "n"));
     cluster.nodes[2].kill();
     cluster.wait_until_up(0, &["n1", "n2"]);
-    let refused = strict.send(0, ("POST", "add=1&timeout=1s"), &[], b"").expect_status(503);
+    let refused = strict.send(0, "POST", "add=1&timeout=1s", &[], b"").expect_status(503);
     assert_eq!(refused.0.json()["outcome"], "not_applied");
     assert_eq!(sloppy.add(0, 1, &[]).sum(), 1);
     cluster.nodes[2].start();
@@ -223,7 +219,7 @@ fn increment_forwarded_to_a_paused_replica_is_applied_at_most_once() {
     for replica in replicas {
         cluster.nodes[replica].signal(Signal::STOP);
         std::thread::scope(|scope| {
-            let add = || key.send(others[0], ("POST", "add=1&timeout=2s"), &[], b"").status();
+            let add = || key.send(others[0], "POST", "add=1&timeout=2s", &[], b"").status();
             let adds: Vec<_> = (0..40).map(|_| scope.spawn(add)).collect();
             statuses.extend(adds.into_iter().map(|add| add.join().unwrap()));
         });
@@ -268,7 +264,7 @@ fn concurrent_adds_of_the_same_set_member_do_not_conflict() {
         member.put(1, "", &[EMPTY_CONTEXT_HEADER, ttl_header("1h")]);
         let read = member.get_from_all_replicas(2);
         assert_eq!((read.value(), read.expiry_ms()), (String::new(), latest_ms));
-        member.send(2, ("HEAD", ""), &[], b"").expect_status(200);
+        member.send(2, "HEAD", "", &[], b"").expect_status(200);
 
         member.touch(2, "1m").expect_status(204);
         assert!(member.get_from_all_replicas(0).expiry_ms() < latest_ms.map(|it| it - HOUR_MS));

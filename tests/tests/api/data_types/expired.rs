@@ -16,7 +16,7 @@ fn key_stays_writable_while_its_expired_values_cannot_be_checked() {
     let (address, path) = (cluster.nodes[0].address.clone(), "/v1/kv/both/k?timeout=30s");
     let put = |ttl, value: &[u8]| {
         let headers = [("kvd-context", "kvc1."), ("kvd-ttl", ttl)];
-        let response = send_request(&address, ("PUT", path), &headers, value);
+        let response = send_request(&address, "PUT", path, &headers, value);
         assert_eq!(response.status, 204, "{}", response.json());
     };
     (0..1100).for_each(|_| put("1ms", b"v"));
@@ -26,7 +26,7 @@ fn key_stays_writable_while_its_expired_values_cannot_be_checked() {
     wait_until_all_up(&cluster);
     wait_until_healed(&cluster);
     eventually("the other region to have the last value", || {
-        let response = send_request(&cluster.nodes[1].address, ("GET", path), &[], b"");
+        let response = send_request(&cluster.nodes[1].address, "GET", path, &[], b"");
         (response.body == b"last").then_some(())
     });
 }

@@ -208,28 +208,29 @@ impl KeyHandle {
     pub(crate) fn send(
         &self,
         via: usize,
-        (method, query): (&str, &str),
+        method: &str,
+        query: &str,
         headers: Headers,
         body: &[u8],
     ) -> CheckedResponse {
         let timeout = Some("timeout=30s").filter(|_| !query.contains("timeout="));
         let query: Vec<&str> = query.split_terminator('&').chain(timeout).collect();
         let path = format!("/v1/kv/{}/{}?{}", self.keyspace, self.name, query.join("&"));
-        CheckedResponse(send_request(&self.addresses[via], (method, &path), headers, body))
+        CheckedResponse(send_request(&self.addresses[via], method, &path, headers, body))
     }
 
     pub(crate) fn get(&self, via: usize) -> CheckedResponse {
-        self.send(via, ("GET", ""), &[], b"")
+        self.send(via, "GET", "", &[], b"")
     }
 
     /// Reads the key from all three replicas.
     pub(crate) fn get_from_all_replicas(&self, via: usize) -> CheckedResponse {
-        self.send(via, ("GET", "r=3"), &[], b"")
+        self.send(via, "GET", "r=3", &[], b"")
     }
 
     #[track_caller]
     pub(crate) fn put(&self, via: usize, value: &str, headers: Headers) -> CheckedResponse {
-        self.send(via, ("PUT", ""), headers, value.as_bytes()).expect_status(204)
+        self.send(via, "PUT", "", headers, value.as_bytes()).expect_status(204)
     }
 
     /// Writes `value` with W = 3, so that all three replicas must acknowledge it.
@@ -240,20 +241,20 @@ impl KeyHandle {
         value: &str,
         headers: Headers,
     ) -> CheckedResponse {
-        self.send(via, ("PUT", "w=3"), headers, value.as_bytes()).expect_status(204)
+        self.send(via, "PUT", "w=3", headers, value.as_bytes()).expect_status(204)
     }
 
     #[track_caller]
     pub(crate) fn delete(&self, via: usize, headers: Headers) -> CheckedResponse {
-        self.send(via, ("DELETE", ""), headers, b"").expect_status(204)
+        self.send(via, "DELETE", "", headers, b"").expect_status(204)
     }
 
     pub(crate) fn add(&self, via: usize, by: i64, headers: Headers) -> CheckedResponse {
-        self.send(via, ("POST", &format!("add={by}")), headers, b"")
+        self.send(via, "POST", &format!("add={by}"), headers, b"")
     }
 
     pub(crate) fn touch(&self, via: usize, ttl: &str) -> CheckedResponse {
-        self.send(via, ("PATCH", ""), &[("kvd-ttl", ttl)], b"")
+        self.send(via, "PATCH", "", &[("kvd-ttl", ttl)], b"")
     }
 
     /// Reads the key over gRPC and returns its siblings.

@@ -215,7 +215,7 @@ fn touch_requires_a_majority_in_a_max_ttl_keyspace() {
     let mut up = [replicas[0], others[0]].map(|at| &cluster.nodes[at].name[..]);
     up.sort_unstable();
     cluster.wait_until_up(replicas[0], &up);
-    key.send(replicas[0], ("PATCH", "timeout=1s"), &[ttl_header("3h")], b"").expect_status(503);
+    key.send(replicas[0], "PATCH", "timeout=1s", &[ttl_header("3h")], b"").expect_status(503);
     assert_eq!(key.get(replicas[0]).expiry_ms(), expiry_ms);
 }
 
@@ -248,7 +248,7 @@ fn max_ttl_cleanup_neither_loses_nor_resurrects_a_touched_value() {
         keep_alive("the grace period to pass", &|| now_ms() > removable_ms);
 
         net.heal();
-        let is_linked = || extended.send(2, ("GET", "r=3&timeout=1s"), &[], b"").status() < 500;
+        let is_linked = || extended.send(2, "GET", "r=3&timeout=1s", &[], b"").status() < 500;
         keep_alive("n3 to return", &is_linked);
         assert_eq!(extended.get_from_all_replicas(2).values(), ["value"]);
         keep_alive("the expired record to be removed", &|| {
@@ -309,7 +309,7 @@ fn a_touch_does_not_rewrite_a_large_value() {
     let written = || cluster.nodes.iter().map(net).sum::<i64>();
     for (keyspace, _) in KEYSPACES {
         let (key, value) = (KeyHandle::new(&cluster, keyspace, "large"), random_bytes(VALUE_BYTES));
-        key.send(0, ("PUT", "w=3"), &[], &value).expect_status(204);
+        key.send(0, "PUT", "w=3", &[], &value).expect_status(204);
         let before = written();
         (0..TOUCHES).for_each(|touch| _ = key.touch(touch % 3, "1h").expect_status(204));
         // The margin is for segments that are only partly filled when they are counted.

@@ -78,7 +78,7 @@ fn check_weaker_guarantees_need_flags(cluster: &Cluster) {
 
     // A write over HTTP is visible, and aborts a transaction.
     strong.check("WATCH a", "OK");
-    let put = send_request(&cluster.nodes[1].address, ("PUT", "/v1/kv/db0/a"), &[], b"http");
+    let put = send_request(&cluster.nodes[1].address, "PUT", "/v1/kv/db0/a", &[], b"http");
     assert_eq!(put.status / 100, 2);
     ["MULTI", "SET a 3"].iter().for_each(|it| _ = strong.run(it));
     strong.check("EXEC", "(nil)");

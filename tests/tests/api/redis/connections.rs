@@ -25,7 +25,7 @@ fn input_is_bounded_and_connections_drain() {
     check_large_pipelines(&mut client);
     check_memory_limit(&address);
 
-    let metrics = send_request(&cluster.nodes[0].address, ("GET", "/metrics"), &[], b"").body;
+    let metrics = send_request(&cluster.nodes[0].address, "GET", "/metrics", &[], b"").body;
     for name in [
         "kvd_redis_commands_total ",
         "kvd_requests_total{keyspace=\"db0\",kind=\"put\",code=\"OK\"}",

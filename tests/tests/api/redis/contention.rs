@@ -1,6 +1,7 @@
 //! Tests read-modify-write commands on a key that other clients keep writing.
 
 use super::{LINEARIZABLE, start_cluster};
+use parking_lot::Mutex;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use tests::redis::{RedisClient, Reply};
@@ -34,7 +35,7 @@ fn rate_limit_expires_while_its_counter_is_incremented() {
 
 #[test]
 fn commands_transactions_and_scripts_each_take_effect_once() {
-    let lengths = std::sync::Mutex::new(Vec::new());
+    let lengths = Mutex::new(Vec::new());
     run_clients(|number, client| {
         for _ in 0..20 {
             let reply = match number / 4 {
@@ -51,10 +52,10 @@ fn commands_transactions_and_scripts_each_take_effect_once() {
                 }
             };
             let Reply::Integer(length) = reply else { panic!("{reply:?}") };
-            lengths.lock().unwrap().push(length);
+            lengths.lock().push(length);
         }
     });
-    let mut lengths = lengths.into_inner().unwrap();
+    let mut lengths = lengths.into_inner();
     lengths.sort_unstable();
     assert!(lengths.into_iter().eq(1..=20 * CLIENTS as i64));
 }

@@ -2,10 +2,11 @@
 
 use super::create_keyspaces;
 use kvd_client::{Client, Outcome, Write};
+use parking_lot::Mutex;
 use std::io::{self, Read, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex};
 use tests::WAIT_TIMEOUT;
 use tests::http::send_request;
 use tests::process::Cluster;
@@ -69,7 +70,7 @@ fn relay(mut client: TcpStream, target: &str, trap: &Trap) -> io::Result<()> {
         let frame = read_frame(&mut client)?;
         frames.extend_from_slice(&frame);
         let is_last = frame[3] == DATA && frame[4] & END_STREAM != 0;
-        let mut trap = trap.lock().unwrap();
+        let mut trap = trap.lock();
         if trap.is_none() {
             node.write_all(&std::mem::take(&mut frames))?;
         } else if let Some(sender) = trap.take_if(|_| is_last) {
@@ -100,7 +101,7 @@ fn delayed_attempt_does_not_replace_a_later_write() {
         let keyspace = client.keyspace(name);
         for key in ["put", "delete", "batch"] {
             let (sender, held) = channel();
-            *trap.lock().unwrap() = Some(sender);
+            *trap.lock() = Some(sender);
             cluster.block_on(async {
                 let result = match key {
                     "put" => keyspace.put(key, "earlier").await,
@@ -123,32 +124,36 @@ fn delayed_attempt_does_not_replace_a_later_write() {
 fn http_write_is_rejected_after_its_window() {
     let cluster = Cluster::start(3);
     let (address, path) = (&cluster.nodes[0].address, "/v1/kv/default/k");
-    let ring = send_request(address, ("GET", "/v1/ring"), &[], b"");
+    let ring = send_request(address, "GET", "/v1/ring", &[], b"");
     let now_ms: u64 = ring.header("kvd-time").parse().unwrap();
-    let send = |target: (&str, &str), not_after: &str, body: &str| {
-        send_request(address, target, &[("kvd-not-after", not_after)], body.as_bytes())
+    let send = |method: &str, path: &str, not_after: &str, body: &str| {
+        send_request(address, method, path, &[("kvd-not-after", not_after)], body.as_bytes())
     };
     for future_ms in [now_ms + 600_000, u64::MAX] {
-        assert_eq!(send(("PUT", path), &future_ms.to_string(), "1").status, 204);
+        assert_eq!(send("PUT", path, &future_ms.to_string(), "1").status, 204);
     }
-    for (target, body) in [
-        (("PUT", path), "2"),
-        (("DELETE", path), ""),
-        (("POST", "/v1/kv/default/k?add=1"), ""),
-        (("POST", "/v1/kv/default"), r#"{"key":"k","value":"2"}"#),
+    for (method, path, body) in [
+        ("PUT", path, "2"),
+        ("DELETE", path, ""),
+        ("POST", "/v1/kv/default/k?add=1", ""),
+        ("POST", "/v1/kv/default", r#"{"key":"k","value":"2"}"#),
     ] {
-        let late = send(target, &(now_ms - 1).to_string(), body);
-        assert_eq!(late.status, 429, "{target:?}");
+        let late = send(method, path, &(now_ms - 1).to_string(), body);
+        assert_eq!(late.status, 429, "{method} {path}");
         assert_eq!(late.json()["outcome"], "not_applied");
         // Client libraries recognize the rejection by this text.
         assert_eq!(late.json()["what"], "the write window has expired");
         assert!(late.header("kvd-time").parse::<u64>().unwrap() >= now_ms);
         for malformed in ["soon", "-1", "1.5"] {
-            assert_eq!(send(target, malformed, body).status, 400, "{target:?}: {malformed}");
+            assert_eq!(
+                send(method, path, malformed, body).status,
+                400,
+                "{method} {path}: {malformed}"
+            );
         }
     }
-    assert_eq!(send(("GET", path), "1", "").status, 400);
-    let stored = send_request(address, ("GET", path), &[], b"");
+    assert_eq!(send("GET", path, "1", "").status, 400);
+    let stored = send_request(address, "GET", path, &[], b"");
     assert_eq!(stored.body, b"1");
     assert_eq!(stored.header("kvd-time"), "");
 }

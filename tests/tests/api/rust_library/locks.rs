@@ -34,7 +34,7 @@ fn lock_is_exclusive_renewed_and_reports_its_loss() {
     // A lock that is taken as the guide describes excludes the library until it expires.
     let acquire_over_http = || {
         let headers = [("if-none-match", "*"), ("kvd-ttl", "1s")];
-        send_request(&cluster.nodes[1].address, ("PUT", "/v1/kv/locks/job"), &headers, b"other")
+        send_request(&cluster.nodes[1].address, "PUT", "/v1/kv/locks/job", &headers, b"other")
     };
     let revision: u64 = acquire_over_http().header("kvd-revision").parse().unwrap();
     let lock = cluster.block_on(locks.lock("job", TTL)).unwrap();

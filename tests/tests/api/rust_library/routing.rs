@@ -18,8 +18,7 @@ use tokio::net::TcpStream;
 fn count_requests(cluster: &Cluster, keyspace: &str) -> Vec<u64> {
     let label = format!("keyspace=\"{keyspace}\"");
     let count = |node: &tests::process::Node| {
-        let text =
-            to_string_lossy(&send_request(&node.address, ("GET", "/metrics"), &[], b"").body);
+        let text = to_string_lossy(&send_request(&node.address, "GET", "/metrics", &[], b"").body);
         let lines =
             text.lines().filter(|it| it.starts_with("kvd_requests_total") && it.contains(&label));
         lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
@@ -31,10 +30,11 @@ fn count_requests(cluster: &Cluster, keyspace: &str) -> Vec<u64> {
 fn locate(
     cluster: &Cluster,
     admin: &proto::client::Client,
-    at: (&str, &str),
+    keyspace: &str,
+    key: &str,
     region: &str,
 ) -> Vec<usize> {
-    let request = LocateRequest { keyspace: at.0.into(), key: at.1.to_owned().into() };
+    let request = LocateRequest { keyspace: keyspace.into(), key: key.to_owned().into() };
     let nodes = cluster.block_on(admin.call(request, None)).unwrap().preference.into_iter();
     let replicas = nodes.filter(|it| !it.fallback && it.region == region);
     replicas.map(|it| cluster.nodes.iter().position(|node| node.name == it.node).unwrap()).collect()
@@ -58,7 +58,7 @@ fn requests_are_sent_to_a_replica_in_the_region_of_the_seed() {
     for (name, region) in [("both", "us"), ("groups", "us"), ("locks", "us"), ("remote", "eu")] {
         let (keyspace, mut expected) = (client.keyspace(name), vec![0; cluster.nodes.len()]);
         for key in (0..40).map(|number| format!("{}/{number}", number % 20)) {
-            let replicas = locate(&cluster, &admin, (name, &key), region);
+            let replicas = locate(&cluster, &admin, name, &key, region);
             expected[replicas[0]] += 2;
             cluster.block_on(keyspace.put(&key, "v")).unwrap();
             assert_eq!(cluster.block_on(keyspace.get(&key)).unwrap().values(), ["v"]);

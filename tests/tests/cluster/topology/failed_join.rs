@@ -20,7 +20,7 @@ fn assert_failed_join_keeps_three_copies(make_change: impl FnOnce(&Node) -> Chan
     let client = cluster.client(0);
     for i in 0..KEYS {
         let value = random_bytes(64 * 1024);
-        put(&cluster, &client, "default", (&format_test_key(i), value), Some(3)).unwrap();
+        put(&cluster, &client, "default", &format_test_key(i), value, Some(3)).unwrap();
     }
     let mut joining = Node::new(cluster.dir(), "n4");
     throttle(&mut joining);

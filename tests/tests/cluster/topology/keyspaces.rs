@@ -128,7 +128,7 @@ fn recreated_keyspace_keeps_new_writes() {
         let new = |i: usize| format!("round-{round}-{i}");
         for i in 0..30 {
             let value = b"v".to_vec();
-            put(&cluster, &client, "again", (&new(i), value), Some(3)).unwrap();
+            put(&cluster, &client, "again", &new(i), value, Some(3)).unwrap();
         }
         wait_until_settled(&cluster, "the recreated keyspace", |layout| {
             layout.keyspaces.len() == 2

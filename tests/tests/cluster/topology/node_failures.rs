@@ -4,7 +4,7 @@ use proto::client::Client;
 use proto::v1::LayoutView;
 use tests::eventually;
 use tests::process::{Cluster, run, run_ok};
-use tests::scenario::configure_fast_repair;
+use tests::scenario::{Quorum, configure_fast_repair};
 use tests::topology::{
     apply_changes, assert_exit_code, assert_no_failed_requests, format_test_key, get, has_member,
     make_add_change, make_remove_change, make_replace_change, parse_json_output, put, request_plan,
@@ -14,7 +14,7 @@ use tests::topology::{
 
 #[test(long)]
 fn permanently_failed_joining_node_can_be_removed() {
-    let mut scenario = start_throttled_scenario(3, (3, 2, 2));
+    let mut scenario = start_throttled_scenario(3, Quorum::DEFAULT);
     let new = scenario.cluster.start_spare_node();
     let client = scenario.cluster.client(0);
     let node_change = make_add_change(&scenario.cluster.nodes[new], "", 0);
@@ -42,7 +42,7 @@ fn permanently_failed_joining_node_can_be_removed() {
 
 #[test(long)]
 fn permanently_failed_source_replica_can_be_removed() {
-    let mut scenario = start_throttled_scenario(3, (3, 2, 2));
+    let mut scenario = start_throttled_scenario(3, Quorum::DEFAULT);
     let new = scenario.cluster.start_spare_node();
     let node_change = make_add_change(&scenario.cluster.nodes[new], "", 0);
     let added = apply_changes(&scenario.cluster, &scenario.cluster.client(1), vec![node_change]);
@@ -72,7 +72,7 @@ fn permanently_failed_source_replica_can_be_removed() {
 /// time as a dead node.
 #[test(long)]
 fn permanently_failed_leaving_node_can_be_removed() {
-    let mut scenario = start_throttled_scenario(4, (3, 2, 2));
+    let mut scenario = start_throttled_scenario(4, Quorum::DEFAULT);
     let client = scenario.cluster.client(0);
     let leaving = apply_changes(&scenario.cluster, &client, vec![make_remove_change("n4", false)]);
     wait_until_transfer_percent(&scenario.cluster, &client, &leaving.id, 25);
@@ -124,7 +124,7 @@ fn single_replica_writes_survive_a_join_and_are_reported_in_plans() {
     cluster.nodes[0].kill();
     let client = cluster.client(1);
     for i in 0..KEYS {
-        put(&cluster, &client, "both", (&format_test_key(i), b"v".to_vec()), Some(1)).unwrap();
+        put(&cluster, &client, "both", &format_test_key(i), b"v".to_vec(), Some(1)).unwrap();
     }
     run_ok(cluster.kvctl_via(1, &["hints", "drop", "--for", "n1", "--node", "n2", "--yes"]));
     eventually("all hints to be dropped", || {
@@ -188,7 +188,7 @@ fn assert_all_keys_readable(cluster: &Cluster, count: usize) {
 /// With R = N, gets of that replica's keys fail while it is down, but the others must be correct.
 #[test(long)]
 fn join_survives_a_replica_crash_with_n2_r2_w1() {
-    let mut scenario = start_throttled_scenario(3, (2, 2, 1));
+    let mut scenario = start_throttled_scenario(3, Quorum { n: 2, r: 2, w: 1 });
     let new = scenario.cluster.start_spare_node();
     let node_change = make_add_change(&scenario.cluster.nodes[new], "", 0);
     let client = scenario.cluster.client(1);

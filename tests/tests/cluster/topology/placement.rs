@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use tests::process::{Cluster, reserve_address, run, run_ok};
-use tests::scenario::configure_fast_repair;
+use tests::scenario::{Quorum, configure_fast_repair};
 use tests::topology::{
     apply_changes, assert_all_present, assert_exit_code, fetch_layout_view, format_test_key,
     list_partition_replicas, make_add_change, make_remove_change, make_zone_change,
@@ -14,7 +14,7 @@ use tests::topology::{
 /// With N = 1, growing the cluster to five nodes is enough to trigger a partition split.
 #[test(long)]
 fn partitions_are_split_under_load() {
-    let mut scenario = start_throttled_scenario(4, (1, 1, 1));
+    let mut scenario = start_throttled_scenario(4, Quorum { n: 1, r: 1, w: 1 });
     let client = scenario.cluster.client(0);
     assert_eq!(fetch_layout_view(&scenario.cluster, &client).unwrap().partition_bits, 8);
     let new = scenario.cluster.start_spare_node();
@@ -104,7 +104,7 @@ fn node_address_can_be_changed() {
     wait_until_all_up(&cluster);
     for via in 0..3 {
         let value = b"w".to_vec();
-        put(&cluster, &cluster.client(via), "default", ("all", value), Some(3)).unwrap();
+        put(&cluster, &cluster.client(via), "default", "all", value, Some(3)).unwrap();
     }
     // The new address also survives a restart of the other nodes.
     for at in 0..2 {
@@ -112,6 +112,6 @@ fn node_address_can_be_changed() {
         cluster.nodes[at].start();
         wait_until_all_up(&cluster);
     }
-    put(&cluster, &cluster.client(1), "default", ("all", b"w".to_vec()), Some(3)).unwrap();
+    put(&cluster, &cluster.client(1), "default", "all", b"w".to_vec(), Some(3)).unwrap();
     run_ok(cluster.kvctl(&["check", "--wait", "--timeout", "60s"]));
 }

@@ -26,8 +26,8 @@ fn drained_node_rejects_requests_but_remains_a_replica() {
     let client = cluster.client(1);
     let refused = get(&cluster, &client, "default", &format_test_key(0), None).unwrap_err();
     assert_eq!(extract_error_code(&refused), ErrorCode::Draining, "{refused}");
-    let refused = put(&cluster, &client, "default", (&format_test_key(0), b"v-0".to_vec()), None)
-        .unwrap_err();
+    let refused =
+        put(&cluster, &client, "default", &format_test_key(0), b"v-0".to_vec(), None).unwrap_err();
     assert_eq!(extract_error_code(&refused), ErrorCode::Draining, "{refused}");
     // A command sent to the drained node either fails over or reports that the node is draining.
     let got = run(cluster.kvctl_via(1, &["get", &format_test_key(0)]));
@@ -36,7 +36,7 @@ fn drained_node_rejects_requests_but_remains_a_replica() {
     for via in [0, 2, 3, 4] {
         for i in 0..40 {
             let value = format!("v{via}-{i}").into_bytes();
-            put(&cluster, &cluster.client(via), "default", (&format_test_key(i), value), Some(3))
+            put(&cluster, &cluster.client(via), "default", &format_test_key(i), value, Some(3))
                 .unwrap();
         }
     }
@@ -45,7 +45,7 @@ fn drained_node_rejects_requests_but_remains_a_replica() {
     let one = cluster.client(0);
     for i in 0..40 {
         let value = format!("last-{i}").into_bytes();
-        put(&cluster, &one, "default", (&format_test_key(i), value), Some(3)).unwrap();
+        put(&cluster, &one, "default", &format_test_key(i), value, Some(3)).unwrap();
         assert!(!get(&cluster, &one, "default", &format_test_key(i), Some(3)).unwrap().is_empty());
     }
     eventually("both nodes to be listed as draining", || {

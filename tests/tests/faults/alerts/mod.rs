@@ -108,7 +108,7 @@ fn lost_quorum_raises_alerts() {
         ("KvdRequestsFail", "100% of client requests"),
     ];
     prometheus.expect_during(&expected, || {
-        let put = send_request(&cluster.nodes[0].address, ("PUT", "/v1/kv/default/k"), &[], b"v");
+        let put = send_request(&cluster.nodes[0].address, "PUT", "/v1/kv/default/k", &[], b"v");
         assert!(put.status >= 500, "{put:?}");
     });
 }
@@ -167,7 +167,7 @@ fn region_outage_and_its_backlog_raise_alerts() {
     cluster.wait_until_up(0, &["n1"]);
     run_ok(cluster.kvctl_via(0, &["put", "k", "v"]));
     tests::eventually("n1 to store a hint", || {
-        let metrics = send_request(&cluster.nodes[0].address, ("GET", "/metrics"), &[], b"");
+        let metrics = send_request(&cluster.nodes[0].address, "GET", "/metrics", &[], b"");
         String::from_utf8_lossy(&metrics.body)
             .contains("kvd_hint_keys{peer=\"n2\"} 1")
             .then_some(())

@@ -3,10 +3,10 @@
 use super::generate::generate_plan;
 use super::report::{Milestone, REACHED_PREFIX, VIOLATION_PREFIX};
 use crate::simulation::trace;
+use parking_lot::Mutex;
 use std::fs::{self, File};
 use std::ops::Range;
 use std::process::Command;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tests::runner::IN_PROCESS_FLAG;
@@ -135,9 +135,8 @@ pub(super) fn check_replay(seeds: Range<u64>) {
 /// Calls `run` for each seed, with one thread per CPU, and returns the results in seed order.
 fn map_in_parallel<T: Send>(seeds: Range<u64>, run: impl Fn(u64) -> T + Sync) -> Vec<(u64, T)> {
     let seeds = Mutex::new(seeds);
-    let work = || {
-        Vec::from_iter(std::iter::from_fn(|| seeds.lock().unwrap().next()).map(|it| (it, run(it))))
-    };
+    let work =
+        || Vec::from_iter(std::iter::from_fn(|| seeds.lock().next()).map(|it| (it, run(it))));
     let mut results = std::thread::scope(|scope| {
         let cpus = std::thread::available_parallelism().unwrap().get();
         let threads = Vec::from_iter((0..cpus).map(|_| scope.spawn(work)));

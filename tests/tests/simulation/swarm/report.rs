@@ -2,9 +2,10 @@
 
 use crate::simulation::trace;
 use kvd::simulation::Process;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::fmt::{self, Arguments, Display};
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
 use tokio::time::Instant;
 use tracing_subscriber::fmt::format::Writer;
 
@@ -55,7 +56,7 @@ impl Milestone {
 
     pub(super) fn reach(self) {
         static REACHED: Mutex<BTreeSet<Milestone>> = Mutex::new(BTreeSet::new());
-        if REACHED.lock().unwrap().insert(self) {
+        if REACHED.lock().insert(self) {
             eprintln!("{REACHED_PREFIX}{self:?}");
         }
     }

@@ -4,9 +4,10 @@ use super::plan::{Plan, RUN_MS};
 use super::report::now_ms;
 use kvd::simulation::Node;
 use kvd_core::id::Uid;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
@@ -66,7 +67,7 @@ impl NodeState {
 
 impl World {
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap()
+        self.state.lock()
     }
 
     pub(super) fn index_of(&self, uid: Uid) -> usize {

@@ -276,5 +276,5 @@ pub(super) fn response_from_error_detail(
     };
     let code = detail.code().as_str_name().trim_start_matches("ERROR_CODE_");
     let has_status = |(_, expected, _)| actual.is_none_or(|actual| actual == expected);
-    build_error_response((code, outcome), format!("{detail:?}"), has_status)
+    build_error_response(code, outcome, format!("{detail:?}"), has_status)
 }

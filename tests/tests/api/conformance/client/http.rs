@@ -31,7 +31,7 @@ pub(super) async fn send(
         (_, Action::Add(by)) => ("POST", format!("{key}add={by}&"), Vec::new()),
         (_, action) => unreachable!("{action:?} has no HTTP request"),
     };
-    let answer = send_request(connection, request, (method, &target), &body).await?;
+    let answer = send_request(connection, request, method, &target, &body).await?;
     let context = from_text(answer.header("kvd-context"));
     let number = |name| answer.header(name).parse().unwrap_or(0);
     let is_read = matches!(request.op, Op::Get | Op::Head);
@@ -75,7 +75,8 @@ pub(super) async fn send(
 async fn send_request(
     connection: &mut Connection,
     request: &Request,
-    (method, target): (&str, &str),
+    method: &str,
+    target: &str,
     body: &[u8],
 ) -> Result<HttpResponse, String> {
     let mut path = format!("/v1/kv/{}{target}timeout={TIMEOUT_MS}ms", request.keyspace);
@@ -85,7 +86,7 @@ async fn send_request(
     path.extend(request.consistency_name().map(|name| format!("&consistency={name}")));
     let headers = build_headers(request);
     let headers: Vec<(&str, &str)> = headers.iter().map(|(name, it)| (*name, &it[..])).collect();
-    connection.send((method, &path), &headers, body).await.map_err(|error| error.to_string())
+    connection.send(method, &path, &headers, body).await.map_err(|error| error.to_string())
 }
 
 fn build_headers(request: &Request) -> Vec<(&'static str, String)> {
@@ -167,7 +168,7 @@ async fn delete_prefix(
         return Ok(listing);
     }
     let body = format!("{:#}", json!(documents));
-    let answer = send_request(connection, request, ("POST", "?"), body.as_bytes()).await?;
+    let answer = send_request(connection, request, "POST", "?", body.as_bytes()).await?;
     let Json::Array(results) = answer.json() else {
         return Err(format!("the response to an array is not an array: {answer:?}"));
     };
@@ -182,7 +183,7 @@ async fn list_keys(
     loop {
         let (group, limit) = (&request.group, request.page_size);
         let target = format!("?prefix={group}/&limit={limit}&after={after}&");
-        let answer = send_request(connection, request, ("GET", &target), b"").await?;
+        let answer = send_request(connection, request, "GET", &target, b"").await?;
         if answer.status != 200 {
             return Ok(vec![response_from_error(&answer)?; request.items.len()]);
         }
@@ -222,9 +223,5 @@ fn response_from_error(answer: &HttpResponse) -> Result<Response, String> {
 fn response_from_json_error(error: &Json, actual: Option<u16>) -> Result<Response, String> {
     let field = |name: &str| error[name].as_str().unwrap_or_default();
     let has_status = |(expected, _, _)| actual.is_none_or(|actual| actual == expected);
-    build_error_response(
-        (field("code"), field("outcome")),
-        format!("{actual:?} {error}"),
-        has_status,
-    )
+    build_error_response(field("code"), field("outcome"), format!("{actual:?} {error}"), has_status)
 }

@@ -199,5 +199,5 @@ fn response_from_error(output: &Output) -> Result<Response, String> {
     let outcome = error["outcome"].as_str().unwrap_or_default();
     let has_status =
         |(_, _, exit)| [Some(exit), Some(PARTIAL_FAILURE)].contains(&output.status.code());
-    build_error_response((code, outcome), format!("{}: {printed}", output.status), has_status)
+    build_error_response(code, outcome, format!("{}: {printed}", output.status), has_status)
 }

@@ -76,7 +76,7 @@ impl Clients {
             foreign_context = runtime.block_on(client.kv().put(put)).unwrap().into_inner().context;
             grpc.push(client);
             let mut connection = runtime.block_on(Connection::open(address)).unwrap();
-            runtime.block_on(connection.send(("GET", "/healthz"), &[], b"")).unwrap();
+            runtime.block_on(connection.send("GET", "/healthz", &[], b"")).unwrap();
             http.push(connection);
         }
         let (addresses, dir) = (addresses.to_vec(), TempDir::new().unwrap());
@@ -258,7 +258,8 @@ impl Clients {
 /// verify that the actual HTTP status, gRPC code or exit code matches the expected value from
 /// [`ERRORS`].
 fn build_error_response(
-    (code, outcome): (&str, &str),
+    code: &str,
+    outcome: &str,
     message: String,
     has_status: impl Fn((u16, Code, i32)) -> bool,
 ) -> Result<Response, String> {

@@ -132,7 +132,7 @@ fn build_command(request: &Request) -> Option<Json> {
 fn parse_result(result: &Json) -> Result<Response, String> {
     if let Some(code) = result["code"].as_str() {
         let outcome = result["outcome"].as_str().unwrap_or_default();
-        return build_error_response((code, outcome), result.to_string(), |_| true);
+        return build_error_response(code, outcome, result.to_string(), |_| true);
     }
     let value = |value: &Json| Value {
         bytes: parse_json_bytes(value, "value"),

@@ -2,7 +2,7 @@
 //! results are checked after the cluster has recovered from all faults.
 
 use super::{Client, RequestRecord, parse_counter_value, response_status};
-use std::sync::Mutex;
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::Scope;
 use std::time::Duration;
@@ -48,7 +48,8 @@ fn session_path(number: usize) -> String {
 /// Sends a request after `THINK_TIME`. Returns `None` without sending it if the run has ended.
 fn send_unless_stopped(
     client: &mut Client,
-    (method, path): (&str, &str),
+    method: &str,
+    path: &str,
     header: Option<(&str, &str)>,
     body: &str,
 ) -> Option<RequestRecord> {
@@ -82,7 +83,7 @@ impl Workload {
 
     fn run_increment_loop(&self, mut client: Client, index: usize) {
         let (counter, path) = (&self.counters[index], format!("{}/total?add=1&", KEYSPACES[index]));
-        while let Some(add) = send_unless_stopped(&mut client, ("POST", &path), None, "") {
+        while let Some(add) = send_unless_stopped(&mut client, "POST", &path, None, "") {
             assert!(
                 matches!(response_status(&add), None | Some(200)),
                 "{path}: {:?}",
@@ -104,7 +105,7 @@ impl Workload {
                 _ => session_path(current),
             };
             let ttl = Some(("kvd-ttl", "1h"));
-            let Some(touch) = send_unless_stopped(&mut client, ("PATCH", &path), ttl, "") else {
+            let Some(touch) = send_unless_stopped(&mut client, "PATCH", &path, ttl, "") else {
                 return;
             };
             // A put that was retried can leave two values.
@@ -134,7 +135,7 @@ impl Workload {
                     (("kvd-context", &context[..]), value.as_deref().unwrap_or(""));
                 let write = match value.is_none() && client.rng.percent_chance(50) {
                     true => Some(client.delete_in_batch(&path, Some(&context))),
-                    false => send_unless_stopped(&mut client, (method, &path), Some(header), body),
+                    false => send_unless_stopped(&mut client, method, &path, Some(header), body),
                 };
                 let Some(write) = write else { return };
                 if write.may_have_been_applied() {
@@ -145,7 +146,7 @@ impl Workload {
                     (context, last) = (extract_and_check_context(answer).to_owned(), value);
                 }
             }
-            self.sessions.lock().unwrap().push((path, last));
+            self.sessions.lock().push((path, last));
         }
     }
 
@@ -163,8 +164,7 @@ impl Workload {
             assert!(permitted.contains(&total), "{keyspace}: {total} is not in {permitted:?}");
             assert!(acknowledged >= 20, "too few increments succeeded in {keyspace}");
         }
-        let (sessions, touches) =
-            (self.sessions.lock().unwrap(), self.touches.load(Ordering::Relaxed));
+        let (sessions, touches) = (self.sessions.lock(), self.touches.load(Ordering::Relaxed));
         eprintln!("{} sessions, {touches} acknowledged touches", sessions.len());
         assert!(sessions.len() >= 5 && touches >= 20, "too few sessions or touches");
         for (path, last) in sessions.iter() {

@@ -121,7 +121,7 @@ impl<'a> Client<'a> {
         body: &str,
     ) -> RequestRecord {
         if let Some(driver) = &mut self.python {
-            return python::send(driver, self.shared.began, (method, path), header, body);
+            return python::send(driver, self.shared.began, method, path, header, body);
         }
         self.sequence += 1;
         let id = match self.rng.percent_chance(50) {
@@ -142,7 +142,7 @@ impl<'a> Client<'a> {
                 let open =
                     tokio::time::timeout(Duration::from_millis(700), Connection::open(address));
                 let mut connection = open.await.ok()?.ok()?;
-                let send = connection.send((method, &path), &headers, body.as_bytes());
+                let send = connection.send(method, &path, &headers, body.as_bytes());
                 let unpack = |answer| if is_batch { unpack_batch_response(answer) } else { answer };
                 let send = async { send.await.map(unpack) };
                 Some(tokio::time::timeout(Duration::from_millis(700), send).await)
@@ -330,7 +330,7 @@ fn documented_guarantees_hold_under_faults() {
             use Fault::*;
             let faults = [Pause, CutLink, Crash, Pause, Partition, FullRestart].into_iter().cycle();
             for fault in faults.take(super::run_size_from_env("KVD_CONFORMANCE_FAULTS", 6)) {
-                inject_fault(fault, (net, &mut cluster), &mut schedule, &shared);
+                inject_fault(fault, net, &mut cluster, &mut schedule, &shared);
             }
             drop(stop);
             (join_all(registers), join_all(adds), join_all(locks), join_all([rounds]))
@@ -387,7 +387,8 @@ fn start_loads(cluster: &Cluster, seed: u64) -> Vec<Load> {
 
 fn inject_fault(
     fault: Fault,
-    (net, cluster): (&Net, &mut Cluster),
+    net: &Net,
+    cluster: &mut Cluster,
     rng: &mut Rng,
     shared: &SharedState,
 ) {

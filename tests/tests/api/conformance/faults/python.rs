@@ -57,7 +57,7 @@ fn python_library_keeps_the_guarantees_under_faults() {
             let faults = [Pause, Crash, Crash, Partition, Crash].into_iter().cycle();
             let count = super::super::run_size_from_env("KVD_CONFORMANCE_FAULTS", 5);
             for fault in faults.take(count) {
-                inject_fault(fault, (net, &mut cluster), &mut schedule, &shared);
+                inject_fault(fault, net, &mut cluster, &mut schedule, &shared);
             }
             drop(stop);
             (join_all(registers), join_all(adds), join_all(locks))
@@ -76,11 +76,12 @@ fn python_library_keeps_the_guarantees_under_faults() {
 pub(super) fn send(
     driver: &mut PythonDriver,
     began: Instant,
-    (method, path): (&str, &str),
+    method: &str,
+    path: &str,
     header: Option<(&str, &str)>,
     body: &str,
 ) -> RequestRecord {
-    let command = build_command((method, path), header, body);
+    let command = build_command(method, path, header, body);
     let sent_at = began.elapsed();
     let result = driver.call(&command).remove(0);
     let is_unknown = result["outcome"] == "unknown";
@@ -92,7 +93,7 @@ pub(super) fn send(
     }
 }
 
-fn build_command((method, path): (&str, &str), header: Option<(&str, &str)>, body: &str) -> Json {
+fn build_command(method: &str, path: &str, header: Option<(&str, &str)>, body: &str) -> Json {
     let target = path.split_once('?').unwrap().0;
     let (keyspace, key) = target.split_once('/').unwrap_or((target, ""));
     let mut command = json!({ "keyspace": keyspace, "timeout_ms": TIMEOUT_MS });

@@ -2,8 +2,8 @@
 
 use crate::api::data_types::fixture::{CheckedResponse, now_ms};
 use crate::api::data_types::nginx::ATTEMPTS_HEADER;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tests::http::send_request;
@@ -51,13 +51,14 @@ impl Client {
     }
 
     pub(super) fn status_counts(&self) -> BTreeMap<u16, usize> {
-        self.statuses.lock().unwrap().clone()
+        self.statuses.lock().clone()
     }
 
     /// Sends a request without retrying it. `path` is relative to `/v1/kv/`.
     pub(super) fn send(
         &self,
-        (method, path): (&str, &str),
+        method: &str,
+        path: &str,
         headers: &[(&str, &str)],
         body: &str,
     ) -> RequestRecord {
@@ -65,9 +66,9 @@ impl Client {
         let id = proto::format::hex(&random_bytes(16));
         let headers = [headers, &[("kvd-request-id", &id)]].concat();
         let (path, sent_ms) = (format!("/v1/kv/{path}"), now_ms());
-        let answer = send_request(&self.address, (method, &path), &headers, body.as_bytes());
+        let answer = send_request(&self.address, method, &path, &headers, body.as_bytes());
         let answered_ms = now_ms();
-        *self.statuses.lock().unwrap().entry(answer.status).or_default() += 1;
+        *self.statuses.lock().entry(answer.status).or_default() += 1;
 
         let sent_bytes = answer.header(ATTEMPTS_HEADER).split(", ");
         let mut failed: Vec<u64> = sent_bytes.map(|bytes| bytes.parse().unwrap()).collect();

@@ -29,11 +29,10 @@ pub(super) struct LimiterCall {
 pub(super) fn run_workload(client: &Client, keyspace: &str) -> Vec<LimiterCall> {
     let mut calls = Vec::new();
     while !client.is_stopped() {
-        let add =
-            client.send(("POST", &format!("{keyspace}/user?add=1")), &[ttl_header(WINDOW)], "");
+        let add = client.send("POST", &format!("{keyspace}/user?add=1"), &[ttl_header(WINDOW)], "");
         calls.push(LimiterCall {
             add,
-            get: client.send(("GET", &format!("{keyspace}/user")), &[], ""),
+            get: client.send("GET", &format!("{keyspace}/user"), &[], ""),
         });
     }
     calls

@@ -49,7 +49,7 @@ pub(super) fn run_workload(client: &Client, keyspace: &str, mut rng: Rng) -> Ses
         for name in store.signed_out.iter().rev().take(2) {
             let path = format!("{keyspace}/{name}");
             for (method, headers) in [("PATCH", &[ttl_header(TTL)][..]), ("GET", &[])] {
-                let late = client.send((method, &path), headers, "");
+                let late = client.send(method, &path, headers, "");
                 assert!(
                     matches!(late.status(), None | Some(404)),
                     "{path} was resurrected: {late:?}"
@@ -64,9 +64,9 @@ impl SessionStore {
     fn run_session(&mut self, client: &Client, keyspace: &str, rng: &mut Rng) {
         let name = format!("session-{}", self.sessions);
         let path = format!("{keyspace}/{name}");
-        let touch = || client.send(("PATCH", &path), &[ttl_header(TTL)], "");
+        let touch = || client.send("PATCH", &path, &[ttl_header(TTL)], "");
         let put = |value: &str, context: &str| {
-            client.send(("PUT", &path), &[ttl_header(TTL), ("kvd-context", context)], value)
+            client.send("PUT", &path, &[ttl_header(TTL), ("kvd-context", context)], value)
         };
         let sign_in = put("0", "kvc1.");
         let Some(mut session) = Session::from_put(&path, "0", &sign_in) else {
@@ -102,7 +102,7 @@ impl SessionStore {
         let context = [("kvd-context", &session.context[..])];
         let headers = if rng.percent_chance(50) { &context[..] } else { &[] };
         let (touched, delete) =
-            run_concurrently(touch, || client.send(("DELETE", &path), headers, ""));
+            run_concurrently(touch, || client.send("DELETE", &path, headers, ""));
         assert!(matches!(touched.status(), None | Some(204 | 404)), "{path}: {touched:?}");
         match delete.reply {
             Some(reply) => {
@@ -115,7 +115,7 @@ impl SessionStore {
 
     /// Reads the session and checks the response. Returns false if the session has expired.
     fn read_and_check(&mut self, client: &Client, session: &mut Session) -> bool {
-        let get = client.send(("GET", &session.path), &[], "");
+        let get = client.send("GET", &session.path, &[], "");
         let Some(reply) = &get.reply else { return true };
         if reply.status() == 404 {
             assert!(get.completed_ms >= *session.expiry_ms.start(), "lost {session:?}: {get:?}");

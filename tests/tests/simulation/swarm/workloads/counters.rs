@@ -5,9 +5,9 @@ use super::redis::RedisClient;
 use super::session::{Clients, Failure, Session, value_names};
 use crate::simulation::swarm::report;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use proto::collection::Collection;
 use proto::value_type::ValueType;
-use std::sync::Mutex;
 
 const INCREMENTS_PER_KEY: usize = 30;
 
@@ -27,9 +27,7 @@ pub(super) async fn run(mut clients: Clients<'_>) {
     ))
     .await;
     let auditor = clients.wait_until_healed().await;
-    for (number, outcomes) in
-        hash_outcomes.into_inner().unwrap().chunks(INCREMENTS_PER_KEY).enumerate()
-    {
+    for (number, outcomes) in hash_outcomes.into_inner().chunks(INCREMENTS_PER_KEY).enumerate() {
         let key = format!("hash{number}/");
         let sum = auditor.audit(&key).await.siblings.first().map_or(0, |it| {
             assert_eq!(it.stored_type(), ValueType::Hash);
@@ -38,7 +36,7 @@ pub(super) async fn run(mut clients: Clients<'_>) {
         });
         check_sum(&format!("{} {key}", clients.workload.keyspace.name), sum, outcomes);
     }
-    let outcomes = outcomes.into_inner().unwrap();
+    let outcomes = outcomes.into_inner();
     for (number, outcomes) in outcomes.chunks(INCREMENTS_PER_KEY).enumerate() {
         let key = format!("c{number}/");
         let sum = value_names(&auditor.audit(&key).await)
@@ -56,7 +54,7 @@ async fn run_session(
 ) {
     let mut redis = RedisClient::for_session(&session);
     while session.proceed().await {
-        let index = outcomes.lock().unwrap().len();
+        let index = outcomes.lock().len();
         let (key, digit) = (
             format!(
                 "{}{}/",
@@ -65,8 +63,8 @@ async fn run_session(
             ),
             index % INCREMENTS_PER_KEY,
         );
-        let mut earlier = outcomes.lock().unwrap()[index - digit..].to_vec();
-        outcomes.lock().unwrap().push(Err(Failure::Unknown));
+        let mut earlier = outcomes.lock()[index - digit..].to_vec();
+        outcomes.lock().push(Err(Failure::Unknown));
         let amount = 1_i64 << (2 * digit);
         let result = if let Some(redis) = &mut redis {
             let amount = amount.to_string();
@@ -81,7 +79,7 @@ async fn run_session(
             let result = session.keyspace.incr(&key, amount).await;
             session.classify(format_args!("increment {digit} of {key}"), result)
         };
-        outcomes.lock().unwrap()[index] = result.map(drop);
+        outcomes.lock()[index] = result.map(drop);
         if let Ok(sum) = result
             && session.workload.has_overlapping_quorums()
         {

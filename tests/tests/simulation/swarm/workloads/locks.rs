@@ -5,8 +5,8 @@ use crate::simulation::swarm::report::{self, Milestone};
 use crate::simulation::swarm::world::sleep_ms;
 use futures_util::future::join_all;
 use kvd_client::Lock;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 const KEY: &str = "lock/";
@@ -40,7 +40,7 @@ pub(super) async fn run(mut clients: Clients<'_>) {
     join_all(clients.connect(3).await.into_iter().map(|it| run_session(it, &holders))).await;
     let keyspace = clients.wait_until_healed().await.0.with_timeout(Duration::from_secs(20));
     match keyspace.lock(KEY, Duration::from_secs(2)).await {
-        Ok(lock) => holders.lock().unwrap().add(0, lock),
+        Ok(lock) => holders.lock().add(0, lock),
         Err(error) => {
             report::fail("locks", format!("the lock is not available after healing: {error}"))
         }
@@ -53,9 +53,9 @@ async fn run_session(mut session: Session<'_>, holders: &Mutex<Holders>) {
         let result = session.keyspace.try_lock(KEY, Duration::from_millis(ttl_ms)).await;
         let Ok(Some(lock)) = session.classify("try to lock", result) else { continue };
         session.log("locked", lock.fencing_token());
-        holders.lock().unwrap().add(session.id, lock);
+        holders.lock().add(session.id, lock);
         sleep_ms(session.rng.pick(&[10, ttl_ms / 2, 2 * ttl_ms])).await;
-        let lock = holders.lock().unwrap().by_session.remove(&session.id).unwrap();
+        let lock = holders.lock().by_session.remove(&session.id).unwrap();
         if !lock.is_held() {
             Milestone::LockLost.reach();
         }

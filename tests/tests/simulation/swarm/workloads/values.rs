@@ -10,8 +10,9 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt};
 use kvd_client::{Entry, Keyspace, Write};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tests::check;
 use tests::history::{Action, Dot, OpResponse, Outcome, Recorder, RunInfo, Version};
 
@@ -229,7 +230,7 @@ async fn follow(keyspace: Keyspace, mirror: Arc<Mirror>) {
     while let Some(event) = events.next().await {
         match event {
             Ok(event) => {
-                let mut mirror = mirror.lock().unwrap();
+                let mut mirror = mirror.lock();
                 let entries =
                     Vec::from_iter(event.entries.iter().map(|it| (&it.key, sorted_names(it))));
                 report::log(format_args!("watch received {entries:?}, reset: {}", event.is_reset));
@@ -249,15 +250,12 @@ async fn check_mirror(keyspace: &Keyspace, mirror: &Mirror) {
     let listing: Vec<Entry> = keyspace.list("g1/").try_collect().await.unwrap();
     let stored = BTreeMap::from_iter(listing.iter().map(|it| (it.key.clone(), sorted_names(it))));
     for _ in 0..WATCH_SECONDS_MAX {
-        if *mirror.lock().unwrap() == stored {
+        if *mirror.lock() == stored {
             return;
         }
         sleep_ms(1000).await;
     }
-    report::fail(
-        "watch",
-        format!("received {:?}, but the group is {stored:?}", mirror.lock().unwrap()),
-    );
+    report::fail("watch", format!("received {:?}, but the group is {stored:?}", mirror.lock()));
 }
 
 fn sorted_names(entry: &Entry) -> Vec<String> {

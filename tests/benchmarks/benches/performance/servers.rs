@@ -55,6 +55,7 @@ fn extract_port(address: &str) -> &str {
 /// Starts three etcd members with default settings. Returns `None` if `etcd` is not installed.
 pub(crate) fn start_etcd() -> Option<Servers> {
     if !is_installed("etcd") {
+        eprintln!("skipping etcd, which is not installed");
         return None;
     }
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
@@ -82,6 +83,7 @@ pub(crate) fn start_etcd() -> Option<Servers> {
 /// hash slot order.
 pub(crate) fn start_redis() -> Option<Servers> {
     if !is_installed("redis-server") || !is_installed("redis-cli") {
+        eprintln!("skipping Redis Cluster, which is not installed");
         return None;
     }
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");

@@ -1,33 +1,35 @@
 //! The closed-loop load that every compared store receives.
 
 use super::connection::{Connection, open_grpc_channel};
+use super::measure::{CONCURRENCY, Op, ROUND_DURATION, VALUE_BYTES};
 use super::servers::Servers;
-use crate::measure::cpu_us;
 use bytes::Bytes;
 use std::time::{Duration, Instant};
+use tests::host::cpu_us;
 use tests::load::transport::Transport;
 use tests::process::{Cluster, Node};
 use tests::{eventually, random_bytes};
 
-pub(crate) const CONCURRENCY: usize = 64;
-const VALUE_BYTES: usize = 1024;
-
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-const ROUND_DURATION: Duration = Duration::from_secs(1);
 
 /// The number of keys per client.
 const KEYS: usize = 100;
 
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Protocol {
+    Http,
+    Grpc,
+}
+
 /// A store under test, with its server processes and its clients.
 pub(crate) struct Store {
     pub(crate) name: String,
-    pub(crate) pids: Vec<u32>,
-    pub(crate) clients: Vec<Client>,
+    pids: Vec<u32>,
+    clients: Vec<Client>,
 }
 
 /// A client that cycles through its own keys sequentially.
-pub(crate) struct Client {
+struct Client {
     connection: Connection,
     number: usize,
     contexts: Vec<Bytes>,
@@ -35,17 +37,17 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn new(number: usize, connection: Connection) -> Self {
+    fn new(number: usize, connection: Connection) -> Self {
         Self { connection, number, contexts: vec![Bytes::new(); KEYS], next: 0 }
     }
 
-    async fn send_next(&mut self, is_put: bool, value: &Bytes) {
+    async fn send_next(&mut self, op: Op, value: &Bytes) {
         let at = self.next % KEYS;
         self.next += 1;
         let key = format!("user:{:08}:{at:08}", self.number);
-        match is_put {
-            true => self.connection.put(&key, value, &mut self.contexts[at]).await,
-            false => self.connection.get(&key, VALUE_BYTES).await,
+        match op {
+            Op::Put => self.connection.put(&key, value, &mut self.contexts[at]).await,
+            Op::Get => self.connection.get(&key, VALUE_BYTES).await,
         }
     }
 
@@ -54,17 +56,17 @@ impl Client {
     async fn fill(mut self) -> Self {
         let value = Bytes::from(random_bytes(VALUE_BYTES));
         for _ in 0..KEYS {
-            self.send_next(true, &value).await;
+            self.send_next(Op::Put, &value).await;
         }
         self
     }
 
     /// Sends requests until `until`, and returns their latencies in microseconds.
-    async fn run_until(mut self, is_put: bool, until: Instant, value: Bytes) -> (Self, Vec<u64>) {
+    async fn run_until(mut self, op: Op, until: Instant, value: Bytes) -> (Self, Vec<u64>) {
         let mut latencies = Vec::new();
         while Instant::now() < until {
             let started = Instant::now();
-            self.send_next(is_put, &value).await;
+            self.send_next(op, &value).await;
             latencies.push(started.elapsed().as_micros() as u64);
         }
         (self, latencies)
@@ -93,13 +95,13 @@ impl Store {
         }
     }
 
-    pub(crate) async fn measure(&mut self, is_put: bool, concurrency: usize, sum: &mut RowStats) {
+    pub(crate) async fn measure(&mut self, op: Op, concurrency: usize, sum: &mut RowStats) {
         let value = Bytes::from(random_bytes(VALUE_BYTES));
         let used = || self.pids.iter().map(|pid| cpu_us(*pid)).sum::<u64>();
         let (before, started) = (used(), Instant::now());
         let rest = self.clients.split_off(concurrency);
         let work = |client: Client| {
-            tokio::spawn(client.run_until(is_put, started + ROUND_DURATION, value.clone()))
+            tokio::spawn(client.run_until(op, started + ROUND_DURATION, value.clone()))
         };
         let workers: Vec<_> = self.clients.drain(..).map(work).collect();
         for worker in workers {
@@ -117,7 +119,7 @@ pub(crate) async fn connect_kvd(
     cluster: &Cluster,
     name: &str,
     keyspace: &'static str,
-    use_http: bool,
+    protocol: Protocol,
 ) -> Store {
     let (mut clients, mut shared) = (Vec::new(), Vec::new());
     for node in &cluster.nodes {
@@ -128,15 +130,17 @@ pub(crate) async fn connect_kvd(
     }
     for number in 0..CONCURRENCY {
         let address = &cluster.nodes[number % 3].address;
-        let transport = match use_http {
-            true => Transport::open(address, true, &cluster.dial(), CONNECT_TIMEOUT).await.unwrap(),
-            false => Transport::Grpc(shared[number % 3].clone()),
+        let transport = match protocol {
+            Protocol::Http => {
+                Transport::open(address, true, &cluster.dial(), CONNECT_TIMEOUT).await.unwrap()
+            }
+            Protocol::Grpc => Transport::Grpc(shared[number % 3].clone()),
         };
         // Use separate keys for each transport.
-        let number = number + if use_http { CONCURRENCY } else { 0 };
+        let number = number + if protocol == Protocol::Http { CONCURRENCY } else { 0 };
         clients.push(Client::new(number, Connection::Kvd(Box::new(transport), keyspace)));
     }
-    let name = format!("{name}, {}", if use_http { "HTTP" } else { "gRPC" });
+    let name = format!("{name}, {}", if protocol == Protocol::Http { "HTTP" } else { "gRPC" });
     Store { name, pids: cluster.nodes.iter().map(Node::pid).collect(), clients }
 }
 
@@ -149,4 +153,12 @@ pub(crate) async fn connect_etcd(etcd: &Servers) -> Store {
     let connection = |number: usize| Connection::from_etcd_channel(&shared[number % 3]);
     let clients = (0..CONCURRENCY).map(|it| Client::new(it, connection(it))).collect();
     Store { name: "etcd".into(), pids: etcd.pids(), clients }
+}
+
+pub(crate) async fn connect_redis(redis: &Servers) -> Store {
+    let mut clients = Vec::new();
+    for number in 0..CONCURRENCY {
+        clients.push(Client::new(number, Connection::connect_redis(&redis.addresses).await));
+    }
+    Store { name: "Redis Cluster".into(), pids: redis.pids(), clients }
 }

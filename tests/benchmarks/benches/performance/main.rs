@@ -1,0 +1,64 @@
+//! Produces the tables and the chart in docs/reference/performance.md. Every section runs three
+//! nodes with N=3, R=2 and W=2.
+//!
+//! `cargo build --release --workspace && cargo bench -p benchmarks --bench performance [-- SECTION...]`
+//!
+//! Without arguments, all [`SECTIONS`] run. `redis` needs `redis-benchmark`, and `hot-key` needs
+//! `redis-server`. The comparisons include etcd and Redis Cluster if they are installed.
+//!
+//! Workloads that are compared with each other alternate in short rounds, because the speed of a
+//! shared machine varies within seconds. CPU times are totals for all servers.
+//!
+//! | Variable | Meaning | Default |
+//! |---|---|---|
+//! | `KVD_BENCH_SECONDS` | Number of one-second rounds per row in the first four sections | 5 |
+//! | `KVD_BENCH_BESIDE` | Other kvd binaries for `comparison` and `keyspaces`, separated by colons | None |
+//! | `KVD_BENCH_ROWS` | Number of rows in `bulk` | 50000 |
+//! | `KVD_BENCH_KEYS` | Approximate number of keys in `data-size` | 250000 |
+#![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
+
+mod bulk;
+mod chart;
+mod comparison;
+mod connection;
+mod data_size;
+mod frozen_node;
+mod hot_key;
+mod load;
+mod measure;
+mod redis;
+mod servers;
+
+use std::process::ExitCode;
+use std::time::Instant;
+use tests::host::describe_machine;
+
+const SECTIONS: [(&str, fn()); 7] = [
+    ("comparison", comparison::compare_stores),
+    ("keyspaces", comparison::compare_keyspace_kinds),
+    ("redis", redis::run),
+    ("hot-key", hot_key::run),
+    ("bulk", bulk::run),
+    ("frozen-node", frozen_node::run),
+    ("data-size", data_size::run),
+];
+
+fn main() -> ExitCode {
+    // Cargo passes `--bench` to every benchmark.
+    let requested = Vec::from_iter(std::env::args().skip(1).filter(|arg| arg != "--bench"));
+    let names = SECTIONS.map(|(name, _)| name);
+    if let Some(unknown) = requested.iter().find(|arg| !names.contains(&arg.as_str())) {
+        eprintln!("unknown section {unknown:?}: expected one of {}", names.join(", "));
+        return ExitCode::from(2);
+    }
+    println!("{}", describe_machine());
+    for (name, run) in SECTIONS {
+        if requested.is_empty() || requested.iter().any(|arg| arg == name) {
+            println!("\n## {name}");
+            let started = Instant::now();
+            run();
+            eprintln!("\n{name} took {:.0?}", started.elapsed());
+        }
+    }
+    ExitCode::SUCCESS
+}
