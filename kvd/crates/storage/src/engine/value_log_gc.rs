@@ -183,9 +183,10 @@ impl Collector {
             match live.get(segment) {
                 Some(_) if self.needs_full_scan.insert(segment) => {} // retry with a database scan
                 Some(live_bytes) => _ = self.stuck.insert(segment, StuckSegment { live_bytes }),
-                None => _ = self.needs_full_scan.remove(&segment),
+                None => {}
             }
         }
+        self.needs_full_scan.retain(|segment| live.get(*segment).is_some());
         written.retain(|segment, _| {
             !self.stuck.contains_key(segment) && !self.emptied.contains_key(segment)
         });
@@ -469,5 +470,7 @@ mod tests {
             "a segment with a corrupt record is skipped"
         );
         assert_eq!(candidates(&[(1, 9), (2, 1)], 7), [1, 3, 4]);
+        collector.select_candidates(lengths(), &LiveBytes([(1, 9)].into()), 8);
+        assert!(collector.needs_full_scan.is_empty(), "a repaired segment is forgotten");
     }
 }
