@@ -45,7 +45,7 @@ fn non_interactive_change_is_refused_and_suggests_yes_flag() {
         assert!(stderr_text(&output).ends_with(&command), "{}", stderr_text(&output));
         assert!(
             stderr_text(&output)
-                .starts_with("plan 01010101 for fake on ring 1 (nothing changed yet)\n")
+                .starts_with("plan 01010101 for fake on layout 1 (nothing changed yet)\n")
         );
         assert!(node.plans.lock().unwrap().applied.is_empty(), "{args:?}");
     }
@@ -144,7 +144,7 @@ fn dry_run_prints_the_plan_and_empty_plan_is_not_applied() {
     let printed = run_kvctl(&node.address, &args);
     assert_exit(&printed, 0);
     let expected = "\
-plan 01010101 for fake on ring 1 (nothing changed yet)
+plan 01010101 for fake on layout 1 (nothing changed yet)
   ~ a change
   moves    2 of 4 copies, 2.0 GiB
   safety   no partition loses a live replica
@@ -166,7 +166,7 @@ n1    100.0% → 50.0%  4 → 3   1.0 GiB     ?
     assert_exit(&nothing, 0);
     assert_eq!(
         as_utf8(&nothing.stdout),
-        "nothing to change: cluster fake on ring 1 is already in the requested state\n"
+        "nothing to change: cluster fake on layout 1 is already in the requested state\n"
     );
     assert!(node.plans.lock().unwrap().applied.is_empty());
 }
@@ -179,7 +179,7 @@ fn stale_plan_fails_with_exit_code_4_and_lists_differences() {
     assert_failure(&stale, 4);
     let expected = "\
 error[PLAN_STALE]: the ring has changed since the plan was made
-  ring: was 1; now 2
+  layout: was 1; now 2
   n1: was 50.0% share, 3 copies; now 50.0% share, 4 copies
   state  nothing was changed
   help   review the differences and create a new plan
@@ -191,7 +191,7 @@ error[PLAN_STALE]: the ring has changed since the plan was made
     node.plans.lock().unwrap().changes_ring_after_plan = true;
     let stale = run_kvctl(&node.address, &["rebalance", "--yes", "-o", "json"]);
     assert_failure(&stale, 4);
-    assert_eq!(parse_json(&stale.stderr)["error"]["differences"][0], "ring: was 1; now 2");
+    assert_eq!(parse_json(&stale.stderr)["error"]["differences"][0], "layout: was 1; now 2");
     assert!(node.plans.lock().unwrap().applied.is_empty());
 }
 
@@ -459,7 +459,7 @@ fn plan_file_can_be_shown_applied_and_discarded() {
     node.plans.lock().unwrap().ring = 2;
     let stale = run_kvctl(&node.address, &["plan", "apply", &plan, "--yes"]);
     assert_failure(&stale, 4);
-    assert!(stderr_text(&stale).contains("  ring: was 1; now 2\n"), "{}", stderr_text(&stale));
+    assert!(stderr_text(&stale).contains("  layout: was 1; now 2\n"), "{}", stderr_text(&stale));
 
     assert_exit(&run_kvctl(closed_address(), &["plan", "discard", &plan]), 0);
     for verb in ["show", "apply", "discard"] {

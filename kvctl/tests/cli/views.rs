@@ -24,7 +24,7 @@ fn status_and_nodes_commands_print_the_cluster_view() {
     assert_exit(&status, 0);
     let stdout_text = as_utf8(&status.stdout);
     assert!(stdout_text.starts_with(
-        "cluster fake (01010101)  ring 1, agreed by 1 of 1 live nodes  seen via n1\n"
+        "cluster fake (01010101)  layout 1, agreed by 1 of 1 live nodes  seen via n1\n"
     ));
     assert!(stdout_text.contains("\nNODE  ZONE"), "{stdout_text}");
     assert!(!stdout_text.contains('\x1b'));

@@ -302,7 +302,7 @@ fn evaluate(inputs: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure
         Rule::NoOps => match view.ops.as_slice() {
             // Other nodes may know of an operation that the connected node has not seen yet.
             [] if count_agreeing_nodes(view) < count_live_nodes(view) => {
-                (false, "nodes disagree about the ring".to_owned())
+                (false, "nodes disagree about the layout".to_owned())
             }
             [] => (true, "no operation is in progress".to_owned()),
             ops => {

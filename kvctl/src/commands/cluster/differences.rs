@@ -15,7 +15,7 @@ pub(crate) fn describe_changes(
     let mut lines = Vec::new();
     let ring = |view: &ClusterView| view.layout.as_ref().map_or(0, |layout| layout.depth);
     if ring(before) != ring(now) {
-        lines.push(format!("ring {} {arrow} {}", ring(before), ring(now)));
+        lines.push(format!("layout {} {arrow} {}", ring(before), ring(now)));
     }
     let named = pair_by_name(&before.nodes, &now.nodes, |node| &node.name);
     lines.extend(named.into_iter().filter_map(|pair| match pair {
@@ -146,7 +146,7 @@ mod tests {
         now.nodes[2].membership = proto::v1::Membership::Joining as i32;
         now.layout = Some(LayoutRef { depth: 2, ..Default::default() });
         let expected = [
-            "ring 0 -> 2",
+            "layout 0 -> 2",
             "n2 up -> down: connection refused",
             "n4 was added: up, joining",
             "n3 has left",

@@ -42,7 +42,7 @@ pub(crate) async fn add_co_replicas(
         return Ok(view);
     }
     let layout =
-        connection.call("fetching the ring", RetryPolicy::Read, |_| GetLayoutRequest {}).await?;
+        connection.call("fetching the layout", RetryPolicy::Read, |_| GetLayoutRequest {}).await?;
     let known: BTreeSet<String> = view.nodes.iter().map(|node| node.name.clone()).collect();
     if view.ops.is_empty() && layout.layout == view.layout {
         let co_replicas = list_co_replicas(&layout, &known);

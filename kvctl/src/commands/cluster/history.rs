@@ -39,9 +39,11 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
     let ops = op_calls::send_action(connection, OpsAction::List, "", None).await?.ops;
     let view = connection.fetch_overview().await?;
     let rings = build_ring_history(&view, &ops);
-    let mut table = Table::new(&["RING", "LAYOUT", "SINCE", "OP", "STATE", "BY", "CHANGES"])
+    let mut table = Table::new(&["LAYOUT", "ID", "SINCE", "OP", "STATE", "BY", "CHANGES"])
         .with_tsv_name("CHANGES", "what")
-        .with_optional_columns(&["LAYOUT", "BY", "STATE", "OP"]);
+        .with_tsv_name("LAYOUT", "ring")
+        .with_tsv_name("ID", "layout")
+        .with_optional_columns(&["ID", "BY", "STATE", "OP"]);
     for it in &rings {
         let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
         table.add_row(vec![

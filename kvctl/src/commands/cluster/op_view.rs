@@ -334,7 +334,7 @@ pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> Strin
         head += &format!("  named {name}");
     }
     if let Some(layout) = &op.layout {
-        head += &format!("  ring {}", layout.depth);
+        head += &format!("  layout {}", layout.depth);
     }
     let mut lines = vec![head];
     lines.extend(format_list(settings, &op.lines, "change", String::clone));
@@ -584,7 +584,7 @@ pub(crate) mod tests {
     #[test]
     fn operation_is_shown_with_transfers_and_stalls() {
         let expected = "\
-op-7f3a1b2c  running for 16m40s  by alice@ops1  named deploy-812  ring 119
+op-7f3a1b2c  running for 16m40s  by alice@ops1  named deploy-812  layout 119
   + n13 zone a
   63%  48/77 copies  57.1/91.6 GiB  58.0 MiB/s  ETA 10m05s
   share  n13  0.0% → 5.2% → 6.5%

@@ -76,7 +76,7 @@ pub(crate) fn render(
 fn render_caption(layout: &LayoutView, keyspace: &Keyspace, partitions: usize) -> String {
     let depth = layout.layout.as_ref().map(|layout| layout.depth).unwrap_or_default();
     let lines = [
-        format!("{}, ring {depth}", layout.cluster_name),
+        format!("{}, layout {depth}", layout.cluster_name),
         format!("{partitions} partitions"),
         format!("{}, N={}", keyspace.name, keyspace.n),
     ];

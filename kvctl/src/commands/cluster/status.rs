@@ -226,7 +226,7 @@ pub(crate) fn format_cluster_header(view: &ClusterView) -> String {
         false => format!("{up} of {} nodes up", count_nodes(view)),
     };
     format!(
-        "cluster {} ({})  ring {depth}, {nodes}  seen via {}\n",
+        "cluster {} ({})  layout {depth}, {nodes}  seen via {}\n",
         escape_control_chars(&view.name),
         id.get(..8).unwrap_or(&id),
         escape_control_chars(&view.viewpoint),
@@ -321,7 +321,7 @@ mod tests {
         };
         assert_eq!(
             format_cluster_header(&view),
-            "cluster prod (5d5d5d5d)  ring 3, agreed by 1 of 1 live nodes  seen via n1\n"
+            "cluster prod (5d5d5d5d)  layout 3, agreed by 1 of 1 live nodes  seen via n1\n"
         );
         let verdict = Verdict {
             level: Level::Degraded as i32,

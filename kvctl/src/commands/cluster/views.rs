@@ -83,8 +83,11 @@ fn group_by_state(observer: &NodeView, report: &[(&str, &SeenBy)]) -> PeerStates
 
 fn build_views_table(settings: &Settings, view: &ClusterView, reports: &[PeerStates]) -> Table {
     let titles =
-        ["NODE", "STATE", "RING", "LAYOUT", "SAYS UP", "SUSPECT", "DOWN", "UNKNOWN", "NO LINK TO"];
-    let mut table = Table::new(&titles).with_optional_columns(&["LAYOUT", "UNKNOWN"]);
+        ["NODE", "STATE", "LAYOUT", "ID", "SAYS UP", "SUSPECT", "DOWN", "UNKNOWN", "NO LINK TO"];
+    let mut table = Table::new(&titles)
+        .with_tsv_name("LAYOUT", "ring")
+        .with_tsv_name("ID", "layout")
+        .with_optional_columns(&["ID", "UNKNOWN"]);
     let agreed = view.layout.as_ref().map(|layout| hex(&layout.id));
     for (node, report) in view.nodes.iter().zip(reports) {
         let names = |names: &[String], tone: Tone| match names {

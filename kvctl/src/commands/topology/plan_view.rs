@@ -57,12 +57,12 @@ pub(crate) fn render(
     let (cluster, ring) = (escape_control_chars(cluster), escape_control_chars(&plan.base.ring));
     if plan.lines.is_empty() {
         return format!(
-            "nothing to change: cluster {cluster} on ring {ring} is already in the requested \
+            "nothing to change: cluster {cluster} on layout {ring} is already in the requested \
              state\n"
         );
     }
     let name = escape_control_chars(plan.short_name());
-    let mut text = format!("plan {name} for {cluster} on ring {ring} (nothing changed yet)\n");
+    let mut text = format!("plan {name} for {cluster} on layout {ring} (nothing changed yet)\n");
     for line in &plan.lines {
         text += &format!("  {}\n", escape_control_chars(line));
     }
@@ -93,7 +93,7 @@ pub(crate) fn describe_differences(previous: &Plan, current: &Plan) -> Vec<Strin
             lines.push(format!("{what}: was {previous}; now {current}"));
         }
     };
-    differ("ring", previous.base.ring.clone(), current.base.ring.clone());
+    differ("layout", previous.base.ring.clone(), current.base.ring.clone());
     let partitions = |plan: &Plan| (1_u64 << plan.partition_bits_after.min(63)).to_string();
     differ("partitions", partitions(previous), partitions(current));
     let (old, new) = (previous.to_proto_summary(), current.to_proto_summary());
@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn plan_shows_moves_safety_and_resulting_shares() {
         let expected = "\
-plan 9f9f9f9f for prod on ring 118 (nothing changed yet)
+plan 9f9f9f9f for prod on layout 118 (nothing changed yet)
   + n13 zone a
   - n7 (dead)
   moves    77 of 384 copies, 91.6 GiB
@@ -258,7 +258,7 @@ n1    8.3%         32       32.0 GiB    32%
         let description = render(&make_settings(false), &plan, "prod", StreamProperties::default());
         assert_eq!(
             description,
-            "nothing to change: cluster prod on ring 118 is already in the requested state\n"
+            "nothing to change: cluster prod on layout 118 is already in the requested state\n"
         );
     }
 
@@ -273,7 +273,7 @@ n1    8.3%         32       32.0 GiB    32%
         assert_eq!(
             describe_differences(&sample_plan(), &current),
             [
-                "ring: was 118; now 119",
+                "layout: was 118; now 119",
                 "moves: was 77 of 384 copies, 91.6 GiB; now 70 of 384 copies, 91.6 GiB",
                 "n7: was 0.0% share, 0 copies; now not in the plan",
                 "n10: was 6.8% share, 26 copies; now 6.8% share, 27 copies",

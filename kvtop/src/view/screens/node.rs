@@ -337,7 +337,7 @@ fn build_load_lines(node: &Node, now: Millis) -> TextLines {
         String::new()
     };
     text_lines.push((
-        format!("hints {}{mark}  ring {ring}{differs}{bad}", count(count_hints(stats))),
+        format!("hints {}{mark}  layout {ring}{differs}{bad}", count(count_hints(stats))),
         level,
     ));
     text_lines

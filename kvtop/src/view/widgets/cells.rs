@@ -22,7 +22,7 @@ pub(crate) fn format_state_cell(node: &Node, now: Millis) -> (String, Severity) 
         NodeState::Up if node.is_clock_skewed() => ("up, clock skew".to_owned(), Severity::Warn),
         NodeState::Up if node.ring_differs => {
             let depth = node.view.layout.as_ref().map_or(0, |layout| layout.depth);
-            (format!("up, ring {depth}"), Severity::Warn)
+            (format!("up, layout {depth}"), Severity::Warn)
         }
         NodeState::Up if corrupt_record_count(node) > 0 => {
             (format!("up, {} corrupt records", count(corrupt_record_count(node))), Severity::Warn)

@@ -64,22 +64,22 @@ fn build_left_segments(app: &App, theme: &Theme) -> Vec<Segment> {
 
 fn format_layout_agreement(cluster: &Cluster) -> (String, Severity) {
     let Some(layout) = &cluster.view.layout else {
-        return ("ring ?".into(), Severity::Unknown);
+        return ("layout ?".into(), Severity::Unknown);
     };
     if cluster.view.sparse {
         // The layouts of the nodes outside the page are unknown.
         let (depth, mark) = (layout.depth, severity_symbol(Severity::Warn));
         let differing = cluster.nodes.iter().filter(|node| node.ring_differs);
         return match differing.filter(|node| node.state() == NodeState::Up).count() {
-            0 => (format!("ring {depth}"), Severity::Ok),
-            nodes => (format!("ring {depth} differs on {nodes}+ {mark}"), Severity::Warn),
+            0 => (format!("layout {depth}"), Severity::Ok),
+            nodes => (format!("layout {depth} differs on {nodes}+ {mark}"), Severity::Warn),
         };
     }
     let (agreed, up) = (cluster.view.layout_agreed as usize, cluster.up_count());
     let level = if agreed < up { Severity::Warn } else { Severity::Ok };
     let mark =
         if level == Severity::Ok { String::new() } else { format!(" {}", severity_symbol(level)) };
-    (format!("ring {} agreed {agreed}/{up}{mark}", layout.depth), level)
+    (format!("layout {} agreed {agreed}/{up}{mark}", layout.depth), level)
 }
 
 fn build_right_segments(app: &App, theme: &Theme, max_width: usize) -> Vec<Segment> {

@@ -271,11 +271,11 @@ async fn replace_history(
         persist_and_install(node, cluster.id, cluster.secret, next).await?;
     }
     if is_new {
-        node.events.add(Level::Ok, format!("layout changed to ring {depth}"));
+        node.events.add(Level::Ok, format!("switched to layout {depth}"));
     }
     report_renamed_keyspaces(node, cluster, &*node.cluster()?);
     if !was_settled && is_settled {
-        node.events.add(Level::Ok, format!("ring {depth} is settled: rebalancing is complete"));
+        node.events.add(Level::Ok, format!("layout {depth} is settled: rebalancing is complete"));
     }
     node.layouts.exchange_needed.notify_one();
     Ok(())

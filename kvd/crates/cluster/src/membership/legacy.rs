@@ -61,7 +61,7 @@ pub async fn require_majority_on_current_layout(
     let mut agreeing = poll_sample(cluster).await;
     agreeing.retain(|peer| peer.layout().is_some_and(|layout| layout.id[..] == ours));
     let Some(minority) = describe_minority(node, cluster, agreeing.len()) else { return Ok(()) };
-    let reason = format!("{minority} are up and on ring {}", cluster.layout.depth());
+    let reason = format!("{minority} are up and on layout {}", cluster.layout.depth());
     let advice =
         "connect to a node on the majority side; if no other nodes remain, add --force=minority";
     Err(errors::plan_rejected(reason, advice))

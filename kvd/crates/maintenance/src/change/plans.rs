@@ -106,7 +106,7 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
     if plan.digest != request.digest {
         let ring = cluster.layout.depth();
         return Err(errors::plan_stale(format!(
-            "the plan would now produce a different result; the cluster is at ring {ring}"
+            "the plan would now produce a different result; the cluster is at layout {ring}"
         )));
     }
     draft.check_forces(&request.force)?;
@@ -206,6 +206,6 @@ pub async fn create_keyspace(
     };
     commit::commit_layout(node, CommitOptions::default(), &build_child).await?;
     let depth = node.cluster()?.layout.depth();
-    node.events.add(Level::Ok, format!("ring {depth}: keyspace {} created", keyspace.name));
+    node.events.add(Level::Ok, format!("layout {depth}: keyspace {} created", keyspace.name));
     Ok(keyspace)
 }

@@ -171,7 +171,7 @@ pub fn change_undecided() -> Failure {
 /// Returns the error for a peer whose chain of layouts has diverged from this node's.
 pub fn layouts_diverged(epoch: u64) -> Failure {
     let reason = format!(
-        "the two nodes have different versions of ring {epoch}, as happens when both sides of a forced recovery survive"
+        "the two nodes have different versions of layout {epoch}, as happens when both sides of a forced recovery survive"
     );
     let mut failure = new_failure(ErrorCode::Stranger, "the cluster has split into two", reason);
     failure.state = "both sides keep their data".into();
