@@ -200,12 +200,13 @@ impl Failure {
     /// Marks the outcome of a write as unknown, meaning that it may have been stored even though it
     /// was not acknowledged.
     pub(crate) fn with_unknown_outcome(mut self) -> Self {
-        self.message.outcome = Some(Outcome::Unknown);
-        if self.message.state.is_empty() {
+        // The last attempt may have reported that nothing was written, which does not cover earlier ones.
+        if !self.is_outcome_unknown() || self.message.state.is_empty() {
             self.message.state =
                 "the write may have been stored, or may become visible later (outcome: unknown)"
                     .to_owned();
         }
+        self.message.outcome = Some(Outcome::Unknown);
         self
     }
 
@@ -375,6 +376,18 @@ mod tests {
         assert_eq!(error["code"], "QUORUM_UNMET");
         assert_eq!(error["outcome"], "unknown");
         assert_eq!((error["exit"].as_u64(), error["acks"].as_u64()), (Some(5), Some(1)));
+    }
+
+    #[test]
+    fn unknown_outcome_replaces_the_state_of_a_rejected_retry() {
+        let rejected = proto::error::status(&proto::v1::ErrorDetail {
+            code: proto::v1::ErrorCode::QuorumUnmet.into(),
+            outcome: Outcome::NotApplied.into(),
+            state: "no data was written".into(),
+            ..Default::default()
+        });
+        let failure = Failure::from_status(&rejected, "put k").with_unknown_outcome();
+        assert!(failure.message.state.starts_with("the write may have been stored"));
     }
 
     #[test]

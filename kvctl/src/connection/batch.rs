@@ -56,7 +56,7 @@ pub(crate) fn item_error(item: &ItemFailure, action: &str) -> Failure {
     };
     if item.is_in_doubt && !failure.is_outcome_unknown() {
         let state = "an earlier attempt may have been stored (outcome: unknown)";
-        return failure.state(state).with_unknown_outcome();
+        return failure.with_unknown_outcome().state(state);
     }
     failure
 }

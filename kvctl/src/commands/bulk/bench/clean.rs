@@ -27,12 +27,13 @@ pub(super) async fn run(settings: &Settings, connection: &Connection) -> Result<
     let deleter = BatchDeleter::new(settings, connection, &quorum);
     let scan = FullScan::new(connection);
     loop {
-        let page = scan.fetch_page(settings, &filter, &cursor).await?;
+        let page = scan.fetch_page(settings, &filter, &cursor).await;
+        let page = page.map_err(|failure| describe_progress(failure, deleted))?;
         let live_items = page.items.into_iter().filter(|item| !item.siblings.is_empty());
         let deletions = live_items.map(|item| Deletion { key: item.key, context: Bytes::new() });
         let mut results = deleter.delete_all(deletions.collect());
         while let Some((_, result)) = results.next().await {
-            result?;
+            result.map_err(|failure| describe_progress(failure, deleted))?;
             deleted += 1;
         }
         live.show("deleting", estimate_percent_scanned(&page.next), &counted(deleted, "key"));
@@ -46,6 +47,12 @@ pub(super) async fn run(settings: &Settings, connection: &Connection) -> Result<
     let incomplete = scan.incomplete_error("listing");
     incomplete
         .map_or(Ok(Exit::Ok), |it| Err(it.state("keys that the listing missed were not deleted")))
+}
+
+/// Replaces the state of a failed request with that of the whole command.
+fn describe_progress(failure: Failure, deleted: u64) -> Failure {
+    failure
+        .state(format!("the cleanup stopped after deleting at least {}", counted(deleted, "key")))
 }
 
 /// Estimates the percentage of the keyspace scanned so far from the scan cursor. Pages are returned
