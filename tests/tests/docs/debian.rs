@@ -60,12 +60,15 @@ grep -x 'log = "warn"' /etc/kvd/kvd.toml
 start get cart
 stop
 
+timer=/etc/systemd/system/timers.target.wants/kvd-backup.timer
+mkdir -p ${timer%/*} && ln -s /usr/lib/systemd/system/kvd-backup.timer $timer
 dpkg -r kvd
 test ! -e /usr/bin/kvd
 test -s /etc/kvd/kvd.toml
 dpkg -P kvd kvctl | tee /tmp/said
 grep -F 'rm -r /var/lib/kvd && deluser --system kvd' /tmp/said
 test ! -e /etc/kvd
+test ! -L $timer
 test ! -e /usr/bin/kvctl
 test -d /var/lib/kvd/store
 rm -r /var/lib/kvd && deluser --system kvd
