@@ -44,7 +44,7 @@ impl QuorumJson {
 
 /// Builds the `--explain` table of each replica's response.
 pub(crate) fn build_explain_table(answers: &[ReplicaAnswer]) -> Table {
-    let mut table = Table::new(&["NODE", "ANSWER", "LATENCY", "REPAIRED", "CLOCK", "ERROR"]);
+    let mut table = Table::new(&["NODE", "RESPONSE", "LATENCY", "REPAIRED", "CLOCK", "ERROR"]);
     for replica in answers.iter().map(ReplicaResponse::from_answer) {
         let tone = match replica.verdict {
             "match" | "acked" => Tone::Plain,

@@ -11,11 +11,12 @@
 mod tests;
 
 use kvd_storage::disk::{Disk, DiskFile, DiskSpace, write_zeros, zero_fill_by_pages};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -348,7 +349,7 @@ impl SimDisk {
     }
 
     fn lock_state(&self) -> MutexGuard<'_, DiskState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
