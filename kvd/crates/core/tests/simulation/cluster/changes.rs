@@ -45,9 +45,15 @@ impl Sim {
         before: Option<&Layout>,
     ) -> bool {
         let history = Arc::clone(&self.nodes[at].history);
-        // Consensus lets only a node with the newest layout extend the chain.
+        // Consensus lets only a node with the newest layout extend the chain. The voters remember a
+        // decision even if its proposer loses its data while the announcement is in flight.
+        let is_newer = |other: &History| other.head().depth() > history.head().depth();
         if history.is_ordered()
-            && self.nodes.iter().any(|it| it.history.head().depth() > history.head().depth())
+            && (self.nodes.iter().any(|it| is_newer(&it.history))
+                || self
+                    .net
+                    .iter()
+                    .any(|it| matches!(&it.body, Message::Gossip(sent) if is_newer(sent))))
         {
             return false;
         }

@@ -651,8 +651,12 @@ impl Sim {
         if Arc::ptr_eq(ours, other) || **ours == **other {
             return;
         }
-        let joined = ours.merge(other).unwrap();
-        self.set_history(at, joined);
+        match ours.merge(other) {
+            Ok(merged) => self.set_history(at, merged),
+            Err(error) => {
+                self.record_failure(Failure::Stuck(format!("n{at} cannot merge: {error}")))
+            }
+        }
     }
 
     fn set_history(&mut self, at: usize, next: History) {
@@ -735,7 +739,7 @@ impl Sim {
         for _ in 0..ROUNDS_MAX {
             self.run_healing_round();
             self.check_availability();
-            if self.failure.is_some() || self.has_converged() {
+            if self.failure.is_some() || (self.has_converged() && !self.has_pending_handoff()) {
                 break;
             }
         }

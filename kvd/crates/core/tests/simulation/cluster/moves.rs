@@ -290,6 +290,13 @@ impl Sim {
         !history.is_replica_of(uid_for_node(at), self.keyspace, part)
     }
 
+    /// Returns whether a former replica has yet to hand off writes. A layout can settle before then.
+    pub(super) fn has_pending_handoff(&self) -> bool {
+        self.active_nodes().into_iter().any(|at| {
+            (0..KEYS).any(|key| self.nodes[at].copies[key] != 0 && self.is_foreign_key(at, key))
+        })
+    }
+
     fn begin_handoff(&mut self, at: usize) {
         self.nodes[at].handoff = None;
         let foreign = |key: &usize| self.has_data(at, *key) && self.is_foreign_key(at, *key);
