@@ -49,7 +49,7 @@ pub struct Cluster {
     /// The sightings that the addresses of `peers` reflect.
     pub(crate) sightings: Arc<BTreeMap<Uid, Sighting>>,
     /// The peers that keep a permanent link to this node, as this node does to them. In a sparse
-    /// cluster these are [`History::neighbors`] and [`History::remote_neighbors`], and in a full
+    /// cluster these are `Topology::neighbors` and `Topology::remote_neighbors`, and in a full
     /// mesh all peers.
     pub neighbors: Arc<BTreeSet<Uid>>,
     /// The neighbors that serve only to detect rollbacks. Readiness does not depend on them.
@@ -113,7 +113,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the peers in [`History::majority_sample`].
+    /// Returns the peers in `Topology::majority_sample`.
     pub fn sampled_peers(&self) -> impl Iterator<Item = &Arc<Peer>> {
         self.history
             .topology()

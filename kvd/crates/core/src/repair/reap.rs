@@ -5,7 +5,7 @@
 //! holds a hint for the key. At that point, no stored copy of the deleted value remains.
 //!
 //! Only the key's holders are queried. These are all members, unless the cluster limits the number
-//! of fallbacks; see [`find_tombstone_holders`](crate::placement::history::History::find_tombstone_holders).
+//! of fallbacks; see [`find_tombstone_holders`](crate::placement::history::Holders::find_tombstone_holders).
 //!
 //! An in-flight read repair, hint or transfer may still carry the deleted value. All holders must
 //! therefore confirm these conditions twice, separated by a grace period that is longer than any of
