@@ -17,6 +17,7 @@ use kvd_net::errors::{self, Failure};
 use kvd_runtime::sync::Mutex;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::{HintTotals, record};
+use proto::format::counted;
 use proto::v1::{
     HintAction, HintView, HintsCall, HintsReply, HintsRequest, Level, NodeHints, StatsCall, answer,
     call,
@@ -187,9 +188,9 @@ impl HintedHandoff {
         let _ = node.store.clear_overflow(target).await; // retried on the next check if it fails
         if handed > 0 {
             let name = cluster.name_of(target);
-            let text = format!(
-                "delivered {handed} hints for former replica {name} to the current replicas"
-            );
+            let hints = counted(handed, "hint");
+            let text =
+                format!("delivered {hints} for former replica {name} to the current replicas");
             node.events.add(Level::Ok, text);
         }
     }
@@ -355,7 +356,7 @@ fn poll_occasionally(node: &Node, cluster: &Cluster, target: Uid) {
 fn record_delivery_event(node: &Node, cluster: &Cluster, target: Uid, delivered: u64) {
     if delivered > 0 {
         let name = cluster.name_of(target);
-        node.events.add(Level::Ok, format!("delivered {delivered} hints to {name}"));
+        node.events.add(Level::Ok, format!("delivered {} to {name}", counted(delivered, "hint")));
     }
 }
 

@@ -147,7 +147,7 @@ pub fn scan_quorum_unmet(partition: u32, got: usize, needed: u8, reason: &[Strin
     let message = format!("scan of partition {partition} needed R={needed}, got {got}");
     let mut detail = new_failure(ErrorCode::QuorumUnmet, message, reason.join(", "));
     detail.advice =
-        "retry when the replicas are available, or scan without require_complete\nkvctl nodes list"
+        "retry when the replicas are available, or allow an incomplete scan\nkvctl nodes list"
             .into();
     (detail.acks, detail.needed) = (got as u32, needed.into());
     detail
