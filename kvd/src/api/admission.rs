@@ -95,7 +95,7 @@ pub(super) async fn admit<'a>(
 }
 
 /// Fails if the keyspace has reached its size limit.
-pub(super) fn check_size(node: &Node, keyspace: &str) -> Result<(), Failure> {
+pub(super) fn check_size_quota(node: &Node, keyspace: &str) -> Result<(), Failure> {
     check_keyspace(node, keyspace, |it| node.quotas.check_size(it))
 }
 

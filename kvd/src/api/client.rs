@@ -1,10 +1,10 @@
-//! Client request handling shared by the gRPC and HTTP APIs. This module applies admission control
-//! and timeouts, and ensures that writes run to completion.
+//! Client request handling shared by the gRPC, HTTP and Redis APIs. This module applies admission
+//! control and timeouts, and ensures that writes run to completion.
 //!
 //! Each request future is boxed once to keep the enclosing futures small. If they were stored
 //! inline, every request would use as much memory as the largest request type.
 
-use super::admission::{self, AdmissionRequest, RequestPermits, check_size};
+use super::admission::{self, AdmissionRequest, RequestPermits, check_size_quota};
 use super::daemon::Daemon;
 use super::interpreter::create_interpreter;
 use bytes::Bytes;
@@ -54,7 +54,7 @@ pub(super) fn handle_put(
         let tracker = RequestTracker::new(&node, RequestKind::Put, &request.keyspace);
         let tracker = RequestTracker { bytes: request.value.len(), ..tracker };
         let permits = tracker.admit(&extensions, &request.key, &mut request.timeout_ms).await?;
-        tracker.check_size()?;
+        tracker.check_size_quota()?;
         let window = WriteWindow::from_extensions(&extensions);
         tracker.record_outcome(put::put(&node, request, window, permits.admitted.since).await)
     })
@@ -70,7 +70,7 @@ pub(super) fn handle_add(
     run_to_completion(async move {
         let tracker = RequestTracker::new(&node, RequestKind::Put, &request.keyspace);
         let permits = tracker.admit(&extensions, &request.key, &mut request.timeout_ms).await?;
-        tracker.check_size()?;
+        tracker.check_size_quota()?;
         tracker.record_outcome(put::add(&node, request, permits.admitted.since).await)
     })
 }
@@ -174,7 +174,8 @@ pub(super) async fn handle_write_many(
         writes.retain(|write| {
             let (kind, keyspace, key) = describe_write(write);
             record_key_access(&node, keyspace, key);
-            let rejection = check_size(&node, keyspace).err().filter(|_| kind == RequestKind::Put);
+            let rejection =
+                check_size_quota(&node, keyspace).err().filter(|_| kind == RequestKind::Put);
             let is_accepted = rejection.is_none();
             rejections.push(rejection);
             is_accepted
@@ -294,8 +295,8 @@ impl<'a> RequestTracker<'a> {
         Ok(permits)
     }
 
-    fn check_size(&self) -> Result<(), Failure> {
-        check_size(self.node, &self.keyspace).or_else(|full| self.record_outcome(Err(full)))
+    fn check_size_quota(&self) -> Result<(), Failure> {
+        check_size_quota(self.node, &self.keyspace).or_else(|full| self.record_outcome(Err(full)))
     }
 
     fn record_outcome<T>(&self, outcome: Result<T, Failure>) -> Result<T, Failure> {

@@ -2,8 +2,7 @@
 
 use super::register::{Interpreter, WriteOrigin};
 use super::stages::write;
-use super::write::{Arrival, Origin};
-use super::write::{ClientWrite, Precedence};
+use super::write::{Arrival, ClientWrite, Origin, Precedence};
 use super::{get, register, value};
 use bytes::Bytes;
 use kvd_cluster::node::Node;
@@ -19,7 +18,7 @@ use proto::v1::{
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Stores a value. `started` is the time at which the request arrived.
+/// Stores a value. `started` is the start of the request's timeout.
 pub async fn put(
     node: &Arc<Node>,
     request: PutRequest,

@@ -46,8 +46,8 @@ const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The maximum number of hints that are stored concurrently for one group of puts.
 const CONCURRENT_HINTS_MAX: usize = 64;
 
-/// The minimum time allowed for replication to another region. With only the client's timeout, an
-/// impatient client would turn every write to a distant replica into a hint.
+/// The minimum time allowed for replication to another region. Otherwise, a short client timeout
+/// would turn every write to a distant replica into a hint.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A future that completes when the write has been synced to the coordinator's local disk.
@@ -142,11 +142,12 @@ pub(crate) async fn replicate_batch(
     let Some((WritePlan { write: first, .. }, _)) = puts.first() else { return Vec::new() };
     let (cluster, deadline) = (Arc::clone(&first.cluster), first.deadline);
     let mut by_quorum = BTreeMap::<(Vec<Uid>, Vec<Uid>, Vec<u8>), Vec<usize>>::new();
-    for (index, (WritePlan { replica_sets: parties, .. }, _)) in puts.iter().enumerate() {
-        let (mut replicas, mut remote) = (parties.primaries.clone(), parties.remote.clone());
+    for (index, (WritePlan { replica_sets, .. }, _)) in puts.iter().enumerate() {
+        let (mut replicas, mut remote) =
+            (replica_sets.primaries.clone(), replica_sets.remote.clone());
         replicas.sort_unstable();
         remote.sort_unstable();
-        let needed = parties.write.iter().map(|set| set.needed).collect();
+        let needed = replica_sets.write.iter().map(|set| set.needed).collect();
         by_quorum.entry((replicas, remote, needed)).or_default().push(index);
     }
     let entry = |index: &usize| {
@@ -328,14 +329,14 @@ impl Replication {
     /// Creates the replication state. It is boxed because it is large and moves between futures.
     fn new(
         node: &Arc<Node>,
-        WritePlan { write, replica_sets: parties, state, steps }: WritePlan,
+        WritePlan { write, replica_sets, state, steps }: WritePlan,
     ) -> Box<Self> {
         Box::new(Self {
             node: Arc::clone(node),
-            known: write.known_layouts(&parties),
+            known: write.known_layouts(&replica_sets),
             until: write.deadline,
             write,
-            replicas: parties.primaries,
+            replicas: replica_sets.primaries,
             state,
             steps,
             object: Bytes::new(),
@@ -549,7 +550,7 @@ impl Replication {
     /// Executes the state machine's steps, and returns the terminal step (respond or fail), if
     /// there is one.
     fn execute_steps(&mut self, mut steps: Vec<WriteStep>) -> Option<WriteStep> {
-        // An outline is too small to be worth relaying.
+        // Object metadata is too small to be worth relaying.
         if self.write.cluster.regions.len() > 1 && self.outline.is_none() {
             self.send_to_other_regions(&mut steps);
         }
@@ -557,7 +558,7 @@ impl Replication {
         for step in steps {
             match step {
                 WriteStep::Send(to) => self.send(to),
-                WriteStep::SendHinted { to, primary: home } => self.send_to_fallback(to, home),
+                WriteStep::SendHinted { to, primary } => self.send_to_fallback(to, primary),
                 WriteStep::StoreHint(replica) => self.store_hint(replica),
                 WriteStep::Respond | WriteStep::Fail => end = Some(step),
             }

@@ -1,8 +1,8 @@
 //! The stages of a single-key write, in the order in which they run:
 //!
-//! 1. [`prepare`] validates the write, and fixes the versions that it replaces.
+//! 1. [`prepare`] validates the write, and pins the versions that it replaces.
 //! 2. [`route`] chooses the coordinator, and [forwards](forward) the write if that is another node.
-//!    Only a node that stores the write has an actor ID with which to version it.
+//!    Only a replica or a fallback has an actor ID with which to version the write.
 //! 3. [`coordinate_locally`] applies the write to the local store, and replicates it.
 //! 4. [`finish`] repeats a write that lost to a fast clock, and adds the retry details to an error.
 //!
@@ -11,8 +11,7 @@
 use super::forward::Forwarder;
 use super::register::WriteOrigin;
 use super::replication::{self, WritePlan};
-use super::write::{Arrival, Origin};
-use super::write::{ClientWrite, Precedence, ValidatedWrite};
+use super::write::{Arrival, ClientWrite, Origin, Precedence, ValidatedWrite};
 use super::{register, value};
 use bytes::Bytes;
 use kvd_cluster::node::Node;
@@ -33,6 +32,7 @@ use std::sync::Arc;
 /// The maximum number of attempts of a write that is rejected because this node's state was stale.
 const ATTEMPTS_MAX: u32 = 4;
 
+/// Runs the stages, and repeats them if the write was rejected because of stale state.
 pub(crate) async fn write(
     node: &Arc<Node>,
     mut request: ClientWrite,
@@ -59,7 +59,7 @@ pub(crate) async fn write(
         attempts += 1;
         match route(node, write, &request, arrival.origin).await {
             result if arrival.origin == Origin::Peer || attempts == ATTEMPTS_MAX => break result,
-            // The client sent no context, so it must not be told that ours became stale.
+            // The client sent no context, so it must not receive an error about a stale one.
             Err(failure)
                 if is_replacing && is_rejected_with(&failure, ErrorCode::ConditionFailed) => {}
             // The store rejected the write because a layout change moved its key in the meantime.
@@ -73,7 +73,8 @@ pub(crate) async fn write(
     finish(node, &request, result, arrival).await
 }
 
-/// Returns `None` for a delete that has nothing to remove.
+/// Validates the write and, if it replaces the current values, reads their context. Returns `None` for a
+/// delete that has nothing to remove.
 async fn prepare(
     node: &Arc<Node>,
     request: &mut ClientWrite,
@@ -108,13 +109,13 @@ async fn route(
     let routing = write.routing(node, &replica_sets, origin);
     let bypasses_replicas = write.forward_attempt.bypasses_replicas;
     let is_up = |uid| !bypasses_replicas && write.is_reachable(uid);
-    // Older releases forward a write to a fallback without marking it, but only under a limit.
+    // If a fallback limit is set, older releases forward a write to a fallback without marking it.
     let is_sent_to_fallback = || {
         (bypasses_replicas || write.cluster.history.holders().limits_fallbacks())
             && routing.needs_fallback_coordinator(is_up)
     };
     match routing.choose_coordinator(is_up) {
-        Coordinator::Local => match write.repair_local_copy(node).await {
+        Coordinator::Local => match write.repair_before_blind_delete(node).await {
             Ok(()) => {}
             // Another replica may have an intact copy.
             Err(_) if origin == Origin::Client => {
@@ -187,6 +188,7 @@ async fn forward(
     Err(forwarder.exhausted_error(write))
 }
 
+/// Applies the write to the local store, which assigns its version, and then waits for a write quorum.
 async fn coordinate_locally(
     node: &Arc<Node>,
     mut write: ValidatedWrite,
@@ -196,12 +198,12 @@ async fn coordinate_locally(
     if write.is_put() && node.admission.is_disk_full() {
         return Err(errors::disk_full(&write.cluster.name_of(node.uid)));
     }
-    let started = replication::start_replication(node, &mut write, &mut replica_sets).await?;
+    let initial = replication::start_replication(node, &mut write, &mut replica_sets).await?;
     // A fallback never coordinates a touch, because a read of all replicas must find every touch. See
     // `ReadCoverage`.
     let may_coordinate =
         write.intent.action != WriteAction::Touch || replica_sets.primaries.contains(&node.uid);
-    let Some((state, steps)) = started.filter(|_| may_coordinate) else {
+    let Some((state, steps)) = initial.filter(|_| may_coordinate) else {
         return Err(write.too_few_replicas_error(&replica_sets));
     };
     if let Some(Value::Plain(sent)) = &write.intent.record.value {
@@ -227,25 +229,24 @@ async fn coordinate_locally(
         let fresh_actor = Actor(clock::random_u64());
         let (mut prepared, synced) =
             node.store.coordinate(key, intent, state.fallback_for(), clock::now_ms(), fresh_actor);
-        match tokio::time::timeout_at(write.deadline, &mut prepared).await {
-            Ok(Ok(Ok(prepared))) => break (prepared, synced),
+        let Ok(response) = tokio::time::timeout_at(write.deadline, &mut prepared).await else {
+            let applied = Box::pin(async { Vec::from_iter(prepared.await) });
+            let plans = vec![WritePlan { write, replica_sets, state, steps }];
+            return Err(replication::abandon_writes(node, plans, applied).remove(0));
+        };
+        match response.map_err(|_| errors::storage_writer_exited())? {
+            Ok(prepared) => break (prepared, synced),
             // Only an intent without a read is rejected this way, so the loop repeats at most once.
-            Ok(Ok(Err(StoreError::Refused(WriteRejection::NeedsRead)))) => {
+            Err(StoreError::Refused(WriteRejection::NeedsRead)) => {
                 Box::pin(write.read_from_reachable_replicas(node, &lease, &replica_sets)).await?;
             }
-            Ok(Ok(Err(StoreError::Refused(WriteRejection::NotOneValue(values))))) => {
+            Err(StoreError::Refused(WriteRejection::NotOneValue(values))) => {
                 return Err(errors::touch_requires_one_value(write.key.bytes(), values));
             }
-            Ok(Ok(Err(StoreError::Refused(WriteRejection::NotANumber)))) => {
+            Err(StoreError::Refused(WriteRejection::NotANumber)) => {
                 return Err(errors::value_not_a_number(write.key.bytes()));
             }
-            Ok(Ok(Err(error))) => return Err(store_error_to_failure(&error)),
-            Ok(Err(_)) => return Err(errors::storage_writer_exited()),
-            Err(_) => {
-                let applied = Box::pin(async { Vec::from_iter(prepared.await) });
-                let plans = vec![WritePlan { write, replica_sets, state, steps }];
-                return Err(replication::abandon_writes(node, plans, applied).remove(0));
-            }
+            Err(error) => return Err(store_error_to_failure(&error)),
         }
     };
     let plan = WritePlan { write, replica_sets, state, steps };

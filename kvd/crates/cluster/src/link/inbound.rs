@@ -78,9 +78,9 @@ pub trait CallHandler: Send + Sync + 'static {
 pub async fn serve_native(
     node: Arc<Node>,
     handler: Arc<impl CallHandler>,
-    InboundLink { stream, initial_bytes: heard, session }: InboundLink<Stream>,
+    InboundLink { stream, initial_bytes, session }: InboundLink<Stream>,
 ) {
-    let (mut reader, mut writer) = messages::split_stream(Box::new(stream), &heard);
+    let (mut reader, mut writer) = messages::split_stream(Box::new(stream), &initial_bytes);
     if !matches!(tokio::time::timeout(GREETING_MAX, reader.read_greeting()).await, Ok(Ok(true))) {
         return;
     }
@@ -290,7 +290,7 @@ impl InboundConnection {
     /// from the peer fails validation.
     async fn receive_calls(
         &self,
-        answers: &impl CallHandler,
+        handler: &impl CallHandler,
         first: Box<LinkRequest>,
         calls: &mut IncomingMessages,
     ) -> Option<Failure> {
@@ -328,7 +328,7 @@ impl InboundConnection {
             if !self.node.fence().is_open() {
                 Box::pin(self.reject_fenced_calls(&mut request.calls)).await;
             }
-            answers.handle_calls(self, &cluster, &stamp, request.calls).await;
+            handler.handle_calls(self, &cluster, &stamp, request.calls).await;
             drop(cluster); // an idle link must not keep an old history in memory
             next = calls.next().await;
         }

@@ -5,7 +5,7 @@ use super::ballots::BALLOTS_ENTRY;
 use super::batch::Batch;
 use super::hint_arcs::HintChange;
 use super::hint_totals::encode_hint_key;
-use super::job::{PaxosResult, Relocation, RemovalReason};
+use super::job::{MergeKind, PaxosResult, Relocation, RemovalReason};
 use super::retire;
 use super::state::StoreInner;
 use crate::error::StoreError;
@@ -25,8 +25,9 @@ pub(super) fn merge_object(
     batch: &mut Batch,
     key: &Key,
     object: &Object,
-    is_repair: bool,
+    kind: MergeKind,
 ) -> Result<(), StoreError> {
+    let is_repair = kind == MergeKind::Repair;
     let stored_key = Bytes::from(record::build_stored_key(key));
     // A repair must read the full record, because it may add no new versions and only replace
     // corrupt data. A register that is merely being marked partial is also read in full, because it
@@ -145,7 +146,7 @@ pub(super) fn relocate_record(
     batch: &mut Batch,
     it: Relocation,
 ) -> Result<(), StoreError> {
-    let Relocation { space, key, location: place, record, flush_count: as_of } = it;
+    let Relocation { space, key, location, record, flush_count: as_of } = it;
     let is_in_memtable = batch.memtable.entries(space).contains_key(&key)
         || store.memtables.read().record(space, &key).is_some();
     // A newer write that is no longer in a memtable must have been flushed, which would have
@@ -158,7 +159,7 @@ pub(super) fn relocate_record(
     // record.
     let stored = batch.stored_entry(store, space, &key)?;
     if let Some(pointer) =
-        stored.filter(|stored| record::parse_value_pointer(&key, stored) == Some(place))
+        stored.filter(|stored| record::parse_value_pointer(&key, stored) == Some(location))
     {
         let record = record::resolve_pointer(&key, pointer, Some(record));
         batch.write(space, key, record);

@@ -161,7 +161,7 @@ mod tests {
                 |byte| (Key::new(KeyspaceId(1), vec![byte].into()).unwrap(), Object::default());
             let job = Job::Merge {
                 objects: keys.bytes().map(object).collect(),
-                is_repair: false,
+                kind: crate::engine::job::MergeKind::Replication,
                 synced: oneshot::channel().0,
             };
             let permit = Arc::new(Semaphore::new(1024)).try_acquire_many_owned(*kib).unwrap();

@@ -112,6 +112,14 @@ pub(super) struct Relocation {
     pub(super) flush_count: Option<u64>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum MergeKind {
+    /// Merges a copy from another node. A partial record remains partial.
+    Replication,
+    /// Merges enough copies to cover a corrupt or partial record, and clears the partial flag.
+    Repair,
+}
+
 pub(super) enum Job {
     Coordinate {
         key: Key,
@@ -133,7 +141,7 @@ pub(super) enum Job {
     },
     Merge {
         objects: Vec<(Key, Object)>,
-        is_repair: bool,
+        kind: MergeKind,
         synced: CompletionSender,
     },
     MergeOutline {
@@ -219,8 +227,8 @@ impl Job {
             | Self::StoreHint { key, .. } => filter(key),
             Self::CoordinateAll { writes, .. } => writes.iter().all(|(key, ..)| filter(key)),
             // A repair never creates a record, and a corrupt record needs one before its handoff.
-            Self::Merge { objects, is_repair, .. } => {
-                *is_repair || objects.iter().all(|(key, _)| filter(key))
+            Self::Merge { objects, kind, .. } => {
+                *kind == MergeKind::Repair || objects.iter().all(|(key, _)| filter(key))
             }
             Self::RaiseBallotFloor { .. }
             | Self::Remove { .. }

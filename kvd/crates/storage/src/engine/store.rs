@@ -4,7 +4,7 @@
 use super::changes::ChangeQueue;
 use super::compaction::CompactionProgress;
 use super::job::{
-    Completion, Job, KeyFilter, PrepareResult, PreparedWrite, QueuedJob, RemovalReason,
+    Completion, Job, KeyFilter, MergeKind, PrepareResult, PreparedWrite, QueuedJob, RemovalReason,
 };
 use super::state::{StoreInner, StoreMetrics};
 use crate::disk::DiskSpace;
@@ -145,13 +145,13 @@ impl Store {
     /// is durable. The result is marked as partial if the local record is corrupt or `object` is
     /// itself partial.
     pub fn merge(&self, key: Key, object: Object) -> Completion<()> {
-        self.submit_merge(vec![(key, object)], false)
+        self.submit_merge(vec![(key, object)], MergeKind::Replication)
     }
 
     /// Merges objects for several keys in one commit group, and completes when all of them are
     /// durable.
     pub fn merge_all(&self, objects: Vec<(Key, Object)>) -> Completion<()> {
-        self.submit_merge(objects, false)
+        self.submit_merge(objects, MergeKind::Replication)
     }
 
     /// Merges object metadata (an outline) from another replica into the local object, without
@@ -171,13 +171,13 @@ impl Store {
     /// partial flag. The caller must have built `merged` from enough other replicas to cover the
     /// lost data. The local record is removed if the result is empty.
     pub fn repair_copy(&self, key: Key, merged: Object) -> Completion<()> {
-        self.submit_merge(vec![(key, merged)], true)
+        self.submit_merge(vec![(key, merged)], MergeKind::Repair)
     }
 
-    fn submit_merge(&self, objects: Vec<(Key, Object)>, is_repair: bool) -> Completion<()> {
+    fn submit_merge(&self, objects: Vec<(Key, Object)>, kind: MergeKind) -> Completion<()> {
         let (synced, when_synced) = oneshot::channel();
         let bytes = objects.iter().map(|(_, object)| object.encoded_len()).sum();
-        self.inner.submit(Job::Merge { objects, is_repair, synced }, bytes);
+        self.inner.submit(Job::Merge { objects, kind, synced }, bytes);
         when_synced
     }
 

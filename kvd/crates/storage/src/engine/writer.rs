@@ -47,7 +47,7 @@ pub(super) const LOG_BYTES_PER_MEMTABLE_BYTE: usize = 4;
 
 /// A client write that this node coordinates.
 #[derive(Clone, Copy)]
-struct ClientWrite<'a> {
+struct CoordinatedWrite<'a> {
     key: &'a Key,
     intent: &'a WriteIntent,
     now_ms: u64,
@@ -60,7 +60,7 @@ pub(super) struct Writer {
     store: Weak<StoreInner>,
     log: Log,
     clock: HybridClock,
-    additions: RecentIncrements,
+    increments: RecentIncrements,
     /// The write buffer usage after the previous commit group, in bytes.
     buffer_usage: usize,
     /// The start time of the current checkpoint: the time at which its memtable was frozen or, if
@@ -80,7 +80,7 @@ impl Writer {
             store,
             log,
             clock,
-            additions: RecentIncrements::default(),
+            increments: RecentIncrements::default(),
             buffer_usage: 0,
             checkpoint_began: clock::now(),
             resumed_at: clock::now(),
@@ -195,7 +195,8 @@ impl Writer {
                     prepared,
                     synced,
                 } => {
-                    let write = ClientWrite { key: &key, intent: &intent, now_ms, fresh_actor };
+                    let write =
+                        CoordinatedWrite { key: &key, intent: &intent, now_ms, fresh_actor };
                     let done = match fallback_for {
                         None => self.coordinate(store, batch, write),
                         Some(primary) => self.coordinate_as_fallback(store, batch, primary, write),
@@ -224,7 +225,8 @@ impl Writer {
                     batch.synced.push(synced);
                     let mut results = Vec::with_capacity(writes.len());
                     for (key, intent, fresh_actor) in writes {
-                        let write = ClientWrite { key: &key, intent: &intent, now_ms, fresh_actor };
+                        let write =
+                            CoordinatedWrite { key: &key, intent: &intent, now_ms, fresh_actor };
                         match self.coordinate(store, batch, write) {
                             Err(stopped) if !matches!(stopped, StoreError::Refused(_)) => {
                                 let _ = prepared.send(Err(stopped.clone()));
@@ -235,11 +237,11 @@ impl Writer {
                     }
                     let _ = prepared.send(Ok(results)); // the caller may have stopped waiting
                 }
-                Job::Merge { objects, is_repair: is_repair_merge, synced } => {
+                Job::Merge { objects, kind, synced } => {
                     batch.synced.push(synced);
                     for (key, object) in objects {
-                        self.additions.record_increments_from(&object);
-                        merge_object(store, batch, &key, &object, is_repair_merge)?;
+                        self.increments.record_increments_from(&object);
+                        merge_object(store, batch, &key, &object, kind)?;
                     }
                 }
                 Job::MergeOutline { key, outline, merged, synced } => {
@@ -343,9 +345,9 @@ impl Writer {
             entry.into_database_entry(LogLocation { segment, offset: offset + within })
         });
         let written: Vec<Entry> = written.collect();
-        let mut recent = store.memtables.write();
-        written.into_iter().for_each(|entry| recent.active.insert(entry));
-        drop(recent);
+        let mut memtables = store.memtables.write();
+        written.into_iter().for_each(|entry| memtables.active.insert(entry));
+        drop(memtables);
         store.changes.report(&mut batch.changed);
         retire::queue_candidates(store, batch.retirement_candidates.drain(..));
         for (keys, more) in store.keys.iter().zip(batch.keys) {
@@ -366,9 +368,9 @@ impl Writer {
         &mut self,
         store: &StoreInner,
         batch: &mut Batch,
-        write: ClientWrite<'_>,
+        write: CoordinatedWrite<'_>,
     ) -> Result<PreparedWrite, StoreError> {
-        let ClientWrite { key, intent, now_ms, .. } = write;
+        let CoordinatedWrite { key, intent, now_ms, .. } = write;
         let stored_key = Bytes::from(record::build_stored_key(key));
         let without_values = |pointer_record: &PointerRecord| pointer_record.base_for_write(intent);
         let local = batch.current_object(store, &stored_key, without_values)?;
@@ -394,9 +396,9 @@ impl Writer {
         store: &StoreInner,
         batch: &mut Batch,
         primary: Uid,
-        write: ClientWrite<'_>,
+        write: CoordinatedWrite<'_>,
     ) -> Result<PreparedWrite, StoreError> {
-        let ClientWrite { key, intent, now_ms, .. } = write;
+        let CoordinatedWrite { key, intent, now_ms, .. } = write;
         let hint_key = hint_totals::encode_hint_key(primary, &record::build_stored_key(key));
         let hint = batch.latest_record(store, Namespace::Hints, &hint_key)?;
         let local = hint.and_then(|bytes| record::decode(&hint_key, bytes).ok());
@@ -411,16 +413,16 @@ impl Writer {
     fn apply_client_write(
         &mut self,
         batch: &mut Batch,
-        write: ClientWrite<'_>,
+        write: CoordinatedWrite<'_>,
         local: Option<Object>,
         incarnation: Incarnation,
     ) -> Result<AppliedWrite, StoreError> {
-        let ClientWrite { key, intent, now_ms, fresh_actor } = write;
+        let CoordinatedWrite { key, intent, now_ms, fresh_actor } = write;
         let dot_source = DotSource { incarnation, clock: &mut self.clock, now_ms, fresh_actor };
         let checksum = |number: &[u8]| record::compute_value_checksum(key.bytes(), Some(number));
         let done = match intent.action {
             WriteAction::Add(by) => {
-                self.additions.coordinate(local, intent, by, checksum, dot_source)?
+                self.increments.coordinate(local, intent, by, checksum, dot_source)?
             }
             WriteAction::Write | WriteAction::Touch => {
                 Object::coordinate(local, intent, dot_source)?
@@ -500,9 +502,9 @@ impl Writer {
             Err(error) => notify_all(waiters, &Err(error)),
             Ok(segments) => {
                 (self.buffer_usage, self.checkpoint_began) = (0, clock::now());
-                let mut recent = store.memtables.write();
-                recent.frozen = Some(Arc::new(std::mem::take(&mut recent.active)));
-                drop(recent);
+                let mut memtables = store.memtables.write();
+                memtables.frozen = Some(Arc::new(std::mem::take(&mut memtables.active)));
+                drop(memtables);
                 store.first_active_segment.store(self.log.active_segment(), Ordering::Release);
                 checkpoint.segments = Some(segments);
                 checkpoint.keys = store.key_counts();
