@@ -11,6 +11,7 @@ use super::step::{
 };
 use parking_lot::Mutex;
 use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use tests::process::{Cluster, run_ok};
 use tests::rng::{Rng, choose_test_seed};
 
@@ -52,7 +53,15 @@ fn every_response_matches_the_reference_model() {
     let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.address.clone()).collect();
     std::thread::scope(|scope| {
         for _ in 0..workers {
-            scope.spawn(|| run_worker(&spec, Clients::connect(&addresses), &progress, operations));
+            scope.spawn(|| {
+                let work =
+                    || run_worker(&spec, Clients::connect(&addresses), &progress, operations);
+                // Stop the other workers, which could otherwise run for hours.
+                if let Err(panic) = catch_unwind(AssertUnwindSafe(work)) {
+                    progress.lock().failure.get_or_insert_default();
+                    resume_unwind(panic);
+                }
+            });
         }
     });
     let progress = progress.into_inner();

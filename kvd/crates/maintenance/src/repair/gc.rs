@@ -28,6 +28,7 @@ use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_storage::{RecordState, Store};
+use proto::format::counted;
 use proto::v1::{
     GcCall, GcReply, GcRequest, GcView, Level, ReapAnswer, ReapCall, ReapSay, Tombstone, answer,
     call,
@@ -148,7 +149,9 @@ impl TombstoneCollector {
                 view.error = outcome.err().unwrap_or_default();
             }
             if reaped > 0 {
-                self.node.events.add(Level::Ok, format!("collected {reaped} tombstones"));
+                self.node
+                    .events
+                    .add(Level::Ok, format!("collected {}", counted(reaped, "tombstone")));
             }
         }
     }

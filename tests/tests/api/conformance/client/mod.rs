@@ -16,13 +16,16 @@ use proto::v1::change::Change;
 use proto::v1::replica_answer::Verdict;
 use proto::v1::{
     self, ApplyPlanRequest, DeleteRequest, GcRequest, GetRequest, LocateRequest, MakePlanRequest,
-    OpState, OpsRequest, PutRequest, ReadCopyRequest,
+    OpState, OpsRequest, PutRequest, ReadCopyRequest, RepairRequest,
 };
 use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
 use tests::http::Connection;
 use tests::{WAIT_TIMEOUT, eventually, time};
+
+/// How long to wait for a tombstone that only some replicas have removed before starting a repair.
+const PARTIAL_COLLECTION_TIMEOUT: Duration = Duration::from_secs(15);
 use tokio::runtime::Runtime;
 use tonic::Code;
 
@@ -202,7 +205,21 @@ impl Clients {
             let copies = copy.unwrap().into_inner().copies;
             copies.is_empty() || (keeps_expired && copies.iter().any(|it| !it.tombstone))
         };
-        eventually("the tombstone to be collected", || replicas.iter().all(is_gone).then_some(()));
+        let mut repair_at = time::now() + PARTIAL_COLLECTION_TIMEOUT;
+        eventually(
+            &format!("the tombstone of {:?} in {} to be collected", read.key, read.keyspace),
+            || {
+                let gone = replicas.iter().filter(|node| is_gone(node)).count();
+                // Another worker's layout change can interrupt the removal. The remaining copies then wait
+                // for anti-entropy, which by default runs only every ten minutes.
+                if (1..replicas.len()).contains(&gone) && time::now() >= repair_at {
+                    let repair = RepairRequest { start: true, ..RepairRequest::default() };
+                    self.runtime.block_on(self.grpc[0].admin().repair(repair)).unwrap();
+                    repair_at = time::now() + PARTIAL_COLLECTION_TIMEOUT;
+                }
+                (gone == replicas.len()).then_some(())
+            },
+        );
     }
 
     /// Applies a change to a keyspace through `node`, and waits until the operation is complete.
