@@ -54,7 +54,7 @@ pub(crate) struct ForwardAttempt {
     pub(crate) id: Option<ForwardingId>,
     /// Whether an earlier attempt may have been applied.
     pub(crate) is_retry: bool,
-    /// Whether a fallback may coordinate the write because every replica has failed to.
+    /// Whether a fallback may coordinate the write because every replica has failed to do so.
     pub(crate) bypasses_replicas: bool,
     /// The session request ID shared by all attempts of a linearizable write.
     pub(crate) session: Option<RequestId>,

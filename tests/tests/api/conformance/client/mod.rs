@@ -23,11 +23,11 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tests::http::Connection;
 use tests::{WAIT_TIMEOUT, eventually, time};
+use tokio::runtime::Runtime;
+use tonic::Code;
 
 /// How long to wait for a tombstone that only some replicas have removed before starting a repair.
 const PARTIAL_COLLECTION_TIMEOUT: Duration = Duration::from_secs(15);
-use tokio::runtime::Runtime;
-use tonic::Code;
 
 /// The request timeout. It is long enough that requests to a healthy cluster do not time out on a
 /// busy machine.
