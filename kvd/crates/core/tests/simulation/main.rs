@@ -7,3 +7,7 @@ mod objects;
 mod rereplication;
 mod settlement;
 mod transitions;
+
+/// With the system allocator, the simulations spend about 15% of their CPU time on allocation.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
