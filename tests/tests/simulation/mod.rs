@@ -27,6 +27,7 @@ mod quotas;
 mod ranks;
 mod redis;
 mod regions;
+mod repeated_puts;
 mod reports;
 mod rereplication;
 mod scale;

@@ -18,7 +18,8 @@ use proto::v1::{self, GetRequest};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum time that a put or delete waits for a best-effort read-before-write.
+/// Maximum time that a put or delete waits for a best-effort read-before-write, so that a frozen
+/// replica delays it only briefly.
 const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The options of a read-before-write. The default is a best-effort read of one region's quorum.
@@ -32,6 +33,8 @@ struct ReadOptions {
     is_each: bool,
     /// Whether the write fails if the read does.
     is_required: bool,
+    /// Overrides the default timeout.
+    timeout: Option<Duration>,
 }
 
 impl ValidatedWrite {
@@ -94,12 +97,13 @@ impl ValidatedWrite {
         // An increment needs no other region, because it sees every earlier increment at `each`.
         let is_each =
             self.consistency == Consistency::Each && self.intent.action == WriteAction::Touch;
-        let options = ReadOptions { r, durable_on: majority, is_each, is_required };
+        let options =
+            ReadOptions { r, durable_on: majority, is_each, is_required, ..ReadOptions::default() };
         self.read_into_intent(node, lease, options).await
     }
 
-    /// Reads the key from every reachable replica. Used when a value has expired locally, to check
-    /// whether its TTL was extended on another replica.
+    /// Reads the key from every reachable replica. Another replica may have extended the TTL of a
+    /// value that has expired locally, or deleted the value that a put repeats.
     pub(super) async fn read_from_reachable_replicas(
         &mut self,
         node: &Arc<Node>,
@@ -121,10 +125,25 @@ impl ValidatedWrite {
             incomplete.map(|it| reachable(&it.members)).min().unwrap_or(keyspace.quorum_n());
         let can_read_each = keyspace.is_regional() && each_r > 0;
         let r = reachable(&replica_sets.read).clamp(1, self.quorum.n);
+        let overlapping_r = keyspace.quorum_n().saturating_sub(keyspace.w) + 1;
+        let can_overlap_writes = overlapping_r <= if keyspace.is_regional() { each_r } else { r };
         let options = ReadOptions { r: Some(r), ..ReadOptions::default() };
         self.read_into_intent(node, lease, options).await?;
         if can_read_each && self.needs_wider_read() {
             let options = ReadOptions { r: Some(each_r), is_each: true, ..ReadOptions::default() };
+            self.read_into_intent(node, lease, options).await?;
+        }
+        // Unless the read overlaps every write quorum, a repeated put stores its value again, which
+        // changes its version and expiry. Replicas that are merely slow must not cause that.
+        let is_unverified = self.is_put() && self.is_repeated() && self.needs_wider_read();
+        let halfway = self.started + (self.deadline - self.started) / 2;
+        if is_unverified && can_overlap_writes && clock::now() < halfway {
+            let options = ReadOptions {
+                r: Some(overlapping_r),
+                is_each: true,
+                timeout: Some(halfway - clock::now()),
+                ..ReadOptions::default()
+            };
             self.read_into_intent(node, lease, options).await?;
         }
         Ok(())
@@ -136,13 +155,29 @@ impl ValidatedWrite {
         let Some(ReplicaRead { merged, coverage }) = self.intent.read.as_deref() else {
             return false;
         };
-        let is_repeated = !self.intent.is_retry
-            && merged.siblings().values().any(|it| it.request == self.intent.record.request);
         self.intent.action == WriteAction::Write
             && *coverage == ReadCoverage::Partial
-            && (is_repeated
+            && (self.is_repeated()
                 || merged.metadata().has_holes()
                 || merged.expired_siblings(clock::now_ms()).len() > EXPIRED_KEPT)
+    }
+
+    /// Returns whether the read found the write's request ID. An attempt that is marked as a retry is
+    /// deduplicated by its write ID instead.
+    fn is_repeated(&self) -> bool {
+        let Some(ReplicaRead { merged, .. }) = self.intent.read.as_deref() else { return false };
+        !self.intent.is_retry
+            && merged.siblings().values().any(|it| it.request == self.intent.record.request)
+    }
+
+    /// Returns the timeout of a read-before-write, which leaves half of the remaining time for the write.
+    fn default_read_timeout(&self) -> Duration {
+        let half = self.deadline.saturating_duration_since(clock::now()) / 2;
+        if self.intent.action == WriteAction::Write {
+            half.min(OPTIONAL_READ_TIMEOUT + self.cluster.links.longest_round_trip())
+        } else {
+            half
+        }
     }
 
     /// Reads the key and attaches the result to the pending write.
@@ -150,14 +185,9 @@ impl ValidatedWrite {
         &mut self,
         node: &Arc<Node>,
         lease: &ReadLease,
-        ReadOptions { r, durable_on, is_each, is_required }: ReadOptions,
+        ReadOptions { r, durable_on, is_each, is_required, timeout }: ReadOptions,
     ) -> Result<(), Failure> {
-        // Leave the other half of the time for the write.
-        let mut timeout = self.deadline.saturating_duration_since(clock::now()) / 2;
-        if self.intent.action == WriteAction::Write {
-            let round_trip = self.cluster.links.longest_round_trip();
-            timeout = timeout.min(OPTIONAL_READ_TIMEOUT + round_trip);
-        }
+        let timeout = timeout.unwrap_or_else(|| self.default_read_timeout());
         let is_each = is_each && self.cluster.keyspace(&self.keyspace)?.is_regional();
         let request = GetRequest {
             keyspace: self.keyspace.clone(),
@@ -170,7 +200,7 @@ impl ValidatedWrite {
         };
         let started = clock::now();
         let read = || get::read_before_write(node, &request, durable_on, is_required, started);
-        let read = match lease.run(started + timeout, read).await {
+        let mut read = match lease.run(started + timeout, read).await {
             Ok(read) => read,
             Err(failure) if is_required => return Err(errors::read_before_write_failed(failure)),
             Err(_) => ReplicaRead { merged: Object::default(), coverage: ReadCoverage::Partial },
@@ -178,6 +208,10 @@ impl ValidatedWrite {
         // The coordinator's own copy may be missing from the read, and must not keep a value alive alone.
         if durable_on.is_some() && !read.merged.has_value(clock::now_ms()) {
             return Err(errors::touch_requires_one_value(self.key.bytes(), 0));
+        }
+        // An earlier read may have received a response that this one missed.
+        if let Some(earlier) = &self.intent.read {
+            read.merged.merge(&earlier.merged);
         }
         self.intent.read = Some(Box::new(read));
         Ok(())

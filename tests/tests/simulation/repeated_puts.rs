@@ -1,0 +1,143 @@
+//! Tests the deduplication of a put that repeats a request ID while replicas are slow or unreachable.
+
+use super::{Simulation, ip_of, make_keyspace, parse_regions};
+use proto::v1::{GetRequest, Keyspace, Mode, PutManyRequest, PutRequest, Sibling, put_outcome};
+use std::time::Duration;
+use tests::rng::choose_test_seed;
+use tests::time;
+
+const KEYSPACE: &str = "carts";
+
+/// A response delay that exceeds the timeout of a best-effort read-before-write.
+const SLOW_RESPONSE: Duration = Duration::from_millis(700);
+
+#[derive(Clone, Copy, Debug)]
+enum Call {
+    Single,
+    Batch,
+}
+
+/// A key whose value was stored on all replicas by a put with a request ID.
+struct StoredPut<'a> {
+    simulation: &'a Simulation,
+    request: PutRequest,
+    /// The key's replicas, followed by its fallbacks.
+    nodes: Vec<usize>,
+}
+
+impl<'a> StoredPut<'a> {
+    fn new(simulation: &'a Simulation, key: &str) -> Self {
+        let request = PutRequest {
+            keyspace: KEYSPACE.into(),
+            key: key.to_owned().into(),
+            value: "apples".into(),
+            request_id: vec![7; 16].into(),
+            ttl_ms: Some(3_600_000),
+            ..Default::default()
+        };
+        let put = Self { simulation, request, nodes: simulation.preference_list(KEYSPACE, key) };
+        put.send(Call::Single, put.nodes[0]);
+        time::sleep(Duration::from_secs(1)); // a repeated put would now set a later expiry
+        put
+    }
+
+    fn send(&self, call: Call, via: usize) {
+        let (mut kv, request) = (self.simulation.client(via).kv(), self.request.clone());
+        match call {
+            Call::Single => _ = self.simulation.block_on(kv.put(request)).unwrap(),
+            Call::Batch => {
+                let batch = PutManyRequest { timeout_ms: request.timeout_ms, puts: vec![request] };
+                let reply = self.simulation.block_on(kv.put_many(batch)).unwrap().into_inner();
+                let outcome = &reply.outcomes[0].outcome;
+                assert!(matches!(outcome, Some(put_outcome::Outcome::Stored(_))), "{outcome:?}");
+            }
+        }
+    }
+
+    /// Heals the network, and returns the key's only value.
+    fn heal_and_read(&self) -> Sibling {
+        self.simulation.network.heal();
+        time::sleep(Duration::from_secs(10)); // delayed messages arrive
+        self.simulation.wait_until_healed();
+        let PutRequest { keyspace, key, .. } = self.request.clone();
+        let get = GetRequest { keyspace, key, r: Some(3), ..Default::default() };
+        let reply = self.simulation.block_on(self.simulation.client(self.nodes[0]).kv().get(get));
+        let [only] = reply.unwrap().into_inner().siblings.try_into().unwrap();
+        only
+    }
+}
+
+fn start(regions: &[&str], keyspace: Keyspace) -> Simulation {
+    let round_trip = Duration::from_millis(10);
+    let simulation = Simulation::start_in_regions(regions, round_trip, choose_test_seed(), &[]);
+    simulation.wait_until_level_is_active();
+    simulation.create_keyspaces([keyspace]);
+    simulation
+}
+
+/// Repeats a put while the responses from the nodes that `select_slow` returns are delayed.
+fn check_slow_replicas(simulation: &Simulation, select_slow: impl Fn(&[usize]) -> Vec<usize>) {
+    for call in [Call::Single, Call::Batch] {
+        let mut put = StoredPut::new(simulation, &format!("{call:?}"));
+        put.request.timeout_ms = 5_000;
+        let (before, coordinator) = (put.heal_and_read(), put.nodes[0]);
+        for slow in select_slow(&put.nodes) {
+            simulation.network.delay(ip_of(slow), ip_of(coordinator), SLOW_RESPONSE);
+        }
+        put.send(call, coordinator);
+        let after = put.heal_and_read();
+        assert_eq!(
+            (after.dot, after.expires_at_ms),
+            (before.dot, before.expires_at_ms),
+            "{call:?}"
+        );
+    }
+}
+
+#[test]
+fn slow_replicas_do_not_prevent_deduplication_in_a_sloppy_keyspace() {
+    let simulation = start(&[""; 5], make_keyspace(KEYSPACE, Mode::Sloppy));
+    check_slow_replicas(&simulation, |nodes| nodes[1..3].to_vec());
+}
+
+#[test]
+fn slow_replicas_do_not_prevent_deduplication_in_a_strict_keyspace() {
+    let simulation = start(&[""; 5], make_keyspace(KEYSPACE, Mode::Strict));
+    check_slow_replicas(&simulation, |nodes| nodes[1..3].to_vec());
+}
+
+#[test]
+fn slow_region_does_not_prevent_deduplication() {
+    let (regions, sloppy) = (parse_regions("eu=3,us=3"), make_keyspace(KEYSPACE, Mode::Sloppy));
+    let keyspace = Keyspace { n: 0, r: 0, w: 0, regions, ..sloppy };
+    let simulation = start(&["eu", "eu", "eu", "us", "us", "us"], keyspace);
+    check_slow_replicas(&simulation, |nodes| {
+        Vec::from_iter((0..6).filter(|it| it / 3 != nodes[0] / 3))
+    });
+}
+
+#[test]
+fn one_frozen_replica_delays_a_repeated_put_only_briefly() {
+    let simulation = start(&[""; 5], make_keyspace(KEYSPACE, Mode::Sloppy));
+    let mut put = StoredPut::new(&simulation, "key");
+    put.request.timeout_ms = 5_000;
+    let before = put.heal_and_read();
+    simulation.isolate(&put.nodes[2..3]);
+    let started = time::now();
+    put.send(Call::Single, put.nodes[0]);
+    assert!(time::now() - started < SLOW_RESPONSE);
+    assert_eq!(put.heal_and_read().dot, before.dot);
+}
+
+#[test]
+fn repeated_put_succeeds_in_a_sloppy_keyspace_if_the_other_replicas_are_frozen() {
+    let simulation = start(&[""; 5], make_keyspace(KEYSPACE, Mode::Sloppy));
+    for call in [Call::Single, Call::Batch] {
+        for via in [0, 4] {
+            let put = StoredPut::new(&simulation, &format!("{call:?} {via}"));
+            simulation.isolate(&put.nodes[1..3]);
+            put.send(call, put.nodes[via]);
+            assert_eq!(put.heal_and_read().value, "apples");
+        }
+    }
+}
