@@ -123,7 +123,8 @@ fn size_limit_is_exceeded_by_at_most_three_seconds_of_writes() {
 
     simulation.crash(4);
     for key in 0..stored / 2 {
-        simulation.block_on(keyspace.delete(key.to_string())).unwrap();
+        // Unlike `delete`, this sends a context, so the library can retry it on another node.
+        simulation.block_on(keyspace.update(key.to_string(), |_| None::<Vec<u8>>)).unwrap();
     }
     eventually("the keyspace to accept puts", || simulation.put(0, "k", "new", None).ok());
 }
