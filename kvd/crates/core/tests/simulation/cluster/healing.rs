@@ -128,10 +128,9 @@ impl Sim {
     /// Returns whether all members have the same layout history and no layout transition is in
     /// progress.
     fn has_converged(&self) -> bool {
-        let up = self.nodes.iter().filter(|node| node.is_up).map(|node| &node.history);
-        // A node that was removed and has left may never learn the final layout.
-        let newest = up.max_by_key(|history| (history.is_settled(), history.head().depth()));
-        let newest = newest.expect("at least one node should be up");
+        let up = (0..NODES).filter(|at| self.nodes[*at].is_up);
+        let newest = self.find_newest_history(up).expect("at least one node should be up");
+        let newest = &self.nodes[newest].history;
         // A concurrent change may have reverted the removal of a dead node.
         let is_converged = |member: &Member| {
             let node = &self.nodes[node_index(member.uid)];
@@ -142,18 +141,19 @@ impl Sim {
         newest.head().members().iter().all(is_converged) && newest.is_settled()
     }
 
+    /// Returns the node that has the newest layout history. Members take precedence, because a node
+    /// that has left may have the final layout but no longer receives later acknowledgements.
+    fn find_newest_history(&self, nodes: impl IntoIterator<Item = usize>) -> Option<usize> {
+        nodes.into_iter().max_by_key(|at| {
+            let history = &self.nodes[*at].history;
+            let is_member = history.head().member(uid_for_node(*at)).is_some();
+            (history.is_settled(), history.head().depth(), is_member)
+        })
+    }
+
     /// Checks that every read quorum includes every acknowledged write.
     fn check_acked_writes_are_replicated(&mut self) {
-        let Some(at) = self.active_nodes().into_iter().max_by_key(|at| {
-            let head = self.nodes[*at].history.head();
-            (
-                self.nodes[*at].history.is_settled(),
-                head.depth(),
-                head.member(uid_for_node(*at)).is_some(),
-            )
-        }) else {
-            return;
-        };
+        let Some(at) = self.find_newest_history(self.active_nodes()) else { return };
         let history = Arc::clone(&self.nodes[at].history);
         self.stats.layouts +=
             history.settled().values().map(|it| it.past.len() as u64).sum::<u64>();
