@@ -108,8 +108,8 @@ async fn create(
             .why(format!("its mapping is: {}", format_map_command(current)))
             .state("nothing was changed")
             .advice(format!(
-                "choose another number, or replace the mapping\n{}",
-                format_map_command(&mapping)
+                "choose another number, or remove the mapping first\nkvctl redis unmap {}",
+                mapping.number
             )));
     }
     let mut changes = vec![ChangeKind::MapRedisDatabase(mapping)];

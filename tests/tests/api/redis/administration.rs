@@ -10,7 +10,10 @@ use tests::topology::assert_exit_code;
 #[test]
 fn created_database_shares_scripts_and_reports_its_keys() {
     let mut cluster = start_cluster(&[(LAST_WRITE_WINS, "")]);
-    assert_exit_code(&run(cluster.kvctl(&["redis", "create", "0", "app", "--yes"])), 2);
+    let taken = run(cluster.kvctl(&["redis", "create", "0", "app", "--yes"]));
+    assert_exit_code(&taken, 2);
+    // `redis map` would fail, because the keyspace does not exist yet.
+    assert!(to_string_lossy(&taken.stderr).contains("kvctl redis unmap 0"), "{taken:?}");
     let create = || run(cluster.kvctl(&["redis", "create", "3", "app", "--yes"]));
     let output = eventually("the database to be created", || {
         Some(create()).filter(|it| it.status.success())
