@@ -281,6 +281,7 @@ fn sample_counter() -> Object {
             uses_metadata: true,
             skew_repair: None,
             read: None,
+            can_read_quorum: false,
             is_retry: false,
             is_duplicate: false,
             uses_holes: false,

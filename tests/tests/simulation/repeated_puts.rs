@@ -1,7 +1,10 @@
 //! Tests the deduplication of a put that repeats a request ID while replicas are slow or unreachable.
 
 use super::{Simulation, ip_of, make_keyspace, parse_regions};
-use proto::v1::{GetRequest, Keyspace, Mode, PutManyRequest, PutRequest, Sibling, put_outcome};
+use proto::v1::{
+    Consistency, ErrorCode, GetRequest, Keyspace, Mode, PutManyRequest, PutRequest, Sibling,
+    put_outcome,
+};
 use std::time::Duration;
 use tests::rng::choose_test_seed;
 use tests::time;
@@ -42,14 +45,23 @@ impl<'a> StoredPut<'a> {
     }
 
     fn send(&self, call: Call, via: usize) {
+        assert_eq!(self.try_send(call, via), Ok(()), "{call:?} via {via}");
+    }
+
+    fn try_send(&self, call: Call, via: usize) -> Result<(), ErrorCode> {
         let (mut kv, request) = (self.simulation.client(via).kv(), self.request.clone());
         match call {
-            Call::Single => _ = self.simulation.block_on(kv.put(request)).unwrap(),
+            Call::Single => match self.simulation.block_on(kv.put(request)) {
+                Ok(_) => Ok(()),
+                Err(status) => Err(proto::error::detail(&status).unwrap().code()),
+            },
             Call::Batch => {
                 let batch = PutManyRequest { timeout_ms: request.timeout_ms, puts: vec![request] };
-                let reply = self.simulation.block_on(kv.put_many(batch)).unwrap().into_inner();
-                let outcome = &reply.outcomes[0].outcome;
-                assert!(matches!(outcome, Some(put_outcome::Outcome::Stored(_))), "{outcome:?}");
+                let mut reply = self.simulation.block_on(kv.put_many(batch)).unwrap().into_inner();
+                match reply.outcomes.remove(0).outcome.unwrap() {
+                    put_outcome::Outcome::Stored(_) => Ok(()),
+                    put_outcome::Outcome::Failed(detail) => Err(detail.code()),
+                }
             }
         }
     }
@@ -73,6 +85,16 @@ fn start(regions: &[&str], keyspace: Keyspace) -> Simulation {
     simulation.wait_until_level_is_active();
     simulation.create_keyspaces([keyspace]);
     simulation
+}
+
+fn start_in_two_regions(mode: Mode) -> Simulation {
+    let regions = parse_regions("eu=3,us=3");
+    let keyspace = Keyspace { n: 0, r: 0, w: 0, regions, ..make_keyspace(KEYSPACE, mode) };
+    start(&["eu", "eu", "eu", "us", "us", "us"], keyspace)
+}
+
+fn other_region(node: usize) -> Vec<usize> {
+    Vec::from_iter((0..6).filter(|it| it / 3 != node / 3))
 }
 
 /// Repeats a put while the responses from the nodes that `select_slow` returns are delayed.
@@ -108,12 +130,7 @@ fn slow_replicas_do_not_prevent_deduplication_in_a_strict_keyspace() {
 
 #[test]
 fn slow_region_does_not_prevent_deduplication() {
-    let (regions, sloppy) = (parse_regions("eu=3,us=3"), make_keyspace(KEYSPACE, Mode::Sloppy));
-    let keyspace = Keyspace { n: 0, r: 0, w: 0, regions, ..sloppy };
-    let simulation = start(&["eu", "eu", "eu", "us", "us", "us"], keyspace);
-    check_slow_replicas(&simulation, |nodes| {
-        Vec::from_iter((0..6).filter(|it| it / 3 != nodes[0] / 3))
-    });
+    check_slow_replicas(&start_in_two_regions(Mode::Sloppy), |nodes| other_region(nodes[0]));
 }
 
 #[test]
@@ -140,4 +157,46 @@ fn repeated_put_succeeds_in_a_sloppy_keyspace_if_the_other_replicas_are_frozen()
             assert_eq!(put.heal_and_read().value, "apples");
         }
     }
+}
+
+#[test]
+fn repeated_put_fails_in_a_strict_keyspace_without_a_read_quorum() {
+    let simulation = start(&[""; 5], make_keyspace(KEYSPACE, Mode::Strict));
+    for call in [Call::Single, Call::Batch] {
+        for via in [0, 4] {
+            let put = StoredPut::new(&simulation, &format!("{call:?} {via}"));
+            let before = put.heal_and_read();
+            put.nodes[1..3].iter().for_each(|frozen| simulation.isolate(&[*frozen]));
+            assert!(put.try_send(call, put.nodes[via]).is_err());
+            let after = put.heal_and_read();
+            assert_eq!(after.expires_at_ms, before.expires_at_ms, "{call:?} via {via}");
+            assert_eq!(after.dot, before.dot, "{call:?} via {via}");
+        }
+    }
+}
+
+#[test]
+fn repeated_put_succeeds_in_a_strict_keyspace_whose_quorums_do_not_overlap() {
+    let simulation =
+        start(&[""; 5], Keyspace { r: 1, w: 1, ..make_keyspace(KEYSPACE, Mode::Strict) });
+    let put = StoredPut::new(&simulation, "key");
+    simulation.isolate(&put.nodes[2..3]);
+    put.send(Call::Single, put.nodes[0]);
+    assert_eq!(put.heal_and_read().value, "apples");
+}
+
+#[test]
+fn repeated_put_needs_a_remote_region_only_at_consistency_each() {
+    let simulation = start_in_two_regions(Mode::Strict);
+    let mut put = StoredPut::new(&simulation, "key");
+    let (before, coordinator) = (put.heal_and_read(), put.nodes[0]);
+    simulation.isolate(&other_region(coordinator));
+    put.request.consistency = Consistency::Each.into();
+    assert_eq!(put.try_send(Call::Single, coordinator), Err(ErrorCode::QuorumUnmet));
+    assert_eq!(put.heal_and_read().dot, before.dot);
+
+    simulation.isolate(&other_region(coordinator));
+    put.request.consistency = Consistency::Local.into();
+    put.send(Call::Single, coordinator);
+    assert_eq!(put.heal_and_read().value, "apples");
 }

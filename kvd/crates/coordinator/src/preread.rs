@@ -10,7 +10,7 @@ use kvd_core::id::Uid;
 use kvd_core::placement::layout::Mode;
 use kvd_core::placement::preference::{ReplicaSets, compute_replica_sets};
 use kvd_core::placement::region::Consistency;
-use kvd_core::version::object::{EXPIRED_KEPT, Object, ReadCoverage, ReplicaRead, WriteAction};
+use kvd_core::version::object::{Object, ReadCoverage, ReplicaRead, WriteAction};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::read_memory::{self, ReadLease, UNRESERVED_BYTES_MAX};
 use kvd_runtime::clock;
@@ -18,8 +18,8 @@ use proto::v1::{self, GetRequest};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum time that a put or delete waits for a best-effort read-before-write, so that a frozen
-/// replica delays it only briefly.
+/// Default timeout of a best-effort read-before-write, excluding the round-trip time. It is short,
+/// so that a frozen replica delays a put or delete only briefly.
 const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The options of a read-before-write. The default is a best-effort read of one region's quorum.
@@ -35,6 +35,14 @@ struct ReadOptions {
     is_required: bool,
     /// Overrides the default timeout.
     timeout: Option<Duration>,
+}
+
+/// The largest read quorums that the reachable replicas of a key can meet.
+struct ReachableReplicas {
+    /// The quorum at the write's own consistency level.
+    local: u8,
+    /// The quorum at `each`, if the keyspace is regional.
+    in_each_region: Option<u8>,
 }
 
 impl ValidatedWrite {
@@ -61,7 +69,7 @@ impl ValidatedWrite {
         &self,
         node: &Arc<Node>,
     ) -> Result<Option<Bytes>, Failure> {
-        let time = self.deadline.saturating_duration_since(clock::now()) / 2;
+        let time = self.half_of_remaining_time();
         let is_each_delete = !self.is_put() && self.needs_each_region();
         let get = GetRequest {
             keyspace: self.keyspace.clone(),
@@ -110,6 +118,60 @@ impl ValidatedWrite {
         lease: &ReadLease,
         replica_sets: &ReplicaSets,
     ) -> Result<(), Failure> {
+        let reachable = self.count_reachable(node, replica_sets)?;
+        let options = ReadOptions { r: Some(reachable.local), ..ReadOptions::default() };
+        self.read_into_intent(node, lease, options).await?;
+        if let Some(r) = reachable.in_each_region.filter(|r| *r > 0)
+            && self.intent.needs_wider_read(clock::now_ms())
+        {
+            let options = ReadOptions { r: Some(r), is_each: true, ..ReadOptions::default() };
+            self.read_into_intent(node, lease, options).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for a read that overlaps every write quorum, so that a repeated put can be deduplicated.
+    /// If the read fails, so does a put that relies on strict, overlapping quorums. In all other
+    /// cases, the value is stored again.
+    pub(super) async fn read_overlapping_quorum(
+        &mut self,
+        node: &Arc<Node>,
+        lease: &ReadLease,
+        replica_sets: &ReplicaSets,
+    ) -> Result<(), Failure> {
+        self.intent.can_read_quorum = false;
+        let keyspace = self.cluster.keyspace(&self.keyspace)?;
+        let is_required = keyspace.has_overlapping_quorums()
+            && self.mode == Mode::Strict
+            && (!keyspace.is_regional() || self.consistency == Consistency::Each);
+        let options = ReadOptions { is_each: true, is_required, ..ReadOptions::default() };
+        if is_required {
+            let timeout = Some(self.half_of_remaining_time());
+            self.read_into_intent(node, lease, ReadOptions { timeout, ..options }).await?;
+            // During a layout transition, the primaries include replicas that are not read, so a
+            // successful quorum read can be classified as partial.
+            let read = self.intent.read.as_mut();
+            if let Some(read) = read.filter(|it| it.coverage == ReadCoverage::Partial) {
+                read.coverage = ReadCoverage::Quorum;
+            }
+            return Ok(());
+        }
+        let (r, reachable) = (keyspace.overlapping_r(), self.count_reachable(node, replica_sets)?);
+        // The write needs the other half of the timeout to replace frozen replicas with fallbacks.
+        let halfway = self.started + (self.deadline - self.started) / 2;
+        let timeout = halfway.saturating_duration_since(clock::now());
+        if r > reachable.in_each_region.unwrap_or(reachable.local) || timeout.is_zero() {
+            return Ok(());
+        }
+        let options = ReadOptions { r: Some(r), timeout: Some(timeout), ..options };
+        self.read_into_intent(node, lease, options).await
+    }
+
+    fn count_reachable(
+        &self,
+        node: &Node,
+        replica_sets: &ReplicaSets,
+    ) -> Result<ReachableReplicas, Failure> {
         let reachable = |replicas: &[Uid]| {
             replicas.iter().filter(|uid| **uid == node.uid || self.is_reachable(**uid)).count()
                 as u8
@@ -123,56 +185,19 @@ impl ValidatedWrite {
             regions.iter().filter(|it| usize::from(reachable(&it.members)) < it.members.len());
         let each_r =
             incomplete.map(|it| reachable(&it.members)).min().unwrap_or(keyspace.quorum_n());
-        let can_read_each = keyspace.is_regional() && each_r > 0;
-        let r = reachable(&replica_sets.read).clamp(1, self.quorum.n);
-        let overlapping_r = keyspace.quorum_n().saturating_sub(keyspace.w) + 1;
-        let can_overlap_writes = overlapping_r <= if keyspace.is_regional() { each_r } else { r };
-        let options = ReadOptions { r: Some(r), ..ReadOptions::default() };
-        self.read_into_intent(node, lease, options).await?;
-        if can_read_each && self.needs_wider_read() {
-            let options = ReadOptions { r: Some(each_r), is_each: true, ..ReadOptions::default() };
-            self.read_into_intent(node, lease, options).await?;
-        }
-        // Unless the read overlaps every write quorum, a repeated put stores its value again, which
-        // changes its version and expiry. Replicas that are merely slow must not cause that.
-        let is_unverified = self.is_put() && self.is_repeated() && self.needs_wider_read();
-        let halfway = self.started + (self.deadline - self.started) / 2;
-        if is_unverified && can_overlap_writes && clock::now() < halfway {
-            let options = ReadOptions {
-                r: Some(overlapping_r),
-                is_each: true,
-                timeout: Some(halfway - clock::now()),
-                ..ReadOptions::default()
-            };
-            self.read_into_intent(node, lease, options).await?;
-        }
-        Ok(())
+        Ok(ReachableReplicas {
+            local: reachable(&replica_sets.read).clamp(1, self.quorum.n),
+            in_each_region: keyspace.is_regional().then_some(each_r),
+        })
     }
 
-    /// Returns whether more replicas must be read to remove expired values, or to deduplicate a put by
-    /// its request ID. That can be slow, so it waits until several expired values have accumulated.
-    pub(super) fn needs_wider_read(&self) -> bool {
-        let Some(ReplicaRead { merged, coverage }) = self.intent.read.as_deref() else {
-            return false;
-        };
-        self.intent.action == WriteAction::Write
-            && *coverage == ReadCoverage::Partial
-            && (self.is_repeated()
-                || merged.metadata().has_holes()
-                || merged.expired_siblings(clock::now_ms()).len() > EXPIRED_KEPT)
-    }
-
-    /// Returns whether the read found the write's request ID. An attempt that is marked as a retry is
-    /// deduplicated by its write ID instead.
-    fn is_repeated(&self) -> bool {
-        let Some(ReplicaRead { merged, .. }) = self.intent.read.as_deref() else { return false };
-        !self.intent.is_retry
-            && merged.siblings().values().any(|it| it.request == self.intent.record.request)
+    fn half_of_remaining_time(&self) -> Duration {
+        self.deadline.saturating_duration_since(clock::now()) / 2
     }
 
     /// Returns the timeout of a read-before-write, which leaves half of the remaining time for the write.
     fn default_read_timeout(&self) -> Duration {
-        let half = self.deadline.saturating_duration_since(clock::now()) / 2;
+        let half = self.half_of_remaining_time();
         if self.intent.action == WriteAction::Write {
             half.min(OPTIONAL_READ_TIMEOUT + self.cluster.links.longest_round_trip())
         } else {
@@ -200,7 +225,7 @@ impl ValidatedWrite {
         };
         let started = clock::now();
         let read = || get::read_before_write(node, &request, durable_on, is_required, started);
-        let mut read = match lease.run(started + timeout, read).await {
+        let read = match lease.run(started + timeout, read).await {
             Ok(read) => read,
             Err(failure) if is_required => return Err(errors::read_before_write_failed(failure)),
             Err(_) => ReplicaRead { merged: Object::default(), coverage: ReadCoverage::Partial },
@@ -209,11 +234,7 @@ impl ValidatedWrite {
         if durable_on.is_some() && !read.merged.has_value(clock::now_ms()) {
             return Err(errors::touch_requires_one_value(self.key.bytes(), 0));
         }
-        // An earlier read may have received a response that this one missed.
-        if let Some(earlier) = &self.intent.read {
-            read.merged.merge(&earlier.merged);
-        }
-        self.intent.read = Some(Box::new(read));
+        self.intent.add_read(read);
         Ok(())
     }
 }

@@ -1,10 +1,11 @@
 //! The stages of a single-key write, in the order in which they run:
 //!
-//! 1. [`prepare`] validates the write, and pins the versions that it replaces.
+//! 1. [`prepare`] validates the write, and reads the causal context if the client sent none.
 //! 2. [`route`] chooses the coordinator, and [forwards](forward) the write if that is another node.
 //!    Only a replica or a fallback has an actor ID with which to version the write.
 //! 3. [`coordinate_locally`] applies the write to the local store, and replicates it.
-//! 4. [`finish`] repeats a write that lost to a fast clock, and adds the retry details to an error.
+//! 4. [`finish`] retries an LWW write that lost because of clock skew, and adds the retry details
+//!    to an error.
 //!
 //! A linearizable keyspace uses [`register`] instead.
 
@@ -216,7 +217,7 @@ async fn coordinate_locally(
     write.reserve_siblings(node, &lease).await?;
     if write.intent.needs_replica_read() {
         Box::pin(write.read_from_quorum(node, &lease)).await?;
-        if write.needs_wider_read() {
+        if write.intent.needs_wider_read(clock::now_ms()) {
             Box::pin(write.read_from_reachable_replicas(node, &lease, &replica_sets)).await?;
         }
     }
@@ -236,9 +237,12 @@ async fn coordinate_locally(
         };
         match response.map_err(|_| errors::storage_writer_exited())? {
             Ok(prepared) => break (prepared, synced),
-            // Only an intent without a read is rejected this way, so the loop repeats at most once.
+            // Each of these reads prevents its rejection from recurring, so the loop is bounded.
             Err(StoreError::Refused(WriteRejection::NeedsRead)) => {
                 Box::pin(write.read_from_reachable_replicas(node, &lease, &replica_sets)).await?;
+            }
+            Err(StoreError::Refused(WriteRejection::NeedsQuorumRead)) => {
+                Box::pin(write.read_overlapping_quorum(node, &lease, &replica_sets)).await?;
             }
             Err(StoreError::Refused(WriteRejection::NotOneValue(values))) => {
                 return Err(errors::touch_requires_one_value(write.key.bytes(), values));

@@ -160,6 +160,7 @@ impl ClientWrite {
             uses_metadata: node.has_feature(Feature::ObjectMetadata),
             skew_repair: crate::ttl::permit_skew_repair(node, &keyspace, action),
             read: None,
+            can_read_quorum: true,
             is_retry,
             is_duplicate: precedence.attempt.is_retry,
             uses_holes: node.has_feature(Feature::ReceiptsAndHoles),

@@ -10,7 +10,7 @@ use kvd_core::health::safety::{
     compute_joint_stop_impact, compute_quorum_availability, compute_stop_impact_by_node,
 };
 use kvd_core::placement::history::History;
-use kvd_core::placement::layout::{Change, Keyspace, Layout, Mode};
+use kvd_core::placement::layout::{Change, Keyspace, Layout};
 use kvd_net::errors::{self, Failure};
 use proto::v1::{GetSafetyRequest, NodeSafety, QuorumMeaning, SafetyReply, SetKeyspace};
 use std::collections::BTreeMap;
@@ -128,6 +128,6 @@ fn evaluate_quorum_settings(
         puts_fail: meaning.puts_fail,
         gets_survive: meaning.get_fault_tolerance.into(),
         puts_survive: meaning.put_fault_tolerance.into(),
-        overlaps: keyspace.r + keyspace.w > keyspace.quorum_n() && keyspace.mode == Mode::Strict,
+        overlaps: keyspace.has_overlapping_quorums(),
     })
 }

@@ -99,7 +99,9 @@ pub fn write_rejected(rejection: &WriteRejection) -> Failure {
             "get the key and send a new write if necessary; run `kvctl gc status` to find the \
              nodes that block the confirmation",
         ),
-        WriteRejection::NeedsRead => (ErrorCode::Overloaded, "retry the write"),
+        WriteRejection::NeedsRead | WriteRejection::NeedsQuorumRead => {
+            (ErrorCode::Overloaded, "retry the write")
+        }
     };
     let mut detail = new_failure(code, "the write was rejected", rejection.to_string());
     detail.advice = advice.into();

@@ -137,6 +137,16 @@ impl Keyspace {
         self.regions.as_slice().len() > 1 && !self.is_global
     }
 
+    /// Returns the smallest read quorum that overlaps every write quorum, which is N - W + 1.
+    pub fn overlapping_r(&self) -> u8 {
+        self.quorum_n().saturating_sub(self.w) + 1
+    }
+
+    /// Returns whether a read quorum always includes the writes that were acknowledged in its region.
+    pub fn has_overlapping_quorums(&self) -> bool {
+        self.mode == Mode::Strict && self.r >= self.overlapping_r()
+    }
+
     /// Returns the number of replicas that R and W refer to. For a regional keyspace, this is the
     /// largest number of replicas in one region.
     pub fn quorum_n(&self) -> u8 {

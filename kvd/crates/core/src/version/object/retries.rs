@@ -229,6 +229,33 @@ mod tests {
     }
 
     #[test]
+    fn repeated_put_asks_for_a_quorum_read_before_it_replaces_its_value() {
+        let put = intent(&Clock::new(), Some("v"), 1);
+        let first = apply(&Object::default(), &put, 1, 1000);
+        let repeat = |reads: &[(&Object, ReadCoverage)], can_read_quorum| {
+            let mut again = WriteIntent { uses_metadata: true, can_read_quorum, ..put.clone() };
+            again.record.attempt_tag = None;
+            for (merged, coverage) in reads {
+                again.add_read(ReplicaRead { merged: (*merged).clone(), coverage: *coverage });
+            }
+            let clock = &mut HybridClock::resume(Counter::default());
+            let (incarnation, fresh_actor) = (Incarnation(0), Actor(3));
+            let source = DotSource { incarnation, clock, now_ms: 1200, fresh_actor };
+            let applied = Object::coordinate(Some(first.clone()), &again, source)?;
+            Ok(first.siblings().contains_key(&applied.dot))
+        };
+        // The read can even lack the coordinator's own copy.
+        let failed = (&Object::default(), ReadCoverage::Partial);
+        let quorum = (&first, ReadCoverage::Quorum);
+        assert_eq!(repeat(&[failed], true), Err(WriteRejection::NeedsQuorumRead));
+        assert_eq!(repeat(&[failed, quorum], false), Ok(true));
+        assert_eq!(repeat(&[failed, failed], false), Ok(false));
+
+        let deleted = apply(&first, &intent(first.clock(), None, 2), 2, 1100);
+        assert_eq!(repeat(&[(&deleted, ReadCoverage::Partial), quorum], false), Ok(false));
+    }
+
+    #[test]
     fn repeated_put_survives_if_the_coordinator_cannot_learn_of_the_delete() {
         let (empty, put) = (Object::default(), intent(&Clock::new(), Some("v"), 1));
         let first = apply(&empty, &put, 1, 1000);

@@ -39,6 +39,9 @@ pub struct WriteIntent {
     /// The result of reading the key's replicas before this write, if the coordinator performed
     /// such a read.
     pub read: Option<Box<ReplicaRead>>,
+    /// Whether the coordinator can still attempt a quorum read. If it cannot, a repeated put with a
+    /// partial read is stored again.
+    pub can_read_quorum: bool,
     /// Whether an earlier attempt of the put that the record's tag identifies may have been applied.
     pub is_retry: bool,
     /// Whether the same attempt was already forwarded to a coordinator that may have applied it.
@@ -68,7 +71,7 @@ pub struct ReplicaRead {
 }
 
 /// The completeness of the replica read that precedes a write. It determines which touches (TTL
-/// updates) the read is guaranteed to include.
+/// updates) the read is guaranteed to include, and whether a repeated put can be deduplicated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadCoverage {
     /// Every replica responded. The read includes all touches (TTL updates), because every touch is
@@ -106,6 +109,7 @@ impl WriteIntent {
             uses_metadata: false,
             skew_repair: None,
             read: None,
+            can_read_quorum: false,
             is_retry: false,
             is_duplicate: false,
             uses_holes: false,
@@ -119,6 +123,33 @@ impl WriteIntent {
         self.action != WriteAction::Write
             || self.record.is_later_attempt()
             || (is_abridged && self.record.rank.is_none())
+    }
+
+    /// Returns whether more replicas must be read to remove expired values, or to deduplicate a put by
+    /// its request ID. A wider read can be slow, so a few expired values do not trigger one.
+    pub fn needs_wider_read(&self, now_ms: u64) -> bool {
+        let Some(ReplicaRead { merged, .. }) = self.read.as_deref() else { return false };
+        // An attempt that is marked as a retry is deduplicated by its write ID instead.
+        let is_repeated =
+            !self.is_retry && merged.siblings.values().any(|it| it.request == self.record.request);
+        self.action == WriteAction::Write
+            && self.has_partial_read()
+            && (is_repeated
+                || merged.metadata.has_holes()
+                || merged.expired_siblings(now_ms).len() > EXPIRED_KEPT)
+    }
+
+    /// Attaches the result of a read. It is merged with the previous read, which may have received a
+    /// response that this one missed.
+    pub fn add_read(&mut self, mut read: ReplicaRead) {
+        if let Some(previous) = &self.read {
+            read.merged.merge(&previous.merged);
+        }
+        self.read = Some(Box::new(read));
+    }
+
+    fn has_partial_read(&self) -> bool {
+        self.read.as_ref().is_some_and(|it| it.coverage == ReadCoverage::Partial)
     }
 
     /// Returns the approximate memory use of the write, in bytes.
@@ -230,6 +261,12 @@ pub enum WriteRejection {
          expiry time or a delete that the coordinator has missed"
     )]
     NeedsRead,
+    /// The put repeats a request ID, and too few replicas responded to deduplicate it.
+    #[error(
+        "this put repeats a request ID, and too few replicas have responded to rule out a delete \
+         of the earlier attempt"
+    )]
+    NeedsQuorumRead,
 }
 
 impl Object {
@@ -259,14 +296,17 @@ impl Object {
             if !is_ranked && intent.uses_metadata && intent.read.is_none() {
                 return Err(WriteRejection::NeedsRead);
             }
-            // The read is best effort. If it may have missed that delete, the value gets a new dot.
-            let is_partial =
-                intent.read.as_ref().is_some_and(|it| it.coverage == ReadCoverage::Partial);
+            let is_partial = intent.has_partial_read();
             let tag = object.siblings.get(&dot).and_then(|it| it.attempt_tag);
             let is_same_write = tag.is_some() && tag == intent.record.attempt_tag;
             if is_ranked || is_same_write || !(is_partial || object.lacks_versions_in(intent)) {
                 object.record_retry(dot, intent);
                 return Ok(AppliedWrite { object, dot, ceiling: None });
+            }
+            // A delete that the read missed would not cover a new dot. However, a new dot restarts
+            // the TTL and undoes any touch, so try a quorum read first.
+            if is_partial && intent.can_read_quorum && intent.record.value.is_some() {
+                return Err(WriteRejection::NeedsQuorumRead);
             }
             if !object.metadata.is_adopted(dot) {
                 object.siblings.remove(&dot);

@@ -111,6 +111,7 @@ fn make_intent(
         uses_metadata: true,
         skew_repair: None,
         read: Some(Box::new(read)),
+        can_read_quorum: false,
         is_retry: false,
         is_duplicate: false,
         uses_holes: true,
