@@ -18,6 +18,7 @@ use kvd_net::errors::Failure;
 use kvd_runtime::sync::Mutex;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::identity::DirectoryError;
+use proto::format::counted;
 use proto::v1::{
     Level, PairCheck, PairView, RepairCall, RepairReply, RepairRequest, RepairView, answer, call,
 };
@@ -292,8 +293,8 @@ impl RepairScheduler {
             pair.view.repaired_last
         });
         if repaired > 0 {
-            node.events
-                .add(Level::Ok, format!("anti-entropy with {name} repaired {repaired} keys"));
+            let keys = counted(repaired, "key");
+            node.events.add(Level::Ok, format!("anti-entropy with {name} repaired {keys}"));
         }
         if rebuilt > 0 {
             tracing::warn!(peer = name, leaves = rebuilt, "rebuilt incorrect Merkle tree leaves");
