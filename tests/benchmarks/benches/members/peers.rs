@@ -63,7 +63,9 @@ impl Peers {
         let spares = [members.remove(size), members.remove(size)];
         let keyspace = v1::Keyspace { name: DEFAULT_KEYSPACE.into(), n: 3, ..Default::default() };
         let keyspace = keyspace_from_wire(keyspace, None).unwrap();
+        // The daemon would otherwise propose a layout of its own to start the ordered chain.
         let layout = Layout::genesis(CLUSTER_NAME, members, keyspace).unwrap();
+        let layout = layout.into_ordered().unwrap();
         let script = Arc::new(Script::new(daemon, down, layout));
         for listener in addresses.listeners {
             runtime.spawn(links::listen(Arc::clone(&script), listener));

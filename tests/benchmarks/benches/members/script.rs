@@ -98,6 +98,7 @@ impl Script {
             start: Some(v1::NodeStart { count: 1, incarnation, ..Default::default() }),
             layout_id: id_field(snapshot.history.head().id().to_bytes()),
             layout_depth: snapshot.history.head().depth(),
+            is_ordered: true,
             to_uid: id_field(self.daemon.to_bytes()),
             history: snapshot.digest,
             protocol_level: Level::NEWEST.0,
@@ -173,6 +174,8 @@ impl Script {
                 let sums = vec![Bytes::from_static(&[0; 16]); call.spans.len()];
                 Answer::Tree(v1::TreeAnswer { sums, ..Default::default() })
             }
+            // The daemon is the only proposer, so a voter has no reason to reject a ballot.
+            Call::Vote(_) => Answer::Vote(Default::default()),
             Call::Digests(_) => Answer::Digests(Default::default()),
             Call::Scan(_) => Answer::Scan(Default::default()),
             Call::Prove(_) => Answer::Prove(Default::default()),
