@@ -1,9 +1,11 @@
 //! Tests the deduplication of a put that repeats a request ID while replicas are slow or unreachable.
 
+use super::admin::wrap;
 use super::{Simulation, ip_of, make_keyspace, parse_regions};
+use kvd_core::placement::preference::compute_replica_sets;
 use proto::v1::{
-    Consistency, ErrorCode, GetRequest, Keyspace, Mode, PutManyRequest, PutRequest, Sibling,
-    put_outcome,
+    Consistency, ErrorCode, ErrorDetail, GetRequest, Keyspace, Mode, OpsAction, OpsRequest,
+    PutManyRequest, PutRequest, Scope, Sibling, change, put_outcome,
 };
 use std::time::Duration;
 use tests::rng::choose_test_seed;
@@ -48,19 +50,19 @@ impl<'a> StoredPut<'a> {
         assert_eq!(self.try_send(call, via), Ok(()), "{call:?} via {via}");
     }
 
-    fn try_send(&self, call: Call, via: usize) -> Result<(), ErrorCode> {
+    fn try_send(&self, call: Call, via: usize) -> Result<(), Box<ErrorDetail>> {
         let (mut kv, request) = (self.simulation.client(via).kv(), self.request.clone());
         match call {
             Call::Single => match self.simulation.block_on(kv.put(request)) {
                 Ok(_) => Ok(()),
-                Err(status) => Err(proto::error::detail(&status).unwrap().code()),
+                Err(status) => Err(proto::error::detail(&status).unwrap().into()),
             },
             Call::Batch => {
                 let batch = PutManyRequest { timeout_ms: request.timeout_ms, puts: vec![request] };
                 let mut reply = self.simulation.block_on(kv.put_many(batch)).unwrap().into_inner();
                 match reply.outcomes.remove(0).outcome.unwrap() {
                     put_outcome::Outcome::Stored(_) => Ok(()),
-                    put_outcome::Outcome::Failed(detail) => Err(detail.code()),
+                    put_outcome::Outcome::Failed(detail) => Err(detail.into()),
                 }
             }
         }
@@ -159,20 +161,65 @@ fn repeated_put_succeeds_in_a_sloppy_keyspace_if_the_other_replicas_are_frozen()
     }
 }
 
-#[test]
-fn repeated_put_fails_in_a_strict_keyspace_without_a_read_quorum() {
-    let simulation = start(&[""; 5], make_keyspace(KEYSPACE, Mode::Strict));
+/// Repeats a put in a strict keyspace on five nodes, while two of its three replicas are frozen.
+fn check_failure_without_a_read_quorum(simulation: &Simulation) {
     for call in [Call::Single, Call::Batch] {
         for via in [0, 4] {
-            let put = StoredPut::new(&simulation, &format!("{call:?} {via}"));
+            let put = StoredPut::new(simulation, &format!("{call:?} {via}"));
             let before = put.heal_and_read();
             put.nodes[1..3].iter().for_each(|frozen| simulation.isolate(&[*frozen]));
-            assert!(put.try_send(call, put.nodes[via]).is_err());
+            let error = put.try_send(call, put.nodes[via]).unwrap_err();
+            assert_eq!(error.code(), ErrorCode::QuorumUnmet, "{error:?}");
+            assert!(error.state.contains("an earlier attempt"), "{error:?}");
+            assert!(!error.advice.contains("lower R"), "{error:?}");
             let after = put.heal_and_read();
             assert_eq!(after.expires_at_ms, before.expires_at_ms, "{call:?} via {via}");
             assert_eq!(after.dot, before.dot, "{call:?} via {via}");
         }
     }
+}
+
+#[test]
+fn repeated_put_fails_in_a_strict_keyspace_without_a_read_quorum() {
+    check_failure_without_a_read_quorum(&start(&[""; 5], make_keyspace(KEYSPACE, Mode::Strict)));
+}
+
+#[test]
+fn repeated_put_fails_in_a_global_keyspace_without_a_read_quorum() {
+    let (regions, scope) = (parse_regions("eu=2,us=1"), Scope::Global.into());
+    let keyspace = Keyspace { regions, scope, ..make_keyspace(KEYSPACE, Mode::Strict) };
+    check_failure_without_a_read_quorum(&start(&["eu", "eu", "eu", "us", "us"], keyspace));
+}
+
+#[test]
+fn repeated_put_fails_without_a_read_quorum_during_an_upgrade() {
+    let simulation = Simulation::start(5, choose_test_seed(), &["--protocol-level-max", "9"]);
+    simulation.wait_until_level_is_active();
+    simulation.create_keyspaces([make_keyspace(KEYSPACE, Mode::Strict)]);
+    check_failure_without_a_read_quorum(&simulation);
+}
+
+#[test]
+fn strict_quorum_deduplicates_a_put_while_its_key_is_rebalanced() {
+    let mut simulation = start(&[""; 3], make_keyspace(KEYSPACE, Mode::Strict));
+    let pause = OpsRequest { action: OpsAction::Pause.into(), ..Default::default() };
+    simulation.block_on(simulation.client(0).admin().ops(pause)).unwrap();
+    let add = wrap(change::Change::Add(simulation.start_blank_node()));
+    simulation.apply(vec![add], &[]).unwrap();
+    let is_moving = |name: &String| {
+        let (key, cluster) = (simulation.stored_key(KEYSPACE, name), simulation.node(0).cluster());
+        let sets =
+            compute_replica_sets(&cluster.unwrap().history, key.keyspace(), key.token(), None);
+        sets.unwrap().primaries.len() == 4
+    };
+    let key =
+        tests::eventually("a key to move", || (0..20).map(|it| it.to_string()).find(is_moving));
+    let put = StoredPut::new(&simulation, &key);
+    let before = put.heal_and_read();
+    simulation.isolate(&[2]);
+    put.send(Call::Single, 0);
+    assert_eq!(put.heal_and_read().dot, before.dot);
+    assert!(is_moving(&key));
 }
 
 #[test]
@@ -192,7 +239,7 @@ fn repeated_put_needs_a_remote_region_only_at_consistency_each() {
     let (before, coordinator) = (put.heal_and_read(), put.nodes[0]);
     simulation.isolate(&other_region(coordinator));
     put.request.consistency = Consistency::Each.into();
-    assert_eq!(put.try_send(Call::Single, coordinator), Err(ErrorCode::QuorumUnmet));
+    assert_eq!(put.try_send(Call::Single, coordinator).unwrap_err().code(), ErrorCode::QuorumUnmet);
     assert_eq!(put.heal_and_read().dot, before.dot);
 
     simulation.isolate(&other_region(coordinator));

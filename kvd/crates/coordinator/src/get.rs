@@ -16,17 +16,18 @@ use kvd_cluster::replica::{
     OutlineOrCopy, ReplicaCopy, ReplicaTarget, WritePayload, is_layout_error, merge_local,
     read_hints, read_outline, write_remote,
 };
-use kvd_core::id::{LayoutId, Uid};
+use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::placement::layout::Mode;
-use kvd_core::placement::preference::{self, WriteSet};
+use kvd_core::placement::preference::{self, ReplicaSets};
+use kvd_core::quorum::coverage::classify_read;
 use kvd_core::quorum::read::{IneligibleReason, Read, ReadStep};
 use kvd_core::quorum::route;
 use kvd_core::quorum::sizes::Quorum;
 use kvd_core::quorum::value_source::{OutlineResponse, ValueSources};
 use kvd_core::small_map::SmallMap;
-use kvd_core::version::object::{ContextScope, Object, ReadCoverage, Record, ReplicaRead};
+use kvd_core::version::object::{ContextScope, Object, Record, ReplicaRead};
 use kvd_net::errors::{self, Failure, UnmetQuorum};
 use kvd_net::listener::read_memory::{self, ReadLease};
 use kvd_runtime::clock;
@@ -153,7 +154,8 @@ pub(super) async fn read_before_write(
     if !is_met && is_required {
         return Err(get.quorum_error());
     }
-    let read = ReplicaRead { merged: get.read.merged().clone(), coverage: get.coverage() };
+    let coverage = classify_read(&get.read, &get.replica_sets);
+    let read = ReplicaRead { merged: get.read.merged().clone(), coverage };
     get.finish_in_background();
     Ok(read)
 }
@@ -258,18 +260,10 @@ struct GetAttempt {
     node: Arc<Node>,
     cluster: Arc<Cluster>,
     key: Key,
-    /// The layout that determines which replicas are read.
-    read_layout: LayoutId,
+    replica_sets: ReplicaSets,
     /// The layouts that this attempt is based on.
     known: KnownLayouts,
-    primaries: Vec<Uid>,
     quorum: Quorum,
-    /// The write quorum of the replica set that is being read.
-    w: u8,
-    /// The replicas and the write quorum of each region, if the get reads several regions.
-    regions: Vec<WriteSet>,
-    /// Whether the key has replicas in regions that the get does not read.
-    has_remote_replicas: bool,
     /// The number of replicas that must store the merged object before a strict get returns.
     repair_first: Option<u8>,
     read: Read,
@@ -313,10 +307,9 @@ impl GetAttempt {
             &consistency,
         );
         let mut replica_sets = replica_sets.ok_or_else(errors::keyspace_dropped)?;
-        let regions = replica_sets.write[..replica_sets.read_by_region.len()].to_vec();
         if let Some(durable_on) = durable_on {
             replica_sets.w = replica_sets.w.max(durable_on);
-            for set in &mut replica_sets.write[..regions.len()] {
+            for set in &mut replica_sets.write[..replica_sets.read_by_region.len()] {
                 set.needed = set.needed.max(durable_on.min(set.members.len() as u8));
             }
         }
@@ -340,18 +333,15 @@ impl GetAttempt {
         })?;
         let (quorum, repair_first) = (spec.quorum, spec.blocking_repair);
         let (read, first) = Read::start(spec);
-        let known = KnownLayouts { newest: cluster.layout.id(), sets: replica_sets.origins.into() };
+        let sets = std::mem::take(&mut replica_sets.origins).into();
+        let known = KnownLayouts { newest: cluster.layout.id(), sets };
         Ok(Self {
             node: Arc::clone(node),
             known,
             cluster,
             key,
-            read_layout: replica_sets.read_layout,
-            primaries: replica_sets.primaries,
+            replica_sets,
             quorum,
-            w: replica_sets.w,
-            regions,
-            has_remote_replicas: !replica_sets.remote.is_empty(),
             repair_first,
             read,
             initial_steps: first,
@@ -370,7 +360,7 @@ impl GetAttempt {
         let mut end = self.execute_steps(steps);
         let delay = kvd_cluster::replica::selection::compute_hedge_delay(
             &self.cluster,
-            &self.primaries,
+            &self.replica_sets.primaries,
             Peer::read_latency_us,
         );
         // One timer for both the hedge and the deadline.
@@ -407,36 +397,6 @@ impl GetAttempt {
                 }
             };
             end = self.execute_steps(steps);
-        }
-    }
-
-    /// Returns how much of the key's replicas the responses so far cover.
-    fn coverage(&self) -> ReadCoverage {
-        if self.has_remote_replicas {
-            return ReadCoverage::Partial;
-        }
-        let all = ReadCoverage::from_responses(
-            self.read.eligible_responses(),
-            self.primaries.len(),
-            self.w,
-        );
-        let of_region = |WriteSet { members, needed }: &WriteSet| {
-            ReadCoverage::from_responses(
-                self.read.eligible_responses_among(members),
-                members.len(),
-                *needed,
-            )
-        };
-        let is_quorum = |region| of_region(region) != ReadCoverage::Partial;
-        // During a transition, the primaries include replicas that are not read.
-        let read: usize = self.regions.iter().map(|region| region.members.len()).sum();
-        match all {
-            all if all == ReadCoverage::All || self.regions.is_empty() => all,
-            // Each region acknowledges writes on its own, so the total count proves nothing.
-            _ if read == self.primaries.len() && self.regions.iter().all(is_quorum) => {
-                ReadCoverage::Quorum
-            }
-            _ => ReadCoverage::Partial,
         }
     }
 
@@ -576,8 +536,8 @@ impl GetAttempt {
     fn read_replica(&self, target: Uid, for_values: bool) -> BoxFuture<'static, ReplicaEvent> {
         let (node, cluster, key) =
             (Arc::clone(&self.node), Arc::clone(&self.cluster), self.key.clone());
-        let (deadline, is_primary) = (self.deadline, self.primaries.contains(&target));
-        let read_layout = Some(self.read_layout);
+        let (deadline, is_primary) = (self.deadline, self.replica_sets.primaries.contains(&target));
+        let read_layout = Some(self.replica_sets.read_layout);
         if !is_primary {
             return Box::pin(async move {
                 let sent_at = clock::now();
@@ -657,7 +617,7 @@ impl GetAttempt {
             replied: self.cluster.names_of(replied),
             missing: self
                 .cluster
-                .names_of(self.primaries.iter().filter(|uid| !replied.contains(uid))),
+                .names_of(self.replica_sets.primaries.iter().filter(|uid| !replied.contains(uid))),
             repaired: self.cluster.names_of(repaired),
             hinted: Vec::new(),
         }
@@ -693,7 +653,7 @@ impl GetAttempt {
                 repaired,
             }
         };
-        self.primaries.iter().map(answer).collect()
+        self.replica_sets.primaries.iter().map(answer).collect()
     }
 
     fn quorum_error(&self) -> Failure {
@@ -713,7 +673,7 @@ impl GetAttempt {
             verb: "get",
             key: self.key.bytes(),
             quorum: (
-                if self.regions.is_empty() { "R" } else { errors::EACH_REGION },
+                if self.replica_sets.read_by_region.is_empty() { "R" } else { errors::EACH_REGION },
                 self.quorum.needed,
             ),
             acks: self.cluster.names_of(self.read.copies().keys()),

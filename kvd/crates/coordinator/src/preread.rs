@@ -141,20 +141,12 @@ impl ValidatedWrite {
     ) -> Result<(), Failure> {
         self.intent.can_read_quorum = false;
         let keyspace = self.cluster.keyspace(&self.keyspace)?;
-        let is_required = keyspace.has_overlapping_quorums()
-            && self.mode == Mode::Strict
-            && (!keyspace.is_regional() || self.consistency == Consistency::Each);
-        let options = ReadOptions { is_each: true, is_required, ..ReadOptions::default() };
-        if is_required {
+        let options = ReadOptions { is_each: true, ..ReadOptions::default() };
+        if keyspace.guarantees_overlap(self.mode, &self.consistency) {
             let timeout = Some(self.half_of_remaining_time());
-            self.read_into_intent(node, lease, ReadOptions { timeout, ..options }).await?;
-            // During a layout transition, the primaries include replicas that are not read, so a
-            // successful quorum read can be classified as partial.
-            let read = self.intent.read.as_mut();
-            if let Some(read) = read.filter(|it| it.coverage == ReadCoverage::Partial) {
-                read.coverage = ReadCoverage::Quorum;
-            }
-            return Ok(());
+            let options = ReadOptions { is_required: true, timeout, ..options };
+            let read = self.read_into_intent(node, lease, options).await;
+            return read.map_err(errors::repeated_put_unconfirmed);
         }
         let (r, reachable) = (keyspace.overlapping_r(), self.count_reachable(node, replica_sets)?);
         // The write needs the other half of the timeout to replace frozen replicas with fallbacks.

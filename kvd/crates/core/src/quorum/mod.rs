@@ -8,12 +8,14 @@
 //! | [`mod@write`] | Puts and deletes |
 //! | [`forward`] | Retry policies for forwarded writes |
 //! | [`read`] | Single gets |
+//! | [`coverage`] | The completeness of a read-before-write |
 //! | [`read_many`] | Batch gets |
 //! | [`value_source`] | Selection of the replica that sends the values for a get |
 //! | [`scan`] | Merging of scan pages from several replicas |
 //! | [`pages`] | Selection of the replica that sends the values for a scan page |
 //! | [`prefetch`] | The number of partitions that a scan reads concurrently |
 
+pub mod coverage;
 pub mod forward;
 pub mod pages;
 pub mod prefetch;

@@ -89,6 +89,8 @@ pub struct Read {
     /// The replicas that reported corruption. Read repair sends them the merged object.
     corrupt: BTreeSet<Uid>,
     merged: Object,
+    /// The replicas that were added to `copies` during blocking repair. `merged` may lack their writes.
+    unmerged: BTreeSet<Uid>,
     repairing: BTreeSet<Uid>,
     repaired: BTreeSet<Uid>,
     /// The replica sets that must each store the merged object on a write quorum before the client
@@ -125,6 +127,7 @@ impl Read {
             ineligible: BTreeSet::new(),
             corrupt: BTreeSet::new(),
             merged: Object::default(),
+            unmerged: BTreeSet::new(),
             repairing: BTreeSet::new(),
             repaired: BTreeSet::new(),
             required_sets: Vec::new(),
@@ -166,7 +169,9 @@ impl Read {
         }
         // The merged object must not change during blocking repair, because the response must equal
         // what the replicas were sent.
-        if self.phase != Phase::BlockingRepair {
+        if self.phase == Phase::BlockingRepair {
+            self.unmerged.insert(from);
+        } else {
             self.merged.merge(&copy);
         }
         self.copies.insert(from, copy);
@@ -269,6 +274,7 @@ impl Read {
             return Vec::new();
         }
         if stored {
+            self.unmerged.extend((!self.copies.contains_key(&on)).then_some(on));
             self.copies.insert(on, self.merged.clone());
         }
         self.repair_until_quorum()
@@ -396,17 +402,20 @@ impl Read {
         steps
     }
 
-    /// Returns the number of responses from primary replicas whose data is known to be complete.
-    /// Responses from fallback nodes are not counted.
-    pub fn eligible_responses(&self) -> usize {
-        self.eligible_responses_among(&self.spec.order)
+    /// Returns the number of `replicas` whose complete copies are included in the merged object.
+    /// Fallback nodes are not counted.
+    pub(super) fn count_merged_responses(&self, replicas: &[Uid]) -> usize {
+        let counts = |uid: &&Uid| {
+            self.spec.order.contains(uid)
+                && !self.ineligible.contains(uid)
+                && !self.unmerged.contains(uid)
+        };
+        self.copies.keys().filter(counts).filter(|uid| replicas.contains(uid)).count()
     }
 
-    /// Returns the number of responses from `replicas` whose data is known to be complete.
-    pub fn eligible_responses_among(&self, replicas: &[Uid]) -> usize {
-        let is_eligible =
-            |uid: &&Uid| self.spec.order.contains(uid) && !self.ineligible.contains(uid);
-        self.copies.keys().filter(is_eligible).filter(|uid| replicas.contains(uid)).count()
+    /// Returns whether this is a strict get that has received R responses.
+    pub(super) fn has_strict_quorum(&self) -> bool {
+        self.spec.blocking_repair.is_some() && self.has_enough_responses()
     }
 
     /// Returns whether R nodes have responded, in every region that the get needs.
@@ -420,7 +429,8 @@ impl Read {
     /// quorums.
     fn is_quorum_met(&self) -> bool {
         self.has_enough_responses()
-            && (!self.merged.clock().is_empty() || self.eligible_responses() > 0)
+            && (!self.merged.clock().is_empty()
+                || self.count_merged_responses(&self.spec.order) > 0)
     }
 
     /// Returns the primary replicas whose stored object differs from the merged object.

@@ -6,11 +6,27 @@ use super::{
 };
 use proto::v1::{ErrorCode, Outcome, ReplicaAnswer};
 
+const WAIT_FOR_REPLICAS: &str = "retry when the replicas are available\nkvctl nodes list";
+
+fn advise_lower_quorum(name: &str) -> String {
+    format!("retry when the replicas are available, or use a lower {name}\nkvctl nodes list")
+}
+
 /// Converts the failure of a read-before-write into a write failure whose outcome is "not applied".
 pub fn read_before_write_failed(failure: Failure) -> Failure {
     let mut unseen = mark_not_applied(into_read_failure(failure));
     unseen.what = format!("failed to read the key before writing it: {}", unseen.what);
+    // A write cannot set R.
+    unseen.advice = unseen.advice.replace(&advise_lower_quorum("R"), WAIT_FOR_REPLICAS);
     unseen
+}
+
+/// Explains why a put that repeats a request ID needed the read that caused `failure`.
+pub fn repeated_put_unconfirmed(mut failure: Failure) -> Failure {
+    failure.state = "this attempt wrote no data; at least one replica stores an earlier attempt \
+                     with the same request ID"
+        .into();
+    failure
 }
 
 /// Returns the error for a delete that cannot determine whether the key exists. The replicas that
@@ -25,7 +41,7 @@ pub fn delete_quorum_unmet(key: &[u8]) -> Failure {
         message,
         "too few replicas responded, and no node that responded has the key",
     );
-    unknown.advice = "retry when the replicas are available\nkvctl nodes list".into();
+    unknown.advice = WAIT_FOR_REPLICAS.into();
     mark_not_applied(unknown)
 }
 
@@ -107,11 +123,9 @@ pub fn quorum_unmet(unmet: UnmetQuorum<'_>) -> Failure {
             "retry when every region is available\nkvctl regions list".into()
         }
         _ if proves_nothing || !is_set || needed <= 1 || matches!(verb, "add" | "touch") => {
-            "retry when the replicas are available\nkvctl nodes list".into()
+            WAIT_FOR_REPLICAS.into()
         }
-        _ => format!(
-            "retry when the replicas are available, or use a lower {name}\nkvctl nodes list"
-        ),
+        _ => advise_lower_quorum(name),
     };
     detail.outcome = outcome.unwrap_or_default().into();
     detail.acks = got as u32;
@@ -136,7 +150,7 @@ pub fn repair_quorum_unmet(
     let reason = "a strict get returns a value only after it is stored on a write quorum, which \
          guarantees that later gets also see it";
     let mut detail = new_failure(ErrorCode::QuorumUnmet, message, reason);
-    detail.advice = "retry when the replicas are available\nkvctl nodes list".into();
+    detail.advice = WAIT_FOR_REPLICAS.into();
     (detail.acks, detail.needed, detail.replicas) = (got as u32, w.into(), replicas);
     detail
 }
@@ -178,7 +192,7 @@ pub fn round_timed_out(key: &[u8]) -> Failure {
         message,
         "too few of the key's replicas responded in time",
     );
-    failure.advice = "retry when the replicas are available\nkvctl nodes list".into();
+    failure.advice = WAIT_FOR_REPLICAS.into();
     mark_not_applied(failure)
 }
 

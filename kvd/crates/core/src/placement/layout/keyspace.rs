@@ -147,6 +147,13 @@ impl Keyspace {
         self.mode == Mode::Strict && self.r >= self.overlapping_r()
     }
 
+    /// Returns whether a request with the given options relies on seeing every acknowledged write.
+    pub fn guarantees_overlap(&self, mode: Mode, consistency: &Consistency) -> bool {
+        self.has_overlapping_quorums()
+            && mode == Mode::Strict
+            && (!self.is_regional() || *consistency == Consistency::Each)
+    }
+
     /// Returns the number of replicas that R and W refer to. For a regional keyspace, this is the
     /// largest number of replicas in one region.
     pub fn quorum_n(&self) -> u8 {

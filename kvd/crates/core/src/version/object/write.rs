@@ -85,18 +85,6 @@ pub enum ReadCoverage {
     Partial,
 }
 
-impl ReadCoverage {
-    /// Classifies a read by how many replicas responded. `replicas` is the total number of
-    /// replicas, and `w` is the keyspace's write quorum.
-    pub fn from_responses(responded: usize, replicas: usize, w: u8) -> Self {
-        match responded {
-            _ if responded >= replicas => Self::All,
-            _ if responded + usize::from(w) > replicas => Self::Quorum,
-            _ => Self::Partial,
-        }
-    }
-}
-
 impl WriteIntent {
     /// Creates a put or delete for a cluster that does not use object metadata.
     pub fn new(context: Option<Clock>, record: Record) -> Self {
