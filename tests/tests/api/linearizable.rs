@@ -417,6 +417,7 @@ fn appends_are_linearizable_when_a_node_loses_its_data() {
 }
 
 #[test]
+#[ignore = "slow; .ci/release runs this test"]
 fn appends_are_linearizable_when_most_replicas_are_replaced() {
     check_appends_are_linearizable(&mut start_cluster(3), |cluster| {
         let_clients_run();

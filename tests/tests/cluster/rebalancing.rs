@@ -38,6 +38,7 @@ fn cluster_grows_from_three_to_five_nodes_in_one_plan() {
 }
 
 #[test(long)]
+#[ignore = "slow; .ci/release runs this test"]
 fn cluster_shrinks_from_five_to_three_and_removed_nodes_exit() {
     let mut scenario = Scenario::start(5);
     let client = scenario.cluster.client(0);
@@ -226,6 +227,7 @@ fn peers_learn_the_new_address_of_a_restarted_node() {
 }
 
 #[test(long, needs(NETWORK))]
+#[ignore = "slow; .ci/release runs this test"]
 fn plans_applied_on_both_sides_of_a_partition_both_take_effect() {
     net::with_private_network(|net| {
         let scenario =
@@ -262,6 +264,7 @@ fn plans_applied_on_both_sides_of_a_partition_both_take_effect() {
 }
 
 #[test(long)]
+#[ignore = "slow; .ci/release runs this test"]
 fn concurrently_applied_plans_are_never_silently_dropped() {
     let scenario = Scenario::start(4);
     let cluster = &scenario.cluster;

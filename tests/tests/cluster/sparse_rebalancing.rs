@@ -9,6 +9,7 @@ use tests::topology::{
 };
 
 #[test(long)]
+#[ignore = "slow; .ci/release runs this test"]
 fn cluster_grows_beyond_a_full_mesh_and_shrinks_again_under_load() {
     let cluster = Cluster::start_with(9, configure_fast_repair);
     wait_until_protocol_level_active(&cluster);

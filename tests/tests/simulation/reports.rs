@@ -76,6 +76,7 @@ fn assert_close(reported: f64, actual: f64, tolerance: f64) {
 }
 
 #[test]
+#[ignore = "slow; .ci/release runs this test"]
 fn plan_progress_and_eta_match_the_bytes_that_move() {
     let mut simulation = start_with_data();
     let changes = vec![wrap(Change::Add(simulation.start_blank_node()))];

@@ -213,6 +213,7 @@ impl Scenario {
 }
 
 #[test(long)]
+#[ignore = "slow; .ci/release runs this test"]
 fn cluster_survives_growth_a_rolling_restart_and_a_region_cut() {
     let seed = choose_test_seed();
     let mut scenario = Scenario::start(count_nodes(), seed);

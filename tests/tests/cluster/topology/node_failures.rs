@@ -41,6 +41,7 @@ fn permanently_failed_joining_node_can_be_removed() {
 }
 
 #[test(long)]
+#[ignore = "slow; .ci/release runs this test"]
 fn permanently_failed_source_replica_can_be_removed() {
     let mut scenario = start_throttled_scenario(3, Quorum::DEFAULT);
     let new = scenario.cluster.start_spare_node();
@@ -187,6 +188,7 @@ fn assert_all_keys_readable(cluster: &Cluster, count: usize) {
 /// Adds a node, then kills and restarts one of the transfer's source replicas during rebalancing.
 /// With R = N, gets of that replica's keys fail while it is down, but the others must be correct.
 #[test(long)]
+#[ignore = "slow; .ci/release runs this test"]
 fn join_survives_a_replica_crash_with_n2_r2_w1() {
     let mut scenario = start_throttled_scenario(3, Quorum { n: 2, r: 2, w: 1 });
     let new = scenario.cluster.start_spare_node();

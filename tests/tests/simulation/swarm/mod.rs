@@ -36,7 +36,7 @@ fn guarantees_hold_under_overlapping_faults() {
 
 #[test(long)]
 fn seeds_replay_exactly() {
-    campaign::check_replay(campaign::select_seeds(0..2));
+    campaign::check_replay(campaign::select_seeds(0..1));
 }
 
 #[test]

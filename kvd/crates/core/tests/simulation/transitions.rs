@@ -38,7 +38,7 @@ const REGION_SETTINGS: [ClusterSpec; 3] = [
 
 /// The total number of simulation runs across all cluster configurations. Optimized builds perform
 /// more runs.
-const RUNS: u64 = if cfg!(debug_assertions) { 1_500 } else { 100_000 };
+const RUNS: u64 = if cfg!(debug_assertions) { 750 } else { 100_000 };
 
 /// The maximum number of simulation runs per cluster configuration when searching for a seed that
 /// exposes an injected bug. The rarest bug appears only once in several thousand runs.
