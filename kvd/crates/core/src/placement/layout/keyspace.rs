@@ -147,7 +147,7 @@ impl Keyspace {
         self.mode == Mode::Strict && self.r >= self.overlapping_r()
     }
 
-    /// Returns whether a request with the given options relies on seeing every acknowledged write.
+    /// Returns whether the quorums of a request with these options overlap every write quorum.
     pub fn guarantees_overlap(&self, mode: Mode, consistency: &Consistency) -> bool {
         self.has_overlapping_quorums()
             && mode == Mode::Strict
