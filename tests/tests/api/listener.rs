@@ -194,15 +194,41 @@ fn head_response_has_no_body_on_any_path() {
     }
 }
 
-/// Sends a `/healthz` request on a keep-alive connection and reads the whole response.
 fn send_health_check(stream: &mut TcpStream) {
-    stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: kvd\r\n\r\n").unwrap();
+    send_health_check_in("HTTP/1.1", stream);
+}
+
+/// Sends a `/healthz` request on a keep-alive connection and returns the whole response.
+fn send_health_check_in(version: &str, stream: &mut TcpStream) -> String {
+    let request = format!("GET /healthz {version}\r\nhost: kvd\r\nconnection: keep-alive\r\n\r\n");
+    stream.write_all(request.as_bytes()).unwrap();
     let mut response = Vec::new();
     while !response.ends_with(b"\r\n\r\nok\n") {
         let mut byte = [0];
         stream.read_exact(&mut byte).expect("the connection should still be open");
         response.extend(byte);
     }
+    String::from_utf8(response).unwrap()
+}
+
+#[test]
+fn connection_in_use_is_not_closed_for_its_age_without_notice() {
+    let cluster =
+        Cluster::start_with(1, |node| node.env.push(("KVD_CONNECTION_AGE", "10s".into())));
+    let address = &cluster.nodes[0].address;
+    std::thread::scope(|scope| {
+        for version in ["HTTP/1.1", "HTTP/1.0"] {
+            scope.spawn(move || {
+                let mut stream = connect(address);
+                assert!(!send_health_check_in(version, &mut stream).contains("close"));
+                eventually("a response to announce that the connection will close", || {
+                    let response = send_health_check_in(version, &mut stream);
+                    response.contains("\r\nconnection: close\r\n").then_some(())
+                });
+                assert_eq!(stream.read(&mut [0]).unwrap(), 0);
+            });
+        }
+    });
 }
 
 #[test(long)]

@@ -9,7 +9,8 @@ use super::browser::BrowserPolicy;
 use super::request::{self, Handler};
 use crate::access::token::PresentedToken;
 use futures_util::{FutureExt, Stream, StreamExt};
-use http::Request;
+use http::header::CONNECTION;
+use http::{HeaderValue, Request, Response, Version};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -88,8 +89,15 @@ impl<H: Handler> Server<H> {
             // gRPC clients learn the level and the clock from the admin calls with which they discover
             // and probe nodes.
             let level = request.uri().path().starts_with("/kvd.v1.Admin/").then(&*active_level);
+            let version = request.version();
+            let is_last = version < Version::HTTP_2 && session.is_past_half_of_max_age();
             request::handle_request(handler.clone(), Arc::clone(&browsers), level, request)
-                .map(Ok::<_, Infallible>)
+                .map(move |mut response| {
+                    if is_last {
+                        close_after(&mut response, version);
+                    }
+                    Ok::<_, Infallible>(response)
+                })
                 .boxed()
         });
         let connection = http_connection_builder()
@@ -112,6 +120,16 @@ impl<H: Handler> Server<H> {
             drop(open);
         });
     }
+}
+
+/// Makes `response` the last one on its HTTP/1 connection.
+///
+/// HTTP/1 has no equivalent of GOAWAY. If the connection were closed between two requests at its
+/// maximum age, a request in transit would fail, and the client could not tell whether it took effect.
+fn close_after(response: &mut Response<Body>, request_version: Version) {
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    // hyper appends `keep-alive` to an HTTP/1.1 response if an HTTP/1.0 client requested it.
+    *response.version_mut() = request_version;
 }
 
 /// Spawns the tasks of HTTP/2 streams.

@@ -277,6 +277,12 @@ impl Session {
         self.active_ms.store(since, Ordering::Relaxed);
     }
 
+    /// Returns whether the connection is due for replacement. With the default maximum age, a
+    /// connection that has no further request reaches its idle timeout first.
+    pub(super) fn is_past_half_of_max_age(&self) -> bool {
+        self.opened.elapsed() >= self.age_max / 2
+    }
+
     fn check_interval(&self) -> Duration {
         match self.identity.is_none() && self.is_link.load(Ordering::Relaxed) {
             true => PLAINTEXT_LINK_CHECK_INTERVAL,
