@@ -12,12 +12,17 @@ use super::step::{
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::time::{Duration, Instant};
 use tests::process::{Cluster, run_ok};
 use tests::rng::{Rng, choose_test_seed};
 
 /// The maximum number of extra operations to run, beyond the configured count, to cover the
 /// remaining feature combinations. The test fails if any combination is still untested after that.
 const EXTRA_OPERATIONS_MAX: usize = 50_000;
+
+/// A node sends GOAWAY when a connection reaches its maximum age, and tonic does not resend a call
+/// that starts at that moment. The client libraries retry, but the workers must see every failure.
+const GRPC_RECONNECT_INTERVAL: Duration = Duration::from_secs(30);
 
 struct RunProgress {
     idle_keyspaces: VecDeque<Keyspace>,
@@ -96,7 +101,12 @@ fn repeated_loads_match_the_reference_model() {
 }
 
 fn run_worker(spec: &Spec, mut clients: Clients, progress: &Mutex<RunProgress>, operations: usize) {
+    let mut connected_at = Instant::now();
     loop {
+        if connected_at.elapsed() > GRPC_RECONNECT_INTERVAL {
+            clients.reconnect_grpc();
+            connected_at = Instant::now();
+        }
         let mut shared = progress.lock();
         let extra = if shared.untested.is_complete() { 0 } else { EXTRA_OPERATIONS_MAX };
         if shared.failure.is_some() || shared.operations >= operations + extra {

@@ -97,6 +97,13 @@ impl Clients {
         }
     }
 
+    pub(crate) fn reconnect_grpc(&mut self) {
+        for (client, address) in self.grpc.iter_mut().zip(&self.addresses) {
+            let connect = Client::connect(std::slice::from_ref(address), WAIT_TIMEOUT);
+            *client = self.runtime.block_on(connect).unwrap();
+        }
+    }
+
     pub(crate) fn use_library(&mut self, seed: &str) {
         let builder = kvd_client::Client::builder([seed]).timeout(WAIT_TIMEOUT);
         self.library = Some(self.runtime.block_on(builder.connect()).unwrap());
