@@ -221,14 +221,42 @@ fn connection_in_use_is_not_closed_for_its_age_without_notice() {
             scope.spawn(move || {
                 let mut stream = connect(address);
                 assert!(!send_health_check_in(version, &mut stream).contains("close"));
-                eventually("a response to announce that the connection will close", || {
-                    let response = send_health_check_in(version, &mut stream);
-                    response.contains("\r\nconnection: close\r\n").then_some(())
-                });
+                wait_for_close_announcement(version, &mut stream);
                 assert_eq!(stream.read(&mut [0]).unwrap(), 0);
             });
         }
     });
+}
+
+fn wait_for_close_announcement(version: &str, stream: &mut TcpStream) {
+    eventually("a response to announce that the connection will close", || {
+        send_health_check_in(version, stream).contains("\r\nconnection: close\r\n").then_some(())
+    });
+}
+
+#[test]
+fn pipelined_request_does_not_truncate_the_last_response() {
+    let cluster =
+        Cluster::start_with(1, |node| node.env.push(("KVD_CONNECTION_AGE", "16s".into())));
+    let address = &cluster.nodes[0].address;
+    let value = vec![b'v'; 1024 * 1024];
+    assert!(send_request(address, "PUT", KEY_PATH, &[], &value).status < 300);
+    let mut stream = connect(address);
+    send_health_check(&mut stream);
+    // Once a newer connection is past half of the maximum age, so is this one.
+    wait_for_close_announcement("HTTP/1.1", &mut connect(address));
+
+    stream.write_all(format!("GET {KEY_PATH} HTTP/1.1\r\nhost: kvd\r\n\r\n").as_bytes()).unwrap();
+    stream.peek(&mut [0]).unwrap();
+    // The request is larger than the server's first read, so part of it remains in the socket.
+    let body = "x".repeat(32 * 1024);
+    let head = format!("PUT {KEY_PATH} HTTP/1.1\r\nhost: kvd\r\ncontent-length: {}", body.len());
+    stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
+
+    let mut received = Vec::new();
+    stream.read_to_end(&mut received).expect("the connection should not be reset");
+    assert!(received.ends_with(&value), "the response was truncated");
+    assert!(send_get(address, KEY_PATH).body == value, "the unanswered put was applied");
 }
 
 #[test(long)]

@@ -90,10 +90,11 @@ impl<H: Handler> Server<H> {
             // and probe nodes.
             let level = request.uri().path().starts_with("/kvd.v1.Admin/").then(&*active_level);
             let version = request.version();
-            let is_last = version < Version::HTTP_2 && session.is_past_half_of_max_age();
+            let http1_session = (version < Version::HTTP_2).then(|| Arc::clone(&session));
             request::handle_request(handler.clone(), Arc::clone(&browsers), level, request)
                 .map(move |mut response| {
-                    if is_last {
+                    if let Some(session) = http1_session.filter(|it| it.is_past_half_of_max_age()) {
+                        session.record_close_announced();
                         close_after(&mut response, version);
                     }
                     Ok::<_, Infallible>(response)

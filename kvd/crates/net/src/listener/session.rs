@@ -14,11 +14,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tokio::time::{Instant, Sleep};
+use tokio::time::{Instant, Sleep, sleep};
 use tonic::transport::server::Connected;
 
 /// Time limit for receiving the first 24 bytes of a connection, which is the length of the HTTP/2
@@ -43,6 +43,10 @@ const PROGRESS_BYTES_MIN: u64 = 64 * 1024;
 /// configured maximum age is shorter than this value, the maximum age is used as the grace period
 /// instead.
 const GRACE: Duration = Duration::from_secs(30);
+
+/// Time allowed for a client to read the last response and disconnect after the node has announced
+/// that it will close the connection.
+const LINGER_MAX: Duration = Duration::from_secs(5);
 
 /// Interval between checks of a connection's timeouts.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -82,6 +86,8 @@ pub struct Session {
     written: AtomicU64,
     /// The reason for closing the connection, if a close has been requested.
     close_reason: Mutex<Option<&'static str>>,
+    /// Whether a response has announced that the connection will close because of its age.
+    is_close_announced: AtomicBool,
     /// Whether the connection is a peer link. Links have their own health checks and limits.
     is_link: AtomicBool,
     /// Whether the connection uses the Redis protocol, which has no preface and no headers.
@@ -140,6 +146,7 @@ impl Session {
             read: AtomicU64::new(0),
             written: AtomicU64::new(0),
             close_reason: Mutex::new(None),
+            is_close_announced: AtomicBool::new(false),
             is_link: AtomicBool::new(false),
             is_redis: AtomicBool::new(false),
             exemption: AtomicU8::new(Exemption::None as u8),
@@ -283,6 +290,10 @@ impl Session {
         self.opened.elapsed() >= self.age_max / 2
     }
 
+    pub(super) fn record_close_announced(&self) {
+        self.is_close_announced.store(true, Ordering::Relaxed);
+    }
+
     fn check_interval(&self) -> Duration {
         match self.identity.is_none() && self.is_link.load(Ordering::Relaxed) {
             true => PLAINTEXT_LINK_CHECK_INTERVAL,
@@ -346,6 +357,8 @@ pub struct GuardedStream<S> {
     stream: Option<S>,
     session: Arc<Session>,
     check_timer: Pin<Box<Sleep>>,
+    /// The deadline of a lingering close, set once the write side has been shut down.
+    linger_timer: Option<Pin<Box<Sleep>>>,
     progress: TransferProgress,
     /// The state for protocol detection, present until the first byte has been read.
     detection: Option<ProtocolDetection<S>>,
@@ -398,6 +411,7 @@ impl<S> GuardedStream<S> {
             stream: Some(stream),
             session,
             check_timer,
+            linger_timer: None,
             progress,
             detection,
             is_rejected: false,
@@ -489,8 +503,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedStream<S> {
         self.session.close("the client uses TLS, but this port does not");
     }
 
-    /// Discards input from a rejected client until it disconnects. Closing a socket with unread
-    /// data would reset the connection and discard the reply.
+    fn drain_rejected_client(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.drain_input(context))?;
+        Poll::Ready(Err(io::Error::other("the connection was rejected")))
+    }
+
+    /// Discards input until the client disconnects. Closing a socket with unread data would reset
+    /// the connection and discard the last response.
     fn drain_input(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut bytes = [0; 1024];
         loop {
@@ -498,9 +517,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedStream<S> {
             let Some(stream) = &mut self.stream else { return Poll::Ready(Ok(())) };
             match Pin::new(stream).poll_read(context, &mut received) {
                 Poll::Ready(Ok(())) if !received.filled().is_empty() => {}
-                Poll::Ready(_) => {
-                    return Poll::Ready(Err(io::Error::other("the connection was rejected")));
-                }
+                Poll::Ready(_) => return Poll::Ready(Ok(())),
                 Poll::Pending => return self.check_timeouts_if_pending(context, Poll::Pending),
             }
         }
@@ -515,7 +532,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GuardedStream<S> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.is_rejected {
-            return this.drain_input(context);
+            return this.drain_rejected_client(context);
         }
         let Some(stream) = &mut this.stream else { return Poll::Ready(Ok(())) };
         let before = into.filled().len();
@@ -531,7 +548,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GuardedStream<S> {
                 return Poll::Ready(Ok(()));
             }
             this.reject_tls(context);
-            return this.drain_input(context);
+            return this.drain_rejected_client(context);
         }
         this.check_timeouts_if_pending(context, outcome)
     }
@@ -550,7 +567,7 @@ impl<S: AsyncWrite + Unpin> GuardedStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for GuardedStream<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedStream<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -586,9 +603,20 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for GuardedStream<S> {
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let Some(stream) = &mut this.stream else { return Poll::Ready(Ok(())) };
-        let outcome = Pin::new(stream).poll_shutdown(context);
-        this.check_timeouts_if_pending(context, outcome)
+        if this.linger_timer.is_none() {
+            let Some(stream) = &mut this.stream else { return Poll::Ready(Ok(())) };
+            let outcome = Pin::new(stream).poll_shutdown(context);
+            ready!(this.check_timeouts_if_pending(context, outcome))?;
+        }
+        if !this.session.is_close_announced.load(Ordering::Relaxed) {
+            return Poll::Ready(Ok(()));
+        }
+        // The client may have pipelined requests before it saw the announcement (RFC 9112, 9.6).
+        let timer = this.linger_timer.get_or_insert_with(|| Box::pin(sleep(LINGER_MAX)));
+        match timer.as_mut().poll(context) {
+            Poll::Ready(()) => Poll::Ready(Ok(())),
+            Poll::Pending => this.drain_input(context),
+        }
     }
 }
 
