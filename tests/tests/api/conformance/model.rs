@@ -504,7 +504,8 @@ impl KeyState {
         let mut parts = self.values.iter().flat_map(|it| &it.parts);
         let is_adopted = parts.any(|part| is_earlier_attempt(part.request));
         if (earlier.is_some() || is_adopted) && call.keyspace.kind == KeyspaceKind::Siblings {
-            seen.values.extend(earlier.map(|it| it.write));
+            // The put replaces nothing, so its context covers no other value.
+            seen.values = earlier.map(|it| it.write).into_iter().collect();
             // It is unspecified whether the context of a repeated put covers later increments.
             let seen = Some(seen).filter(|_| !self.values.iter().any(Version::is_counter));
             return (ExpectedResponse { seen, ..ExpectedResponse::default() }, self.clone());

@@ -7,7 +7,8 @@ use super::generator::Generator;
 use super::runner::{Runner, StepFailure};
 use super::spec::Spec;
 use super::step::{
-    GC_AFTER_MS, HOUR_MS, Keyspace, Op, REGIONS, Setting, Step, Transport, TtlPolicy,
+    GC_AFTER_MS, HOUR_MS, Keyspace, KeyspaceKind, Op, REGIONS, RequestIdFormat, Setting, Step,
+    Transport, TtlPolicy,
 };
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -96,6 +97,38 @@ fn repeated_loads_match_the_reference_model() {
         let mut runner = Runner { spec: &spec, keyspace, clients: &mut clients };
         if let Err(StepFailure { at, reason }) = runner.run(&steps) {
             panic!("step {at} in {keyspace:?}: {reason}");
+        }
+    }
+}
+
+/// Random sequences rarely use the context of a repeated put while the key has another value.
+#[test]
+fn context_of_a_repeated_put_does_not_cover_a_later_sibling() {
+    let (spec, cluster) = (Spec::read(), Cluster::start(4));
+    tests::topology::wait_until_protocol_level_active(&cluster);
+    let addresses = Vec::from_iter(cluster.nodes.iter().map(|node| node.address.clone()));
+    let mut clients = Clients::connect(&addresses);
+    let is_siblings = |it: &&Keyspace| it.kind == KeyspaceKind::Siblings;
+    let keyspace = Keyspace::all().iter().find(is_siblings).unwrap().clone();
+    run_ok(cluster.kvctl(&keyspace.create_args()));
+    run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
+    for transport in [Transport::Http, Transport::Grpc] {
+        for at_replica in [true, false] {
+            let steps = [
+                (Op::Put, vec![Setting::RequestId(RequestIdFormat::Random)]),
+                (Op::Put, vec![Setting::EmptyContext]),
+                (Op::Resend, Vec::new()),
+                // The newest context comes from the read that verifies the replicas.
+                (Op::Delete, vec![Setting::Context(1)]),
+            ];
+            // This variant writes a distinct value in each put.
+            let step = Step { at_replica, variant: 12, ..Step::new(Op::Put, transport) };
+            let steps = steps.map(|(op, settings)| Step { op, settings, ..step.clone() });
+            let mut runner = Runner { spec: &spec, keyspace: &keyspace, clients: &mut clients };
+            match runner.run(&steps) {
+                Ok(results) => assert_eq!(results, [Some(true); 4]),
+                Err(StepFailure { at, reason }) => panic!("step {at} of {steps:?}: {reason}"),
+            }
         }
     }
 }

@@ -187,12 +187,10 @@ impl AppliedWrite {
     /// Returns the causal context for the response to the client.
     pub fn context(&self, intent: &WriteIntent, now_ms: u64) -> CausalContext {
         let empty = Clock::new();
-        // A repeated attempt replaces nothing, so its context can cover values that the client has
-        // not seen.
-        let is_applied = |seen: &&CausalContext| {
-            intent.record.attempt().is_none()
-                || !self.object.siblings.keys().any(|dot| seen.clock.covers(*dot))
-        };
+        // A deduplicated put replaces nothing. If the node read the put's context on behalf of the
+        // client, that context covers live values that the client has not seen.
+        let is_applied =
+            |seen: &&CausalContext| !self.object.siblings.keys().any(|dot| seen.clock.covers(*dot));
         let before = intent.context.as_ref().filter(is_applied).map_or(&empty, |seen| &seen.clock);
         let is_legacy_add =
             intent.action != WriteAction::Touch && !self.object.metadata.has_counter();
