@@ -7,7 +7,7 @@ use kvd::simulation::Node;
 use proto::v1::{
     BatchWrite, Change, Conflicts, Consistency, DeleteRequest, ErrorCode, GetClusterRequest,
     GetRequest, Keyspace, MakePlanRequest, Mode, PutRequest, RenameRegion, ReplaceNode,
-    ScanRequest, SetKeyspace, WriteManyRequest, batch_write, change, put_outcome,
+    ScanRequest, Scope, SetKeyspace, WriteManyRequest, batch_write, change, put_outcome,
 };
 use std::ops::Range;
 use std::sync::Arc;
@@ -435,6 +435,22 @@ fn a_batch_delete_at_each_covers_the_values_of_all_regions() {
     simulation.wait_until_connected();
     eventually("the delete to succeed", || is_deleted().then_some(()));
     assert_eq!(simulation.count_keys(US, &local, 0..1).unwrap().0, 0);
+}
+
+#[test]
+fn a_fallback_in_either_region_coordinates_a_put_to_a_global_keyspace() {
+    let regions = ["eu", "us", "eu", "us"];
+    let mut simulation =
+        Simulation::start_in_regions(&regions, ROUND_TRIP, choose_test_seed(), &[]);
+    let keyspace = Keyspace { scope: Scope::Global.into(), ..make_keyspace("both", Mode::Sloppy) };
+    simulation.create_in_regions(keyspace, "eu=1,us=1");
+    simulation.crash(2);
+    simulation.crash(3);
+    simulation.wait_until_connected();
+    let put = PutRequest { w: Some(2), ..put_in("both", Consistency::Unspecified) };
+    for via in [0, 1] {
+        simulation.put_keys(via, &put, 0..40).unwrap();
+    }
 }
 
 #[test]

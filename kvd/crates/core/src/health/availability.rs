@@ -13,6 +13,8 @@ use crate::placement::history::History;
 use crate::placement::layout::{ConflictPolicy, Keyspace, Layout, Mode};
 use crate::placement::preference::{self, FALLBACKS_MAX, ReplicaSets, WriteSet};
 use crate::placement::region::{Consistency, RegionId};
+use crate::quorum::route::{self, KeyPlacement};
+use crate::quorum::write::Write;
 use proto_base::token::Token;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -374,21 +376,40 @@ impl<'a> PartitionView<'a> {
     }
 
     fn put_availability(&self, nodes: &NodeStatesView<'_>) -> RequestAvailability {
-        let (primaries, spare) = (&self.replica_sets.primaries, self.count_spare_writers(nodes));
-        let has_coordinator = || primaries.iter().any(|uid| nodes.can_coordinate(*uid));
-        let fail = match self.mode {
-            _ if spare >= 0 => false,
-            Mode::Strict => true,
-            Mode::Sloppy if has_coordinator() => !self.reaches_quorum_with(
-                |uid| nodes.accepts_puts(uid),
-                count_matching(&self.fallbacks(), |uid| nodes.accepts_puts(uid)),
-            ),
-            // A fallback that coordinates counts only fallbacks toward W.
-            Mode::Sloppy => {
-                !self.reaches_quorum_with(|_| false, self.count_fallback_only_copies(nodes))
-            }
-        };
+        let spare = self.count_spare_writers(nodes);
+        let fail = spare < 0 && (self.mode == Mode::Strict || !self.can_start_sloppy_put(nodes));
         RequestAvailability { fail, spare }
+    }
+
+    /// Returns whether the `write` state machine finds enough nodes for every key in the partition.
+    fn can_start_sloppy_put(&self, nodes: &NodeStatesView<'_>) -> bool {
+        let (layout, replica_sets) = (self.history.head(), &self.replica_sets);
+        let can_coordinate = |uid: &Uid| nodes.can_coordinate(*uid);
+        let primary = replica_sets.primaries.iter().copied().find(can_coordinate);
+        // During a region outage, this avoids finding the fallbacks of every partition.
+        if primary.is_none() && self.count_other_coordinators(nodes) == 0 {
+            return false;
+        }
+        let fallbacks = self.fallbacks();
+        let coordinator = match primary.or_else(|| fallbacks.iter().copied().find(can_coordinate)) {
+            None if layout.fallbacks_max().is_none() => self.non_replicas().find(can_coordinate),
+            found => found,
+        };
+        let Some(coordinator) = coordinator else { return false };
+        let Self { keyspace, token, mode, .. } = *self;
+        let placement = KeyPlacement { layout, keyspace, token, replica_sets, mode };
+        let accepts = |uid| nodes.accepts_puts(uid);
+        let spec = route::build_write_spec_with(placement, coordinator, accepts, || fallbacks);
+        if spec.sets.len() == 1 {
+            return Write::start(spec).is_ok();
+        }
+        // With several sets, the assignment of fallbacks depends on the key's preference order.
+        let replica_count = spec.sets[0].members.len();
+        (0..replica_count).all(|offset| {
+            let mut spec = spec.clone();
+            spec.primaries[..replica_count].rotate_left(offset);
+            Write::start(spec).is_ok()
+        })
     }
 
     /// Returns the minimum number of fallback nodes that store a put if no replica coordinates.
@@ -404,22 +425,6 @@ impl<'a> PartitionView<'a> {
             false if self.history.head().fallbacks_max().is_none() => stored + 1,
             false => 0,
         }
-    }
-
-    /// Returns whether every replica set reaches its write quorum with the given number of
-    /// fallbacks. Fallbacks are assigned to unavailable replicas in preference-list order. Because
-    /// the order depends on the key, every rotation of the list is checked.
-    fn reaches_quorum_with(&self, accepts: impl Fn(Uid) -> bool, fallbacks: i32) -> bool {
-        let ReplicaSets { write, primaries: primary_replicas, .. } = &self.replica_sets;
-        let turning = write[0].members.len();
-        (0..turning).all(|turn| {
-            let mut order = primary_replicas.clone();
-            order[..turning].rotate_left(turn);
-            order.retain(|uid| !accepts(*uid));
-            order.truncate(fallbacks as usize);
-            let stored = |uid| accepts(uid) || order.contains(&uid);
-            write.iter().all(|set| compute_quorum_surplus(set, stored) >= 0)
-        })
     }
 
     /// Returns the members in the replicas' regions that are not replicas of this partition.
@@ -455,7 +460,8 @@ impl<'a> PartitionView<'a> {
     }
 
     /// Returns the number of additional node failures that gets and puts can tolerate, as `(gets,
-    /// puts)`. During rebalancing, both numbers are lower bounds.
+    /// puts)`. During rebalancing, both numbers are lower bounds. The number for puts is also a lower
+    /// bound if the quorum spans regions, because a fallback replaces only a replica in its own region.
     pub fn fault_tolerance(&self, nodes: &NodeStatesView<'_>) -> (u8, u8) {
         let PartitionAvailability { gets, puts } = self.availability(nodes);
         let most = |answers: RequestAvailability, with_fallbacks: &dyn Fn() -> i32| match self.mode
@@ -466,10 +472,15 @@ impl<'a> PartitionView<'a> {
         };
         let gets = most(gets, &|| self.get_fault_tolerance(nodes));
         let puts = most(puts, &|| match self.replica_sets.write.as_slice() {
-            [only] => self.put_fault_tolerance(only, nodes),
+            [only] if self.is_in_one_region() => self.put_fault_tolerance(only, nodes),
             _ => puts.spare,
         });
         [gets, puts].map(|nodes| nodes.clamp(0, u8::MAX.into()) as u8).into()
+    }
+
+    fn is_in_one_region(&self) -> bool {
+        let sets = &self.replica_sets;
+        sets.primaries.windows(2).all(|pair| sets.region_of(pair[0]) == sets.region_of(pair[1]))
     }
 
     fn get_fault_tolerance(&self, nodes: &NodeStatesView<'_>) -> i32 {
@@ -537,9 +548,10 @@ mod tests {
     use crate::id::RequestId;
     use crate::placement::layout::samples::{sample_keyspace, sample_members};
     use crate::placement::layout::{Change, Layout};
+    use crate::placement::region::RegionCounts;
     use crate::quorum::read::{Read, ReadStep};
-    use crate::quorum::route::{self, Coordinator, NodeRank, WriteRouting};
-    use crate::quorum::write::{Write, WriteStep};
+    use crate::quorum::route::{Coordinator, NodeRank, WriteRouting};
+    use crate::quorum::write::WriteStep;
     use crate::version::hlc::Counter;
     use crate::version::object::{Object, Record};
     use crate::version::vector::{Actor, Clock, Dot};
@@ -576,8 +588,8 @@ mod tests {
                 .unwrap()
         }
 
-        fn placement<'a>(&'a self, replica_sets: &'a ReplicaSets) -> route::KeyPlacement<'a> {
-            route::KeyPlacement {
+        fn placement<'a>(&'a self, replica_sets: &'a ReplicaSets) -> KeyPlacement<'a> {
+            KeyPlacement {
                 layout: self.history.head(),
                 keyspace: self.keyspace.id(),
                 token: self.token,
@@ -692,6 +704,18 @@ mod tests {
         Object::from_parts(clock, [(dot, record)])
     }
 
+    /// Returns the history of six nodes in two regions, whose default keyspace is global.
+    fn build_global_history() -> History {
+        let regions = ["eu", "us"].map(RegionId::new);
+        let mut members = sample_members(&[1; 6], 1, 0);
+        for (member, region) in members.iter_mut().zip(regions.iter().cycle()) {
+            member.region = region.clone();
+        }
+        let regions = RegionCounts::new(regions.into_iter().zip([2, 1]).collect());
+        let keyspace = Keyspace { regions, is_global: true, ..sample_keyspace("default", 3) };
+        History::new(Layout::genesis("test", members, keyspace).unwrap())
+    }
+
     /// Layout histories for clusters of various sizes and replication factors. The histories at the
     /// end of the list have a node join in progress.
     static HISTORIES: LazyLock<Vec<History>> = LazyLock::new(|| {
@@ -701,6 +725,7 @@ mod tests {
             History::new(Layout::genesis("test", members, sample_keyspace("default", n)).unwrap())
         };
         let mut histories: Vec<History> = settled.map(first).into();
+        histories.push(build_global_history());
         for (nodes, n) in [(3, 3), (5, 3), (4, 2)] {
             let before = first((nodes, n));
             let mut more = sample_members(&vec![1; nodes + 1], 1, 0);
@@ -822,7 +847,7 @@ mod tests {
                 gets = if then.gets.fail { gets.min(lost) } else { gets };
                 puts = if then.puts.fail { puts.min(lost) } else { puts };
             }
-            let is_exact = partition.replica_sets.write.len() == 1 && partition.non_replicas().count() <= FALLBACKS_MAX;
+            let is_exact = partition.replica_sets.write.len() == 1 && partition.is_in_one_region() && partition.non_replicas().count() <= FALLBACKS_MAX;
             let predicted = partition.fault_tolerance(&NodeStatesView::new(node_states));
             for (predicted, fewest) in [(predicted.0, gets), (predicted.1, puts)] {
                 let most = fewest.saturating_sub(1);

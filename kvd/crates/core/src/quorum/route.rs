@@ -164,18 +164,31 @@ pub fn build_write_spec(
     me: Uid,
     accepts: impl Fn(Uid) -> bool,
 ) -> WriteSpec {
-    let KeyPlacement { layout, keyspace, token, replica_sets, mode } = placement;
+    let KeyPlacement { layout, keyspace, token, replica_sets, .. } = placement;
+    let find = || preference::find_fallbacks(layout, keyspace, token, &replica_sets.primaries);
+    build_write_spec_with(placement, me, accepts, find)
+}
+
+/// Like [`build_write_spec`], with the key's fallbacks supplied by the caller.
+pub(crate) fn build_write_spec_with(
+    KeyPlacement { layout, replica_sets, mode, .. }: KeyPlacement<'_>,
+    me: Uid,
+    accepts: impl Fn(Uid) -> bool,
+    find_fallbacks: impl FnOnce() -> Vec<Uid>,
+) -> WriteSpec {
     let primaries = &replica_sets.primaries;
     let is_primary = primaries.contains(&me);
     let is_down = |uid: &Uid| !is_primary || (*uid != me && !accepts(*uid));
     let mut down: BTreeSet<Uid> = primaries.iter().copied().filter(is_down).collect();
-    let Fallbacks { nodes: fallbacks, regions } = match mode {
+    let Fallbacks { nodes: mut fallbacks, regions } = match mode {
         Mode::Sloppy if !down.is_empty() => {
-            let candidates = preference::find_fallbacks(layout, keyspace, token, primaries);
-            select_fallbacks(layout, replica_sets, candidates, |uid| uid != me && accepts(uid))
+            let mut candidates = find_fallbacks();
+            candidates.push(me); // so that `regions` includes the coordinator
+            select_fallbacks(layout, replica_sets, candidates, |uid| uid == me || accepts(uid))
         }
         _ => Fallbacks::default(),
     };
+    fallbacks.retain(|uid| *uid != me);
     // A remote replica coordinates only after a layout change has moved the write's region.
     let remote: Vec<Uid> = replica_sets.remote.iter().copied().filter(|uid| *uid != me).collect();
     down.extend(remote.iter().copied().filter(|uid| !accepts(*uid)));

@@ -44,7 +44,8 @@ pub struct WriteSpec {
     pub fallbacks: Vec<Uid>,
     /// The replicas that the write does not wait for. Fallbacks never replace them.
     pub remote: Vec<Uid>,
-    /// The region of each primary and fallback, or an empty map if the regions do not matter.
+    /// The region of the coordinator and of each primary and fallback, or an empty map if the regions
+    /// do not matter.
     pub regions: SmallMap<Uid, RegionId>,
 }
 
@@ -63,15 +64,15 @@ impl WriteSpec {
         !self.remote.contains(&primary) && self.regions.get(&fallback) == self.regions.get(&primary)
     }
 
-    /// Returns the primary replica that the coordinator substitutes for, or `None` if the
-    /// coordinator is itself a primary. A coordinator that acts as a fallback always stores a hint
-    /// for the first primary.
-    pub fn fallback_for(&self) -> Option<Uid> {
-        if self.primaries.contains(&self.coordinator) {
-            None
-        } else {
-            self.primaries.first().copied()
+    /// Chooses the primary that a coordinating fallback replaces. The choice does not depend on the
+    /// other fallbacks, so that a retry finds the hint of the first attempt.
+    fn choose_replaced_primary(&self) -> Option<Uid> {
+        if self.mode == Mode::Strict || self.primaries.contains(&self.coordinator) {
+            return None;
         }
+        let sets = |primary| self.sets.iter().filter(|set| set.members.contains(&primary)).count();
+        let primaries = self.primaries.iter().copied();
+        primaries.min_by_key(|it| (!self.can_replace(self.coordinator, *it), Reverse(sets(*it))))
     }
 }
 
@@ -112,6 +113,7 @@ pub struct TooFewNodesUp {
 #[derive(Clone, Debug)]
 pub struct Write {
     spec: WriteSpec,
+    fallback_for: Option<Uid>,
     /// The nodes with an outstanding request. The map value is `None` for a primary. For a
     /// fallback, it is the primary that the fallback replaces.
     waiting: SmallMap<Uid, Option<Uid>>,
@@ -132,20 +134,8 @@ impl Write {
             spec.primaries.iter().filter(|primary| !spec.down.contains(primary)).count();
         let is_primary = spec.primaries.contains(&spec.coordinator);
         assert!(is_primary || primaries_up == 0, "a primary must coordinate if any is up");
-        for set in &spec.sets {
-            let primaries_up =
-                set.members.iter().filter(|primary| !spec.down.contains(primary)).count();
-            let is_usable = |it: &&Uid| set.members.iter().any(|of| spec.can_replace(**it, *of));
-            let fallbacks = spec.fallbacks.iter().filter(is_usable).count();
-            let up = match spec.mode {
-                Mode::Strict => primaries_up,
-                Mode::Sloppy => primaries_up + fallbacks + usize::from(!is_primary),
-            };
-            if up < usize::from(set.needed) {
-                return Err(TooFewNodesUp { up, needed: set.needed });
-            }
-        }
         let mut write = Self {
+            fallback_for: spec.choose_replaced_primary(),
             waiting: SmallMap::new(),
             acked: BTreeSet::new(),
             hinted: SmallMap::new(),
@@ -154,13 +144,19 @@ impl Write {
             spec,
         };
         let steps = write.initial_steps();
+        for set in &write.spec.sets {
+            let up = write.count_acks(set, true);
+            if up < usize::from(set.needed) {
+                return Err(TooFewNodesUp { up, needed: set.needed });
+            }
+        }
         Ok((write, steps))
     }
 
     /// Returns the primary replica that the coordinator substitutes for, or `None` if the
     /// coordinator is itself a primary.
     pub fn fallback_for(&self) -> Option<Uid> {
-        self.spec.fallback_for()
+        self.fallback_for
     }
 
     /// Returns whether the write may be stored on a fallback node, including a coordinator that
@@ -307,20 +303,31 @@ impl Write {
     }
 
     fn initial_steps(&mut self) -> Vec<WriteStep> {
-        let mut steps = Vec::new();
-        let fallback_for = self.spec.fallback_for();
-        self.waiting.insert(self.spec.coordinator, fallback_for);
+        let (mut steps, mut down) = (Vec::new(), Vec::new());
+        self.waiting.insert(self.spec.coordinator, self.fallback_for);
         for primary in [&self.spec.primaries[..], &self.spec.remote].concat() {
-            if Some(primary) == fallback_for {
+            if Some(primary) == self.fallback_for {
                 // the coordinator stores the hint for this primary
             } else if self.spec.down.contains(&primary) {
-                steps.extend(self.assign_fallback(primary));
+                down.push(primary);
             } else if primary != self.spec.coordinator {
                 self.waiting.insert(primary, None);
                 steps.push(WriteStep::Send(primary));
             }
         }
+        // Fallbacks may be scarce, so each one goes where it is needed most.
+        while let Some(next) = (0..down.len()).min_by_key(|it| Reverse(self.demand_for(down[*it])))
+        {
+            steps.extend(self.assign_fallback(down.remove(next)));
+        }
         steps
+    }
+
+    /// Counts the replica sets that contain `primary` and cannot reach their quorum with the requests
+    /// made so far.
+    fn demand_for(&self, primary: Uid) -> usize {
+        let sets = self.spec.sets.iter().filter(|set| set.members.contains(&primary));
+        sets.filter(|set| self.count_acks(set, true) < usize::from(set.needed)).count()
     }
 
     fn assign_fallback(&mut self, primary: Uid) -> Vec<WriteStep> {
@@ -473,6 +480,32 @@ mod tests {
         assert_eq!(Write::start(spec).unwrap_err(), TooFewNodesUp { up: 0, needed: 1 });
     }
 
+    /// Places the nodes with an even ID in one region, and the others in another.
+    fn alternate_regions() -> SmallMap<Uid, RegionId> {
+        (0..14).map(|id| (Uid(id), RegionId::new(["us", "eu"][id as usize % 2]))).collect()
+    }
+
+    #[test]
+    fn coordinating_fallback_replaces_a_primary_in_its_own_region() {
+        let spec = make_write_spec(2, Mode::Sloppy, &[A, B, C], &[F]);
+        let spec = WriteSpec { coordinator: Uid(10), regions: alternate_regions(), ..spec };
+        let (write, steps) = Write::start(spec).unwrap();
+        assert_eq!(write.fallback_for(), Some(B));
+        assert_eq!(steps, [WriteStep::SendHinted { to: F, primary: A }, WriteStep::StoreHint(C)]);
+    }
+
+    #[test]
+    fn scarce_fallbacks_go_to_the_sets_that_lack_a_quorum() {
+        let (d, e) = (Uid(4), Uid(5));
+        let mut spec = make_write_spec(2, Mode::Sloppy, &[B, C, d, e], &[F, Uid(10)]);
+        spec.sets.push(WriteSet { members: vec![A, d, e], needed: 2 });
+        spec.primaries.extend([d, e]);
+        let (mut write, _) = Write::start(spec).unwrap();
+        write.record_ack(A);
+        write.record_ack(F);
+        assert_eq!(write.record_ack(Uid(10)), [WriteStep::Respond]);
+    }
+
     #[test]
     fn write_succeeds_despite_coordinator_disk_failure() {
         let (mut write, _) = Write::start(make_write_spec(2, Mode::Strict, &[], &[])).unwrap();
@@ -524,6 +557,29 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(4_000))]
+
+        #[test]
+        fn started_write_succeeds_if_every_recipient_acknowledges_it(
+            sets in prop::collection::vec((prop::collection::btree_set(0u128..6, 3), 1u8..=3), 1..3),
+            coordinator in 0u128..8, down in any::<u8>(), has_regions in any::<bool>(),
+            fallbacks in prop::collection::btree_set(10u128..14, 0..4),
+        ) {
+            let to_set = |(ids, needed): (BTreeSet<u128>, u8)| WriteSet { members: ids.into_iter().map(Uid).collect(), needed };
+            let sets = Vec::from_iter(sets.into_iter().map(to_set));
+            let primaries = Vec::from_iter(BTreeSet::from_iter(sets.iter().flat_map(|set| set.members.clone())));
+            let coordinator = Uid(coordinator);
+            let is_down = |uid: &Uid| !primaries.contains(&coordinator) || (*uid != coordinator && down >> uid.0 & 1 == 1);
+            let spec = WriteSpec {
+                down: primaries.iter().copied().filter(is_down).collect(),
+                fallbacks: fallbacks.into_iter().map(Uid).collect(),
+                regions: if has_regions { alternate_regions() } else { SmallMap::new() },
+                sets, mode: Mode::Sloppy, coordinator, primaries, remote: Vec::new(),
+            };
+            if let Ok((mut write, _)) = Write::start(spec) {
+                let steps = Vec::from_iter((0..14).flat_map(|id| write.record_ack(Uid(id))));
+                prop_assert_eq!(steps, [WriteStep::Respond]);
+            }
+        }
 
         #[test]
         fn write_responds_at_most_once_for_any_event_order(
