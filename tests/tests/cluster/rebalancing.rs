@@ -4,11 +4,11 @@ use proto::client::Client;
 use proto::v1::{GetClusterRequest, GetLayoutRequest, LayoutView, OpState, OpsAction};
 use tests::load::LoadOptions;
 use tests::net;
-use tests::process::{Cluster, reserve_address, run};
+use tests::process::{Cluster, reserve_address, run, run_ok};
 use tests::scenario::{Scenario, ScenarioReport, configure_fast_repair};
 use tests::topology::{
-    apply_changes, control_transfers, fetch_op_status, make_add_change, make_cancel_change,
-    make_quorum_change, make_remove_change, make_replace_change, make_weight_change, request_plan,
+    apply_changes, control_transfers, fetch_op_status, make_add_change, make_quorum_change,
+    make_remove_change, make_replace_change, make_weight_change, request_plan,
     set_transfer_rate_limit, try_apply_plan, wait_until_op_done, wait_until_transfer_percent,
 };
 use tests::{eventually, select_size};
@@ -184,9 +184,11 @@ fn operation_can_be_paused_and_cancelled() {
     let later = fetch_op_status(&scenario.cluster, &client, &added.id).unwrap();
     assert!(later.copies_done < later.copies_total, "{later:#?}");
     control_transfers(&scenario.cluster, &client, OpsAction::Resume);
-    let back = apply_changes(&scenario.cluster, &client, vec![make_cancel_change(&added)]);
+    // Every transfer that completes makes the cancellation's plan stale, and kvctl then plans again.
+    let cancel = ["ops", "cancel", &added.id, "--op-id", "back", "--yes", "--no-wait"];
+    run_ok(scenario.cluster.kvctl_via(0, &cancel));
     set_transfer_rate_limit(&scenario.cluster, &client, 0);
-    wait_until_op_done(&scenario.cluster, &client, &back.id);
+    wait_until_op_done(&scenario.cluster, &client, "back");
     let cancelled = fetch_op_status(&scenario.cluster, &client, &added.id).unwrap();
     assert_eq!(cancelled.state(), OpState::Cancelled);
     let mut gone = scenario.cluster.take_node("n4");
