@@ -502,13 +502,13 @@ impl KeyState {
         let is_earlier_attempt = |request: Option<_>| request.is_some() && request == call.id();
         let earlier = self.values.iter().find(|it| is_earlier_attempt(it.request));
         let mut parts = self.values.iter().flat_map(|it| &it.parts);
-        let is_adopted = parts.any(|part| is_earlier_attempt(part.request));
-        if (earlier.is_some() || is_adopted) && call.keyspace.kind == KeyspaceKind::Siblings {
-            // The put replaces nothing, so its context covers no other value.
-            seen.values = earlier.map(|it| it.write).into_iter().collect();
-            // It is unspecified whether the context of a repeated put covers later increments.
-            let seen = Some(seen).filter(|_| !self.values.iter().any(Version::is_counter));
-            return (ExpectedResponse { seen, ..ExpectedResponse::default() }, self.clone());
+        let adopted = parts.find(|part| is_earlier_attempt(part.request));
+        let earlier = earlier.map(|it| it.write).or(adopted.map(|it| it.write));
+        if let Some(earlier) = earlier.filter(|_| call.keyspace.kind == KeyspaceKind::Siblings) {
+            // The put replaces nothing, so its context covers no other value or increment.
+            seen.values = [earlier].into();
+            let expected = ExpectedResponse { seen: Some(seen), ..ExpectedResponse::default() };
+            return (expected, self.clone());
         }
         let mut values: Vec<_> =
             self.values.iter().filter_map(|it| it.without_observed_writes(&seen)).collect();
