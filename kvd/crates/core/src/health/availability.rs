@@ -412,21 +412,6 @@ impl<'a> PartitionView<'a> {
         })
     }
 
-    /// Returns the minimum number of fallback nodes that store a put if no replica coordinates.
-    /// The minimum is taken over all possible coordinators.
-    fn count_fallback_only_copies(&self, nodes: &NodeStatesView<'_>) -> i32 {
-        if self.count_other_coordinators(nodes) == 0 {
-            return 0;
-        }
-        let fallback_nodes = self.fallbacks();
-        let stored = count_matching(&fallback_nodes, |uid| nodes.accepts_puts(uid));
-        match fallback_nodes.iter().any(|uid| nodes.can_coordinate(*uid)) {
-            true => stored,
-            false if self.history.head().fallbacks_max().is_none() => stored + 1,
-            false => 0,
-        }
-    }
-
     /// Returns the members in the replicas' regions that are not replicas of this partition.
     fn non_replicas(&self) -> impl Iterator<Item = Uid> {
         let members = self.history.head().members().iter();
@@ -460,8 +445,7 @@ impl<'a> PartitionView<'a> {
     }
 
     /// Returns the number of additional node failures that gets and puts can tolerate, as `(gets,
-    /// puts)`. During rebalancing, both numbers are lower bounds. The number for puts is also a lower
-    /// bound if the quorum spans regions, because a fallback replaces only a replica in its own region.
+    /// puts)`. During rebalancing, both numbers are lower bounds.
     pub fn fault_tolerance(&self, nodes: &NodeStatesView<'_>) -> (u8, u8) {
         let PartitionAvailability { gets, puts } = self.availability(nodes);
         let most = |answers: RequestAvailability, with_fallbacks: &dyn Fn() -> i32| match self.mode
@@ -472,15 +456,10 @@ impl<'a> PartitionView<'a> {
         };
         let gets = most(gets, &|| self.get_fault_tolerance(nodes));
         let puts = most(puts, &|| match self.replica_sets.write.as_slice() {
-            [only] if self.is_in_one_region() => self.put_fault_tolerance(only, nodes),
+            [only] => self.put_fault_tolerance(only, nodes),
             _ => puts.spare,
         });
         [gets, puts].map(|nodes| nodes.clamp(0, u8::MAX.into()) as u8).into()
-    }
-
-    fn is_in_one_region(&self) -> bool {
-        let sets = &self.replica_sets;
-        sets.primaries.windows(2).all(|pair| sets.region_of(pair[0]) == sets.region_of(pair[1]))
     }
 
     fn get_fault_tolerance(&self, nodes: &NodeStatesView<'_>) -> i32 {
@@ -492,17 +471,40 @@ impl<'a> PartitionView<'a> {
     }
 
     fn put_fault_tolerance(&self, set: &WriteSet, nodes: &NodeStatesView<'_>) -> i32 {
-        let primaries = &self.replica_sets.primaries;
-        let store = compute_quorum_surplus(set, |uid| nodes.accepts_puts(uid))
-            + count_matching(&self.fallbacks(), |uid| nodes.accepts_puts(uid));
-        let coordinators = count_matching(primaries, |uid| nodes.can_coordinate(uid));
-        let others = match self.history.head().fallbacks_max() {
-            Some(_) => count_matching(&self.fallbacks(), |uid| nodes.can_coordinate(uid)),
+        let mut fallbacks = self.fallbacks();
+        fallbacks.retain(|uid| nodes.accepts_puts(*uid));
+        let mut writable = fallbacks.clone();
+        writable.extend(set.members.iter().filter(|uid| nodes.accepts_puts(**uid)));
+        let coordinators = count_matching(&set.members, |uid| nodes.can_coordinate(uid));
+        let other_coordinators = match self.history.head().fallbacks_max() {
+            Some(_) => count_matching(&fallbacks, |uid| nodes.can_coordinate(uid)),
             None => self.count_other_coordinators(nodes),
         };
         // Once no replica can coordinate, the fallbacks must reach W among themselves.
-        let spare_fallbacks = self.count_fallback_only_copies(nodes) - i32::from(set.needed);
-        store.min(coordinators + (others - 1).min(spare_fallbacks).max(-1))
+        let without_replicas =
+            other_coordinators.min(self.count_failures_to_lose_quorum(set, &fallbacks));
+        self.count_failures_to_lose_quorum(set, &writable).min(coordinators + without_replicas) - 1
+    }
+
+    /// Returns the fewest nodes in `writable` that must fail to leave `set` without a write quorum.
+    /// A fallback replaces only a replica in its own region, so a region never contributes more copies
+    /// than it has replicas.
+    fn count_failures_to_lose_quorum(&self, set: &WriteSet, writable: &[Uid]) -> i32 {
+        let region_of = |uid| self.history.region_of(uid);
+        // Element `k` is the fewest failures that leave at most `k` copies in the regions seen so far.
+        let mut fewest = vec![0; set.needed.into()];
+        for region in BTreeSet::from_iter(set.members.iter().copied().map(region_of)) {
+            let [replicas, available] = [&set.members, writable]
+                .map(|uids| count_matching(uids, |uid| region_of(uid) == region));
+            let failures_to_leave =
+                |copies: i32| if copies < replicas { (available - copies).max(0) } else { 0 };
+            for total in (0..fewest.len()).rev() {
+                let splits =
+                    (0..=total).map(|here| fewest[total - here] + failures_to_leave(here as i32));
+                fewest[total] = splits.fold(i32::MAX, i32::min);
+            }
+        }
+        fewest.last().copied().unwrap_or(0)
     }
 }
 
@@ -847,7 +849,7 @@ mod tests {
                 gets = if then.gets.fail { gets.min(lost) } else { gets };
                 puts = if then.puts.fail { puts.min(lost) } else { puts };
             }
-            let is_exact = partition.replica_sets.write.len() == 1 && partition.is_in_one_region() && partition.non_replicas().count() <= FALLBACKS_MAX;
+            let is_exact = partition.replica_sets.write.len() == 1 && partition.non_replicas().count() <= FALLBACKS_MAX;
             let predicted = partition.fault_tolerance(&NodeStatesView::new(node_states));
             for (predicted, fewest) in [(predicted.0, gets), (predicted.1, puts)] {
                 let most = fewest.saturating_sub(1);
