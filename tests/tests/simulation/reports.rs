@@ -204,7 +204,7 @@ fn health_summary_names_the_regions_and_keyspaces_in_which_requests_fail() {
         assert_eq!(verdict.level() == Level::Critical, !failing.is_empty());
         let named = verdict
             .impact
-            .split_once("for clients in ")
+            .split_once("; failures affect clients in ")
             .and_then(|(_, rest)| rest.split(';').next());
         let named = ["ap", "eu", "us"]
             .into_iter()

@@ -123,7 +123,8 @@ pub(super) fn add_affected_regions(mut verdict: Verdict, regions: &[RegionView])
         }
     }
     if regions.len() > 1 && !failing.is_empty() {
-        let mut scope = format!(" for clients in {}", failing.join(", "));
+        // A separate clause, because reads and writes may fail in different regions.
+        let mut scope = format!("; failures affect clients in {}", failing.join(", "));
         if !serving.is_empty() {
             scope += &format!("; requests succeed in {}", serving.join(", "));
         }
