@@ -137,6 +137,8 @@ async fn purge_dropped_keyspaces(rebalancer: &Rebalancer) -> Result<(), String> 
     if !cluster.history.is_settled() {
         return Ok(());
     }
+    // The layout lists a bounded number of dropped keyspaces, which also bounds this set.
+    rebalancer.dropped.lock().retain(|keyspace| cluster.layout.has_dropped(*keyspace));
     let purged = rebalancer.dropped.lock().clone();
     for keyspace in cluster.layout.dropped().filter(|keyspace| !purged.contains(keyspace)) {
         let outcome = drop_range(node, keyspace, (Token(0), Token(u128::MAX))).await?;
