@@ -486,12 +486,12 @@ impl<'a> PartitionView<'a> {
         self.count_failures_to_lose_quorum(set, &writable).min(coordinators + without_replicas) - 1
     }
 
-    /// Returns the fewest nodes in `writable` that must fail to leave `set` without a write quorum.
+    /// Returns the minimum number of failures in `writable` that leave `set` without a write quorum.
     /// A fallback replaces only a replica in its own region, so a region never contributes more copies
     /// than it has replicas.
     fn count_failures_to_lose_quorum(&self, set: &WriteSet, writable: &[Uid]) -> i32 {
         let region_of = |uid| self.history.region_of(uid);
-        // Element `k` is the fewest failures that leave at most `k` copies in the regions seen so far.
+        // `fewest[k]` is the minimum number of failures that leave at most `k` copies in the regions so far.
         let mut fewest = vec![0; set.needed.into()];
         for region in BTreeSet::from_iter(set.members.iter().copied().map(region_of)) {
             let [replicas, available] = [&set.members, writable]

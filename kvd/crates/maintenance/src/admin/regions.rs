@@ -123,7 +123,7 @@ pub(super) fn add_affected_regions(mut verdict: Verdict, regions: &[RegionView])
         }
     }
     if regions.len() > 1 && !failing.is_empty() {
-        // A separate clause, because reads and writes may fail in different regions.
+        // Use a separate clause, because reads and writes may fail in different regions.
         let mut scope = format!("; failures affect clients in {}", failing.join(", "));
         if !serving.is_empty() {
             scope += &format!("; requests succeed in {}", serving.join(", "));
