@@ -417,14 +417,16 @@ impl LiveReplicas {
         let most = view.live_copies.iter().copied().max()?;
         let settings = find_default_keyspace(view).and_then(|view| view.keyspace.as_ref());
         let n = settings.map_or(usize::from(most), |keyspace| keyspace.n as usize).clamp(1, 255);
-        // If fallbacks serve requests, one live replica is enough.
-        let served = find_default_keyspace(view).is_some_and(|view| view.by_fallbacks > 0);
-        let quorum = settings.filter(|_| !served);
-        let quorum = quorum.map_or(1, |keyspace| keyspace.r.max(keyspace.w) as usize);
         let mut count = vec![0; n + 1];
         for live in &view.live_copies {
             count[usize::from(*live).min(n)] += 1;
         }
+        // With fallbacks, one live replica is enough, unless requests also fail in partitions that have one.
+        let served = find_default_keyspace(view).is_some_and(|view| {
+            view.by_fallbacks > 0 && view.gets_fail.max(view.puts_fail) as usize <= count[0]
+        });
+        let quorum = settings.filter(|_| !served);
+        let quorum = quorum.map_or(1, |keyspace| keyspace.r.max(keyspace.w) as usize);
         Some(Self { n, default_quorum_size: quorum, count })
     }
 
@@ -482,17 +484,22 @@ mod tests {
 
     #[test]
     fn partition_below_quorum_is_critical_unless_fallbacks_are_used() {
-        let level = |by_fallbacks, live| {
+        let level = |by_fallbacks, puts_fail, live| {
             let keyspace =
                 Keyspace { name: "default".into(), n: 3, r: 2, w: 2, ..Default::default() };
-            let seen =
-                KeyspaceView { keyspace: Some(keyspace), by_fallbacks, ..Default::default() };
+            let seen = KeyspaceView {
+                keyspace: Some(keyspace),
+                by_fallbacks,
+                puts_fail,
+                ..Default::default()
+            };
             let live_copies = vec![3, live].into();
             let view = ClusterView { keyspaces: vec![seen], live_copies, ..Default::default() };
             LiveReplicas::from_view(&view).unwrap().severity(live.into())
         };
-        assert_eq!([1, 0].map(|live| level(0, live)), [Severity::Critical; 2]);
-        assert_eq!([1, 0].map(|live| level(1, live)), [Severity::Warn, Severity::Critical]);
+        assert_eq!([1, 0].map(|live| level(0, 1, live)), [Severity::Critical; 2]);
+        assert_eq!([1, 0].map(|live| level(1, 0, live)), [Severity::Warn, Severity::Critical]);
+        assert_eq!(level(1, 1, 1), Severity::Critical, "the fallbacks serve only gets");
     }
 
     #[test]

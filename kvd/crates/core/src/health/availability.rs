@@ -126,9 +126,17 @@ pub struct PartitionAvailability {
     /// The availability of puts. Deletes may succeed when puts fail, because nodes with full disks
     /// still accept deletes.
     pub puts: RequestAvailability,
+    /// Whether gets or puts depend on fallbacks in any region, even if other requests fail.
+    pub uses_fallbacks: bool,
 }
 
 impl PartitionAvailability {
+    /// Combines the availability of gets and puts in one quorum group.
+    pub(super) fn new(gets: RequestAvailability, puts: RequestAvailability) -> Self {
+        let uses_fallbacks = [gets, puts].iter().any(|it| it.spare < 0 && !it.fail);
+        Self { gets, puts, uses_fallbacks }
+    }
+
     /// Returns whether some gets or puts fail.
     pub fn has_failures(&self) -> bool {
         self.gets.fail || self.puts.fail
@@ -194,6 +202,7 @@ impl<'a> Partition<'a> {
         all.reduce(|a, b| PartitionAvailability {
             gets: worse(a.gets, b.gets),
             puts: worse(a.puts, b.puts),
+            uses_fallbacks: a.uses_fallbacks || b.uses_fallbacks,
         })
         .expect("a partition should have at least one view")
     }
@@ -320,10 +329,7 @@ impl<'a> PartitionView<'a> {
 
     /// Returns the availability of gets and puts in this partition.
     pub fn availability(&self, nodes: &NodeStatesView<'_>) -> PartitionAvailability {
-        PartitionAvailability {
-            gets: self.get_availability(nodes),
-            puts: self.put_availability(nodes),
-        }
+        PartitionAvailability::new(self.get_availability(nodes), self.put_availability(nodes))
     }
 
     /// Returns whether fewer than R or W primary replicas are available.
@@ -447,7 +453,7 @@ impl<'a> PartitionView<'a> {
     /// Returns the number of additional node failures that gets and puts can tolerate, as `(gets,
     /// puts)`. During rebalancing, both numbers are lower bounds.
     pub fn fault_tolerance(&self, nodes: &NodeStatesView<'_>) -> (u8, u8) {
-        let PartitionAvailability { gets, puts } = self.availability(nodes);
+        let PartitionAvailability { gets, puts, .. } = self.availability(nodes);
         let most = |answers: RequestAvailability, with_fallbacks: &dyn Fn() -> i32| match self.mode
         {
             _ if answers.fail => 0,
@@ -486,12 +492,13 @@ impl<'a> PartitionView<'a> {
         self.count_failures_to_lose_quorum(set, &writable).min(coordinators + without_replicas) - 1
     }
 
-    /// Returns the minimum number of failures in `writable` that leave `set` without a write quorum.
+    /// Returns the minimum number of nodes in `writable` that must fail for `set` to lose its quorum.
     /// A fallback replaces only a replica in its own region, so a region never contributes more copies
     /// than it has replicas.
     fn count_failures_to_lose_quorum(&self, set: &WriteSet, writable: &[Uid]) -> i32 {
         let region_of = |uid| self.history.region_of(uid);
-        // `fewest[k]` is the minimum number of failures that leave at most `k` copies in the regions so far.
+        // `fewest[k]` is the minimum number of failures that leave at most `k` copies in the regions
+        // processed so far.
         let mut fewest = vec![0; set.needed.into()];
         for region in BTreeSet::from_iter(set.members.iter().copied().map(region_of)) {
             let [replicas, available] = [&set.members, writable]
@@ -547,6 +554,7 @@ fn compute_quorum_surplus(set: &WriteSet, predicate: impl Fn(Uid) -> bool) -> i3
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::health::summary::{QuorumMargins, compute_margins};
     use crate::id::RequestId;
     use crate::placement::layout::samples::{sample_keyspace, sample_members};
     use crate::placement::layout::{Change, Layout};
@@ -706,16 +714,55 @@ mod tests {
         Object::from_parts(clock, [(dot, record)])
     }
 
-    /// Returns the history of six nodes in two regions, whose default keyspace is global.
-    fn build_global_history() -> History {
+    /// Returns the history of six nodes, three in `eu` and three in `us`. The default keyspace has the
+    /// settings of `keyspace`, and the given number of replicas in each region.
+    fn build_two_region_history(keyspace: Keyspace, replicas: [u8; 2]) -> History {
         let regions = ["eu", "us"].map(RegionId::new);
         let mut members = sample_members(&[1; 6], 1, 0);
         for (member, region) in members.iter_mut().zip(regions.iter().cycle()) {
             member.region = region.clone();
         }
-        let regions = RegionCounts::new(regions.into_iter().zip([2, 1]).collect());
-        let keyspace = Keyspace { regions, is_global: true, ..sample_keyspace("default", 3) };
-        History::new(Layout::genesis("test", members, keyspace).unwrap())
+        let regions = RegionCounts::new(regions.into_iter().zip(replicas).collect());
+        History::new(Layout::genesis("test", members, Keyspace { regions, ..keyspace }).unwrap())
+    }
+
+    fn build_global_history() -> History {
+        let keyspace = Keyspace { is_global: true, ..sample_keyspace("default", 3) };
+        build_two_region_history(keyspace, [2, 1])
+    }
+
+    /// Returns the default keyspace's margins when the given numbers of nodes are up in `eu` and `us`.
+    fn compute_margins_with_nodes_up(history: &History, counts: [usize; 2]) -> QuorumMargins {
+        let mut up = BTreeSet::new();
+        for (region, count) in ["eu", "us"].map(RegionId::new).into_iter().zip(counts) {
+            let members = history.head().members().iter().filter(|it| it.region == region);
+            up.extend(members.take(count).map(|it| it.uid));
+        }
+        let states = NodeStates { read_eligible: up.clone(), up, ..NodeStates::default() };
+        let nodes = NodeStatesView::new(&states);
+        let keyspace = history.head().keyspace("default").unwrap();
+        compute_margins(
+            keyspace,
+            iter_partitions(history, keyspace).map(|it| it.availability(&nodes)),
+        )
+    }
+
+    #[test]
+    fn gets_that_use_fallbacks_are_reported_while_puts_fail() {
+        let margins = compute_margins_with_nodes_up(&build_global_history(), [0, 3]);
+        assert_eq!((margins.gets_fail, margins.puts_fail), (0, margins.partitions));
+        assert_eq!(margins.by_fallbacks, margins.partitions);
+    }
+
+    #[test]
+    fn use_of_fallbacks_is_reported_while_requests_fail_in_another_region() {
+        let keyspace = Keyspace { r: 2, w: 2, ..sample_keyspace("default", 4) };
+        let history = build_two_region_history(keyspace, [2, 2]);
+        let degraded = compute_margins_with_nodes_up(&history, [2, 3]);
+        assert!(degraded.by_fallbacks > 0 && degraded.gets_fail == 0, "{degraded:?}");
+        let failing = compute_margins_with_nodes_up(&history, [2, 1]);
+        assert_eq!(failing.gets_fail, failing.partitions);
+        assert_eq!(failing.by_fallbacks, degraded.by_fallbacks);
     }
 
     /// Layout histories for clusters of various sizes and replication factors. The histories at the

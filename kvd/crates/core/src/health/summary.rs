@@ -51,8 +51,8 @@ pub struct QuorumMargins {
     pub gets_fail: u32,
     /// The number of partitions in which puts fail.
     pub puts_fail: u32,
-    /// The number of partitions that are below their read or write quorum but still serve requests
-    /// by using fallbacks.
+    /// The number of partitions that are below their read or write quorum but still serve some
+    /// requests by using fallbacks.
     pub by_fallbacks: u32,
     /// The number of partitions that would lose their read or write quorum if one more replica
     /// failed.
@@ -84,12 +84,11 @@ pub fn compute_margins(
     for (at, service) in (0..).zip(availabilities) {
         let is_last = (service.gets.spare == 0 && keyspace.r < keyspace.quorum_n())
             || (service.puts.spare == 0 && keyspace.w < keyspace.quorum_n());
-        let is_short = service.is_below_quorum();
         margins.partitions += 1;
         margins.gets_fail += u32::from(service.gets.fail);
         margins.puts_fail += u32::from(service.puts.fail);
-        margins.by_fallbacks += u32::from(is_short && !service.has_failures());
-        margins.no_margin += u32::from(is_last && !is_short);
+        margins.by_fallbacks += u32::from(service.uses_fallbacks);
+        margins.no_margin += u32::from(is_last && !service.is_below_quorum());
         if service.spare() < margins.worst_partition.1 {
             margins.worst_partition = (at, service.spare());
         }
@@ -280,9 +279,8 @@ mod tests {
             let spare = i32::from(there) - i32::from(needed);
             RequestAvailability { fail: spare < 0 && keyspace.mode == Mode::Strict, spare }
         };
-        let service = |(live, readable): (&u8, &u8)| PartitionAvailability {
-            gets: answers(*readable, keyspace.r),
-            puts: answers(*live, keyspace.w),
+        let service = |(live, readable): (&u8, &u8)| {
+            PartitionAvailability::new(answers(*readable, keyspace.r), answers(*live, keyspace.w))
         };
         compute_margins(keyspace, live.iter().zip(readable).map(service))
     }
