@@ -5,8 +5,8 @@
 //! Both hold hints for a third node. Never modify a sample.
 //!
 //! `keyspaces` is a one-node cluster written by commit `6581be9`. `level-9` holds a one-node cluster,
-//! a backup, a dump and a kvtop recording written by commit `d7f99761`.
-//! `tests/tests/cluster/upgrade.rs` reads both samples.
+//! a backup, a dump and a kvtop recording written by commit `d7f99761`, and `level-10` holds the
+//! same for commit `e236d8dc`. `tests/tests/cluster/upgrade.rs` reads these three samples.
 
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, RequestId};

@@ -18,6 +18,7 @@ use tests::load::{Load, LoadOptions, Summary};
 use tests::process::{
     Cluster, Kvctl, Node, binary_path, has_listening_message, run, run_ok, to_string_lossy,
 };
+use tests::redis::{RedisClient, enable_redis};
 use tests::requirements::{Requirement, UnmetRequirement, old_release_path};
 use tests::topology::{assert_exit_code, parse_json_output};
 use tests::{check, eventually};
@@ -151,6 +152,11 @@ fn rolling_upgrade_does_not_fail_requests() {
         }
         check::assert_consistent(&history, mixed.dir.path());
 
+        if old_release_protocol_level() == NEWEST_LEVEL {
+            // Without a new level, the upgrade can be rolled back at any time.
+            mixed.restart(2, &old);
+            continue;
+        }
         // Once the new level is active, the old release refuses to open the data directory.
         let activated = || mixed.nodes[2].log().contains("activated protocol level").then_some(());
         eventually("the new protocol level to be active", activated);
@@ -323,6 +329,9 @@ fn check_upgrade_with_rollbacks(older: Build<'_>) {
     wait_for_member_levels(&cluster, 2, &[old, old, NEWEST_LEVEL]);
     cluster.wait_until_up(0, &all);
     assert_eq!(to_string_lossy(&run_ok(cluster.kvctl_via(0, &["get", "n", "-k", "counts"]))), "3");
+    if old == NEWEST_LEVEL {
+        return; // there is no level to activate
+    }
     assert!(cluster.nodes[0].stop().success());
     Build::Current.restart(&mut cluster.nodes[1]);
     for via in [1, 2] {
@@ -626,7 +635,19 @@ fn every_kind_of_key_written_at_level_2_can_be_read_and_updated() {
 
 #[test]
 fn keys_and_settings_written_at_level_9_are_preserved() {
-    let cluster = start_on_sample("level-9/data");
+    check_sample_data_dir("level-9/data");
+}
+
+#[test]
+fn keys_and_settings_written_at_level_10_are_preserved() {
+    let cluster = check_sample_data_dir("level-10/data");
+    check_level_10_keyspaces(&cluster, &["flushed", "logged"]);
+    let settings = to_string_lossy(&run_ok(cluster.kvctl(&["cluster", "settings"])));
+    assert!(settings.contains("45m"), "--out-after was lost: {settings}");
+}
+
+fn check_sample_data_dir(name: &str) -> Cluster {
+    let cluster = start_on_sample(name);
     check_sample_keys(&cluster, &["flushed", "logged"]);
     check_level_9_keyspaces(&cluster);
     let settings = run_kvctl_json(&cluster, 0, &["cluster", "settings"]);
@@ -638,13 +659,23 @@ fn keys_and_settings_written_at_level_9_are_preserved() {
         let response = send_request(&cluster.nodes[0].address, "POST", &path, &retry, b"");
         assert_eq!(to_string_lossy(&response.body), "5");
     }
+    cluster
 }
 
 #[test]
 fn backup_dump_and_recording_written_at_level_9_can_be_read() {
-    let cluster = Cluster::start_in_regions(&["eu"], |_| {});
+    check_sample_files("level-9");
+}
+
+#[test]
+fn backup_dump_and_recording_written_at_level_10_can_be_read() {
+    check_level_10_keyspaces(&check_sample_files("level-10"), &["flushed"]);
+}
+
+fn check_sample_files(sample: &str) -> Cluster {
+    let cluster = Cluster::start_in_regions(&["eu"], enable_redis);
     let [backup, dump, recording] = ["backup", "dump.jsonl", "session.kvtop.zst"]
-        .map(|name| sample_path("level-9").join(name).display().to_string());
+        .map(|name| sample_path(sample).join(name).display().to_string());
     run_ok(cluster.kvctl(&["backup", "verify", &backup]));
     run_ok(cluster.kvctl(&["backup", "restore", &backup, "--yes"]));
     check_sample_keys(&cluster, &["flushed"]);
@@ -661,6 +692,20 @@ fn backup_dump_and_recording_written_at_level_9_can_be_read() {
     let replay = kvtop.args(["--once", "--replay"]).arg(unpacked).output().unwrap();
     assert_exit_code(&replay, 0);
     assert!(to_string_lossy(&replay.stdout).contains("sample"), "{replay:?}");
+    cluster
+}
+
+fn check_level_10_keyspaces(cluster: &Cluster, prefixes: &[&str]) {
+    let mapping = &run_kvctl_json(cluster, 0, &["redis", "list"])[1];
+    assert!(mapping["database"] == 4 && mapping["concurrent_keys"] == true, "{mapping}");
+    let keyspaces = run_kvctl_json(cluster, 0, &["keyspaces", "list"]).to_string();
+    assert!(keyspaces.contains("54321"), "the rate limit was lost: {keyspaces}");
+    let mut redis = RedisClient::select(&cluster.nodes[0], 4);
+    for part in prefixes {
+        redis.check(&format!("HINCRBY {part}-hash field 1"), "8");
+        redis.check(&format!("SISMEMBER {part}-set member"), "1");
+        redis.check(&format!("ZSCORE {part}-zset member"), "1.5");
+    }
 }
 
 fn check_level_9_keyspaces(cluster: &Cluster) {
@@ -676,8 +721,10 @@ fn check_level_9_keyspaces(cluster: &Cluster) {
 /// are in the database, and keys with the `logged` prefix are only in the WAL.
 fn start_on_sample(name: &str) -> Cluster {
     let sample = sample_path(name);
-    let cluster =
-        Cluster::start_blank_with(1, |node| unpack_sample_data_dir(&sample, &node.data_dir));
+    let cluster = Cluster::start_blank_with(1, |node| {
+        enable_redis(node);
+        unpack_sample_data_dir(&sample, &node.data_dir);
+    });
     wait_for_newest_protocol_level(&cluster, 0);
     cluster
 }
@@ -743,7 +790,7 @@ fn released_protobuf_definitions_are_preserved() {
         }
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/upgrade/contract.txt");
-    let released = fs::read_to_string(path).unwrap();
+    let released = fs::read_to_string(&path).unwrap();
     assert!(released.lines().count() > 800);
     // A removed field is acceptable if its number is reserved, because the number can never be
     // reused.
@@ -753,6 +800,10 @@ fn released_protobuf_definitions_are_preserved() {
     let missing = released.lines().filter(|line| !now.contains(*line) && !is_reserved(line));
     let missing: Vec<&str> = missing.collect();
     assert!(missing.is_empty(), "released protobuf definitions are missing: {missing:#?}");
+    if std::env::var_os("KVD_RECORD_API").is_some() {
+        now.retain(|line| !released.lines().any(|known| known == line));
+        fs::write(path, now.iter().fold(released, |text, line| text + line + "\n")).unwrap();
+    }
 }
 
 /// Collects a signature for each field of a protobuf message. A signature consists of the message
