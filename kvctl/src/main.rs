@@ -40,6 +40,7 @@ use tokio::signal::unix::{SignalKind, signal};
 const STOP_TIMEOUT: Duration = Duration::from_millis(200);
 
 fn main() -> ExitCode {
+    proto::build::set_commit(env!("KVD_BUILD_COMMIT"));
     if commands::completions::complete_if_requested() {
         return Exit::Ok.into();
     }

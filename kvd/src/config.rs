@@ -2,6 +2,7 @@
 //!
 //! In increasing order of precedence: built-in defaults, file (TOML), environment (`KVD_…`), flags.
 
+mod developer;
 mod error;
 
 mod flags;
@@ -37,7 +38,11 @@ const HINT_TOTAL_FACTOR: u32 = 16;
 impl Config {
     /// Builds and validates the configuration.
     pub fn resolve(flags: Flags) -> Result<Self, ConfigError> {
-        let file = flags.config.as_deref().map(read_config_file).transpose()?.unwrap_or_default();
+        let mut file =
+            flags.config.as_deref().map(read_config_file).transpose()?.unwrap_or_default();
+        if flags.developer_mode.or(file.developer_mode) == Some(true) {
+            file = file.with_developer_defaults();
+        }
         let mut config = Self::merge(flags, file.with_memory_limit(platform::memory_limit_bytes()));
         config.hint_total_mib =
             config.hint_total_mib.or((HINT_TOTAL_FACTOR * config.hint_mib.get()).try_into().ok());

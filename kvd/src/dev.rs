@@ -86,13 +86,17 @@ impl DevSettings {
         (0..self.nodes).filter_map(|node| self.redis_address(node)).collect()
     }
 
-    fn build_address_args(&self, node: u16) -> Vec<String> {
+    fn build_node_args(&self, node: u16) -> Vec<String> {
         let mut args = vec!["--listen".to_owned(), self.listen_address(node).to_string()];
         if !self.regions.is_empty() {
             args.extend(["--advertise".to_owned(), self.advertised_address(node).to_string()]);
         }
         if let Some(address) = self.redis_address(node) {
             args.extend(["--redis-listen".to_owned(), address.to_string()]);
+        }
+        // `--developer-mode` would override `KVD_DEVELOPER_MODE`, which the nodes inherit.
+        if std::env::var_os("KVD_DEVELOPER_MODE").is_none_or(|value| value.is_empty()) {
+            args.push("--developer-mode".to_owned());
         }
         args
     }
@@ -304,7 +308,7 @@ fn start_node(
 ) -> anyhow::Result<tokio::process::ChildStdin> {
     let mut child = Command::new(std::env::current_exe()?)
         .arg("--stop-with-stdin")
-        .args(settings.build_address_args(index))
+        .args(settings.build_node_args(index))
         .arg("--data-dir")
         .arg(dir.join(format_node_name(index)))
         .args(cert_dir.map(|it| it.build_tls_args(&format_node_name(index))).unwrap_or_default())
@@ -485,6 +489,11 @@ fn print_instructions(dir: &Path, settings: &DevSettings, cert_dir: Option<&Cert
             exports.join(" ")
         )),
     }
+    if !proto::build::IS_OPTIMIZED {
+        print_line(
+            "this build is not optimized; to measure performance, use:  cargo build --release",
+        );
+    }
     print_line("Ctrl-C stops all nodes");
 }
 
@@ -497,7 +506,7 @@ fn format_restart_command(
     let index = (0..settings.nodes).find(|index| format_node_name(*index) == node).unwrap_or(0);
     let data_dir = quoted(&dir.join(node).display().to_string());
     let mut line =
-        format!("kvd --data-dir {data_dir}") + " " + &settings.build_address_args(index).join(" ");
+        format!("kvd --data-dir {data_dir}") + " " + &settings.build_node_args(index).join(" ");
     for arg in cert_dir.map(|it| it.build_tls_args(node)).unwrap_or_default() {
         line += &format!(" {}", quoted(&arg));
     }

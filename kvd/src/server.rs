@@ -135,7 +135,10 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         })?),
         None => None,
     };
-    let open_disk = || Ok(Arc::new(RealDisk::new(&config.data_dir.join(STORE_DIR))?) as _);
+    let open_disk = || {
+        let disk = RealDisk::new(&config.data_dir.join(STORE_DIR))?;
+        Ok(Arc::new(disk.with_preallocation(config.preallocation())) as _)
+    };
     let (directory, store) = open_store(&config, open_disk, SEGMENT_BYTES)?;
     panics::install_hook(shards::is_catching_redb_panics);
     // Install the signal handlers before the node announces itself or serves a request. The default

@@ -33,6 +33,7 @@ const EXIT_DENIED: u8 = 10;
 const EXIT_NOT_OK: u8 = 11;
 
 fn main() -> ExitCode {
+    proto::build::set_commit(env!("KVD_BUILD_COMMIT"));
     let args = Args::from_command_line();
     match run(args) {
         Ok(code) => ExitCode::from(code),

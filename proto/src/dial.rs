@@ -8,6 +8,7 @@
 use crate::client::root_cause;
 use crate::tls::{ClientTls, is_of_tls, words};
 use bytes::Bytes;
+use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use std::cell::RefCell;
@@ -108,6 +109,16 @@ impl Dial {
             // h2 measures this duration in real time, which would differ in a replay.
             endpoint = endpoint.http2_reset_stream_duration(Duration::MAX);
         }
+        self.open_channel(address, timeout, endpoint).await
+    }
+
+    /// The future is boxed so that the HTTP/2 client is compiled only here, and not for each caller.
+    fn open_channel(
+        &self,
+        address: &str,
+        timeout: Duration,
+        endpoint: Endpoint,
+    ) -> BoxFuture<'static, Result<Channel, DialError>> {
         let (dial, to) = (self.clone(), address.to_owned());
         let connector = tower::service_fn(move |_| {
             let (dial, to) = (dial.clone(), to.clone());
@@ -116,8 +127,8 @@ impl Dial {
                 connected.map(TokioIo::new)
             }
         });
-        let connected = endpoint.connect_with_connector(connector).await;
-        connected.map_err(|error| {
+        let connected = async move { endpoint.connect_with_connector(connector).await };
+        Box::pin(connected.map_err(|error| {
             let mut cause: &dyn std::error::Error = &error;
             loop {
                 if let Some(refused) = cause.downcast_ref::<DialError>() {
@@ -128,7 +139,7 @@ impl Dial {
                     None => return root_cause(&error).into(),
                 }
             }
-        })
+        }))
     }
 
     /// Opens a raw stream to the node at `address` within `timeout`, for protocols other than HTTP.

@@ -222,6 +222,7 @@ mod tests {
     use super::*;
     use crate::v1::ReplicaAnswer;
     use proptest::prelude::*;
+    use test_support::tier::by_tier;
 
     /// Generates arbitrary strings, including characters that triple in size when they are
     /// percent-encoded in a header.
@@ -249,6 +250,8 @@ mod tests {
     }
 
     proptest! {
+           #![proptest_config(ProptestConfig::with_cases(by_tier(16, 256)))]
+
            #[test]
            fn truncated_error_fits_header_limit_and_keeps_essential_fields(
                texts in prop::collection::vec(arbitrary_text(), 4),

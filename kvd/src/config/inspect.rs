@@ -48,6 +48,13 @@ fn render_config(config: &Config, matches: &ArgMatches, file: Option<&Path>) -> 
         "write_buffer_mib" => reduced.write_buffer_mib.map(Bounded::get),
         _ => None,
     };
+    let developer_default = |key: &str| match key {
+        _ if config.developer_mode != Some(true) => None,
+        "write_buffer_mib" => Some(config.write_buffer_mib.get()),
+        "disk_warn_percent" => Some(config.disk_warn_percent.get()),
+        "disk_full_percent" => Some(config.disk_full_percent.get()),
+        _ => None,
+    };
     let flags = Flags::augment_args(Command::new("kvd"));
     for arg in flags.get_arguments().filter(|arg| !arg.is_hide_set()) {
         let key = arg.get_id().as_str();
@@ -69,6 +76,9 @@ fn render_config(config: &Config, matches: &ArgMatches, file: Option<&Path>) -> 
             (None, _, Some(value)) => {
                 let path = file.map(|path| path.display().to_string());
                 (format!("{key} = {value}"), path.unwrap_or_default())
+            }
+            (None, _, None) if let Some(value) = developer_default(key) => {
+                (format!("{key} = {value}"), "default in developer mode".to_owned())
             }
             (None, _, None) if let Some(mib) = reduced(key) => {
                 (format!("{key} = {mib}"), "default, reduced to fit the memory limit".to_owned())
@@ -112,6 +122,16 @@ fn format_toml_line(key: &str, word: &str) -> String {
 mod tests {
     use super::*;
     use clap::FromArgMatches;
+
+    #[test]
+    fn developer_mode_changes_only_the_defaults() {
+        let args = ["kvd", "--developer-mode", "--disk-warn-percent", "50"];
+        let matches = Flags::augment_args(Command::new("kvd")).try_get_matches_from(args).unwrap();
+        let config = Config::resolve(Flags::from_arg_matches(&matches).unwrap()).unwrap();
+        assert_eq!((config.disk_warn_percent.get(), config.disk_full_percent.get()), (50, 101));
+        let printed = toml::from_str(&render_config(&config, &matches, None)).unwrap();
+        assert_eq!(Config::resolve(printed).unwrap(), config);
+    }
 
     #[test]
     fn total_hint_limit_follows_the_limit_per_peer_unless_it_is_set() {

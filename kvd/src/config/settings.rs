@@ -102,6 +102,11 @@ settings! {
     /// the node's reserved space.
     #[arg(env = "KVD_DISK_FULL_PERCENT", value_name = "PERCENT")]
     disk_full_percent: Bounded<1, 101> = "95";
+    /// Minimize disk usage, as `kvd dev` does. The node preallocates less space, which makes writes
+    /// slower, and by default rejects puts only when the disk is about to run out of space. Do not
+    /// use this in production.
+    #[arg(env = "KVD_DEVELOPER_MODE", num_args = 0..=1, default_missing_value = "true")]
+    developer_mode: bool;
     /// Interval between automatic scrubs, such as 12h or 7d. A scrub verifies the checksum of every
     /// stored record. Set this to off to disable automatic scrubs.
     #[arg(env = "KVD_SCRUB_EVERY", value_name = "TIME")]

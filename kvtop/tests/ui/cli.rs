@@ -72,6 +72,7 @@ fn help_and_version_go_to_stdout() {
         assert!(out.contains(flag), "{flag}");
     }
     let (code, out, _) = run_kvtop(&["--version"]);
+    proto::build::set_commit(env!("KVD_BUILD_COMMIT"));
     assert_eq!((code, out), (Some(0), format!("kvtop {}\n", proto::build::description())));
 }
 

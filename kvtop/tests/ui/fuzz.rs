@@ -13,6 +13,7 @@ use proto::v1::RemoveNode;
 use proto::v1::change::Change as ChangeKind;
 use ratatui_core::buffer::Buffer;
 use ratatui_core::layout::Rect;
+use test_support::tier::by_tier;
 use unicode_width::UnicodeWidthStr;
 
 #[derive(Clone, Debug)]
@@ -250,7 +251,7 @@ fn apply_step(app: &mut App, step: FuzzStep) -> Effect {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: by_tier(5, 200), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn arbitrary_events_and_sizes_never_panic(steps in prop::collection::vec(arbitrary_step(), 0..25), width in 0_u16..=300, height in 0_u16..=300) {

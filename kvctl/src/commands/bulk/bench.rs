@@ -72,6 +72,7 @@ pub(crate) async fn run(
     check_limits(&args, &view, &keyspace)?;
     let targets = Targets::select(settings, &args, &view).await?;
     confirm_if_protected(settings, "running a benchmark").await?;
+    warn_about_development_nodes(settings, &view);
     let run = Arc::new(prepare_run(settings, &args, targets)?);
     let prefix = run.options.records.prefix();
     print_note(
@@ -98,6 +99,28 @@ pub(crate) async fn run(
     let measured = outcome?;
     measured.print(settings, &args, &run, &view, &keyspace)?;
     Ok(measured.exit_code(&keyspace, &run.options))
+}
+
+/// Prints a warning if the nodes' build or configuration makes the results unrepresentative.
+fn warn_about_development_nodes(settings: &Settings, view: &ClusterView) {
+    let stats = || view.nodes.iter().filter_map(|node| node.stats.as_ref());
+    let warn = |nodes: usize, cause: &str, remedy: &str| {
+        if nodes > 0 {
+            let nodes = counted(nodes as u64, "node");
+            let text = format!("warning: {cause} on {nodes}; for representative results, {remedy}");
+            print_note(settings, &text);
+        }
+    };
+    warn(
+        stats().filter(|stats| stats.unoptimized).count(),
+        "kvd is not optimized",
+        "build it with cargo build --release",
+    );
+    warn(
+        stats().filter(|stats| stats.developer_mode).count(),
+        "developer mode is enabled",
+        "restart with KVD_DEVELOPER_MODE=false and without --developer-mode",
+    );
 }
 
 /// Writes the initial keys, runs the benchmark workload and, if requested, verifies the value of

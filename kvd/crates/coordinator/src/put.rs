@@ -11,6 +11,7 @@ use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::window::WriteWindow;
+use kvd_runtime::task::boxed;
 use proto::v1::{
     AddReply, AddRequest, CoordinateCall, DeleteRequest, GetRequest, Outcome, ProgramCall,
     PutRequest, TouchRequest, WriteReply,
@@ -143,6 +144,7 @@ async fn touch_by_rewriting(
 
 /// Coordinates a write that another node forwarded. Only the forwarding node counts the write in
 /// its metrics. The write's timeout starts at `sent_at`.
+#[boxed]
 pub async fn coordinate(
     node: &Arc<Node>,
     call: CoordinateCall,

@@ -36,6 +36,15 @@ fn spawn_erased(work: Box<dyn FnOnce() -> BoxedResult + Send>) -> JoinHandle<Box
 /// Runs a closure that may block on disk I/O. If called on a tokio worker thread, first moves the
 /// worker's other tasks to another thread.
 pub fn run_in_place<T>(work: impl FnOnce() -> T) -> T {
+    let mut work = Some(work);
+    let mut result = None;
+    run_erased_in_place(&mut || result = work.take().map(|work| work()));
+    result.expect("the closure runs exactly once")
+}
+
+/// This function is not generic, because each instantiation of `block_in_place` compiles another
+/// copy of tokio's task code.
+fn run_erased_in_place(work: &mut dyn FnMut()) {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),

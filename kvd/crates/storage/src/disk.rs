@@ -43,8 +43,23 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn disk_space(&self) -> DiskSpace {
         DiskSpace::default()
     }
+    /// Returns how much space the store allocates in advance.
+    fn preallocation(&self) -> Preallocation {
+        Preallocation::Full
+    }
     /// Returns the location of the directory, for use in messages.
     fn location(&self) -> String;
+}
+
+/// How much disk space a store allocates in advance. The file formats do not depend on it, so it
+/// can change at any restart.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Preallocation {
+    /// WAL segments are zero-filled, and the disk reserve has its full size.
+    Full,
+    /// WAL segments are sparse files, which makes syncs slower, and the disk reserve has its
+    /// minimum size.
+    Minimal,
 }
 
 /// The capacity and free space of a file system. If `total_bytes` is zero, the values are unknown.
@@ -138,6 +153,7 @@ pub fn zero_fill_by_pages(file: &dyn DiskFile, len: u64) -> io::Result<()> {
 #[derive(Debug)]
 pub struct RealDisk {
     path: PathBuf,
+    preallocation: Preallocation,
 }
 
 impl RealDisk {
@@ -148,7 +164,12 @@ impl RealDisk {
         if let Some(parent) = path.parent() {
             File::open(parent)?.sync_all()?;
         }
-        Ok(Self { path: path.to_owned() })
+        Ok(Self { path: path.to_owned(), preallocation: Preallocation::Full })
+    }
+
+    /// Sets how much space the store allocates in advance.
+    pub fn with_preallocation(self, preallocation: Preallocation) -> Self {
+        Self { preallocation, ..self }
     }
 }
 
@@ -200,6 +221,10 @@ impl Disk for RealDisk {
             },
             Err(_) => DiskSpace::default(), // reported as unknown
         }
+    }
+
+    fn preallocation(&self) -> Preallocation {
+        self.preallocation
     }
 
     fn location(&self) -> String {

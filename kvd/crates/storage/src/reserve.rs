@@ -11,7 +11,7 @@
 //! make a concurrent write fail, so it is made only while neither the database nor the log is being
 //! written.
 
-use super::disk::{Disk, DiskSpace, is_disk_full_error};
+use super::disk::{Disk, DiskSpace, Preallocation, is_disk_full_error};
 use kvd_runtime::sync::{Mutex, MutexGuard};
 use std::io;
 use std::sync::Arc;
@@ -62,6 +62,10 @@ impl Reserve {
     /// [`Reserve::restore`] to do that.
     pub fn open(disk: Arc<dyn Disk>, write_buffer_bytes: usize) -> io::Result<Self> {
         let size = compute_reserve_size(disk.disk_space(), write_buffer_bytes as u64);
+        let size = match disk.preallocation() {
+            Preallocation::Full => size,
+            Preallocation::Minimal => size.min(MARGIN_BYTES),
+        };
         let exists = disk.list()?.iter().any(|name| name == FILE_NAME);
         let allocated =
             exists && disk.len(FILE_NAME)? == size && disk.allocated_bytes(FILE_NAME)? >= size;

@@ -16,6 +16,7 @@ use crate::node::links::LaneReceivers;
 use crate::node::peer::Peer;
 use connection::{Connection, Link, LinkOutcome};
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +32,7 @@ const INVITE_DELAY: Duration = Duration::from_secs(3);
 const BULK_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// Runs each requested link in its own task until the node stops.
+#[boxed]
 pub async fn run(node: Arc<Node>) {
     claims::check_own_directory(&node).await;
     witness::connect_to_witnesses(&node);

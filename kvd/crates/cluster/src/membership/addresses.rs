@@ -11,6 +11,7 @@ use kvd_core::id::Uid;
 use kvd_net::listener::MemberLookup;
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
+use kvd_runtime::task::boxed;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -63,11 +64,13 @@ impl MemberAddresses {
 
     /// Resolves members' host names before the node accepts connections. Lookups that time out are
     /// retried later by [`Self::run`], so that a slow DNS server cannot delay startup.
+    #[boxed]
     pub async fn resolve_at_startup(&self) {
         let _ = tokio::time::timeout(LOOKUP_TIMEOUT, self.resolve_due_hosts()).await;
     }
 
     /// Resolves host names periodically until the node stops.
+    #[boxed]
     pub async fn run(self: Arc<Self>) {
         loop {
             clock::sleep_until_tick(CHECK_INTERVAL).await;

@@ -11,6 +11,7 @@ use kvd_core::placement::history::{ACTIVE_LAYOUTS_MAX, History, HistoryError};
 use kvd_core::placement::layout::{Change, Layout};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,6 +62,7 @@ impl From<CommitError> for Failure {
 
 /// Commits the layout that `build_child` derives from the decided history, and pushes it to the live
 /// peers. If another change is decided first, `build_child` is called again.
+#[boxed]
 pub async fn commit_layout(
     node: &Arc<Node>,
     options: CommitOptions,
@@ -161,6 +163,7 @@ fn no_majority_failure(cluster: &Cluster, responses: usize) -> Failure {
 }
 
 /// Commits the first ordered layout once a cluster has been upgraded. See [`History::is_ordered`].
+#[boxed]
 pub async fn start_chain(node: Arc<Node>) {
     let build_marker = |history: &History| match history.head().is_ordered() {
         true => Err(errors::plan_stale("another node has started the chain")),

@@ -23,6 +23,7 @@ use kvd_core::membership::starvation::StarvationMonitor;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
+use kvd_runtime::task::boxed;
 use proto::v1::{GossipCall, Level, MemberReports, call};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -211,6 +212,7 @@ impl FailureDetector {
     }
 
     /// Monitors the other members until the node stops.
+    #[boxed]
     pub async fn run(self: Arc<Self>) {
         let mut members: Option<Vec<Uid>> = None;
         let (mut layouts, mut reported) = (self.node.layouts.subscribe(), None);

@@ -15,6 +15,7 @@ use kvd_core::id::{ClusterId, LayoutId, Uid};
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::Layout;
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::StoreError;
 use proto::v1::{LayoutAnswer, LayoutCall, Level};
@@ -153,6 +154,7 @@ pub(super) async fn put_metadata(node: &Node, name: &str, value: Vec<u8>) -> Res
 
 /// Exchanges layout histories with a peer, so that both end up with the merged history. Returns
 /// whether the exchange succeeded.
+#[boxed]
 pub async fn exchange_layouts(node: &Arc<Node>, peer: &Peer) -> bool {
     let Ok(cluster) = node.cluster() else { return false };
     let outcome = push_layouts(
@@ -215,6 +217,7 @@ fn guess_known_layouts(cluster: &Cluster, peer: &Peer) -> BTreeSet<LayoutId> {
 }
 
 /// Merges the history that the peer `from` sent, and returns this node's history in response.
+#[boxed]
 pub async fn handle_layout_call(
     node: &Arc<Node>,
     from: Uid,
@@ -318,6 +321,7 @@ pub async fn update_history(
 /// Pushes the layout history to every responsive peer whose history digest differs from this
 /// node's, and waits for the pushes to finish. A sparse cluster pushes only to the majority sample,
 /// which forms the top of the tree along which updates spread.
+#[boxed]
 pub async fn push_to_peers(node: &Arc<Node>) {
     let Ok(cluster) = node.cluster() else { return };
     let until = clock::now() + node.process.scale_timeout(EXCHANGE_TIMEOUT);

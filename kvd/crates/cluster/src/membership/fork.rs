@@ -4,6 +4,7 @@ use super::{claims, exchange, own_address, unknown_layouts};
 use crate::node::Node;
 use kvd_core::health::summary::format_names;
 use kvd_core::id::ClusterId;
+use kvd_runtime::task::boxed;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -12,6 +13,7 @@ use std::sync::Arc;
 ///
 /// The cluster ID is derived from the new layout. Copies with the same layout therefore form one
 /// cluster without any coordination, and copies that disagree about the layout never do.
+#[boxed]
 pub async fn fork_cluster(
     node: &Arc<Node>,
     name: &str,

@@ -17,6 +17,7 @@ use kvd_core::placement::layout::{Keyspace, Layout, Member};
 use kvd_core::placement::layout::{MEMBERS_UNGATED_MAX, REPLICAS_MAX, RegionId};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use proto::v1::replica_client::ReplicaClient;
 use proto::v1::{
     AdoptRequest, ErrorCode, IdentifyReply, IdentifyRequest, InitClusterRequest, Level, NewMember,
@@ -40,6 +41,7 @@ const CONNECT_ALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates a cluster from the uninitialized nodes listed in `request`. The list must include this
 /// node.
+#[boxed]
 pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Result<(), Failure> {
     let changing = node.layouts.changing.lock().await;
     if let Ok(cluster) = node.cluster() {
@@ -159,6 +161,7 @@ pub struct Candidate {
 
 /// Queries the identity of each prospective member. Fails if any of them is unreachable or already
 /// belongs to a cluster.
+#[boxed]
 pub async fn identify_candidates(
     node: &Node,
     members: &[NewMember],
@@ -229,6 +232,7 @@ pub(super) async fn request_identity(node: &Node, address: &str) -> Result<Ident
 
 /// Invites an uninitialized member to join the cluster. On failure, returns a description of the
 /// error.
+#[boxed]
 pub async fn invite(node: &Arc<Node>, peer: &Peer) -> Result<(), String> {
     send_snapshot(node, peer.uid, &peer.address).await
 }
@@ -284,6 +288,7 @@ async fn send_snapshot(node: &Arc<Node>, uid: Uid, address: &str) -> Result<(), 
 
 /// Handles an invitation to join a cluster. An uninitialized node becomes a member of the sender's
 /// cluster. A member merges the history if the sender knows the cluster secret.
+#[boxed]
 pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Result<(), Failure> {
     let malformed = |message| errors::invalid_argument("malformed join request", message);
     let id = ClusterId::from_slice(&request.cluster_id)

@@ -14,6 +14,7 @@ use crate::node::{Cluster, Node, presence};
 use kvd_core::id::Uid;
 use kvd_core::membership::feature::{ActivationReadiness, Announcement, Level};
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use prost::Message;
 use proto::v1::{self, Beat, Stamp, answer, call};
@@ -45,6 +46,7 @@ pub fn load_announcements(node: &Node) {
 
 /// Runs protocol level negotiation until the node stops. Sleeps between rounds until a member's
 /// announced level or the cluster layout changes.
+#[boxed]
 pub async fn run(node: Arc<Node>) {
     let mut layouts = node.layouts.subscribe();
     let (mut digest_level, mut members) = (None, Arc::default());
@@ -81,7 +83,7 @@ async fn run_round(node: &Arc<Node>, cluster: &Cluster) -> bool {
         start: node.identity.start().count,
         level: features.supported,
         version: proto::build::VERSION.into(),
-        commit: proto::build::COMMIT.into(),
+        commit: proto::build::commit().into(),
     };
     features.restore(node.uid, own);
     let (lowest, former_members) = node.offload(|| features.refresh(cluster, node.uid));

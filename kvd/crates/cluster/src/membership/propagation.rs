@@ -8,6 +8,7 @@ use crate::node::{Cluster, Node};
 use kvd_core::membership::overlay;
 use kvd_core::placement::history::History;
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -34,6 +35,7 @@ const SPARSE_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// A failed exchange needs no retry timer, because the peer's next heartbeat response reports the
 /// differing digest again and wakes this loop.
+#[boxed]
 pub async fn run(node: Arc<Node>) {
     let (mut digest, mut quiet_since) = (0, clock::now());
     let mut last_round: Option<(Instant, Arc<History>)> = None;

@@ -14,6 +14,7 @@ use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Layout};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use prost::Message;
 use proto::v1::{Change as WireChange, Level, Note, SetNode, change};
 use std::sync::Arc;
@@ -29,6 +30,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const DESCRIBED_MAX: usize = 50;
 
 /// Keeps this node's recorded address up to date until the node stops.
+#[boxed]
 pub async fn run(node: Arc<Node>) {
     let Some(addresses) = AddressHistory::update(&node).await else { return };
     if addresses.has_ever_moved() {

@@ -11,6 +11,7 @@ use crate::store_errors::store_error_to_failure;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::membership::start::{RecordedStart, StartAnnouncement, StartCheck, check_start};
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::identity::DataDirectory;
 use proto::v1::Level;
@@ -146,6 +147,7 @@ pub fn is_known_start(peer: &Peer, reported: StartAnnouncement) -> bool {
 
 /// Chooses the witnesses of the current incarnation before a clean shutdown, unless it already has
 /// them. An incarnation's witnesses never change, so they have seen every start that resumed it.
+#[boxed]
 pub async fn choose_witnesses(node: &Node) {
     let incarnation = node.store.incarnation();
     let Some(cluster) = node.layouts.cluster().filter(|cluster| !cluster.is_small()) else {
@@ -240,6 +242,7 @@ pub fn on_peer_confirmed(node: &Arc<Node>, peer: &Peer) {
 
 /// Handles a peer's report that this node's data directory was restored from an older copy. `later`
 /// is the highest startup count that the peer has recorded for this node.
+#[boxed]
 pub async fn on_rollback_detected(node: &Arc<Node>, peer_name: &str, later: u64) {
     let reported = node.identity.start().count;
     if reported > later {
@@ -273,6 +276,7 @@ pub async fn on_rollback_detected(node: &Arc<Node>, peer_name: &str, later: u64)
 ///
 /// Either the data directory was restored from a copy taken while the node was running, or the tail
 /// of the WAL was lost.
+#[boxed]
 pub async fn on_data_loss_detected(node: &Arc<Node>, peer_name: &str) {
     let this = Arc::clone(node);
     let noted = blocking::spawn(move || {

@@ -10,6 +10,7 @@ use kvd_core::id::Uid;
 use kvd_core::membership::clock_vote::{self, ClockDecision, Clocks, ROUND_TRIP_MS_MAX};
 use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::task::boxed;
 use proto::v1::{BeatAnswer, Level};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,6 +55,7 @@ impl ClockMonitor {
 }
 
 /// Checks the system clock until the node stops.
+#[boxed]
 pub async fn run(node: Arc<Node>) {
     let mut layouts = node.layouts.subscribe();
     while node.layouts.cluster().is_none() {

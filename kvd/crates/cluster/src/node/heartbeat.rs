@@ -67,7 +67,7 @@ impl Node {
             version: wire::kvd_version(),
             now_ms: clock::now_ms(),
             protocol_level: self.features.supported.0,
-            commit: proto::build::COMMIT.into(),
+            commit: proto::build::commit().into(),
             announcements_digest: self.features.digest(),
             accepts_compact: true,
             brief: false,

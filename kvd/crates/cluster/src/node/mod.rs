@@ -67,7 +67,7 @@ use rejoin::Rejoin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -293,10 +293,12 @@ impl Node {
     }
 
     /// Spawns a boxed task. Boxing keeps the callers' futures small and avoids monomorphizing
-    /// tokio's task code for each caller.
+    /// the cancellation code for each caller.
     fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
         let stop = self.stop.clone();
-        trace::spawn(&self.threads, async move { stop.run_until_cancelled(task).await });
+        trace::spawn(&self.threads, async move {
+            stop.run_until_cancelled(task).await;
+        });
     }
 
     /// Runs `work` to completion on the node's main runtime, even if the caller is cancelled. Use
@@ -305,8 +307,10 @@ impl Node {
     pub fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
-    ) -> JoinHandle<T> {
-        trace::spawn(&self.threads, work.boxed())
+    ) -> oneshot::Receiver<T> {
+        let (sender, result) = oneshot::channel();
+        trace::spawn(&self.threads, work.map(|output| drop(sender.send(output))));
+        result
     }
 
     /// Spawns `task` on the caller's runtime, so that background work for a client request stays on
@@ -320,13 +324,15 @@ impl Node {
     pub(crate) fn spawn_untraced(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         kvd_runtime::task::spawn(async move {
-            stop.run_until_cancelled(panics::contain(Box::pin(task))).await
+            stop.run_until_cancelled(panics::contain(Box::pin(task))).await;
         });
     }
 
     fn spawn_on_current_boxed(&self, task: BoxFuture<'static, ()>) {
         let stop = self.stop.clone();
-        let task = async move { stop.run_until_cancelled(panics::contain(task)).await };
+        let task = async move {
+            stop.run_until_cancelled(panics::contain(task)).await;
+        };
         trace::spawn(&Handle::current(), task);
     }
 }

@@ -16,6 +16,7 @@ use kvd_core::version::vector::Dot;
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::trace::Trace;
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use proto::v1::{DecideAnswer, DecideCall, answer};
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,6 +62,7 @@ pub async fn decide(node: &Arc<Node>, key: &Key, proposal: Proposal) -> Result<D
 
 /// Determines a key's decided value on behalf of a peer. Peers request this when a read finds that
 /// the replicas disagree.
+#[boxed]
 pub async fn resolve_for_peer(
     node: &Arc<Node>,
     request: DecideCall,
@@ -77,6 +79,7 @@ pub async fn resolve_for_peer(
 /// Brings all responsive replicas of a key to the same decided state.
 ///
 /// Returns an error if a quorum cannot be reached by `until`.
+#[boxed]
 pub async fn synchronize_key(node: &Arc<Node>, key: &Key, until: Instant) -> Result<(), Failure> {
     let read = Proposal::new(Change::read(), clock::now(), until);
     decide(node, key, Proposal { required: QuorumRequirement::All, ..read }).await.map(drop)
@@ -87,6 +90,7 @@ pub async fn synchronize_key(node: &Arc<Node>, key: &Key, until: Instant) -> Res
 ///
 /// Returns an error if the Paxos round did not complete. In that case, the value may or may not
 /// have been deleted.
+#[boxed]
 pub async fn expire_lease(
     node: &Arc<Node>,
     key: &Key,

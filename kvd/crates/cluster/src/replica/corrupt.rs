@@ -13,6 +13,7 @@ use kvd_core::repair::heal::{Rebuild, RebuildOutcome, RebuildSources};
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use kvd_storage::StoreError;
 use proto::v1::ReadCall;
 use std::sync::Arc;
@@ -41,6 +42,7 @@ pub fn compute_repair_deadline(deadline: Instant) -> Instant {
 /// marked as partial.
 ///
 /// Fails with `RECORD_BAD` if too few other replicas responded to rebuild the object.
+#[boxed]
 pub async fn repair_copy(
     node: &Arc<Node>,
     key: &Key,
@@ -145,6 +147,7 @@ pub async fn repair_in_background(node: &Arc<Node>, keys: &[Key]) -> Vec<Result<
 
 /// Repairs the local copies of `keys` concurrently, and returns the [`repair_copy`] result for each
 /// key.
+#[boxed]
 pub async fn repair_copies(
     node: &Arc<Node>,
     keys: &[Key],

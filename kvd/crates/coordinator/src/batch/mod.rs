@@ -14,6 +14,7 @@ use kvd_cluster::node::call_flow::forwarded_flow;
 use kvd_cluster::node::{Node, compute_deadline};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::window::WriteWindow;
+use kvd_runtime::task::boxed;
 use proto::v1::{
     CoordinateManyAnswer, CoordinateManyCall, DeleteRequest, GetManyReply, GetManyRequest,
     PutOutcome, PutRequest, WriteReply, answer, batch_write, put_outcome,
@@ -51,6 +52,7 @@ impl BatchExecutor {
 
     /// Executes several puts and deletes, and returns their results in order. `started` is the time
     /// at which the request arrived.
+    #[boxed]
     pub async fn write(
         &self,
         writes: Vec<batch_write::Write>,
@@ -76,6 +78,7 @@ impl BatchExecutor {
 
     /// Coordinates a batch of writes that another node forwarded. Forwarded writes are never
     /// forwarded again. Their timeouts start at `sent_at`.
+    #[boxed]
     pub async fn coordinate(
         &self,
         call: CoordinateManyCall,
@@ -112,6 +115,7 @@ impl BatchExecutor {
     }
 
     /// Reads the live values of several keys.
+    #[boxed]
     pub async fn get(
         &self,
         request: GetManyRequest,

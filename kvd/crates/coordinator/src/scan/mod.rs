@@ -22,6 +22,7 @@ use kvd_core::quorum::prefetch::PrefetchWindow;
 use kvd_core::quorum::scan::{Order, Range, ScanPosition};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use page::{PageBuilder, ResponseSummary};
 use proto::token::Token;
 use proto::v1::{GetRequest, ScanReply, ScanRequest};
@@ -79,6 +80,7 @@ impl ScanExecutor {
     }
 }
 
+#[boxed]
 async fn scan_page(
     scans: &Arc<ScanExecutor>,
     request: ScanRequest,

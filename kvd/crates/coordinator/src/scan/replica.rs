@@ -15,6 +15,7 @@ use kvd_core::quorum::scan::{Order, Page, Range, ScanPosition};
 use kvd_core::version::object::{Object, Outline};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use kvd_storage::StoreError;
 use kvd_storage::scan_chunk::ScanDetail;
 use proto::token::Token;
@@ -108,6 +109,7 @@ impl PageRequest {
 }
 
 /// Handles a scan RPC from a peer by returning one page of local records.
+#[boxed]
 pub async fn handle_scan_call(
     scans: &Arc<ScanExecutor>,
     sender: Uid,

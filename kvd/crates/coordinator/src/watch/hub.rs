@@ -14,6 +14,7 @@ use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_runtime::metrics::AtomicCounter;
 use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::task::boxed;
 use proto::v1::{NotifyAnswer, NotifyCall, SubscribeAnswer, SubscribeCall};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -90,6 +91,7 @@ impl WatchHub {
     }
 
     /// Delivers notifications and maintains subscriptions until the node stops.
+    #[boxed]
     pub async fn run(self: Arc<Self>) {
         tokio::join!(self.dispatch_changes(), self.maintain_topics(), self.renew_subscriptions());
     }

@@ -567,6 +567,7 @@ mod tests {
     use crate::version::vector::{Actor, Clock, Dot};
     use proptest::prelude::*;
     use std::sync::LazyLock;
+    use test_support::tier::by_tier;
 
     /// A simulated cluster for testing availability predictions. It drives the real read and write
     /// state machines in the same way as the coordinator. Each node responds immediately, according
@@ -863,7 +864,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(4_000))]
+        #![proptest_config(ProptestConfig::with_cases(by_tier(200, 4_000)))]
 
         #[test]
         fn predicted_availability_matches_actual_requests(state in arbitrary_scenario()) {

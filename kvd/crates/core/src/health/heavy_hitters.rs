@@ -119,6 +119,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
+    use test_support::tier::by_tier;
 
     const CAPACITY: usize = 8;
 
@@ -141,6 +142,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(by_tier(16, 256)))]
+
         #[test]
         fn counts_are_within_bounds_and_no_heavy_hitter_is_missed(steps in arbitrary_steps()) {
             let (mut heavy, mut exact) = (HeavyHitters::new(CAPACITY), BTreeMap::<u8, f64>::new());

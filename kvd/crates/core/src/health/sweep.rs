@@ -156,6 +156,7 @@ mod tests {
     use crate::id::Uid;
     use crate::placement::layout::samples::{sample_keyspace, sample_members};
     use crate::placement::layout::{Change, Layout};
+    use test_support::tier::by_tier;
 
     /// Returns a settled history with two regions, and the same history while a node joins.
     fn build_histories(mode: Mode, is_global: bool) -> [History; 2] {
@@ -193,7 +194,8 @@ mod tests {
     fn sweep_matches_the_evaluation_of_every_partition() {
         let kinds = [(Mode::Sloppy, false), (Mode::Sloppy, true), (Mode::Strict, false)];
         for history in kinds.into_iter().flat_map(|(mode, global)| build_histories(mode, global)) {
-            for states in [1, 5, 25].map(|down| build_states(&history, down)) {
+            for down in by_tier(vec![5], vec![1, 5, 25]) {
+                let states = build_states(&history, down);
                 assert_equivalent(&history, &states, |it, nodes| it.availability(nodes));
                 assert_equivalent(&history, &states, |it, nodes| it.fault_tolerance(nodes));
                 assert_equivalent(&history, &states, |it, nodes| {

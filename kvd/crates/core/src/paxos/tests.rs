@@ -9,6 +9,8 @@ use crate::placement::preference::WriteSet;
 use crate::value::Value;
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use test_support::rng::Rng;
+use test_support::tier::by_tier;
 
 const REPLICAS: usize = 3;
 const CLIENTS: usize = 12;
@@ -37,23 +39,6 @@ enum InjectedBug {
     UsesFirstResponse,
     /// A single replica counts as a quorum.
     NoMajority,
-}
-
-/// A SplitMix64 random number generator, used to make the simulation reproducible.
-struct Rng(u64);
-
-impl Rng {
-    fn next_below(&mut self, end: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ (mixed >> 31)) % end as u64) as usize
-    }
-
-    fn one_in(&mut self, count: usize) -> bool {
-        self.next_below(count) == 0
-    }
 }
 
 #[derive(Default)]
@@ -146,7 +131,7 @@ impl Simulation {
     fn new(seed: u64, bug: InjectedBug) -> Self {
         Self {
             bug,
-            rng: Rng(seed),
+            rng: Rng::new(seed),
             step: 0,
             replicas: Default::default(),
             clients: Vec::new(),
@@ -158,7 +143,7 @@ impl Simulation {
     fn run(mut self) -> Result<(), String> {
         while self.step < 1500 {
             self.step += 1;
-            match self.rng.next_below(40) {
+            match self.rng.below(40) {
                 0 if self.clients.len() < CLIENTS => {
                     let ended = self.clients.iter().rposition(|client| client.next.is_some());
                     match ended.filter(|_| self.rng.one_in(2)) {
@@ -173,7 +158,7 @@ impl Simulation {
                 5 => self.retry_client(),
                 _ if self.in_flight.is_empty() => {}
                 _ => {
-                    let at = self.rng.next_below(self.in_flight.len());
+                    let at = self.rng.below(self.in_flight.len());
                     let message = self.in_flight.swap_remove(at);
                     if !self.rng.one_in(12) {
                         self.deliver(message);
@@ -188,7 +173,7 @@ impl Simulation {
         let client = Client {
             reads: self.rng.one_in(3),
             // Some clocks are far behind the others.
-            clock_offset_ms: [0, 5, 1000][self.rng.next_below(3)],
+            clock_offset_ms: [0, 5, 1000][self.rng.below(3)],
             began: self.step,
             round: Round::new(Vec::new()),
             number: 0,
@@ -207,7 +192,7 @@ impl Simulation {
         if self.clients.is_empty() {
             return;
         }
-        let at = self.rng.next_below(self.clients.len());
+        let at = self.rng.below(self.clients.len());
         if self.clients[at].ended.is_none() && self.clients[at].number < ROUNDS_MAX {
             self.send_prepare(at);
         }
@@ -215,7 +200,7 @@ impl Simulation {
 
     fn send_prepare(&mut self, at: usize) {
         let needed = if self.bug == InjectedBug::NoMajority { 1 } else { 2 };
-        let tag = self.rng.next_below(usize::MAX) as u64;
+        let tag = self.rng.below(usize::MAX) as u64;
         let client = &mut self.clients[at];
         let now_ms = self.step as u64 / 8 + client.clock_offset_ms;
         client.ballot =
@@ -379,7 +364,7 @@ impl Simulation {
 
     /// Copies one replica's accepted state to another, as anti-entropy does.
     fn run_anti_entropy(&mut self) {
-        let (from, to) = (self.rng.next_below(REPLICAS), self.rng.next_below(REPLICAS));
+        let (from, to) = (self.rng.below(REPLICAS), self.rng.below(REPLICAS));
         let theirs = self.replicas[from].in_memory.clone();
         let replica = &mut self.replicas[to];
         match self.bug {
@@ -395,7 +380,7 @@ impl Simulation {
     }
 
     fn crash(&mut self) {
-        let at = self.rng.next_below(REPLICAS);
+        let at = self.rng.below(REPLICAS);
         self.replicas[at].in_memory = self.replicas[at].on_disk.clone();
         let is_there = |message: &Message| match message {
             Message::Request { to, .. } => *to != at,
@@ -410,7 +395,7 @@ impl Simulation {
         if self.replicas.iter().any(|replica| replica.is_recovering) {
             return;
         }
-        let at = self.rng.next_below(REPLICAS);
+        let at = self.rng.below(REPLICAS);
         let (incarnation, incarnations) =
             (self.replicas[at].incarnation + 1, self.replicas[at].incarnations);
         let is_recovering = self.bug != InjectedBug::VotesAfterDataLoss;
@@ -475,30 +460,31 @@ impl Simulation {
 #[test]
 fn history_is_linearizable_under_network_and_replica_faults() {
     let mut ended = 0;
-    for seed in 0..6000 {
+    for seed in 0..by_tier(200, 6000) {
         let world = Simulation::new(seed, InjectedBug::None);
         ended += 1;
         if let Err(error) = world.run() {
             panic!("seed {seed}: {error}");
         }
     }
-    assert_eq!(ended, 6000);
+    assert_eq!(ended, by_tier(200, 6000));
 }
 
 #[test]
 fn every_injected_bug_is_detected() {
-    for bug in [
-        InjectedBug::PromiseNotOnDisk,
-        InjectedBug::AcceptNotOnDisk,
-        InjectedBug::ReadWithoutWriting,
-        InjectedBug::AcceptsBelowPromise,
-        InjectedBug::LearnsBelowPromise,
-        InjectedBug::VotesAfterDataLoss,
-        InjectedBug::PromiseFromOldIncarnation,
-        InjectedBug::UsesFirstResponse,
-        InjectedBug::NoMajority,
+    // Each search starts at a seed that is known to expose the bug.
+    for (bug, first) in [
+        (InjectedBug::PromiseNotOnDisk, 2937),
+        (InjectedBug::AcceptNotOnDisk, 1),
+        (InjectedBug::ReadWithoutWriting, 2),
+        (InjectedBug::AcceptsBelowPromise, 0),
+        (InjectedBug::LearnsBelowPromise, 821),
+        (InjectedBug::VotesAfterDataLoss, 0),
+        (InjectedBug::PromiseFromOldIncarnation, 3807),
+        (InjectedBug::UsesFirstResponse, 0),
+        (InjectedBug::NoMajority, 0),
     ] {
-        let found = (0..200_000).find(|seed| Simulation::new(*seed, bug).run().is_err());
+        let found = (first..200_000).find(|seed| Simulation::new(*seed, bug).run().is_err());
         assert!(found.is_some(), "{bug:?}");
         eprintln!("{bug:?}: seed {}", found.unwrap_or_default());
     }

@@ -497,6 +497,7 @@ mod tests {
     use crate::version::object::Record;
     use crate::version::vector::{Actor, Clock, Dot};
     use proptest::prelude::*;
+    use test_support::tier::by_tier;
 
     const A: Uid = Uid(1);
     const B: Uid = Uid(2);
@@ -833,7 +834,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(4_000))]
+        #![proptest_config(ProptestConfig::with_cases(by_tier(200, 4_000)))]
 
         #[test]
         fn get_ends_exactly_once_for_any_event_order(

@@ -352,6 +352,7 @@ impl Write {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use test_support::tier::by_tier;
 
     const A: Uid = Uid(1);
     const B: Uid = Uid(2);
@@ -556,7 +557,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(4_000))]
+        #![proptest_config(ProptestConfig::with_cases(by_tier(200, 4_000)))]
 
         #[test]
         fn started_write_succeeds_if_every_recipient_acknowledges_it(

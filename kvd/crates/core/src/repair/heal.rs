@@ -148,6 +148,7 @@ mod tests {
     use crate::version::object::Record;
     use crate::version::vector::{Actor, Clock, Dot};
     use proptest::prelude::*;
+    use test_support::tier::by_tier;
 
     const A: Uid = Uid(1);
     const B: Uid = Uid(2);
@@ -349,7 +350,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(4_000))]
+        #![proptest_config(ProptestConfig::with_cases(by_tier(200, 4_000)))]
 
         /// Checks that a get with R + W > N returns every acknowledged write that is still intact
         /// on at least one replica.

@@ -11,6 +11,7 @@ use crate::version::context::ContextSealer;
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
+use test_support::tier::by_tier;
 
 const REPLICAS: [Uid; 3] = [Uid(0), Uid(1), Uid(2)];
 
@@ -304,7 +305,7 @@ fn cursor_is_bound_to_its_target() {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 128,
+        cases: by_tier(4, 128),
         rng_seed: prop::test_runner::RngSeed::Fixed(1),
         ..ProptestConfig::default()
     })]

@@ -1,11 +1,11 @@
 //! Simulates proposers that race for the successor of one layout.
 
-use crate::cluster::Rng;
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::paxos::Ballot;
 use kvd_core::paxos::layouts::{Proposal, Tally, VoteRequest, VoterState};
 use std::collections::BTreeSet;
+use test_support::rng::Rng;
 
 const VOTERS: usize = 3;
 const SEEDS: u64 = 5000;
@@ -13,7 +13,7 @@ const SEEDS: u64 = 5000;
 /// Returns the layouts that were decided. `wiped` is the state of a voter after it has lost its disk.
 fn race(seed: u64, wiped: &VoterState) -> BTreeSet<Bytes> {
     let (mut rng, mut voters, mut decided) =
-        (Rng(seed), vec![VoterState::default(); VOTERS], BTreeSet::new());
+        (Rng::new(seed), vec![VoterState::default(); VOTERS], BTreeSet::new());
     let start = |time, tag| (VoteRequest::Prepare(Ballot { time, tag }), Tally::new(VOTERS));
     let values = [Some(Bytes::from("a")), Some(Bytes::from("b")), None];
     let mut rounds = [0, 1, 2].map(|tag| start(1, tag));

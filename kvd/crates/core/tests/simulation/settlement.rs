@@ -180,6 +180,7 @@ fn partitions_without_a_quorum_stay_in_place() {
 }
 
 #[test]
+#[ignore = "slow without optimizations; .ci/run runs this test"]
 fn ancestor_is_replaced_and_other_branch_is_rejected_after_any_number_of_changes() {
     let (first, uids) = start(3);
     let majority = change(&first, &[]);

@@ -4,13 +4,14 @@
 //!
 //! Each run is determined by a seed. `KVD_SIM_RUNS=…` sets the number of runs for strict keyspaces
 //! and, separately, for linearizable ones. `KVD_SIM_SEED=…` replays one run and prints its trace if
-//! it fails. A release build covers many more runs: `cargo test --release -p kvd-core --test
-//! simulation transitions`.
+//! it fails. A release build covers many more runs: `KVD_TIER=full cargo test --release -p kvd-core
+//! --test simulation transitions`.
 
 use crate::cluster::{Bug, ClusterSpec, RunStats, build_initial_layout, run_simulation};
 use kvd_core::placement::history::History;
 use std::sync::Arc;
 use std::time::Instant;
+use test_support::tier::by_tier;
 
 const SETTINGS: [ClusterSpec; 6] = [
     ClusterSpec { n: 3, w: 2, r: 2, members: 5, is_linearizable: false, regions: 1 },
@@ -36,8 +37,8 @@ const REGION_SETTINGS: [ClusterSpec; 3] = [
     ClusterSpec { n: 2, w: 3, r: 3, members: 7, is_linearizable: true, regions: 3 },
 ];
 
-/// The total number of simulation runs across all cluster configurations. Optimized builds perform
-/// more runs.
+/// The total number of simulation runs across all cluster configurations in the full tier. Release
+/// builds perform more runs.
 const RUNS: u64 = if cfg!(debug_assertions) { 750 } else { 100_000 };
 
 /// The maximum number of simulation runs per cluster configuration when searching for a seed that
@@ -70,7 +71,7 @@ fn read_env_u64(name: &str) -> Option<u64> {
 fn select_seeds(spec: ClusterSpec) -> std::ops::Range<u64> {
     let of_its_kind =
         if spec.is_linearizable { REGISTER_SETTINGS.len() } else { SETTINGS.len() } as u64;
-    let runs = RUNS / SETTINGS.len() as u64;
+    let runs = by_tier(4, RUNS / SETTINGS.len() as u64);
     match read_env_u64("KVD_SIM_SEED") {
         Some(seed) => seed..seed + 1,
         None => 0..read_env_u64("KVD_SIM_RUNS").map_or(runs, |all| all.div_ceil(of_its_kind)),

@@ -5,6 +5,7 @@ use kvd_cluster::node::Node;
 use kvd_core::membership::feature::Feature;
 use kvd_net::errors::Failure;
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use proto::v1::{RecordBackupReply, RecordBackupRequest};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +23,7 @@ pub struct BackupRecorder {
 
 impl BackupRecorder {
     /// Stores the time of a backup, and sends it to the peers. This does not require a majority.
+    #[boxed]
     pub async fn record(
         &self,
         node: &Arc<Node>,

@@ -6,6 +6,7 @@ use kvd_cluster::node::{Node, survey};
 use kvd_net::access::Access;
 use kvd_net::errors::Failure;
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use proto::tls::span;
 use proto::v1::{CertsCall, CertsReply, CertsRequest, CertsView, Level, answer, call};
 use std::sync::Arc;
@@ -18,6 +19,7 @@ const WARN_EVERY: Duration = Duration::from_secs(86_400);
 
 /// Reports the certificate status of every node, or of the node named in the request. If requested,
 /// each node reloads its certificates first.
+#[boxed]
 pub async fn handle_certs_request(
     node: &Arc<Node>,
     request: CertsRequest,
@@ -130,6 +132,7 @@ fn try_reload(node: &Node) -> Result<String, String> {
 }
 
 /// Warns when the node's certificate chain is about to expire. Runs until the node stops.
+#[boxed]
 pub async fn watch_expiry(node: Arc<Node>) {
     let Some(tls) = node.security.tls.clone() else { return };
     let mut reloads = tls.subscribe_to_reloads();

@@ -3,11 +3,13 @@
 
 use kvd_cluster::node::{Node, survey};
 use kvd_net::errors::Failure;
+use kvd_runtime::task::boxed;
 use kvd_storage::CompactionProgress;
 use proto::v1::{CompactCall, CompactReply, CompactRequest, CompactView, Level, answer, call};
 use std::sync::Arc;
 
 /// Records an event whenever a compaction ends. Runs until the node stops.
+#[boxed]
 pub async fn report_completions(node: Arc<Node>) {
     let mut compaction = node.store.subscribe_to_compaction();
     let mut was_running = false;
@@ -32,6 +34,7 @@ fn build_completion_event(ended: &CompactionProgress) -> (Level, String) {
 
 /// Handles an admin request to start a compaction or report its progress. The request applies to
 /// all nodes unless it names one.
+#[boxed]
 pub async fn handle_compact_request(
     node: &Arc<Node>,
     request: CompactRequest,

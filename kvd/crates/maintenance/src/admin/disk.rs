@@ -5,6 +5,7 @@
 //! deletes and repair. It accepts puts again automatically when space is freed.
 
 use kvd_cluster::node::Node;
+use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::disk::DiskSpace;
 use proto::v1::Level;
@@ -30,6 +31,7 @@ enum DiskState {
 }
 
 /// Checks disk usage once per second until the node stops.
+#[boxed]
 pub async fn monitor_disk_usage(node: Arc<Node>, watermarks: Watermarks) {
     let mut before = DiskState::Normal;
     loop {

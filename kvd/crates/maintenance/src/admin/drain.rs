@@ -4,10 +4,12 @@
 use kvd_cluster::node::{Node, compute_deadline};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use proto::v1::{DrainCall, DrainReply, DrainRequest, Level, answer, call};
 use std::sync::Arc;
 
 /// Drains or undrains the node named in the request.
+#[boxed]
 pub async fn handle_drain_request(
     node: &Arc<Node>,
     request: DrainRequest,

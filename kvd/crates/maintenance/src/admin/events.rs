@@ -2,10 +2,12 @@
 
 use kvd_cluster::node::{Node, survey};
 use kvd_net::errors::Failure;
+use kvd_runtime::task::boxed;
 use proto::v1::{EventsCall, EventsReply, EventsRequest, NodeEvents, answer, call};
 use std::sync::Arc;
 
 /// Returns the recent events of every node, or of the node named in the request.
+#[boxed]
 pub async fn handle_events_request(
     node: &Arc<Node>,
     request: EventsRequest,

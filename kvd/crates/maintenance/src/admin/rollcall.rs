@@ -10,6 +10,7 @@ use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::Uid;
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use proto::v1::{ClusterView, NodePage, StatsCall, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,6 +41,7 @@ const STATS_AGE_MAX: Duration = Duration::from_millis(500);
 
 /// Returns a cluster view with fresh statistics, in which the nodes that do not respond are marked
 /// as unresponsive. `page` must have passed [`super::page::check_page`].
+#[boxed]
 pub async fn poll_cluster_view(
     node: &Node,
     events_since: u64,
@@ -54,6 +56,7 @@ pub async fn poll_cluster_view(
 
 /// Returns a cluster view with full statistics, polling only the peers that have not sent them
 /// recently. `page` must have passed [`super::page::check_page`].
+#[boxed]
 pub async fn detailed_cluster_view(
     node: &Node,
     events_since: u64,

@@ -4,6 +4,7 @@ use crate::admin::hot;
 use crate::rebalance::Rebalancer;
 use crate::repair::partitions::hint_totals_to_wire;
 use crate::repair::scheduler::RepairScheduler;
+use kvd_storage::disk::Preallocation;
 use proto::histogram;
 use proto::v1::NodeStats;
 
@@ -46,6 +47,8 @@ pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> 
         clock_offset_ms: node.clock.offset_ms(),
         throttling: stats.traffic.is_throttling(),
         rejects_redis_commands: stats.traffic.is_rejecting_commands(),
+        unoptimized: !proto::build::IS_OPTIMIZED,
+        developer_mode: node.store.preallocation() == Preallocation::Minimal,
         fetched: rebalancer.fetch_progress(),
         region_traffic: cluster.as_deref().map(super::regions::collect_traffic).unwrap_or_default(),
         stuck: rebalancer.prolonged_stall(),

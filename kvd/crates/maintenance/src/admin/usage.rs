@@ -10,6 +10,7 @@ use kvd_core::placement::layout::{Keyspace, Quota};
 use kvd_net::errors::{self, Failure};
 use kvd_net::stats::requests::{NAMED_MAX, RequestKind};
 use kvd_runtime::sync::Mutex;
+use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::StoreError;
 use proto::v1::{GetKeyspaceUsageRequest, KeyspaceUsage, KeyspaceUsageReply, answer, call};
@@ -93,6 +94,7 @@ impl UsageTracker {
     }
 
     /// Takes snapshots of the request counters until the node stops.
+    #[boxed]
     pub async fn run(self: Arc<Self>) {
         loop {
             clock::sleep_until_tick(RATE_INTERVAL).await;
@@ -103,6 +105,7 @@ impl UsageTracker {
     }
 
     /// Keeps the state of the keyspaces' limits up to date until the node stops.
+    #[boxed]
     pub async fn run_quotas(self: Arc<Self>) {
         let mut changes = self.node.layouts.subscribe();
         loop {

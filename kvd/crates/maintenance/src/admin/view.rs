@@ -289,7 +289,7 @@ fn build_local_node_view(node: &Node, cluster: &Cluster, base_view: NodeView) ->
         stats_at_ms: clock::now_ms(),
         version: kvd_version(),
         protocol_level: node.features.supported.0,
-        commit: proto::build::COMMIT.into(),
+        commit: proto::build::commit().into(),
         ..base_view
     }
 }

@@ -15,6 +15,7 @@ use kvd_core::id::Uid;
 use kvd_core::placement::layout::{Change, OutageChange};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use proto::v1::{ErrorCode, Level, Note, ObserveAnswer, ObserveCall, answer, call};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,6 +30,7 @@ const REFUSAL_DELAY: Duration = Duration::from_secs(30);
 const BATCH_MAX: usize = 16;
 
 /// Proposes the changes that are due until the node stops.
+#[boxed]
 pub async fn run(planner: Planner) {
     let node = &planner.node;
     loop {

@@ -12,6 +12,7 @@ use kvd_core::id::LayoutId;
 use kvd_core::placement::history::{History, TransitionProgress};
 use kvd_core::placement::layout::{Layout, ProvisionalChange};
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use prost::Message;
 use proto::v1::{
@@ -93,6 +94,7 @@ pub async fn find_operation(moves: &Arc<Rebalancer>, name: &str) -> Result<Optio
 
 /// Handles an `Ops` request. If the request asks to pause, resume or throttle rebalancing, that
 /// command is applied first. Returns the matching operations.
+#[boxed]
 pub async fn handle_ops_request(
     moves: &Arc<Rebalancer>,
     request: OpsRequest,

@@ -16,6 +16,7 @@ use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Keyspace, Layout, LayoutError};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use prost::Message;
 use proto::v1::{self, ApplyPlanRequest, Level, MakePlanRequest, Note, Op, Plan, change};
 use sha2::{Digest, Sha256};
@@ -24,6 +25,7 @@ use std::sync::Arc;
 const FORCE_MINORITY: &str = "minority";
 
 /// Creates a plan that describes the effects of the requested changes.
+#[boxed]
 pub async fn create_plan(planner: &Planner, request: MakePlanRequest) -> Result<Plan, Failure> {
     Ok(create_draft(planner, request.changes).await?.plan)
 }
@@ -41,6 +43,7 @@ async fn create_draft(planner: &Planner, changes: Vec<v1::Change>) -> Result<Dra
 
 /// Applies a plan. The call is idempotent: requests with the same operation ID take effect only
 /// once, even if they are concurrent.
+#[boxed]
 pub async fn apply_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<Op, Failure> {
     check_op_id(&request)?;
     let (op_id, digest) = (request.op_id.clone(), compute_changes_digest(&request.changes));
@@ -185,6 +188,7 @@ fn encode_keyspace_creation_note(keyspace: &Keyspace, layout: &Layout) -> Vec<u8
 }
 
 /// Creates a keyspace and waits until every live peer has received the new layout.
+#[boxed]
 pub async fn create_keyspace(
     node: &Arc<Node>,
     requested: proto::v1::Keyspace,

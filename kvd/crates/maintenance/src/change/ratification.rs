@@ -11,6 +11,7 @@ use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, ProvisionalChange};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use prost::Message;
 use proto::v1::{Level, Note, ProvisionalRequest, change};
 use std::sync::Arc;
@@ -26,6 +27,7 @@ const RETRY_FOR: Duration = Duration::from_secs(10);
 const REASON_CHARS_MAX: usize = 1024;
 
 /// Resolves provisional changes until the node stops.
+#[boxed]
 pub async fn run(planner: Planner) {
     let (node, mut layouts) = (&planner.node, planner.node.layouts.subscribe());
     let find_next = || node.cluster().ok()?.history.undecided().changes.first().cloned();

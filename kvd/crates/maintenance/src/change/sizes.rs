@@ -7,6 +7,7 @@ use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::placement::layout::{Layout, RegionId, TableKey};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::blocking;
+use kvd_runtime::task::boxed;
 use proto::v1::{KeyspaceSize, NodeSizes, NodeStats, SizesCall, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -174,6 +175,7 @@ fn estimate_keyspace_bytes(
 }
 
 /// Returns the size of each keyspace on this node.
+#[boxed]
 pub async fn collect_local_sizes(node: &Node) -> NodeSizes {
     let store = node.store.clone();
     let sizes = blocking::spawn(move || store.estimate_keyspace_sizes()).await;

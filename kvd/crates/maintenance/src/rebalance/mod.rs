@@ -31,6 +31,7 @@ use kvd_core::membership::overlay;
 use kvd_core::placement::history::{Exemptions, History, SyncTask};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::sync::Mutex;
+use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use progress::StallTracker;
 use proto::token::Token;
@@ -198,6 +199,7 @@ impl Rebalancer {
 }
 
 /// Runs the rebalancing loop until the node stops or leaves the cluster.
+#[boxed]
 pub async fn run_rebalancer(rebalancer: Arc<Rebalancer>) {
     let (node, mut changes) = (&rebalancer.node, rebalancer.node.layouts.subscribe());
     checkpoint::restore_transfer_progress(&rebalancer);
@@ -234,6 +236,7 @@ pub async fn run_rebalancer(rebalancer: Arc<Rebalancer>) {
 
 /// Periodically drops this node's copies of partitions that it no longer owns. Runs until the node
 /// stops.
+#[boxed]
 pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
     let node = &rebalancer.node;
     let mut swept: Option<Instant> = None;

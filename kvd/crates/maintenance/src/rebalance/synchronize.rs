@@ -13,6 +13,7 @@ use kvd_core::placement::history::{ConfigCoverage, SyncTask};
 use kvd_core::placement::partners::{PartnerState, select_partners};
 use kvd_core::repair::merkle::{LEAVES, Span};
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::task::boxed;
 use proto::token::Token;
 use proto::v1::TreeCall;
 use std::collections::BTreeMap;
@@ -261,6 +262,7 @@ fn build_sync_requirement(
 /// Checks that this node may act as the sync source for a peer that is joining a new replica set.
 /// This node must have received the layout that introduced the new set, must not have lost data,
 /// and must still serve reads under the previous layout.
+#[boxed]
 pub async fn check_sync_allowed(
     node: &Arc<Node>,
     from: Uid,

@@ -16,6 +16,7 @@ use kvd_core::repair::anti_entropy::SPANS_MAX;
 use kvd_core::repair::merkle::Span;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use proto::v1::{ErrorCode, ProveAnswer, ProveCall, TreeSpan, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -174,6 +175,7 @@ async fn request_verification(
 impl Rebalancer {
     /// Handles a request to verify this node's records in the given token ranges. A peer sends this
     /// request before it drops its own copy of those ranges.
+    #[boxed]
     pub async fn handle_verify_request(&self, request: ProveCall) -> Result<ProveAnswer, Failure> {
         let spans = request.spans.iter().map(|span| Span::try_new(span.first, span.leaves));
         let spans: Option<Vec<Span>> = spans.collect();

@@ -27,6 +27,7 @@ use kvd_core::repair::reap::{self, CollectionBlocker, GracePeriodTracker, Tombst
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::task::boxed;
 use kvd_storage::{RecordState, Store};
 use proto::format::counted;
 use proto::v1::{
@@ -104,6 +105,7 @@ impl TombstoneCollector {
     }
 
     /// Runs tombstone collection passes until the node stops.
+    #[boxed]
     pub async fn run(self: Arc<Self>) {
         let period = self.grace_period.unwrap_or(PASS_INTERVAL_MAX) / 4;
         let period = period.clamp(PASS_INTERVAL_MIN, PASS_INTERVAL_MAX);
@@ -164,6 +166,7 @@ impl TombstoneCollector {
 
     /// Handles an admin request to start tombstone collection or report its status. The request
     /// applies to all nodes unless it names one.
+    #[boxed]
     pub async fn handle_request(&self, request: GcRequest) -> Result<GcReply, Failure> {
         let params = GcCall { run: request.run };
         let extract = |answer| match answer {
@@ -195,6 +198,7 @@ impl TombstoneCollector {
     /// Handles a query from the replica that coordinates tombstone collection, and returns this
     /// node's status for each tombstone. If the query's `remove` flag is set, removes the
     /// tombstones first.
+    #[boxed]
     pub async fn handle_query(&self, params: ReapCall) -> Result<ReapAnswer, Failure> {
         let node = &self.node;
         let cluster = node.cluster()?;

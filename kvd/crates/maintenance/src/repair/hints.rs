@@ -15,6 +15,7 @@ use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::sync::Mutex;
+use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::{HintTotals, record};
 use proto::format::counted;
@@ -83,6 +84,7 @@ impl HintedHandoff {
     }
 
     /// Delivers hints until the node stops.
+    #[boxed]
     pub async fn run(self: Arc<Self>) {
         let node = &self.node;
         loop {
@@ -263,6 +265,7 @@ impl HintedHandoff {
     // === Admin commands ===
 
     /// Lists, pauses, resumes or drops hints on every node, or on the node named in the request.
+    #[boxed]
     pub async fn handle_request(&self, request: HintsRequest) -> Result<HintsReply, Failure> {
         let cluster = self.node.cluster()?;
         let target = match request.target.as_str() {

@@ -15,6 +15,7 @@ use kvd_core::paxos::change::encode_ttl;
 use kvd_core::placement::layout::{Keyspace, Layout};
 use kvd_core::placement::preference;
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use kvd_storage::Store;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +48,7 @@ const SCAN_PAGE_SIZE: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Expires leases until the node stops.
+#[boxed]
 pub async fn run_lease_expiry(node: Arc<Node>, tree: Arc<MerkleTree>) {
     tokio::join!(
         run_expiry_loop(&node),

@@ -9,6 +9,7 @@ use kvd_core::id::KeyspaceId;
 use kvd_core::repair::anti_entropy::{self, KeyRange, SPANS_MAX};
 use kvd_core::repair::merkle::{self, Leaf, Span};
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::{DigestPage, Store, StoreError};
 use proto::v1::{DigestsAnswer, DigestsCall, KeyDigest, TreeAnswer, TreeCall};
@@ -167,6 +168,7 @@ impl MerkleTree {
     // === Requests from peers ===
 
     /// Handles a peer's request for Merkle hashes.
+    #[boxed]
     pub async fn handle_hashes_request(&self, request: TreeCall) -> Result<TreeAnswer, Failure> {
         let spans = request.spans.iter().map(|span| Span::try_new(span.first, span.leaves));
         let spans: Option<Vec<Span>> = spans.collect();
@@ -190,6 +192,7 @@ impl MerkleTree {
     }
 
     /// Handles a peer's request for the record digests in a divergent leaf.
+    #[boxed]
     pub async fn handle_digests_request(
         &self,
         request: DigestsCall,

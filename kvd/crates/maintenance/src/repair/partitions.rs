@@ -13,6 +13,7 @@ use kvd_core::id::Uid;
 use kvd_core::placement::layout::{Keyspace, Member};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use kvd_storage::{HintTotals, StoreError};
 use proto::token::Token;
 use proto::v1::{
@@ -29,6 +30,7 @@ const COUNT_PAUSE: Duration = Duration::from_millis(20);
 
 /// Counts the hints that were stored before this process started, grouped by token range. Runs as a
 /// background task.
+#[boxed]
 pub async fn count_existing_hints(node: Arc<Node>) {
     // The loop ends when the store stops or closes.
     while let Ok(counted) = node.store.count_hints().await {
@@ -41,6 +43,7 @@ pub async fn count_existing_hints(node: Arc<Node>) {
 
 /// Handles a `GetPartitions` request. Collects the members' reports and returns the status of each
 /// partition in the keyspace.
+#[boxed]
 pub async fn handle_partitions_request(
     node: &Arc<Node>,
     repair: &RepairScheduler,

@@ -16,6 +16,7 @@ use kvd_core::id::{LayoutId, Uid};
 use kvd_core::membership::read_eligibility;
 use kvd_net::errors::Failure;
 use kvd_runtime::sync::Mutex;
+use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::identity::DirectoryError;
 use proto::format::counted;
@@ -134,6 +135,7 @@ impl RepairScheduler {
     }
 
     /// Runs anti-entropy rounds until the node stops.
+    #[boxed]
     pub async fn run(self: Arc<Self>) {
         let node = &self.node;
         let read_revoked_at =
@@ -308,6 +310,7 @@ impl RepairScheduler {
 
     /// Handles an admin request to start anti-entropy or report its status. The request applies to
     /// all nodes unless it names one.
+    #[boxed]
     pub async fn handle_request(&self, request: RepairRequest) -> Result<RepairReply, Failure> {
         let params = RepairCall { start: request.start };
         let extract = |answer| match answer {

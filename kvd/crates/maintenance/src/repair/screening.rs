@@ -15,6 +15,7 @@ use kvd_core::repair::merkle::Digest;
 use kvd_core::repair::screening::{Reference, ReplicaState, choose_reference};
 use kvd_core::version::object::Object;
 use kvd_core::version::vector::Actor;
+use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::{Completion, Store, StoreError, record};
 use proto::token::Token;
@@ -76,6 +77,7 @@ pub struct Screener {
 
 impl Screener {
     /// Screens the store whenever the fence requires it, until the node stops.
+    #[boxed]
     pub async fn run(self) {
         let node = &self.node;
         loop {

@@ -15,6 +15,7 @@ use kvd_core::key::Key;
 use kvd_core::repair::merkle::Span;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::{Store, StoreError, VerifiedPage, record};
 use proto::token::Token;
@@ -122,6 +123,7 @@ impl Scrubber {
     }
 
     /// Runs scrubs until the node stops.
+    #[boxed]
     pub async fn run(self: Arc<Self>) {
         let store = &self.node.store;
         let Ok(mut schedule) = ScrubSchedule::load(store, clock::now_ms()).await else { return };
@@ -256,6 +258,7 @@ impl Scrubber {
 
     /// Handles an admin request to start a scrub or report its progress. The request applies to all
     /// nodes unless it names one.
+    #[boxed]
     pub async fn handle_request(&self, request: ScrubRequest) -> Result<ScrubReply, Failure> {
         let params = ScrubCall { start: request.start };
         let extract = |answer| match answer {

@@ -16,6 +16,7 @@ use kvd_core::repair::merkle::Digest;
 use kvd_core::repair::reap::{self, ExpiryReport};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use kvd_storage::{Store, StoreError};
 use proto::v1::{ReapAnswer, ReapCall, Tombstone, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,6 +76,7 @@ struct PurgeRound<'a> {
 }
 
 /// Purges expired records until the node stops.
+#[boxed]
 pub async fn run_ttl_purge(node: Arc<Node>, tree: Arc<MerkleTree>) {
     let mut postponed = None;
     loop {

@@ -9,7 +9,6 @@ use proto::v1;
 use std::pin::Pin;
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
 use tracing::Instrument;
 
 /// The W3C trace context of a request. It is stored in the extensions of each request that has a
@@ -134,16 +133,13 @@ impl Trace {
 }
 
 /// Spawns a task that inherits the current request's trace context, if there is one.
-pub fn spawn<T: Send + 'static>(
-    runtime: &Handle,
-    work: impl Future<Output = T> + Send + 'static,
-) -> JoinHandle<T> {
+pub fn spawn(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
     match Trace::current() {
         None => task::spawn_on(runtime, work),
         Some(trace) => {
-            task::spawn_on(runtime, trace.in_scope(Box::pin(work) as BoxFuture<'static, T>))
+            task::spawn_on(runtime, trace.in_scope(Box::pin(work) as BoxFuture<'static, ()>))
         }
-    }
+    };
 }
 
 #[cfg(test)]
@@ -180,7 +176,11 @@ mod tests {
     async fn trace_propagates_only_to_tasks_and_calls_of_its_request() {
         let trace = Trace { id: 7 << 64 | 5, span: 3, parent: None, flags: 1 };
         let round_trip = || async { Trace::current_to_wire().map(|wire| Trace::from_wire(&wire)) };
-        let in_a_task = || async move { spawn(&Handle::current(), round_trip()).await.unwrap() };
+        let in_a_task = || async move {
+            let (sender, result) = tokio::sync::oneshot::channel();
+            spawn(&Handle::current(), async move { sender.send(round_trip().await).unwrap() });
+            result.await.unwrap()
+        };
         assert_eq!(trace.run_traced(Box::pin(in_a_task())).await, Some(trace));
         assert_eq!(in_a_task().await, None);
     }

@@ -330,6 +330,11 @@ impl Store {
         self.inner.reserve.restore().map_err(|error| self.inner.stop(&error))
     }
 
+    /// Returns how much disk space the store allocates in advance.
+    pub fn preallocation(&self) -> crate::disk::Preallocation {
+        self.inner.disk.preallocation()
+    }
+
     /// Returns the capacity and free space of the file system that holds the store.
     pub fn disk_space(&self) -> DiskSpace {
         self.inner.disk.disk_space()

@@ -243,6 +243,7 @@ mod tests {
     use crate::mutation::fuzz_decoder;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
+    use test_support::tier::by_tier;
 
     fn arbitrary_records() -> impl Strategy<Value = BTreeMap<Vec<u8>, Vec<u8>>> {
         let key = prop::collection::vec(0..4_u8, 0..40);
@@ -263,6 +264,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(by_tier(16, 256)))]
+
         #[test]
         fn run_contains_exactly_the_written_records(
             records in arbitrary_records(), other in prop::collection::vec(0..4_u8, 0..40)

@@ -206,6 +206,7 @@ mod tests {
     use redb::backends::InMemoryBackend;
     use redb::{ReadableTableMetadata, StorageBackend};
     use std::collections::{BTreeMap, BTreeSet};
+    use test_support::tier::by_tier;
 
     type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -345,7 +346,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(48))]
+        #![proptest_config(ProptestConfig::with_cases(by_tier(8, 48)))]
 
         #[test]
         fn bulk_write_is_equivalent_to_individual_inserts(all in prop::collection::vec(arbitrary_writes(), 1..8)) {

@@ -20,6 +20,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use tempfile::TempDir;
+use test_support::tier::by_tier;
 
 const KEYSPACES: [KeyspaceId; 2] = [KeyspaceId(1), KeyspaceId(2)];
 
@@ -286,7 +287,7 @@ fn assert_few_false_positives(model: &Model) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: by_tier(2, 12), ..ProptestConfig::default() })]
     #[test]
     fn runs_and_table_behave_like_a_single_map(steps in prop::collection::vec(arbitrary_step(), 10..20)) {
         let mut model = Model::new();

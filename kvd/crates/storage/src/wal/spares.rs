@@ -2,7 +2,7 @@
 //! file to be zero-filled.
 
 use super::format::segment_file_name;
-use crate::disk::{Disk, DiskFile, is_disk_full_error};
+use crate::disk::{Disk, DiskFile, Preallocation, is_disk_full_error};
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
 use std::io;
@@ -98,7 +98,7 @@ impl SparePool {
             return Ok(());
         }
         let spare = new_spare_name();
-        match self.disk.open(&spare)?.zero_fill(self.segment_bytes) {
+        match self.initialize(&*self.disk.open(&spare)?, self.segment_bytes) {
             Err(error) if is_disk_full_error(&error) => return self.disk.remove(&spare),
             outcome => outcome?,
         }
@@ -115,7 +115,7 @@ impl SparePool {
         let name = pooled.unwrap_or_else(new_spare_name);
         let file = self.disk.open(&name)?;
         if is_new {
-            file.zero_fill(length)?;
+            self.initialize(&*file, length)?;
         }
         Ok((name, file))
     }
@@ -132,6 +132,14 @@ impl SparePool {
 
     pub(super) fn segment_bytes(&self) -> u64 {
         self.segment_bytes
+    }
+
+    /// Durably extends a new file to `length` zero bytes.
+    fn initialize(&self, file: &dyn DiskFile, length: u64) -> io::Result<()> {
+        match self.disk.preallocation() {
+            Preallocation::Full => file.zero_fill(length),
+            Preallocation::Minimal => file.set_len(length).and_then(|()| file.sync()),
+        }
     }
 
     fn lock_names(&self) -> kvd_runtime::sync::MutexGuard<'_, Vec<String>> {

@@ -2,12 +2,14 @@
 
 use crate::completions::{check_rejects_all_operations, wait_for_compaction, wait_for_result};
 use crate::node::{Node, make_key};
-use crate::simdisk::{EDQUOT, EIO, ENOSPC, Rng, SimDisk};
+use crate::simdisk::{EDQUOT, EIO, ENOSPC, SimDisk};
 use kvd_storage::disk::Disk;
 use kvd_storage::identity::DataDirectory;
 use kvd_storage::{CompactionProgress, Store};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use test_support::rng::Rng;
+use test_support::tier::by_tier;
 
 /// Starts a node whose database shards contain many free pages. Returns the node, its data
 /// directory and its store.
@@ -64,7 +66,7 @@ fn reads_continue_while_shard_files_are_replaced() {
     };
     thread::scope(|scope| {
         let readers = [scope.spawn(keep_reading), scope.spawn(keep_reading)];
-        for _ in 0..10 {
+        for _ in 0..by_tier(2, 10) {
             store.compact();
             assert_eq!(wait_for_compaction(&store).unwrap().error, "");
         }
@@ -75,7 +77,7 @@ fn reads_continue_while_shard_files_are_replaced() {
 
 #[test]
 fn power_loss_at_any_point_of_a_compaction_loses_no_data() {
-    for (moment, killed) in (0..).step_by(3).zip([false, true].into_iter().cycle()) {
+    for (moment, killed) in (0..).step_by(by_tier(41, 3)).zip([false, true].into_iter().cycle()) {
         let (mut node, directory, store) = start_node_with_free_pages();
         node.disk.crash_after(moment);
         store.compact();
@@ -102,7 +104,7 @@ fn power_loss_at_any_point_of_a_compaction_loses_no_data() {
 
 #[test]
 fn rename_of_a_compacted_file_is_durable_before_the_file_is_used() {
-    for seed in 0..12 {
+    for seed in 0..by_tier(2, 12) {
         let (mut node, mut directory, store) = start_node_with_free_pages();
         store.compact();
         assert_eq!(wait_for_compaction(&store).unwrap().error, "");
@@ -154,7 +156,7 @@ fn io_error_during_compaction_stops_the_store_without_data_loss() {
         |disk, _| disk.fail_reads("shard-"),
     ];
     for (inject, skip) in
-        faults.into_iter().flat_map(|inject| (0..6).map(move |skip| (inject, skip)))
+        faults.into_iter().flat_map(|inject| (0..by_tier(1, 6)).map(move |skip| (inject, skip)))
     {
         let (mut node, directory, store) = start_node_with_free_pages();
         inject(&node.disk, skip);

@@ -4,7 +4,7 @@ use crate::completions::{METADATA_NAMES, check_rejects_all_operations, scan_all,
 use crate::model::{check_values, format_object};
 use crate::node::{Node, make_key};
 use crate::read_seed_from_env;
-use crate::simdisk::{PANIC, Rng, SimDisk};
+use crate::simdisk::{PANIC, SimDisk};
 use kvd_core::value::Value;
 use kvd_core::version::object::Record;
 use kvd_runtime::clock;
@@ -12,6 +12,8 @@ use kvd_storage::StoreError;
 use kvd_storage::disk::Disk;
 use std::mem::ManuallyDrop;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use test_support::rng::Rng;
+use test_support::tier::by_tier;
 
 /// Counts of the outcomes observed when reading a corrupt store.
 #[derive(Default, Debug)]
@@ -108,13 +110,13 @@ fn find_offsets(bytes: &[u8], needle: &[u8]) -> Vec<u64> {
 #[test]
 fn bit_flip_in_a_record_is_detected_on_read() {
     let mut rng = Rng::new(read_seed_from_env().unwrap_or_else(clock::random_u64));
-    for _ in 0..8 {
+    for _ in 0..by_tier(1, 8) {
         let node = make_stopped_node();
-        let (_, value) = node.acked.iter().nth(rng.below(100) as usize).unwrap();
+        let (_, value) = node.acked.iter().nth(rng.below(100)).unwrap();
         let mut flipped = 0;
         for file in node.disk.list().unwrap().iter().filter(|name| !name.starts_with("spare-")) {
             for at in find_offsets(&node.disk.file_contents(file), value) {
-                node.disk.flip_bit(file, at + rng.below(value.len() as u64), 3);
+                node.disk.flip_bit(file, at + rng.below_u64(value.len() as u64), 3);
                 flipped += 1;
             }
         }
@@ -131,13 +133,13 @@ fn bit_flip_in_a_shard_never_returns_wrong_data() {
     let first = read_seed_from_env().unwrap_or(20_071_014);
     let mut rng = Rng::new(first);
     let mut all = Vec::new();
-    for round in 0..100 {
+    for round in 0..by_tier(10, 100) {
         let when = if round % 2 == 0 { CorruptionTime::AtRest } else { CorruptionTime::Running };
         let node = make_stopped_node();
         let shard = format!("shard-{}.redb", rng.below(4));
         let bytes = node.disk.file_contents(&shard);
         let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
-        let (at, bit) = (*rng.pick(&used) as u64, rng.below(8) as u8);
+        let (at, bit) = (rng.pick(&used) as u64, rng.below(8) as u8);
         println!("seed {first}: {shard} at {at}, bit {bit}");
         all.push(corrupt_and_read_all(&node, when, |disk| disk.flip_bit(&shard, at, bit)));
     }
@@ -168,7 +170,7 @@ fn a_panic_in_a_checkpoint_stops_the_store() {
 fn bit_flip_in_the_log_never_returns_wrong_data() {
     let first = read_seed_from_env().unwrap_or_else(clock::random_u64);
     let mut rng = Rng::new(first);
-    for _ in 0..20 {
+    for _ in 0..by_tier(2, 20) {
         let mut node = Node::new();
         let (directory, store) = node.open().unwrap();
         for name in 0..20 {
@@ -178,7 +180,7 @@ fn bit_flip_in_the_log_never_returns_wrong_data() {
         drop((store, directory));
         node.disk = node.disk.restart();
         // Corrupt any group except the last, where corruption looks like a torn write.
-        let (key, value) = node.acked.iter().nth(rng.below(20) as usize).unwrap();
+        let (key, value) = node.acked.iter().nth(rng.below(20)).unwrap();
         let logs: Vec<String> = node.disk.list().unwrap();
         let logs = logs.into_iter().filter(|name| name.starts_with("log-"));
         let positions: Vec<(String, u64)> = logs

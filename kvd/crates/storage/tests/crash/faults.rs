@@ -2,12 +2,14 @@
 
 use crate::completions::{check_rejects_all_operations, wait_for_result};
 use crate::node::Node;
-use crate::simdisk::{EIO, Rng, SimDisk};
+use crate::simdisk::{EIO, SimDisk};
 use kvd_storage::StoreError;
+use test_support::rng::Rng;
+use test_support::tier::by_tier;
 
 #[test]
 fn log_sync_error_stops_the_store_without_data_loss() {
-    for skip in 0..6 {
+    for skip in 0..by_tier(2, 6) {
         Node::assert_stops_without_data_loss(
             |disk| disk.fail_syncs("log-", skip, EIO),
             300,
@@ -18,7 +20,7 @@ fn log_sync_error_stops_the_store_without_data_loss() {
 
 #[test]
 fn log_write_error_stops_the_store_without_data_loss() {
-    for skip in 0..6 {
+    for skip in 0..by_tier(2, 6) {
         Node::assert_stops_without_data_loss(
             |disk| disk.fail_writes("log-", skip, EIO),
             300,
@@ -29,7 +31,7 @@ fn log_write_error_stops_the_store_without_data_loss() {
 
 #[test]
 fn checkpoint_error_stops_the_store_without_data_loss() {
-    for skip in 0..6 {
+    for skip in 0..by_tier(2, 6) {
         let fail_writes = |disk: &SimDisk| disk.fail_writes("shard-", skip, EIO);
         Node::assert_stops_without_data_loss(fail_writes, 3_000, "os error 5");
         let fail_syncs = |disk: &SimDisk| disk.fail_syncs("shard-", skip, EIO);

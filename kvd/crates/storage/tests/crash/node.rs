@@ -2,7 +2,7 @@
 
 use crate::completions::{check_rejects_all_operations, wait_for_result};
 use crate::model::check_values;
-use crate::simdisk::{Rng, SimDisk};
+use crate::simdisk::SimDisk;
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, RequestId};
 use kvd_core::key::Key;
@@ -14,6 +14,7 @@ use kvd_storage::{Completion, OpenError, Store, StoreError, StoreOptions, record
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use test_support::rng::Rng;
 
 /// A test node that stores its data on a simulated disk and records the values it has acknowledged.
 pub(crate) struct Node {

@@ -2,12 +2,13 @@
 
 use crate::completions::wait_for_result;
 use crate::node::Node;
-use crate::simdisk::{Operation, Rng, SimDisk};
+use crate::simdisk::{Operation, SimDisk};
 use kvd_runtime::clock;
 use kvd_storage::disk::Disk;
 use std::ops::Range;
 use std::thread;
 use std::time::Duration;
+use test_support::rng::Rng;
 
 /// The capacity of the simulated disk, in bytes.
 const SMALL_DISK: u64 = 400 << 20;

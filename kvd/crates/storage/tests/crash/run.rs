@@ -7,7 +7,7 @@ use crate::completions::{METADATA_NAMES, scan_all, wait_for_result};
 use crate::model::{Failure, KeyModel, MetadataModel, check_values, fail};
 use crate::node::create_temp_identity_dir;
 use crate::read_seed_from_env;
-use crate::simdisk::{EIO, Rng, SimDisk};
+use crate::simdisk::{EIO, SimDisk};
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, KeyspaceId, Uid};
 use kvd_core::key::Key;
@@ -24,6 +24,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
+use test_support::rng::Rng;
+use test_support::tier::by_tier;
 use writes::PendingWrite;
 
 /// The minimum total number of crashes that the model test simulates.
@@ -98,9 +100,9 @@ impl CrashRun {
             Key::new(KeyspaceId::from_name(keyspace), Bytes::from(format!("key-{}", i % 16)))
                 .unwrap()
         };
-        let write_buffer_bytes = *rng.pick(&[8, 16, 32, 64]) * 1024;
+        let write_buffer_bytes = rng.pick(&[8, 16, 32, 64]) * 1024;
         // Small segments accumulate dead bytes quickly, which exercises garbage collection.
-        let segment_bytes = *rng.pick(&[32 << 10, 128 << 10, 16 << 20]);
+        let segment_bytes = rng.pick(&[32 << 10, 128 << 10, 16 << 20]);
         Self {
             disk,
             identity_dir: create_temp_identity_dir(),
@@ -154,7 +156,7 @@ impl CrashRun {
     fn schedule_fault(&mut self) {
         // Choose the magnitude first, so that small counts are as likely as large ones.
         let magnitude = self.rng.below(9) + 1;
-        let operations = self.rng.below(1 << magnitude);
+        let operations = self.rng.below_u64(1 << magnitude);
         match self.rng.below(8) {
             0 => self.disk.fail_syncs("", operations / 2, EIO),
             1 => self.disk.fail_writes("", operations / 2, EIO),
@@ -294,7 +296,7 @@ impl CrashRun {
         if let Some(left) = self.disk.list().unwrap().iter().find(|name| name.ends_with(".new")) {
             return fail(format!("a compaction left the file {left} behind"));
         }
-        let limit = self.rng.below(9) as usize + 1;
+        let limit = self.rng.below(9) + 1;
         let scanned = scan_all(store, limit)?;
         if scanned != present {
             let names = |copies: &BTreeMap<Key, Object>| format!("{:?}", copies.keys());
@@ -428,7 +430,7 @@ fn acknowledged_writes_survive_every_crash() {
             let index = next.fetch_add(1, Ordering::Relaxed);
             let enough = match read_seed_from_env() {
                 Some(_) => index >= REPLAYS,
-                None => crashes.load(Ordering::Relaxed) >= CRASHES,
+                None => crashes.load(Ordering::Relaxed) >= by_tier(CRASHES / 40, CRASHES),
             };
             if enough {
                 return;

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::Duration;
+use test_support::rng::Rng;
 
 /// The sector size in bytes. The disk writes each sector atomically.
 const SECTOR: usize = 512;
@@ -30,7 +31,7 @@ const SECTORS_PER_PAGE: usize = PAGE / SECTOR;
 
 /// The frequency of spontaneous cache write-backs. On average, one in this many writes triggers a
 /// write-back.
-const WRITE_BACK_ONE_IN: u64 = 16;
+const WRITE_BACK_ONE_IN: usize = 16;
 
 /// The maximum time to wait for a thread to reach its breakpoint before the test is considered
 /// stuck.
@@ -44,41 +45,6 @@ pub(crate) const ENOSPC: i32 = 28;
 pub(crate) const EDQUOT: i32 = 122;
 /// A fake error number. Injecting it makes the disk operation panic instead of returning an error.
 pub(crate) const PANIC: i32 = -1;
-
-/// A small deterministic random number generator (SplitMix64).
-#[derive(Clone, Debug)]
-pub(crate) struct Rng(u64);
-
-impl Rng {
-    /// Creates a generator from a seed.
-    pub(crate) fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    /// Returns 64 random bits.
-    pub(crate) fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// Returns a random number less than `end`, which must not be 0.
-    pub(crate) fn below(&mut self, end: u64) -> u64 {
-        self.next_u64() % end
-    }
-
-    /// Returns true with probability `1/n`.
-    pub(crate) fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-
-    /// Returns a random element of the slice `from`.
-    pub(crate) fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
-        &from[self.below(from.len() as u64) as usize]
-    }
-}
 
 /// A handle to a simulated disk. All clones refer to the same disk.
 #[derive(Clone)]
@@ -198,21 +164,20 @@ impl SimDisk {
     /// operations on this handle fail.
     pub(crate) fn simulate_power_loss(&self, rng: &mut Rng) -> Self {
         let mut state = self.lock_state();
-        let default_keep_percent = *rng.pick(&[0, 0, 10, 50, 90, 100, 100]);
+        let default_keep_percent = rng.pick(&[0, 0, 10, 50, 90, 100, 100]);
         let varies_per_file = rng.one_in(3);
         let changes = std::mem::take(&mut state.names_changed);
         let kept = match rng.below(3) {
             0 => 0,
             1 => changes.len(),
-            _ => rng.below(changes.len() as u64 + 1) as usize,
+            _ => rng.below(changes.len() + 1),
         };
         let mut names = std::mem::take(&mut state.names_durable);
         changes.into_iter().take(kept).for_each(|change| change.apply(&mut names));
         let mut files = std::mem::take(&mut state.files);
         files.retain(|id, _| names.values().any(|named| named == id));
         for file in files.values_mut() {
-            let keep =
-                if varies_per_file { *rng.pick(&[0, 50, 100]) } else { default_keep_percent };
+            let keep = if varies_per_file { rng.pick(&[0, 50, 100]) } else { default_keep_percent };
             file.lose_power(rng, keep);
         }
         state.create_successor(files, names.clone(), names, Vec::new())
@@ -545,7 +510,7 @@ impl File {
         copy_sectors(&self.cached, &mut self.durable, page, mask);
     }
 
-    fn lose_power(&mut self, rng: &mut Rng, keep_percent: u64) {
+    fn lose_power(&mut self, rng: &mut Rng, keep_percent: usize) {
         for (page, dirty) in std::mem::take(&mut self.dirty) {
             let kept = (0..SECTORS_PER_PAGE).filter(|_| rng.below(100) < keep_percent);
             let mask = kept.fold(0, |mask, sector| mask | 1 << sector);
@@ -556,7 +521,7 @@ impl File {
             0 => self.durable.len,
             1 => self.cached.len,
             _ if lengths.is_empty() => self.durable.len,
-            _ => *rng.pick(&lengths),
+            _ => rng.pick(&lengths),
         };
         self.durable.set_len(len);
         self.cached = self.durable.clone();
@@ -753,7 +718,7 @@ impl DiskFile for SimFile {
         let mut written = space;
         if torn || failed.is_err() {
             // A torn write keeps a prefix of whole sectors.
-            let sectors = state.rng_mut().below((data.len() / SECTOR) as u64 + 1) as usize;
+            let sectors = state.rng_mut().below(data.len() / SECTOR + 1);
             let to_sector = SECTOR - offset as usize % SECTOR;
             let prefix = if sectors == 0 { 0 } else { to_sector + (sectors - 1) * SECTOR };
             written = written.min(prefix);

@@ -8,6 +8,7 @@ use kvd_core::paxos::Ballot;
 use kvd_core::paxos::layouts::{Proposal, VoteRequest};
 use kvd_net::errors::Failure;
 use kvd_runtime::clock;
+use kvd_runtime::task::boxed;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 const STAGGER: Duration = Duration::from_millis(300);
 
 /// Runs a round whenever this voter needs one and no other node starts it.
+#[boxed]
 pub async fn run_recovery(node: Arc<Node>) {
     let mut seen = Ballot::default();
     loop {

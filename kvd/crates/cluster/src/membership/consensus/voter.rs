@@ -8,6 +8,7 @@ use kvd_core::id::Uid;
 use kvd_core::paxos::BallotRejected;
 use kvd_core::paxos::layouts::{Proposal, Vote, VoteRequest, VoterState};
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::task::boxed;
 use prost::Message;
 use proto::v1::{self, VoteAnswer, VoteCall};
 use std::sync::Arc;
@@ -85,11 +86,13 @@ pub(super) async fn lock(node: &Node) -> Result<MutexGuard<'_, Voter>, Failure> 
 
 /// Durably records that this node may have lost votes. Must succeed before the node clears its
 /// data-loss flag, because anti-entropy does not restore votes.
+#[boxed]
 pub async fn record_data_loss(node: &Node) -> Result<(), Failure> {
     lock(node).await.map(drop)
 }
 
 /// Handles a prepare or accept request from the proposer `from`, which may be this node.
+#[boxed]
 pub async fn handle_vote_call(
     node: &Arc<Node>,
     from: Uid,

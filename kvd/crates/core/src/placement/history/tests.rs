@@ -6,6 +6,7 @@ use crate::placement::layout::samples::{sample_keyspace, sample_layout, sample_m
 use crate::placement::layout::{Change, Keyspace};
 use proptest::prelude::*;
 use proto_base::token::Token;
+use test_support::tier::by_tier;
 
 fn default_keyspace_id() -> KeyspaceId {
     KeyspaceId::from_name("default")
@@ -786,7 +787,7 @@ fn arbitrary_event() -> impl Strategy<Value = Event> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(16))]
+    #![proptest_config(ProptestConfig::with_cases(by_tier(2, 16)))]
 
     #[test]
     fn random_changes_converge_to_one_layout(
@@ -868,6 +869,7 @@ fn keyspace_creations_have_their_own_limit_and_leave_other_keyspaces_stable() {
 }
 
 #[test]
+#[ignore = "slow without optimizations; .ci/run runs this test"]
 fn long_concurrent_histories_merge_and_settle() {
     let first = History::new(sample_layout(&[1, 1, 1], 1));
     let [left, right] = ["left", "right"].map(|side| {

@@ -8,6 +8,7 @@ use super::*;
 use crate::placement::table::EMPTY;
 use crate::value::Codec;
 use proptest::prelude::*;
+use test_support::tier::by_tier;
 
 fn make_three_node_layout() -> Layout {
     sample_layout(&[1, 2, 3], 3)
@@ -316,7 +317,7 @@ fn every_bit_flip_is_rejected_or_changes_the_id() {
 
 fn assert_bit_flips_are_detected(layout: &Layout) {
     let mut bytes = layout.encode();
-    for bit in 0..bytes.len() * 8 {
+    for bit in (0..bytes.len() * 8).step_by(by_tier(61, 1)) {
         bytes[bit / 8] ^= 1 << (bit % 8);
         if let Ok(other) = Layout::decode(&bytes) {
             assert_ne!(other.id(), layout.id(), "bit {bit}");
@@ -377,7 +378,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(by_tier(6, 64)))]
 
     #[test]
     fn delta_round_trips_between_any_two_layouts(

@@ -13,6 +13,7 @@ use crate::version::object::{
 use crate::version::vector::{Actor, Clock};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use test_support::tier::by_tier;
 
 const REPLICAS: usize = 3;
 const TTL_MAX_MS: u64 = 480_000;
@@ -303,12 +304,13 @@ impl Cluster {
 #[test]
 fn removing_expired_record_never_resurrects_older_version() {
     let mut runs_with_removals = 0;
-    for seed in 0..SEEDS {
+    let seeds = by_tier(SEEDS / 20, SEEDS);
+    for seed in 0..seeds {
         let mut cluster = Cluster::new(seed, None);
         assert!(!cluster.run(), "seed {seed}");
         runs_with_removals += u64::from(!cluster.removed.is_empty());
     }
-    assert!(runs_with_removals > SEEDS / 2, "{runs_with_removals}");
+    assert!(runs_with_removals > seeds / 2, "{runs_with_removals}");
 }
 
 /// Runs one tick of a scripted scenario that tries to resurrect a value when the safety condition

@@ -93,6 +93,7 @@ mod tests {
     use crate::version::vector::Actor;
     use proptest::prelude::*;
     use std::collections::BTreeSet;
+    use test_support::tier::by_tier;
 
     /// Two sets of per-node clock offsets, in milliseconds. The offsets in the first set are small
     /// enough to cause timestamp collisions, and those in the second set are large.
@@ -267,7 +268,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(4000))]
+        #![proptest_config(ProptestConfig::with_cases(by_tier(200, 4000)))]
 
         #[test]
         fn acknowledged_put_outranks_all_puts_acknowledged_before_it_began(

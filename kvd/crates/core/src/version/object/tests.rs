@@ -7,6 +7,7 @@ use crate::version::hlc::{Counter, HybridClock};
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
+use test_support::tier::by_tier;
 
 /// Builds a write intent. The request ID determines whether and how the value is compressed, and
 /// whether the value expires.
@@ -424,7 +425,7 @@ impl History {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(12_000))]
+    #![proptest_config(ProptestConfig::with_cases(by_tier(200, 12_000)))]
 
     #[test]
     fn random_histories_keep_exactly_the_writes_that_no_context_covers(

@@ -26,7 +26,7 @@ const QUORUMS: [(u8, u8, u8); 15] = [
 impl Sim {
     pub(super) fn commit_random_change(&mut self) {
         let active = self.active_nodes();
-        let Some(at) = self.rng.pick(&active).filter(|_| self.commits_left > 0) else { return };
+        let Some(at) = self.rng.try_pick(&active).filter(|_| self.commits_left > 0) else { return };
         match self.rng.below(12) {
             0..3 => self.add_node(at),
             3..5 => self.remove_node(at),
@@ -104,13 +104,13 @@ impl Sim {
             !self.nodes.iter().any(had)
         };
         let spare: Vec<usize> = (0..NODES).filter(is_new).collect();
-        self.rng.pick(&spare).map(|at| make_member(at, self.regions))
+        self.rng.try_pick(&spare).map(|at| make_member(at, self.regions))
     }
 
     fn random_member(&mut self, at: usize) -> Option<Uid> {
         let members = self.nodes[at].history.head().members();
         let uids: Vec<Uid> = members.iter().map(|member| member.uid).collect();
-        self.rng.pick(&uids)
+        self.rng.try_pick(&uids)
     }
 
     fn add_node(&mut self, at: usize) {
@@ -191,7 +191,7 @@ impl Sim {
             true => (2..=5).filter(|n| *n != now.n).map(majority).collect(),
             false => QUORUMS.iter().filter(fits).copied().collect(),
         };
-        let Some((n, w, r)) = self.rng.pick(&fitting) else { return };
+        let Some((n, w, r)) = self.rng.try_pick(&fitting) else { return };
         self.commit(at, &[Change::SetKeyspace(Keyspace { n, w, r, ..now })], None);
     }
 
@@ -200,7 +200,7 @@ impl Sim {
         let history = Arc::clone(&self.nodes[at].history);
         let of_one = |layout: &&Arc<Layout>| layout.parents().len() == 1;
         let layouts: Vec<&Arc<Layout>> = history.layouts().iter().filter(of_one).collect();
-        let Some(of_op) = self.rng.pick(&layouts) else { return };
+        let Some(of_op) = self.rng.try_pick(&layouts) else { return };
         let parent = of_op.parents()[0];
         let Some(before) = history.layouts().iter().find(|it| it.id() == parent) else { return };
         let (head, mut undo) = (history.head(), Vec::new());

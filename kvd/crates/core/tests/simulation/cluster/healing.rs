@@ -52,7 +52,7 @@ impl Sim {
     fn run_healing_round(&mut self) {
         let active = self.active_nodes();
         for at in &active {
-            let other = self.rng.pick(&active).expect("at least one node should be active");
+            let other = self.rng.try_pick(&active).expect("at least one node should be active");
             self.exchange_layouts(*at, other);
         }
         // A node that is new or has fallen behind receives the layouts from a node that knows it.
@@ -62,7 +62,7 @@ impl Sim {
                 layouts.iter().any(|layout| layout.member(uid_for_node(to)).is_some())
             };
             let informants: Vec<usize> = active.iter().copied().filter(knows).collect();
-            if let Some(from) = self.rng.pick(&informants) {
+            if let Some(from) = self.rng.try_pick(&informants) {
                 self.exchange_layouts(from, to);
             }
         }

@@ -30,6 +30,7 @@ use requests::InFlightRequest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use test_support::linearizability;
+use test_support::rng::Rng;
 
 /// The number of simulated nodes.
 const NODES: usize = 8;
@@ -132,38 +133,6 @@ pub(crate) enum Failure {
     Refused(String),
     /// The cluster did not converge after all faults were healed.
     Stuck(String),
-}
-
-/// A seeded SplitMix64 random number generator.
-pub(crate) struct Rng(pub(crate) u64);
-
-impl Rng {
-    fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// Returns a random number less than `end`, which must not be 0.
-    pub(crate) fn below(&mut self, end: usize) -> usize {
-        (self.next_u64() % end as u64) as usize
-    }
-
-    fn one_in(&mut self, n: usize) -> bool {
-        self.below(n) == 0
-    }
-
-    fn pick<T: Copy>(&mut self, from: &[T]) -> Option<T> {
-        if from.is_empty() { None } else { Some(from[self.below(from.len())]) }
-    }
-
-    fn shuffle<T>(&mut self, all: &mut [T]) {
-        for at in (1..all.len()).rev() {
-            all.swap(at, self.below(at + 1));
-        }
-    }
 }
 
 /// A set of writes, with one bit per write.
@@ -427,7 +396,7 @@ pub(crate) fn run_simulation(
 
 impl Sim {
     fn new(first: &Arc<History>, seed: u64, bug: Option<Bug>, traced: bool) -> Self {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let node = || Node {
             is_up: true,
             is_dead: false,
@@ -632,7 +601,7 @@ impl Sim {
 
     fn gossip(&mut self) {
         let active = self.active_nodes();
-        let Some(from) = self.rng.pick(&active) else { return };
+        let Some(from) = self.rng.try_pick(&active) else { return };
         let history = Arc::clone(&self.nodes[from].history);
         let to = self.rng.below(NODES);
         let is_of_it =
@@ -719,7 +688,7 @@ impl Sim {
     fn restart(&mut self) {
         let down: Vec<usize> =
             (0..NODES).filter(|at| !self.nodes[*at].is_up && !self.nodes[*at].is_dead).collect();
-        if let Some(at) = self.rng.pick(&down) {
+        if let Some(at) = self.rng.try_pick(&down) {
             self.trace_event(|_| format!("n{at} restarts"));
             self.nodes[at].is_up = true;
             self.nodes[at].registers.starts[at] += u64::from(self.is_linearizable());

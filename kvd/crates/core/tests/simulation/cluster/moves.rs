@@ -73,7 +73,7 @@ pub(super) struct Handoff {
 impl Sim {
     pub(super) fn rebalance_random_node(&mut self) {
         let active = self.active_nodes();
-        if let Some(at) = self.rng.pick(&active) {
+        if let Some(at) = self.rng.try_pick(&active) {
             self.run_rebalance_step(at);
         }
     }

@@ -145,7 +145,9 @@ impl Sim {
     pub(super) fn check_register_availability(&mut self) {
         let active = self.active_nodes();
         for reads in [true, false] {
-            let (Some(at), key) = (self.rng.pick(&active), self.rng.below(KEYS)) else { return };
+            let (Some(at), key) = (self.rng.try_pick(&active), self.rng.below(KEYS)) else {
+                return;
+            };
             match reads {
                 true => self.read_register(at, key),
                 false => self.write_register(at, key),
@@ -185,7 +187,7 @@ impl Sim {
         let number = self.requests.len() as u64;
         let is_put = !self.rng.one_in(4);
         let value = is_put.then(|| Value::Plain(number.to_be_bytes().to_vec().into()));
-        let seen = self.rng.pick(&self.contexts[key]);
+        let seen = self.rng.try_pick(&self.contexts[key]);
         let (condition, observed) = match (self.rng.below(3), seen) {
             (0, _) => (Condition::Absent, Observation::Exactly(None)),
             (1, Some((name, state))) => {
@@ -246,7 +248,7 @@ impl Sim {
             !is_over && !self.proposals.values().any(is_it)
         };
         let open: Vec<usize> = (0..self.requests.len()).filter(is_open).collect();
-        let Some(number) = self.rng.pick(&open) else { return false };
+        let Some(number) = self.rng.try_pick(&open) else { return false };
         self.trace_event(|_| format!("n{at} receives a retry of request {number}"));
         let request = &mut self.requests[number];
         request.change.attempt = Attempt::Retry;
@@ -441,7 +443,8 @@ impl Sim {
     pub(super) fn wipe_random_node(&mut self) {
         let is_whole = |node: &Node| !node.is_dead && node.registers.counts_toward_quorums();
         let active = self.active_nodes();
-        let (Some(at), Some(from)) = (self.rng.pick(&active), self.rng.pick(&active)) else {
+        let (Some(at), Some(from)) = (self.rng.try_pick(&active), self.rng.try_pick(&active))
+        else {
             return;
         };
         let history = Arc::clone(&self.nodes[from].history);

@@ -130,13 +130,13 @@ impl Sim {
     pub(super) fn begin_put(&mut self) {
         let (active, key) = (self.active_nodes(), self.rng.below(KEYS));
         if self.is_linearizable() {
-            let at = self.rng.pick(&active);
+            let at = self.rng.try_pick(&active);
             return at.into_iter().for_each(|at| self.write_register(at, key));
         }
         if self.requested_w.len() == WRITES_MAX {
             return;
         }
-        let Some(entry) = self.rng.pick(&active) else { return };
+        let Some(entry) = self.rng.try_pick(&active) else { return };
         let consistency = self.random_consistency(entry);
         let Some(at) = self.select_coordinator(entry, key, &consistency) else { return };
         let known = Arc::clone(&self.nodes[at].history);
@@ -338,7 +338,7 @@ impl Sim {
 
     pub(super) fn begin_get(&mut self) {
         let (active, key) = (self.active_nodes(), self.rng.below(KEYS));
-        if let Some(at) = self.rng.pick(&active) {
+        if let Some(at) = self.rng.try_pick(&active) {
             self.begin_get_at(at, key);
         }
     }
@@ -503,7 +503,7 @@ impl Sim {
             return self.time_out_proposal();
         }
         let ids: Vec<u64> = self.ops.keys().copied().collect();
-        let Some(id) = self.rng.pick(&ids) else { return };
+        let Some(id) = self.rng.try_pick(&ids) else { return };
         if self.rng.one_in(4) {
             self.ops.remove(&id);
             return;

@@ -253,6 +253,7 @@ fn alternating_writers_keep_small_contexts_and_preserve_both_values() {
 }
 
 #[test]
+#[ignore = "slow without optimizations; .ci/run runs this test"]
 fn thousands_of_actors_yield_a_small_context_and_can_be_retired() {
     let [mut node, _] = make_two_nodes();
     for now_ms in 1..=4200 {

@@ -77,6 +77,7 @@ fn expired_values_do_not_count_toward_the_size_limit() {
 }
 
 #[test]
+#[ignore = "slow without optimizations; .ci/run runs this test"]
 fn holes_are_bounded_if_expired_and_replaced_values_alternate() {
     let mut node = Node::new(0);
     for step in 1..1200 {

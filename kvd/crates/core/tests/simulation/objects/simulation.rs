@@ -16,6 +16,8 @@ use kvd_core::version::object::{
     WriteAction, WriteIntent, WriteRejection,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use test_support::rng::Rng;
+use test_support::tier::by_tier;
 
 const REPLICAS: usize = 3;
 const NODES: usize = REPLICAS + 2;
@@ -99,7 +101,7 @@ struct Client {
 }
 
 struct Simulation {
-    random: u64,
+    rng: Rng,
     workload: Workload,
     bug: Option<Bug>,
     now_ms: u64,
@@ -124,7 +126,7 @@ struct Simulation {
 impl Simulation {
     fn new(seed: u64, workload: Workload, bug: Option<Bug>) -> Self {
         Self {
-            random: seed,
+            rng: Rng::new(seed),
             workload,
             bug,
             now_ms: 1000,
@@ -141,20 +143,12 @@ impl Simulation {
         }
     }
 
-    /// Returns a random number less than `end`, using SplitMix64.
-    fn below(&mut self, end: usize) -> usize {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.random ^ (self.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((z ^ (z >> 31)) % end as u64) as usize
-    }
-
     fn run(&mut self) -> Result<(), String> {
         for _ in 0..STEPS {
             self.now_ms += STEP_MS;
             self.network.retain(|message| message.sent_ms + MESSAGE_LIFETIME_MS > self.now_ms);
-            let (node, client) = (self.below(NODES), self.below(self.clients.len()));
-            match self.below(100) {
+            let (node, client) = (self.rng.below(NODES), self.rng.below(self.clients.len()));
+            match self.rng.below(100) {
                 0..10 => self.read(client),
                 10..30 if self.is_down && self.isolated == Some(node) => {}
                 10..30 => self.write(node, client)?,
@@ -165,8 +159,8 @@ impl Simulation {
                 58..70 => self.deliver(),
                 70..84 => self.hand_off(node),
                 84 => {
-                    self.isolated = (self.below(2) == 0).then_some(node);
-                    self.is_down = self.below(2) == 0;
+                    self.isolated = (self.rng.below(2) == 0).then_some(node);
+                    self.is_down = self.rng.below(2) == 0;
                 }
                 85..88 => self.check_merge_laws()?,
                 _ => self.run_retirement_round(),
@@ -199,7 +193,7 @@ impl Simulation {
     /// Reads the key from a random set of nodes. Returns the merged object, the merged oracle
     /// state, and whether every replica was read.
     fn read_random_nodes(&mut self) -> (Object, Oracle, bool) {
-        let mask = self.below(1 << NODES) | self.below(1 << NODES);
+        let mask = self.rng.below(1 << NODES) | self.rng.below(1 << NODES);
         let responds = |node: &usize| mask >> node & 1 == 1 && self.isolated != Some(*node);
         let (mut object, mut oracle) = (Object::default(), Oracle::default());
         for node in (0..NODES).filter(responds) {
@@ -224,13 +218,13 @@ impl Simulation {
     /// replaces.
     fn next_request(&mut self, node: usize, client: usize) -> Option<(WriteIntent, WriteNumbers)> {
         let has_ttl = !matches!(self.workload, Workload::Siblings | Workload::Counter);
-        let ttl_ms = 200 + self.below(if self.is_counter() { 3000 } else { 400 }) as u64;
+        let ttl_ms = 200 + self.rng.below(if self.is_counter() { 3000 } else { 400 }) as u64;
         let expires_at_ms = has_ttl.then_some(self.now_ms + ttl_ms);
-        if self.below(4) > 0 {
+        if self.rng.below(4) > 0 {
             self.read(client);
         }
         let Client { context, seen_writes: saw, retirements } = self.clients[client].clone();
-        let (choice, is_mixed) = (self.below(12), self.workload == Workload::Mixed);
+        let (choice, is_mixed) = (self.rng.below(12), self.workload == Workload::Mixed);
         let (mut intent, replaces) = match choice {
             // A fallback that has never merged a replica's copy cannot detect that a context
             // predates a fold.
@@ -261,7 +255,7 @@ impl Simulation {
             *value = Value::Compressed { codec: Codec::Lz4, length: 100_000, bytes };
         }
         if self.workload == Workload::LwwSessions {
-            intent.record.rank = Some(Rank(self.now_ms + self.below(100) as u64));
+            intent.record.rank = Some(Rank(self.now_ms + self.rng.below(100) as u64));
         }
         Some((intent, replaces))
     }
@@ -306,7 +300,7 @@ impl Simulation {
             seen_writes = self.visible_writes(&done.object);
         }
         self.send(node, done.object.clone(), oracle.clone());
-        if intent.action != WriteAction::Touch && self.below(10) == 0 {
+        if intent.action != WriteAction::Touch && self.rng.below(10) == 0 {
             self.nodes[node].crash(); // crash after sending the write but before syncing it
             return Ok(());
         }
@@ -318,7 +312,8 @@ impl Simulation {
 
     /// Sends an object to a random replica, or to a fallback node as a hint.
     fn send(&mut self, from: usize, object: Object, oracle: Oracle) {
-        let to = if self.below(8) == 0 { self.below(NODES) } else { self.below(REPLICAS) };
+        let to =
+            if self.rng.below(8) == 0 { self.rng.below(NODES) } else { self.rng.below(REPLICAS) };
         // Only a replica's write or repair creates a hint. A hint itself is sent only to a replica.
         if self.isolated != Some(from)
             && !object.clock().is_empty()
@@ -332,7 +327,7 @@ impl Simulation {
         if self.network.is_empty() {
             return;
         }
-        let index = self.below(self.network.len());
+        let index = self.rng.below(self.network.len());
         let Message { to, object, oracle, .. } = self.network.swap_remove(index);
         if self.isolated != Some(to) {
             self.nodes[to].receive(&object);
@@ -349,7 +344,7 @@ impl Simulation {
     /// Copies a node's object to a random replica. If the source is a fallback, this simulates a
     /// hinted handoff and drops the hint. If the source is a replica, it simulates a repair.
     fn hand_off(&mut self, from: usize) {
-        let to = self.below(REPLICAS);
+        let to = self.rng.below(REPLICAS);
         if self.isolated != Some(from) && self.isolated != Some(to) {
             self.copy_between_nodes(from, to);
             if from >= REPLICAS {
@@ -361,7 +356,7 @@ impl Simulation {
     /// Runs one round of actor retirement on the first replica.
     fn run_retirement_round(&mut self) {
         // Usually let the replicas converge first, because they would otherwise rarely agree.
-        if self.below(4) > 0 {
+        if self.rng.below(4) > 0 {
             (0..NODES).chain(0..REPLICAS).for_each(|node| self.hand_off(node));
         }
         self.nodes[0].copy.mark_for_retirement();
@@ -408,7 +403,7 @@ impl Simulation {
     /// current simulation state.
     fn check_merge_laws(&mut self) -> Result<(), String> {
         let count = NODES + self.network.len();
-        let [a, b, c] = [(); 3].map(|()| self.below(count)).map(|index| match index {
+        let [a, b, c] = [(); 3].map(|()| self.rng.below(count)).map(|index| match index {
             ..NODES => &self.nodes[index].copy,
             _ => &self.network[index - NODES].object,
         });
@@ -461,7 +456,7 @@ impl Simulation {
 
 /// Returns the seeds to run. Set `KVD_SIM_SEEDS` for a longer run.
 fn select_seeds() -> std::ops::Range<u64> {
-    0..std::env::var("KVD_SIM_SEEDS").map_or(20, |count| count.parse().unwrap())
+    0..std::env::var("KVD_SIM_SEEDS").map_or(by_tier(2, 20), |count| count.parse().unwrap())
 }
 
 #[test]

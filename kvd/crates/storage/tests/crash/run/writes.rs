@@ -17,7 +17,7 @@ use kvd_core::version::vector::{Actor, Clock, Dot};
 use kvd_storage::{Completion, PreparedWrite, StoreError, record};
 use std::collections::BTreeSet;
 
-const VALUE_BYTES_MAX: u64 = 20 * 1024;
+const VALUE_BYTES_MAX: usize = 20 * 1024;
 
 /// A write that has been submitted to the store and is in flight.
 pub(super) enum PendingWrite {
@@ -37,14 +37,14 @@ pub(super) enum PendingWrite {
 impl CrashRun {
     /// Replicates this node's object for a random key to the simulated peer.
     pub(super) fn sync_to_peer(&mut self) {
-        let key = self.rng.pick(&self.keys).clone();
+        let key = self.rng.pick(&self.keys);
         if let Some(copy) = self.copies.get(&key).and_then(|copies| copies.acknowledged.as_ref()) {
             self.peer.copies.entry(key).or_default().merge(copy);
         }
     }
 
     pub(super) fn submit_random_write(&mut self) -> PendingWrite {
-        let key = self.rng.pick(&self.keys).clone();
+        let key = self.rng.pick(&self.keys);
         if self.rng.one_in(3)
             && let Some(pending) = self.submit_touch()
         {
@@ -53,7 +53,7 @@ impl CrashRun {
         match self.rng.below(16) {
             0 => return PendingWrite::Checkpoint(self.store().checkpoint()),
             1 => {
-                let name = *self.rng.pick(&METADATA_NAMES);
+                let name = self.rng.pick(&METADATA_NAMES);
                 let value = format!("{name} {}", self.rng.next_u64()).into_bytes();
                 let completion = self.store().put_node_metadata(name, value.clone());
                 return PendingWrite::NodeMetadata(name, value, completion);
@@ -104,10 +104,10 @@ impl CrashRun {
         if large.is_empty() {
             return None;
         }
-        let (key, copy) = *self.rng.pick(&large);
+        let (key, copy) = self.rng.pick(&large);
         // The value must not expire, by the simulated clock or by the real one that tombstone
         // collection uses.
-        let expiry_ms = u64::MAX / 2 + self.rng.below(1 << 20);
+        let expiry_ms = u64::MAX / 2 + self.rng.below_u64(1 << 20);
         let times = TouchTimes { now_ms: self.now_ms, expiry_ms };
         let (key, object) = (key.clone(), apply_touch(copy, times)?);
         let route = self.rng.below(3);
@@ -137,9 +137,9 @@ impl CrashRun {
     /// jump forward or backward.
     fn step_wall_clock(&mut self) {
         match self.rng.below(20) {
-            0 => self.now_ms = self.now_ms.saturating_sub(self.rng.below(100_000)),
-            1 => self.now_ms += self.rng.below(100_000),
-            2..=6 => self.now_ms += self.rng.below(10),
+            0 => self.now_ms = self.now_ms.saturating_sub(self.rng.below_u64(100_000)),
+            1 => self.now_ms += self.rng.below_u64(100_000),
+            2..=6 => self.now_ms += self.rng.below_u64(10),
             _ => {}
         }
     }
@@ -154,7 +154,7 @@ impl CrashRun {
             0 if delete => None,
             0 if siblings.len() < 5 => Some(Clock::new()),
             1 if !siblings.is_empty() => {
-                let dot = *self.rng.pick(&siblings);
+                let dot = self.rng.pick(&siblings);
                 copy.map(|copy| copy.context_of(dot))
             }
             _ => Some(seen),
@@ -166,7 +166,7 @@ impl CrashRun {
     fn random_record(&mut self, key: &Key, delete: bool) -> Record {
         self.requests += 1;
         let most = if self.rng.one_in(6) { VALUE_BYTES_MAX } else { 200 };
-        let length = self.rng.below(most) as usize;
+        let length = self.rng.below(most);
         let text = format!("value {} ", self.requests);
         let value: Bytes = text.bytes().cycle().take(length).collect();
         let value = (!delete).then_some(value);

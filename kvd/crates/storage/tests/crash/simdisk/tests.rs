@@ -1,8 +1,9 @@
 //! Tests of the simulated disk.
 
-use crate::simdisk::{EIO, ENOSPC, Rng, SimDisk};
+use crate::simdisk::{EIO, ENOSPC, SimDisk};
 use kvd_storage::disk::Disk;
 use std::collections::BTreeSet;
+use test_support::rng::Rng;
 
 /// Writes `data` at the start of a file.
 fn write_file(disk: &SimDisk, name: &str, data: &[u8]) {

@@ -8,8 +8,10 @@ use crate::id::Uid;
 use crate::placement::layout::{Member, Table, samples};
 use crate::placement::planner::compute_fair_shares;
 use std::collections::VecDeque;
+use test_support::tier::by_tier;
 
-/// A deterministic pseudo-random number generator.
+/// A generator whose sequence must never change, because the expected hashes in
+/// `planner_output_is_stable_across_releases` depend on it.
 struct Rng(u64);
 
 impl Rng {
@@ -201,7 +203,7 @@ fn apply_random_steps(cluster: &mut Cluster, steps: usize, exact: bool) {
 
 #[test]
 fn small_clusters_move_the_minimum_number_of_replicas() {
-    for seed in 0..900 {
+    for seed in 0..by_tier(50, 900) {
         let mut rng = Rng(seed);
         let bits = rng.next_in_range(2, 4) as u32;
         let mut cluster = Cluster::new(seed, rng.next_in_range(3, 12), Some(bits));
@@ -219,15 +221,15 @@ fn clusters_of_up_to_40_nodes_move_the_minimum_number_of_replicas() {
 
 #[test]
 fn tables_stay_valid_and_balanced_at_all_cluster_sizes() {
-    for seed in 2_000..2_120 {
+    for seed in 2_000..by_tier(2_005, 2_120) {
         let mut cluster = Cluster::new(seed, 3 + seed as usize % 38, None);
         apply_random_steps(&mut cluster, 8, false);
     }
-    for seed in 3_000..3_020 {
+    for seed in 3_000..by_tier(3_001, 3_020) {
         let mut cluster = Cluster::new(seed, 200, None);
         apply_random_steps(&mut cluster, 4, false);
     }
-    let mut cluster = Cluster::new(4_000, 1_000, None);
+    let mut cluster = Cluster::new(4_000, by_tier(100, 1_000), None);
     apply_random_steps(&mut cluster, 2, false);
 }
 

@@ -373,7 +373,7 @@ impl Sim {
     /// whole proposal times out.
     pub(in super::super) fn time_out_proposal(&mut self) {
         let ids: Vec<u64> = self.proposals.keys().copied().collect();
-        let Some(id) = self.rng.pick(&ids) else { return };
+        let Some(id) = self.rng.try_pick(&ids) else { return };
         if self.rng.one_in(6) {
             let proposal = self.proposals.remove(&id).expect("the proposal should exist");
             return self.fail_request(&proposal);
