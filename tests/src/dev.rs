@@ -25,7 +25,7 @@ impl DevCluster {
             .current_dir(dir)
             .arg("dev")
             .args(args)
-            .env("KVD_DISK_FULL_PERCENT", "101") // the machine may be nearly full
+            .env_remove("KVD_DEVELOPER_MODE")
             .stdin(Stdio::null())
             .stderr(fs::File::create(&log).unwrap())
             .spawn()

@@ -2,6 +2,7 @@
 //!
 //! - [`runner`] schedules the tests, and [`requirements`] decides which of them a machine can run.
 //! - [`process`] starts clusters, and kills every process when its handle is dropped.
+//! - [`cluster`] is the interface that real and simulated clusters share.
 //! - [`dev`] runs `kvd dev`, which can simulate several regions.
 //! - [`load`] generates load and records a [`history`], which [`check`] verifies.
 //! - [`scenario`] runs a cluster under load and verifies that it converges afterwards.
@@ -20,6 +21,7 @@
 //! - [`eventually`] polls with a deadline, and [`try_three_times`] retries a timing-sensitive step.
 
 pub mod check;
+pub mod cluster;
 pub mod dev;
 pub mod faults;
 pub mod history;

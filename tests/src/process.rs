@@ -1,23 +1,20 @@
 //! Runs `kvd` and `kvctl` as child processes. Each `kvd` node listens on a loopback address and has
 //! its own data directory.
 
+use crate::cluster::TestCluster;
 use crate::{eventually, random_bytes};
 use parking_lot::Mutex;
 use proto::client::Client;
 use proto::dial::Dial;
 use proto::error::detail;
 use proto::tls::{ClientFiles, ClientTls};
-use proto::v1::{ErrorCode, GetClusterRequest, NodeState, ReadCopyReply, ReadCopyRequest};
+use proto::v1::{ErrorCode, ReadCopyReply, ReadCopyRequest};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::time::Duration;
-
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the path of a workspace binary from the same build as the running test.
 ///
@@ -380,27 +377,12 @@ impl Cluster {
     /// Returns a client connected to the node at index `position`, or `None` if the connection
     /// fails.
     pub fn try_client(&self, position: usize) -> Option<Client> {
-        let address = [self.nodes[position].address.clone()];
-        let dial = self.dial();
-        self.block_on(Client::connect_by(&dial, &address, CLIENT_TIMEOUT)).ok()
+        TestCluster::try_client(self, position)
     }
 
     /// Waits until the node at index `position` reports exactly the nodes in `up` as up.
     pub fn wait_until_up(&self, position: usize, up: &[&str]) {
-        let mut client = None;
-        eventually(&format!("n{} to report {up:?} as up", position + 1), || {
-            // Polling with kvctl would cost more CPU time than the nodes use.
-            let connected = client.take().or_else(|| self.try_client(position))?;
-            let request = GetClusterRequest { events_since: u64::MAX, ask: false };
-            let view = self.block_on(async {
-                tokio::time::timeout(CLIENT_TIMEOUT, connected.admin().get_cluster(request)).await
-            });
-            let nodes = view.ok()?.ok()?.into_inner().nodes;
-            client = Some(connected);
-            let seen = nodes.iter().filter(|node| node.state() == NodeState::Up);
-            let seen: BTreeSet<&str> = seen.map(|node| node.name.as_str()).collect();
-            (seen == up.iter().copied().collect()).then_some(())
-        });
+        TestCluster::wait_until_up(self, position, up);
     }
 
     /// Asserts that no peer connection has fallen back from the native peer protocol to gRPC. Nodes
@@ -451,6 +433,24 @@ impl Cluster {
             (code != Some(ErrorCode::NodeUnreachable))
                 .then(|| reply.expect("failed to read the copy"))
         })
+    }
+}
+
+impl TestCluster for Cluster {
+    fn active_nodes(&self) -> Vec<(String, String)> {
+        self.nodes.iter().map(|node| (node.name.clone(), node.address.clone())).collect()
+    }
+
+    fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
+        self.block_on(work)
+    }
+
+    fn dial(&self) -> Dial {
+        self.dial()
+    }
+
+    fn dir(&self) -> &Path {
+        self.dir()
     }
 }
 

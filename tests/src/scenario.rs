@@ -6,16 +6,22 @@
 //! Every acknowledged value must then be present, and no deleted value may reappear.
 
 use crate::check;
-use crate::eventually;
+use crate::cluster::TestCluster;
 use crate::load::{Load, LoadOptions, Summary};
-use crate::process::{Cluster, Node, run_ok};
+use crate::process::{Cluster, Node};
 use crate::rng::choose_test_seed;
+use crate::topology::{
+    SLOW_TRANSFER_RATE, apply_changes, make_quorum_change, set_transfer_rate_limit,
+    wait_until_all_up, wait_until_op_done,
+};
+use crate::{eventually, time};
 use proto::client::Client;
 use proto::v1::{
-    GetClusterRequest, HintsRequest, LocateRequest, NodeState, ReadCopyRequest, RepairRequest,
+    CreateKeyspaceRequest, GetClusterRequest, HintsRequest, Keyspace, LocateRequest, Mode,
+    NodeState, ReadCopyRequest, RepairRequest,
 };
 use std::fmt;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The replication settings of a scenario's keyspaces.
 #[derive(Clone, Copy, PartialEq)]
@@ -42,14 +48,18 @@ const DEADLINE: Duration = Duration::from_secs(8);
 /// in flight.
 const SETTINGS: [(&str, &str); 2] = [("KVD_REPAIR_EVERY", "3s"), ("KVD_GC_AFTER", "12s")];
 
+/// The settings of [`configure_fast_repair`] as flags, for simulated nodes.
+pub const FAST_REPAIR_FLAGS: [&str; 4] =
+    ["--repair-every", SETTINGS[0].1, "--gc-after", SETTINGS[1].1];
+
 /// The number of successful gets, of successful puts and of successful deletes that a history must
 /// exceed to be large enough to check.
 const OPERATIONS_OF_EACH_KIND: usize = 20;
 
 /// A cluster together with its load generators.
-pub struct Scenario {
+pub struct Scenario<C = Cluster> {
     /// The cluster under test.
-    pub cluster: Cluster,
+    pub cluster: C,
     loads: Vec<Load>,
     n: u32,
     extra_keys: Vec<String>,
@@ -84,28 +94,33 @@ impl Scenario {
     pub fn start_with(nodes: usize, change: impl Fn(LoadOptions) -> LoadOptions) -> Self {
         Self::from_cluster(Cluster::start_with(nodes, configure_fast_repair), change)
     }
+}
 
+impl<C: TestCluster> Scenario<C> {
     /// Starts the workload on an existing cluster. The cluster's nodes must have been configured
     /// with [`configure_fast_repair`].
-    pub fn from_cluster(cluster: Cluster, change: impl Fn(LoadOptions) -> LoadOptions) -> Self {
+    pub fn from_cluster(cluster: C, change: impl Fn(LoadOptions) -> LoadOptions) -> Self {
         Self::with_quorum(cluster, Quorum::DEFAULT, change)
     }
 
     /// Like [`Self::from_cluster`], but with the given N, R and W.
     pub fn with_quorum(
-        cluster: Cluster,
+        cluster: C,
         quorum: Quorum,
         change: impl Fn(LoadOptions) -> LoadOptions,
     ) -> Self {
-        let [n_arg, r_arg, w_arg] = [quorum.n, quorum.r, quorum.w].map(|number| number.to_string());
-        let flags = ["--n", &n_arg, "--r", &r_arg, "--w", &w_arg];
+        let Quorum { n, r, w } = quorum;
+        let client = cluster.client(0);
         if quorum != Quorum::DEFAULT {
-            run_ok(
-                cluster.kvctl(&[&["quorum", "set", "-k", "default", "--yes"], &flags[..]].concat()),
-            );
+            let op = apply_changes(&cluster, &client, vec![make_quorum_change("default", n, r, w)]);
+            wait_until_op_done(&cluster, &client, &op.id);
         }
-        let create = ["keyspaces", "create", "strict", "--mode", "strict"];
-        run_ok(cluster.kvctl(&[&create, &flags[..]].concat()));
+        let mode = Mode::Strict.into();
+        let keyspace =
+            Some(Keyspace { name: "strict".into(), n, r, w, mode, ..Keyspace::default() });
+        cluster
+            .block_on(client.admin().create_keyspace(CreateKeyspaceRequest { keyspace }))
+            .expect("failed to create the strict keyspace");
         let seed = choose_test_seed();
         let sloppy = LoadOptions { seed, deadline: DEADLINE, ..LoadOptions::default() };
         // Use a different seed, so that a value leaking from one keyspace into the other is
@@ -117,7 +132,7 @@ impl Scenario {
             has_minority_reads: 2 * quorum.r <= quorum.n,
             ..sloppy.clone()
         };
-        let start = |options| Load::start(&cluster.nodes, change(options));
+        let start = |options| Load::start_on(cluster.active_nodes(), change(options));
         let loads = [sloppy, strict].map(start).into();
         let scenario = Self { cluster, loads, n: quorum.n, extra_keys: Vec::new() };
         scenario.run_operations_fast(200);
@@ -155,11 +170,7 @@ impl Scenario {
     /// If the cluster does not converge, or a value was lost or resurrected. The message includes
     /// the seed and the path of the saved history.
     pub fn finish(mut self) -> ScenarioReport {
-        let names: Vec<String> = self.cluster.nodes.iter().map(|node| node.name.clone()).collect();
-        for via in 0..names.len() {
-            let names: Vec<&str> = names.iter().map(String::as_str).collect();
-            self.cluster.wait_until_up(via, &names);
-        }
+        wait_until_all_up(&self.cluster);
         for load in &self.loads {
             load.set_boost(true);
         }
@@ -168,10 +179,10 @@ impl Scenario {
             self.loads.iter().all(has_enough).then_some(())
         });
         self.loads.iter_mut().for_each(Load::drain);
-        let rested = Instant::now();
+        let rested = time::now();
         let client = self.cluster.client(0);
         self.wait_for_convergence(&client);
-        let level_after = rested.elapsed();
+        let level_after = time::now() - rested;
         self.wait_for_equal_replicas(&client);
         let dir = self.cluster.dir().to_owned();
         let histories = self.loads.drain(..).map(|load| load.stop_and_read_all(self.n));
@@ -325,7 +336,7 @@ pub fn configure_fast_repair(node: &mut Node) {
 
 /// Waits until no node has pending hints. In a sloppy-quorum keyspace, even a read of all replicas
 /// can miss writes while hints are pending.
-pub fn wait_until_no_hints(cluster: &Cluster) {
+pub fn wait_until_no_hints(cluster: &impl TestCluster) {
     let client = cluster.client(0);
     eventually("all hints to be delivered", || {
         let request = HintsRequest::default();
@@ -334,4 +345,56 @@ pub fn wait_until_no_hints(cluster: &Cluster) {
         let none = |node: &proto::v1::NodeHints| node.error.is_empty() && node.hints.is_empty();
         nodes.iter().all(none).then_some(())
     });
+}
+
+/// Asserts that every request succeeded, possibly after a retry.
+pub fn assert_no_failed_requests(report: &ScenarioReport) {
+    for summary in [&report.sloppy, &report.strict] {
+        for kind in ["get", "put", "delete"] {
+            let counts = summary.stats_for(kind);
+            assert!(counts.ok > 20, "too few successful operations\n{summary}");
+            assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
+        }
+    }
+}
+
+/// Starts a scenario in which rebalancing takes several seconds, by loading more data and
+/// throttling transfers.
+pub fn start_throttled_scenario(nodes: usize, quorum: Quorum) -> Scenario {
+    start_throttled_load(Cluster::start_with(nodes, configure_fast_repair), quorum)
+}
+
+/// Like [`start_throttled_scenario`], on an existing cluster.
+pub fn start_throttled_load<C: TestCluster>(cluster: C, quorum: Quorum) -> Scenario<C> {
+    let scenario = Scenario::with_quorum(cluster, quorum, |options| LoadOptions {
+        keys: 80,
+        value_bytes: 2000,
+        sessions: 4,
+        per_second: Some(80),
+        ..options
+    });
+    scenario.run_operations_fast(300);
+    set_transfer_rate_limit(&scenario.cluster, &scenario.cluster.client(0), SLOW_TRANSFER_RATE);
+    scenario
+}
+
+impl Cluster {
+    /// Starts an additional node that is not yet a member, and returns its index.
+    pub fn start_spare_node(&mut self) -> usize {
+        let number = self.nodes.iter().filter_map(|node| node.name[1..].parse::<u32>().ok());
+        let number = number.max().unwrap_or(0) + 1;
+        let mut node = Node::new(self.dir(), &format!("n{number}"));
+        configure_fast_repair(&mut node);
+        node.start();
+        self.nodes.push(node);
+        self.nodes.len() - 1
+    }
+
+    /// Removes a node from [`Cluster::nodes`] and returns it. Call this method after the node has
+    /// left the cluster and exited.
+    pub fn take_node(&mut self, name: &str) -> Node {
+        let at =
+            self.nodes.iter().position(|node| node.name == name).expect("no node has this name");
+        self.nodes.remove(at)
+    }
 }

@@ -1,10 +1,9 @@
 //! Test helpers for planning and applying topology changes, waiting for them to complete, and
 //! verifying the results as a client.
 
-use crate::eventually;
-use crate::load::LoadOptions;
-use crate::process::{Cluster, Node, to_string_lossy};
-use crate::scenario::{Quorum, Scenario, ScenarioReport, configure_fast_repair};
+use crate::cluster::TestCluster;
+use crate::process::{Node, to_string_lossy};
+use crate::{eventually, time};
 use proto::client::Client;
 use proto::error::detail;
 use proto::v1::{
@@ -15,7 +14,7 @@ use proto::v1::{
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Output;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The maximum time to wait for a cluster operation, such as adding a node, to complete.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(150);
@@ -90,13 +89,13 @@ fn make_new_member(node: &Node, zone: &str, weight: u32) -> NewMember {
 }
 
 /// Requests a plan for these changes from the node that `client` is connected to.
-pub fn request_plan(cluster: &Cluster, client: &Client, changes: Vec<Change>) -> Plan {
+pub fn request_plan(cluster: &impl TestCluster, client: &Client, changes: Vec<Change>) -> Plan {
     try_request_plan(cluster, client, changes).expect("failed to create the plan")
 }
 
 /// Like [`request_plan`], but returns the error instead of panicking.
 pub fn try_request_plan(
-    cluster: &Cluster,
+    cluster: &impl TestCluster,
     client: &Client,
     changes: Vec<Change>,
 ) -> Result<Plan, tonic::Status> {
@@ -106,7 +105,7 @@ pub fn try_request_plan(
 
 /// Applies a plan, and returns the resulting operation or the node's error.
 pub fn try_apply_plan(
-    cluster: &Cluster,
+    cluster: &impl TestCluster,
     client: &Client,
     plan: &Plan,
     force: &[&str],
@@ -117,7 +116,7 @@ pub fn try_apply_plan(
 /// Applies a plan with a caller-supplied operation ID.
 pub fn try_apply_plan_with_op_id(
     op_id: &str,
-    cluster: &Cluster,
+    cluster: &impl TestCluster,
     client: &Client,
     plan: &Plan,
     force: &[&str],
@@ -133,20 +132,20 @@ pub fn try_apply_plan_with_op_id(
 }
 
 /// Creates a plan for the given changes and applies it.
-pub fn apply_changes(cluster: &Cluster, client: &Client, changes: Vec<Change>) -> Op {
+pub fn apply_changes(cluster: &impl TestCluster, client: &Client, changes: Vec<Change>) -> Op {
     let plan = request_plan(cluster, client, changes);
     try_apply_plan(cluster, client, &plan, &[]).expect("failed to apply the plan")
 }
 
 /// Returns the current status of an operation.
-pub fn fetch_op_status(cluster: &Cluster, client: &Client, id: &str) -> Option<Op> {
+pub fn fetch_op_status(cluster: &impl TestCluster, client: &Client, id: &str) -> Option<Op> {
     let request = OpsRequest { op: id.into(), ..OpsRequest::default() };
     let reply = cluster.block_on(async { client.admin().ops(request).await }).ok()?;
     reply.into_inner().ops.into_iter().next()
 }
 
 /// Pauses or resumes partition transfers.
-pub fn control_transfers(cluster: &Cluster, client: &Client, action: OpsAction) {
+pub fn control_transfers(cluster: &impl TestCluster, client: &Client, action: OpsAction) {
     let request = OpsRequest { action: action.into(), ..OpsRequest::default() };
     cluster
         .block_on(async { client.admin().ops(request).await })
@@ -154,7 +153,7 @@ pub fn control_transfers(cluster: &Cluster, client: &Client, action: OpsAction) 
 }
 
 /// Limits each node's transfer rate, in bytes per second. 0 removes the limit.
-pub fn set_transfer_rate_limit(cluster: &Cluster, client: &Client, bytes_per_second: u64) {
+pub fn set_transfer_rate_limit(cluster: &impl TestCluster, client: &Client, bytes_per_second: u64) {
     let (action, bytes_per_second) = (OpsAction::Throttle.into(), Some(bytes_per_second));
     let request = OpsRequest { action, bytes_per_second, ..OpsRequest::default() };
     cluster
@@ -166,8 +165,8 @@ pub fn set_transfer_rate_limit(cluster: &Cluster, client: &Client, bytes_per_sec
 ///
 /// # Panics
 /// Panics on timeout. The message includes the last status of the operation.
-pub fn wait_until_op_done(cluster: &Cluster, client: &Client, id: &str) -> Op {
-    let until = Instant::now() + OPERATION_TIMEOUT;
+pub fn wait_until_op_done(cluster: &impl TestCluster, client: &Client, id: &str) -> Op {
+    let until = time::now() + OPERATION_TIMEOUT;
     loop {
         let last = fetch_op_status(cluster, client, id);
         if let Some(op) = &last
@@ -176,13 +175,18 @@ pub fn wait_until_op_done(cluster: &Cluster, client: &Client, id: &str) -> Op {
         {
             return last.expect("the operation status is present because it was just matched");
         }
-        assert!(Instant::now() < until, "timed out waiting for the operation: {last:#?}");
-        std::thread::sleep(Duration::from_millis(100)); // poll interval
+        assert!(time::now() < until, "timed out waiting for the operation: {last:#?}");
+        time::sleep(Duration::from_millis(100)); // poll interval
     }
 }
 
 /// Waits until an operation has completed `percent` percent of its partition replica transfers.
-pub fn wait_until_transfer_percent(cluster: &Cluster, client: &Client, id: &str, percent: u64) {
+pub fn wait_until_transfer_percent(
+    cluster: &impl TestCluster,
+    client: &Client,
+    id: &str,
+    percent: u64,
+) {
     eventually(&format!("{id} to reach {percent}%"), || {
         let op = fetch_op_status(cluster, client, id)?;
         let there = op.copies_done * 100 >= op.copies_total * percent;
@@ -191,7 +195,7 @@ pub fn wait_until_transfer_percent(cluster: &Cluster, client: &Client, id: &str,
 }
 
 /// Fetches the latest layout from the node that `client` is connected to.
-pub fn fetch_layout_view(cluster: &Cluster, client: &Client) -> Option<LayoutView> {
+pub fn fetch_layout_view(cluster: &impl TestCluster, client: &Client) -> Option<LayoutView> {
     let reply = cluster.block_on(async { client.admin().get_layout(GetLayoutRequest {}).await });
     reply.ok().map(|layout| layout.into_inner())
 }
@@ -202,27 +206,27 @@ pub fn fetch_layout_view(cluster: &Cluster, client: &Client) -> Option<LayoutVie
 /// # Panics
 /// On timeout.
 pub fn wait_until_settled(
-    cluster: &Cluster,
+    cluster: &impl TestCluster,
     description: &str,
     predicate: impl Fn(&LayoutView) -> bool,
 ) -> LayoutView {
-    let until = Instant::now() + OPERATION_TIMEOUT;
+    let until = time::now() + OPERATION_TIMEOUT;
     loop {
         if let Some(layout) = fetch_settled_layout(cluster).filter(&predicate) {
             return layout;
         }
         assert!(
-            Instant::now() < until,
+            time::now() < until,
             "timed out waiting for all nodes to settle on a layout with {description}"
         );
-        std::thread::sleep(Duration::from_millis(100)); // poll interval
+        time::sleep(Duration::from_millis(100)); // poll interval
     }
 }
 
 /// Returns the layout if all nodes agree on it and no operation is in progress.
-fn fetch_settled_layout(cluster: &Cluster) -> Option<LayoutView> {
+fn fetch_settled_layout(cluster: &impl TestCluster) -> Option<LayoutView> {
     let mut one: Option<LayoutView> = None;
-    for at in 0..cluster.nodes.len() {
+    for at in 0..cluster.active_nodes().len() {
         let client = cluster.try_client(at)?;
         let request = GetClusterRequest::default();
         let view = cluster.block_on(async { client.admin().get_cluster(request).await }).ok()?;
@@ -236,72 +240,24 @@ fn fetch_settled_layout(cluster: &Cluster) -> Option<LayoutView> {
     one
 }
 
-impl Cluster {
-    /// Starts an additional node that is not yet a member, and returns its index.
-    pub fn start_spare_node(&mut self) -> usize {
-        let number = self.nodes.iter().filter_map(|node| node.name[1..].parse::<u32>().ok());
-        let number = number.max().unwrap_or(0) + 1;
-        let mut node = Node::new(self.dir(), &format!("n{number}"));
-        configure_fast_repair(&mut node);
-        node.start();
-        self.nodes.push(node);
-        self.nodes.len() - 1
-    }
-
-    /// Removes a node from [`Cluster::nodes`] and returns it. Call this method after the node has
-    /// left the cluster and exited.
-    pub fn take_node(&mut self, name: &str) -> Node {
-        let at =
-            self.nodes.iter().position(|node| node.name == name).expect("no node has this name");
-        self.nodes.remove(at)
-    }
-}
-
 // === observations ===
 
-/// Asserts that every get and put succeeded, possibly after a retry.
-pub fn assert_no_failed_requests(report: &ScenarioReport) {
-    for summary in [&report.sloppy, &report.strict] {
-        for kind in ["get", "put"] {
-            let counts = summary.stats_for(kind);
-            assert!(counts.ok > 20, "too few successful operations\n{summary}");
-            assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
-        }
-    }
-}
-
-/// Starts a scenario in which rebalancing takes several seconds, by loading more data and
-/// throttling transfers.
-pub fn start_throttled_scenario(nodes: usize, quorum: Quorum) -> Scenario {
-    let cluster = Cluster::start_with(nodes, configure_fast_repair);
-    let scenario = Scenario::with_quorum(cluster, quorum, |options| LoadOptions {
-        keys: 80,
-        value_bytes: 2000,
-        sessions: 4,
-        per_second: Some(80),
-        ..options
-    });
-    scenario.run_operations_fast(300);
-    set_transfer_rate_limit(&scenario.cluster, &scenario.cluster.client(0), SLOW_TRANSFER_RATE);
-    scenario
-}
-
 /// Returns the names of the cluster's nodes.
-pub fn node_names(cluster: &Cluster) -> Vec<String> {
-    cluster.nodes.iter().map(|node| node.name.clone()).collect()
+pub fn node_names(cluster: &impl TestCluster) -> Vec<String> {
+    cluster.active_nodes().into_iter().map(|(name, _)| name).collect()
 }
 
 /// Waits until every node reports all nodes as up.
-pub fn wait_until_all_up(cluster: &Cluster) {
+pub fn wait_until_all_up(cluster: &impl TestCluster) {
     let names = node_names(cluster);
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    (0..cluster.nodes.len()).for_each(|via| cluster.wait_until_up(via, &names));
+    (0..cluster.active_nodes().len()).for_each(|via| cluster.wait_until_up(via, &names));
 }
 
 /// Waits until every node has activated the highest cluster protocol version (protocol level) that
 /// any member advertises.
-pub fn wait_until_protocol_level_active(cluster: &Cluster) {
-    for client in (0..cluster.nodes.len()).map(|via| cluster.client(via)) {
+pub fn wait_until_protocol_level_active(cluster: &impl TestCluster) {
+    for client in (0..cluster.active_nodes().len()).map(|via| cluster.client(via)) {
         eventually("the protocol level to be activated", || {
             let request = GetClusterRequest::default();
             let view = cluster.block_on(async { client.admin().get_cluster(request).await });
@@ -313,7 +269,7 @@ pub fn wait_until_protocol_level_active(cluster: &Cluster) {
 }
 
 /// Waits until all nodes are up and have delivered their hints.
-pub fn wait_until_healed(cluster: &Cluster) {
+pub fn wait_until_healed(cluster: &impl TestCluster) {
     wait_until_all_up(cluster);
     let client = cluster.client(0);
     eventually("all hints to be delivered", || {
@@ -362,7 +318,7 @@ pub fn min_zones_per_partition(layout: &LayoutView, n: u32) -> usize {
 
 /// Writes a value with write quorum `w`, or with the keyspace's write quorum if `w` is `None`.
 pub fn put(
-    cluster: &Cluster,
+    cluster: &impl TestCluster,
     client: &Client,
     keyspace: &str,
     key: &str,
@@ -377,7 +333,7 @@ pub fn put(
 /// Reads the values of a key with read quorum `r`, or with the keyspace's read quorum if `r` is
 /// `None`.
 pub fn get(
-    cluster: &Cluster,
+    cluster: &impl TestCluster,
     client: &Client,
     keyspace: &str,
     key: &str,
@@ -399,7 +355,13 @@ pub fn format_test_key(i: usize) -> String {
 }
 
 /// Writes `count` keys sequentially. Each key's value is `value` followed by the key's index.
-pub fn put_all(cluster: &Cluster, client: &Client, keyspace: &str, count: usize, value: &str) {
+pub fn put_all(
+    cluster: &impl TestCluster,
+    client: &Client,
+    keyspace: &str,
+    count: usize,
+    value: &str,
+) {
     for i in 0..count {
         let value = format!("{value}-{i}").into_bytes();
         put(cluster, client, keyspace, &format_test_key(i), value, None).expect("put failed");
@@ -408,9 +370,15 @@ pub fn put_all(cluster: &Cluster, client: &Client, keyspace: &str, count: usize,
 
 /// Asserts that every key written by [`put_all`] has exactly the expected value when read with
 /// quorum `r`. The reads are distributed round-robin across the nodes.
-pub fn assert_all_present(cluster: &Cluster, keyspace: &str, count: usize, value: &str, r: u32) {
+pub fn assert_all_present(
+    cluster: &impl TestCluster,
+    keyspace: &str,
+    count: usize,
+    value: &str,
+    r: u32,
+) {
     for i in 0..count {
-        let client = cluster.client(i % cluster.nodes.len());
+        let client = cluster.client(i % cluster.active_nodes().len());
         let found =
             get(cluster, &client, keyspace, &format_test_key(i), Some(r)).expect("get failed");
         assert_eq!(
@@ -441,7 +409,10 @@ pub fn assert_exit_code(output: &Output, code: i32) {
 }
 
 /// Fetches each member's record count, including hints, keyed by node name.
-pub fn fetch_record_counts(cluster: &Cluster, client: &Client) -> Option<BTreeMap<String, u64>> {
+pub fn fetch_record_counts(
+    cluster: &impl TestCluster,
+    client: &Client,
+) -> Option<BTreeMap<String, u64>> {
     let request = GetClusterRequest::default();
     let view = cluster.block_on(async { client.admin().get_cluster(request).await }).ok()?;
     let nodes = view.into_inner().nodes.into_iter();

@@ -1,7 +1,8 @@
 //! The test runner of the system test suite.
 //!
-//! It differs from Rust's built-in runner in three ways:
+//! It differs from Rust's built-in runner in four ways:
 //!
+//! - Without a name filter, it runs only the quick tier, unless `KVD_TIER` is `full`.
 //! - A test whose [`Requirement`]s are not met is reported as ignored, with the reason.
 //! - The runner increases test concurrency while the machine has idle CPU time, because most tests
 //!   spend their time waiting for timers.
@@ -9,6 +10,7 @@
 //!   limit.
 
 mod scheduler;
+pub mod tiers;
 
 use crate::requirements::{self, Requirement};
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
@@ -18,6 +20,7 @@ use std::io::{Read, Seek, Write};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::Instant;
+use test_support::tier::Tier;
 
 #[doc(hidden)]
 pub use inventory::submit;
@@ -30,12 +33,16 @@ pub const IN_PROCESS_FLAG: &str = "--in-process";
 const OPTIONS_WITH_VALUE: [&str; 6] =
     ["--skip", "--test-threads", "--logfile", "--color", "--format", "-Z"];
 
+/// The default limit on concurrent tests in the quick tier, which keeps its disk usage below 2 GB.
+const QUICK_THREADS_MAX: usize = 6;
+
 /// A registered test. The `#[test]` attribute creates it.
 pub struct Test {
     path: &'static str,
     function: fn(),
     needs: &'static [Requirement],
     is_long: bool,
+    is_quick: bool,
     ignore: Option<&'static str>,
     should_panic: Option<&'static str>,
 }
@@ -45,7 +52,15 @@ inventory::collect!(Test);
 impl Test {
     /// Creates a test. `path` is the full path of the test function, including the crate name.
     pub const fn new(path: &'static str, function: fn()) -> Self {
-        Self { path, function, needs: &[], is_long: false, ignore: None, should_panic: None }
+        Self {
+            path,
+            function,
+            needs: &[],
+            is_long: false,
+            is_quick: false,
+            ignore: None,
+            should_panic: None,
+        }
     }
 
     /// Runs the test only on machines that meet these requirements.
@@ -57,6 +72,12 @@ impl Test {
     /// time.
     pub const fn long(self) -> Self {
         Self { is_long: true, ..self }
+    }
+
+    /// Adds the test to the quick tier. It must have no requirements, and must pass with unoptimized
+    /// nodes on a busy machine.
+    pub const fn quick(self) -> Self {
+        Self { is_quick: true, ..self }
     }
 
     /// Marks the test as ignored, so that it runs only with `--ignored` or `--include-ignored`.
@@ -96,6 +117,10 @@ impl Test {
         let mut file = tempfile::tempfile()?;
         let mut child = Command::new(std::env::current_exe()?);
         child.args([IN_PROCESS_FLAG, self.name()]).stdin(Stdio::null());
+        if self.is_quick && Tier::current() == Tier::Quick {
+            // The nodes inherit the variable, and then need little disk space.
+            child.env("KVD_DEVELOPER_MODE", "true");
+        }
         if captures {
             child.stdout(file.try_clone()?).stderr(file.try_clone()?);
         }
@@ -159,7 +184,13 @@ pub fn main() -> ExitCode {
 
     let (options, filters) = split_filters(words);
     let mut arguments = Arguments::from_iter(options);
-    let from_environment = || std::env::var("RUST_TEST_THREADS").ok()?.parse().ok();
+    let is_quick_run = Tier::current() == Tier::Quick
+        && filters.is_empty()
+        && !(arguments.list || arguments.ignored || arguments.include_ignored);
+    let from_environment = || {
+        let threads: usize = std::env::var("RUST_TEST_THREADS").ok()?.parse().ok()?;
+        Some(if is_quick_run { threads.min(QUICK_THREADS_MAX) } else { threads })
+    };
     let scheduler = Arc::new(Scheduler::new(arguments.test_threads.or_else(from_environment)));
     arguments.test_threads = Some(scheduler.tests_max());
 
@@ -171,13 +202,19 @@ pub fn main() -> ExitCode {
     };
     let excluded = tests.iter().filter(|test| {
         let is_selected = filters.is_empty() || filters.iter().any(|it| matches(test, it));
-        !is_selected || arguments.skip.iter().any(|it| matches(test, it))
+        !is_selected
+            || (is_quick_run && !test.is_quick)
+            || arguments.skip.iter().any(|it| matches(test, it))
     });
     arguments.skip = excluded.map(|test| test.name().to_owned()).collect();
     arguments.exact = true;
 
     let trials = tests.iter().map(|test| test.to_trial(&arguments, Arc::clone(&scheduler)));
-    libtest_mimic::run(&arguments, trials.collect()).exit_code()
+    let conclusion = libtest_mimic::run(&arguments, trials.collect());
+    if is_quick_run {
+        eprintln!("This was the quick tier of the tests. To run the full tier: .ci/run");
+    }
+    conclusion.exit_code()
 }
 
 /// Splits the command line into two lists. The first contains the program name and options, and the

@@ -112,7 +112,7 @@ fn assert_stored_values(
     );
 }
 
-#[test]
+#[test(quick)]
 fn backup_can_be_restored_into_a_smaller_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let at = dir.path().to_str().unwrap();

@@ -57,7 +57,7 @@ fn extract_values(reply: GetReply) -> Vec<String> {
     reply.siblings.iter().map(|sibling| to_string_lossy(&sibling.value)).collect()
 }
 
-#[test]
+#[test(quick)]
 fn each_key_in_a_batch_has_its_own_outcome() {
     let cluster = Cluster::start(3);
     run_ok(cluster.kvctl(&["put", "old", "v0"]));

@@ -3,7 +3,7 @@
 use tests::process::{Cluster, run_ok};
 use tests::topology::parse_json_output;
 
-#[test]
+#[test(quick)]
 fn bench_works_on_a_tls_cluster_over_grpc_and_http() {
     let cluster = Cluster::start_tls_with(3, |_| {});
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);

@@ -66,7 +66,7 @@ fn stale_replica_does_not_resurrect_old_value_after_new_value_expires() {
     assert!((0..3).all(|via| gone(&cluster, via).is_some()));
 }
 
-#[test]
+#[test(quick)]
 fn dump_and_load_preserve_expiry_times() {
     let cluster = start_cluster();
     run_ok(cluster.kvctl(&["put", "long", "v", "--ttl", "1h"]));

@@ -58,7 +58,7 @@ fn send_put(node: &Node, path: &str, headers: &[(&str, &str)], value: &[u8]) -> 
     answer
 }
 
-#[test]
+#[test(quick)]
 fn put_get_conflict_resolution_and_delete_work_over_http() {
     let cluster = Cluster::start(3);
     let [a, b, c] = &cluster.nodes[..] else { panic!("expected three nodes") };

@@ -31,7 +31,7 @@ fn list_over_http(cluster: &Cluster, query: &str) -> HttpResponse {
     send_request(&cluster.nodes[1].address, "GET", &format!("/v1/kv/events?{query}"), &[], b"")
 }
 
-#[test]
+#[test(quick)]
 fn any_range_of_a_key_group_is_listed_in_order() {
     let cluster = Cluster::start(3);
     run_ok(cluster.kvctl(&CREATE_KEYSPACE_ARGS));

@@ -12,7 +12,7 @@ fn create_keyspace(cluster: &Cluster) {
     run_ok(cluster.kvctl(&create));
 }
 
-#[test]
+#[test(quick)]
 fn repeated_puts_without_a_context_leave_one_value() {
     let cluster = Cluster::start(3);
     create_keyspace(&cluster);

@@ -7,13 +7,11 @@ use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tests::check::linearizability::{Step, check_linearizable};
 use tests::eventually;
 use tests::faults::Shim;
 use tests::http::send_request;
 use tests::process::{Cluster, run, run_ok, to_string_lossy};
-use tests::register_client::{RegisterLoad, run_client};
-use tests::rng::{Rng, choose_test_seed};
+use tests::register_client::{RegisterLoad, RegisterOptions, check_registers};
 use tests::topology::{
     apply_changes, extract_error_code, make_add_change, make_remove_change, parse_json_output,
     wait_until_op_done,
@@ -276,40 +274,16 @@ fn check_registers_are_linearizable(
     keys: usize,
     inject_faults: impl FnOnce(&mut Cluster, &AtomicU64),
 ) -> usize {
-    let seed = choose_test_seed();
-    let nodes: Vec<String> = cluster.nodes.iter().map(|node| node.address.clone()).collect();
-    let load = &RegisterLoad {
-        dial: cluster.dial(),
-        nodes,
-        keys,
-        started_at: Instant::now(),
-        should_stop: AtomicBool::new(false),
-        sent: AtomicU64::new(0),
-    };
-    let steps = std::thread::scope(|scope| {
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        let working = scope.spawn(move || {
-            let workers = (1..=clients).map(|id| run_client(load, id, Rng::new(seed ^ id)));
-            runtime.block_on(futures_util::future::join_all(workers))
-        });
-        inject_faults(cluster, &load.sent);
-        load.should_stop.store(true, Ordering::Relaxed);
-        working.join().unwrap().concat()
-    });
-    let mut steps_by_key = vec![Vec::new(); keys];
-    let count = steps.len();
-    steps.into_iter().for_each(|(key, step)| steps_by_key[key].push(step));
-    for (key, steps) in steps_by_key.iter().enumerate() {
-        let done = steps.iter().filter(|step: &&Step| step.completed_at.is_some()).count();
-        assert!(done > 30, "too few completed operations: {done}");
-        if let Err(stuck) = check_linearizable(steps) {
-            panic!(
-                "seed {seed}, key {key}, {} steps: not linearizable at these steps\n{stuck:#?}",
-                steps.len()
-            );
-        }
-    }
-    count
+    let pause = Duration::from_millis(2);
+    let options = RegisterOptions { keyspace: "locks", clients, keys, pause, timeout_ms: 1000 };
+    let load = RegisterLoad::start(cluster, options);
+    inject_faults(cluster, load.sent());
+    let steps = load.stop();
+    let mut completed = vec![0; keys];
+    steps.iter().for_each(|(key, step)| completed[*key] += u32::from(step.completed_at.is_some()));
+    assert!(completed.iter().all(|count| *count > 30), "too few operations: {completed:?}");
+    check_registers(&steps, keys);
+    steps.len()
 }
 
 #[test]
@@ -621,7 +595,7 @@ fn first_increment_after_expiry_starts_a_new_window() {
     assert_eq!(increment(&cluster, 0, "locks/n", &[]), Some(3));
 }
 
-#[test]
+#[test(quick)]
 fn http_supports_conditional_writes_and_increments() {
     let cluster = start_cluster(3);
     let (node, other) = (&cluster.nodes[0].address, &cluster.nodes[2].address);
@@ -674,7 +648,7 @@ fn increments_on_diverged_replicas_are_all_counted() {
     assert_eq!(run(cluster.kvctl(&["incr", "text"])).status.code(), Some(4));
 }
 
-#[test]
+#[test(quick)]
 fn requests_fail_without_a_majority_and_succeed_once_it_returns() {
     let mut cluster = start_cluster(3);
     run_ok(cluster.kvctl(&["-k", "locks", "put", "k", "v"]));

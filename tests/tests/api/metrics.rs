@@ -85,7 +85,7 @@ fn metrics_count_requests_and_label_peers_by_name() {
     assert_eq!(lost.read(&mut [0]).unwrap(), 0, "the connection must be closed");
 }
 
-#[test]
+#[test(quick)]
 fn docs_alerts_and_dashboard_match_the_exported_metrics() {
     const REFERENCE: &str = "docs/reference/metrics.md";
     // `docs::references` checks that the page's table lists exactly the exported metrics.

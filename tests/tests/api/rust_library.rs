@@ -54,7 +54,7 @@ async fn wait_for_value(watch: &mut Watch, key: &str, values: &[&'static str]) {
     while !next_event(watch).await.entries.iter().any(is_expected) {}
 }
 
-#[test]
+#[test(quick)]
 fn example_in_the_guide_runs() {
     let example = include_str!("../../../proto/client/examples/tour.rs");
     assert!(tests::sources::read_workspace_file("docs/guides/rust.md").contains(example));

@@ -28,7 +28,7 @@ fn expect_failure(cluster: &Cluster, exit: i32, args: &[&str]) -> String {
     to_string_lossy(&output.stderr)
 }
 
-#[test]
+#[test(quick)]
 fn set_members_are_unique_and_sorted() {
     let cluster = start_cluster(3, &[]);
     assert_eq!(run_kvctl_in_sets(&cluster, 0, &["sadd", "tags", "red", "green", "red", "a/b"]), "");

@@ -137,7 +137,7 @@ fn token_create_keeps_the_token_private_and_rejects_invalid_grants() {
     }
 }
 
-#[test]
+#[test(quick)]
 fn token_rights_are_enforced_and_audited_over_grpc_and_http() {
     let tokens = Tokens::create();
     let cluster = Cluster::start_tls_with(3, |node| tokens.configure(node));

@@ -72,7 +72,7 @@ fn receive(cluster: &Cluster, replies: &mut Streaming<WatchReply>) -> Result<Wat
     reply.expect("no reply arrived").map(Option::unwrap)
 }
 
-#[test]
+#[test(quick)]
 fn each_interface_reports_state_and_changes() {
     let cluster = start_cluster();
     check_key_stream(&cluster);

@@ -133,7 +133,7 @@ fn anti_entropy_repairs_missed_writes_without_reads() {
     }
 }
 
-#[test]
+#[test(quick)]
 fn value_on_a_single_replica_propagates_to_all_replicas() {
     let mut cluster = start_cluster();
     run_ok(cluster.kvctl(&["keyspaces", "create", "loose", "--w", "1", "--r", "1"]));

@@ -252,7 +252,7 @@ fn in_flight_write_reaches_every_replica_despite_a_timeout() {
     });
 }
 
-#[test]
+#[test(quick)]
 fn only_sloppy_quorums_accept_writes_when_all_primaries_are_down() {
     let mut cluster = Cluster::start(5);
     run_ok(cluster.kvctl(&["keyspaces", "create", "exact", "--mode", "strict"]));

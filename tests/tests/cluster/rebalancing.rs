@@ -5,24 +5,13 @@ use proto::v1::{GetClusterRequest, GetLayoutRequest, LayoutView, OpState, OpsAct
 use tests::load::LoadOptions;
 use tests::net;
 use tests::process::{Cluster, reserve_address, run, run_ok};
-use tests::scenario::{Scenario, ScenarioReport, configure_fast_repair};
+use tests::scenario::{Scenario, assert_no_failed_requests, configure_fast_repair};
 use tests::topology::{
     apply_changes, control_transfers, fetch_op_status, make_add_change, make_quorum_change,
     make_remove_change, make_replace_change, make_weight_change, request_plan,
     set_transfer_rate_limit, try_apply_plan, wait_until_op_done, wait_until_transfer_percent,
 };
 use tests::{eventually, select_size};
-
-/// Asserts that every request succeeded, possibly after a retry.
-fn assert_no_failed_requests(report: &ScenarioReport) {
-    for summary in [&report.sloppy, &report.strict] {
-        for kind in ["get", "put", "delete"] {
-            let counts = summary.stats_for(kind);
-            assert!(counts.ok > 20, "too few successful operations\n{summary}");
-            assert_eq!(counts.failed + counts.indeterminate, 0, "{kind}s failed\n{summary}");
-        }
-    }
-}
 
 #[test(long)]
 fn cluster_grows_from_three_to_five_nodes_in_one_plan() {
@@ -75,48 +64,6 @@ fn dead_node_can_be_replaced_under_load() {
     assert_no_failed_requests(&scenario.finish());
 }
 
-/// Replacing a live node drains it. Clients that still send requests to the drained node succeed by
-/// retrying on another node.
-#[test(long)]
-fn live_node_exits_after_being_replaced() {
-    let mut scenario = Scenario::start(4);
-    let new = scenario.cluster.start_spare_node();
-    let client = scenario.cluster.client(0);
-    let node_change = make_replace_change("n3", &scenario.cluster.nodes[new], false);
-    let op = apply_changes(&scenario.cluster, &client, vec![node_change]);
-    wait_until_op_done(&scenario.cluster, &client, &op.id);
-    let mut left = scenario.cluster.take_node("n3");
-    assert_eq!(left.wait_for_exit().code(), Some(0), "{}", left.log());
-    scenario.run_operations(200);
-    assert_no_failed_requests(&scenario.finish());
-}
-
-#[test(long)]
-fn quorums_can_be_changed_under_load() {
-    change_quorums_under_load(Scenario::start(3), &[(3, 1), (2, 2)]);
-}
-
-/// With R = 1 and W = 3, reads are not monotonic while a put is in flight. The put reaches the
-/// replicas at different times, so one get may miss a value that an earlier get has returned.
-#[test(long)]
-fn read_quorum_is_lowered_to_one_and_restored_under_load() {
-    let scenario =
-        Scenario::start_with(3, |options| LoadOptions { has_minority_reads: true, ..options });
-    change_quorums_under_load(scenario, &[(1, 3), (2, 2)]);
-}
-
-fn change_quorums_under_load(scenario: Scenario, quorums: &[(u32, u32)]) {
-    let client = scenario.cluster.client(0);
-    for &(r, w) in quorums {
-        let op =
-            apply_changes(&scenario.cluster, &client, vec![make_quorum_change("strict", 3, r, w)]);
-        scenario.run_operations(50);
-        wait_until_op_done(&scenario.cluster, &client, &op.id);
-        scenario.run_operations(100);
-    }
-    assert_no_failed_requests(&scenario.finish());
-}
-
 /// Starts a scenario in which rebalancing is slow enough to interrupt, by loading data and
 /// throttling transfers.
 fn start_throttled_scenario(nodes: usize) -> Scenario {
@@ -135,37 +82,6 @@ fn start_throttled_scenario(nodes: usize) -> Scenario {
 /// few hundred keys takes about ten seconds.
 fn throttled_transfer_rate() -> u64 {
     select_size(128, 256) * 1024
-}
-
-/// Kills and restarts the node `victim` when the operation `op` reaches 0%, 25%, 50%, 75% and 100%
-/// progress.
-fn kill_at_every_stage(scenario: &mut Scenario, victim: &str, op: &str) {
-    let at = scenario.cluster.nodes.iter().position(|node| node.name == victim).unwrap();
-    // Poll through a node that stays up.
-    let via = usize::from(at == 0);
-    for percent in [0, 25, 50, 75, 100] {
-        let client = scenario.cluster.client(via);
-        wait_until_transfer_percent(&scenario.cluster, &client, op, percent);
-        scenario.cluster.nodes[at].kill();
-        scenario.run_operations(50);
-        // A node that has already left learns so at startup and exits.
-        if !scenario.cluster.nodes[at].try_start() {
-            break;
-        }
-    }
-}
-
-#[test(long)]
-fn join_survives_killing_the_new_node_at_every_stage() {
-    let mut scenario = start_throttled_scenario(3);
-    let new = scenario.cluster.start_spare_node();
-    let client = scenario.cluster.client(0);
-    let node_change = make_add_change(&scenario.cluster.nodes[new], "", 0);
-    let op = apply_changes(&scenario.cluster, &client, vec![node_change]);
-    kill_at_every_stage(&mut scenario, "n4", &op.id);
-    wait_until_op_done(&scenario.cluster, &client, &op.id);
-    scenario.run_operations(100);
-    assert_no_failed_requests(&scenario.finish());
 }
 
 #[test(long)]

@@ -101,7 +101,7 @@ fn loaded_file_tree_is_readable_while_one_node_is_down() {
     }
 }
 
-#[test]
+#[test(quick)]
 fn two_puts_with_the_same_context_create_siblings_on_every_node() {
     let cluster = Cluster::start(3);
     let context = cluster.dir().join("context");
@@ -344,7 +344,7 @@ fn sigterm_causes_a_graceful_shutdown() {
     cluster.assert_no_grpc_links();
 }
 
-#[test]
+#[test(quick)]
 fn non_replica_node_forwards_puts_and_coordinates_gets() {
     let mut cluster = Cluster::start(5);
     let keys: Vec<String> = (0..25).map(|i| format!("key {i}")).collect();

@@ -2,10 +2,10 @@
 //! and sparse connections.
 
 use tests::process::{Cluster, run_ok};
-use tests::scenario::{Scenario, configure_fast_repair};
+use tests::scenario::{Scenario, assert_no_failed_requests, configure_fast_repair};
 use tests::topology::{
-    apply_changes, assert_no_failed_requests, make_add_change, make_remove_change,
-    wait_until_protocol_level_active, wait_until_settled, wait_until_transfer_percent,
+    apply_changes, make_add_change, make_remove_change, wait_until_protocol_level_active,
+    wait_until_settled, wait_until_transfer_percent,
 };
 
 #[test(long)]

@@ -638,7 +638,7 @@ fn keys_and_settings_written_at_level_9_are_preserved() {
     check_sample_data_dir("level-9/data");
 }
 
-#[test]
+#[test(quick)]
 fn keys_and_settings_written_at_level_10_are_preserved() {
     let cluster = check_sample_data_dir("level-10/data");
     check_level_10_keyspaces(&cluster, &["flushed", "logged"]);
@@ -764,7 +764,7 @@ fn check_sample_keys(cluster: &Cluster, prefixes: &[&str]) {
 
 // === wire compatibility ===
 
-#[test]
+#[test(quick)]
 fn released_protobuf_definitions_are_preserved() {
     let set = FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap();
     let mut now = BTreeSet::new();

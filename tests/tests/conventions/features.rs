@@ -14,17 +14,26 @@ fn list_dependencies(selection: &str) -> BTreeSet<String> {
     lines.lines().map(str::to_owned).collect()
 }
 
-/// Building `--package=kvd` and building `--workspace` must enable the same dependency features.
-/// Otherwise, switching between the two would recompile dozens of crates.
 #[test]
 fn daemon_and_workspace_enable_the_same_dependency_features() {
-    let (daemon, workspace) =
-        (list_dependencies("--package=kvd"), list_dependencies("--workspace"));
-    let different: Vec<_> = daemon.difference(&workspace).collect();
-    assert!(daemon.len() > 100, "cargo tree listed only {daemon:?}");
+    assert_same_features_as_workspace("--package=kvd");
+}
+
+/// If this test fails, enable the missing features in `tests/features`.
+#[test]
+fn plain_build_and_tests_enable_the_same_dependency_features() {
+    assert_same_features_as_workspace("--edges=no-dev");
+}
+
+/// With different features, switching between two Cargo commands would recompile dozens of crates.
+fn assert_same_features_as_workspace(selection: &str) {
+    let selected = list_dependencies(selection);
+    let workspace = list_dependencies("--workspace");
+    let different: Vec<_> = selected.difference(&workspace).collect();
+    assert!(selected.len() > 100, "cargo tree listed only {selected:?}");
     assert!(
         different.is_empty(),
-        "the workspace and the daemon enable different features for these dependencies: \
+        "--workspace and {selection} enable different features for these dependencies: \
          {different:#?}"
     );
 }

@@ -1,14 +1,17 @@
 //! Runs the examples in the documentation against `kvd dev`, and tests `kvd dev` itself.
 
 use crate::api::python_library::python_command;
+use rustix::fs::{FallocateFlags, fallocate};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 use tests::dev::DevCluster;
+use tests::faults::Mount;
 use tests::process::{binary_path, reserve_ports};
 use tests::requirements::{CURL, Requirement, python_interpreter, require_optional_tool};
-use tests::{eventually, readme};
+use tests::{assert_throughout, eventually, readme};
 
 /// A guard that cleans up nodes started directly by documentation examples. Dropping the guard
 /// stops every such node that was started in the given directory.
@@ -43,7 +46,6 @@ fn run_shell(dir: &Path, port: &str, command: &str) -> String {
         .env("AWS_EC2_METADATA_DISABLED", "true")
         .env("PATH", format!("{path}:/usr/local/bin:/usr/bin:/bin"))
         .env("HOME", dir)
-        .env("KVD_DISK_FULL_PERCENT", "101")
         .env("LANG", "C.UTF-8")
         .env("KVCTL_ENDPOINTS", format!("127.0.0.1:{port}"))
         .stdin(Stdio::null())
@@ -192,7 +194,7 @@ fn check_page_commands(path: &str) {
         let mut printed = String::new();
         let seen = (0..60).any(|attempt| {
             if attempt > 0 {
-                std::thread::sleep(std::time::Duration::from_millis(250));
+                std::thread::sleep(Duration::from_millis(250));
             }
             printed = run_shell(dir.path(), &port, &command);
             for (at, port) in here.iter().enumerate() {
@@ -243,7 +245,7 @@ fn grpc_example_prints_the_documented_output() {
     assert_eq!(printed.lines().collect::<Vec<_>>(), expected, "{error}");
 }
 
-#[test]
+#[test(quick)]
 fn dev_cluster_stops_on_ctrl_c_and_keeps_its_data_across_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let port = reserve_base_port();
@@ -273,6 +275,65 @@ fn dev_cluster_stops_on_ctrl_c_and_keeps_its_data_across_restarts() {
         dev.log().contains("n3 exited with code 0").then_some(())
     });
     assert_eq!(dev.interrupt(), Some(0), "{}", dev.log());
+}
+
+/// The README's example followed by a join, without external tools.
+#[test(quick)]
+fn dev_cluster_is_small_and_survives_a_node_failure_and_a_join() {
+    let dir = tempfile::tempdir().unwrap();
+    let port = reserve_base_port();
+    let dev = DevCluster::start(dir.path(), &["--nodes", "3", "--base-port", &port]);
+    let _by_hand = ManualNodesGuard(dir.path().join(".kvd-dev"));
+    let shell = |command: &str| run_shell(dir.path(), &port, command);
+    let wait_for = |command: &str, text: &str| {
+        eventually(text, || shell(command).contains(text).then_some(()));
+    };
+    let address = |number: u16| format!("127.0.0.1:{}", port.parse::<u16>().unwrap() + number - 1);
+    let start = |number: u16, flags: &str| {
+        let node = format!("--data-dir .kvd-dev/n{number} --listen {}", address(number));
+        shell(&format!("kvd {node} {flags} > n{number}.log 2>&1 &"));
+        wait_for(&format!("cat n{number}.log"), " listening ");
+    };
+    let mib: u32 = shell("du -sm .kvd-dev/n1 | cut -f1").trim().parse().unwrap();
+    assert!(mib < 40, "an empty node uses {mib} MiB");
+    let bench = shell("kvctl bench --keys 1 --clients 1 --for 100ms --warm-up none");
+    assert!(bench.contains("developer mode is enabled"), "{bench}");
+    for output in [bench, dev.log()] {
+        assert_eq!(output.contains("is not optimized"), cfg!(debug_assertions), "{output}");
+    }
+
+    shell("kill -9 $(cat .kvd-dev/n2/LOCK)");
+    assert_eq!(shell("kvctl put cart apples"), "");
+    wait_for("kvtop --once", "n2 down");
+    // The data directory does not depend on developer mode.
+    start(2, "--disk-full-percent 101");
+    wait_for("kvtop --once", "all 3 nodes up");
+    assert!(!shell("cat n2.log").contains("corrupt"));
+
+    start(4, "--developer-mode");
+    let added = shell(&format!("kvctl nodes add n4={} --yes && echo joined", address(4)));
+    assert!(added.ends_with("joined\n"), "{added}");
+    wait_for("kvtop --once", "all 4 nodes up");
+    assert_eq!(shell(&format!("kvctl --endpoint {} get cart --r 3", address(4))), "apples");
+}
+
+#[test(needs(TMPFS))]
+fn dev_cluster_rejects_puts_only_when_space_runs_out() {
+    let disk = Mount::tmpfs(1400);
+    let dir = tempfile::tempdir().unwrap();
+    let port = reserve_base_port();
+    let args = ["--nodes", "1", "--base-port", &port, "--dir", disk.path().to_str().unwrap()];
+    let ballast = fs::File::create(disk.path().join("ballast")).unwrap();
+    let fill = |mib: u64| fallocate(&ballast, FallocateFlags::empty(), 0, mib << 20).unwrap();
+    fill(1320); // with the node's reserve, the disk is 97% full
+    let _dev = DevCluster::start(dir.path(), &args);
+    let shell = |command: &str| run_shell(dir.path(), &port, command);
+    assert_throughout(Duration::from_secs(2), || assert_eq!(shell("kvctl put k v"), ""));
+    fill(1360);
+    eventually("a rejection", || shell("kvctl put k v").contains("DISK_FULL").then_some(()));
+    assert_eq!(shell("kvctl get k"), "v");
+    ballast.set_len(0).unwrap();
+    eventually("a put to succeed", || shell("kvctl put k v").is_empty().then_some(()));
 }
 
 #[test]

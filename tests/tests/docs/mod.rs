@@ -5,3 +5,4 @@ mod debian;
 mod examples;
 mod help;
 mod references;
+mod tiers;

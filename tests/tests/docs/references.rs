@@ -8,7 +8,7 @@ use tests::http::send_request;
 use tests::process::{Cluster, reserve_address, run_ok, to_string_lossy};
 use tests::sources::{read_workspace_file, workspace_root};
 
-#[test]
+#[test(quick)]
 fn kvctl_reference_is_current() {
     let mut parts = Vec::new();
     for (heading, command) in [("Global", "kvctl"), ("Plan", "kvctl nodes add")] {
@@ -26,14 +26,14 @@ fn kvctl_reference_is_current() {
     check_region("kvctl.md", "kvctl help exit-codes", &exit_codes);
 }
 
-#[test]
+#[test(quick)]
 fn configuration_reference_is_current() {
     for command in ["kvd", "kvd dev", "kvd certs dev", "kvd token create", "kvd fork"] {
         check_region("configuration.md", &format!("{command} --help"), &render_help(command));
     }
 }
 
-#[test]
+#[test(quick)]
 fn metric_reference_is_current() {
     // Some metrics are exported only with TLS or with a named region.
     let address = reserve_address();
@@ -54,7 +54,7 @@ fn metric_reference_is_current() {
     check_region("metrics.md", "/metrics", &render_table("Metric | Type | Description", &rows));
 }
 
-#[test]
+#[test(quick)]
 fn error_reference_is_current() {
     let schema = read_workspace_file("proto/kv.proto");
     let lines = schema.lines().map(str::trim).skip_while(|it| *it != "ERROR_CODE_UNSPECIFIED = 0;");

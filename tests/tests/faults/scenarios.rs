@@ -37,16 +37,6 @@ fn only_sloppy_keyspace_accepts_writes_with_two_of_three_nodes_down() {
     scenario.finish();
 }
 
-#[test(long)]
-fn cluster_converges_after_all_nodes_crash() {
-    let mut scenario = Scenario::start(3);
-    scenario.run_operations(300);
-    scenario.cluster.nodes.iter_mut().for_each(tests::process::Node::kill);
-    scenario.cluster.nodes.iter_mut().for_each(tests::process::Node::start);
-    scenario.run_operations(300);
-    scenario.finish();
-}
-
 // === network faults ===
 
 /// Starts a scenario in a private network.
@@ -82,18 +72,6 @@ fn both_sides_of_a_partition_accept_writes_and_converge() {
         let report = scenario.finish();
         let kept = report.sloppy.stats_for("put");
         assert!(kept.ok > 50 * (kept.failed + kept.indeterminate), "{}", report.sloppy);
-    });
-}
-
-#[test(long, needs(NETWORK))]
-fn cluster_converges_after_a_partition_bridged_by_one_node() {
-    net::with_private_network(|net| {
-        let scenario = start_scenario_in_network(net, 5);
-        net.split(&[0, 1], &[3, 4]);
-        scenario.run_operations(800);
-        net.heal();
-        scenario.run_operations(200);
-        scenario.finish();
     });
 }
 

@@ -3,8 +3,8 @@
 use super::Simulation;
 use proto::client::Client;
 use proto::v1::{
-    ApplyPlanRequest, Change, ClusterView, GetClusterRequest, GetRequest, MakePlanRequest, Op,
-    OpState, OpsRequest, Plan, PutRequest, change,
+    ApplyPlanRequest, Change, ClusterView, GetClusterRequest, GetRequest, MakePlanRequest,
+    NewMember, Op, OpState, OpsRequest, Plan, PutRequest, ReplaceNode, change,
 };
 use std::time::Duration;
 use tests::{eventually, time};
@@ -12,6 +12,11 @@ use tonic::Status;
 
 pub(super) fn wrap(change: change::Change) -> Change {
     Change { change: Some(change) }
+}
+
+/// Returns a change that replaces the live node n3.
+pub(super) fn replace_n3(with: NewMember) -> Change {
+    wrap(change::Change::Replace(ReplaceNode { node: "n3".into(), with: Some(with), dead: false }))
 }
 
 pub(super) async fn plan_and_apply(

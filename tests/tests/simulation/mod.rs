@@ -12,6 +12,7 @@ mod consensus;
 mod contention;
 mod cost;
 mod disk;
+mod failed_join;
 mod fairness;
 mod fallbacks;
 mod forwarding;
@@ -25,6 +26,7 @@ mod pipe;
 mod provisional;
 mod quotas;
 mod ranks;
+mod rebalancing;
 mod redis;
 mod regions;
 mod repeated_puts;
@@ -44,6 +46,7 @@ use kvd_core::key::Key;
 use machine::{Machine, Storage};
 use network::Network;
 use proto::client::Client;
+use proto::dial::Dial;
 use proto::v1::{
     Change, ClusterSettings, CreateKeyspaceRequest, InitClusterRequest, Keyspace, LocateRequest,
     Mode, NewMember, RegionReplicas, change,
@@ -54,6 +57,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
+use tests::cluster::TestCluster;
 use tests::{WAIT_TIMEOUT, eventually, time};
 use tokio::runtime::{Builder, Runtime};
 
@@ -142,6 +146,18 @@ impl Simulation {
     /// Stops a node as a power failure would.
     pub(crate) fn crash(&mut self, index: usize) {
         self.machines[index].crash(&self.network);
+    }
+
+    /// Shuts a node down gracefully, as `SIGTERM` would.
+    fn stop(&mut self, index: usize) {
+        self.machines[index].running().unwrap().terminate();
+        self.wait_for_clean_exit(index);
+        self.crash(index);
+    }
+
+    fn wait_for_clean_exit(&self, index: usize) {
+        let daemon = self.machines[index].daemon.as_ref().unwrap();
+        eventually("the node to exit", || daemon.exit_status()).as_ref().unwrap();
     }
 
     /// Stops the traffic from each node in `from` to each node in `to`.
@@ -276,6 +292,25 @@ impl Simulation {
         eventually(description, || {
             nodes.iter().all(|node| is_done(node, nodes.len())).then_some(())
         });
+    }
+}
+
+impl TestCluster for Simulation {
+    fn active_nodes(&self) -> Vec<(String, String)> {
+        let nodes = self.names_and_addresses().into_iter().zip(&self.machines);
+        nodes.filter_map(|(node, machine)| machine.running().and(Some(node))).collect()
+    }
+
+    fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
+        self.block_on(work)
+    }
+
+    fn dial(&self) -> Dial {
+        Dial::default()
+    }
+
+    fn dir(&self) -> &Path {
+        self.dir()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests a cluster whose regions are 150 ms apart.
 
-use super::clients::{FaultClient, check_registers};
+use super::clients::start_registers;
 use super::{Simulation, make_keyspace, parse_regions};
 use bytes::Bytes;
 use kvd::simulation::Node;
@@ -11,11 +11,11 @@ use proto::v1::{
 };
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tests::check::assert_consistent;
 use tests::load::{Load, LoadOptions};
-use tests::rng::{Rng, choose_test_seed};
+use tests::register_client::check_registers;
+use tests::rng::choose_test_seed;
 use tests::topology::{extract_error_code, make_remove_change};
 use tests::{eventually, select_size, time};
 use tonic::Status;
@@ -245,14 +245,7 @@ fn registers_stay_available_and_linearizable_while_any_region_is_cut_off() {
     simulation.create_in_regions(make_keyspace("registers", Mode::Linearizable), "eu=2,us=2,ap=1");
     let local = simulation.put_keys(EU, &put_in("registers", Consistency::Local), 0..1);
     assert_eq!(extract_error_code(&local.unwrap_err()), ErrorCode::ArgumentInvalid);
-    let (stop, began, mut rng) =
-        (Arc::new(AtomicBool::new(false)), time::now(), Rng::new(choose_test_seed()));
-    let clients = [(); 4].map(|()| {
-        let (addresses, rng) = (simulation.addresses(), Rng::new(rng.next_u64()));
-        time::runtime().spawn(
-            FaultClient { addresses, rng, stop: Arc::clone(&stop) }.run_register_workload(began),
-        )
-    });
+    let registers = start_registers(&simulation, 8);
     let put = put_in("registers", Consistency::Unspecified);
     for (lost, other) in [(EU, US), (US, AP), (AP, EU)] {
         simulation.isolate(&nodes_of(lost));
@@ -262,10 +255,7 @@ fn registers_stay_available_and_linearizable_while_any_region_is_cut_off() {
         simulation.network.heal();
         time::sleep(Duration::from_secs(20));
     }
-    stop.store(true, Ordering::Relaxed);
-    check_registers(&Vec::from_iter(
-        clients.into_iter().flat_map(|it| simulation.block_on(it).unwrap()),
-    ));
+    check_registers(&registers.stop(), 100);
 }
 
 #[test(long)]

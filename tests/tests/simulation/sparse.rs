@@ -1,7 +1,7 @@
 //! Tests a sparse cluster in three regions while 1% of its nodes are down. The cluster has 100 nodes,
 //! or 1,000 at full size. `KVD_SIMULATED_NODES` overrides the number.
 
-use super::clients::{FaultClient, check_registers};
+use super::clients::start_registers;
 use super::{Simulation, make_keyspace, parse_regions};
 use kvd_core::key::Key;
 use kvd_core::membership::liveness::State;
@@ -10,11 +10,11 @@ use proto::v1::{
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tests::check::assert_consistent;
 use tests::load::{Load, LoadOptions};
-use tests::rng::{Rng, choose_test_seed};
+use tests::register_client::check_registers;
+use tests::rng::choose_test_seed;
 use tests::{eventually, select_size, time};
 
 /// Node `i` is in region `i % 3`.
@@ -236,17 +236,13 @@ fn cluster_survives_growth_a_rolling_restart_and_a_region_cut() {
     scenario.simulation.wait_for_all_nodes("the keyspaces to be created", |node, _| {
         node.cluster().unwrap().keyspace("registers").is_ok()
     });
-    let (mut loads, stop) = (scenario.start_loads(seed), Arc::new(AtomicBool::new(false)));
-    let registers = [1, 2].map(|client| {
-        let (addresses, stop) = (scenario.simulation.addresses(), Arc::clone(&stop));
-        let client = FaultClient { addresses, rng: Rng::new(seed + client), stop };
-        time::runtime().spawn(client.run_register_workload(time::now()))
-    });
+    let mut loads = scenario.start_loads(seed);
+    let registers = start_registers(&scenario.simulation, 3);
 
     scenario.grow_by_a_tenth();
     scenario.restart_all_in_batches();
     scenario.cut_off_last_region();
-    stop.store(true, Ordering::Relaxed);
+    let registers = registers.stop();
     loads.iter_mut().for_each(Load::drain);
     scenario.check_tombstone_collection();
 
@@ -256,7 +252,7 @@ fn cluster_survives_growth_a_rolling_restart_and_a_region_cut() {
     for load in loads {
         assert_consistent(&load.stop_and_read_all(3), simulation.dir());
     }
-    check_registers(&registers.map(|client| simulation.block_on(client).unwrap()).concat());
+    check_registers(&registers, 100);
     scenario.report("checked");
 }
 

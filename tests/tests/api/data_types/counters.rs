@@ -10,7 +10,7 @@ use tests::http::send_request;
 use tests::process::{run_ok, to_string_lossy};
 use tests::topology::{parse_json_output, wait_until_all_up, wait_until_healed};
 
-#[test]
+#[test(quick)]
 fn every_kind_of_read_returns_a_counter_as_one_sum() {
     let cluster = start_cluster(3);
     let key = KeyHandle::new(&cluster, "default", "hits");

@@ -9,7 +9,7 @@ use tests::process::{Cluster, reserve_ports, run, run_ok, to_string_lossy};
 use tests::redis::{RedisClient, create_database, enable_redis};
 use tests::topology::{assert_exit_code, parse_json_output};
 
-#[test]
+#[test(quick)]
 fn databases_enforce_their_guarantees() {
     let cluster = start_cluster(&[
         (LINEARIZABLE, ""),
@@ -217,7 +217,7 @@ fn mapping_requires_the_protocol_level_on_every_node() {
     RedisClient::select(&cluster.nodes[1], 0).check("SET k v", "OK");
 }
 
-#[test]
+#[test(quick)]
 fn dev_cluster_is_ready_for_redis_clients() {
     let (dir, port) = (tempfile::tempdir().unwrap(), reserve_ports(6));
     let [base_port, redis_port] = [port + 3, port].map(|it| it.to_string());

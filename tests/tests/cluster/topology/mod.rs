@@ -1,7 +1,6 @@
 //! Tests for topology changes in combination with failures, concurrent changes and limits. The
 //! `rebalancing` module tests each kind of change in isolation.
 
-mod failed_join;
 mod keyspaces;
 mod network_partitions;
 mod node_failures;

@@ -4,41 +4,15 @@ use proto::client::Client;
 use proto::v1::LayoutView;
 use tests::eventually;
 use tests::process::{Cluster, run, run_ok};
-use tests::scenario::{Quorum, configure_fast_repair};
-use tests::topology::{
-    apply_changes, assert_exit_code, assert_no_failed_requests, format_test_key, get, has_member,
-    make_add_change, make_remove_change, make_replace_change, parse_json_output, put, request_plan,
-    set_transfer_rate_limit, start_throttled_scenario, try_apply_plan, try_request_plan,
-    wait_until_op_done, wait_until_settled, wait_until_transfer_percent,
+use tests::scenario::{
+    Quorum, assert_no_failed_requests, configure_fast_repair, start_throttled_scenario,
 };
-
-#[test(long)]
-fn permanently_failed_joining_node_can_be_removed() {
-    let mut scenario = start_throttled_scenario(3, Quorum::DEFAULT);
-    let new = scenario.cluster.start_spare_node();
-    let client = scenario.cluster.client(0);
-    let node_change = make_add_change(&scenario.cluster.nodes[new], "", 0);
-    let added = apply_changes(&scenario.cluster, &client, vec![node_change]);
-    wait_until_transfer_percent(&scenario.cluster, &client, &added.id, 25);
-    scenario.cluster.nodes[new].kill();
-    let mut dead = scenario.cluster.take_node("n4");
-    scenario.cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    let plan = request_plan(&scenario.cluster, &client, vec![make_remove_change("n4", true)]);
-    assert_eq!(
-        plan.forces, [""; 0],
-        "removal must not require force, because other nodes have all acknowledged writes: {:?}",
-        plan.warnings
-    );
-    let removed = try_apply_plan(&scenario.cluster, &client, &plan, &[]).unwrap();
-    set_transfer_rate_limit(&scenario.cluster, &client, 0);
-    for op in [&removed, &added] {
-        wait_until_op_done(&scenario.cluster, &client, &op.id);
-    }
-    wait_until_settled(&scenario.cluster, "three nodes", |layout| layout.members.len() == 3);
-    assert_eq!(dead.run_until_exit().code(), Some(0), "{}", dead.log());
-    scenario.run_operations(50);
-    assert_no_failed_requests(&scenario.finish());
-}
+use tests::topology::{
+    apply_changes, assert_exit_code, format_test_key, get, has_member, make_add_change,
+    make_remove_change, make_replace_change, parse_json_output, put, request_plan,
+    set_transfer_rate_limit, try_apply_plan, try_request_plan, wait_until_op_done,
+    wait_until_settled, wait_until_transfer_percent,
+};
 
 #[test(long)]
 #[ignore = "slow; .ci/release runs this test"]
@@ -65,29 +39,6 @@ fn permanently_failed_source_replica_can_be_removed() {
     }
     let three = |layout: &LayoutView| layout.members.len() == 3 && !has_member(layout, "n1");
     wait_until_settled(&scenario.cluster, "n4 instead of n1", three);
-    scenario.run_operations(50);
-    assert_no_failed_requests(&scenario.finish());
-}
-
-/// A node fails permanently during its graceful removal. The operator then removes it again, this
-/// time as a dead node.
-#[test(long)]
-fn permanently_failed_leaving_node_can_be_removed() {
-    let mut scenario = start_throttled_scenario(4, Quorum::DEFAULT);
-    let client = scenario.cluster.client(0);
-    let leaving = apply_changes(&scenario.cluster, &client, vec![make_remove_change("n4", false)]);
-    wait_until_transfer_percent(&scenario.cluster, &client, &leaving.id, 25);
-    scenario.cluster.nodes[3].kill();
-    drop(scenario.cluster.take_node("n4"));
-    eventually("n4 to be down", || {
-        let plan =
-            try_request_plan(&scenario.cluster, &client, vec![make_remove_change("n4", true)])
-                .ok()?;
-        try_apply_plan(&scenario.cluster, &client, &plan, &[]).ok()
-    });
-    set_transfer_rate_limit(&scenario.cluster, &client, 0);
-    wait_until_op_done(&scenario.cluster, &client, &leaving.id);
-    wait_until_settled(&scenario.cluster, "three nodes", |layout| layout.members.len() == 3);
     scenario.run_operations(50);
     assert_no_failed_requests(&scenario.finish());
 }

@@ -1,45 +1,13 @@
-//! Tests for replica placement: partition splits, zones and address changes.
+//! Tests for replica placement: zones and address changes.
 
-use std::collections::BTreeMap;
 use tests::process::{Cluster, reserve_address, run, run_ok};
-use tests::scenario::{Quorum, configure_fast_repair};
+use tests::scenario::configure_fast_repair;
 use tests::topology::{
     apply_changes, assert_all_present, assert_exit_code, fetch_layout_view, format_test_key,
-    list_partition_replicas, make_add_change, make_remove_change, make_zone_change,
-    min_zones_per_partition, put, put_all, request_plan, set_transfer_rate_limit,
-    start_throttled_scenario, try_apply_plan, wait_until_all_up, wait_until_op_done,
-    wait_until_settled, wait_until_transfer_percent,
+    list_partition_replicas, make_remove_change, make_zone_change, min_zones_per_partition, put,
+    put_all, request_plan, try_apply_plan, wait_until_all_up, wait_until_op_done,
+    wait_until_settled,
 };
-
-/// With N = 1, growing the cluster to five nodes is enough to trigger a partition split.
-#[test(long)]
-fn partitions_are_split_under_load() {
-    let mut scenario = start_throttled_scenario(4, Quorum { n: 1, r: 1, w: 1 });
-    let client = scenario.cluster.client(0);
-    assert_eq!(fetch_layout_view(&scenario.cluster, &client).unwrap().partition_bits, 8);
-    let new = scenario.cluster.start_spare_node();
-    let joins = make_add_change(&scenario.cluster.nodes[new], "", 0);
-    let planned = request_plan(&scenario.cluster, &client, vec![joins]);
-    assert_eq!((planned.partition_bits_before, planned.partition_bits_after), (8, 9));
-    let added = try_apply_plan(&scenario.cluster, &client, &planned, &[]).unwrap();
-    // A node that is down during the split returns to a ring with more partitions than its own.
-    wait_until_transfer_percent(&scenario.cluster, &client, &added.id, 25);
-    assert!(scenario.cluster.nodes[1].stop().success());
-    scenario.cluster.nodes[1].start();
-    set_transfer_rate_limit(&scenario.cluster, &client, 0);
-    wait_until_op_done(&scenario.cluster, &client, &added.id);
-    let finer = wait_until_settled(&scenario.cluster, "512 partitions", |layout| {
-        layout.partition_bits == 9 && layout.members.len() == 5
-    });
-    let mut copies: BTreeMap<&str, usize> = BTreeMap::new();
-    list_partition_replicas(&finer, 1)
-        .into_iter()
-        .flatten()
-        .for_each(|name| *copies.entry(name).or_default() += 1);
-    assert!(copies.values().all(|count| count.abs_diff(512 / 5) <= 3), "{copies:?}");
-    scenario.run_operations(50);
-    scenario.finish();
-}
 
 #[test]
 fn replica_placement_follows_zone_changes() {

@@ -73,31 +73,6 @@ fn active_layout_limit_rejects_changes_but_allows_removals() {
     assert_all_present(&cluster, "default", 30, "v", 3);
 }
 
-/// A dead node prevents pending layout transitions from completing. Removing the dead node must be
-/// allowed even when the maximum number of active layouts has been reached, because the removal
-/// unblocks those transitions.
-#[test(long)]
-fn dead_node_can_be_removed_at_the_active_layout_limit() {
-    let mut cluster = Cluster::start_with(4, configure_fast_repair);
-    run_ok(cluster.kvctl(&["keyspaces", "create", "all", "--w", "3"]));
-    wait_until_settled(&cluster, "the keyspace", |layout| layout.keyspaces.len() == 2);
-    let client = cluster.client(0);
-    put_all(&cluster, &client, "default", 30, "v");
-    cluster.nodes[3].kill();
-    cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    let mut ops = Vec::new();
-    for step in 0..15 {
-        ops.push(apply_changes(&cluster, &client, vec![make_weight_change("n2", step % 2 + 2)]));
-    }
-    ops.push(apply_changes(&cluster, &client, vec![make_remove_change("n4", true)]));
-    drop(cluster.take_node("n4"));
-    for op in &ops {
-        wait_until_op_done(&cluster, &client, &op.id);
-    }
-    wait_until_settled(&cluster, "three nodes", |layout| layout.members.len() == 3);
-    assert_all_present(&cluster, "default", 30, "v", 3);
-}
-
 fn assert_all_keys_readable_via_client(cluster: &Cluster, client: &Client, count: usize) {
     for i in 0..count {
         let found = get(cluster, client, "default", &format_test_key(i), None).unwrap();

@@ -24,14 +24,12 @@ mod run;
 mod workloads;
 mod world;
 
-use std::ops::Range;
+use test_support::tier::by_tier;
 
-/// The seeds that run unless `KVD_SEEDS` selects others.
-const CI_SEEDS: Range<u64> = 0..8;
-
-#[test(long)]
+#[test(quick, long)]
 fn guarantees_hold_under_overlapping_faults() {
-    campaign::check_seeds(campaign::select_seeds(CI_SEEDS));
+    // Seeds 2 and 3 generate the smallest clusters.
+    campaign::check_seeds(campaign::select_seeds(by_tier(2..4, 0..8)));
 }
 
 #[test(long)]

@@ -18,7 +18,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
-use tests::check::linearizability::{Observation, Step, check_linearizable};
+use tests::check::linearizability::{Observation, Step};
 use tests::http::{Connection, HttpResponse};
 use tests::load::{Load, LoadOptions};
 use tests::net::Net;
@@ -422,17 +422,7 @@ fn inject_fault(
 }
 
 fn check_registers(steps: &[(usize, Step)]) {
-    let writes =
-        steps.iter().filter(|(_, it)| it.completed_at.is_some() && it.written.is_some()).count();
-    eprintln!("{} register requests, {writes} acknowledged writes", steps.len());
-    assert!(writes >= 20, "too few writes succeeded");
-    for key in steps.iter().map(|(key, _)| *key).collect::<BTreeSet<_>>() {
-        let of_key: Vec<Step> =
-            steps.iter().filter(|it| it.0 == key).map(|it| it.1.clone()).collect();
-        if let Err(stuck) = check_linearizable(&of_key) {
-            panic!("register {key} is not linearizable at {stuck:#?}\nhistory: {of_key:?}");
-        }
-    }
+    tests::register_client::check_registers(steps, 20);
 }
 
 /// Checks the increments of linearizable counters. Each acknowledged increment must return a
