@@ -54,7 +54,7 @@ async fn wait_for_value(watch: &mut Watch, key: &str, values: &[&'static str]) {
     while !next_event(watch).await.entries.iter().any(is_expected) {}
 }
 
-#[test(quick)]
+#[test]
 fn example_in_the_guide_runs() {
     let example = include_str!("../../../proto/client/examples/tour.rs");
     assert!(tests::sources::read_workspace_file("docs/guides/rust.md").contains(example));
@@ -197,7 +197,7 @@ async fn check_sibling_merge(keyspace: &Keyspace) {
     assert_eq!(error.kind(), ErrorKind::InvalidArgument);
 }
 
-#[test]
+#[test(quick)]
 fn token_and_tls_apply_to_every_connection() {
     let tokens = Tokens::create();
     let cluster = Cluster::start_tls_with(3, |node| tokens.configure(node));
