@@ -12,7 +12,7 @@ pub fn run() -> ExitCode {
     let cli = Cli::parse_or_exit();
     let _end = stderr::start();
     match cli.command {
-        Some(Command::Dev(flags)) => report_outcome(block_on(dev::run(flags))),
+        Some(Command::Dev(flags)) => report_outcome(block_on(dev::run(flags, &cli.flags))),
         Some(Command::Fork(flags)) => report_outcome(block_on(fork::run(flags))),
         Some(Command::Certs { what: CertsCommand::Dev(flags) }) => {
             report_outcome(certs::run(&flags))

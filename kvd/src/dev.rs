@@ -6,7 +6,7 @@ mod redis;
 mod wan;
 
 use crate::certs;
-use crate::config::DevFlags;
+use crate::config::{DevFlags, Flags};
 use anyhow::{Context, anyhow, bail};
 use kvd_core::placement::layout::{REGIONS_MAX, is_valid_name};
 use kvd_runtime::stderr::print_line;
@@ -57,6 +57,8 @@ struct DevSettings {
     /// The Redis port of the first node. It is not part of the layout, so it may change at a restart.
     #[serde(skip)]
     redis_port: Option<u16>,
+    #[serde(skip)]
+    developer_mode: bool,
 }
 
 impl DevSettings {
@@ -94,8 +96,7 @@ impl DevSettings {
         if let Some(address) = self.redis_address(node) {
             args.extend(["--redis-listen".to_owned(), address.to_string()]);
         }
-        // `--developer-mode` would override `KVD_DEVELOPER_MODE`, which the nodes inherit.
-        if std::env::var_os("KVD_DEVELOPER_MODE").is_none_or(|value| value.is_empty()) {
+        if self.developer_mode {
             args.push("--developer-mode".to_owned());
         }
         args
@@ -108,11 +109,13 @@ const CUT_FILE: &str = "cut";
 /// Name of the admin client certificate in a TLS-enabled cluster.
 const ADMIN: &str = "admin";
 
-/// Runs the cluster until Ctrl-C.
-pub(crate) async fn run(flags: DevFlags) -> anyhow::Result<()> {
+/// Runs the cluster until Ctrl-C. `inherited` contains the settings that the nodes inherit from the
+/// environment.
+pub(crate) async fn run(flags: DevFlags, inherited: &Flags) -> anyhow::Result<()> {
     std::fs::create_dir_all(&flags.dir)
         .with_context(|| format!("cannot create directory {}", flags.dir.display()))?;
     let mut settings = load_or_create_settings(&flags)?;
+    settings.developer_mode = inherited.allows_developer_mode()?;
     let next_port = settings.advertised_address(0).port() + settings.nodes;
     settings.redis_port =
         redis::choose_port(&flags.redis, settings.base_port, next_port, settings.nodes)?;
@@ -217,6 +220,7 @@ fn load_or_create_settings(flags: &DevFlags) -> anyhow::Result<DevSettings> {
             tls: flags.tls,
             regions,
             redis_port: None,
+            developer_mode: false,
         };
         std::fs::write(&file, toml::to_string(&settings)?)?;
         return Ok(settings);
@@ -230,6 +234,7 @@ fn load_or_create_settings(flags: &DevFlags) -> anyhow::Result<DevSettings> {
         tls: flags.tls,
         regions,
         redis_port: None,
+        developer_mode: false,
     };
     if requested != settings {
         bail!(

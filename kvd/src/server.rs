@@ -158,6 +158,9 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     );
     let node = restore_node(&config, directory, store, own_address, security)?;
     warn_if_open_file_limit_is_low(&node, config.limits());
+    if config.developer_mode == Some(true) {
+        tracing::info!("developer mode is enabled; do not use this node in production");
+    }
     node.spawn(reload_on_sighup(Arc::clone(&node), hangup));
     let client_threads = ClientThreads::start().context("failed to start the client threads")?;
     let source = ConnectionSource::Socket(listener);

@@ -1,9 +1,16 @@
 //! The defaults of `--developer-mode`, for a node that shares a workstation's disk.
 
-use super::{Config, Flags};
+use super::{Config, ConfigError, Flags, read_config_file};
 use kvd_storage::disk::Preallocation;
 
 impl Flags {
+    /// Returns whether `kvd dev` starts its nodes in developer mode. It does unless the environment
+    /// or the configuration file disables the mode.
+    pub(crate) fn allows_developer_mode(&self) -> Result<bool, ConfigError> {
+        let file = self.config.as_deref().map(read_config_file).transpose()?.unwrap_or_default();
+        Ok(self.developer_mode.or(file.developer_mode) != Some(false))
+    }
+
     /// Applies the defaults of developer mode to the settings that are not configured explicitly.
     pub(super) fn with_developer_defaults(self) -> Self {
         Self {

@@ -317,6 +317,23 @@ fn dev_cluster_is_small_and_survives_a_node_failure_and_a_join() {
     assert_eq!(shell(&format!("kvctl --endpoint {} get cart --r 3", address(4))), "apples");
 }
 
+#[test]
+fn configuration_file_can_disable_developer_mode_in_a_dev_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let port = reserve_base_port();
+    fs::write(dir.path().join("kvd.toml"), "developer_mode = false").unwrap();
+    let shell = |command: &str| run_shell(dir.path(), &port, command);
+    // The timeout stops the cluster if the test fails.
+    let dev = format!("timeout 120 kvd dev --nodes 1 --base-port {port}");
+    shell(&format!("KVD_CONFIG=kvd.toml {dev} > dev.log 2>&1 &"));
+    eventually("the cluster", || shell("cat dev.log").contains(" is up").then_some(()));
+    shell("kill $(cat .kvd-dev/n1/LOCK)");
+    let log = eventually("the restart command", || {
+        Some(shell("cat dev.log")).filter(|log| log.contains("To start it again"))
+    });
+    assert!(!log.contains("--developer-mode"), "{log}");
+}
+
 #[test(needs(TMPFS))]
 fn dev_cluster_rejects_puts_only_when_space_runs_out() {
     let disk = Mount::tmpfs(1400);

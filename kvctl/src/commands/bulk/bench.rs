@@ -114,12 +114,12 @@ fn warn_about_development_nodes(settings: &Settings, view: &ClusterView) {
     warn(
         stats().filter(|stats| stats.unoptimized).count(),
         "kvd is not optimized",
-        "build it with cargo build --release",
+        "build kvd with cargo build --release",
     );
     warn(
         stats().filter(|stats| stats.developer_mode).count(),
         "developer mode is enabled",
-        "restart with KVD_DEVELOPER_MODE=false and without --developer-mode",
+        "create a new cluster with KVD_DEVELOPER_MODE=false",
     );
 }
 
