@@ -11,7 +11,7 @@ pub use test_support::rng::Rng;
 /// # Panics
 /// If `KVD_SEED` is not a number.
 pub fn choose_test_seed() -> u64 {
-    // All parts of a test use the same seed, so that one value of `KVD_SEED` repeats them all.
+    // All parts of a test use the same seed, so that one value of `KVD_SEED` reproduces all its choices.
     static SEED: OnceLock<u64> = OnceLock::new();
     let seed = *SEED.get_or_init(|| match std::env::var("KVD_SEED") {
         Ok(given) => given.parse().expect("KVD_SEED must be an unsigned integer"),

@@ -1,7 +1,7 @@
 //! Takes a large cluster through failures, growth, shrinking and a rolling restart under a light,
 //! checked load. Prints the duration of each step, and fails if an acknowledged write is lost.
 //!
-//! `cargo build --release --workspace && cargo bench -p benchmarks --bench lifecycle`
+//! `cargo build --release --workspace && cargo bench --workspace --bench lifecycle`
 //!
 //! `KVD_BENCH_NODES` is the initial number of nodes, and defaults to 100.
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]

@@ -118,7 +118,7 @@ impl Test {
         let mut child = Command::new(std::env::current_exe()?);
         child.args([IN_PROCESS_FLAG, self.name()]).stdin(Stdio::null());
         if self.is_quick && Tier::current() == Tier::Quick {
-            // The nodes inherit the variable, and then need little disk space.
+            // The nodes inherit this variable, which reduces their disk usage.
             child.env("KVD_DEVELOPER_MODE", "true");
         }
         if captures {
@@ -212,7 +212,7 @@ pub fn main() -> ExitCode {
     let trials = tests.iter().map(|test| test.to_trial(&arguments, Arc::clone(&scheduler)));
     let conclusion = libtest_mimic::run(&arguments, trials.collect());
     if is_quick_run {
-        eprintln!("This was the quick tier of the tests. To run the full tier: .ci/run");
+        eprintln!("Only the quick tier was run. To run the full tier, use .ci/run");
     }
     conclusion.exit_code()
 }

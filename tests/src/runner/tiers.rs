@@ -4,11 +4,11 @@ use super::Test;
 use crate::requirements::OLD_RELEASE;
 use crate::sources::read_workspace_file;
 
-/// Ignored tests that are tools for developers, and check nothing without input from one.
+/// Ignored tests that are manual debugging tools and require input.
 const TOOLS: [&str; 3] =
     ["kept_history_passes_consistency_checks", "one_seed", "serve_fake_cluster_for_manual_testing"];
 
-/// The folders whose ignored tests `.ci/run` selects.
+/// The directories whose ignored tests `.ci/run` selects.
 const CORE_TESTS: [&str; 2] = ["kvd/crates/core/src/", "kvd/crates/core/tests/simulation/"];
 
 /// Describes each test that neither `.ci/run` nor `release_script` runs, and each quick test that
@@ -31,7 +31,7 @@ pub fn find_tier_errors(sources: &[(String, String)], release_script: &str) -> V
         }
     }
     for (path, text) in sources {
-        if CORE_TESTS.iter().any(|folder| path.starts_with(folder)) && runs_ignored_core_tests {
+        if CORE_TESTS.iter().any(|dir| path.starts_with(dir)) && runs_ignored_core_tests {
             continue;
         }
         let module =

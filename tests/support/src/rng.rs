@@ -1,4 +1,4 @@
-//! The seeded random number generator of the tests and simulations.
+//! The seeded random number generator used by the tests and simulations.
 
 /// A small deterministic random number generator (SplitMix64).
 #[derive(Clone, Debug)]

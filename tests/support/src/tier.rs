@@ -5,7 +5,7 @@
 pub enum Tier {
     /// The default, which is fast enough without compiler optimizations.
     Quick,
-    /// The tier of `.ci/run`.
+    /// The tier that `.ci/run` runs.
     Full,
 }
 

@@ -1,7 +1,7 @@
 //! Measures how the cost of one node grows with the number of cluster members. One kvd process runs
 //! among scripted peers, which live in this process and use the native link protocol over loopback.
 //!
-//! `cargo build --release --workspace && cargo bench -p benchmarks --bench members`
+//! `cargo build --release --workspace && cargo bench --workspace --bench members`
 //!
 //! `KVD_BENCH_NODES` is a comma-separated list of cluster sizes, each at least 20, and defaults to
 //! `100,1000,5000,20000`. Ratios are relative to the first size.

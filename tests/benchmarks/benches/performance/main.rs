@@ -1,7 +1,7 @@
 //! Produces the tables and the chart in docs/reference/performance.md. Every section runs three
 //! nodes with N=3, R=2 and W=2.
 //!
-//! `cargo build --release --workspace && cargo bench -p benchmarks --bench performance [-- SECTION...]`
+//! `cargo build --release --workspace && cargo bench --workspace --bench performance [-- SECTION...]`
 //!
 //! Without arguments, all [`SECTIONS`] run. `redis` needs `redis-benchmark`, and `hot-key` needs
 //! `redis-server`. The comparisons include etcd and Redis Cluster if they are installed.
