@@ -162,11 +162,14 @@ async fn run_apply(
     apply: ApplyOptions,
 ) -> Result<Exit, Failure> {
     let saved = SavedPlan::read(file)?;
-    if let Some(done) = propose::attach_to_existing_op(settings, connection, &apply).await? {
-        return Ok(done);
-    }
     let view = connection.fetch_overview().await?;
     saved.check_cluster(&view)?;
+    let changes = saved.plan.changes_to_wire()?;
+    if let Some(done) =
+        propose::attach_to_existing_op(settings, connection, &view, &changes, &apply).await?
+    {
+        return Ok(done);
+    }
     propose::review_and_apply(
         settings,
         connection,

@@ -99,9 +99,6 @@ pub(crate) async fn plan_and_apply(
     apply: ApplyOptions,
     throttle: Option<u64>,
 ) -> Result<Exit, Failure> {
-    if let Some(done) = attach_to_existing_op(settings, connection, &apply).await? {
-        return Ok(done);
-    }
     let view = connection.fetch_overview().await?;
     let mut changes = Vec::new();
     if let Some(saved) = &saved {
@@ -109,6 +106,10 @@ pub(crate) async fn plan_and_apply(
         changes = saved.plan.changes_to_wire()?;
     }
     changes.extend(requested.into_iter().map(|change| v1::Change { change: Some(change) }));
+    if let Some(done) = attach_to_existing_op(settings, connection, &view, &changes, &apply).await?
+    {
+        return Ok(done);
+    }
     let plan = create_plan(connection, changes).await?;
     review_and_apply(settings, connection, &view, &plan, PlanOrigin::Command, &apply, throttle)
         .await
@@ -119,23 +120,45 @@ pub(crate) async fn plan_and_apply(
 ///
 /// Attaching to the existing operation makes the command idempotent. A repeated command would
 /// otherwise create a new plan, find the change already applied, and fail.
+///
+/// # Errors
+///
+/// Fails if the operation made other changes than `changes`. An empty list matches any operation,
+/// because a plan that is derived from the cluster's state is empty once it has been applied.
 pub(crate) async fn attach_to_existing_op(
     settings: &Settings,
     connection: &Connection,
+    view: &ClusterView,
+    changes: &[v1::Change],
     apply: &ApplyOptions,
 ) -> Result<Option<Exit>, Failure> {
     let Some(name) = apply.op_id.as_deref().filter(|_| !apply.dry_run) else {
         return Ok(None);
     };
-    let Some(op) = op_calls::find_op(connection, name).await? else {
+    let Some(mut op) = op_calls::find_op(connection, name).await? else {
         return Ok(None);
     };
+    if !changes.is_empty() {
+        // The cluster compares encodings, and the first request was converted from a plan.
+        let normalize = |change: &v1::Change| {
+            Change::from_wire(change).map_or_else(|| Ok(change.clone()), |known| known.to_wire())
+        };
+        // Without a plan digest, the request cannot start an operation.
+        let request = ApplyPlanRequest {
+            changes: changes.iter().map(normalize).collect::<Result<_, _>>()?,
+            op_id: name.to_owned(),
+            by: format_requester(),
+            force: apply.force.clone(),
+            ..ApplyPlanRequest::default()
+        };
+        let action = "checking the operation ID";
+        op = connection.call(action, RetryPolicy::Read, |_| request.clone()).await?;
+    }
     print_note(
         settings,
         &format!("{name} already exists as {}; no new operation was started", op.id),
     );
-    let view = connection.fetch_overview().await?;
-    wait_and_print_op(settings, connection, &view, op, apply).await.map(Some)
+    wait_and_print_op(settings, connection, view, op, apply).await.map(Some)
 }
 
 /// Asks the cluster to create a plan for the changes.

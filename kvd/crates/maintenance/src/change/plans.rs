@@ -73,8 +73,9 @@ async fn find_existing_operation(
         return Ok(None);
     }
     if let Some((id, note)) = ops::find_operation_note(&planner.node, op_id)?
-        && !note.changes_digest.is_empty()
         && note.changes_digest[..] != *digest
+        // An operation that was named before digests were recorded cannot be compared.
+        && (!note.changes_digest.is_empty() || note.op_id != op_id)
     {
         let reason = format!(
             "operation ID {op_id} is already used by {}: {}",
