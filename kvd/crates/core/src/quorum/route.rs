@@ -186,7 +186,7 @@ pub(crate) fn build_write_spec_with(
             candidates.push(me); // so that `regions` includes the coordinator
             select_fallbacks(layout, replica_sets, candidates, |uid| uid == me || accepts(uid))
         }
-        _ => Fallbacks::default(),
+        _ => select_fallbacks(layout, replica_sets, Vec::new(), &accepts),
     };
     fallbacks.retain(|uid| *uid != me);
     // A remote replica coordinates only after a layout change has moved the write's region.
@@ -205,7 +205,8 @@ pub fn select_fallbacks(
 ) -> Fallbacks {
     fallbacks.retain(|uid| accepts(*uid));
     let mut regions = SmallMap::new();
-    if !fallbacks.is_empty() && !replica_sets.regions.is_empty() {
+    let has_replacements = !fallbacks.is_empty() || replica_sets.write.len() > 1;
+    if has_replacements && !replica_sets.regions.is_empty() {
         for &uid in &replica_sets.primaries {
             regions.insert(uid, replica_sets.region_of(uid).clone());
         }

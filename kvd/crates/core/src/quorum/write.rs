@@ -16,6 +16,9 @@
 //! During rebalancing, a key has several replica sets, and each must reach its own W. The same
 //! applies to a write that waits for several regions. Replicas in other regions are sent the object
 //! too, but the write does not wait for them.
+//!
+//! The members of one set are not fallbacks for the others, because they already receive the write.
+//! In a sloppy keyspace, their copies *substitute* for a member that is down or overdue instead.
 
 use crate::id::Uid;
 use crate::placement::layout::Mode;
@@ -121,6 +124,8 @@ pub struct Write {
     /// A map from each fallback that has acknowledged the write to the primary that it replaces.
     hinted: SmallMap<Uid, Uid>,
     used_fallbacks: Vec<Uid>,
+    /// Whether the write has stopped relying on the primaries that have not responded.
+    is_overdue: bool,
     ended: bool,
 }
 
@@ -140,6 +145,7 @@ impl Write {
             acked: BTreeSet::new(),
             hinted: SmallMap::new(),
             used_fallbacks: Vec::new(),
+            is_overdue: false,
             ended: false,
             spec,
         };
@@ -182,12 +188,28 @@ impl Write {
     }
 
     /// Counts the members of `set` that have acknowledged the write, directly or through a
-    /// fallback. If `include_pending` is true, outstanding requests are counted as
+    /// fallback or a substitute. If `include_pending` is true, outstanding requests are counted as
     /// acknowledgements.
     fn count_acks(&self, set: &WriteSet, include_pending: bool) -> usize {
         let counts =
             |it: &&Uid| self.is_stored_for(**it) || (include_pending && self.is_pending_for(**it));
-        set.members.iter().filter(counts).count()
+        let mut acks = set.members.iter().filter(counts).count();
+        if self.spec.mode == Mode::Strict || self.spec.sets.len() == 1 {
+            return acks;
+        }
+        let others = self.spec.primaries.iter().filter(|uid| !set.members.contains(uid));
+        let mut substitutes = Vec::from_iter(others.filter(counts).copied());
+        for &member in set.members.iter().filter(|uid| !counts(uid)) {
+            // A responsive member is awaited, because reads may already use only this set.
+            if (self.is_overdue || !self.waiting.contains_key(&member))
+                && let Some(at) =
+                    substitutes.iter().position(|uid| self.spec.can_replace(*uid, member))
+            {
+                substitutes.swap_remove(at);
+                acks += 1;
+            }
+        }
+        acks
     }
 
     /// Returns whether `primary`, or a fallback on its behalf, has persisted the write.
@@ -202,12 +224,18 @@ impl Write {
 
     /// Assigns an unused fallback to each primary that an unmet quorum still lacks. Call this when the
     /// write has failed or is overdue. Outstanding requests still count if they succeed. Returns no
-    /// steps if no fallback is left.
+    /// steps if no fallback or substitute is left.
     ///
     /// A write to healthy replicas starts without fallbacks, because finding them is expensive.
     pub fn fall_back(&mut self, available: Fallbacks) -> Vec<WriteStep> {
         self.spec.fallbacks = available.nodes;
-        self.spec.regions = available.regions;
+        for (uid, region) in available.regions {
+            self.spec.regions.insert(uid, region);
+        }
+        self.is_overdue = true;
+        if self.is_quorum_met() {
+            return self.end(WriteStep::Respond);
+        }
         let is_unmet = |set: &&WriteSet| self.count_acks(set, false) < usize::from(set.needed);
         let unmet = Vec::from_iter(self.spec.sets.iter().filter(is_unmet));
         let demand =
@@ -240,6 +268,9 @@ impl Write {
         } else {
             self.assign_fallback(primary)
         };
+        if self.is_quorum_met() {
+            steps.extend(self.end(WriteStep::Respond));
+        }
         steps.extend(self.fail_if_quorum_unreachable());
         steps
     }
@@ -501,10 +532,9 @@ mod tests {
         let mut spec = make_write_spec(2, Mode::Sloppy, &[B, C, d, e], &[F, Uid(10)]);
         spec.sets.push(WriteSet { members: vec![A, d, e], needed: 2 });
         spec.primaries.extend([d, e]);
-        let (mut write, _) = Write::start(spec).unwrap();
-        write.record_ack(A);
-        write.record_ack(F);
-        assert_eq!(write.record_ack(Uid(10)), [WriteStep::Respond]);
+        let (_, steps) = Write::start(spec).unwrap();
+        assert!(steps.contains(&WriteStep::SendHinted { to: F, primary: B }), "{steps:?}");
+        assert!(steps.contains(&WriteStep::SendHinted { to: Uid(10), primary: d }), "{steps:?}");
     }
 
     #[test]
