@@ -48,8 +48,9 @@ pub(crate) async fn remove(
     let stored_there = find_region(&view, &region)?.keyspaces;
     let keyspaces = view.keyspaces.iter().filter_map(|it| it.keyspace.as_ref());
     let keyspaces = keyspaces.filter(|keyspace| stored_there.contains(&keyspace.name));
-    let mut changes =
-        keyspaces.map(|it| without_region(it, &region)).collect::<Result<Vec<_>, _>>()?;
+    // The cluster moves a keyspace whose only region is dead to another region.
+    let changes = keyspaces.map(|it| without_region(it, &region)).filter(|it| it.is_ok() || !dead);
+    let mut changes = changes.collect::<Result<Vec<_>, _>>()?;
     // A node that is already leaving needs no change, unless it has died since.
     let nodes = view
         .nodes

@@ -34,6 +34,11 @@ pub(super) fn build_availability_warnings(
     };
     let mut down = presence::list_unreachable_members(node, cluster);
     down.retain(|uid| !is_moved(uid) && !intent.dead.contains(uid));
+    if !intent.dead.is_empty() && !cluster.is_majority_reachable() {
+        warnings.extend(format_names(&cluster.names_of(&down), "", "").map(|names| {
+            format!("no majority is reachable, and this plan does not remove {names}. Restart every node that you can first, because it may know of later cluster changes, and include all lost nodes in the plan")
+        }));
+    }
     if node.has_feature(Feature::OrderedLayouts)
         && intent.dead.is_empty()
         && !cluster.is_majority_reachable()

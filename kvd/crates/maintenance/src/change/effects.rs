@@ -36,7 +36,7 @@ pub(super) const TRANSITION_SECONDS: u64 = 5;
 /// Maximum number of out-of-sync nodes listed in the data loss warning for a dead node.
 const GAPS_SHOWN: usize = 3;
 
-const FORCE_DATA_LOSS: &str = "data-loss";
+pub(super) const FORCE_DATA_LOSS: &str = "data-loss";
 
 /// The `--force` value required to apply a plan when a linearizable keyspace has lost a majority of
 /// its replicas. Confirmation is needed because the unreachable replicas may still be accepting
@@ -85,8 +85,18 @@ pub(super) fn build_plan(
     // The evidence of missing writes does not outlast a long outage.
     let out = cluster.names_of(intent.dead.iter().filter(|uid| layout.outage(**uid).is_out));
     warnings.extend(format_names(&out, " is out and may not have handed off its data; any writes stored only on that node will be lost", " are out and may not have handed off their data; any writes stored only on those nodes will be lost"));
-    let loses = !losses.is_empty() || !dropped.is_empty() || !out.is_empty();
-    warnings.extend(dropped);
+    let mut reductions = intent.reductions.clone();
+    match check_disk_space(cluster, child, &moved, &sizes) {
+        // Dead nodes must be removable even if the survivors cannot hold their share.
+        Err(failure) if !intent.dead.is_empty() => reductions.push(format!(
+            "{}, so some partitions will lack a replica until you add nodes or disk space",
+            failure.why
+        )),
+        checked => checked?,
+    }
+    let loses =
+        !losses.is_empty() || !dropped.is_empty() || !out.is_empty() || !reductions.is_empty();
+    warnings.extend(dropped.into_iter().chain(reductions));
     let mut forces = if loses { vec![FORCE_DATA_LOSS.to_owned()] } else { Vec::new() };
     let undecided = build_lost_majority_warnings(
         cluster,
@@ -103,7 +113,6 @@ pub(super) fn build_plan(
     }
     warnings.extend(build_fallback_warning(layout, child));
     let peak = nodes.iter().map(|it| it.disk_ratio_after).fold(0.0, f64::max);
-    check_disk_space(cluster, child, &moved, &sizes)?;
     if cluster.is_sparse {
         let unchecked = moved
             .bytes

@@ -74,6 +74,9 @@ pub(super) async fn resolve_changes(
             other => resolve_change(node, cluster, index, other, &mut intent).await?,
         }
     }
+    if !intent.dead.is_empty() {
+        keyspaces::fit_to_survivors(cluster, &mut intent)?;
+    }
     limits::check_note_size(&intent)?;
     intent.check_protocol_levels(node)?;
     keyspaces::reject_mixed_truncation(&intent.changes)?;

@@ -9,10 +9,13 @@ use kvd_cluster::node::wire::{
 };
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::membership::feature::Feature;
-use kvd_core::placement::layout::{Change, ConflictPolicy, Keyspace, Layout, Mode, Quota};
+use kvd_core::placement::layout::{
+    Change, ConflictPolicy, Keyspace, Layout, Mode, Quota, RegionId,
+};
 use kvd_core::value::Codec;
 use kvd_net::errors::{self, Failure};
 use proto::v1::{self, ConfigureKeyspace, SetKeyspace, change};
+use std::collections::BTreeMap;
 
 /// Checks that every member supports the options that `keyspace` uses. A member that lacks support
 /// for an option could not decode the new layout.
@@ -51,6 +54,61 @@ pub(super) fn resolve_replication(
     let majority = (before.is_linearizable() || is_rescoped).then_some(after.quorum_n() / 2 + 1);
     [after.r, after.w] = [(requested.r, before.r), (requested.w, before.w)]
         .map(|(requested, now)| replica_count_from_wire(requested, majority.unwrap_or(now)));
+    add_replication_change(layout, before, after, intent)
+}
+
+/// Reduces the replicas of each keyspace that the removal of dead nodes leaves too few nodes for. A
+/// separate change could not do so, because it would wait for the dead nodes.
+pub(super) fn fit_to_survivors(
+    cluster: &Cluster,
+    intent: &mut ResolvedChanges,
+) -> Result<(), Failure> {
+    let layout = &cluster.layout;
+    let mut regions = BTreeMap::from_iter(layout.members().iter().map(|it| (it.uid, &it.region)));
+    for change in &intent.changes {
+        if let Change::Remove { uid, .. } | Change::Replace { uid, .. } = change {
+            regions.remove(uid);
+        }
+        if let Change::Add(member) | Change::Replace { with: member, .. } = change {
+            regions.insert(member.uid, &member.region);
+        }
+    }
+    let mut sizes = BTreeMap::<RegionId, u8>::new();
+    for region in regions.into_values() {
+        let size = sizes.entry(region.clone()).or_default();
+        *size = size.saturating_add(1);
+    }
+    for current in layout.keyspaces().values() {
+        let before = find_planned_keyspace(cluster, &current.name, intent)?;
+        let mut after = before.clone();
+        after.fit_to_regions(&sizes);
+        // Replica counts that the operator has requested are applied or rejected as they are.
+        if after.table() == before.table()
+            || before.table() != current.table()
+            || intent.changes.contains(&Change::DropKeyspace(current.id()))
+        {
+            continue;
+        }
+        if before.is_linearizable() || before.is_global {
+            (after.r, after.w) = (after.quorum_n() / 2 + 1, after.quorum_n() / 2 + 1);
+        }
+        intent.reductions.push(format!(
+            "keyspace {} is reduced from {} to {} because too few nodes remain; after adding nodes, restore its replicas with kvctl quorum set",
+            before.name,
+            before.n,
+            proto::format::counted(after.n.into(), "replica"),
+        ));
+        add_replication_change(layout, &before, after, intent)?;
+    }
+    Ok(())
+}
+
+fn add_replication_change(
+    layout: &Layout,
+    before: &Keyspace,
+    after: Keyspace,
+    intent: &mut ResolvedChanges,
+) -> Result<(), Failure> {
     after.validate().map_err(|error| errors::layout_rejected(&error))?;
     if after != *before {
         intent.lines.push(format!(
@@ -60,7 +118,7 @@ pub(super) fn resolve_replication(
         ));
         let v1::Keyspace { regions, scope, .. } = keyspace_to_wire(before, layout);
         intent.undo.push(change_to_wire(change::Change::SetKeyspace(SetKeyspace {
-            name: requested.name.clone(),
+            name: before.name.clone(),
             n: regions.is_empty().then_some(before.n.into()),
             regions,
             scope,

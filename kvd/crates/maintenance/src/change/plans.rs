@@ -142,6 +142,9 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
         }
         Err(CommitError::NoMajority(mut failure)) => {
             match intent.cancels.is_empty() {
+                true if !intent.dead.is_empty() => {
+                    failure.advice = "restart every node that can be restarted, and retry; if a majority is permanently lost and is not running elsewhere, add --force=minority".into()
+                }
                 true => failure.advice += "; to proceed without a majority, add --force=minority",
                 false => {
                     failure.advice = format!("kvctl ops cancel {} --force=minority", intent.cancels)

@@ -31,6 +31,8 @@ pub(super) struct ResolvedChanges {
     /// the writes that only these nodes are known to hold.
     pub dead: Vec<Uid>,
     pub gaps: BTreeMap<(Uid, Uid), DataGap>,
+    /// A warning for each keyspace that loses replicas because too few nodes survive.
+    pub reductions: Vec<String>,
     /// For each region with only dead nodes, the oldest time at which one of them was last verified in
     /// sync with another region. `None` if some pair of replicas has not been verified.
     pub regions_in_sync_at_ms: BTreeMap<RegionId, Option<u64>>,

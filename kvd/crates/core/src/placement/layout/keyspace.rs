@@ -180,7 +180,7 @@ impl Keyspace {
     /// Reduces a keyspace's replicas and quorums to what the regions can hold. `sizes` is the number of
     /// replicas that each region can hold. If all of the keyspace's regions were removed as dead, it
     /// moves to another region.
-    pub(super) fn fit_to_regions(&mut self, sizes: &BTreeMap<RegionId, u8>) {
+    pub fn fit_to_regions(&mut self, sizes: &BTreeMap<RegionId, u8>) {
         let fit = |(region, n): (&RegionId, u8)| Some((region.clone(), n.min(*sizes.get(region)?)));
         let mut counts: Vec<(RegionId, u8)> = self.region_counts().filter_map(fit).collect();
         if counts.is_empty() {
