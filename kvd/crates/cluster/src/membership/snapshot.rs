@@ -84,7 +84,7 @@ pub(super) fn install(node: &Node, id: ClusterId, secret: [u8; 16], history: His
         id,
         sealer: ContextSealer::new(id, secret),
         secret,
-        layout: Arc::clone(history.head()),
+        layout: Arc::clone(history.serving()),
         history,
         decided,
         digest,

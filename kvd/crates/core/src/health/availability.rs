@@ -282,7 +282,7 @@ impl<'a> PartitionView<'a> {
         partition: u32,
         region: Option<&'a RegionId>,
     ) -> Self {
-        let (id, head) = (keyspace.id(), history.head());
+        let (id, head) = (keyspace.id(), history.serving());
         let token = Token::range(partition, history.partition_bits()).0;
         let asked = |it: &Keyspace| (it.r, it.w);
         let is_default_quorum =

@@ -51,7 +51,7 @@ pub fn compute_stop_impact_by_node(
     // Partitions that are already below quorum, by region. `None` stands for global keyspaces.
     let mut already_below = BTreeMap::<Option<&RegionId>, PartitionsBelowQuorum>::new();
     let mut by_node = BTreeMap::<Uid, PartitionsBelowQuorum>::new();
-    for keyspace in history.head().keyspaces().values() {
+    for keyspace in history.serving().keyspaces().values() {
         let risks = map_partitions(history, keyspace, node_states, |partition, nodes| {
             let views = partition.views();
             let below = to_mask(views.iter().map(|view| view.is_below_quorum(nodes)));
@@ -106,7 +106,7 @@ pub fn compute_joint_stop_impact(
                 .any(|uid| stopped.contains(uid) && node_states.up.contains(uid))
     };
     let mut below = PartitionsBelowQuorum::default();
-    for keyspace in history.head().keyspaces().values() {
+    for keyspace in history.serving().keyspaces().values() {
         let candidates = map_partitions(history, keyspace, &left, |partition, nodes| {
             partition.views().iter().any(|view| view.is_below_quorum(nodes))
         });

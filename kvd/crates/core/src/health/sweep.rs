@@ -69,7 +69,7 @@ pub fn map_keyspaces<T: Clone>(
 ) -> Vec<(&Keyspace, T)> {
     let mut settings: Vec<Option<(_, Mode, _)>> = Vec::new();
     let (mut known, mut results) = (Vec::<T>::new(), Vec::new());
-    for (id, keyspace) in history.head().keyspaces() {
+    for (id, keyspace) in history.serving().keyspaces() {
         let own = history
             .stable_origin(*id)
             .map(|_| (keyspace.replication(), keyspace.mode, keyspace.conflicts));

@@ -204,6 +204,8 @@ pub struct History {
     handed_off: BTreeMap<Uid, LayoutId>,
     control: RebalanceControl,
     undecided: Arc<Undecided>,
+    /// See [`Self::serving`]. Set only in an [effective](Self::effective) history.
+    provisional_quorums: Option<Arc<Layout>>,
     /// Data derived from `layouts`, shared by all histories that differ only in their progress.
     index: Arc<LayoutIndex>,
 }
@@ -232,6 +234,7 @@ impl History {
             handed_off: BTreeMap::new(),
             control: RebalanceControl::default(),
             undecided: Arc::default(),
+            provisional_quorums: None,
             index: Arc::default(),
         }
     }
@@ -283,6 +286,7 @@ impl History {
                         handed_off: BTreeMap::new(),
                         control,
                         undecided: Arc::default(),
+                        provisional_quorums: None,
                         index: Arc::default(),
                     };
                 }

@@ -176,6 +176,8 @@ pub fn compute_replica_sets_at(
     if history.is_dropped(keyspace) {
         return None;
     }
+    let provisional = history.provisional_quorums(keyspace);
+    let w = w.or(provisional.map(|keyspace| keyspace.w));
     let configs = history.configs(keyspace, token);
     let active = || configs.iter().filter(|config| !config.is_retired);
     let home = match consistency {
@@ -201,7 +203,7 @@ pub fn compute_replica_sets_at(
             sets.primaries.push(uid);
             sets.read.extend((!read.closed.contains(&uid)).then_some(uid));
         }
-        let needed = group.cap_quorum(read.r);
+        let needed = group.cap_quorum(provisional.map_or(read.r, |keyspace| keyspace.r));
         sets.r += needed;
         if is_multi_region {
             sets.read_by_region.push(WriteSet { members: sets.read[first..].to_vec(), needed });

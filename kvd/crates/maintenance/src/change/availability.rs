@@ -8,7 +8,7 @@ use kvd_core::health::sweep::compute_keyspace_margins;
 use kvd_core::id::Uid;
 use kvd_core::membership::feature::Feature;
 use kvd_core::placement::history::History;
-use kvd_core::placement::layout::{Keyspace, Layout};
+use kvd_core::placement::layout::{Keyspace, Layout, Mode};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns warnings if the change that produces `child` cannot be applied yet, cannot complete, or
@@ -35,7 +35,11 @@ pub(super) fn build_availability_warnings(
     let mut down = presence::list_unreachable_members(node, cluster);
     down.retain(|uid| !is_moved(uid) && !intent.dead.contains(uid));
     if !intent.dead.is_empty() && !cluster.is_majority_reachable() {
-        warnings.extend(format_names(&cluster.names_of(&down), "", "").map(|names| {
+        let kept = cluster
+            .peers
+            .keys()
+            .filter(|uid| !cluster.is_usable(**uid) && !intent.dead.contains(uid));
+        warnings.extend(format_names(&cluster.names_of(kept), "", "").map(|names| {
             format!("no majority is reachable, and this plan does not remove {names}. Restart every node that you can first, because it may know of later cluster changes, and include all lost nodes in the plan")
         }));
     }
@@ -43,7 +47,8 @@ pub(super) fn build_availability_warnings(
         && intent.dead.is_empty()
         && !cluster.is_majority_reachable()
     {
-        warnings.push("no majority is reachable, so this change can only be provisional. Addresses, keyspace modes, default TTLs, compression, maximum value sizes and new keyspaces that are not linearizable take effect on the reachable nodes; everything else waits for a majority".into());
+        warnings.push("no majority is reachable, so this change can only be provisional. Addresses, default TTLs, compression and maximum value sizes take effect on the reachable nodes, as do new keyspaces, modes, R and W unless the keyspace is linearizable; everything else waits for a majority".into());
+        warnings.extend(build_overlap_warnings(cluster, child));
     } else if !down.is_empty() {
         warnings.extend(build_wait_warnings(cluster, child, &down));
     }
@@ -51,7 +56,7 @@ pub(super) fn build_availability_warnings(
         && intent.dead.is_empty()
         && intent.cancels.is_empty()
     {
-        warnings.push("this change will be applied after the pending provisional changes, whose effects on nodes and quorums this plan does not show".into());
+        warnings.push("this change will be applied after the pending provisional changes, whose effects on nodes and replica counts this plan does not show".into());
     }
     warnings.extend(build_truncation_warnings(cluster, child, &down));
     for joining in child.members().iter().filter(|it| cluster.layout.member(it.uid).is_none()) {
@@ -60,6 +65,25 @@ pub(super) fn build_availability_warnings(
     }
     warnings.extend(build_quorum_warnings(&cluster.history, child, &states));
     warnings
+}
+
+/// Names the keyspaces whose provisional quorums need not overlap those of the other nodes.
+fn build_overlap_warnings(cluster: &Cluster, child: &Layout) -> Vec<String> {
+    let is_weakened = |after: &&Keyspace| {
+        cluster.history.head().keyspace_by_id(after.id()).is_some_and(|before| {
+            !before.is_linearizable()
+                && (after.r < before.r
+                    || after.w < before.w
+                    || (before.mode, after.mode) == (Mode::Strict, Mode::Sloppy))
+        })
+    };
+    let to_warning = |keyspace: &Keyspace| {
+        format!(
+            "quorum overlap is suspended in keyspace {}: reads on either side can miss acknowledged writes, and a write is lost if the nodes that acknowledged it are lost",
+            keyspace.name
+        )
+    };
+    child.keyspaces().values().filter(is_weakened).map(to_warning).collect()
 }
 
 /// Names the down nodes that the operation must wait for, and those that it is planned around.
@@ -135,8 +159,8 @@ fn build_quorum_warnings(history: &History, child: &Layout, states: &NodeStates)
     let margins = |history, keyspace| compute_keyspace_margins(history, keyspace, states);
     let quorum = |it: &Keyspace| (it.replication(), it.mode);
     let mut warnings = Vec::new();
-    for keyspace in child.keyspaces().values() {
-        let current = history.head().keyspace_by_id(keyspace.id());
+    for keyspace in child.keyspaces().values().filter(|it| it.stamp == child.depth()) {
+        let current = history.serving().keyspace_by_id(keyspace.id());
         let Some(current) = current.filter(|it| quorum(it) != quorum(keyspace)) else { continue };
         let (before, after) = (margins(history, current), margins(&settled, keyspace));
         for (requests, failing_before, failing) in [

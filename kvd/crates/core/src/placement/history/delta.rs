@@ -56,6 +56,7 @@ impl History {
             head: self.head,
             settled: self.settled.clone(),
             undecided: Arc::clone(&self.undecided),
+            provisional_quorums: self.provisional_quorums.clone(),
             index: Arc::clone(&self.index),
             marks,
             acknowledged,

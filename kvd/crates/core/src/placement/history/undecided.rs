@@ -2,8 +2,8 @@
 //! provisional changes and backup times. Each record is dropped once a decided layout supersedes it.
 
 use super::History;
-use crate::id::Uid;
-use crate::placement::layout::{Member, ProvisionalChange};
+use crate::id::{KeyspaceId, Uid};
+use crate::placement::layout::{Keyspace, Layout, Member, ProvisionalChange};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -130,14 +130,27 @@ impl History {
             return Arc::clone(self);
         }
         let mut history = Self::clone(self);
-        (history.layouts[self.head], history.index) = match previous
-            .filter(|it| it.has_same_layouts(self))
-        {
-            Some(previous) => (Arc::clone(previous.head()), Arc::clone(&previous.index)),
-            None => {
-                (Arc::new(self.head().with_provisional(&self.undecided.changes)), Arc::default())
-            }
-        };
+        if let Some(previous) = previous.filter(|it| it.has_same_layouts(self)) {
+            history.layouts[self.head] = Arc::clone(previous.head());
+            history.provisional_quorums.clone_from(&previous.provisional_quorums);
+            history.index = Arc::clone(&previous.index);
+        } else {
+            let head = self.head().with_provisional(&self.undecided.changes);
+            history.provisional_quorums =
+                head.with_provisional_quorums(&self.undecided.changes).map(Arc::new);
+            (history.layouts[self.head], history.index) = (Arc::new(head), Arc::default());
+        }
         Arc::new(history)
+    }
+
+    /// Returns the newest layout with the R and W that requests use by default.
+    pub fn serving(&self) -> &Arc<Layout> {
+        self.provisional_quorums.as_ref().unwrap_or(self.head())
+    }
+
+    /// Returns the settings of `keyspace` if a provisional change overrides its R or W.
+    pub fn provisional_quorums(&self, keyspace: KeyspaceId) -> Option<&Keyspace> {
+        let serving = self.provisional_quorums.as_ref()?.keyspace_by_id(keyspace);
+        serving.filter(|_| serving != self.head().keyspace_by_id(keyspace))
     }
 }

@@ -1,7 +1,8 @@
 //! Provisional changes, which an operator forced while no majority was reachable.
 //!
 //! Until such a change is decided, only its reversible parts take effect: new keyspaces that are not
-//! linearizable, and the keyspace settings that do not affect replica sets or quorum sizes.
+//! linearizable, and the keyspace settings that do not affect replica sets. A new R and W apply to
+//! requests as if each request had specified them, so transitions still use the decided quorums.
 
 use super::{Change, Keyspace, Layout};
 use crate::id::LayoutId;
@@ -19,7 +20,7 @@ pub struct ProvisionalChange {
     pub cancels: Option<LayoutId>,
     /// The keyspaces that exist immediately.
     pub created: Vec<Keyspace>,
-    /// The keyspaces whose mode and value settings apply immediately.
+    /// The keyspaces whose quorums, mode and value settings apply immediately.
     pub updated: Vec<Keyspace>,
     /// The encoded request, which this crate does not interpret.
     pub request: Vec<u8>,
@@ -94,26 +95,54 @@ impl Layout {
                     (layout.keyspaces, layout.tables) = (child.keyspaces, child.tables);
                 }
             }
-            if self.may_have_forgotten(change)
-                || changes.iter().any(|later| later.cancels == Some(change.id))
-            {
-                continue;
-            }
-            for updated in &change.updated {
-                if let Some(keyspace) = layout.keyspaces.get_mut(&updated.id()) {
-                    let Keyspace { mode, compression, ttl_ms, value_bytes_max, quota, .. } =
-                        *updated;
-                    *keyspace = Keyspace {
-                        mode,
-                        compression,
-                        ttl_ms,
-                        value_bytes_max,
-                        quota,
-                        ..keyspace.clone()
-                    };
-                }
+        }
+        for updated in self.list_provisional_updates(changes) {
+            if let Some(keyspace) = layout.keyspaces.get_mut(&updated.id()) {
+                let Keyspace { mode, compression, ttl_ms, value_bytes_max, quota, .. } = *updated;
+                *keyspace = Keyspace {
+                    mode,
+                    compression,
+                    ttl_ms,
+                    value_bytes_max,
+                    quota,
+                    ..keyspace.clone()
+                };
             }
         }
         layout
+    }
+
+    /// Returns this layout with the R and W that `changes` specify, or `None` if they are the same.
+    pub(crate) fn with_provisional_quorums(&self, changes: &[ProvisionalChange]) -> Option<Self> {
+        let mut keyspaces = self.keyspaces.clone();
+        for updated in self.list_provisional_updates(changes) {
+            if let Some(keyspace) = keyspaces.get_mut(&updated.id())
+                && !keyspace.is_linearizable()
+            {
+                let n = keyspace.quorum_n();
+                (keyspace.r, keyspace.w) = (updated.r.min(n), updated.w.min(n));
+            }
+        }
+        (keyspaces != self.keyspaces).then(|| Self { keyspaces, ..self.clone() })
+    }
+
+    /// Returns the keyspace settings of the changes that are neither cancelled nor outdated. Settings
+    /// are outdated if the majority has changed the keyspace since they were made.
+    fn list_provisional_updates<'a>(&self, changes: &'a [ProvisionalChange]) -> Vec<&'a Keyspace> {
+        let mut updates = Vec::new();
+        for change in changes {
+            let is_cancelled = changes.iter().any(|later| later.cancels == Some(change.id));
+            let is_current = |updated: &&Keyspace| {
+                self.keyspaces.get(&updated.id()).is_none_or(|decided| {
+                    decided.stamp <= change.epoch
+                        || decided.stamp > self.depth // the keyspace is provisional itself
+                        || self.chain.resolutions.iter().any(|it| it.epoch == decided.stamp)
+                })
+            };
+            if !is_cancelled && !self.may_have_forgotten(change) {
+                updates.extend(change.updated.iter().filter(is_current));
+            }
+        }
+        updates
     }
 }
