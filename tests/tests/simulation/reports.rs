@@ -42,6 +42,7 @@ fn start_with_data() -> Simulation {
     }
     simulation.wait_until_settled();
     let throttle = OpsRequest {
+        passive: true,
         action: OpsAction::Throttle.into(),
         bytes_per_second: Some(100_000),
         op: String::new(),

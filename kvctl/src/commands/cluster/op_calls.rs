@@ -14,7 +14,11 @@ pub(crate) async fn send_action(
     op: &str,
     bytes_per_second: Option<u64>,
 ) -> Result<OpsReply, Failure> {
-    let request = OpsRequest { action: action.into(), op: op.to_owned(), bytes_per_second };
+    let (action, op) = (action.into(), op.to_owned());
+    send(connection, OpsRequest { action, op, bytes_per_second, passive: true }).await
+}
+
+async fn send(connection: &Connection, request: OpsRequest) -> Result<OpsReply, Failure> {
     // Control actions are idempotent, so they are retried like reads.
     let mut reply =
         connection.call("querying operations", RetryPolicy::Read, |_| request.clone()).await?;
@@ -27,15 +31,17 @@ pub(crate) async fn send_action(
     Ok(reply)
 }
 
-/// Returns the operation with the given ID or name.
+/// Returns the operation with the given ID or name, for a command that is waiting for it.
 pub(crate) async fn fetch_op(connection: &Connection, op: &str) -> Result<Op, Failure> {
-    extract_op(send_action(connection, OpsAction::List, op, None).await?, op)
+    let request =
+        OpsRequest { action: OpsAction::List.into(), op: op.to_owned(), ..OpsRequest::default() };
+    extract_op(send(connection, request).await?, op)
 }
 
 /// Returns the operation with the given ID or name, or `None` if it does not exist.
 pub(crate) async fn find_op(connection: &Connection, op: &str) -> Result<Option<Op>, Failure> {
-    match fetch_op(connection, op).await {
-        Ok(op) => Ok(Some(op)),
+    match send_action(connection, OpsAction::List, op, None).await {
+        Ok(reply) => Ok(reply.ops.into_iter().next()),
         Err(failure) if failure.code() == "OP_UNKNOWN" => Ok(None),
         Err(failure) => Err(failure),
     }

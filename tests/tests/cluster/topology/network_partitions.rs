@@ -1,7 +1,7 @@
 //! Tests for topology changes during network partitions and coordinator crashes.
 
 use proto::client::Client;
-use proto::v1::{ErrorCode, Plan};
+use proto::v1::{ErrorCode, OpState, Plan};
 use std::time::Duration;
 use tests::process::{Cluster, run};
 use tests::scenario::configure_fast_repair;
@@ -119,11 +119,12 @@ fn conflicting_changes_across_a_partition_converge() {
         cluster.wait_until_up(0, &["n1", "n2", "n3"]);
         let joins = make_add_change(&cluster.nodes[new], "", 0);
         let ours = request_plan(&cluster, &here, vec![make_weight_change("n1", 5), joins]);
-        let theirs = vec![make_weight_change("n1", 3), make_quorum_change("default", 3, 3, 1)];
-        let theirs = request_plan(&cluster, &there, theirs);
+        let theirs = request_plan(&cluster, &there, vec![make_weight_change("n1", 3)]);
         let ours = try_apply_plan(&cluster, &here, &ours, &[]).unwrap();
         let refused = try_apply_plan(&cluster, &there, &theirs, &[]).unwrap_err();
         assert_eq!(extract_error_code(&refused), ErrorCode::PlanRefused, "{refused}");
+        let conflicting = try_apply_plan(&cluster, &there, &theirs, &["minority"]).unwrap();
+        let theirs = request_plan(&cluster, &there, vec![make_quorum_change("default", 3, 3, 1)]);
         let theirs = try_apply_plan(&cluster, &there, &theirs, &["minority"]).unwrap();
         net.heal();
         for (op, other_side) in [(&ours, &there), (&theirs, &here)] {
@@ -134,12 +135,14 @@ fn conflicting_changes_across_a_partition_converge() {
         for op in [&ours, &theirs] {
             wait_until_op_done(&cluster, &here, &op.id);
         }
-        let one = wait_until_settled(&cluster, "all non-conflicting changes", |layout| {
+        let conflicting = fetch_op_status(&cluster, &here, &conflicting.id).unwrap();
+        assert_eq!(conflicting.state(), OpState::Cancelled);
+        wait_until_settled(&cluster, "all non-conflicting changes", |layout| {
             let default = layout.keyspaces.iter().find(|it| it.name == "default").unwrap();
-            let same = [3, 5].contains(&get_node_weight(layout, "n1"));
-            same && has_member(layout, "n5") && (default.r, default.w) == (3, 1)
+            get_node_weight(layout, "n1") == 5
+                && has_member(layout, "n5")
+                && (default.r, default.w) == (3, 1)
         });
-        eprintln!("n1 has weight {}", get_node_weight(&one, "n1"));
         wait_until_all_up(&cluster);
         assert_all_present(&cluster, "default", 30, "v", 3);
     });

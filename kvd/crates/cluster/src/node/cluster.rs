@@ -284,6 +284,8 @@ pub struct Layouts {
     pub(crate) sightings: ArcSwap<BTreeMap<Uid, Sighting>>,
     /// The reason why this node's last attempt at an automatic change for each member failed.
     pub automatic_refusals: ArcSwap<BTreeMap<Uid, String>>,
+    /// The provisional changes whose requester is waiting at this node, with the time of its last poll.
+    pub awaited_changes: Mutex<BTreeMap<LayoutId, Instant>>,
     /// The last layout that this node created.
     authored: Mutex<Option<LayoutId>>,
     /// The peers that have reported that this node was removed from the cluster.
@@ -312,6 +314,7 @@ impl Default for Layouts {
             proposing: tokio::sync::Mutex::default(),
             sightings: ArcSwap::default(),
             automatic_refusals: ArcSwap::default(),
+            awaited_changes: Mutex::default(),
             authored: Mutex::default(),
             removed_by: Mutex::default(),
         }

@@ -14,6 +14,7 @@
 //! | `draft` | Building the layout that results from the changes |
 //! | `provisional` | Queuing changes that were forced without a majority |
 //! | `ratification` | Deciding provisional changes once a majority is reachable |
+//! | `staleness` | Detecting provisional changes that conflict with later decisions or need a new confirmation |
 //! | `outages` | The countdown and the guards of automatic re-replication |
 //! | `automatic` | Marking members out and in |
 //! | `ops` | Tracking the progress of applied plans |
@@ -35,6 +36,7 @@ pub mod regions;
 mod resolved;
 mod settings;
 mod sizes;
+mod staleness;
 mod transfers;
 
 pub use settings::settings_to_wire;

@@ -2,7 +2,7 @@
 //! compute an operation's progress from its own layout history and the transfer status of the
 //! members.
 
-use super::transfers;
+use super::{staleness, transfers};
 use crate::rebalance::{ATTENTION_AFTER, Rebalancer, planned_sizes};
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::wire::{layout_to_ref, parse_layout_id};
@@ -17,7 +17,7 @@ use kvd_runtime::{blocking, clock};
 use prost::Message;
 use proto::v1::{
     LayoutRef, Level, NodeMoves, Note, Op, OpState, OpSummary, OpsAction, OpsReply, OpsRequest,
-    ProvisionalRequest, Stuck,
+    Stuck,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,22 +48,26 @@ pub(super) fn operation_id(id: LayoutId, note: &Note) -> String {
 }
 
 fn provisional_note(change: &ProvisionalChange) -> Note {
-    ProvisionalRequest::decode(&change.request[..]).ok().and_then(|it| it.note).unwrap_or_default()
+    staleness::decode_request(change).note.unwrap_or_default()
 }
 
 /// Returns the stall that a provisional change reports.
-fn provisional_stall(node: &Node, note: &Note) -> Stuck {
-    let why = match node.cluster().is_ok_and(|it| it.is_majority_reachable()) {
-        true => "the provisional changes are being committed in order".into(),
-        false => "waiting for a majority of the nodes".into(),
+fn provisional_stall(cluster: &Cluster, node: &Node, change: &ProvisionalChange) -> Stuck {
+    let id = format_operation_id(change.id);
+    let (step, why) = if !cluster.is_majority_reachable() {
+        ("decide", "waiting for a majority of the nodes".into())
+    } else if staleness::destroys_data(change) {
+        (
+            "confirm",
+            format!(
+                "this change also deletes data that was written after it was requested, so its command must still be waiting. Repeat the command with --op-id {id}, or run kvctl ops cancel {id}"
+            ),
+        )
+    } else {
+        ("decide", "the provisional changes are being committed in order".into())
     };
-    Stuck {
-        node: node.name(),
-        step: "decide".into(),
-        why,
-        since_ms: note.at_ms,
-        ..Stuck::default()
-    }
+    let since_ms = provisional_note(change).at_ms;
+    Stuck { node: node.name(), step: step.into(), why, since_ms, ..Stuck::default() }
 }
 
 /// Looks up an operation's layout ID and metadata by its generated ID or its client-supplied ID.
@@ -119,10 +123,13 @@ pub async fn handle_ops_request(
     let is_named = |it: &ProvisionalChange| {
         format_operation_id(it.id) == request.op || provisional_note(it).op_id == request.op
     };
-    if is_command
-        && !request.op.is_empty()
-        && node.cluster()?.history.undecided().changes.iter().any(is_named)
-    {
+    let cluster = node.cluster()?;
+    let mut pending = cluster.history.undecided().changes.iter();
+    let provisional = pending.find(|change| !request.op.is_empty() && is_named(change));
+    if let Some(change) = provisional.filter(|_| !request.passive) {
+        staleness::record_poll(node, change.id);
+    }
+    if is_command && provisional.is_some() {
         let reason = format!(
             "{} is provisional, and moves no data until a majority has decided it",
             request.op
@@ -250,7 +257,8 @@ async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply
         (op.provisional, op.layout) = (true, Some(layout_to_ref(&cluster.layout)));
         if op.state() != OpState::Cancelled && change.cancels.is_none() {
             op.set_state(OpState::Running);
-            (op.progress_ratio, op.stuck) = (Some(0.0), vec![provisional_stall(node, &note)]);
+            (op.progress_ratio, op.stuck) =
+                (Some(0.0), vec![provisional_stall(&cluster, node, change)]);
         }
         ops.insert(0, op);
     }
@@ -445,7 +453,7 @@ pub fn summarize_operations(
             at_ms: note.at_ms,
             more_lines: note.lines.len().saturating_sub(1) as u32,
             progress_ratio: Some(0.0),
-            stuck: Some(provisional_stall(node, &note)),
+            stuck: Some(provisional_stall(cluster, node, change)),
             ..OpSummary::default()
         }));
     }

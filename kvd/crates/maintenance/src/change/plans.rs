@@ -5,9 +5,10 @@
 //! resulting layout, so it is applied exactly as shown or not at all.
 
 use super::draft::Draft;
+use super::effects::FORCE_DATA_LOSS;
 use super::keyspaces::{describe_creation, require_keyspace_features};
 use super::resolved::change_to_wire;
-use super::{Planner, intent, ops, provisional};
+use super::{Planner, intent, ops, provisional, staleness};
 use kvd_cluster::membership::commit::{self, CommitError, CommitOptions};
 use kvd_cluster::membership::legacy;
 use kvd_cluster::node::Node;
@@ -33,8 +34,13 @@ pub async fn create_plan(planner: &Planner, request: MakePlanRequest) -> Result<
 async fn create_draft(planner: &Planner, changes: Vec<v1::Change>) -> Result<Draft, Failure> {
     let mut cluster = planner.node.cluster()?;
     let mut intent = intent::resolve_changes(planner, &cluster, &changes, Vec::new()).await?;
-    if !intent.dead.is_empty() && !cluster.history.undecided().changes.is_empty() {
-        // A recovery goes ahead of the provisional changes, which cannot be decided without it.
+    // A recovery goes ahead of the provisional changes, which cannot be decided without it. Any
+    // change goes ahead of those that may be waiting for a confirmation.
+    let goes_ahead = !intent.dead.is_empty()
+        || (intent.cancels.is_empty()
+            && cluster.is_majority_reachable()
+            && provisional::check_none_pending(&cluster).is_ok());
+    if goes_ahead && !cluster.history.undecided().changes.is_empty() {
         cluster = Arc::new(cluster.without_provisional());
         intent = intent::resolve_changes(planner, &cluster, &changes, Vec::new()).await?;
     }
@@ -48,6 +54,11 @@ pub async fn apply_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
     check_op_id(&request)?;
     let (op_id, digest) = (request.op_id.clone(), compute_changes_digest(&request.changes));
     if let Some(op) = find_existing_operation(planner, &op_id, &digest).await? {
+        if request.force.iter().any(|check| check == FORCE_DATA_LOSS)
+            && let Some((id, _)) = ops::find_operation_note(&planner.node, &op_id)?
+        {
+            staleness::confirm(&planner.node, id);
+        }
         return Ok(op);
     }
     match apply_new_plan(planner, request).await {
@@ -131,7 +142,15 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
         is_recovery: is_forced && !intent.dead.is_empty(),
         ..CommitOptions::default()
     };
+    // The cancellation of a provisional change is queued after it.
+    let mut pending = cluster.history.undecided().changes.iter();
+    let is_withdrawal = pending.any(|change| ops::format_operation_id(change.id) == intent.cancels);
+    let is_forced = is_forced || (is_withdrawal && cluster.is_majority_reachable());
     let committed = match provisional::check_none_pending(cluster) {
+        _ if is_withdrawal => Err(CommitError::NoMajority(errors::plan_rejected(
+            format!("{} is provisional, and no majority is reachable", intent.cancels),
+            "",
+        ))),
         Err(failure) if intent.dead.is_empty() => Err(CommitError::NoMajority(failure)),
         _ => draft.commit(node, &note, options).await,
     };

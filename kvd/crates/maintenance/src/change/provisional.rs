@@ -2,7 +2,9 @@
 //! [`kvd_core::placement::layout::ProvisionalChange`].
 
 use super::draft::Draft;
+use super::effects::FORCE_DATA_LOSS;
 use super::ops::format_operation_id;
+use super::staleness;
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::LayoutId;
@@ -14,9 +16,13 @@ use prost::Message;
 use proto::v1::{Note, ProvisionalRequest};
 use std::sync::Arc;
 
-/// Fails while provisional changes are pending, because a new change is planned on top of them.
+/// Fails while provisional changes are pending, because a new change is planned on top of them. A
+/// change that destroys data is ignored, because it may wait for a confirmation indefinitely.
 pub(super) fn check_none_pending(cluster: &Cluster) -> Result<(), Failure> {
-    let Some(first) = cluster.history.undecided().changes.first() else { return Ok(()) };
+    let mut pending = cluster.history.undecided().changes.iter();
+    let Some(first) = pending.find(|change| !staleness::destroys_data(change)) else {
+        return Ok(());
+    };
     let reason = format!(
         "{} is provisional, and a majority of the nodes must decide it first",
         format_operation_id(first.id)
@@ -40,8 +46,10 @@ pub(super) async fn queue(
     node: &Arc<Node>,
     Draft { cluster, intent, plan, .. }: &Draft,
     note: Note,
-    force: Vec<String>,
+    mut force: Vec<String>,
 ) -> Result<LayoutId, Failure> {
+    // The operator has not accepted a loss that the plan does not show.
+    force.retain(|check| check != FORCE_DATA_LOSS || plan.forces.contains(check));
     let id = LayoutId(clock::random_u128());
     let request = ProvisionalRequest {
         note: Some(Note { provisional_id: id.to_bytes().to_vec().into(), ..note }),
@@ -77,5 +85,6 @@ pub(super) async fn queue(
     };
     exchange::update_history(node, update).await?;
     exchange::push_to_peers(node).await;
+    staleness::confirm(node, id);
     Ok(id)
 }

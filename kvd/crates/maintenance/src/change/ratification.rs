@@ -4,9 +4,10 @@
 use super::draft::Draft;
 use super::ops::format_operation_id;
 use super::provisional::list_affected_keyspaces;
-use super::{Planner, intent};
+use super::{Planner, intent, staleness};
 use kvd_cluster::membership::commit::{self, CommitOptions};
 use kvd_cluster::node::{Cluster, Node};
+use kvd_core::id::{KeyspaceId, LayoutId};
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, ProvisionalChange};
 use kvd_net::errors::{self, Failure};
@@ -30,20 +31,25 @@ const REASON_CHARS_MAX: usize = 1024;
 #[boxed]
 pub async fn run(planner: Planner) {
     let (node, mut layouts) = (&planner.node, planner.node.layouts.subscribe());
-    let find_next = || node.cluster().ok()?.history.undecided().changes.first().cloned();
-    while layouts.wait_for(|()| find_next().is_some()).await.is_ok() {
-        let (Some(change), mut invalid_since) = (find_next(), None) else { continue };
-        loop {
-            let members = node.cluster().map_or(1, |it| it.layout.members().len() as u32);
-            tokio::time::sleep(clock::jitter(STAGGER * members)).await;
-            let Ok(cluster) = node.cluster() else { break };
-            if cluster.history.undecided().changes.first() != Some(&change) {
-                break;
-            }
-            if !cluster.is_majority_reachable() {
-                invalid_since = None;
-            } else if let Err(failure) =
-                Box::pin(resolve(&planner, &cluster, &change, &mut invalid_since)).await
+    let is_pending = || node.cluster().is_ok_and(|it| !it.history.undecided().changes.is_empty());
+    let (mut majority_since, mut invalid_since) = (None, None);
+    while layouts.wait_for(|()| is_pending()).await.is_ok() {
+        let members = node.cluster().map_or(1, |it| it.layout.members().len() as u32);
+        tokio::time::sleep(clock::jitter(STAGGER * members)).await;
+        let Some(cluster) = node.cluster().ok().filter(|it| it.is_majority_reachable()) else {
+            (majority_since, invalid_since) = (None, None);
+            continue;
+        };
+        let since = *majority_since.get_or_insert_with(clock::now);
+        let next = cluster.history.undecided().changes.iter().find(|change| {
+            !staleness::destroys_data(change)
+                || staleness::is_awaited_since(node, change.id, since)
+                || find_cancellation_reason(&cluster, change).is_some()
+        });
+        if let Some(change) = next {
+            invalid_since.take_if(|(id, _)| *id != change.id);
+            if let Err(failure) =
+                Box::pin(resolve(&planner, &cluster, change, &mut invalid_since)).await
             {
                 tracing::debug!(
                     why = failure.why,
@@ -51,6 +57,25 @@ pub async fn run(planner: Planner) {
                 );
             }
         }
+        majority_since.take_if(|_| !is_pending());
+    }
+}
+
+/// Returns the reason why `change` must be cancelled, if that is evident without planning it.
+fn find_cancellation_reason(cluster: &Cluster, change: &ProvisionalChange) -> Option<String> {
+    let (history, layout) = (&cluster.decided, cluster.decided.head());
+    let pending = &history.undecided().changes;
+    let is_gone = |id: &u64| layout.has_dropped(KeyspaceId(*id));
+    if let Some(by) = pending.iter().find(|it| it.cancels == Some(change.id)) {
+        Some(format!("it was cancelled by {}", format_operation_id(by.id)))
+    } else if layout.may_have_forgotten(change) {
+        Some("it is too old to determine whether it has already been applied".into())
+    } else if let Some(it) = change.created.iter().find(|it| layout.keyspace(&it.name).is_some()) {
+        Some(format!("another keyspace named {} was created first", it.name))
+    } else if staleness::decode_request(change).keyspaces.iter().any(is_gone) {
+        Some("its keyspace has been truncated or deleted".into())
+    } else {
+        staleness::find_conflict(history, change)
     }
 }
 
@@ -58,21 +83,14 @@ async fn resolve(
     planner: &Planner,
     cluster: &Cluster,
     change: &ProvisionalChange,
-    invalid_since: &mut Option<Instant>,
+    invalid_since: &mut Option<(LayoutId, Instant)>,
 ) -> Result<(), Failure> {
     let (node, cluster) = (&planner.node, Arc::new(cluster.without_provisional()));
-    let request = ProvisionalRequest::decode(&change.request[..]).unwrap_or_default();
+    let request = staleness::decode_request(change);
     let note = request.note.clone().unwrap_or_default();
     let may_be_transient = request.changes.iter().any(depends_on_reachability);
-    let mut pending = cluster.history.undecided().changes.iter();
-    let reason = if let Some(by) = pending.find(|it| it.cancels == Some(change.id)) {
-        format!("it was cancelled by {}", format_operation_id(by.id))
-    } else if cluster.layout.may_have_forgotten(change) {
-        "it is too old to determine whether it has already been applied".into()
-    } else if let Some(it) =
-        change.created.iter().find(|it| cluster.layout.keyspace(&it.name).is_some())
-    {
-        format!("another keyspace named {} was created first", it.name)
+    let reason = if let Some(reason) = find_cancellation_reason(&cluster, change) {
+        reason
     } else {
         match replan(planner, cluster, change, request).await {
             Ok(draft) => {
@@ -89,16 +107,15 @@ async fn resolve(
             }
             Err(failure)
                 if may_be_transient
-                    && invalid_since.get_or_insert_with(clock::now).elapsed() < RETRY_FOR =>
+                    && invalid_since.get_or_insert((change.id, clock::now())).1.elapsed()
+                        < RETRY_FOR =>
             {
                 return Err(failure);
             }
-            Err(failure) => format!("{}: {}", failure.what, failure.why)
-                .chars()
-                .take(REASON_CHARS_MAX)
-                .collect(),
+            Err(failure) => format!("{}: {}", failure.what, failure.why),
         }
     };
+    let reason = reason.chars().take(REASON_CHARS_MAX).collect();
     cancel(
         node,
         change,

@@ -1,6 +1,6 @@
 //! Compares histories whose layouts form a chain.
 
-use super::{History, HistoryError};
+use super::{History, HistoryError, NOTES_MAX};
 use crate::id::LayoutId;
 
 impl History {
@@ -15,6 +15,15 @@ impl History {
         let past = self.settled.values().filter_map(|it| it.past.first());
         let oldest = past.fold(self.layouts[0].depth(), |oldest, it| oldest.min(it.depth));
         (oldest..=self.head().depth()).contains(&epoch) && !self.contains_layout(id)
+    }
+
+    /// Returns the notes of the layouts after `epoch`, or `None` if some may have been discarded.
+    pub fn notes_after(&self, epoch: u64) -> Option<Vec<&[u8]>> {
+        let past = self.settled.values().flat_map(|settled| &settled.past);
+        let past = past.map(|layout| (layout.depth, &layout.note[..]));
+        let all = past.chain(self.layouts.iter().map(|layout| (layout.depth(), layout.note())));
+        (self.layouts[0].depth() <= epoch + 1 + NOTES_MAX as u64)
+            .then(|| all.filter(|(depth, _)| *depth > epoch).map(|(_, note)| note).collect())
     }
 
     /// Returns the history that replaces the other one, if one of them has settled a layout that the
