@@ -37,7 +37,7 @@ pub(crate) use cluster::{Sighting, Voter};
 pub use identity::Identity;
 pub use paxos::PaxosState;
 pub use process::Process;
-pub use read_eligibility::ReadEligibility;
+pub use read_eligibility::{ReadEligibility, recovered_to_wire};
 pub use security::Security;
 pub use status::StatusReporter;
 

@@ -9,9 +9,11 @@ use super::fence;
 use super::lane::{CallError, Lane};
 use super::latency::LatencyTracker;
 use super::links::{BACKGROUND_IDLE_TIMEOUT, LinkPool, LinkSlot, REQUEST_IDLE_TIMEOUT};
+use super::read_eligibility::recovery_from_wire;
 use kvd_core::id::{Incarnation, LayoutId, Uid};
 use kvd_core::membership::directory::MemberStatus;
 use kvd_core::membership::liveness::State;
+use kvd_core::membership::read_eligibility::Recovery;
 use kvd_core::membership::round_trip::RoundTripFilter;
 use kvd_core::membership::start::RecordedStart;
 use kvd_core::placement::region::RegionId;
@@ -305,6 +307,12 @@ impl Peer {
     /// Returns whether the peer recently reported that it lost data and is not yet in sync.
     pub fn has_lost_data(&self) -> bool {
         self.status().has_lost_data
+    }
+
+    /// Returns the progress that the peer recently reported, or `None` if it has not lost data.
+    pub fn recovery(&self) -> Option<Recovery> {
+        let reported = || self.stats().map(|(stats, _)| recovery_from_wire(&stats));
+        self.has_lost_data().then(|| reported().unwrap_or_default())
     }
 
     /// Returns whether the peer recently reported that its system clock is wrong.

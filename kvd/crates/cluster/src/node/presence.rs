@@ -48,7 +48,12 @@ pub fn classify_members(node: &Node, cluster: &Cluster, up: BTreeSet<Uid>) -> No
         let matches_status = |uid: &Uid| cluster.peers.get(uid).map_or(own, |peer| reported(peer));
         up.iter().copied().filter(matches_status).collect()
     };
+    let recovery_of = |uid: &Uid| match cluster.peers.get(uid) {
+        Some(peer) => peer.recovery(),
+        None => node.read_eligibility.recovery().as_deref().cloned(),
+    };
     NodeStates {
+        recoveries: up.iter().filter_map(|uid| Some((*uid, recovery_of(uid)?))).collect(),
         read_eligible: select(node.read_eligibility.is_eligible(), |peer| !peer.has_lost_data()),
         full: select(node.admission.is_disk_full(), Peer::is_disk_full),
         drained: select(node.admission.is_closed(), Peer::is_draining),

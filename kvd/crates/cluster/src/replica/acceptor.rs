@@ -172,7 +172,7 @@ async fn apply_local(
     // Check the layout both before and after the write, because a write under a superseded layout
     // must not count.
     check_layout(node, from, key, known).await?;
-    if !node.read_eligibility.is_eligible() {
+    if !node.read_eligibility.covers(key) {
         return Err(errors::node_excluded_from_quorums());
     }
     let cluster = node.cluster()?;

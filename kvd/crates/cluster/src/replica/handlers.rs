@@ -51,7 +51,7 @@ pub fn read_fast_path(
     }
     // Check before reading, because eligibility that is restored during the read does not apply to
     // this copy.
-    let no_vote = !node.read_eligibility.is_eligible();
+    let no_vote = !node.read_eligibility.covers(&key);
     let copy = match read_encoded_within(node, &key, request.outline, bytes_max) {
         Ok(Bounded::Oversized(bytes)) => return report_size(bytes),
         Ok(Bounded::Within(copy)) => Ok(copy),
@@ -86,7 +86,7 @@ pub fn read_fast_path(
         Some(ConfigCoverage::Stale) => return Some(Err(errors::replica_closed_for_reads())),
         Some(ConfigCoverage::Ahead) => return None,
     }
-    answer.no_vote = no_vote || !node.read_eligibility.is_eligible() || answer.partial;
+    answer.no_vote = no_vote || !node.read_eligibility.covers(&key) || answer.partial;
     Some(Ok(answer::Body::Read(answer)))
 }
 

@@ -132,7 +132,8 @@ async fn read_copies<T: Send + 'static>(
     bytes_max: Option<usize>,
     decode: fn(Option<EncodedCopy>) -> Option<T>,
 ) -> Result<Vec<T>, Failure> {
-    let was_eligible = node.read_eligibility.is_eligible(); // checked both before and after the reads
+    let is_eligible = |keys: &[Key]| keys.iter().all(|key| node.read_eligibility.covers(key));
+    let was_eligible = is_eligible(&keys); // checked both before and after the reads
     let (this, is_inline) = (Arc::clone(node), keys.len() <= INLINE_KEYS_MAX);
     let read_all = move || {
         let (mut found, mut bytes) = (Vec::with_capacity(keys.len()), 0);
@@ -170,7 +171,7 @@ async fn read_copies<T: Send + 'static>(
     let is_current = is_layout_current(node, layout, &keys, |history, layout, key| {
         history.fencing().check_read(node.uid, layout, key.keyspace(), key.token())
     });
-    match was_eligible && node.read_eligibility.is_eligible() && is_current {
+    match was_eligible && is_eligible(&keys) && is_current {
         true => Ok(found),
         false => Err(errors::replica_closed_for_reads()),
     }

@@ -114,7 +114,7 @@ pub async fn read_copy(
     deadline: Instant,
 ) -> Result<ReplicaCopy, CallError> {
     if target.uid == node.uid {
-        let was_eligible = node.read_eligibility.is_eligible(); // checked both before and after the read
+        let was_eligible = node.read_eligibility.covers(key); // checked both before and after the read
         let object = loop {
             match node.store.read_within(key, read_memory::object_bytes_max().unwrap_or(usize::MAX))
             {
@@ -128,7 +128,7 @@ pub async fn read_copy(
         }
         let object = object.unwrap_or_default();
         let counts_for_quorum =
-            was_eligible && node.read_eligibility.is_eligible() && !object.is_partial();
+            was_eligible && node.read_eligibility.covers(key) && !object.is_partial();
         return Ok(ReplicaCopy { object, counts_for_quorum });
     }
     // Boxed to keep the future of a local read small.

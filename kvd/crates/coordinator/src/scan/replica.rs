@@ -119,7 +119,10 @@ pub async fn handle_scan_call(
     let read_layout = parse_layout_id(&wire_call.layout_id);
     let request = PageRequest::from_wire(wire_call)?;
     let (keyspace, token) = (request.keyspace, request.from.0);
-    let was_eligible = node.read_eligibility.is_eligible(); // checked both before and after the read
+    let last = request.to;
+    let is_eligible = || node.read_eligibility.covers_range(keyspace, token, last);
+    let was_intact = node.read_eligibility.is_eligible();
+    let was_eligible = is_eligible(); // checked both before and after the read
     let read = read_local_page(scans, request).await;
     let (page, nothing_through) = read.map_err(|error| store_error_to_failure(&error))?;
     let mut is_sure = false;
@@ -133,7 +136,7 @@ pub async fn handle_scan_call(
             tracing::debug!(%sender, "rejected scan: this node no longer serves reads under the requested layout");
             return Err(errors::replica_closed_for_reads());
         }
-        is_sure = is_only_read_layout(&cluster, keyspace, read_layout);
+        is_sure = was_intact && is_only_read_layout(&cluster, keyspace, read_layout);
     }
     let entry = |(key, copy): (Bytes, PageEntry)| match copy {
         PageEntry::Full(object) => {
@@ -161,7 +164,7 @@ pub async fn handle_scan_call(
         entries: page.entries.into_iter().map(entry).collect(),
         through_token,
         through_key,
-        no_vote: !(was_eligible && node.read_eligibility.is_eligible()),
+        no_vote: !(was_eligible && is_eligible()),
         nothing_through_token: match nothing_through.filter(|_| is_sure) {
             Some(token) => token.to_bytes().to_vec().into(),
             None => Bytes::new(),
@@ -181,7 +184,8 @@ pub(super) async fn read_page(
 ) -> Result<PageResponse, CallError> {
     let node = &scans.node;
     if target == node.uid {
-        if !node.read_eligibility.is_eligible() {
+        let was_intact = node.read_eligibility.is_eligible();
+        if !node.read_eligibility.covers_range(request.keyspace, request.from.0, request.to) {
             return Err(CallError::NotSent("is excluded from read quorums".into()));
         }
         let (keyspace, token) = (request.keyspace, request.from.0);
@@ -196,7 +200,8 @@ pub(super) async fn read_page(
             response.map_err(|error| CallError::Refused(store_error_to_failure(&error)))?;
         return Ok((
             page,
-            empty_through.filter(|_| is_only_read_layout(&now, keyspace, read_layout)),
+            empty_through
+                .filter(|_| was_intact && is_only_read_layout(&now, keyspace, read_layout)),
         ));
     }
     let Some(peer) = cluster.peers.get(&target) else {

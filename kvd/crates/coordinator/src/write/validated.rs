@@ -271,7 +271,7 @@ impl ValidatedWrite {
             mode: self.mode,
             is_blind: self.is_blind_delete(),
             is_forwarded: origin == Origin::Peer,
-            is_read_eligible: node.read_eligibility.is_eligible(),
+            is_read_eligible: node.read_eligibility.covers(&self.key),
             refuses_hints: self.cluster.layout.member(node.uid).is_none()
                 || !replica_sets.has_primary_in(&self.cluster.region)
                 || !self.may_be_stored_on(node.uid, replica_sets),

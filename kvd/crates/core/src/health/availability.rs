@@ -9,6 +9,7 @@
 //! is drained or its disk is full.
 
 use crate::id::{KeyspaceId, Uid};
+use crate::membership::read_eligibility::Recovery;
 use crate::placement::history::History;
 use crate::placement::layout::{ConflictPolicy, Keyspace, Layout, Mode};
 use crate::placement::preference::{self, FALLBACKS_MAX, ReplicaSets, WriteSet};
@@ -27,10 +28,20 @@ pub struct NodeStates {
     /// The nodes that are up and count toward read quorums. A node that lost data is excluded until
     /// it is back in sync.
     pub read_eligible: BTreeSet<Uid>,
+    /// The progress of the nodes that are up but lost data.
+    pub recoveries: BTreeMap<Uid, Recovery>,
     /// The nodes that reject puts because their disks are full.
     pub full: BTreeSet<Uid>,
     /// The drained nodes. They reject client requests but remain replicas.
     pub drained: BTreeSet<Uid>,
+}
+
+impl NodeStates {
+    /// Returns whether `uid` counts toward the read quorum of the partition that contains `token`.
+    pub(super) fn is_read_eligible(&self, uid: Uid, keyspace: KeyspaceId, token: Token) -> bool {
+        self.read_eligible.contains(&uid)
+            || self.recoveries.get(&uid).is_some_and(|recovery| recovery.contains(keyspace, token))
+    }
 }
 
 /// For each region in which a member is up, the number of members that can coordinate puts.
@@ -84,8 +95,8 @@ impl<'a> NodeStatesView<'a> {
         self.stopped != Some(uid) && self.states.up.contains(&uid)
     }
 
-    fn is_read_eligible(&self, uid: Uid) -> bool {
-        self.is_up(uid) && self.states.read_eligible.contains(&uid)
+    fn is_read_eligible(&self, uid: Uid, partition: &PartitionView<'_>) -> bool {
+        self.is_up(uid) && self.states.is_read_eligible(uid, partition.keyspace, partition.token)
     }
 
     /// Returns whether the node is up and has disk space for puts.
@@ -341,7 +352,7 @@ impl<'a> PartitionView<'a> {
         let (read, r) = (&self.replica_sets.read, i32::from(self.r));
         if self.mode == Mode::Strict {
             let voters = count_matching(&self.replica_sets.strict_read_candidates(self.r), |uid| {
-                nodes.is_read_eligible(uid)
+                nodes.is_read_eligible(uid, self)
             });
             // A result must be stored on W replicas of every other set before it is returned.
             let others = self.replica_sets.write[1..].iter();
@@ -349,7 +360,7 @@ impl<'a> PartitionView<'a> {
             return held.chain([voters - r, nodes.serving - 1]).min().unwrap_or(0);
         }
         // Only a replica that counts toward read quorums can confirm that a key is absent.
-        let voters = count_matching(read, |uid| nodes.is_read_eligible(uid));
+        let voters = count_matching(read, |uid| nodes.is_read_eligible(uid, self));
         let readers = count_matching(read, |uid| nodes.is_up(uid));
         (readers - r).min(voters - 1).min(nodes.serving - 1)
     }
@@ -360,7 +371,7 @@ impl<'a> PartitionView<'a> {
             return RequestAvailability { fail: spare < 0, spare };
         }
         let (read, r) = (&self.replica_sets.read, i32::from(self.r));
-        let voters = count_matching(read, |uid| nodes.is_read_eligible(uid));
+        let voters = count_matching(read, |uid| nodes.is_read_eligible(uid, self));
         let readers = count_matching(read, |uid| nodes.is_up(uid));
         let refused = voters < 1 || nodes.serving < 1 || (read.len() as i32) < r;
         let is_short = || readers + count_matching(&self.fallbacks(), |uid| nodes.is_up(uid)) < r;
@@ -472,7 +483,7 @@ impl<'a> PartitionView<'a> {
         let read = &self.replica_sets.read;
         let answer = count_matching(read, |uid| nodes.is_up(uid))
             + count_matching(&self.fallbacks(), |uid| nodes.is_up(uid));
-        let voters = count_matching(read, |uid| nodes.is_read_eligible(uid));
+        let voters = count_matching(read, |uid| nodes.is_read_eligible(uid, self));
         (answer - i32::from(self.r)).min(voters - 1).min(nodes.serving - 1)
     }
 
@@ -854,6 +865,7 @@ mod tests {
                 chosen.map(|(member, _)| member.uid).collect()
             };
             let node_states = NodeStates {
+                recoveries: BTreeMap::new(),
                 up: those(&|odds| odds[0] >= bad),
                 read_eligible: those(&|odds| odds[0] >= bad && odds[1] >= bad / 3),
                 full: those(&|odds| odds[2] < bad / 3),

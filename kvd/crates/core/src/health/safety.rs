@@ -10,6 +10,7 @@ use crate::health::sweep::{map_keyspaces, map_partitions, to_mask};
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::history::{History, ReplicaConfig};
 use crate::placement::layout::{Keyspace, Layout, Mode, RegionId};
+use proto_base::token::Token;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The effect on availability of stopping one node.
@@ -249,10 +250,12 @@ pub fn estimate_data_loss(
         history.head().keyspace_by_id(keyspace).is_some_and(|it| it.mode == Mode::Sloppy);
     let former_holders =
         Vec::from_iter(history.holders().former_holders().filter(|(uid, _)| dead.contains(uid)));
-    // A live node that lost data does not count as a copy, however much it has recovered so far.
-    let is_lossy =
-        |uid: &Uid| node_states.up.contains(uid) && !node_states.read_eligible.contains(uid);
     for partition in 0..1_u32 << history.partition_bits() {
+        // A live node that lost data does not count as a copy until it has recovered the partition.
+        let token = Token::range(partition, history.partition_bits()).0;
+        let is_lossy = |uid: &Uid| {
+            node_states.up.contains(uid) && !node_states.is_read_eligible(*uid, keyspace, token)
+        };
         let configs = history.partition_configs(keyspace, partition);
         let mut others: BTreeSet<Uid> = BTreeSet::new();
         // A node that has yet to receive the partition does not count as a copy.

@@ -8,6 +8,7 @@ use super::availability::{NodeStates, NodeStatesView, Partition, iter_view_regio
 use super::summary::{QuorumMargins, compute_margins};
 use crate::placement::history::History;
 use crate::placement::layout::{Keyspace, Member, Mode, REPLICAS_MAX, RegionId};
+use proto_base::token::Token;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,9 +28,9 @@ pub(super) fn map_partitions<T: Copy>(
     let nodes = NodeStatesView::new(states);
     let census = nodes.take_census(head);
     let nodes = nodes.with_census(&census);
-    let NodeStates { up, read_eligible, full, drained } = states;
+    let NodeStates { up, read_eligible, recoveries, full, drained } = states;
     let encode = |member: &Member| {
-        let sets = [up, read_eligible, full, drained].into_iter();
+        let sets = [up, full, drained, read_eligible].into_iter();
         sets.fold(0_u8, |state, set| (state << 1) | u8::from(set.contains(&member.uid)))
     };
     let by_slot: Vec<u8> = head.members().iter().map(encode).collect();
@@ -44,6 +45,10 @@ pub(super) fn map_partitions<T: Copy>(
         let mut pattern = 0_u64;
         for slot in table.row(at >> (bits - head.partition_bits())) {
             pattern = (pattern << STATE_BITS) | u64::from(by_slot[usize::from(*slot)]);
+            if !recoveries.is_empty() {
+                let uid = head.members()[usize::from(*slot)].uid;
+                pattern |= u64::from(states.is_read_eligible(uid, id, Token::range(at, bits).0));
+            }
         }
         if last.is_none_or(|(previous, _)| previous != pattern) {
             last = known.get(&pattern).map(|result| (pattern, *result));
@@ -175,7 +180,7 @@ mod tests {
         let up: BTreeSet<Uid> = history.members().iter().skip(down).map(|it| it.uid).collect();
         let every = |step: usize| BTreeSet::from_iter(up.iter().copied().skip(step).step_by(step));
         let (read_eligible, full, drained) = (&up - &every(5), every(6), every(7));
-        NodeStates { up, read_eligible, full, drained }
+        NodeStates { up, read_eligible, full, drained, ..NodeStates::default() }
     }
 
     fn assert_equivalent<T: Copy + PartialEq + std::fmt::Debug>(

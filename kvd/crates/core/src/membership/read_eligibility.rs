@@ -3,57 +3,108 @@
 //! A replica can lose acknowledged writes if it is wiped, is restored from an older copy, or has a
 //! corrupt WAL. It then reports the affected keys as absent, so a read could miss the lost writes
 //! if the replica counted toward the quorum. The replica is therefore excluded from read quorums
-//! until it has synchronized with enough other replicas to have recovered every lost write.
+//! until it has synchronized with enough other replicas to have recovered every lost write. Each
+//! partition recovers separately, so a node that is down delays only the partitions that it stores.
 
-use crate::id::Uid;
-use crate::placement::history::History;
-use std::collections::BTreeSet;
+use crate::id::{KeyspaceId, Uid};
+use crate::placement::history::{History, PartitionSet};
+use proto_base::token::Token;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Returns whether `node` has caught up after losing data. `matched` contains the peers with which
-/// `node` has synchronized all shared partitions since the loss.
-///
-/// The node must have synchronized with every other replica of each of its partitions, except
-/// replicas that were removed as dead. A subset is not enough, because a request may have used a
-/// smaller W than the keyspace's default, and another replica may have lost data too. A lost write
-/// may therefore survive on only one replica.
-///
-/// In a regional keyspace, only the node's own region is needed, provided that fewer than W of its
-/// replicas have lost data or are dead. `also_lost` contains the other nodes that have lost data.
-///
-/// During rebalancing, the check covers every active replica set that contains `node`, because the
-/// replicas in the newest layout may not have received the lost data yet. The check does not wait
-/// for their transfers to finish, because those transfers may in turn be waiting to synchronize
-/// with `node`.
-pub fn is_caught_up(
-    history: &History,
-    node: Uid,
-    matched: &BTreeSet<Uid>,
-    also_lost: &BTreeSet<Uid>,
-) -> bool {
-    history.head().keyspaces().keys().all(|keyspace| {
-        history.partitions_of(node, *keyspace).into_iter().all(|partition| {
-            let configs = history.partition_configs(*keyspace, partition);
-            let ours = configs.iter().filter(|it| !it.is_retired && it.members.contains(&node));
-            ours.into_iter().all(|config| {
-                let own = config.group_of(node).filter(|group| {
-                    let complete = group
-                        .surviving_members()
-                        .filter(|it| *it != node && !also_lost.contains(it));
-                    complete.count() >= group.full_sync_quorum()
-                });
-                let groups =
-                    config.groups().filter(|it| own.is_none_or(|own| own.region == it.region));
-                let mut others = groups.flat_map(|group| group.surviving_members());
-                others.all(|other| other == node || matched.contains(&other))
-            })
+/// The progress of a node that lost data.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Recovery {
+    /// The partitions in which the node counts toward read quorums again.
+    pub recovered: BTreeMap<KeyspaceId, PartitionSet>,
+    /// The replicas that the other partitions have yet to be synchronized with.
+    pub awaited: BTreeSet<Uid>,
+}
+
+impl Recovery {
+    /// Returns whether the partition that contains `token` has been recovered.
+    pub fn contains(&self, keyspace: KeyspaceId, token: Token) -> bool {
+        self.contains_range(keyspace, token, token)
+    }
+
+    /// Returns whether all tokens from `first` to `last` have been recovered.
+    pub fn contains_range(&self, keyspace: KeyspaceId, first: Token, last: Token) -> bool {
+        self.recovered.get(&keyspace).filter(|set| !set.is_empty()).is_some_and(|set| {
+            let bits = set.bits();
+            first <= last
+                && (first.partition(bits)..=last.partition(bits)).all(|at| set.contains(bits, at))
         })
-    })
+    }
+
+    /// Adds the partitions that `node` has recovered. `matched` contains the peers with which `node`
+    /// has synchronized all shared partitions since the loss. The node has caught up if no replica
+    /// is awaited afterward.
+    ///
+    /// The node must have synchronized with every other replica of the partition, except
+    /// replicas that were removed as dead. A subset is not enough, because a request may have used a
+    /// smaller W than the keyspace's default, and another replica may have lost data too. A lost write
+    /// may therefore survive on only one replica.
+    ///
+    /// In a regional keyspace, only the node's own region is needed, provided that fewer than W of its
+    /// replicas have lost data or are dead. `also_lost` contains the other nodes that have lost data.
+    ///
+    /// During rebalancing, the check covers every active replica set that contains `node`, because the
+    /// replicas in the newest layout may not have received the lost data yet. The check does not wait
+    /// for their transfers to finish, because those transfers may in turn be waiting to synchronize
+    /// with `node`.
+    pub fn advance(
+        mut self,
+        history: &History,
+        node: Uid,
+        matched: &BTreeSet<Uid>,
+        also_lost: &BTreeSet<Uid>,
+    ) -> Self {
+        self.awaited.clear();
+        self.recovered.retain(|keyspace, _| history.head().keyspace_by_id(*keyspace).is_some());
+        let bits = history.partition_bits();
+        for &keyspace in history.head().keyspaces().keys() {
+            let recovered = self.recovered.entry(keyspace).or_default();
+            for partition in history.partitions_of(node, keyspace) {
+                let configs = history.partition_configs(keyspace, partition);
+                let ours = configs.iter().filter(|it| !it.is_retired && it.members.contains(&node));
+                let sources = ours.flat_map(|config| {
+                    let own = config.group_of(node).filter(|group| {
+                        let complete = group
+                            .surviving_members()
+                            .filter(|it| *it != node && !also_lost.contains(it));
+                        complete.count() >= group.full_sync_quorum()
+                    });
+                    let groups = config
+                        .groups()
+                        .filter(move |it| own.is_none_or(|own| own.region == it.region));
+                    groups.flat_map(|group| group.surviving_members())
+                });
+                let awaited =
+                    Vec::from_iter(sources.filter(|uid| *uid != node && !matched.contains(uid)));
+                if awaited.is_empty() {
+                    recovered.insert(bits, partition);
+                } else if !recovered.contains(bits, partition) {
+                    self.awaited.extend(awaited);
+                }
+            }
+        }
+        self.recovered.retain(|_, partitions| !partitions.is_empty());
+        self
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::placement::layout::{Change, ConflictPolicy, Keyspace, Layout, Member, Mode};
+
+    fn is_caught_up(
+        history: &History,
+        node: Uid,
+        matched: &BTreeSet<Uid>,
+        also_lost: &BTreeSet<Uid>,
+    ) -> bool {
+        Recovery::default().advance(history, node, matched, also_lost).awaited.is_empty()
+    }
 
     fn make_member(i: u128) -> Member {
         Member {
@@ -139,6 +190,25 @@ mod tests {
             "some partition should be shared with node 6"
         );
         assert!(is_node_1_caught_up(&layout, &[2, 3, 4, 5, 6]));
+    }
+
+    #[test]
+    fn only_the_partitions_of_an_absent_replica_wait_for_it() {
+        let (history, none) = (make_history(6, 3, 2), BTreeSet::new());
+        let keyspace = history.head().keyspace("default").unwrap().id();
+        let recovery =
+            Recovery::default().advance(&history, Uid(1), &(2..=5).map(Uid).collect(), &none);
+        assert_eq!(recovery.awaited, [Uid(6)].into());
+        for partition in 0..256 {
+            let [own, absent] =
+                [1, 6].map(|uid| history.is_replica_of(Uid(uid), keyspace, partition));
+            assert_eq!(recovery.contains(keyspace, Token::range(partition, 8).1), own && !absent);
+        }
+        // A new layout invalidates the rounds, but not the partitions that they have recovered.
+        assert_eq!(
+            recovery.clone().advance(&history, Uid(1), &none, &none).recovered,
+            recovery.recovered
+        );
     }
 
     #[test]

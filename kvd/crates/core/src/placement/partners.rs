@@ -15,7 +15,7 @@ use crate::id::Uid;
 pub const DEAD_AFTER_MS: u64 = 10_000;
 
 /// The state of a sync partner: a replica that this node needs to synchronize with.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum PartnerState {
     /// The replica is reachable.
     Available,

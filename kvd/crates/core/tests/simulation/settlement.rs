@@ -242,8 +242,7 @@ fn removing_an_absent_former_replica_as_dead_reports_the_loss() {
         let moved = advance(change(&first, &[mark_out(uids[0])]), &uids[..1]);
         assert!(moved.is_settled());
         let up = BTreeSet::from_iter(uids[1..].iter().copied());
-        let states =
-            NodeStates { read_eligible: up.clone(), up, full: [].into(), drained: [].into() };
+        let states = NodeStates { read_eligible: up.clone(), up, ..NodeStates::default() };
         let count_at_risk = |history: &History| {
             estimate_data_loss(history, keyspace(), &states, &[uids[0]].into(), &[].into())
                 .below_quorum

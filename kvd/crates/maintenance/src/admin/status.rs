@@ -4,6 +4,7 @@ use crate::admin::hot;
 use crate::rebalance::Rebalancer;
 use crate::repair::partitions::hint_totals_to_wire;
 use crate::repair::scheduler::RepairScheduler;
+use kvd_cluster::node::recovered_to_wire;
 use kvd_storage::disk::Preallocation;
 use proto::histogram;
 use proto::v1::NodeStats;
@@ -15,6 +16,7 @@ pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> 
     let (stats, disk) = (&node.stats, node.store.disk_space());
     let cluster = node.cluster().ok();
     let linked = cluster.as_ref().map(|cluster| cluster.linked_peers()).unwrap_or_default();
+    let recovery = node.read_eligibility.recovery().unwrap_or_default();
     NodeStats {
         gets: stats.gets.get(),
         puts: stats.puts.get(),
@@ -34,6 +36,12 @@ pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> 
         hints: hint_totals_to_wire(node, node.store.hint_totals()),
         checks: repair.latest_results(),
         lost_data: !node.read_eligibility.is_eligible(),
+        recovered: recovered_to_wire(&recovery),
+        recovery_awaits: recovery
+            .awaited
+            .iter()
+            .map(|uid| uid.to_bytes().to_vec().into())
+            .collect(),
         opinions: node.liveness.to_wire(&linked),
         disk_full: node.admission.is_disk_full(),
         incarnation: node.store.incarnation().to_bytes().to_vec().into(),

@@ -86,12 +86,15 @@ pub(super) fn spawn_fetch_task(rebalancer: &Arc<Rebalancer>, tasks: Vec<(Transfe
 }
 
 /// Chooses the source node for a partition transfer. A node in the same region is preferred, and
-/// the choice varies by partition to spread the load. A node that has lost data cannot serve
-/// transfer pages, so it is chosen only if no other candidate is up.
+/// the choice varies by partition to spread the load. A node that has lost the partition cannot
+/// serve transfer pages, so it is chosen only if no other candidate is up.
 pub(super) fn choose_source(node: &Node, cluster: &Cluster, task: &SyncTask) -> Option<Uid> {
     let others = task.candidates.iter().copied().filter(|uid| *uid != node.uid);
     let others: Vec<Uid> = others.collect();
-    let can_serve = |peer: &Arc<Peer>| peer.is_usable() && !peer.has_lost_data();
+    let token = Token::range(task.partition, task.bits).0;
+    let can_serve = |peer: &Arc<Peer>| {
+        peer.is_usable() && peer.recovery().is_none_or(|it| it.contains(task.keyspace, token))
+    };
     let can_serve = |uid: &Uid| cluster.peers.get(uid).is_some_and(can_serve);
     let turn = task.partition as usize % others.len().max(1);
     let mut in_turn = others.iter().cycle().skip(turn).take(others.len());

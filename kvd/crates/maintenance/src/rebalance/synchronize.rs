@@ -78,17 +78,16 @@ async fn sync_with_all_peers(
     let partner_states: BTreeMap<Uid, PartnerState> =
         all.map(|uid| (*uid, classify_partner(node, cluster, *uid))).collect();
     let (mut compared, chosen) = choose_peers(cluster, requirements, &partner_states);
-    let comparing = chosen.into_iter().filter_map(|(uid, indexes)| {
+    let comparing = chosen.into_iter().filter_map(|((uid, state), indexes)| {
         let peer = cluster.peers.get(&uid)?;
         let mut work: SpanGroups = BTreeMap::new();
         for need in indexes.iter().map(|at| &requirements[*at]) {
             let spans = work.entry(need.span_group_id()).or_default();
             spans.push(Span::for_partition(need.partition, 1 << bits));
         }
-        let state = partner_states[&uid];
         Some(async move {
             (
-                uid,
+                (uid, state),
                 indexes,
                 anti_entropy::sync_with_peer(
                     &rebalancer.node,
@@ -105,7 +104,7 @@ async fn sync_with_all_peers(
     // For each partition, count the in-sync peers that have not lost acknowledged writes.
     let mut equal = vec![0; requirements.len()];
     // Run the rounds concurrently, because they wait for the same checkpoints.
-    for (uid, indexes, outcome) in join_all(comparing.collect::<Vec<_>>()).await {
+    for ((uid, state), indexes, outcome) in join_all(comparing.collect::<Vec<_>>()).await {
         let (divergent, reason) = match outcome {
             Ok((divergent, reason)) => (Some(divergent), reason),
             Err(reason) => (None, reason),
@@ -115,7 +114,7 @@ async fn sync_with_all_peers(
             let partition = requirements[at].partition;
             let is_equal =
                 divergent.as_ref().is_some_and(|it| it.is_in_sync(&id, id.0, partition, bits));
-            equal[at] += usize::from(is_equal && partner_states[&uid] == PartnerState::Available);
+            equal[at] += usize::from(is_equal && state == PartnerState::Available);
             if !is_equal {
                 compared.in_sync[at] = Err(Some(uid));
             }
@@ -138,17 +137,27 @@ async fn sync_with_all_peers(
 }
 
 /// Chooses the peers to synchronize each partition with. A partition is skipped if a required peer
-/// is unavailable, because its sync could not complete.
+/// is unavailable, because its sync could not complete. A peer that lost data is listed separately
+/// for the partitions that it has recovered.
 fn choose_peers(
     cluster: &Cluster,
     requirements: &[SyncRequirement],
     partner_states: &BTreeMap<Uid, PartnerState>,
-) -> (SyncResults, BTreeMap<Uid, Vec<usize>>) {
+) -> (SyncResults, BTreeMap<(Uid, PartnerState), Vec<usize>>) {
     let mut compared =
         SyncResults { in_sync: Vec::with_capacity(requirements.len()), why: BTreeMap::new() };
-    let mut chosen: BTreeMap<Uid, Vec<usize>> = BTreeMap::new();
+    let mut chosen: BTreeMap<(Uid, PartnerState), Vec<usize>> = BTreeMap::new();
+    let lossy = partner_states.iter().filter(|(_, state)| **state == PartnerState::LostData);
+    let recoveries = BTreeMap::from_iter(
+        lossy.filter_map(|(uid, _)| Some((*uid, cluster.peers.get(uid)?.recovery()?))),
+    );
     for (at, need) in requirements.iter().enumerate() {
-        let candidates = need.candidates.iter().map(|uid| (*uid, partner_states[uid]));
+        let token = Token::range(need.partition, cluster.history.partition_bits()).0;
+        let state_of = |uid: &Uid| match recoveries.get(uid) {
+            Some(recovery) if recovery.contains(need.keyspace, token) => PartnerState::Available,
+            _ => partner_states[uid],
+        };
+        let candidates = need.candidates.iter().map(|uid| (*uid, state_of(uid)));
         let partners = select_partners(&candidates.collect::<Vec<_>>(), need.needed);
         if let Err(Some(uid)) = partners
             && let Some(reason) = describe_unavailable_replica(cluster, uid)
@@ -156,7 +165,7 @@ fn choose_peers(
             compared.why.insert(uid, reason);
         }
         for uid in partners.iter().flatten() {
-            chosen.entry(*uid).or_default().push(at);
+            chosen.entry((*uid, state_of(uid))).or_default().push(at);
         }
         compared.in_sync.push(partners.map(drop));
     }
@@ -248,7 +257,9 @@ fn build_sync_requirement(
     let others = candidates.iter().copied().filter(|uid| *uid != node.uid);
     // This node counts as one of the required replicas if it is a candidate and has not lost data.
     // In its own replica set, W other replicas are in sync, so it needs to query N-W of them.
-    let counts = candidates.contains(&node.uid) && node.read_eligibility.is_eligible();
+    let (first, last) = Token::range(task.partition, task.bits);
+    let counts = candidates.contains(&node.uid)
+        && node.read_eligibility.covers_range(task.keyspace, first, last);
     SyncRequirement {
         keyspace: task.keyspace,
         partition: task.partition,
@@ -276,9 +287,6 @@ pub async fn check_sync_allowed(
     if !exchange::fetch_layout(node, from, origin).await {
         return Err(errors::layout_stale());
     }
-    if !node.read_eligibility.is_eligible() && !request.lossy {
-        return Err(errors::invalid_argument("this node lost data", "it is not in sync yet"));
-    }
     let cluster = node.cluster()?;
     let history = &cluster.history;
     let keyspace = KeyspaceId(request.keyspace);
@@ -287,7 +295,13 @@ pub async fn check_sync_allowed(
         let place = |leaf: u32| (u64::from(leaf) << bits) / u64::from(LEAVES);
         let (first, end) = (place(span.first), place(span.end() - 1) + 1);
         for partition in first..end {
-            let token = Token::range(partition as u32, bits).0;
+            let (token, last) = Token::range(partition as u32, bits);
+            if !request.lossy && !node.read_eligibility.covers_range(keyspace, token, last) {
+                return Err(errors::invalid_argument(
+                    "this node lost data",
+                    "it is not in sync yet",
+                ));
+            }
             let may = history.fencing().check_sync_source(node.uid, origin, under, keyspace, token);
             if may != ConfigCoverage::Known {
                 return Err(errors::replica_closed_for_reads());

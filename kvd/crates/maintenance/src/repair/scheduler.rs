@@ -13,7 +13,7 @@ use kvd_cluster::membership::consensus;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{LayoutId, Uid};
-use kvd_core::membership::read_eligibility;
+use kvd_core::membership::read_eligibility::Recovery;
 use kvd_net::errors::Failure;
 use kvd_runtime::sync::Mutex;
 use kvd_runtime::task::boxed;
@@ -158,12 +158,7 @@ impl RepairScheduler {
                 also_lost.extend(
                     cluster.neighbor_peers().filter(|it| it.has_lost_data()).map(|it| it.uid),
                 );
-                if read_eligibility::is_caught_up(&cluster.history, node.uid, &matched, &also_lost)
-                    && self.horizon.advance().await.is_ok()
-                    && consensus::record_data_loss(node).await.is_ok()
-                {
-                    restore_read_eligibility(node, &cluster, at, &matched).await;
-                }
+                self.advance_recovery(&cluster, at, &matched, &also_lost).await;
             } else {
                 also_lost.clear();
             }
@@ -225,6 +220,42 @@ impl RepairScheduler {
                     tokio::time::sleep(node.process.scale_timeout(ROUND_PAUSE.min(slack))).await;
                 }
             }
+        }
+    }
+
+    /// Makes this node count toward the read quorums of the partitions that it has recovered since
+    /// it lost data at `revoked_at`.
+    async fn advance_recovery(
+        &self,
+        cluster: &Cluster,
+        revoked_at: Instant,
+        matched: &BTreeSet<Uid>,
+        also_lost: &BTreeSet<Uid>,
+    ) {
+        let node = &self.node;
+        // A restored node may have an old layout, in which its partitions have other replicas.
+        let is_ahead = |peer: &Arc<Peer>| {
+            peer.is_usable()
+                && peer.layout().is_some_and(|theirs| theirs.depth > cluster.layout.depth())
+        };
+        let Some(before) = node.read_eligibility.recovery() else { return };
+        if cluster.neighbor_peers().any(is_ahead) {
+            return;
+        }
+        let recovery = node.offload(|| {
+            Recovery::clone(&before).advance(&cluster.history, node.uid, matched, also_lost)
+        });
+        let has_advanced = recovery.awaited.is_empty() || recovery.recovered != before.recovered;
+        if has_advanced
+            && (self.horizon.advance().await.is_err()
+                || consensus::record_data_loss(node).await.is_err())
+        {
+            return;
+        }
+        if recovery.awaited.is_empty() {
+            restore_read_eligibility(node, cluster, revoked_at, matched).await;
+        } else {
+            node.read_eligibility.record_progress(revoked_at, recovery);
         }
     }
 

@@ -10,7 +10,7 @@ use super::linearizability::{Observation, State, Step, check_linearizable};
 use super::moves::{SyncMessage, SyncStage};
 use super::*;
 use kvd_core::id::RequestId;
-use kvd_core::membership::read_eligibility;
+use kvd_core::membership::read_eligibility::Recovery;
 use kvd_core::paxos::change::{Attempt, Change, Condition, Operation, Outcome};
 use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, Register};
 use kvd_core::placement::history::ConfigCoverage;
@@ -469,7 +469,9 @@ impl Sim {
         let (all, under) = ((1 << KEYS) - 1, history.head().id());
         let is_in_sync = |it: &(&Uid, &(LayoutId, u32))| *it.1 == (under, all);
         let matched = compared.iter().filter(is_in_sync).map(|(uid, _)| *uid).collect();
-        if read_eligibility::is_caught_up(&history, uid_for_node(at), &matched, &BTreeSet::new()) {
+        let recovery =
+            Recovery::default().advance(&history, uid_for_node(at), &matched, &BTreeSet::new());
+        if recovery.awaited.is_empty() {
             self.trace_event(|_| format!("n{at} counts toward quorums again"));
             self.nodes[at].registers.lost = None;
             return;
