@@ -77,6 +77,7 @@ impl Peers {
     pub(crate) fn adopt_daemon(&self) {
         let snapshot = self.script.history.snapshot();
         let request = v1::AdoptRequest {
+            sender_uid: Default::default(),
             cluster_id: Bytes::from_static(CLUSTER_ID),
             cluster_name: CLUSTER_NAME.into(),
             secret: random_bytes(16).into(),

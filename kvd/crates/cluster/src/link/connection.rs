@@ -15,6 +15,7 @@ use crate::node::{Node, clock_monitor};
 use kvd_core::membership::overlay::SMALL_CLUSTER_HEARTBEAT;
 use kvd_core::membership::peer_clock::PeerClock;
 use kvd_core::membership::start::StartCheck;
+use kvd_net::errors::CLUSTER_SPLIT;
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
 use proto::PEER_MESSAGE_BYTES_MAX;
@@ -261,6 +262,9 @@ impl Link {
                 Ok(Some(reply)) => {
                     let stamp = reply.stamp.unwrap_or_default();
                     if let Err(reason) = validate_peer_stamp(&self.node, &self.peer, &stamp) {
+                        if reason.starts_with(CLUSTER_SPLIT) {
+                            self.record_split();
+                        }
                         return reason;
                     }
                     if let Err(error) =
@@ -279,6 +283,7 @@ impl Link {
                         if !activity.ever_received {
                             first_sent = activity.heartbeat_pending_since;
                             self.node.layouts.set_removed_by(self.peer.uid, false);
+                            self.node.layouts.split_peers.lock().remove(&self.peer.uid);
                         }
                         (activity.last_received, activity.ever_received) = (clock::now(), true);
                         activity.peer_clock.observe(stamp.uptime_ms, self.node.process.uptime_ms());
@@ -316,6 +321,7 @@ impl Link {
                 Err(status) => {
                     match proto::error::detail(&status) {
                         Some(it) if it.code() == ErrorCode::Removed => self.record_removal_report(),
+                        Some(it) if it.what == CLUSTER_SPLIT => self.record_split(),
                         Some(it) if it.code() == ErrorCode::Stranger => self.introduce(),
                         Some(it) if it.code() == ErrorCode::NodeUnreachable => {
                             claims::on_suspected(&self.node)
@@ -340,6 +346,12 @@ impl Link {
         {
             forming::spawn_introduction(&self.node, self.peer.uid, self.peer.address.clone());
         }
+    }
+
+    /// Records that the peer is on another branch, and sends it the history so that it can rejoin.
+    fn record_split(&self) {
+        self.node.layouts.split_peers.lock().entry(self.peer.uid).or_default();
+        self.introduce();
     }
 
     /// Records that the peer considers this node removed, and contacts the members that must confirm

@@ -3,8 +3,8 @@
 
 use super::documents::{self, DecodedHistory};
 use super::exchange::{merge_history_locked, persist_and_install};
-use super::levels;
 use super::mark_encoding::MarkEncoding;
+use super::{levels, split};
 use crate::node::features::require_compatible_level;
 use crate::node::peer::Peer;
 use crate::node::wire::keyspace_from_wire;
@@ -12,7 +12,7 @@ use crate::node::{Cluster, Node};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvd_core::id::{ClusterId, Uid};
 use kvd_core::membership::feature;
-use kvd_core::placement::history::History;
+use kvd_core::placement::history::{History, HistoryError};
 use kvd_core::placement::layout::{Keyspace, Layout, Member};
 use kvd_core::placement::layout::{MEMBERS_UNGATED_MAX, REPLICAS_MAX, RegionId};
 use kvd_net::errors::{self, Failure};
@@ -270,6 +270,7 @@ async fn send_snapshot(node: &Arc<Node>, uid: Uid, address: &str) -> Result<(), 
         })),
         expected_uid: uid.to_bytes().to_vec().into(),
         active_level: node.features.active_level().0,
+        sender_uid: node.uid.to_bytes().to_vec().into(),
     };
     let mut client = connect_replica_client(node, address).await?;
     let adopted = client.adopt(request).await;
@@ -317,6 +318,10 @@ pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Resul
     if let Ok(cluster) = node.cluster() {
         if (cluster.id, cluster.secret) == (id, secret) {
             levels::adopt_level(node, feature::Level::from_wire(request.active_level)).await?;
+            if node.offload(|| cluster.decided.merge(&history)) == Err(HistoryError::Diverged) {
+                let sender = Uid::from_slice(&request.sender_uid);
+                return split::rejoin_or_report(node, &cluster, sender, &history).await;
+            }
             return merge_history_locked(node, &cluster, &history).await;
         }
         return Err(errors::node_already_in_cluster(

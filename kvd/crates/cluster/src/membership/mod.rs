@@ -23,6 +23,7 @@
 //! | `discovery` | Finding members that have moved to each other's addresses |
 //! | `claims` | Rejecting processes that run on a copy of a member's disk |
 //! | `probe` | Identifying the process at a member's address |
+//! | `split` | Rejoining after a forced recovery has split the cluster |
 //! | `fork` | Moving a copied disk to a separate cluster |
 
 pub mod addresses;
@@ -46,5 +47,6 @@ mod probe;
 pub mod propagation;
 pub mod relocation;
 mod snapshot;
+mod split;
 pub mod unknown_layouts;
 pub mod witness;

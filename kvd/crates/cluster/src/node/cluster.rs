@@ -230,6 +230,17 @@ pub(crate) struct Voter {
     pub(crate) recorded_loss: Option<Instant>,
 }
 
+/// A member whose chain of layouts has diverged from this node's.
+#[derive(Clone, Default)]
+pub struct SplitPeer {
+    /// The member's newest layout, once the member has sent its history.
+    pub(crate) head: Option<LayoutId>,
+    /// Whether the member's side has made the later forced recovery, and should therefore be kept.
+    pub is_preferred: bool,
+    /// The reason why this node cannot join the member's side, or an empty string if it is unknown.
+    pub obstacle: String,
+}
+
 /// A member that was found at an address that it has not announced yet.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Sighting {
@@ -286,6 +297,8 @@ pub struct Layouts {
     pub automatic_refusals: ArcSwap<BTreeMap<Uid, String>>,
     /// The provisional changes whose requester is waiting at this node, with the time of its last poll.
     pub awaited_changes: Mutex<BTreeMap<LayoutId, Instant>>,
+    /// The members that are on another branch of the chain.
+    pub split_peers: Mutex<BTreeMap<Uid, SplitPeer>>,
     /// The last layout that this node created.
     authored: Mutex<Option<LayoutId>>,
     /// The peers that have reported that this node was removed from the cluster.
@@ -315,6 +328,7 @@ impl Default for Layouts {
             sightings: ArcSwap::default(),
             automatic_refusals: ArcSwap::default(),
             awaited_changes: Mutex::default(),
+            split_peers: Mutex::default(),
             authored: Mutex::default(),
             removed_by: Mutex::default(),
         }

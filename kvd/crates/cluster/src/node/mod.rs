@@ -32,7 +32,7 @@ mod status;
 pub mod survey;
 pub mod wire;
 
-pub use cluster::{Cluster, KnownLayouts, Layouts, Locality};
+pub use cluster::{Cluster, KnownLayouts, Layouts, Locality, SplitPeer};
 pub(crate) use cluster::{Sighting, Voter};
 pub use identity::Identity;
 pub use paxos::PaxosState;

@@ -34,6 +34,7 @@
 
 mod bitset;
 mod blockers;
+mod branch;
 mod chain;
 mod config;
 mod delta;
@@ -54,6 +55,7 @@ mod truncation;
 mod undecided;
 
 pub use blockers::WaitReason;
+pub use branch::RejoinObstacle;
 pub use config::{KeyspacePartition, ReplicaConfig};
 pub use delta::ProgressDelta;
 pub use fencing::ConfigCoverage;

@@ -22,6 +22,7 @@ pub(super) struct Draft {
     pub(super) intent: ResolvedChanges,
     pub(super) plan: Plan,
     moving_sizes: Vec<KeyspaceSize>,
+    keeps_data: bool,
 }
 
 impl Draft {
@@ -47,7 +48,8 @@ impl Draft {
         let plan = node.offload(|| {
             effects::build_plan(planner, &cluster, sizes, &intent, requested, &child)
         })?;
-        Ok(Self { cluster, intent, plan, moving_sizes })
+        let keeps_data = node.offload(|| child.keeps_data_of(&cluster.layout));
+        Ok(Self { cluster, intent, plan, moving_sizes, keeps_data })
     }
 
     /// Fails if the plan does not pass a safety check that `force` leaves in place.
@@ -72,6 +74,7 @@ impl Draft {
         let note = Note {
             copies: self.plan.keyspace_copies_moved,
             bytes: self.plan.bytes_moved,
+            keeps_data: self.keeps_data,
             sizes: self.moving_sizes.clone(),
             failed_joins: node.offload(|| find_failed_joins(&self.cluster, &self.intent)),
             ..note.clone()

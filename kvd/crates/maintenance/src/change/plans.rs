@@ -205,6 +205,7 @@ fn encode_keyspace_creation_note(keyspace: &Keyspace, layout: &Layout) -> Vec<u8
         at_ms: clock::now_ms(),
         lines: vec![describe_creation(keyspace, layout)],
         undo: vec![change_to_wire(change::Change::DropKeyspace(keyspace.name.clone()))],
+        keeps_data: true,
         ..Note::default()
     };
     note.encode_to_vec()

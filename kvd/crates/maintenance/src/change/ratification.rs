@@ -119,7 +119,13 @@ async fn resolve(
     cancel(
         node,
         change,
-        Note { cancel_reason: reason, undo: Vec::new(), cancels: String::new(), ..note },
+        Note {
+            cancel_reason: reason,
+            undo: Vec::new(),
+            cancels: String::new(),
+            keeps_data: true,
+            ..note
+        },
     )
     .await
 }

@@ -356,6 +356,22 @@ impl Layout {
             && self.tables.iter().all(keeps_table)
     }
 
+    /// Returns whether this layout has the members of `before`, and stores all of its keyspaces on the
+    /// same replicas.
+    pub fn keeps_data_of(&self, before: &Self) -> bool {
+        let is_kept = |(id, was): (&KeyspaceId, &Keyspace)| {
+            let table = was.table();
+            self.keyspaces.get(id).is_some_and(|now| now.table() == table)
+                && self.tables.get(&table) == before.tables.get(&table)
+        };
+        self.members
+            .iter()
+            .map(|member| member.uid)
+            .eq(before.members.iter().map(|member| member.uid))
+            && self.removed == before.removed
+            && before.keyspaces.iter().all(is_kept)
+    }
+
     /// Returns the other members that share at least one partition with the member `uid`.
     pub fn neighbors(&self, uid: Uid) -> BTreeSet<Uid> {
         let Some(own) = self.slot(uid) else { return BTreeSet::new() };
