@@ -128,7 +128,10 @@ fn failed_join_stops_advancing_and_is_not_listed_as_done() {
         (0, stalled.copies_total - stalled.copies_done),
         "{stalled:?}"
     );
-    assert_eq!(simulation.view(0).verdict.unwrap().next, format!("kvctl ops show {id}"));
+    assert_eq!(
+        simulation.view(0).verdict.unwrap().next,
+        "restart n4, or if permanently lost: kvctl nodes remove n4 --dead --dry-run"
+    );
     let next = simulation.apply_via(0, second, &[]).unwrap();
     assert!(next.bytes_done < alive.bytes_done / 4, "{next:?}");
     simulation.apply(vec![make_remove_change("n4", true)], &["data-loss"]).unwrap();

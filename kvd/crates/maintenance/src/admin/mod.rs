@@ -17,6 +17,7 @@
 //! | `traffic` | The clients and keys that cause the load |
 //! | `backups` | The time of the last complete backup |
 //! | `warnings` | Additions to the health summary |
+//! | `recovery` | Advice for permanent failures and split clusters |
 //! | `usage` | The size and request rates of each keyspace |
 //! | `certs` | Certificate status and reloading |
 //! | `trust` | Differences between the CAs and access rules of nodes |
@@ -30,6 +31,7 @@ pub mod events;
 pub mod hot;
 mod observations;
 pub mod page;
+mod recovery;
 pub mod regions;
 pub mod rollcall;
 pub mod safety;

@@ -3,8 +3,8 @@
 use super::observations::{add_observations, estimate_local_lag};
 use super::page::Selection;
 use super::regions::{add_affected_regions, build_region_views};
-use super::warnings;
 use super::zones::build_zone_views;
+use super::{recovery, warnings};
 use crate::change::{ops, outages};
 use kvd_cluster::membership::levels;
 use kvd_cluster::node::liveness::state_to_wire;
@@ -90,6 +90,8 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     let verdict = health_summary_to_wire(summary::summarize_health(&members, &keyspaces));
     let verdict =
         warnings::add_node_warnings(add_affected_regions(verdict, &regions), node, cluster, &nodes);
+    let verdict = warnings::add_stalled_operation_warning(verdict, &ops);
+    let verdict = recovery::add_removal_advice(verdict, cluster, &nodes, &present, &ops);
     ClusterView {
         name: layout.cluster_name().to_owned(),
         id: cluster.id.to_bytes().to_vec().into(),
@@ -97,7 +99,7 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
         observed_at_ms: clock::now_ms(),
         layout_agreed: agreed.count() as u32,
         layout: Some(ours),
-        verdict: Some(warnings::add_stalled_operation_warning(verdict, &ops)),
+        verdict: Some(recovery::add_split_warning(verdict, node, cluster)),
         live_copies: match detail {
             Detail::Status => count_live_copies(history, reference, &present.up).into(),
             Detail::Metrics => Default::default(),

@@ -1,0 +1,98 @@
+//! Adds the next step out of a permanent failure to the health summary. A node cannot know whether an
+//! outage is permanent, so the step names the alternative and only previews a plan.
+
+use kvd_cluster::node::{Cluster, Node};
+use kvd_core::health::availability::NodeStates;
+use kvd_core::health::summary::format_names;
+use kvd_core::id::Uid;
+use proto::shell::quoted;
+use proto::v1::{Level, NodeState, NodeView, OpSummary, Verdict};
+
+/// The maximum number of nodes that a suggested command lists.
+const NODES_LISTED_MAX: usize = 16;
+
+/// Suggests removing the nodes that are down or full if requests, an operation or a recovery wait for
+/// them.
+pub(super) fn add_removal_advice(
+    mut verdict: Verdict,
+    cluster: &Cluster,
+    nodes: &[NodeView],
+    states: &NodeStates,
+    ops: &[OpSummary],
+) -> Verdict {
+    // A sparse cluster may not know the state of a distant node that is up.
+    let is_down = |view: &&NodeView| {
+        view.state() == NodeState::Down
+            || (view.state() == NodeState::Unknown && !cluster.is_sparse)
+    };
+    let down = Vec::from_iter(nodes.iter().filter(is_down));
+    let mut names = Vec::from_iter(down.iter().map(|view| view.name.clone()));
+    proto::natural::sort(&mut names);
+    let mut stalls = ops.iter().flat_map(|op| &op.stuck);
+    let mut is_blocked = verdict.level() == Level::Critical
+        || !cluster.is_majority_reachable()
+        || stalls.any(|stall| names.contains(&stall.node) || names.contains(&stall.from));
+    for (index, (uid, recovery)) in states.recoveries.iter().enumerate() {
+        let awaited = recovery.awaited.iter().filter(|uid| !states.up.contains(uid));
+        if let Some(awaited) = format_names(&cluster.names_of(awaited), "", "") {
+            if index < 2 {
+                let name = cluster.name_of(*uid);
+                verdict.headline += &format!(
+                    "; {name} waits for {awaited} to recover the partitions that they share"
+                );
+            }
+            is_blocked = true;
+        }
+    }
+    let Some(subject) = format_names(&names, "", "").filter(|_| is_blocked) else {
+        let is_stalled = ops.iter().any(|op| op.stuck.is_some());
+        let mut recovering = states.full.iter().filter(|uid| states.recoveries.contains_key(uid));
+        if let Some(full) = states.full.first()
+            && (is_stalled || verdict.level() == Level::Critical || recovering.next().is_some())
+        {
+            let name = cluster.name_of(*full);
+            verdict.next = format!(
+                "free disk space on {name}, or move its data to other nodes: kvctl nodes remove {name} --dry-run"
+            );
+        }
+        return verdict;
+    };
+    let region = &down[0].region;
+    let is_region = nodes.iter().all(|view| (view.region == *region) == is_down(&view));
+    let command = match names.len() {
+        ..=NODES_LISTED_MAX => format!("nodes remove {}", names.join(" ")),
+        _ if is_region => format!("regions remove {region}"),
+        _ => return verdict,
+    };
+    verdict.next =
+        format!("restart {subject}, or if permanently lost: kvctl {command} --dead --dry-run");
+    verdict
+}
+
+/// Reports the members on another branch of the chain, and suggests a backup of the side that should
+/// be abandoned.
+pub(super) fn add_split_warning(mut verdict: Verdict, node: &Node, cluster: &Cluster) -> Verdict {
+    let mut split = node.layouts.split_peers.lock().clone();
+    split.retain(|uid, _| cluster.peers.contains_key(uid));
+    let others: Vec<Uid> = split.keys().copied().collect();
+    let Some(subject) = format_names(&cluster.names_of(&others), " is", " are") else {
+        return verdict;
+    };
+    verdict.headline += &format!("; the cluster has split, and {subject} on the other side");
+    verdict.set_level(Level::Critical);
+    let preferred = split.values().find(|peer| peer.is_preferred);
+    if let Some(peer) = preferred {
+        verdict.headline += &format!("; {} cannot rejoin because {}", node.name(), peer.obstacle);
+    }
+    let is_abandoned = preferred.is_some() || cluster.layout.recovered_at() == 0;
+    let (side, endpoint) = if is_abandoned {
+        ("this", &node.address)
+    } else {
+        ("the other", &cluster.peers[&others[0]].address)
+    };
+    verdict.next = format!(
+        "back up {side} side, replace its nodes as dead and restore the backup: kvctl --endpoint {} backup create split-backup",
+        quoted(endpoint)
+    );
+    verdict
+}
