@@ -4,6 +4,7 @@ mod anti_entropy;
 mod background_traffic;
 mod copied_disks;
 mod data_loss;
+mod disasters;
 mod empty_volume;
 mod expired_deletes;
 mod hinted_handoff;

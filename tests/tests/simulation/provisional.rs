@@ -6,8 +6,9 @@ use proto::v1::change::Change as Kind;
 use proto::v1::{
     Conflicts, Keyspace, Mode, OpState, OpsAction, OpsRequest, RedisDatabase, SetKeyspace, SetNode,
 };
+use std::time::Duration;
 use tests::rng::choose_test_seed;
-use tests::topology::make_weight_change;
+use tests::topology::{make_quorum_change, make_weight_change};
 use tests::{eventually, time};
 
 const MINORITY: usize = 4;
@@ -97,6 +98,49 @@ fn truncation_is_cancelled_if_the_majority_has_truncated_too() {
     simulation.network.heal();
     simulation.wait_for_op(0, &op, OpState::Cancelled);
     assert!(simulation.exists(0, "default", "later", Some(3)).unwrap());
+}
+
+#[test]
+fn truncation_is_applied_only_if_its_requester_keeps_polling() {
+    let simulation = start_split();
+    let poll = |op: &str, passive| {
+        let request = OpsRequest { op: op.into(), passive, ..Default::default() };
+        let reply = simulation.block_on(simulation.client(MINORITY).admin().ops(request));
+        reply.unwrap().into_inner().ops[0].state()
+    };
+    let [abandoned, awaited] =
+        ["default", "strict"].map(|name| force(&simulation, Kind::TruncateKeyspace(name.into())));
+    simulation.put(0, "default", "later", Some(1)).unwrap();
+    simulation.network.heal();
+    eventually("the awaited truncation", || {
+        poll(&abandoned, true);
+        (poll(&awaited, false) == OpState::Done).then_some(())
+    });
+    time::sleep(Duration::from_secs(15));
+    tests::assert_throughout(Duration::from_secs(5), || {
+        assert_eq!(poll(&abandoned, false), OpState::Running);
+    });
+    simulation.apply(vec![wrap(Kind::Cancel(abandoned.clone()))], &[]).unwrap();
+    eventually("the cancellation", || {
+        simulation.node(0).cluster().unwrap().history.undecided().changes.is_empty().then_some(())
+    });
+    assert!(simulation.exists(0, "default", "later", Some(3)).unwrap());
+}
+
+#[test]
+fn only_a_change_to_the_same_setting_conflicts() {
+    let simulation = start_split();
+    let force = |change: proto::v1::Change| force(&simulation, change.change.unwrap());
+    let conflicting = force(make_weight_change("n1", 2));
+    let kept = [3, 1].map(|r| force(make_quorum_change("strict", 3, r, 2)));
+    simulation.apply(vec![make_weight_change("n1", 3)], &[]).unwrap();
+    simulation.network.heal();
+    let reason = simulation.wait_for_op(0, &conflicting, OpState::Cancelled).cancel_reason;
+    assert!(reason.contains("a later operation changed node n1"), "{reason}");
+    kept.iter().for_each(|op| _ = simulation.wait_for_op(0, op, OpState::Done));
+    let cluster = simulation.node(0).cluster().unwrap();
+    assert_eq!(cluster.layout.member_named("n1").unwrap().weight, 3);
+    assert_eq!(cluster.keyspace("strict").unwrap().r, 1);
 }
 
 #[test]

@@ -19,7 +19,7 @@ const ONE_SEED_TEST: &str = "simulation::swarm::one_seed";
 /// The real time after which a run is considered to be in an endless loop.
 const RUN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A campaign with at least this many seeds must reach every milestone.
+/// A campaign with at least this many seeds that are not disasters must reach every milestone.
 const COVERAGE_SEEDS_MIN: usize = 100;
 
 /// The output of one run.
@@ -82,11 +82,12 @@ pub(super) fn check_seeds(seeds: Range<u64>) {
     if let Some((seed, run)) = failures.first() {
         panic!("{}", reduce(*seed, run));
     }
+    let scheduled = runs.iter().filter(|(seed, _)| !generate_plan(*seed).is_disaster).count();
     for milestone in Milestone::ALL {
         let line = format!("{REACHED_PREFIX}{milestone:?}\n");
         let count = runs.iter().filter(|(_, run)| run.output.contains(&line)).count();
         eprintln!("{count} seeds reached {milestone:?}");
-        assert!(count > 0 || runs.len() < COVERAGE_SEEDS_MIN, "no seed reached {milestone:?}");
+        assert!(count > 0 || scheduled < COVERAGE_SEEDS_MIN, "no seed reached {milestone:?}");
     }
 }
 

@@ -51,6 +51,7 @@ pub(super) fn generate_plan(seed: u64) -> Plan {
             workloads: Vec::new(),
             events: Vec::new(),
             has_busy_keys: false,
+            is_disaster: seed % 4 == 1 || std::env::var_os("KVD_DISASTERS").is_some(),
         },
         rng,
     };
@@ -74,6 +75,7 @@ pub(super) fn generate_plan(seed: u64) -> Plan {
         generator.add_limit();
     }
     let mut plan = generator.plan;
+    plan.events.retain(|_| !plan.is_disaster);
     postpone_undetectable_rollbacks(&mut plan);
     plan.events.sort_by_key(|event| event.at_ms);
     plan.events.iter_mut().enumerate().for_each(|(id, event)| event.id = id);

@@ -6,6 +6,7 @@
 //! | [`plan`], [`generate`] | What a seed runs |
 //! | [`run`] | The phases of one run |
 //! | [`injector`], [`operator`] | Faults and cluster changes |
+//! | [`disaster`], [`responder`] | Permanent faults, and an operator who follows the advice |
 //! | [`world`] | The true state of the cluster, for the checkers |
 //! | [`workloads`] | Clients, and the checkers of their results |
 //! | [`availability`], [`replicas`] | The checkers that apply to every keyspace |
@@ -14,12 +15,14 @@
 
 mod availability;
 mod campaign;
+mod disaster;
 mod generate;
 mod injector;
 mod operator;
 mod plan;
 mod replicas;
 mod report;
+mod responder;
 mod run;
 mod workloads;
 mod world;
@@ -41,6 +44,9 @@ fn seeds_replay_exactly() {
 #[ignore = "runs the seed in KVD_SEED"]
 fn one_seed() {
     let mut plan = generate::generate_plan(tests::rng::choose_test_seed());
+    if plan.is_disaster {
+        return disaster::run(&plan);
+    }
     if let Ok(list) = std::env::var(campaign::EVENTS_VARIABLE) {
         let kept = Vec::from_iter(list.split_terminator(',').map(|id| id.parse().unwrap()));
         plan.events.retain(|event| kept.contains(&event.id));

@@ -18,6 +18,8 @@ pub(super) struct Plan {
     /// Whether the availability checker writes the same key repeatedly, and linearizable counters have
     /// many clients. Some values are then large enough to be overtaken in the nodes' queues.
     pub has_busy_keys: bool,
+    /// Whether the seed runs [`super::disaster`] on the keyspaces, instead of workloads and events.
+    pub is_disaster: bool,
 }
 
 #[derive(Debug)]

@@ -34,10 +34,13 @@ pub(super) enum Milestone {
     ProvisionalChange,
     Throttled,
     KeyspaceFull,
+    ForcedRecovery,
+    AnnouncedLoss,
+    AbandonedBranch,
 }
 
 impl Milestone {
-    pub(super) const ALL: [Self; 14] = [
+    pub(super) const ALL: [Self; 17] = [
         Self::UnknownOutcome,
         Self::Hint,
         Self::TombstoneCollected,
@@ -52,6 +55,9 @@ impl Milestone {
         Self::ProvisionalChange,
         Self::Throttled,
         Self::KeyspaceFull,
+        Self::ForcedRecovery,
+        Self::AnnouncedLoss,
+        Self::AbandonedBranch,
     ];
 
     pub(super) fn reach(self) {

@@ -87,7 +87,7 @@ pub(super) fn run(plan: Plan) {
     trace::flush();
 }
 
-fn start_cluster(plan: &Plan) -> Simulation {
+pub(super) fn start_cluster(plan: &Plan) -> Simulation {
     let cluster = &plan.cluster;
     let gc_after = format!("{}s", cluster.gc_after_ms / 1000);
     let flags = ["--gc-after", &gc_after, "--repair-every", "30s"];

@@ -1,0 +1,330 @@
+//! Runs a series of permanent faults. After each one, the [`Responder`] must restore service, every
+//! surviving node must rejoin, and no key may be lost that a plan did not announce.
+
+use super::plan::Plan;
+use super::report::{self, Milestone, now_ms};
+use super::responder::Responder;
+use super::run::start_cluster;
+use crate::simulation::admin::wrap;
+use crate::simulation::machine::Storage;
+use crate::simulation::{Simulation, address_of, name_of, trace};
+use kvd_core::key::Key;
+use proto::v1::change::Change;
+use proto::v1::{Level, NewMember, SetKeyspace};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tests::rng::Rng;
+use tests::time;
+
+/// The time that the advice has to restore service.
+const RECOVERY_MS: u64 = 180_000;
+const KEYS_PER_ROUND: usize = 12;
+
+/// The node that the operator connects to. It is never lost and never loses data.
+const SURVIVOR: usize = 0;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Disaster {
+    NodeLoss,
+    MajorityLoss,
+    RegionLoss,
+    /// The survivor misses a change. The others are lost, except for one that returns after the recovery.
+    StaleSurvivor,
+    Wipe,
+    Restore,
+    FullDisk,
+}
+
+/// An acknowledged write.
+struct Write {
+    keyspace: String,
+    name: String,
+    key: Key,
+    /// Whether every copy was on a node that is lost.
+    has_no_copy: bool,
+}
+
+struct Run<'a> {
+    plan: &'a Plan,
+    simulation: Simulation,
+    rng: Rng,
+    responder: Responder,
+    writes: Vec<Write>,
+    full: BTreeSet<usize>,
+    /// A copy of each member's disk from before the first disaster.
+    snapshots: BTreeMap<usize, Storage>,
+}
+
+pub(super) fn run(plan: &Plan) {
+    use Disaster::{FullDisk, MajorityLoss, NodeLoss, RegionLoss, Restore, StaleSurvivor, Wipe};
+    eprint!("{plan}");
+    report::install();
+    let (simulation, rng) = (start_cluster(plan), Rng::new(plan.seed));
+    report::start_clock();
+    let (responder, writes, full, snapshots) = Default::default();
+    let mut run = Run { plan, simulation, rng, responder, writes, full, snapshots };
+    run.write_keys(SURVIVOR);
+    for node in run.list_victims() {
+        run.snapshots.insert(node, run.simulation.machines[node].storage.snapshot());
+    }
+    for _ in 0..2 + run.rng.below(2) {
+        run.write_keys(SURVIVOR);
+        run.responder.plans = 0;
+        if run.rng.percent_chance(25) {
+            run.start_join();
+        }
+        for _ in 0..1 + run.rng.below(2) {
+            let all = [
+                NodeLoss,
+                NodeLoss,
+                MajorityLoss,
+                RegionLoss,
+                StaleSurvivor,
+                Wipe,
+                Wipe,
+                Restore,
+                Restore,
+                FullDisk,
+            ];
+            let disaster = run.rng.pick(&all);
+            run.inject(disaster);
+            time::sleep(Duration::from_millis(run.rng.pick(&[0, 500, 15_000])));
+        }
+        run.recover();
+    }
+    eprintln!("passed after {} ms", now_ms());
+    trace::flush();
+}
+
+impl Run<'_> {
+    /// Returns the running members, other than the survivor.
+    fn list_victims(&self) -> Vec<usize> {
+        let cluster = self.simulation.node(SURVIVOR).cluster().unwrap();
+        let is_member = |node: &usize| {
+            let daemon = self.simulation.machines[*node].running();
+            daemon.is_some_and(|daemon| cluster.layout.member(daemon.node.uid).is_some())
+        };
+        (1..self.simulation.machines.len()).filter(is_member).collect()
+    }
+
+    fn write_keys(&mut self, via: usize) {
+        // Values with a maximum TTL disappear anyway.
+        for workload in self.plan.workloads.iter().filter(|it| it.keyspace.ttl_max_ms == 0) {
+            for _ in 0..KEYS_PER_ROUND {
+                let (keyspace, name) =
+                    (workload.keyspace.name.clone(), format!("{}/", self.rng.below(1 << 30)));
+                if self.simulation.put(via, &keyspace, &name, None).is_ok() {
+                    let key = self.simulation.stored_key(&keyspace, &name);
+                    self.writes.push(Write { keyspace, name, key, has_no_copy: false });
+                }
+            }
+        }
+    }
+
+    fn start_join(&mut self) {
+        let (spare, regions) = (self.plan.cluster.members, &self.plan.cluster.regions);
+        let (name, address) = (name_of(spare), address_of(spare).to_string());
+        let member =
+            NewMember { name, address, region: regions[spare].into(), ..Default::default() };
+        let outcome = self.simulation.apply(vec![wrap(Change::Add(member))], &[]);
+        report::log(format_args!("join: {outcome:?}"));
+    }
+
+    fn inject(&mut self, disaster: Disaster) {
+        let mut victims = self.list_victims();
+        victims.sort_by_cached_key(|_| self.rng.below(1 << 30));
+        let Some(&victim) = victims.first() else { return };
+        eprintln!("{:6} {disaster:?}, starting with {}", now_ms(), name_of(victim));
+        let regions = &self.plan.cluster.regions;
+        match disaster {
+            Disaster::NodeLoss => self.lose(&[victim]),
+            Disaster::MajorityLoss => self.lose(&victims[..victims.len() / 2 + 1]),
+            Disaster::RegionLoss => {
+                victims.retain(|node| regions[*node] == regions[victim]);
+                self.lose(&victims);
+            }
+            Disaster::StaleSurvivor => self.recover_through_stale_node(&victims),
+            Disaster::Wipe | Disaster::Restore => {
+                self.simulation.crash(victim);
+                // The user accepts the loss of a write whose only copy is wiped.
+                let nodes = self.simulation.running_nodes();
+                let intact =
+                    Vec::from_iter(nodes.iter().filter(|it| it.read_eligibility.is_eligible()));
+                self.writes.retain(|write| {
+                    write.has_no_copy
+                        || intact.iter().any(|it| it.store.read(&write.key).unwrap().is_some())
+                });
+                let storage = &mut self.simulation.machines[victim].storage;
+                match self.snapshots.get(&victim).filter(|_| disaster == Disaster::Restore) {
+                    Some(snapshot) => *storage = snapshot.snapshot(),
+                    None => storage.disk = Arc::default(),
+                }
+                self.full.remove(&victim);
+                self.simulation.restart(victim);
+            }
+            // Without a spare machine, only a larger region can do without a node.
+            Disaster::FullDisk
+                if self.full.is_empty()
+                    && victims.iter().filter(|node| regions[**node] == regions[victim]).count()
+                        > 3 =>
+            {
+                self.simulation.machines[victim].storage.disk.set_full(true);
+                self.full.insert(victim);
+            }
+            Disaster::FullDisk => {}
+        }
+    }
+
+    /// Stops `nodes` permanently.
+    fn lose(&mut self, nodes: &[usize]) {
+        nodes.iter().for_each(|node| self.simulation.crash(*node));
+        self.responder.lost.extend(nodes);
+        let survivors = self.simulation.running_nodes();
+        for write in &mut self.writes {
+            // A node that lost data may quarantine its copy, and a plan does not count it.
+            let mut intact =
+                survivors.iter().filter(|node| node.read_eligibility.covers(&write.key));
+            write.has_no_copy |= intact.all(|node| node.store.read(&write.key).unwrap().is_none());
+        }
+    }
+
+    fn recover_through_stale_node(&mut self, victims: &[usize]) {
+        // A transition in progress would be a change that moves data.
+        self.recover();
+        let victims =
+            Vec::from_iter(self.list_victims().into_iter().filter(|it| victims.contains(it)));
+        let [returning, lost @ ..] = &victims[..] else { return };
+        if lost.is_empty()
+            || !self.responder.lost.is_subset(&self.list_removed())
+            || !self.full.is_empty()
+        {
+            return;
+        }
+        self.simulation.crash(SURVIVOR);
+        let r = self.simulation.node(*returning).cluster().unwrap().keyspace("").unwrap().r;
+        let set = SetKeyspace {
+            name: "default".into(),
+            r: Some(if r == 1 { 2 } else { 1 }),
+            ..Default::default()
+        };
+        let outcome =
+            self.simulation.apply_via(*returning, vec![wrap(Change::SetKeyspace(set))], &[]);
+        time::sleep(Duration::from_millis(self.rng.pick(&[0, 3000])));
+        self.simulation.isolate(&[SURVIVOR]);
+        self.simulation.restart(SURVIVOR);
+        self.write_keys(*returning);
+        self.lose(lost);
+        self.simulation.crash(*returning);
+        self.simulation.network.heal();
+        let until_ms = now_ms() + RECOVERY_MS;
+        while !self.responder.follow_advice(&self.simulation, SURVIVOR) {
+            if now_ms() > until_ms {
+                report::fail("recoverability", "the stale node does not accept a forced recovery");
+            }
+            time::sleep(Duration::from_secs(5));
+        }
+        if outcome.is_ok() {
+            Milestone::AbandonedBranch.reach();
+        }
+        self.simulation.restart(*returning);
+        self.recover();
+    }
+
+    fn list_removed(&self) -> BTreeSet<usize> {
+        let layout = Arc::clone(&self.simulation.node(SURVIVOR).cluster().unwrap().layout);
+        let nodes = 0..self.simulation.machines.len();
+        nodes.filter(|node| layout.member_named(&name_of(*node)).is_none()).collect()
+    }
+
+    /// Follows the advice until the cluster serves requests, and then checks the keys.
+    fn recover(&mut self) {
+        let until_ms = now_ms() + RECOVERY_MS;
+        loop {
+            time::sleep(Duration::from_secs(6));
+            if self.responder.follow_advice(&self.simulation, SURVIVOR) {
+                continue;
+            }
+            match self.check_service().and_then(|()| self.check_keys()) {
+                Ok(()) => return,
+                Err(problem) if now_ms() < until_ms => report::log(format_args!("{problem}")),
+                Err(problem) => {
+                    let view = self.simulation.view(SURVIVOR);
+                    let stuck = Vec::from_iter(
+                        self.simulation.list_ops(SURVIVOR).into_iter().flat_map(|op| op.stuck),
+                    );
+                    report::fail(
+                        "recoverability",
+                        format!("{problem}; {:?}; {stuck:?}", view.verdict),
+                    );
+                }
+            }
+        }
+    }
+
+    fn check_service(&self) -> Result<(), String> {
+        let cluster = self.simulation.node(SURVIVOR).cluster().unwrap();
+        for index in self.list_victims().into_iter().chain([SURVIVOR]) {
+            let (node, name) = (self.simulation.node(index), name_of(index));
+            if !node.cluster().is_ok_and(|own| own.layout.id() == cluster.layout.id()) {
+                return Err(format!("{name} has not rejoined"));
+            }
+            if !node.read_eligibility.is_eligible() {
+                return Err(format!("{name} has not recovered its data"));
+            }
+        }
+        let has_exited = |member: &&kvd_core::placement::layout::Member| {
+            let index = member.name[1..].parse::<usize>().unwrap() - 1;
+            !self.responder.lost.contains(&index)
+                && self.simulation.machines[index].running().is_none()
+        };
+        if let Some(member) = cluster.layout.members().iter().find(has_exited) {
+            report::fail("node liveness", format!("{} has exited", member.name));
+        }
+        let view = self.simulation.view(SURVIVOR);
+        if view.verdict.unwrap().level() == Level::Critical || !view.ops.is_empty() {
+            return Err("the cluster is critical, or an operation is in progress".into());
+        }
+        for keyspace in cluster.layout.keyspaces().values() {
+            for number in 0..KEYS_PER_ROUND {
+                let key = format!("probe{}-{number}/", now_ms());
+                let put = self.simulation.put(SURVIVOR, &keyspace.name, &key, None);
+                put.map_err(|status| {
+                    format!("a put to {} failed: {}", keyspace.name, status.message())
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a key is missing only if a plan announced the loss of its only copies.
+    fn check_keys(&mut self) -> Result<(), String> {
+        let layout = Arc::clone(&self.simulation.node(SURVIVOR).cluster().unwrap().layout);
+        let mut lost = BTreeMap::<&str, BTreeSet<u32>>::new();
+        for Write { keyspace, name, key, has_no_copy } in &self.writes {
+            match self.simulation.exists(SURVIVOR, keyspace, name, None) {
+                Ok(true) => {}
+                Ok(false) if *has_no_copy => {
+                    _ = lost.entry(keyspace).or_default().insert(layout.partition_of(key.token()))
+                }
+                outcome => {
+                    return Err(format!("the get of {keyspace} {name} returned {outcome:?}"));
+                }
+            }
+        }
+        // A lost node that is still a member has not been given up yet.
+        if self.responder.lost.is_subset(&self.list_removed()) {
+            for (keyspace, partitions) in lost {
+                let announced = self.responder.announced.get(keyspace).copied().unwrap_or(0);
+                if partitions.len() > announced as usize {
+                    let count = partitions.len();
+                    return Err(format!(
+                        "{count} partitions of {keyspace} lost keys, but the plans announced {announced}"
+                    ));
+                }
+                Milestone::AnnouncedLoss.reach();
+            }
+        }
+        Ok(())
+    }
+}
