@@ -1,7 +1,7 @@
 //! The checks before a client request runs: access control, keyspace limits and admission control.
 
 use super::caller::{get_credentials, get_session};
-use kvd_cluster::node::{Node, compute_deadline};
+use kvd_cluster::node::{Node, clock_monitor, compute_deadline};
 use kvd_core::admission::SMALL_BYTES_MAX;
 use kvd_core::placement::layout::Keyspace;
 use kvd_net::access::Permission;
@@ -61,6 +61,7 @@ pub(super) async fn admit<'a>(
         (credentials, session.map(|it| it.ip())),
     );
     session.inspect(|it| it.record_flow(flow));
+    clock_monitor::wait_until_checked(node).await;
     node.fence().admit_client().await.map_err(reject)?;
     node.duplicates.check_not_suspected().map_err(reject)?;
     node.admission.check_capacity(Some(flow)).map_err(reject)?;

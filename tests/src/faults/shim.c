@@ -6,6 +6,7 @@
 // KVD_SHIM_LYING_SYNC=1  makes syncs report success without doing anything
 // KVD_SHIM_CLOCK_S=N     shifts the wall clock forward by N seconds, or back if N is negative
 // KVD_SHIM_CLOCK_FILE=F  shifts it by the 64-bit number in file F instead, which may change at any time
+// KVD_SHIM_SUSPEND=1     shifts the monotonic clock back instead, so that it misses a pause as in a suspend
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <limits.h>
@@ -23,6 +24,7 @@ static char tear_part[64];
 static long tear_at;
 static atomic_long writes;
 static int lying_sync;
+static int suspend;
 static long clock_s;
 static volatile long *clock_offset = &clock_s;
 
@@ -30,6 +32,7 @@ __attribute__((constructor)) static void read_environment(void) {
     const char *tear = getenv("KVD_SHIM_TEAR");
     if (tear && sscanf(tear, "%63[^:]:%ld", tear_part, &tear_at) != 2) abort();
     lying_sync = getenv("KVD_SHIM_LYING_SYNC") != NULL;
+    suspend = getenv("KVD_SHIM_SUSPEND") != NULL;
     const char *seconds = getenv("KVD_SHIM_CLOCK_S");
     if (seconds) clock_s = atol(seconds);
     const char *file = getenv("KVD_SHIM_CLOCK_FILE");
@@ -75,6 +78,7 @@ int fsync(int fd) { return lying_sync ? 0 : (int)syscall(SYS_fsync, fd); }
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
     int failed = (int)syscall(SYS_clock_gettime, clock, now);
-    if (!failed && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) now->tv_sec += *clock_offset;
+    if (!failed && !suspend && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) now->tv_sec += *clock_offset;
+    if (!failed && suspend && clock == CLOCK_MONOTONIC) now->tv_sec -= *clock_offset;
     return failed;
 }

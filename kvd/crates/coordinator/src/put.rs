@@ -5,8 +5,8 @@ use super::stages::write;
 use super::write::{Arrival, ClientWrite, Origin, Precedence};
 use super::{get, register, value};
 use bytes::Bytes;
-use kvd_cluster::node::Node;
 use kvd_cluster::node::call_flow::forwarded_flow;
+use kvd_cluster::node::{Node, clock_monitor};
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
 use kvd_net::errors::{self, Failure};
@@ -151,6 +151,7 @@ pub async fn coordinate(
     interpreter: Arc<dyn Interpreter>,
     sent_at: Instant,
 ) -> Result<WriteReply, Failure> {
+    clock_monitor::wait_until_checked(node).await;
     let _admitted = node.admission.admit(forwarded_flow(Some(&call)))?;
     let generation = call.generation;
     let (request, precedence) = ClientWrite::accept_call(node, call, sent_at)?;

@@ -1,6 +1,7 @@
 //! The daemon's only source of time and randomness. Protocol logic does not call this module, and
 //! instead receives times and random values as arguments.
 
+use crate::platform;
 use crate::simulation::Process;
 use std::cell::RefCell;
 use std::sync::LazyLock;
@@ -54,6 +55,13 @@ fn with_wall_clock_base<T>(access: impl FnOnce(&AtomicU64) -> T) -> T {
 /// Returns the monotonic clock time in microseconds since an arbitrary origin.
 pub fn monotonic_us() -> u64 {
     FIRST_TICK.elapsed().as_micros() as u64
+}
+
+/// Returns a counter that grows by the time that [`monotonic_us`] misses while the host is suspended,
+/// if the operating system reports it. A virtual machine may not notice that its hypervisor paused it.
+pub fn suspended_us() -> u64 {
+    let uptime = platform::host_uptime().filter(|_| Process::current().is_none());
+    uptime.map_or(0, |uptime| (uptime.as_micros() as u64).saturating_sub(monotonic_us()))
 }
 
 /// Returns the time of the operating system's clock, which can differ from [`now_ms`].

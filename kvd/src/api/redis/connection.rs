@@ -4,6 +4,7 @@ use super::backend::NodeBackend;
 use super::failures::to_write_error;
 use crate::api::daemon::Daemon;
 use bytes::{Buf, BytesMut};
+use kvd_cluster::node::clock_monitor;
 use kvd_net::listener::memory::{BufferLease, ClientMemory};
 use kvd_net::listener::redis::RedisConnection;
 use kvd_net::listener::session::{Exemption, GuardedStream, Session};
@@ -94,6 +95,8 @@ impl Connection {
         loop {
             let mut has_replied = false;
             while !self.session.is_closed() && self.session.decode(&mut self.input) {
+                // Commands such as `EXPIREAT` read the time before they reach the request path.
+                clock_monitor::wait_until_checked(&daemon.node).await;
                 self.execute().await;
                 self.flush().await?;
                 has_replied = true;

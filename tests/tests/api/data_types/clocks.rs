@@ -4,11 +4,14 @@ use super::fixture::{
     CheckedResponse, HOUR_MS, KeyHandle, SINGLE_REPLICA_QUORUM, create_keyspace, now_ms,
     ttl_header, wait_until_ready,
 };
+use rustix::process::Signal;
 use std::process::Command;
+use std::time::Duration;
 use tempfile::TempDir;
 use tests::eventually;
 use tests::faults::Shim;
 use tests::process::{Cluster, binary_path, run, run_ok, to_string_lossy};
+use tests::redis::{RedisClient, create_database, enable_redis};
 use tests::topology::{wait_until_all_up, wait_until_healed};
 
 const DAY_S: i64 = 86_400;
@@ -104,6 +107,57 @@ fn wrong_clock_is_reported_and_not_used() {
     shim.set_clock_offset(0);
     wait_for_status(&cluster, &["OK"]);
     check_all_writes(&cluster, "isolated");
+}
+
+/// Moving the wall clock of every node at once is how a suspend of their host looks to them.
+#[test(needs(PRELOAD))]
+fn first_requests_after_a_suspend_use_the_new_time() {
+    let dir = TempDir::new().unwrap();
+    let shim = Shim::build(dir.path());
+    let cluster = wait_until_ready(Cluster::start_with(4, |node| {
+        enable_redis(node);
+        node.env.extend(shim.adjustable_clock_env());
+    }));
+    create_database(&cluster, 0, "--conflicts newest --mode strict", "");
+    create_database(&cluster, 1, "--mode linearizable", "");
+    let mut clients = Vec::from_iter(cluster.nodes.iter().map(|it| RedisClient::select(it, 0)));
+    let mut locks = RedisClient::select(&cluster.nodes[0], 1);
+    locks.check("SET lock owner EX 600", "OK");
+    // Each node is the first to receive a request once. It forwards the keys that it does not store.
+    for (hours, client) in (1..).zip(&mut clients) {
+        client.check("SET old v EX 600", "OK");
+        let resumed_ms = now_ms() + hours * HOUR_MS;
+        shim.set_clock_offset(hours as i64 * 3600);
+        for key in 0..16 {
+            client.check(&format!("SET {key} v EX 600"), "OK");
+            let expiry_ms: u64 = client.run(&format!("PEXPIRETIME {key}")).parse().unwrap();
+            assert!(expiry_ms + ERROR_MS > resumed_ms + 600_000, "{key} after {hours}h");
+        }
+        client.check("GET old", "(nil)");
+    }
+    // Only the monotonic clock counts toward a lease.
+    locks.check("SET lock thief NX", "(nil)");
+    locks.check("GET lock", "owner");
+}
+
+#[test(needs(PRELOAD))]
+fn isolated_node_uses_the_suspend_time_that_the_kernel_reports() {
+    let dir = TempDir::new().unwrap();
+    let shim = Shim::build(dir.path());
+    let mut cluster = wait_until_ready(Cluster::start_with(3, |node| {
+        node.env.extend(shim.adjustable_clock_env());
+        node.env.push(("KVD_SHIM_SUSPEND", "1".into()));
+    }));
+    create_keyspace(&cluster, "plain", SINGLE_REPLICA_QUORUM);
+    cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
+    cluster.wait_until_up(0, &["n1"]);
+    cluster.nodes[0].signal(Signal::STOP);
+    // The pause must exceed the time that the monotonic clock misses, or that clock would run backward.
+    std::thread::sleep(Duration::from_secs(6));
+    shim.set_clock_offset(5);
+    cluster.nodes[0].signal(Signal::CONT);
+    let key = KeyHandle::new(&cluster, "plain", "k");
+    check_ttl(&key, 1, |ttl| key.put(0, "v", &[ttl_header(ttl)]));
 }
 
 /// A single node cannot detect that its clock is wrong, so it stores the wrong times.

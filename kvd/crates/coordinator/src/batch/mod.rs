@@ -11,7 +11,7 @@ mod writes;
 use crate::response::ReadPurpose;
 use crate::write::ClientWrite;
 use kvd_cluster::node::call_flow::forwarded_flow;
-use kvd_cluster::node::{Node, compute_deadline};
+use kvd_cluster::node::{Node, clock_monitor, compute_deadline};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::window::WriteWindow;
 use kvd_runtime::task::boxed;
@@ -85,6 +85,7 @@ impl BatchExecutor {
         sent_at: Instant,
     ) -> Result<answer::Body, Failure> {
         check_batch_size(call.writes.len())?;
+        clock_monitor::wait_until_checked(&self.node).await;
         let _admitted = self.node.admission.admit(forwarded_flow(call.writes.first()))?;
         let mut items = Vec::with_capacity(call.writes.len());
         for (index, write) in call.writes.into_iter().enumerate() {

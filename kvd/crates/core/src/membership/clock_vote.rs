@@ -1,12 +1,14 @@
 //! Decides whether a node may use its system clock.
 //!
 //! The **reference** is the time on which a majority of the system clocks agree. Without a majority,
-//! it is the time that the node last verified or, failing that, the time that its peers verified. A
-//! node uses its system clock unless that is more than [`TOLERANCE_MS`] from the reference. Only
+//! it is the time that the peers verified if the system clock confirms that time, as after a
+//! suspend. Otherwise, it is the time that the node last verified or, failing that, the peers' time.
+//! A node uses its system clock unless that is more than [`TOLERANCE_MS`] from the reference. Only
 //! system clocks vote, so correcting a majority of them always corrects the cluster.
 //!
 //! A clock is represented by its **base**: its reading in Unix microseconds, minus the local
-//! monotonic clock. A base stays constant while time passes, and changes when the clock is stepped.
+//! monotonic clock. A base stays constant while time passes, and changes when the clock is stepped or
+//! the host is suspended.
 
 /// The maximum difference between two clocks that agree. A node whose system clock is further from
 /// the reference uses the reference instead.
@@ -41,11 +43,10 @@ pub struct ClockDecision {
 /// Chooses a node's time. `peers` holds the recent readings, and `expected` is the number of peers
 /// that would respond if all were reachable.
 pub fn decide(own: Clocks, peers: &[Clocks], expected: usize) -> ClockDecision {
-    let votes = peers.iter().map(|it| it.system).chain([own.system]).collect();
-    let majority = find_majority(votes, expected.max(peers.len()) + 1);
-    let reference = majority
-        .or(own.verified)
-        .or_else(|| find_median(&mut Vec::from_iter(peers.iter().filter_map(|it| it.verified))));
+    let majority = find_majority(own, peers, expected);
+    let of_peers = find_median(&mut Vec::from_iter(peers.iter().filter_map(|it| it.verified)));
+    let reference =
+        majority.or(of_peers.filter(|base| agree(*base, own.system))).or(own.verified).or(of_peers);
     let offset_from = |base: u64| own.system.wrapping_sub(base) as i64 / 1000;
     if let Some(reference) = reference.filter(|it| !agree(*it, own.system)) {
         // The node's own time is steadier than a measurement over the network.
@@ -65,11 +66,19 @@ pub fn decide(own: Clocks, peers: &[Clocks], expected: usize) -> ClockDecision {
     }
 }
 
-fn agree(one: u64, other: u64) -> bool {
+/// Returns whether the readings of the remaining peers could not change the result of [`decide`].
+pub fn is_conclusive(own: Clocks, peers: &[Clocks], expected: usize) -> bool {
+    peers.len() >= expected || find_majority(own, peers, expected).is_some()
+}
+
+/// Returns whether two bases are within the tolerance of each other.
+pub fn agree(one: u64, other: u64) -> bool {
     one.abs_diff(other) <= TOLERANCE_MS * 1000
 }
 
-fn find_majority(mut votes: Vec<u64>, voters: usize) -> Option<u64> {
+fn find_majority(own: Clocks, peers: &[Clocks], expected: usize) -> Option<u64> {
+    let mut votes = Vec::from_iter(peers.iter().chain([&own]).map(|clocks| clocks.system));
+    let voters = expected.max(peers.len()) + 1;
     let median = find_median(&mut votes)?;
     (2 * votes.iter().filter(|it| agree(**it, median)).count() > voters).then_some(median)
 }
@@ -89,6 +98,7 @@ mod tests {
         const WRONG: u64 = RIGHT + 60_000_000;
         let new = |system| Clocks { system, verified: None };
         let old = |system| Clocks { system, verified: Some(RIGHT) };
+        let resumed = Clocks { system: RIGHT, verified: Some(RIGHT - 60_000_000) };
         for (case, own, peers, expected, verified, offset_ms) in [
             ("outvoted", new(WRONG), vec![new(RIGHT); 2], 2, Some(RIGHT), 60_000),
             ("one verified peer", new(WRONG), vec![old(RIGHT)], 4, Some(RIGHT), 60_000),
@@ -96,6 +106,7 @@ mod tests {
             ("started in isolation", new(WRONG), vec![], 2, None, 0),
             ("wrong minority", old(RIGHT), vec![new(WRONG); 2], 4, Some(RIGHT), 0),
             ("majority stepped", old(WRONG), vec![old(WRONG)], 2, Some(WRONG), 0),
+            ("resumed in a minority", resumed, vec![old(RIGHT)], 4, Some(RIGHT), 0),
             ("tie", new(RIGHT), vec![new(WRONG)], 1, None, -60_000),
             ("only node", old(WRONG), vec![], 0, Some(WRONG), 0),
         ] {

@@ -4,6 +4,7 @@
 use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate, fcntl_getfl, fcntl_setfl};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use rustix::process::{getpriority_process, setpriority_process};
+use rustix::time::{ClockId, clock_gettime};
 use std::fs::{DirEntry, File, read_dir, read_to_string};
 use std::io::{self, IoSliceMut};
 use std::num::NonZero;
@@ -21,6 +22,11 @@ use thread_priority::{
 
 /// The name of this platform implementation, as shown in log messages.
 pub const NAME: &str = "linux";
+
+/// Returns the time since the host booted, including the time for which it was suspended.
+pub fn host_uptime() -> Option<Duration> {
+    clock_gettime(ClockId::Boottime).try_into().ok()
+}
 
 /// Disables readahead for a file on a best-effort basis.
 ///

@@ -20,9 +20,9 @@ use linux as selected;
 use portable as selected;
 
 pub use selected::{
-    NAME, allocate, busy_time, disable_readahead, evict_cached, memory_limit_bytes, open_files,
-    prefetch, read_cached, resident_bytes, send_to_abstract_socket, set_batch_scheduling,
-    set_thread_niceness, write_zeros_direct,
+    NAME, allocate, busy_time, disable_readahead, evict_cached, host_uptime, memory_limit_bytes,
+    open_files, prefetch, read_cached, resident_bytes, send_to_abstract_socket,
+    set_batch_scheduling, set_thread_niceness, write_zeros_direct,
 };
 
 use rustix::time::{ClockId, clock_gettime};

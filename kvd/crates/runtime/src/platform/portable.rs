@@ -13,6 +13,11 @@ use std::time::Duration;
 /// The name of this platform implementation, as shown in log messages.
 pub const NAME: &str = "portable";
 
+/// Always returns `None`, because POSIX has no monotonic clock that is certain to count a suspend.
+pub fn host_uptime() -> Option<Duration> {
+    None
+}
+
 /// Does nothing. The file keeps the system's default readahead setting.
 pub fn disable_readahead(_file: &File) {}
 

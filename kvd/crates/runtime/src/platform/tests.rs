@@ -84,6 +84,7 @@ macro_rules! contract_tests {
 
             #[test]
             fn statistics_are_plausible_or_absent() {
+                assert!(host_uptime().is_none_or(|uptime| !uptime.is_zero()));
                 assert!(busy_time().is_some());
                 assert!(resident_bytes().is_none_or(|bytes| (1 << 16..1 << 34).contains(&bytes)));
                 assert!(open_files().is_none_or(|files| files >= 3));
