@@ -5,10 +5,11 @@ use futures_util::future::join_all;
 use proto::v1::{ErrorCode, GetManyRequest, GetRequest, PutRequest, get_outcome};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use std::fs;
+use tests::eventually;
 use tests::http::send_request;
 use tests::process::{Cluster, read_memory_usage_kib, run_ok};
 use tests::random_bytes;
-use tests::redis::{RedisClient, create_database, enable_redis};
+use tests::redis::{RedisClient, Reply, create_database, enable_redis, encode_command};
 use tests::topology::{extract_error_code, wait_until_all_up};
 
 const MIB: usize = 1 << 20;
@@ -161,6 +162,93 @@ fn small_writes_next_to_a_large_sibling_share_the_budget() {
         let results = cluster.block_on(join_all((0..80).map(put)));
         assert!(results.iter().all(|it| matches!(it, Ok(()) | Err(ErrorCode::Overloaded))));
         assert!(results.contains(&Ok(())));
+    });
+}
+
+/// Sends `commands` in one pipeline, and checks the length of each reply as it arrives.
+fn check_reply_lengths(client: &mut RedisClient, commands: &[String], lengths: &[usize]) {
+    let encode = |command: &String| encode_command(&Vec::from_iter(command.split(' ')));
+    client.send_raw(&commands.iter().flat_map(encode).collect::<Vec<u8>>()).unwrap();
+    for (command, length) in commands.iter().zip(lengths.iter().cycle()) {
+        let reply = client.receive().expect("the connection was closed");
+        assert!(!matches!(reply, Reply::Error(_)), "{command}: {reply:?}");
+        assert_eq!(reply.text().len(), *length, "{command}");
+    }
+}
+
+#[test(long, needs(PROCFS))]
+fn pipelined_redis_commands_wait_for_the_memory_of_their_replies() {
+    const KEYS: usize = 200;
+    let cluster = start_cluster(1);
+    create_database(&cluster, 0, "--mode linearizable --n 1", "--concurrent-keys");
+    create_database(&cluster, 1, "--conflicts newest --n 1", "");
+    for (number, keys) in [(0, KEYS), (1, 20)] {
+        let keyspace = format!("db{number}");
+        (0..keys).for_each(|key| put(&cluster, &keyspace, &key.to_string(), vec![b'x'; 3 * MIB]));
+    }
+    run_with_memory_cap(&cluster, || {
+        for (number, keys) in [(0, KEYS), (1, 20)] {
+            let mut client = RedisClient::select(&cluster.nodes[0], number);
+            for (command, length) in
+                [("GETEX # EX 600", 3 * MIB), ("GET #", 3 * MIB), ("GETRANGE # 0 9", 10)]
+            {
+                let commands = (0..keys).map(|key| command.replace('#', &key.to_string()));
+                check_reply_lengths(&mut client, &Vec::from_iter(commands), &[length]);
+            }
+        }
+    });
+}
+
+/// A command that is repeated for lack of memory must take effect once, and in order for its key.
+#[test]
+fn deferred_redis_commands_keep_their_order() {
+    let cluster = start_cluster(2);
+    let flags = "--concurrent-keys --scripts --non-atomic-multi";
+    create_database(&cluster, 0, "--mode linearizable --n 2", flags);
+    let mut client = RedisClient::select(&cluster.nodes[0], 0);
+    let script = "return string.rep('x', 3000000 + redis.call('incr', KEYS[1]))";
+    let digest = client.call(&["SCRIPT", "LOAD", script]).text();
+    let increment = |key| format!("EVALSHA {digest} 1 {key}");
+    let commands = (0..8).flat_map(|key| {
+        [increment(key), format!("INCRBY {key} 10"), increment(key), format!("GETDEL {key}")]
+    });
+    check_reply_lengths(&mut client, &Vec::from_iter(commands), &[3_000_001, 2, 3_000_012, 2]);
+
+    client.check("MULTI", "OK");
+    (0..4).for_each(|key| client.check(&increment(key), "QUEUED"));
+    let replies = client.call(&["EXEC"]).into_items();
+    assert_eq!(Vec::from_iter(replies.iter().map(|it| it.text().len())), [3_000_001; 4]);
+    client.check("MGET 0 1 2 3", "[1, 1, 1, 1]");
+}
+
+#[test(long, needs(PROCFS))]
+fn redis_clients_that_never_read_cannot_hold_the_budget() {
+    let cluster = start_cluster(1);
+    let node = &cluster.nodes[0];
+    create_database(&cluster, 0, "--mode linearizable --n 1", "--scripts");
+    put(&cluster, "db0", "medium", vec![b'x'; MIB]);
+    put(&cluster, "db0", "large", vec![b'x'; 6 * MIB]);
+    let script = "redis.call('incr', KEYS[1]) return string.rep(string.rep('x', 1024), 7 * 1024)";
+    let closed = || node.log().matches("the client is not reading its replies").count();
+    run_with_memory_cap(&cluster, || {
+        let stall = |key: usize| {
+            let mut client = RedisClient::select(node, 0);
+            let command = encode_command(&["EVAL", script, "1", &key.to_string()]);
+            client.send_raw(&command.repeat(4)).unwrap();
+            client
+        };
+        let mut client = RedisClient::select(node, 0);
+        let _first = Vec::from_iter((0..6).map(stall));
+        eventually("a script to run", || (client.run("GET 0") != "(nil)").then_some(()));
+        // This reply needs the memory of the clients that do not read.
+        check_reply_lengths(&mut client, &["GET large".into()], &[6 * MIB]);
+
+        let (_others, before) = (Vec::from_iter((6..80).map(stall)), closed());
+        eventually("more clients to be disconnected", || {
+            check_reply_lengths(&mut client, &["GET medium".into()], &[MIB]);
+            put(&cluster, "db0", "written", vec![b'x'; MIB]);
+            (closed() > before + 4).then_some(())
+        });
     });
 }
 

@@ -139,9 +139,6 @@ pub trait Backend: Send + Sync {
     /// Returns the mapping of a database number, or `None` if it is not mapped.
     fn database(&self, number: u8) -> Result<Option<Database>, Error>;
 
-    /// Charges `bytes` to the client's memory until the pending replies have been sent.
-    fn reserve_reply(&self, bytes: usize) -> Result<(), Error>;
-
     /// Charges `bytes` to the client's memory until the returned guard is dropped.
     fn reserve_value(&self, bytes: usize) -> Result<impl Send, Error>;
 

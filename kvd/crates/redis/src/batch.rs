@@ -27,30 +27,35 @@ type Pipelined<'a> = (&'a Bytes, &'a Operation, Route);
 
 impl<B: Backend> Executor<'_, B> {
     /// Executes commands from the front of a last-write-wins pipeline together, and returns their
-    /// replies. Returns no replies if there is nothing to batch.
+    /// results. Returns no results if there is nothing to batch.
     ///
     /// A linearizable database cannot use this, because its clients can observe the order of
     /// commands on different keys.
-    pub(crate) async fn run_pipeline(&self, queue: &VecDeque<Command>) -> Vec<Reply> {
+    pub(crate) async fn run_pipeline(
+        &self,
+        queue: &VecDeque<Command>,
+    ) -> Vec<Result<Reply, Error>> {
         let mut batch = self.select_independent_commands(queue);
         if batch.len() < 2 {
             return Vec::new();
         }
         // Reads run first, because the batch may end early to bound its memory.
         let is_read = |it: &&Pipelined<'_>| it.2 == Route::BatchedRead;
-        let keys: Vec<Bytes> = batch.iter().filter(is_read).map(|it| it.0.clone()).collect();
-        let entries = match keys.is_empty() {
-            true => Vec::new(),
-            false => {
-                let entries = self.backend.read_many(&self.database, &keys).await;
-                entries.unwrap_or_else(|error| vec![Err(error); keys.len()])
+        let mut read = self.read_batch(&batch).await;
+        if let Err(Error { kind: ErrorKind::ReplyMemory(bytes), .. }) = read {
+            // Memory from the queue must not be held by replies that follow a deferred write.
+            batch.truncate(batch.iter().take_while(is_read).count());
+            if batch.is_empty() {
+                return Vec::new();
             }
-        };
-        let unread = batch.iter().enumerate().filter(|(_, it)| is_read(it)).nth(entries.len());
+            read = match self.memory.wait_for(bytes).await {
+                Ok(()) => self.memory.run(|| self.read_batch(&batch)).await,
+                Err(error) => Err(error),
+            };
+        }
+        let read = read.unwrap_or_else(|error| vec![Err(error)]);
+        let unread = batch.iter().enumerate().filter(|(_, it)| is_read(it)).nth(read.len());
         batch.truncate(unread.map_or(usize::MAX, |(index, _)| index));
-        // Unlike the entries, the replies are charged to the client while the writes run.
-        let reads = batch.iter().filter(is_read).zip(entries);
-        let read = Vec::from_iter(reads.map(|(it, entry)| self.reply_to_read(&entry?, it.1)));
 
         let (mut sets, mut others) = (Vec::new(), Vec::new());
         for (key, operation, route) in batch.iter().copied() {
@@ -68,7 +73,26 @@ impl<B: Backend> Executor<'_, B> {
             Route::BatchedWrite => Some(written.next()?.map(|()| Reply::OK)),
             Route::Individual => others.next(),
         });
-        results.map(|result| result.unwrap_or_else(Reply::from)).collect()
+        results.collect()
+    }
+
+    /// Returns the results of as many of the reads in `batch` as fit in one request. Fails if there is
+    /// not enough memory for all of these replies.
+    async fn read_batch(
+        &self,
+        batch: &[Pipelined<'_>],
+    ) -> Result<Vec<Result<Reply, Error>>, Error> {
+        let reads = || batch.iter().filter(|it| it.2 == Route::BatchedRead);
+        let keys = Vec::from_iter(reads().map(|it| it.0.clone()));
+        if keys.is_empty() {
+            return Ok(Vec::new());
+        }
+        let entries = self.backend.read_many(&self.database, &keys).await;
+        let entries = entries.unwrap_or_else(|error| vec![Err(error); keys.len()]);
+        let results = reads().zip(entries).map(|(it, entry)| self.build_read_reply(&entry?, it.1));
+        let results = Vec::from_iter(results);
+        self.memory.reserve(results.iter().flatten().map(Reply::size).sum())?;
+        Ok(results)
     }
 
     /// Returns the longest prefix of the queue in which no command depends on an earlier one.
@@ -138,7 +162,7 @@ impl<B: Backend> Executor<'_, B> {
         let replies = match &items[0].1 {
             Operation::Set(_) => self.set_keys(items).await?,
             Operation::Delete => self.delete_keys(items).await?,
-            operation => self.read_keys(items, operation).await?,
+            operation => self.memory.run(|| self.read_keys(items, operation)).await?,
         };
         Ok(combine.apply(replies))
     }
@@ -152,7 +176,8 @@ impl<B: Backend> Executor<'_, B> {
         let (mut replies, mut bytes) = (Vec::with_capacity(keys.len()), 0);
         while replies.len() < keys.len() {
             for entry in self.backend.read_many(&self.database, &keys[replies.len()..]).await? {
-                let reply = self.reply_to_read(&entry?, operation)?;
+                let reply = self.build_read_reply(&entry?, operation)?;
+                self.memory.reserve(reply.size())?;
                 bytes += reply.size();
                 check_reply_size(bytes)?;
                 replies.push(reply);

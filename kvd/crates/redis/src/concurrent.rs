@@ -23,13 +23,38 @@ pub(crate) enum Job {
     Transaction(Transaction),
 }
 
+/// A command that has left the session's queue, but whose reply has not been sent.
+pub(crate) enum Pending {
+    Done(Result<Reply, Error>),
+    /// The job lacked memory, or follows such a job for its key. It must run on its own.
+    Deferred(Option<Bytes>, Job),
+}
+
 /// Consecutive commands of a pipeline. Each one is stored with its position.
 #[derive(Default)]
 pub(crate) struct ConcurrentBatch {
     jobs: BTreeMap<Option<Bytes>, Vec<(usize, Job)>>,
-    results: Vec<(usize, Result<Reply, Error>)>,
+    results: Vec<(usize, Pending)>,
     length: usize,
     is_full: bool,
+}
+
+impl Job {
+    pub(crate) async fn run(
+        &self,
+        executor: &Executor<'_, impl Backend>,
+        key: Option<&Bytes>,
+    ) -> Result<Reply, Error> {
+        match (key, self) {
+            (Some(key), Self::Step(Step::Operation(operation))) => {
+                executor.run(key, operation).await
+            }
+            (key, Self::Step(step)) => executor.run_step(key, step.clone()).await,
+            (_, Self::Transaction(transaction)) => {
+                executor.exec(transaction, &Watches::default()).await
+            }
+        }
+    }
 }
 
 impl ConcurrentBatch {
@@ -39,7 +64,7 @@ impl ConcurrentBatch {
 
     /// Adds a command that has already been executed or rejected.
     pub(crate) fn push_result(&mut self, result: Result<Reply, Error>) {
-        self.results.push((self.length, result));
+        self.results.push((self.length, Pending::Done(result)));
         self.length += 1;
     }
 
@@ -50,10 +75,7 @@ impl ConcurrentBatch {
         self.is_full = jobs.len() == JOBS_PER_KEY_MAX || self.jobs.len() == KEYS_MAX;
     }
 
-    pub(crate) async fn run(
-        mut self,
-        executor: &Executor<'_, impl Backend>,
-    ) -> Vec<Result<Reply, Error>> {
+    pub(crate) async fn run(mut self, executor: &Executor<'_, impl Backend>) -> Vec<Pending> {
         let running = Vec::from_iter(
             self.jobs.into_iter().map(|(key, jobs)| Box::pin(run_in_order(executor, key, jobs))),
         );
@@ -67,19 +89,19 @@ async fn run_in_order(
     executor: &Executor<'_, impl Backend>,
     key: Option<Bytes>,
     jobs: Vec<(usize, Job)>,
-) -> Vec<(usize, Result<Reply, Error>)> {
+) -> Vec<(usize, Pending)> {
     let mut results = Vec::with_capacity(jobs.len());
+    let mut is_deferred = false;
     for (position, job) in jobs {
-        let result = match (key.as_ref(), job) {
-            (Some(key), Job::Step(Step::Operation(operation))) => {
-                executor.run(key, &operation).await
+        if !is_deferred {
+            let result = job.run(executor, key.as_ref()).await;
+            is_deferred = result.as_ref().is_err_and(Error::lacks_memory);
+            if !is_deferred {
+                results.push((position, Pending::Done(result)));
+                continue;
             }
-            (key, Job::Step(step)) => executor.run_step(key, step).await,
-            (_, Job::Transaction(transaction)) => {
-                executor.exec(transaction, Watches::default()).await
-            }
-        };
-        results.push((position, result));
+        }
+        results.push((position, Pending::Deferred(key.clone(), job)));
     }
     results
 }

@@ -44,6 +44,10 @@ pub enum ErrorKind {
     Unsupported,
     /// The key has a different type than the command requires.
     WrongType,
+    /// The replies need this many bytes, which are not reserved. The session waits for them.
+    ReplyMemory(usize),
+    /// Too many large values were being read. A command in a batch is repeated on its own.
+    ReadMemory,
 }
 
 impl Error {
@@ -59,6 +63,15 @@ impl Error {
 
     pub(crate) fn unsupported(message: String) -> Self {
         Self::new(ErrorKind::Unsupported, message)
+    }
+
+    pub(crate) fn reply_memory(bytes: usize) -> Self {
+        Self::new(ErrorKind::ReplyMemory(bytes), "no memory is available for the reply")
+    }
+
+    /// Returns whether the command had no effect, and may find enough memory if it runs on its own.
+    pub(crate) fn lacks_memory(&self) -> bool {
+        matches!(self.kind, ErrorKind::ReplyMemory(_) | ErrorKind::ReadMemory)
     }
 
     pub(crate) fn wrong_type() -> Self {
@@ -104,7 +117,7 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let code = match self.kind {
             ErrorKind::Invalid | ErrorKind::Unsupported => "ERR",
-            ErrorKind::TryAgain => "TRYAGAIN",
+            ErrorKind::TryAgain | ErrorKind::ReplyMemory(_) | ErrorKind::ReadMemory => "TRYAGAIN",
             ErrorKind::WrongType => "WRONGTYPE",
             ErrorKind::OutOfMemory => "OOM",
             ErrorKind::OutcomeUnknown => "OUTCOMEUNKNOWN",

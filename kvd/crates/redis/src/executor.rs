@@ -6,10 +6,11 @@
 
 use crate::backend::{Backend, Condition, Database, EncodedProgram, Entry};
 use crate::error::{Error, ErrorKind};
+use crate::memory::ReplyMemory;
 use crate::number::add_integer;
 use crate::operation::{ExpireFlags, Operation, SetCondition};
 use crate::program::{self, Committed, Program, ProgramReply, Step, Watched};
-use crate::reply::Reply;
+use crate::reply::{Reply, check_reply_size};
 use crate::script::QUEUE_TIME_MAX;
 use crate::server::Server;
 use crate::slot::{Change, Slot};
@@ -19,10 +20,14 @@ use kvd_runtime::clock;
 /// The number of times that a command is attempted if its key changes between a read and a write.
 pub(crate) const ATTEMPTS_MAX: usize = 16;
 
+/// The memory that is reserved for the reply of a program before its size is known, in bytes.
+const PROGRAM_REPLY_BYTES_MIN: usize = 4096;
+
 /// Executes commands in one database, on behalf of one connection.
 pub(crate) struct Executor<'a, B> {
     pub(crate) backend: &'a B,
     pub(crate) server: &'a Server,
+    pub(crate) memory: &'a ReplyMemory,
     pub(crate) database: Database,
 }
 
@@ -33,7 +38,8 @@ impl<B: Backend> Executor<'_, B> {
         match operation {
             _ if operation.is_read_only() => {
                 let entry = backend.read(database, key, operation.needs_value(database)).await?;
-                self.reply_to_read(&entry, operation)
+                let reply = self.build_read_reply(&entry, operation)?;
+                self.memory.reserve(reply.size()).map(|()| reply)
             }
             Operation::Set(set)
                 if operation.is_blind() || (database.is_linearizable && !set.reads_key()) =>
@@ -64,15 +70,15 @@ impl<B: Backend> Executor<'_, B> {
         }
     }
 
-    /// Returns the reply of a read-only operation.
-    pub(crate) fn reply_to_read(
+    /// Returns the reply of a read-only operation. The caller must reserve its memory.
+    pub(crate) fn build_read_reply(
         &self,
         entry: &Entry,
         operation: &Operation,
     ) -> Result<Reply, Error> {
         let reply = operation.apply(&mut Slot::new(entry, &self.database, clock::now_ms()));
-        self.backend.reserve_reply(reply.size())?;
-        Ok(reply)
+        check_reply_size(reply.size())?;
+        Ok(detach(reply, entry))
     }
 
     /// Executes a single step. Only a script can lack a key.
@@ -113,13 +119,19 @@ impl<B: Backend> Executor<'_, B> {
                 if watched.is_some_and(|watched| *watched != Watched::new(&entry)) {
                     return Ok(None);
                 }
-                // The value stays in memory while the steps wait for their write.
-                let _memory = backend.reserve_value(entry.value.as_ref().map_or(0, Bytes::len))?;
+                let value_bytes = entry.value.as_ref().map_or(0, Bytes::len);
+                let evaluating = backend.reserve_value(value_bytes)?;
                 let (slot, replies) =
                     self.server.evaluate(database, &entry, steps, QUEUE_TIME_MAX).await?;
-                let bytes: usize = replies.iter().map(Reply::size).sum();
-                backend.reserve_reply(bytes.saturating_sub(reserved))?;
+                drop(evaluating);
+                let mut bytes: usize = replies.iter().map(Reply::size).sum();
+                if slot.change() != Change::None {
+                    // The value stays in memory while the steps wait for their write.
+                    bytes = bytes.max(value_bytes);
+                }
+                self.memory.reserve(bytes.saturating_sub(reserved))?;
                 reserved = reserved.max(bytes);
+                let replies = replies.into_iter().map(|reply| detach(reply, &entry)).collect();
                 let Some(key) = key.filter(|_| slot.change() != Change::None) else {
                     return Ok(Some(Committed { replies, has_written: false }));
                 };
@@ -149,34 +161,57 @@ impl<B: Backend> Executor<'_, B> {
         let write_permission = backend.check_permission(database, true);
         let (may_write, &Database { default_ttl_ms, value_bytes_max, supports_collections, .. }) =
             (write_permission.is_ok(), database);
-        let body = program::encode(&Program {
+        let program = Program {
             steps: steps.into(),
             watched: watched.cloned(),
             may_write,
             default_ttl_ms,
             value_bytes_max,
             supports_collections,
-        });
-        let _memory = backend.reserve_value(body.len())?;
+        };
+        let mut expected_bytes = PROGRAM_REPLY_BYTES_MIN;
+        for _ in 0..ATTEMPTS_MAX {
+            let allowed_bytes = self.memory.reserve_at_least(expected_bytes)?;
+            let reply = self.send_program(key, &program, allowed_bytes).await;
+            self.memory.release(allowed_bytes);
+            match &reply {
+                Ok(Some(Committed { replies, has_written })) => {
+                    let bytes = replies.iter().map(Reply::size).sum();
+                    match self.memory.reserve(bytes) {
+                        // An older proposer ignores the limit, and its write must be acknowledged.
+                        Err(_) if *has_written => self.memory.overdraw(bytes),
+                        reserved => reserved?,
+                    }
+                }
+                Err(Error { kind: ErrorKind::ReplyMemory(bytes), .. }) => {
+                    // The margin lets the value grow before the next attempt.
+                    expected_bytes = bytes + bytes / 8;
+                    continue;
+                }
+                Err(error) if error.kind == ErrorKind::NoPermission => write_permission?,
+                _ => {}
+            }
+            return reply;
+        }
+        Err(contention_error())
+    }
+
+    /// Runs a program, which has no effect if its replies would exceed `reply_bytes_max`.
+    async fn send_program(
+        &self,
+        key: &Bytes,
+        program: &Program<'_>,
+        reply_bytes_max: usize,
+    ) -> ProgramReply {
+        let body = program::encode(&(program, reply_bytes_max));
+        let _memory = self.backend.reserve_value(body.len())?;
         let encoded = EncodedProgram {
             body,
-            may_write,
-            may_be_slow: program::may_be_slow(steps),
-            needs_version: watched.is_some(),
+            may_write: program.may_write,
+            may_be_slow: program::may_be_slow(&program.steps),
+            needs_version: program.watched.is_some(),
         };
-        let reply = program::decode_reply(&backend.run_program(database, key, encoded).await?);
-        match &reply {
-            Ok(Some(Committed { replies, has_written })) => {
-                let reserved = backend.reserve_reply(replies.iter().map(Reply::size).sum());
-                // An error would tell the client that nothing was written.
-                if !has_written {
-                    reserved?;
-                }
-            }
-            Err(error) if error.kind == ErrorKind::NoPermission => write_permission?,
-            _ => {}
-        }
-        reply
+        program::decode_reply(&self.backend.run_program(&self.database, key, encoded).await?)
     }
 
     /// Increments a counter while programs cannot be forwarded. The store's increment accepts numbers
@@ -191,6 +226,14 @@ impl<B: Backend> Executor<'_, B> {
         }
         Err(contention_error())
     }
+}
+
+/// Copies a reply that is a small part of a value, because it would keep the whole value in memory.
+fn detach(reply: Reply, entry: &Entry) -> Reply {
+    if entry.value.as_ref().is_some_and(|value| value.len() > 2 * reply.size()) {
+        return postcard::from_bytes(&program::encode(&reply)).unwrap_or(reply);
+    }
+    reply
 }
 
 fn contention_error() -> Error {

@@ -13,6 +13,7 @@
 //! | `program` | Read-modify-write sequences, which run at a key's proposer |
 //! | `batch`, `rename` | Last-write-wins pipelines, and commands with several keys |
 //! | `concurrent` | Linearizable pipelines with `--concurrent-keys` |
+//! | `memory` | The memory budget for replies |
 //! | `transaction` | `MULTI`, `EXEC` and `WATCH` |
 //! | `scan`, `glob` | `SCAN`, `KEYS` and `DBSIZE` |
 //! | `script` | The Lua sandbox and the script cache |
@@ -29,6 +30,7 @@ mod error;
 mod executor;
 mod glob;
 mod introspection;
+mod memory;
 mod number;
 mod operation;
 mod policy;
@@ -47,6 +49,7 @@ pub use backend::{
     Backend, Condition, Database, EncodedProgram, Entry, KeyCount, ScanPage, ScannedKey, Write,
 };
 pub use error::{Error, ErrorKind};
+pub use memory::ReplyBudget;
 pub use program::ProgramOutput;
 pub use server::Server;
 pub use session::Session;

@@ -3,6 +3,9 @@
 //!
 //! Programs and their replies are encoded with postcard, which identifies a field or a variant by its
 //! position. A new variant must therefore be added last, and needs a new protocol level.
+//!
+//! A program is followed by the size of the replies for which the sender has memory. Older releases
+//! neither send nor read this number.
 
 use crate::backend::{Database, Entry, Write};
 use crate::error::{Error, ErrorKind};
@@ -103,6 +106,8 @@ impl Server {
     pub async fn run_program(&self, body: &[u8], entry: Entry) -> Option<ProgramOutput> {
         let mut write = None;
         let run = async {
+            let (program, rest) = postcard::take_from_bytes(body)
+                .map_err(|error| Error::invalid(format!("malformed program: {error}")))?;
             let Program {
                 steps,
                 watched,
@@ -110,8 +115,7 @@ impl Server {
                 default_ttl_ms,
                 value_bytes_max,
                 supports_collections,
-            } = postcard::from_bytes(body)
-                .map_err(|error| Error::invalid(format!("malformed program: {error}")))?;
+            } = program;
             if watched.is_some_and(|watched| watched != Watched::new(&entry)) {
                 return Ok(None);
             }
@@ -129,6 +133,10 @@ impl Server {
                     ErrorKind::NoPermission,
                     "the client may not write to this database",
                 ));
+            }
+            let reply_bytes = replies.iter().map(Reply::size).sum();
+            if reply_bytes > postcard::from_bytes(rest).unwrap_or(usize::MAX) {
+                return Err(Error::reply_memory(reply_bytes));
             }
             write = has_written.then(|| slot.to_write(&Bytes::new()));
             ProgramReply::Ok(Some(Committed { replies, has_written }))
@@ -217,6 +225,9 @@ mod tests {
             value_bytes_max: 6,
         };
         assert_eq!(encode(&program)[..], [1, 0, 17, 1, b'z', 3, 0, 1, 1, b'1', 0, 1, 5, 6, 1]);
+        // An older release decodes only the program.
+        assert!(postcard::from_bytes::<Program<'_>>(&encode(&(&program, 4096_usize))).is_ok());
+        assert_eq!(decode_reply(&[1, 13, 7, 0]).err().unwrap().kind, ErrorKind::ReplyMemory(7));
         let replies = decode_reply(&[0, 1, 1, 10, 1, 0, 2, 4, 1]).unwrap().unwrap().replies;
         assert_eq!(replies, [Reply::Pairs(vec![(Bytes::new(), Reply::Integer(2))])]);
         assert_eq!(decode_reply(&[1, 12, 0]).err(), Some(Error::new(ErrorKind::WrongType, "")));

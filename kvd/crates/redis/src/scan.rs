@@ -50,12 +50,13 @@ impl<B: Backend> Executor<'_, B> {
             }
         }
         let count = count.clamp(*PAGE_KEYS.start(), *PAGE_KEYS.end());
-        let (next, keys) = self.list_keys(pattern, type_name, cursor, Some(count)).await?;
+        let (next, keys) =
+            self.memory.run(|| self.list_keys(pattern, type_name, cursor, Some(count))).await?;
         Ok(Reply::Array(vec![Reply::text(next.to_string()), Reply::Array(keys)]))
     }
 
     pub(crate) async fn keys(&self, pattern: &[u8]) -> Result<Reply, Error> {
-        Ok(Reply::Array(self.list_keys(pattern, None, 0, None).await?.1))
+        Ok(Reply::Array(self.memory.run(|| self.list_keys(pattern, None, 0, None)).await?.1))
     }
 
     /// Counts the keys of a small database, and estimates the size of a large one.
@@ -113,7 +114,7 @@ impl<B: Backend> Executor<'_, B> {
                     let key = Reply::Bulk(key);
                     bytes += key.size();
                     check_reply_size(bytes)?;
-                    self.backend.reserve_reply(key.size())?;
+                    self.memory.reserve(key.size())?;
                     found.push((to_cursor(token), key));
                 }
             }

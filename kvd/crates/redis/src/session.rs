@@ -6,9 +6,11 @@ mod pipeline;
 use crate::argument::{is_word, to_integer};
 use crate::backend::{Backend, Condition, Database};
 use crate::command::{Combine, Command};
+use crate::concurrent::Pending;
 use crate::error::{Error, ErrorKind, quote};
 use crate::executor::Executor;
 use crate::introspection::{self, unknown_subcommand_error};
+use crate::memory::{ReplyBudget, ReplyMemory};
 use crate::number::parse_integer;
 use crate::program::Step;
 use crate::reply::{OVERHEAD_BYTES, Protocol, Reply};
@@ -43,6 +45,11 @@ pub struct Session<B> {
     queue: VecDeque<Command>,
     /// The size of the request of each command in `queue`.
     sizes: VecDeque<usize>,
+    /// The rest of the last batch, which precedes `queue`.
+    pending: VecDeque<Pending>,
+    /// The size of the requests of that batch.
+    pending_request_bytes: usize,
+    memory: ReplyMemory,
     /// The error that follows the queued commands in the input.
     frame_error: Option<FrameError>,
     transaction: Option<Transaction>,
@@ -58,7 +65,7 @@ impl<B> Drop for Session<B> {
 
 impl<B: Backend> Session<B> {
     /// Creates the session of a new connection.
-    pub fn new(server: Arc<Server>, backend: B) -> Self {
+    pub fn new(server: Arc<Server>, budget: Arc<ReplyBudget>, backend: B) -> Self {
         Self {
             id: server.open_connection(),
             server,
@@ -69,6 +76,9 @@ impl<B: Backend> Session<B> {
             decoder: Decoder::default(),
             queue: VecDeque::new(),
             sizes: VecDeque::new(),
+            pending: VecDeque::new(),
+            pending_request_bytes: 0,
+            memory: ReplyMemory::new(budget),
             frame_error: None,
             transaction: None,
             watches: Watches::default(),
@@ -87,6 +97,13 @@ impl<B: Backend> Session<B> {
             + self.sizes.iter().sum::<usize>()
             + self.transaction.as_ref().map_or(0, Transaction::held_bytes)
             + self.watches.held_bytes()
+            + self.pending_request_bytes
+    }
+
+    /// Releases the reply memory that neither the unsent `output` nor the replies that follow it need.
+    /// Returns the amount that is still reserved, in bytes.
+    pub fn trim_reply_memory(&self, output: &[u8]) -> usize {
+        self.memory.shrink_to(output.len() + self.pending_reply_bytes())
     }
 
     /// Returns whether part of a request has been decoded.
@@ -123,15 +140,20 @@ impl<B: Backend> Session<B> {
                 }
             }
         }
-        !self.queue.is_empty() || self.frame_error.is_some()
+        !self.pending.is_empty() || !self.queue.is_empty() || self.frame_error.is_some()
     }
 
     /// Executes decoded commands and appends their replies to `output`. Returns after each command
     /// or batch that may have waited, so that a long pipeline does not delay its first replies.
     pub async fn execute(&mut self, output: &mut BytesMut) {
         while !self.is_closed && output.len() < OUTPUT_BYTES_MAX {
-            if self.queue.len() > 1 && self.execute_batch(output).await {
-                return;
+            if self.pending.is_empty() && self.queue.len() > 1 {
+                let held_bytes = self.held_bytes();
+                self.execute_batch().await;
+                self.pending_request_bytes = held_bytes.saturating_sub(self.held_bytes());
+            }
+            if !self.pending.is_empty() {
+                return self.finish_pending(output).await;
             }
             let (Some(command), Some(bytes)) = (self.queue.pop_front(), self.sizes.pop_front())
             else {
@@ -187,7 +209,12 @@ impl<B: Backend> Session<B> {
 
     fn executor(&self) -> Result<Executor<'_, B>, Error> {
         let database = self.find_database(self.selected)?;
-        Ok(Executor { backend: &self.backend, server: &self.server, database })
+        Ok(Executor {
+            backend: &self.backend,
+            server: &self.server,
+            memory: &self.memory,
+            database,
+        })
     }
 
     async fn dispatch(&mut self, command: Command, bytes: usize) -> Result<Reply, Error> {
@@ -209,7 +236,7 @@ impl<B: Backend> Session<B> {
             Command::Key { name, key, operation } => {
                 let executor = self.executor()?;
                 policy::check_operation(&executor.database, name, &operation)?;
-                executor.run(&key, &operation).await
+                self.memory.run(|| executor.run(&key, &operation)).await
             }
             Command::Keys { items, combine, .. } => {
                 Box::pin(self.executor()?.run_keys(&items, combine)).await
@@ -295,7 +322,8 @@ impl<B: Backend> Session<B> {
             "eval" | "evalsha" => {
                 let executor = self.executor()?;
                 let call = self.prepare_script(&executor.database, name, arguments).await?;
-                executor.run_step(call.key.as_ref(), Step::Script(Arc::clone(&call))).await
+                let step = || Step::Script(Arc::clone(&call));
+                self.memory.run(|| executor.run_step(call.key.as_ref(), step())).await
             }
             "time" => Ok(script::time_reply(clock::now_ms())),
             "scan" => self.executor()?.scan(&arguments).await,
@@ -351,7 +379,8 @@ impl<B: Backend> Session<B> {
                     transaction.ok_or_else(|| Error::invalid("EXEC without MULTI"))?;
                 let watches = std::mem::take(&mut self.watches);
                 self.check_access()?;
-                return self.executor()?.exec(transaction, watches).await;
+                let executor = self.executor()?;
+                return self.memory.run(|| executor.exec(&transaction, &watches)).await;
             }
             "discard" if !is_open => return Err(Error::invalid("DISCARD without MULTI")),
             _ => (self.transaction, self.watches) = (None, Watches::default()),

@@ -8,7 +8,7 @@ use crate::executor::Executor;
 use crate::operation::Operation;
 use crate::policy;
 use crate::program::{Step, Watched};
-use crate::reply::{OVERHEAD_BYTES, Reply, check_reply_size};
+use crate::reply::{OVERHEAD_BYTES, REPLY_BYTES_MAX, Reply, check_reply_size};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvd_runtime::clock;
@@ -192,8 +192,8 @@ impl<B: Backend> Executor<'_, B> {
     /// Executes `EXEC`. A null reply means that a watched key changed and nothing was written.
     pub(crate) async fn exec(
         &self,
-        transaction: Transaction,
-        watches: Watches,
+        transaction: &Transaction,
+        watches: &Watches,
     ) -> Result<Reply, Error> {
         let discard = |reason: &str| {
             Error::new(ErrorKind::ExecAbort, format!("Transaction discarded because of{reason}"))
@@ -202,7 +202,7 @@ impl<B: Backend> Executor<'_, B> {
             return Err(discard(" previous errors."));
         }
         transaction
-            .check(&self.database, &watches)
+            .check(&self.database, watches)
             .inspect_err(|it| {
                 if it.kind == ErrorKind::Unsupported {
                     self.backend.record_rejection(self.database.number, &it.message);
@@ -225,16 +225,16 @@ impl<B: Backend> Executor<'_, B> {
                 return Ok(Reply::NullArray);
             }
         }
-        let Some(replies) = self.run_groups(&groups, &watches).await? else {
+        let Some(replies) = self.run_groups(&groups, watches).await? else {
             return Ok(Reply::NullArray);
         };
         let mut replies: Vec<(usize, Vec<Reply>)> = order.into_iter().zip(replies).collect();
         replies.sort_by_key(|it| it.0);
         let mut replies: Vec<_> = replies.into_iter().map(|it| it.1.into_iter()).collect();
-        let replies = commands.into_iter().map(|command| match command {
-            Queued::Constant(reply) => reply,
+        let replies = commands.iter().map(|command| match command {
+            Queued::Constant(reply) => reply.clone(),
             Queued::Steps(groups, combine) => {
-                combine.apply(groups.into_iter().filter_map(|it| replies[it].next()).collect())
+                combine.apply(groups.iter().filter_map(|it| replies[*it].next()).collect())
             }
         });
         Ok(Reply::Array(replies.collect()))
@@ -248,14 +248,30 @@ impl<B: Backend> Executor<'_, B> {
     ) -> Result<Option<Vec<Vec<Reply>>>, Error> {
         let is_ordered = self.database.is_linearizable || !watches.keys.is_empty();
         let (mut replies, mut bytes, mut has_written) = (Vec::new(), 0, false);
-        for chunk in groups.chunks(if is_ordered { 1 } else { CONCURRENCY_MAX }) {
-            let mut running = Vec::with_capacity(chunk.len());
-            for Group { key, steps } in chunk {
-                let watched = key.as_ref().and_then(|key| watches.keys.get(key));
-                running.push(Box::pin(self.run_steps(key.as_ref(), steps, watched)));
-            }
+        let run = |index: usize| {
+            let Group { key, steps } = groups[index];
+            let watched = key.as_ref().and_then(|key| watches.keys.get(key));
+            Box::pin(self.run_steps(key.as_ref(), steps, watched))
+        };
+        let chunk_size = if is_ordered { 1 } else { CONCURRENCY_MAX };
+        let mut wait = None;
+        for first in (0..groups.len()).step_by(chunk_size) {
+            let chunk = first..groups.len().min(first + chunk_size);
             let mut failures = Vec::new();
-            for result in join_all(running).await {
+            for (index, mut result) in chunk.clone().zip(join_all(chunk.map(run)).await) {
+                // With several keys, the whole transaction cannot be repeated.
+                if let Err(Error { kind: ErrorKind::ReplyMemory(_), .. }) = result
+                    && groups.len() > 1
+                {
+                    let waited = match wait.take() {
+                        Some(waited) => waited,
+                        None => self.memory.wait_for(REPLY_BYTES_MAX).await,
+                    };
+                    result = match wait.insert(waited) {
+                        Ok(()) => run(index).await,
+                        Err(error) => Err(error.clone()),
+                    };
+                }
                 match result {
                     Ok(Some(committed)) => {
                         has_written |= committed.has_written;

@@ -22,7 +22,6 @@ use kvd_redis::{
     Backend, Condition, Database, EncodedProgram, Entry, Error, ErrorKind, KeyCount, ScanPage,
     ScannedKey, Write,
 };
-use kvd_runtime::sync::Mutex;
 use proto::v1::script_call::Action;
 use proto::v1::{
     AddRequest, BatchWrite, DeleteRequest, ErrorCode, ErrorDetail, GetManyRequest, GetReply,
@@ -40,22 +39,15 @@ pub(super) struct NodeBackend {
     daemon: Arc<Daemon>,
     /// The client's session and token, in the form that the request path expects.
     extensions: Extensions,
-    /// The memory for the replies that are being built, and their size.
-    replies: Mutex<(BufferLease, usize)>,
+    /// An empty lease, from which the memory for values is reserved.
+    lease: BufferLease,
 }
 
 impl NodeBackend {
     pub(super) fn new(daemon: Arc<Daemon>, session: Arc<Session>, lease: BufferLease) -> Self {
         let mut extensions = Extensions::new();
         extensions.insert(session);
-        Self { daemon, extensions, replies: Mutex::new((lease, 0)) }
-    }
-
-    /// Releases the memory that was reserved for replies.
-    pub(super) fn release_replies(&self) {
-        let mut replies = self.replies.lock();
-        replies.0.resize(0, false);
-        replies.1 = 0;
+        Self { daemon, extensions, lease }
     }
 
     /// Counts and returns the error for a request that exceeds the client memory budget.
@@ -141,18 +133,8 @@ impl Backend for NodeBackend {
         }))
     }
 
-    fn reserve_reply(&self, bytes: usize) -> Result<(), Error> {
-        let (lease, reserved) = &mut *self.replies.lock();
-        if !lease.resize(*reserved + bytes, false) {
-            return Err(self.reject_for_memory());
-        }
-        *reserved += bytes;
-        Ok(())
-    }
-
     fn reserve_value(&self, bytes: usize) -> Result<impl Send, Error> {
-        let (lease, _) = &*self.replies.lock();
-        lease.try_lease_more(bytes).ok_or_else(|| self.reject_for_memory())
+        self.lease.try_lease_more(bytes).ok_or_else(|| self.reject_for_memory())
     }
 
     async fn read(

@@ -9,7 +9,7 @@ use kvd_net::listener::memory::{BufferLease, ClientMemory};
 use kvd_net::listener::redis::RedisConnection;
 use kvd_net::listener::session::{Exemption, GuardedStream, Session};
 use kvd_net::listener::{Stream, failures};
-use kvd_redis::Backend;
+use kvd_redis::{Backend, ReplyBudget};
 use kvd_runtime::panics;
 use std::future::poll_fn;
 use std::io;
@@ -42,13 +42,22 @@ const REVOCATION_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum input that is read ahead to find commands that can run concurrently, in bytes.
 const READ_AHEAD_BYTES_MAX: usize = 256 * 1024;
 
+/// While memory is short, a connection is closed if it sends less than [`SLOW_READER_BYTES_MIN`] of its
+/// replies in this time.
+const SLOW_READER_TIME_MAX: Duration = Duration::from_secs(2);
+const SLOW_READER_BYTES_MIN: usize = 64 * 1024;
+
 struct Connection {
     stream: GuardedStream<Stream>,
     client: Arc<Session>,
     session: kvd_redis::Session<NodeBackend>,
     input: BytesMut,
     output: BytesMut,
-    lease: BufferLease,
+    request_lease: BufferLease,
+    reply_lease: BufferLease,
+    reply_budget: Arc<ReplyBudget>,
+    /// The size of the replies that read no data, such as that of `ECHO`. They count as requests.
+    unreserved_output_bytes: usize,
     /// The most data that the input buffer has held since it was allocated.
     input_peak: usize,
     /// Whether the client has closed its side of the connection.
@@ -61,6 +70,7 @@ struct Connection {
 pub(super) async fn serve(
     daemon: Arc<Daemon>,
     memory: &Arc<ClientMemory>,
+    reply_budget: Arc<ReplyBudget>,
     age: Option<Duration>,
     RedisConnection { stream, session: client }: RedisConnection,
 ) {
@@ -68,10 +78,17 @@ pub(super) async fn serve(
     let backend = NodeBackend::new(Arc::clone(&daemon), Arc::clone(&client), lease());
     let mut connection = Connection {
         stream,
-        session: kvd_redis::Session::new(Arc::clone(&daemon.redis), backend),
+        session: kvd_redis::Session::new(
+            Arc::clone(&daemon.redis),
+            Arc::clone(&reply_budget),
+            backend,
+        ),
         input: BytesMut::new(),
         output: BytesMut::new(),
-        lease: lease(),
+        request_lease: lease(),
+        reply_lease: BufferLease::without_address(memory),
+        reply_budget,
+        unreserved_output_bytes: 0,
         input_peak: 0,
         is_input_closed: false,
         is_over_budget: false,
@@ -143,9 +160,7 @@ impl Connection {
             self.session
                 .close_with(to_write_error(&failures::handler_panicked()), &mut self.output);
         }
-        // The replies must be sent even if they exceed the budget, because they may confirm writes.
-        self.session.backend().release_replies();
-        self.update_lease(true);
+        self.update_leases();
     }
 
     /// Sends the pending replies. Input is still read while the socket is full, because many clients
@@ -153,22 +168,52 @@ impl Connection {
     async fn flush(&mut self) -> io::Result<()> {
         let is_large = self.output.len() > KEPT_BYTES_MAX;
         self.client.set_pending_bytes(self.output.len());
-        poll_fn(|context| {
-            let sent = self.poll_send(context);
-            while sent.is_pending() && !self.is_input_closed && !self.is_over_budget {
-                ready!(self.poll_read(context))?;
-            }
-            sent
-        })
-        .await?;
+        match poll_fn(|context| Poll::Ready(self.poll_send(context))).await {
+            Poll::Ready(result) => result?,
+            Poll::Pending => Box::pin(self.wait_until_sent()).await?,
+        }
         if is_large {
             self.output = BytesMut::new();
         }
         if self.input_peak > KEPT_BYTES_MAX && self.input.len() <= self.input_peak / 4 {
             (self.input_peak, self.input) = (self.input.len(), BytesMut::from(&self.input[..]));
         }
-        self.update_lease(true);
+        self.update_leases();
         Ok(())
+    }
+
+    fn poll_transfer(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let sent = self.poll_send(context);
+        while sent.is_pending()
+            && !self.is_input_closed
+            && !self.is_over_budget
+            && self.request_lease.has_headroom()
+        {
+            ready!(self.poll_read(context))?;
+        }
+        sent
+    }
+
+    /// Waits until the replies have been sent. Fails if the client does not read them, and holds memory
+    /// that other clients need.
+    async fn wait_until_sent(&mut self) -> io::Result<()> {
+        loop {
+            let unsent = self.output.len();
+            let transfer = poll_fn(|context| self.poll_transfer(context));
+            if let Ok(result) = timeout(SLOW_READER_TIME_MAX, transfer).await {
+                return result;
+            }
+            let blocks_others = !self.request_lease.has_headroom()
+                || (self.reply_lease.is_charged() && self.reply_budget.has_waiters());
+            if blocks_others && unsent - self.output.len() < SLOW_READER_BYTES_MIN {
+                tracing::warn!(
+                    client = self.client.describe(),
+                    unsent_bytes = self.output.len(),
+                    "closing Redis connection: memory is short and the client is not reading its replies"
+                );
+                return Err(io::Error::other(self.session.backend().reject_for_memory().message));
+            }
+        }
     }
 
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -186,7 +231,7 @@ impl Connection {
         let read = ready!(pin!(self.stream.read_buf(&mut self.input)).poll(context))?;
         self.input_peak = self.input_peak.max(self.input.len());
         self.is_input_closed = read == 0;
-        self.is_over_budget = !self.update_lease(false);
+        self.is_over_budget = !self.request_lease.resize(self.request_bytes(), false);
         Poll::Ready(Ok(()))
     }
 
@@ -202,9 +247,17 @@ impl Connection {
         Poll::Ready(Ok(()))
     }
 
-    fn update_lease(&mut self, overdraw: bool) -> bool {
-        let bytes = self.input.len() + self.output.len() + self.session.held_bytes();
-        self.lease.resize(bytes, overdraw)
+    fn request_bytes(&self) -> usize {
+        self.input.len() + self.session.held_bytes() + self.unreserved_output_bytes
+    }
+
+    /// Charges what the connection holds. The requests were admitted as they arrived, and the replies
+    /// by the reply budget.
+    fn update_leases(&mut self) {
+        let reserved = self.session.trim_reply_memory(&self.output);
+        self.unreserved_output_bytes = self.output.len().saturating_sub(reserved);
+        self.request_lease.resize(self.request_bytes(), true);
+        self.reply_lease.resize(reserved, true);
     }
 
     /// Closes the connection. Closing a socket with unread input would reset the connection, and the

@@ -1,11 +1,15 @@
 //! Converts kvd's errors into Redis errors.
 
+use kvd_net::listener::read_memory;
 use kvd_redis::{Error, ErrorKind};
 use proto::v1::{ErrorCode, ErrorDetail, Outcome};
 
 /// Converts the failure of a request that had no effect.
 pub(super) fn to_error(failure: &ErrorDetail) -> Error {
     let kind = match failure.code() {
+        ErrorCode::Overloaded if failure.why == read_memory::WAIT_TIMED_OUT => {
+            ErrorKind::ReadMemory
+        }
         ErrorCode::CertificateWanted => {
             return Error::new(ErrorKind::NoAuth, "Authentication required.");
         }
@@ -26,6 +30,11 @@ pub(super) fn to_error(failure: &ErrorDetail) -> Error {
         _ => ErrorKind::Invalid,
     };
     Error::new(kind, describe(failure))
+}
+
+/// Returns whether a client may repeat the request later.
+pub(super) fn is_transient(failure: &ErrorDetail) -> bool {
+    matches!(to_error(failure).kind, ErrorKind::TryAgain | ErrorKind::ReadMemory)
 }
 
 /// Converts the failure of a write. Its outcome is unknown unless the failure states otherwise.

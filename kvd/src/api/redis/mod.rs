@@ -13,6 +13,7 @@ pub(super) use scripts::handle_script_call;
 use super::daemon::Daemon;
 use kvd_net::listener::memory::ClientMemory;
 use kvd_net::listener::redis::RedisConnection;
+use kvd_redis::ReplyBudget;
 use kvd_runtime::task;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -35,11 +36,13 @@ impl RedisService {
     pub async fn run(self, mut accepted: mpsc::Receiver<RedisConnection>) {
         let (open, mut all_closed) = mpsc::channel::<Infallible>(1);
         let stop = &self.daemon.node.stop;
+        let replies = Arc::new(ReplyBudget::new(self.memory.bytes_max()));
         while let Some(Some(accepted)) = stop.run_until_cancelled(accepted.recv()).await {
             let (daemon, memory) = (Arc::clone(&self.daemon), Arc::clone(&self.memory));
             let (age, open) = (self.connection_age, open.clone());
+            let replies = Arc::clone(&replies);
             task::spawn(async move {
-                connection::serve(daemon, &memory, age, accepted).await;
+                connection::serve(daemon, &memory, replies, age, accepted).await;
                 drop(open);
             });
         }

@@ -1,10 +1,10 @@
 //! Retries the requests that a truncation or another layout change has interrupted. kvd's own
 //! clients do this themselves, but Redis clients pass every error to the application.
 
-use super::failures::to_error;
+use super::failures::is_transient;
 use kvd_cluster::node::Node;
 use kvd_net::errors::Failure;
-use kvd_redis::{Database, ErrorKind};
+use kvd_redis::Database;
 use proto::v1::{ErrorCode, ErrorDetail, Outcome};
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ impl<'a> Retry<'a> {
                     in_doubt =
                         in_doubt.or(Some(failure).filter(|it| it.outcome() == Outcome::Unknown));
                 }
-                Err(failure) if to_error(&failure).kind == ErrorKind::TryAgain => {
+                Err(failure) if is_transient(&failure) => {
                     return Err(in_doubt.unwrap_or(failure));
                 }
                 result => return result,
@@ -60,8 +60,7 @@ impl<'a> Retry<'a> {
             || failure.outcome() == Outcome::NotApplied
             || (was_truncated && !self.database.is_linearizable);
         let is_stale = matches!(failure.code(), ErrorCode::LayoutStale | ErrorCode::ReplicaClosed);
-        let is_interrupted =
-            is_stale || (was_truncated && to_error(failure).kind == ErrorKind::TryAgain);
+        let is_interrupted = is_stale || (was_truncated && is_transient(failure));
         failure.is_discarded || (is_safe && is_interrupted)
     }
 

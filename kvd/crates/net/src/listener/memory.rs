@@ -19,7 +19,7 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use kvd_core::admission::SMALL_BYTES_MAX;
 use kvd_runtime::sync::Mutex;
 use std::collections::HashMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -57,6 +57,11 @@ impl ClientMemory {
     /// Creates a budget of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Self { bytes_max, used: AtomicUsize::new(0), by_address: Mutex::default() })
+    }
+
+    /// Returns the size of the budget in bytes.
+    pub fn bytes_max(&self) -> usize {
+        self.bytes_max
     }
 
     /// Charges `bytes` to `address` and returns `true`, or returns `false` if the charge would
@@ -112,6 +117,25 @@ impl BufferLease {
     /// Creates an empty lease for the client at `address`.
     pub fn new(memory: &Arc<ClientMemory>, address: IpAddr) -> Self {
         Self { memory: Arc::clone(memory), address, charged: 0 }
+    }
+
+    /// Creates an empty lease that counts only toward the total, for memory that has its own limit.
+    pub fn without_address(memory: &Arc<ClientMemory>) -> Self {
+        Self::new(memory, Ipv4Addr::UNSPECIFIED.into())
+    }
+
+    /// Returns whether the buffers are large enough to be charged.
+    pub fn is_charged(&self) -> bool {
+        self.charged > 0
+    }
+
+    /// Returns whether the client may buffer more input although it is not reading its replies. The
+    /// rest of the budget, and of the address's share, is left for the clients that do read.
+    pub fn has_headroom(&self) -> bool {
+        let ClientMemory { bytes_max, used, by_address } = &*self.memory;
+        !self.is_charged()
+            || (used.load(Ordering::Relaxed) < bytes_max / 2
+                && by_address.lock().get(&self.address) < Some(&(bytes_max / 8 * 3)))
     }
 
     /// Returns another lease of `bytes` for the same client, or `None` if it would exceed a limit.

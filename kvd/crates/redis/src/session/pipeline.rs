@@ -3,10 +3,11 @@
 use super::Session;
 use crate::backend::{Backend, Database};
 use crate::command::Command;
-use crate::concurrent::{ConcurrentBatch, Job};
+use crate::concurrent::{ConcurrentBatch, Job, Pending};
 use crate::executor::Executor;
 use crate::policy;
 use crate::program::Step;
+use crate::reply::Reply;
 use bytes::BytesMut;
 
 impl<B: Backend> Session<B> {
@@ -15,26 +16,62 @@ impl<B: Backend> Session<B> {
         self.find_database(self.selected).is_ok_and(|it| it.concurrent_keys)
     }
 
-    /// Returns `false` if the next command must run on its own.
-    pub(super) async fn execute_batch(&mut self, output: &mut BytesMut) -> bool {
-        let Ok(executor) = self.check_access().and_then(|()| self.executor()) else { return false };
+    /// Appends the pending replies up to the first deferred command. That command runs only if
+    /// `output` is empty, because it may wait for the memory that the earlier replies hold.
+    pub(super) async fn finish_pending(&mut self, output: &mut BytesMut) {
+        while let Some(pending) = self.pending.pop_front() {
+            let result = match pending {
+                Pending::Done(result) => result,
+                Pending::Deferred(key, job) if output.is_empty() => {
+                    Box::pin(async {
+                        let executor = self.executor()?;
+                        self.memory.run(|| job.run(&executor, key.as_ref())).await
+                    })
+                    .await
+                }
+                deferred => return self.pending.push_front(deferred),
+            };
+            self.finish_command(result, output);
+        }
+        self.pending_request_bytes = 0;
+    }
+
+    /// Returns the size of the replies that wait for a deferred command, in bytes.
+    pub(super) fn pending_reply_bytes(&self) -> usize {
+        let replies = self.pending.iter().filter_map(|pending| match pending {
+            Pending::Done(result) => result.as_ref().ok(),
+            Pending::Deferred(..) => None,
+        });
+        replies.map(Reply::size).sum()
+    }
+
+    /// Moves commands from the queue to the pending ones, unless the next one must run on its own.
+    pub(super) async fn execute_batch(&mut self) {
+        let Ok(executor) = self.check_access().and_then(|()| self.executor()) else { return };
         if executor.database.concurrent_keys {
             let database = executor.database;
-            return Box::pin(self.execute_concurrently(database, output)).await;
+            return Box::pin(self.execute_concurrently(database)).await;
         } else if executor.database.is_linearizable
             || self.transaction.is_some()
             || !self.queue.iter().take(2).all(|it| matches!(it, Command::Key { .. }))
         {
-            return false;
+            return;
         }
-        let replies = Box::pin(executor.run_pipeline(&self.queue)).await;
-        replies.iter().for_each(|reply| self.reply(reply, output));
-        self.queue.drain(..replies.len());
-        self.sizes.drain(..replies.len());
-        !replies.is_empty()
+        let results = Box::pin(executor.run_pipeline(&self.queue)).await;
+        self.sizes.drain(..results.len());
+        for (command, result) in self.queue.drain(..results.len()).zip(results) {
+            self.pending.push_back(match (command, result) {
+                (Command::Key { key, operation, .. }, Err(error))
+                    if error.lacks_memory() && !operation.is_blind() =>
+                {
+                    Pending::Deferred(Some(key), Job::Step(Step::Operation(operation)))
+                }
+                (_, result) => Pending::Done(result),
+            });
+        }
     }
 
-    async fn execute_concurrently(&mut self, database: Database, output: &mut BytesMut) -> bool {
+    async fn execute_concurrently(&mut self, database: Database) {
         let mut batch = ConcurrentBatch::default();
         while !batch.is_full()
             && self.queue.front().is_some_and(|it| self.may_overlap(it))
@@ -62,11 +99,8 @@ impl<B: Backend> Session<B> {
                 command => batch.push_result(self.dispatch(command, bytes).await),
             }
         }
-        let results =
-            batch.run(&Executor { backend: &self.backend, server: &self.server, database }).await;
-        let has_run = !results.is_empty();
-        results.into_iter().for_each(|result| self.finish_command(result, output));
-        has_run
+        let (backend, server, memory) = (&self.backend, &*self.server, &self.memory);
+        self.pending = batch.run(&Executor { backend, server, memory, database }).await.into();
     }
 
     /// Returns whether a command accesses at most one key. Any other command waits for the earlier ones.
