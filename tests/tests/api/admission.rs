@@ -10,6 +10,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 use tests::eventually;
+use tests::http::Connection;
+use tests::load::transport::{Request, Transport};
 use tests::load::{Load, LoadOptions, Summary};
 use tests::process::{
     Cluster, Node, assign_own_address, read_memory_usage_kib, run_ok, to_string_lossy,
@@ -412,4 +414,49 @@ fn client_requests_stay_within_the_memory_budget() {
     );
     let grew_kib = read_memory_usage_kib(cluster.nodes[0].pid()).1 - before;
     assert!(grew_kib < 600 * 1024, "{grew_kib} KiB for 200 pages of 8 MiB");
+}
+
+#[test(long, needs(PROCFS))]
+fn overloaded_cluster_stays_within_its_memory_and_recovers() {
+    const GRPC_CLIENTS: usize = 5400;
+    const HTTP_CLIENTS: usize = 600;
+    let cluster = Cluster::start_with(3, |node| {
+        assign_own_address(node);
+        node.env.push(("KVD_WRITE_BUFFER_MIB", "4".into()));
+        node.env.push(("KVD_CLIENT_MIB", "64".into()));
+    });
+    tests::topology::wait_until_all_up(&cluster);
+    let connections = Vec::from_iter((0..24).map(|number| cluster.client(number % 3)));
+    let value = bytes::Bytes::from(tests::random_bytes(1024));
+    let run_client = async |number: usize| {
+        let mut transport = if number < HTTP_CLIENTS {
+            Transport::Http(Connection::open(&cluster.nodes[number % 3].address).await.unwrap())
+        } else {
+            Transport::Grpc(connections[number % connections.len()].clone())
+        };
+        let mut errors = Vec::new();
+        for step in 0..tests::select_size(5, 50) {
+            let (keyspace, key) =
+                ("default".to_owned(), bytes::Bytes::from(format!("{number}:{step}")));
+            let get =
+                GetRequest { keyspace: keyspace.clone(), key: key.clone(), ..Default::default() };
+            let put = PutRequest { keyspace, key, value: value.clone(), ..Default::default() };
+            for request in [Request::Put(put), Request::Get(get)] {
+                let status = transport.send(&request).await.err();
+                errors.extend(status.and_then(|it| proto::error::detail(&it)).map(|it| it.code()));
+            }
+        }
+        errors
+    };
+    let clients = (0..HTTP_CLIENTS + GRPC_CLIENTS).map(run_client);
+    let errors = cluster.block_on(futures_util::future::join_all(clients)).concat();
+    assert!(errors.contains(&ErrorCode::Overloaded), "the load must exceed the capacity");
+
+    let peak_kib: u64 = cluster.nodes.iter().map(|it| read_memory_usage_kib(it.pid()).1).sum();
+    println!("{} requests failed; the nodes used up to {} MiB", errors.len(), peak_kib >> 10);
+    assert!(peak_kib < 512 * 1024, "{peak_kib} KiB");
+    let put = PutRequest { key: "after".into(), value, ..Default::default() };
+    for client in &connections[..3] {
+        eventually("a put to succeed", || cluster.block_on(client.kv().put(put.clone())).ok());
+    }
 }
