@@ -133,6 +133,12 @@ pub(crate) struct KeyspaceJson {
     /// Number of partitions that rely on fallback nodes because too few of their primary replicas
     /// are live to meet R or W.
     by_fallbacks: Option<u32>,
+    /// The start of the last complete backup, in Unix milliseconds. Omitted if none is recorded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup_at_ms: Option<String>,
+    /// The client that reported that backup. Omitted if it is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup_by: Option<String>,
     /// Size and request rates. Omitted if the command does not report them.
     #[serde(skip_serializing_if = "Option::is_none")]
     usage: Option<UsageJson>,
@@ -168,6 +174,8 @@ impl KeyspaceJson {
                 full: usage.is_full,
                 throttled: usage.is_throttled,
             }),
+            backup_at_ms: (view.backup_at_ms > 0).then(|| view.backup_at_ms.to_string()),
+            backup_by: Some(view.backup_by.clone()).filter(|name| !name.is_empty()),
             partitions: Some(view.partitions),
             gets_fail: Some(view.gets_fail),
             puts_fail: Some(view.puts_fail),
@@ -197,6 +205,8 @@ impl KeyspaceJson {
             group_by: Some(keyspace.group_by.clone()).filter(|mark| !mark.is_empty()),
             regions: regions_from_wire(&keyspace.regions),
             scope: scope_from_wire(keyspace.scope()),
+            backup_at_ms: None,
+            backup_by: None,
             partitions: None,
             gets_fail: None,
             puts_fail: None,

@@ -1,6 +1,6 @@
 //! Human-readable formatting of sizes, counts, rates and times, and hexadecimal encoding.
 
-use crate::v1::{Keyspace, KeyspaceUsage};
+use crate::v1::{Keyspace, KeyspaceUsage, KeyspaceView};
 
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 
@@ -63,6 +63,17 @@ pub fn limits(keyspace: &Keyspace, usage: Option<&KeyspaceUsage>) -> String {
     let rate = (keyspace.rate_max > 0).then(|| rate_limit(keyspace.rate_max) + throttled);
     let size = (keyspace.size_max_bytes > 0).then(|| size_limit(keyspace.size_max_bytes) + full);
     Vec::from_iter(rate.into_iter().chain(size)).join(", ")
+}
+
+/// Formats the age of a keyspace's last backup and the client that reported it, as in `5h ago by cron`.
+/// Returns an empty string if no backup is recorded.
+pub fn last_backup(view: &KeyspaceView, now_ms: u64) -> String {
+    let age = crate::duration::format_coarse(now_ms.saturating_sub(view.backup_at_ms) / 1000);
+    match (view.backup_at_ms, view.backup_by.as_str()) {
+        (0, _) => String::new(),
+        (_, "") => format!("{age} ago"),
+        (_, client) => format!("{age} ago by {client}"),
+    }
 }
 
 /// Formats a count followed by a singular or plural noun, such as `1 partition` or `2 partitions`.

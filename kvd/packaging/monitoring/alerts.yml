@@ -152,8 +152,12 @@ groups:
           summary: "Nodes have loaded different {{ $labels.file }} files, so a revoked credential may still work"
           description: "kvctl certs list"
       - alert: KvdBackupOverdue
-        expr: time() - max by (job, keyspace) (kvd_keyspace_backup_timestamp_seconds) > 36 * 3600
+        # The second part covers a keyspace that has existed for 36 hours without any backup.
+        expr: >
+          time() - max by (job, keyspace) (kvd_keyspace_backup_timestamp_seconds) > 36 * 3600
+          or min by (job, keyspace) (kvd_keyspace_backup_missing) == 1
+          and min by (job, keyspace) (kvd_keyspace_backup_missing offset 36h) == 1
         labels: { severity: warning }
         annotations:
-          summary: "The last complete backup of keyspace {{ $labels.keyspace }} is {{ $value | humanizeDuration }} old"
+          summary: "{{ if eq $value 1.0 }}No complete backup of keyspace {{ $labels.keyspace }} has been recorded{{ else }}The last complete backup of keyspace {{ $labels.keyspace }} is {{ $value | humanizeDuration }} old{{ end }}"
           description: "kvctl doctor"

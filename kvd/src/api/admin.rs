@@ -2,7 +2,7 @@
 
 use super::caller::{
     check_admin, check_keyspace_right, check_status_access, get_credentials, identify_for_audit,
-    retain_credentials,
+    name_client, retain_credentials,
 };
 use super::daemon::Daemon;
 use super::reply::{respond, respond_to_read};
@@ -22,7 +22,7 @@ use kvd_maintenance::admin::page::check_page;
 use kvd_maintenance::admin::{certs, compact, drain, events, rollcall, safety, view};
 use kvd_maintenance::change::{ops, plans};
 use kvd_maintenance::repair::partitions;
-use kvd_net::access::Permission;
+use kvd_net::access::{Access, Permission};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::flows::Flow;
 use kvd_net::listener::timeout::effective_timeout_ms;
@@ -46,13 +46,13 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
-use tonic::{Request, Response, Status};
+use tonic::{Extensions, Request, Response, Status};
 
 /// Implementation of the `kvd.v1.Admin` gRPC service.
 pub struct AdminService {
     daemon: Arc<Daemon>,
     watches: Arc<Semaphore>,
-    backups: BackupRecorder,
+    backups: Arc<BackupRecorder>,
 }
 
 /// Maximum number of concurrent cluster watch streams. Further watch requests are rejected.
@@ -67,11 +67,7 @@ struct Mutation<'a> {
 impl AdminService {
     /// Creates the admin service for a node.
     pub fn new(daemon: Arc<Daemon>) -> Self {
-        Self {
-            daemon,
-            backups: BackupRecorder::default(),
-            watches: Arc::new(Semaphore::new(WATCHES_MAX)),
-        }
+        Self { daemon, backups: Arc::default(), watches: Arc::new(Semaphore::new(WATCHES_MAX)) }
     }
 
     /// Runs a mutating admin request and records it in the audit log, whether it succeeds or fails.
@@ -93,6 +89,32 @@ impl AdminService {
         R: Message + 'static,
         F: Future<Output = Result<R, Failure>> + Send + 'static,
     {
+        let authorize =
+            |access: &Access, extensions: &Extensions, _: &T| check_admin(access, extensions);
+        self.authorize_and_audit(
+            request,
+            Mutation { action, target },
+            authorize,
+            handler,
+            describe_result,
+        )
+        .await
+    }
+
+    /// Like [`Self::run_audited`], but `authorize` decides which rights the client needs.
+    async fn authorize_and_audit<T, R, F>(
+        &self,
+        request: Request<T>,
+        Mutation { action, target }: Mutation<'_>,
+        authorize: fn(&Access, &Extensions, &T) -> Result<(), Status>,
+        handler: impl FnOnce(Arc<Daemon>, T) -> F + Send + 'static,
+        describe_result: impl FnOnce(&R) -> String + Send + 'static,
+    ) -> Result<Response<R>, Status>
+    where
+        T: Send + 'static,
+        R: Message + 'static,
+        F: Future<Output = Result<R, Failure>> + Send + 'static,
+    {
         let (daemon, action) = (Arc::clone(&self.daemon), action.to_owned());
         let work = self.daemon.node.run(async move {
             let node = &daemon.node;
@@ -100,7 +122,7 @@ impl AdminService {
             // uses the rules that authorized it.
             let access = node.security.access.load_full();
             let (_, extensions, message) = request.into_parts();
-            let outcome = match check_admin(&access, &extensions) {
+            let outcome = match authorize(&access, &extensions, &message) {
                 Ok(()) => respond(handler(Arc::clone(&daemon), message).await),
                 Err(refused) => Err(refused),
             };
@@ -370,12 +392,25 @@ impl Admin for AdminService {
         &self,
         request: Request<RecordBackupRequest>,
     ) -> Result<Response<RecordBackupReply>, Status> {
-        let node = &self.daemon.node;
-        check_status_access(node, &request)?;
-        for keyspace in &request.get_ref().keyspaces {
-            check_keyspace_right(node, &request, Permission::Read, keyspace)?;
-        }
-        respond(self.backups.record(node, request.into_inner()).await)
+        let RecordBackupRequest { keyspaces, duration_ms } = request.get_ref();
+        let target = format!("started {duration_ms} ms ago: {}", keyspaces.join(" "));
+        let by = name_client(&self.daemon.node.security.access.load(), request.extensions());
+        // Backup jobs run with read-only credentials.
+        let authorize =
+            |access: &Access, extensions: &Extensions, request: &RecordBackupRequest| {
+                let credentials = get_credentials(extensions);
+                let may_read = |name: &String| access.check(credentials, Permission::Read, name);
+                let allowed = access
+                    .check_status_access(credentials)
+                    .and_then(|()| request.keyspaces.iter().try_for_each(may_read));
+                allowed.map_err(|failure| proto::error::status(&failure))
+            };
+        let backups = Arc::clone(&self.backups);
+        let handler = |daemon: Arc<Daemon>, request| async move {
+            backups.record(&daemon.node, request, &by).await
+        };
+        let mutation = Mutation { action: "record backup", target };
+        self.authorize_and_audit(request, mutation, authorize, handler, |_| String::new()).await
     }
 
     async fn read_copy(

@@ -46,6 +46,12 @@ pub(super) fn identify_for_audit<'a>(
     Some(Caller { name, method, from: get_session(extensions).map(|session| session.from) })
 }
 
+/// Returns the name of the client's credential or, if it presented none, its IP address.
+pub(super) fn name_client(access: &Access, extensions: &Extensions) -> String {
+    let Caller { name, from, .. } = identify_for_audit(access, extensions).unwrap_or_default();
+    name.map(str::to_owned).or(from.map(|from| from.ip().to_string())).unwrap_or_default()
+}
+
 fn failure_to_status(failure: Failure) -> Status {
     proto::error::status(&failure)
 }

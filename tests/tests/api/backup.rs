@@ -705,7 +705,8 @@ fn load_backup_and_restore_work_for_every_keyspace_kind() {
     let policy = |keyspace: &str| {
         let list = run_kvctl_ok(&cluster, "keyspaces list -o tsv");
         let row = list.lines().find_map(|row| row.strip_prefix(&format!("{keyspace}\t")));
-        row.unwrap().to_owned()
+        // The last column describes the last backup, which a restored copy does not have.
+        row.unwrap().rsplit_once('\t').unwrap().0.to_owned()
     };
 
     let mut originals = Vec::new();

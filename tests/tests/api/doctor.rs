@@ -47,4 +47,6 @@ fn findings_clear_when_they_are_fixed_and_only_complete_backups_count() {
     let metrics =
         to_string_lossy(&send_request(&cluster.nodes[0].address, "GET", "/metrics", &[], b"").body);
     assert_eq!(metrics.matches("kvd_keyspace_backup_timestamp_seconds{").count(), 2);
+    assert!(metrics.contains("kvd_keyspace_backup_missing{keyspace=\"new\"} 1"), "{metrics}");
+    assert!(metrics.contains("kvd_keyspace_backup_missing{keyspace=\"all\"} 0"), "{metrics}");
 }

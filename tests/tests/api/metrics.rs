@@ -111,3 +111,40 @@ fn prometheus_accepts_the_alert_rules() {
     let checked = Command::new("promtool").args(["check", "rules"]).arg(rules).output().unwrap();
     assert!(checked.status.success(), "{}", to_string_lossy(&checked.stderr));
 }
+
+/// promtool evaluates the rules on simulated time, because this alert takes 36 hours.
+#[test(needs(PROMTOOL))]
+fn keyspace_without_any_backup_raises_an_alert() {
+    let series = |keyspace: &str, values: &str| {
+        let series = format!("kvd_keyspace_backup_missing{{job=\"kvd\",keyspace=\"{keyspace}\"}}");
+        serde_json::json!({ "series": series, "values": values })
+    };
+    let alert = serde_json::json!({
+        "exp_labels": { "job": "kvd", "keyspace": "never", "severity": "warning" },
+        "exp_annotations": {
+            "summary": "No complete backup of keyspace never has been recorded",
+            "description": "kvctl doctor",
+        },
+    });
+    let test = serde_json::json!({
+        "rule_files": [workspace_root().join("kvd/packaging/monitoring/alerts.yml")],
+        "evaluation_interval": "1h",
+        "tests": [{
+            "interval": "1h",
+            "input_series": [series("never", "1x40"), series("new", "_x30 1x10"), series("late", "1x30 0x10")],
+            "alert_rule_test": [
+                { "alertname": "KvdBackupOverdue", "eval_time": "35h", "exp_alerts": [] },
+                { "alertname": "KvdBackupOverdue", "eval_time": "37h", "exp_alerts": [alert] },
+            ],
+        }],
+    });
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, test.to_string()).unwrap();
+    let output =
+        Command::new("promtool").args(["test", "rules"]).arg(file.path()).output().unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        to_string_lossy(&[output.stdout, output.stderr].concat())
+    );
+}

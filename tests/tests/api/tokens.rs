@@ -33,10 +33,11 @@ pub(super) struct Tokens {
 }
 
 impl Tokens {
-    /// Creates the tokens `ops`, an admin, and `app`, which can write to the default keyspace.
+    /// Creates the tokens `ops`, an admin, and `app`, which can write to the default keyspace. The
+    /// read-only token `cron` is not in the access file at first.
     pub(super) fn create() -> Self {
         let mut tokens = Self { dir: tempfile::tempdir().unwrap(), entries: Vec::new() };
-        for (name, grant) in [("ops", "*=admin"), ("app", "default=write")] {
+        for (name, grant) in [("ops", "*=admin"), ("app", "default=write"), ("cron", "*=read")] {
             let created = create_token(name, &["--grant", grant], &tokens.path(name));
             assert_exit_code(&created, 0);
             tokens.entries.push((name, to_string_lossy(&created.stdout)));
@@ -351,4 +352,52 @@ fn token_appears_in_no_log_error_or_debug_bundle() {
         let leak = output.lines().find(|line| line.contains(&secret[5..25]));
         assert_eq!(leak, None);
     }
+}
+
+#[test(needs(LOCALHOST))]
+fn backup_record_is_audited_and_cannot_be_backdated_or_reused() {
+    let tokens = Tokens::create();
+    tokens.write_access_file(&["ops", "app", "cron"]);
+    let cluster = Cluster::start_tls_with(2, |node| tokens.configure(node));
+    tests::topology::wait_until_protocol_level_active(&cluster);
+    let kvctl = |name, line: &str| {
+        to_string_lossy(&run_ok(tokens.kvctl(&cluster, name, &Vec::from_iter(line.split(' ')))))
+    };
+    let record = |name, keyspaces: &[&str], duration_ms| {
+        let keyspaces = keyspaces.iter().map(ToString::to_string).collect();
+        let (client, request) = (
+            tokens.connect(&cluster, name),
+            proto::v1::RecordBackupRequest { keyspaces, duration_ms },
+        );
+        cluster.block_on(client.call(request, None)).map(drop).map_err(|it| extract_error_code(&it))
+    };
+    // This reads the record from n2, which has not received the request.
+    let show = |keyspace| {
+        let output = run_ok(cluster.kvctl_via(1, &["keyspaces", "show", keyspace, "-o", "json"]));
+        let data = &tests::topology::parse_json_output(&output)["data"];
+        [data["backup_at_ms"].clone(), data["backup_by"].clone()]
+    };
+    kvctl("ops", "keyspaces create logs --n 2");
+    kvctl("cron", &format!("backup create {}/backups", cluster.dir().display()));
+    let recorded =
+        eventually("n2 to have the record", || Some(show("default")).filter(|it| it[1] == "cron"));
+    assert!(kvctl("ops", "check --require backup<1h").contains("reported by cron"));
+    assert!(kvctl("ops", "keyspaces list").contains("ago by cron"));
+
+    assert_eq!(record("app", &["default"], 48 * 3_600_000), Ok(()));
+    assert_eq!(record("app", &["logs"], 0), Err(ErrorCode::NotPermitted));
+    assert_eq!(show("default"), recorded);
+    let entries = read_audit_log(&cluster.nodes[0]);
+    let entries = entries.iter().filter(|entry| entry["what"] == "record backup");
+    let entries =
+        Vec::from_iter(entries.map(|it| ["who", "outcome"].map(|key| it[key].as_str().unwrap())));
+    assert_eq!(entries, [["cron", "done"], ["app", "done"], ["app", "NOT_PERMITTED"]]);
+
+    // A backup that started before the keyspace was recreated contains its predecessor.
+    kvctl("ops", "keyspaces delete logs --yes --force=data-loss");
+    kvctl("ops", "keyspaces create logs --n 2");
+    assert_eq!(record("cron", &["logs"], 3_600_000), Err(ErrorCode::ArgumentInvalid));
+    assert_eq!(show("logs"), [Value::Null, Value::Null]);
+    assert_eq!(record("cron", &["logs"], 0), Ok(()));
+    eventually("the new backup to count", || (show("logs")[1] == "cron").then_some(()));
 }

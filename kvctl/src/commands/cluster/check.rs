@@ -287,7 +287,7 @@ fn evaluate(inputs: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure
     Ok(match rule {
         Rule::Production(it) => match inputs.findings.get(&rule.to_string()) {
             Some(finding) => (false, finding.problem.clone()),
-            None => (true, production::describe_success(*it).into()),
+            None => (true, production::describe_success(*it, view)),
         },
         Rule::Healthy => check_health(view),
         Rule::RingAgreed => {

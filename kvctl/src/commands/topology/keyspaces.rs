@@ -15,7 +15,7 @@ use crate::keyspace::{
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{CommandResult, Envelope, print_note};
 use proto::duration;
-use proto::format::{limits, rate, size};
+use proto::format::{last_backup, limits, rate, size};
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
     ConfigureKeyspace, Conflicts, CreateKeyspaceRequest, GetKeyspaceUsageRequest, Keyspace,
@@ -36,7 +36,7 @@ pub(crate) async fn list(settings: &Settings, connection: &Connection) -> Result
         names: data.iter().map(|keyspace| keyspace.name.clone()).collect(),
         envelope: &Envelope::from_view("kvctl.keyspaces.list/v1", &view, data),
         heading: String::new(),
-        table: build_keyspace_table(&view.keyspaces, &usage),
+        table: build_keyspace_table(&view.keyspaces, &usage, view.observed_at_ms),
     };
     answer.print(settings)?;
     Ok(Exit::Ok)
@@ -66,7 +66,7 @@ pub(crate) async fn show(
             KeyspaceJson::from_view(found, usage.get(name)),
         ),
         heading: String::new(),
-        table: build_keyspace_table(std::slice::from_ref(found), &usage),
+        table: build_keyspace_table(std::slice::from_ref(found), &usage, view.observed_at_ms),
         names: vec![name.to_owned()],
     };
     answer.print(settings)?;
@@ -279,6 +279,7 @@ fn add_usage_columns(table: &mut Table, usage: &[Option<&KeyspaceUsage>]) {
 fn build_keyspace_table(
     keyspaces: &[KeyspaceView],
     usage: &BTreeMap<String, KeyspaceUsage>,
+    now_ms: u64,
 ) -> Table {
     let mut table = Table::new(&[
         "KEYSPACE",
@@ -327,5 +328,7 @@ fn build_keyspace_table(
         view.keyspace.as_ref().map(|it| limits(it, usage.get(&it.name))).unwrap_or_default()
     };
     table.append_column_unless_empty("LIMITS", keyspaces.iter().map(format).collect());
+    let backups = keyspaces.iter().map(|view| last_backup(view, now_ms));
+    table.append_column_unless_empty("LAST BACKUP", backups.collect());
     table
 }

@@ -16,7 +16,7 @@ use proto::v1::{KeyspaceUsage, KeyspaceView, QuorumMeaning};
 use ratatui_core::layout::Rect;
 
 /// The last column is shown only if a keyspace has a limit.
-const KEYSPACE_COLUMNS: [Column<KeyspaceView>; 13] = [
+const KEYSPACE_COLUMNS: [Column<KeyspaceView>; 14] = [
     Column { title: "name", rank: 0, min_width: 10, align_right: false, cell: format_name_cell },
     Column {
         title: "N",
@@ -86,6 +86,15 @@ const KEYSPACE_COLUMNS: [Column<KeyspaceView>; 13] = [
         min_width: 8,
         align_right: true,
         cell: |view, context| format_usage_cell(view, context, |it| it.writes_per_second.map(rate)),
+    },
+    Column {
+        title: "last backup",
+        rank: 3,
+        min_width: 0,
+        align_right: false,
+        cell: |view, context| {
+            (proto::format::last_backup(view, context.cluster.view.observed_at_ms), Severity::Ok)
+        },
     },
     Column { title: "limits", rank: 1, min_width: 6, align_right: false, cell: format_limits_cell },
 ];

@@ -8,7 +8,7 @@ use crate::error::Failure;
 use proto::duration::format_seconds;
 use proto::format::counted;
 use proto::v1::{CertsRequest, CertsView, ClusterView, GcRequest, GcView, NodeState, NodeView};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Fetches the data for `rule`, and returns a finding unless the rule holds.
@@ -39,8 +39,8 @@ pub(super) async fn review(
     })
 }
 
-pub(super) fn describe_success(rule: ProductionRule) -> &'static str {
-    match rule {
+pub(super) fn describe_success(rule: ProductionRule, view: &ClusterView) -> String {
+    let text = match rule {
         ProductionRule::FaultTolerant => "every keyspace tolerates the loss of a replica",
         ProductionRule::ZoneSpread => "no fault-tolerant keyspace depends on one zone",
         ProductionRule::DiskHeadroom => "the disks have enough space after the loss of a node",
@@ -49,8 +49,20 @@ pub(super) fn describe_success(rule: ProductionRule) -> &'static str {
         ProductionRule::TrustAgreed => "the live nodes have the same CAs and access rules",
         ProductionRule::SameVersion => "the live nodes run the same build",
         ProductionRule::GcUnblocked => "nothing blocks tombstone collection",
-        ProductionRule::Backup(_) => "every keyspace has a recent complete backup",
-    }
+        ProductionRule::Backup(_) => return describe_backups(view),
+    };
+    text.into()
+}
+
+/// Names the clients that reported the backups, because any client with read permission can do so.
+fn describe_backups(view: &ClusterView) -> String {
+    let clients = view.keyspaces.iter().map(|keyspace| match keyspace.backup_by.as_str() {
+        "" => "an unknown client",
+        name => name,
+    });
+    let clients = Vec::from_iter(BTreeSet::from_iter(clients)).join(", ");
+    let suffix = if clients.is_empty() { "" } else { ", reported by " };
+    format!("every keyspace has a recent complete backup{suffix}{clients}")
 }
 
 fn live_nodes(view: &ClusterView) -> impl Iterator<Item = &NodeView> {

@@ -64,7 +64,12 @@ fn to_wire_ids_only(history: &History, encoding: MarkEncoding) -> v1::History {
             .map(|(uid, it)| address_to_wire(*uid, it))
             .collect(),
         backups: Vec::from_iter(history.undecided().backups.iter().map(|(keyspace, it)| {
-            v1::BackupRecord { keyspace: keyspace.clone(), version: it.version, at_ms: it.at_ms }
+            v1::BackupRecord {
+                keyspace: keyspace.clone(),
+                version: it.version,
+                at_ms: it.at_ms,
+                by: it.by.clone(),
+            }
         })),
         provisional: history.undecided().changes.iter().map(provisional_to_wire).collect(),
         ..encode_progress(history.marks(), reports, history.control(), encoding)
@@ -186,14 +191,16 @@ fn build_history(layouts: Vec<Arc<Layout>>, wire: &v1::History) -> Result<Histor
     let history =
         History::from_parts(layouts, settled_from_wire(wire)?, marks, acknowledged, control);
     let history = history.map_err(|error: HistoryError| error.to_string())?;
-    Ok(history.with_handed_off(&handed_off).with_undecided(&undecided_from_wire(wire)?))
+    let undecided = undecided_from_wire(wire, history.head())?;
+    Ok(history.with_handed_off(&handed_off).with_undecided(&undecided))
 }
 
 /// Returns whether a received history differs from `local` at most in its progress.
 pub fn has_same_layouts(wire: &v1::History, local: &History) -> bool {
     referenced_layout_ids(wire) == local.layouts().iter().map(|layout| layout.id()).collect()
         && settled_from_wire(wire).is_ok_and(|settled| settled == *local.settled())
-        && undecided_from_wire(wire).is_ok_and(|undecided| undecided == *local.undecided())
+        && undecided_from_wire(wire, local.head())
+            .is_ok_and(|undecided| undecided == *local.undecided())
 }
 
 fn settled_from_wire(wire: &v1::History) -> Result<BTreeMap<LayoutId, SettledLayout>, String> {
@@ -263,10 +270,12 @@ fn provisional_to_wire(change: &ProvisionalChange) -> v1::ProvisionalChange {
     }
 }
 
-fn undecided_from_wire(wire: &v1::History) -> Result<Undecided, String> {
+/// Decodes the undecided records. A backup applies to the keyspace in the sender's newest layout, `head`.
+fn undecided_from_wire(wire: &v1::History, head: &Layout) -> Result<Undecided, String> {
     let mut undecided = Undecided::default();
-    for v1::BackupRecord { keyspace, version, at_ms } in wire.backups.clone() {
-        undecided.backups.insert(keyspace, BackupRecord { version, at_ms });
+    for v1::BackupRecord { keyspace: name, version, at_ms, by } in wire.backups.clone() {
+        let Some(keyspace) = head.keyspace(&name).map(Keyspace::id) else { continue };
+        undecided.backups.insert(name, BackupRecord { version, at_ms, by, keyspace });
     }
     for v1::AddressRecord { uid, epoch, version, address } in wire.addresses.clone() {
         undecided.addresses.insert(decode_uid(&uid)?, AddressRecord { epoch, version, address });
@@ -318,7 +327,10 @@ pub fn compute_digest(history: &History, encoding: MarkEncoding, is_sparse: bool
         return compute_digest(&history.without_progress(), encoding, false)
             ^ history.progress_digest();
     }
-    let digest: [u8; 32] = Sha256::digest(encode(history, encoding)).into();
+    let mut wire = to_wire_ids_only(history, encoding);
+    // Older releases drop this field, so their digests would never match.
+    wire.backups.iter_mut().for_each(|backup| backup.by.clear());
+    let digest: [u8; 32] = Sha256::digest(wire.encode_to_vec()).into();
     u64::from_be_bytes(*digest.first_chunk().expect("a SHA-256 digest has at least 8 bytes"))
 }
 

@@ -69,7 +69,9 @@ pub use settlement::Exemptions;
 pub use settlement::Settlement;
 pub use steps::{SyncSource, SyncTask};
 pub use transitions::Transitions;
-pub use undecided::{AddressRecord, BackupRecord, PROVISIONAL_CHANGES_MAX, Undecided};
+pub use undecided::{
+    AddressRecord, BackupRecord, PROVISIONAL_CHANGES_MAX, ReportedBackup, Undecided,
+};
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::layout::{Layout, LayoutError, Member, RegionId};

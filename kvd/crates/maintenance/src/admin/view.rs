@@ -383,14 +383,12 @@ fn build_keyspace_views(
     keyspaces: &[(&Keyspace, QuorumMargins)],
     cluster: &Cluster,
 ) -> Vec<KeyspaceView> {
+    let now_ms = clock::now_ms();
+    let backup = |keyspace: &Keyspace| cluster.history.last_backup(&keyspace.name, now_ms);
     let view = |(keyspace, margins): &(&Keyspace, QuorumMargins)| KeyspaceView {
         keyspace: Some(keyspace_to_wire(keyspace, &cluster.layout)),
-        backup_at_ms: cluster
-            .history
-            .undecided()
-            .backups
-            .get(&keyspace.name)
-            .map_or(0, |it| it.at_ms),
+        backup_at_ms: backup(keyspace).map_or(0, |record| record.at_ms),
+        backup_by: backup(keyspace).map(|record| record.by.clone()).unwrap_or_default(),
         partitions: margins.partitions,
         gets_fail: margins.gets_fail,
         puts_fail: margins.puts_fail,

@@ -80,7 +80,8 @@ pub fn find_operation_note(node: &Node, name: &str) -> Result<Option<(LayoutId, 
     Ok(found.map(|at| all.swap_remove(at)))
 }
 
-fn collect_operation_notes(history: &History) -> Vec<(LayoutId, Note)> {
+/// Returns the metadata of the operations that the history remembers.
+pub(crate) fn collect_operation_notes(history: &History) -> Vec<(LayoutId, Note)> {
     let open = history.layouts().iter();
     let open = open.filter_map(|layout| Some((layout.id(), note_from_layout(layout)?)));
     let past = history.settled().values().flat_map(|settled| &settled.past);

@@ -120,6 +120,24 @@ pub fn node_overloaded(reason: &str) -> Failure {
     mark_not_applied(overloaded)
 }
 
+/// Returns the error for a backup that is reported to a node whose time may be wrong.
+pub fn backup_time_unverified() -> Failure {
+    let why = "this node has not been able to compare its clock with those of its peers";
+    let mut failure =
+        new_failure(ErrorCode::QuorumUnmet, "cannot record the time of the backup", why);
+    failure.advice = "check the nodes and their clocks: kvctl status".into();
+    mark_not_applied(failure)
+}
+
+/// Returns the error for a backup that contains an earlier keyspace of the same name.
+pub fn backup_predates_keyspace(name: &str) -> Failure {
+    let what = format!("the backup does not count for keyspace {name}");
+    let mut failure =
+        super::invalid_argument(&what, "the keyspace was recreated after the backup started");
+    failure.advice = "back up the keyspace again".into();
+    failure
+}
+
 /// Returns the error for a request to a linearizable key that cannot be proposed in time.
 pub fn key_overloaded() -> Failure {
     let mut overloaded =

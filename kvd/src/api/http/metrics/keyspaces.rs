@@ -4,22 +4,25 @@ use super::{EncodeResult, MetricWriter};
 use crate::api::daemon::Daemon;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_net::stats::requests::NAMED_MAX;
-use kvd_runtime::blocking;
+use kvd_runtime::{blocking, clock};
 use proto::v1::KeyspaceUsage;
 use std::cmp::Reverse;
 
 pub(super) fn encode(writer: &mut MetricWriter<'_>, daemon: &Daemon) -> EncodeResult {
     let Ok(cluster) = daemon.node.cluster() else { return Ok(()) };
     encode_limits(writer, &daemon.node, &cluster)?;
+    let backups = cluster.layout.keyspaces().values().map(|it| {
+        ([("keyspace", it.name.as_str())], cluster.history.last_backup(&it.name, clock::now_ms()))
+    });
     writer.write_gauges(
         "kvd_keyspace_backup_timestamp_seconds",
         "Start of the last complete backup, in Unix seconds",
-        cluster
-            .history
-            .undecided()
-            .backups
-            .iter()
-            .map(|(name, it)| ([("keyspace", name.as_str())], (it.at_ms / 1000) as f64)),
+        backups.clone().filter_map(|(labels, last)| Some((labels, (last?.at_ms / 1000) as f64))),
+    )?;
+    writer.write_gauges(
+        "kvd_keyspace_backup_missing",
+        "Whether the keyspace has no recorded backup",
+        backups.map(|(labels, last)| (labels, u8::from(last.is_none()).into())),
     )?;
     let mut largest = blocking::run_in_place(|| daemon.usage.measure(&cluster));
     largest.retain(|usage| usage.live_keys.is_some());
