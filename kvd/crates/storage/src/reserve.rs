@@ -4,17 +4,20 @@
 //! for logging deletes and repairs, and for a clean shutdown. The reserve is released just before a
 //! write that would not fit. Releasing it after a failed write would be too late, because a single
 //! failed database write stops the store. After the release, the node rejects client puts until the
-//! reserve can be reallocated.
+//! reserve can be reallocated. The last `START_RESERVE_BYTES` are released only at startup, so that
+//! the node can start even if another process has taken the rest.
 //!
 //! The free space that a file system reports does not account for quotas, so the node checks for an
 //! exhausted quota by making a trial allocation. This allocation briefly consumes space and could
 //! make a concurrent write fail, so it is made only while neither the database nor the log is being
-//! written.
+//! written. It is too slow for every commit group, so a write into a sparse WAL segment can still
+//! reach the quota. Unlike a database write, that write can be repeated after the release.
 
 use super::disk::{Disk, DiskSpace, Preallocation, is_disk_full_error};
 use kvd_runtime::sync::{Mutex, MutexGuard};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The name of the reserve file.
 pub const FILE_NAME: &str = "reserve";
@@ -28,7 +31,11 @@ const DISK_DIVISOR: u64 = 50;
 
 /// The safety margin, in bytes, that must remain free in addition to the space that a write is
 /// known to need. It equals the size of two log segments.
-const MARGIN_BYTES: u64 = 32 * 1024 * 1024;
+pub const MARGIN_BYTES: u64 = 32 * 1024 * 1024;
+
+/// The part of the reserve that is kept for the next start, in bytes. It covers the writes at
+/// startup, and enough deletes for reclamation to begin.
+const START_RESERVE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// The estimated worst-case growth of the database, in bytes, for each byte that a checkpoint
 /// flushes. The factor is greater than 1 because even a small record causes a whole page to be
@@ -53,12 +60,15 @@ pub struct Reserve {
     database: Mutex<()>,
     /// The lock that is held during log writes, which are always short.
     log: Mutex<()>,
-    allocated: Mutex<bool>,
+    /// The length of the reserve file: `size`, [`START_RESERVE_BYTES`] or 0.
+    allocated: Mutex<u64>,
+    /// The free disk space at the last check, in bytes.
+    free_bytes: AtomicU64,
 }
 
 impl Reserve {
-    /// Opens the disk reserve. An existing reserve file is kept if it is fully allocated, and is
-    /// truncated to zero length otherwise. This function allocates no space; call
+    /// Opens the disk reserve. An existing reserve file is kept if it is fully allocated. Otherwise it
+    /// is truncated, which releases the part that was kept for this start. This function allocates no space; call
     /// [`Reserve::restore`] to do that.
     pub fn open(disk: Arc<dyn Disk>, write_buffer_bytes: usize) -> io::Result<Self> {
         let size = compute_reserve_size(disk.disk_space(), write_buffer_bytes as u64);
@@ -73,7 +83,9 @@ impl Reserve {
             disk.open(FILE_NAME)?.set_len(0)?;
         }
         let (database, log) = (Mutex::default(), Mutex::default());
-        Ok(Self { disk, size, database, log, allocated: Mutex::new(allocated) })
+        let allocated = Mutex::new(if allocated { size } else { 0 });
+        let free_bytes = AtomicU64::new(disk.disk_space().free_bytes);
+        Ok(Self { disk, size, database, log, allocated, free_bytes })
     }
 
     /// Returns the full size of the reserve in bytes, or 0 if the disk capacity is unknown.
@@ -84,32 +96,55 @@ impl Reserve {
     /// Returns whether the reserve is fully allocated. Also returns `true` if the disk capacity is
     /// unknown, in which case no reserve is used.
     pub fn is_allocated(&self) -> bool {
-        self.size == 0 || *self.allocated.lock()
+        *self.allocated.lock() == self.size
+    }
+
+    /// Returns whether `bytes` more bytes can be written without coming close to the free space at
+    /// which a checkpoint releases the reserve. Uses the result of the last check.
+    pub fn has_headroom(&self, bytes: u64) -> bool {
+        self.size == 0
+            || self.free_bytes.load(Ordering::Relaxed) >= self.size + MARGIN_BYTES + bytes
     }
 
     /// Allocates the reserve if it is not allocated and the disk has enough free space. Waits for
     /// writes in progress to finish first. Returns whether the reserve is now allocated.
     pub fn restore(&self) -> io::Result<bool> {
-        if self.size == 0 || *self.allocated.lock() {
+        if self.size > 0 && !self.grow_to(self.size)? {
+            self.grow_to(START_RESERVE_BYTES)?;
+        }
+        Ok(self.is_allocated())
+    }
+
+    /// Returns whether the reserve file has, or could be given, at least `bytes` bytes.
+    fn grow_to(&self, bytes: u64) -> io::Result<bool> {
+        let space = self.measure_space();
+        if *self.allocated.lock() >= bytes {
             return Ok(true);
         }
-        if !can_recreate(self.disk.disk_space(), self.size) {
+        if !can_recreate(space, bytes) {
             return Ok(false);
         }
         let (_database, _log) = (self.database.lock(), self.log.lock());
         let mut allocated = self.allocated.lock();
         let file = self.disk.open(FILE_NAME)?;
-        if *allocated || !file.can_grow(2 * self.size)? {
-            return Ok(*allocated);
+        if *allocated >= bytes || !file.can_grow(2 * bytes)? {
+            return Ok(*allocated >= bytes);
         }
-        match file.allocate(self.size).and_then(|()| file.sync()) {
-            Ok(()) => *allocated = true,
+        *allocated = match file.allocate(bytes).and_then(|()| file.sync()) {
+            Ok(()) => bytes,
             // Another process used the space first.
-            Err(error) if is_disk_full_error(&error) => file.set_len(0)?,
+            Err(error) if is_disk_full_error(&error) => file.set_len(0).map(|()| 0)?,
             Err(error) => return Err(error),
-        }
+        };
         self.disk.sync_directory()?;
-        Ok(*allocated)
+        self.measure_space();
+        Ok(*allocated >= bytes)
+    }
+
+    fn measure_space(&self) -> DiskSpace {
+        let space = self.disk.disk_space();
+        self.free_bytes.store(space.free_bytes, Ordering::Relaxed);
+        space
     }
 
     /// Ensures that `bytes` more bytes can be written, releasing the disk reserve if there is not
@@ -129,32 +164,46 @@ impl Reserve {
         bytes: u64,
         database: impl FnOnce() -> Option<MutexGuard<'a, ()>>,
     ) -> io::Result<()> {
-        let allocated = self.allocated.lock();
-        if !*allocated {
+        if self.size == 0 || !self.is_allocated() {
             return Ok(());
         }
-        if must_release(self.disk.disk_space(), self.size, bytes) {
-            return self.release(allocated, "insufficient free space");
+        if must_release(self.measure_space(), self.size, bytes) {
+            return self.release("insufficient free space");
         }
-        drop(allocated);
         if bytes == 0 {
             return Ok(());
         }
         let Some(_database) = database() else { return Ok(()) };
         let _log = self.log.lock();
+        let needed = required_free_bytes(self.size, bytes);
+        // The trial restores the file's length, so it must not overlap with a release.
         let allocated = self.allocated.lock();
-        if !*allocated
-            || self.disk.open(FILE_NAME)?.can_grow(required_free_bytes(self.size, bytes))?
-        {
+        if *allocated < self.size || self.disk.open(FILE_NAME)?.can_grow(needed)? {
             return Ok(());
         }
-        self.release(allocated, "disk quota exceeded")
+        drop(allocated);
+        self.release("disk quota exceeded")
     }
 
-    fn release(&self, mut allocated: MutexGuard<'_, bool>, reason: &str) -> io::Result<()> {
-        *allocated = false;
+    /// Runs a write that is safe to repeat. If the write does not fit, releases the reserve and runs
+    /// it again.
+    pub fn retry_if_full(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
+        match write() {
+            Err(error) if is_disk_full_error(&error) => {
+                self.release(&error.to_string()).and_then(|()| write())
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn release(&self, reason: &str) -> io::Result<()> {
+        let mut allocated = self.allocated.lock();
+        if *allocated <= START_RESERVE_BYTES {
+            return Ok(());
+        }
+        *allocated = START_RESERVE_BYTES;
         let file = self.disk.open(FILE_NAME)?;
-        file.set_len(0)?;
+        file.set_len(START_RESERVE_BYTES)?;
         file.sync()?; // a file system may not free the blocks until the sync
         tracing::error!(bytes = self.size, why = reason, "disk full; released the reserved space");
         Ok(())

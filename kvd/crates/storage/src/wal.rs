@@ -24,5 +24,5 @@ pub use format::{
     segment_of_position,
 };
 pub use replay::{Corruption, LogState, ReplayReport, read_entries};
-pub use spares::SparePool;
+pub use spares::{SparePool, remove_spares};
 pub use writer::Log;

@@ -91,7 +91,7 @@ impl OpenError {
 /// The components of a store after recovery, before its threads have started.
 struct RecoveredStore {
     disk: Arc<dyn Disk>,
-    reserve: Reserve,
+    reserve: Arc<Reserve>,
     shards: Shards,
     segments: Segments,
     log: Log,
@@ -117,8 +117,11 @@ impl Store {
             directory.mark_wiped()?;
         }
         let reserve = Reserve::open(Arc::clone(&disk), options.write_buffer_bytes);
-        let reserve = reserve.map_err(io_error)?;
+        let reserve = Arc::new(reserve.map_err(io_error)?);
         reserve.ensure_space(reserve::START_BYTES).map_err(io_error)?;
+        if !reserve.is_allocated() && !reserve.has_headroom(0) {
+            wal::remove_spares(&*disk).map_err(io_error)?;
+        }
         let mode = if directory.is_new() {
             OpenMode::Create
         } else if directory.has_stop_mark() {
@@ -146,7 +149,14 @@ impl Store {
         let apply = |location, entry: Entry| {
             memtable.insert(entry.into_database_entry(location).into_detached());
         };
-        let log = Log::open(Arc::clone(&disk), options.segment_bytes, applied, log_state, apply);
+        let log = Log::open(
+            Arc::clone(&disk),
+            Arc::clone(&reserve),
+            options.segment_bytes,
+            applied,
+            log_state,
+            apply,
+        );
         let (mut log, replayed) = log.map_err(io_error)?;
         directory.finish_boot(boot_id)?; // the log now exists
         directory.set_recovered_position(log.recovered_position());

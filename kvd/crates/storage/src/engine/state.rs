@@ -70,7 +70,7 @@ pub struct StoreMetrics {
 /// The state shared by all handles and threads of a store.
 pub(super) struct StoreInner {
     pub(super) disk: Arc<dyn Disk>,
-    pub(super) reserve: Reserve,
+    pub(super) reserve: Arc<Reserve>,
     pub(super) shards: Shards,
     pub(super) segments: Segments,
     /// The empty log segments that are ready for reuse.

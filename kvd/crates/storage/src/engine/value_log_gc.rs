@@ -130,11 +130,13 @@ impl Collector {
         let written = self.select_candidates(store.segments.written_bytes(last), &live, last);
         let segment_bytes = store.options.segment_bytes;
         // Rewritten records use disk space before the old segments are recycled.
-        let fit = match store.disk.disk_space() {
-            disk_space if disk_space.total_bytes == 0 => usize::MAX,
-            disk_space => (disk_space.free_bytes / segment_bytes) as usize,
+        let free_bytes = match store.disk.disk_space() {
+            space if space.total_bytes == 0 => u64::MAX,
+            space if store.reserve.is_allocated() => space.free_bytes,
+            // Under a quota, only the released reserve is known to be free.
+            space => space.free_bytes.min(store.reserve.size()),
         };
-        let plan = plan_gc(&written, &live, segment_bytes, reason, fit);
+        let plan = plan_gc(&written, &live, segment_bytes, reason, free_bytes);
         if plan.segments.is_empty() {
             store.reclaim_all.store(false, Ordering::Relaxed);
             return Ok(());
@@ -239,19 +241,19 @@ struct GcPlan {
     bytes_per_second: f64,
 }
 
-/// Selects the segments to garbage-collect from those in `written`. `fit` is the number of
-/// additional segments that the disk has space for.
+/// Selects the segments to garbage-collect from those in `written`. Their live records use at most
+/// half of `free_bytes`, which leaves the other half for checkpoints and deletes.
 ///
 /// Routine garbage collection aims to reduce the dead bytes to 75% of the trigger threshold.
 /// [`GcReason::All`] aims to reclaim as much as possible, and [`GcReason::DiskSpace`] aims to
 /// reclaim one segment's worth of space. The plan is empty if it would reclaim fewer than
-/// `segment_bytes` bytes.
+/// `segment_bytes` bytes, unless only the lack of free space keeps it that small.
 fn plan_gc(
     WrittenBytes(written): &WrittenBytes,
     live: &LiveBytes,
     segment_bytes: u64,
     reason: GcReason,
-    fit: usize,
+    free_bytes: u64,
 ) -> GcPlan {
     let live_in = |segment: &u64| live.get(*segment).unwrap_or(0);
     let dead_in = |segment: &u64| written[segment].saturating_sub(live_in(segment));
@@ -271,17 +273,23 @@ fn plan_gc(
     let mut eligible: Vec<u64> = written.keys().copied().filter(is_eligible).collect();
     eligible.sort_by_key(|segment| live_in(segment) * 1000 / written[segment].max(1));
     let (mut segments, mut reclaimed, mut taken) = (Vec::new(), 0, 0);
+    let (mut rewritten, mut reclaimed_min) = (0, segment_bytes);
     for segment in eligible {
         // Limit the rounded total size, not the segment count. An idle node produces one short
         // segment per minute, and those are the emptiest.
         taken += written[&segment].min(segment_bytes);
-        if reclaimed >= goal || (taken + segment_bytes / 2) / segment_bytes > max.min(fit) as u64 {
+        if reclaimed >= goal || (taken + segment_bytes / 2) / segment_bytes > max as u64 {
+            break;
+        }
+        rewritten += live_in(&segment);
+        if rewritten > free_bytes / 2 {
+            reclaimed_min = segment_bytes / SEGMENT_DEAD_DIVISOR;
             break;
         }
         reclaimed += dead_in(&segment);
         segments.push(segment);
     }
-    if reclaimed < segment_bytes {
+    if reclaimed < reclaimed_min {
         segments.clear();
     }
     GcPlan { segments, bytes_per_second }
@@ -412,7 +420,7 @@ mod tests {
             let live_in = |segment| if segment <= empty { segment * MIB } else { 15 * MIB };
             LiveBytes((1..=20).map(|segment| (segment, live_in(segment))).collect())
         };
-        let chosen = |empty, reason| plan_gc(&lengths, &live(empty), 16 * MIB, reason, 16);
+        let chosen = |empty, reason| plan_gc(&lengths, &live(empty), 16 * MIB, reason, u64::MAX);
         assert!(chosen(1, GcReason::DeadBytes).segments.is_empty());
         let plan = chosen(8, GcReason::DeadBytes);
         assert_eq!(
@@ -432,8 +440,8 @@ mod tests {
             "fewer segments should be collected when the disk is full"
         );
         let squeezed =
-            |fit| plan_gc(&lengths, &live(4), 16 * MIB, GcReason::DiskSpace, fit).segments;
-        assert_eq!((squeezed(2), squeezed(1)), (vec![1, 2], vec![]));
+            |mib| plan_gc(&lengths, &live(4), 16 * MIB, GcReason::DiskSpace, mib * MIB).segments;
+        assert_eq!([6, 2, 1].map(squeezed), [vec![1, 2], vec![1], vec![]]);
     }
 
     #[test]
@@ -443,7 +451,7 @@ mod tests {
         let written = WrittenBytes(all(8192, 16 * MIB));
         let live = LiveBytes(all(1024, 8 * MIB));
         for reason in [GcReason::DeadBytes, GcReason::All, GcReason::DiskSpace] {
-            let chosen = plan_gc(&written, &live, 16 * MIB, reason, 4).segments;
+            let chosen = plan_gc(&written, &live, 16 * MIB, reason, 65 * MIB).segments;
             let long = chosen.iter().filter(|segment| **segment > 60).count();
             assert!((2..=4).contains(&long), "{reason:?}: {chosen:?}");
         }

@@ -3,6 +3,7 @@
 
 use super::format::segment_file_name;
 use crate::disk::{Disk, DiskFile, Preallocation, is_disk_full_error};
+use crate::reserve::MARGIN_BYTES;
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
 use std::io;
@@ -114,10 +115,24 @@ impl SparePool {
         let is_new = pooled.is_none();
         let name = pooled.unwrap_or_else(new_spare_name);
         let file = self.disk.open(&name)?;
-        if is_new {
-            self.initialize(&*file, length)?;
+        if is_new && !self.try_initialize(&*file, length)? {
+            file.set_len(0)?;
+            extend_sparsely(&*file, length)?;
         }
         Ok((name, file))
+    }
+
+    /// Initializes a new segment file, and returns `false` if the disk is too full for that. The
+    /// space that is left must then go to the writes that need it, such as checkpoints.
+    fn try_initialize(&self, file: &dyn DiskFile, length: u64) -> io::Result<bool> {
+        let space = self.disk.disk_space();
+        if space.total_bytes > 0 && space.free_bytes < length + MARGIN_BYTES {
+            return Ok(false);
+        }
+        match self.initialize(file, length) {
+            Err(error) if is_disk_full_error(&error) => Ok(false),
+            outcome => outcome.map(|()| true),
+        }
     }
 
     /// Raises the minimum number of spare segments. Called when the log has filled a segment, which
@@ -126,8 +141,9 @@ impl SparePool {
         self.ready.store(BUSY_SPARES_MIN, Ordering::Relaxed);
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.lock_names().is_empty()
+    /// Returns whether the next segment already has its disk space.
+    pub(super) fn has_preallocated_spare(&self) -> bool {
+        self.disk.preallocation() == Preallocation::Full && !self.lock_names().is_empty()
     }
 
     pub(super) fn segment_bytes(&self) -> u64 {
@@ -138,13 +154,25 @@ impl SparePool {
     fn initialize(&self, file: &dyn DiskFile, length: u64) -> io::Result<()> {
         match self.disk.preallocation() {
             Preallocation::Full => file.zero_fill(length),
-            Preallocation::Minimal => file.set_len(length).and_then(|()| file.sync()),
+            Preallocation::Minimal => extend_sparsely(file, length),
         }
     }
 
     fn lock_names(&self) -> kvd_runtime::sync::MutexGuard<'_, Vec<String>> {
         self.names.lock()
     }
+}
+
+/// Deletes all spare segment files. The log must not be open.
+pub fn remove_spares(disk: &dyn Disk) -> io::Result<()> {
+    let names = disk.list()?;
+    let mut spares = names.iter().filter(|name| name.starts_with("spare-"));
+    spares.try_for_each(|name| disk.remove(name))?;
+    disk.sync_directory()
+}
+
+fn extend_sparsely(file: &dyn DiskFile, length: u64) -> io::Result<()> {
+    file.set_len(length).and_then(|()| file.sync())
 }
 
 /// Returns a unique name for a spare segment file. Names are never reused, because another thread

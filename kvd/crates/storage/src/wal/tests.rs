@@ -9,8 +9,13 @@ use super::*;
 use crate::disk::{Disk, RealDisk};
 use crate::mutation::fuzz_decoder;
 use crate::record::LogLocation;
+use crate::reserve::Reserve;
 use bytes::{Buf, Bytes};
 use std::sync::Arc;
+
+fn open_reserve(disk: Arc<RealDisk>) -> Arc<Reserve> {
+    Arc::new(Reserve::open(disk, 0).unwrap())
+}
 
 fn make_record_entry(key: &str, value: &[u8]) -> Entry {
     let key = Bytes::copy_from_slice(key.as_bytes());
@@ -20,9 +25,15 @@ fn make_record_entry(key: &str, value: &[u8]) -> Entry {
 fn open_log(dir: &std::path::Path, applied: u64) -> (Log, ReplayReport, Vec<Entry>) {
     let mut entries = Vec::new();
     let disk = Arc::new(RealDisk::new(dir).unwrap());
-    let (log, replayed) =
-        Log::open(disk, SEGMENT_BYTES, applied, LogState::Existing, |_, entry| entries.push(entry))
-            .expect("failed to open the log");
+    let (log, replayed) = Log::open(
+        disk.clone(),
+        open_reserve(disk),
+        SEGMENT_BYTES,
+        applied,
+        LogState::Existing,
+        |_, entry| entries.push(entry),
+    )
+    .expect("failed to open the log");
     (log, replayed, entries)
 }
 
@@ -73,7 +84,15 @@ fn append_and_replay_report_the_same_value_location() {
     let file = std::fs::read(dir.path().join(segment_file_name(segment))).unwrap();
     assert!(file[written.offset as usize..].starts_with(b"the value"));
     let (mut places, disk) = (Vec::new(), Arc::new(RealDisk::new(dir.path()).unwrap()));
-    Log::open(disk, SEGMENT_BYTES, 0, LogState::Existing, |place, _| places.push(place)).unwrap();
+    Log::open(
+        disk.clone(),
+        open_reserve(disk),
+        SEGMENT_BYTES,
+        0,
+        LogState::Existing,
+        |place, _| places.push(place),
+    )
+    .unwrap();
     assert_eq!(places.last(), Some(&written));
 }
 

@@ -8,6 +8,7 @@ use super::replay::{LogState, ReplayReport, replay_segments};
 use super::spares::SparePool;
 use crate::disk::{Disk, DiskFile};
 use crate::record::LogLocation;
+use crate::reserve::Reserve;
 use kvd_runtime::clock;
 use std::io;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use tokio::sync::mpsc::Sender;
 #[derive(Debug)]
 pub struct Log {
     disk: Arc<dyn Disk>,
+    reserve: Arc<Reserve>,
     spares: Arc<SparePool>,
     /// The numbers of the closed segments that have not been returned to the caller yet.
     closed_segments: Vec<u64>,
@@ -45,6 +47,7 @@ impl Log {
     /// least one must exist. Missing segments are reported as corruption in the returned report.
     pub fn open(
         disk: Arc<dyn Disk>,
+        reserve: Arc<Reserve>,
         segment_bytes: u64,
         applied: u64,
         state: LogState,
@@ -66,9 +69,10 @@ impl Log {
         let groups_before =
             before.filter(|(n, _)| *n == last).map_or(UNKNOWN_GROUP_COUNT, |(_, groups)| groups);
         let (file, salt, length) =
-            begin_segment(&*disk, &spares, number, groups_before, segment_bytes)?;
+            begin_segment(&*disk, &reserve, &spares, number, groups_before, segment_bytes)?;
         let log = Self {
             disk,
+            reserve,
             spares,
             closed_segments: live,
             applied: old,
@@ -96,7 +100,7 @@ impl Log {
             self.begin_next_segment(needed)?;
         }
         let bytes = group.seal(self.salt, self.number, self.index);
-        self.file.write_at(self.offset, bytes)?;
+        self.reserve.retry_if_full(|| self.file.write_at(self.offset, bytes))?;
         self.file.sync()?;
         let location = LogLocation { segment: self.number, offset: self.offset };
         self.offset += needed;
@@ -116,8 +120,8 @@ impl Log {
         self.recovered.max(encode_position(self.number, self.index))
     }
 
-    /// Returns the additional disk space needed to append `group`, in bytes. It is nonzero only if
-    /// a new segment file must be created.
+    /// Returns the additional disk space needed to append `group`, in bytes. The space for a whole
+    /// segment is counted when the segment begins.
     pub fn space_for_append(&self, group: &CommitGroup) -> u64 {
         let needed = group.padded_bytes();
         match self.offset + needed > self.length {
@@ -129,7 +133,7 @@ impl Log {
 
     /// Returns the additional disk space that [`Log::rotate`] needs, in bytes.
     pub fn space_for_rotation(&self) -> u64 {
-        if self.spares.is_empty() { self.spares.segment_bytes() } else { 0 }
+        if self.spares.has_preallocated_spare() { 0 } else { self.spares.segment_bytes() }
     }
 
     /// Starts a new segment, and returns the numbers of all segments closed since the last call.
@@ -196,7 +200,7 @@ impl Log {
         let length = self.spares.segment_bytes().max(needed + BLOCK as u64);
         let (disk, next) = (&*self.disk, self.number + 1);
         (self.file, self.salt, self.length) =
-            begin_segment(disk, &self.spares, next, self.index, length)?;
+            begin_segment(disk, &self.reserve, &self.spares, next, self.index, length)?;
         self.closed_segments.push(self.number);
         self.number += 1;
         (self.offset, self.index) = (BLOCK as u64, 0);
@@ -209,6 +213,7 @@ impl Log {
 
 fn begin_segment(
     disk: &dyn Disk,
+    reserve: &Reserve,
     spares: &SparePool,
     number: u64,
     groups_before: u32,
@@ -216,7 +221,8 @@ fn begin_segment(
 ) -> io::Result<(Box<dyn DiskFile>, u64, u64)> {
     let (spare, file) = spares.take(length)?;
     let salt = clock::random_u64();
-    file.write_at(0, &encode_segment_header(number, groups_before, salt))?;
+    let header = encode_segment_header(number, groups_before, salt);
+    reserve.retry_if_full(|| file.write_at(0, &header))?;
     file.sync()?;
     // Rename the file only now, because a segment without a header counts as corrupt.
     let name = segment_file_name(number);

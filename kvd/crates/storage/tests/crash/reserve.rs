@@ -4,7 +4,7 @@ use crate::completions::wait_for_result;
 use crate::node::Node;
 use crate::simdisk::{Operation, SimDisk};
 use kvd_runtime::clock;
-use kvd_storage::disk::Disk;
+use kvd_storage::disk::{Disk, Preallocation};
 use std::ops::Range;
 use std::thread;
 use std::time::Duration;
@@ -16,13 +16,19 @@ const RESERVE: u64 = 32 << 20;
 
 #[test]
 fn reserve_allows_writes_and_a_clean_shutdown_on_a_full_disk() {
-    assert_store_keeps_running_on_a_full_disk(SimDisk::set_capacity);
-    // A quota is not reflected in the reported free space.
-    assert_store_keeps_running_on_a_full_disk(SimDisk::set_quota);
+    for preallocation in [Preallocation::Full, Preallocation::Minimal] {
+        assert_store_keeps_running_on_a_full_disk(preallocation, SimDisk::set_capacity);
+        // A quota is not reflected in the reported free space.
+        assert_store_keeps_running_on_a_full_disk(preallocation, SimDisk::set_quota);
+    }
 }
 
-fn assert_store_keeps_running_on_a_full_disk(limit: fn(&SimDisk, u64)) {
+fn assert_store_keeps_running_on_a_full_disk(
+    preallocation: Preallocation,
+    limit: fn(&SimDisk, u64),
+) {
     let mut node = Node::new();
+    node.disk.set_preallocation(preallocation);
     node.disk.set_capacity(SMALL_DISK);
     let (mut directory, store) = node.open().unwrap();
     assert!(store.restore_reserve().unwrap());
@@ -99,6 +105,27 @@ fn startup_releases_an_existing_reserve_if_needed() {
     let (_directory, store) = node.open().unwrap();
     node.assert_has_acked_writes(&store);
     assert!(!store.restore_reserve().unwrap());
+}
+
+#[test]
+fn store_starts_after_another_process_has_taken_the_released_reserve() {
+    for limit in [SimDisk::set_capacity, SimDisk::set_quota] {
+        let mut node = Node::new();
+        node.disk.set_preallocation(Preallocation::Minimal); // leaves no spare segment to delete
+        node.disk.set_capacity(SMALL_DISK);
+        let (directory, store) = node.open().unwrap();
+        limit(&node.disk, node.disk.used_bytes());
+        node.put_keys(&store, 64);
+        wait_for_result(store.checkpoint()).unwrap().unwrap();
+        assert!(!store.restore_reserve().unwrap());
+        node.disk = node.disk.restart();
+        drop((store, directory));
+        limit(&node.disk, node.disk.used_bytes());
+        let (_directory, store) = node.open().unwrap();
+        node.assert_has_acked_writes(&store);
+        node.put_keys(&store, 64);
+        assert!(store.close().is_some(), "{:?}", store.subscribe_to_stop().borrow());
+    }
 }
 
 #[test]

@@ -16,7 +16,7 @@ use kvd_core::version::hlc::{Counter, HybridClock};
 use kvd_core::version::object::Object;
 use kvd_core::version::vector::{Actor, Dot};
 use kvd_runtime::clock;
-use kvd_storage::disk::Disk;
+use kvd_storage::disk::{Disk, Preallocation};
 use kvd_storage::identity::DataDirectory;
 use kvd_storage::{Store, StoreError, StoreOptions, record};
 use std::collections::{BTreeMap, BTreeSet};
@@ -192,6 +192,9 @@ impl CrashRun {
             if self.rng.one_in(if self.incarnation.is_none() { 2 } else { 6 }) {
                 self.schedule_fault();
             }
+            // An operator can switch to or from developer mode at any restart.
+            let modes = [Preallocation::Full, Preallocation::Minimal];
+            self.disk.set_preallocation(self.rng.pick(&modes));
             let mut directory = match DataDirectory::open(self.identity_dir.path()) {
                 Ok(directory) => directory,
                 Err(error) => return fail(format!("failed to open the data directory: {error}")),

@@ -10,7 +10,9 @@
 
 mod tests;
 
-use kvd_storage::disk::{Disk, DiskFile, DiskSpace, write_zeros, zero_fill_by_pages};
+use kvd_storage::disk::{
+    Disk, DiskFile, DiskSpace, Preallocation, write_zeros, zero_fill_by_pages,
+};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -61,6 +63,7 @@ struct DiskState {
     rng: Option<Rng>,
     dead: bool,
     ignores_syncs: bool,
+    preallocation: Option<Preallocation>,
     /// The number of mutating operations performed so far. A power loss is simulated when the count
     /// reaches `crash_at`.
     operations: u64,
@@ -198,6 +201,11 @@ impl SimDisk {
     /// Sets whether syncs report success without making anything durable.
     pub(crate) fn set_ignore_syncs(&self, ignore_syncs: bool) {
         self.lock_state().ignores_syncs = ignore_syncs;
+    }
+
+    /// Sets how much space the store allocates in advance.
+    pub(crate) fn set_preallocation(&self, preallocation: Preallocation) {
+        self.lock_state().preallocation = Some(preallocation);
     }
 
     /// Schedules a power loss after `operations` more writes, syncs, truncations or directory
@@ -341,6 +349,7 @@ impl DiskState {
             names_changed,
             rng: self.rng.take(),
             ignores_syncs: self.ignores_syncs,
+            preallocation: self.preallocation,
             capacity: self.capacity,
             quota: self.quota,
             ..DiskState::default()
@@ -678,6 +687,10 @@ impl Disk for SimDisk {
         drop(state);
         self.check_breakpoint(Operation::QuerySpace); // pause after reading, so the result can become stale
         space
+    }
+
+    fn preallocation(&self) -> Preallocation {
+        self.lock_state().preallocation.unwrap_or(Preallocation::Full)
     }
 
     fn location(&self) -> String {
