@@ -163,12 +163,13 @@ impl Daemon {
             keys: calls,
             since: received_at,
         });
+        let lane = if link.is_bulk { Lane::Bulk } else { Lane::Requests };
         let ids: Vec<u64> = requests.iter().map(|(id, _)| *id).collect();
         let work = panics::contain(Box::pin(async move {
             requests
                 .iter()
                 .for_each(|(_, request)| panics::inject_test_panic("replica", &request.key));
-            handlers::merge_all(&node, from, requests).await
+            handlers::merge_all(&node, from, requests, lane).await
         }));
         let fail_all =
             |_| ids.into_iter().map(|id| (id, Err(failures::handler_panicked()))).collect();

@@ -4,6 +4,7 @@ mod alerts;
 mod checkers;
 mod data_directory;
 mod failure_detector;
+mod full_disk;
 mod histories;
 mod injection;
 mod network;

@@ -31,7 +31,8 @@ struct File {
 
 #[derive(Default, Debug)]
 struct Faults {
-    is_full: bool,
+    /// The free space, if other programs have filled the disk.
+    free_bytes: Option<u64>,
     /// The number of syncs that succeed before all further ones fail.
     syncs_left: Option<u32>,
 }
@@ -75,7 +76,12 @@ impl SimulatedDisk {
 
     /// Sets whether other programs have filled the disk beyond the node's watermark.
     pub(super) fn set_full(&self, is_full: bool) {
-        self.faults.lock().is_full = is_full;
+        self.faults.lock().free_bytes = is_full.then_some(CAPACITY_BYTES / 100);
+    }
+
+    /// Fills the disk so far that the node needs its reserve, until `set_full` is called.
+    pub(super) fn exhaust(&self) {
+        self.faults.lock().free_bytes = Some(0);
     }
 
     pub(super) fn fail_after_syncs(&self, syncs: u32) {
@@ -115,8 +121,7 @@ impl Disk for SimulatedDisk {
     }
 
     fn disk_space(&self) -> DiskSpace {
-        let free_percent = if self.faults.lock().is_full { 1 } else { 90 };
-        let free_bytes = CAPACITY_BYTES / 100 * free_percent;
+        let free_bytes = self.faults.lock().free_bytes.unwrap_or(CAPACITY_BYTES / 100 * 90);
         DiskSpace { total_bytes: CAPACITY_BYTES, free_bytes, root_reserved_bytes: 0 }
     }
 

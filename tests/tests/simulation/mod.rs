@@ -16,6 +16,7 @@ mod failed_join;
 mod fairness;
 mod fallbacks;
 mod forwarding;
+mod full_disk;
 mod holders;
 mod leases;
 mod machine;

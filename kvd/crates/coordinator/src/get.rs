@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_cluster::membership::exchange::catch_up_layouts;
-use kvd_cluster::node::lane::CallError;
+use kvd_cluster::node::lane::{CallError, Lane};
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, KnownLayouts, Locality, Node, compute_deadline};
 use kvd_cluster::replica::corrupt::read_with_repair;
@@ -583,9 +583,16 @@ impl GetAttempt {
         let copy = self.read.copies().get(&target).filter(has_values);
         let outline = copy.and_then(|_| record::encode_outline_for_replicas(&object));
         let payload = WritePayload { object: encoded, outline };
+        // Only a repair that the get waits for may add a value to a full disk.
+        let peer = cluster.peers.get(&target);
+        let is_paused = self.repair_first.is_none()
+            && peer.map_or_else(|| node.admission.is_disk_full(), |peer| peer.is_disk_full())
+            && object.adds_values_to(self.read.copies().get(&target).unwrap_or(&Object::default()));
         Box::pin(async move {
-            let done = if target == node.uid {
-                merge_local(&node, &key, object).await.map_err(CallError::Refused)
+            let done = if is_paused {
+                Err(CallError::Refused(errors::no_space_for_copies(&cluster.name_of(target))))
+            } else if target == node.uid {
+                merge_local(&node, &key, object, Lane::Requests).await.map_err(CallError::Refused)
             } else {
                 let replica = ReplicaTarget::request(target);
                 write_remote(&cluster, replica, &key, payload, known, deadline).await.map(drop)

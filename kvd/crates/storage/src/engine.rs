@@ -46,5 +46,5 @@ pub use merkle::{DigestPage, RecordState};
 pub use open::OpenError;
 pub use scan::VerifiedPage;
 pub use state::{StoreMetrics, StoreOptions};
-pub use store::{EncodedCopy, Store, StoreStats};
+pub use store::{CopyPriority, EncodedCopy, Store, StoreStats};
 pub use usage::KeyspaceSample;

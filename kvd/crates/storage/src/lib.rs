@@ -43,8 +43,8 @@ pub mod sorted_map;
 pub mod wal;
 
 pub use engine::{
-    Bounded, ChangeQueue, CompactionProgress, Completion, DigestPage, EncodedCopy, HintTotals,
-    KeyFilter, KeyspaceSample, OpenError, PaxosResult, PrepareResult, PreparedWrite, RecordState,
-    Store, StoreMetrics, StoreOptions, StoreStats, VerifiedPage,
+    Bounded, ChangeQueue, CompactionProgress, Completion, CopyPriority, DigestPage, EncodedCopy,
+    HintTotals, KeyFilter, KeyspaceSample, OpenError, PaxosResult, PrepareResult, PreparedWrite,
+    RecordState, Store, StoreMetrics, StoreOptions, StoreStats, VerifiedPage,
 };
 pub use error::StoreError;

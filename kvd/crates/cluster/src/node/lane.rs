@@ -84,6 +84,11 @@ impl CallError {
         matches!(self, Self::Refused(detail) if detail.code() == ErrorCode::RecordBad)
     }
 
+    /// Returns whether the peer had no disk space for the copy that it was sent.
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Refused(detail) if detail.code() == ErrorCode::DiskFull)
+    }
+
     /// Returns whether the peer may have executed the call.
     pub fn may_have_been_applied(&self) -> bool {
         match self {

@@ -1,7 +1,7 @@
 //! One Paxos round: the prepare and accept phases over the local store and the peers.
 
 use crate::node::decisions::LastDecision;
-use crate::node::lane::CallError;
+use crate::node::lane::{CallError, Lane};
 use crate::node::peer::Peer;
 use crate::node::proposals::{Proposal, QueuedProposal, QuorumRequirement};
 use crate::node::{Cluster, KnownLayouts, Node};
@@ -212,6 +212,11 @@ impl RoundAttempt {
         uid == self.scope.node.uid || self.cluster().is_usable(uid)
     }
 
+    fn is_disk_full(&self, uid: Uid) -> bool {
+        let peer = self.cluster().peers.get(&uid);
+        peer.map_or_else(|| self.scope.node.admission.is_disk_full(), |peer| peer.is_disk_full())
+    }
+
     fn primaries_except(&self, excluded: &[Uid]) -> Vec<Uid> {
         self.replica_sets.primaries.iter().copied().filter(|uid| !excluded.contains(uid)).collect()
     }
@@ -230,7 +235,7 @@ impl RoundAttempt {
             for on in behind {
                 // Anti-entropy also repairs a replica for which this fails.
                 let _ = match on == node.uid {
-                    true => merge_local(node, key, object.clone()).await.is_ok(),
+                    true => merge_local(node, key, object.clone(), Lane::Requests).await.is_ok(),
                     false => {
                         let target = ReplicaTarget::request(on);
                         merge_remote(node, cluster, target, key, &object, *until).await.is_ok()
@@ -283,18 +288,28 @@ impl RoundAttempt {
                 Peer::write_latency_us,
             );
         let (mut progress, mut until) = (RoundStatus::Pending, scope.until);
-        while progress == RoundStatus::Pending || (all && progress == RoundStatus::QuorumReached) {
+        let mut wants_more = all;
+        while progress == RoundStatus::Pending
+            || (wants_more && progress == RoundStatus::QuorumReached)
+        {
             let wakes_at = if later.is_empty() { until } else { hedge_at.min(until) };
             match tokio::time::timeout_at(wakes_at, responses.next()).await {
                 Ok(Some((from, response))) => {
-                    if !matches!(response, Ok(Ok(_))) {
+                    if !matches!(response, Ok(Ok(_))) || self.is_disk_full(from) {
                         responses.extend(later.drain(..).map(send_call));
                     }
                     if let Some(wait) = straggler_wait.take() {
                         until = until.min(started + 2 * started.elapsed() + wait);
                     }
                     progress = self.on_response(from, &shared.0, response);
+                    if !all && !is_accept && progress == RoundStatus::QuorumReached {
+                        // A full replica may reject the value, and only the replicas that have
+                        // promised can accept it. Spend up to half of the time left on the others.
+                        wants_more = !self.round.is_promised_without(|uid| self.is_disk_full(uid));
+                        until -= until.saturating_duration_since(clock::now()) / 2;
+                    }
                 }
+                Err(_) if !all && progress == RoundStatus::QuorumReached => break,
                 Err(_) if !later.is_empty() => responses.extend(later.drain(..).map(send_call)),
                 Err(_) if until < scope.until => {
                     mark_late(

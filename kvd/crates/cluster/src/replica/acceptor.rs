@@ -1,9 +1,9 @@
 //! The Paxos acceptor. This module sends prepare and accept requests to local or remote replicas,
 //! and handles such requests from peers.
 
-use super::{find_peer, layout_id_to_wire};
+use super::{check_disk_space, find_peer, layout_id_to_wire};
 use crate::membership::exchange;
-use crate::node::lane::CallError;
+use crate::node::lane::{CallError, Lane};
 use crate::node::wire::{ballot_from_wire, ballot_to_wire, key_from_peer, parse_layout_id};
 use crate::node::{Cluster, KnownLayouts, Node};
 use crate::store_errors::store_error_to_failure;
@@ -188,7 +188,10 @@ async fn apply_local(
         return Ok(Err(BallotRejected(Ballot::default())));
     }
     let taken = match &request {
-        AcceptorRequest::Accept { register, .. } => Some(LeaseState::new(register)),
+        AcceptorRequest::Accept { register, .. } => {
+            check_disk_space(node, key, register.object(), Lane::Requests)?;
+            Some(LeaseState::new(register))
+        }
         AcceptorRequest::Promise(_) => None,
     };
     let (decided, synced) = node.store.apply_paxos_request(key.clone(), request);

@@ -1,7 +1,9 @@
 //! Repairs corrupt local records by fetching them from the other replicas. The repair logic is in
 //! `kvd_core::repair::heal`.
 
-use super::{ReplicaCopy, ReplicaTarget, build_read_call, read_copy, read_remote};
+use super::{
+    ReplicaCopy, ReplicaTarget, build_read_call, check_disk_space, read_copy, read_remote,
+};
 use crate::node::lane::{CallError, Lane};
 use crate::node::{Cluster, Node, compute_deadline};
 use crate::store_errors::store_error_to_failure;
@@ -78,6 +80,8 @@ pub async fn repair_copy(
     let escaped_key = key.bytes().escape_ascii();
     match healing.into_outcome() {
         RebuildOutcome::Complete(join) => {
+            // A corrupt copy blocks deletes and handoffs, which a full disk depends on.
+            check_disk_space(node, key, &join, Lane::Requests)?;
             let synced = node.store.repair_copy(key.clone(), join).await;
             let synced = synced.map_err(|_| errors::storage_writer_exited())?;
             synced.map_err(|error| store_error_to_failure(&error))?;

@@ -1,6 +1,6 @@
 //! Handles peer RPCs that read or write the local replica of a key.
 
-use super::{corrupt, load_merged_hints, read_encoded_within, store_hint_local};
+use super::{check_disk_space, corrupt, load_merged_hints, read_encoded_within, store_hint_local};
 use crate::membership::exchange;
 use crate::node::lane::Lane;
 use crate::node::wire::{key_from_peer, parse_layout_id};
@@ -128,6 +128,7 @@ pub async fn merge_all(
     node: &Arc<Node>,
     from: Uid,
     requests: Vec<(u64, MergeCall)>,
+    lane: Lane,
 ) -> Vec<(u64, Result<answer::Body, Failure>)> {
     let (mut answers, mut merged) =
         (Vec::with_capacity(requests.len()), Vec::with_capacity(requests.len()));
@@ -153,7 +154,11 @@ pub async fn merge_all(
         let object = Object::decode(std::mem::take(&mut request.object)).map_err(|error| {
             errors::invalid_argument("failed to decode the object", error.to_string())
         });
-        match key.and_then(|key| Ok((key, object?))) {
+        let admitted = key.and_then(|key| {
+            let object = object?;
+            check_disk_space(node, &key, &object, lane).map(|()| (key, object))
+        });
+        match admitted {
             // The store would reject the other objects along with this one.
             Ok((key, _)) if !may_store(node, from, &key, &request).await => {
                 answers.push((id, Err(errors::layout_stale())));

@@ -3,6 +3,7 @@
 
 use super::{KeyBatch, read_encoded_within};
 use crate::node::Node;
+use crate::node::lane::Lane;
 use crate::node::wire::{key_from_peer, parse_layout_id};
 use crate::store_errors::store_error_to_failure;
 use bytes::Bytes;
@@ -51,7 +52,9 @@ pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::B
     let bad = |error: String| errors::invalid_argument("failed to decode the object", error);
     let objects = request.keys.into_iter().zip(request.objects).map(|(key, object)| {
         let object = Object::decode(object).map_err(|error| bad(error.to_string()))?;
-        Ok((key_from_peer(request.keyspace, key)?, object))
+        let key = key_from_peer(request.keyspace, key)?;
+        super::check_disk_space(node, &key, &object, Lane::Requests)?;
+        Ok((key, object))
     });
     let objects = objects.collect::<Result<Vec<_>, Failure>>()?;
     let keys: Vec<Key> = objects.iter().map(|(key, _)| key.clone()).collect();

@@ -34,7 +34,7 @@ use kvd_core::version::object::{DecodeError, Object, Outline, Rank};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::read_memory;
 use kvd_runtime::clock;
-use kvd_storage::{Bounded, EncodedCopy, StoreError};
+use kvd_storage::{Bounded, CopyPriority, EncodedCopy, StoreError};
 use proto::v1::{
     ErrorCode, HintCall, MergeAnswer, MergeCall, MergeManyCall, ReadAnswer, ReadCall, ReadManyCall,
     answer, call,
@@ -414,6 +414,22 @@ async fn send_write(
     }
 }
 
+/// Fails if `object` would add a value to the local copy of `key`, and the disk has no space for it.
+/// Deletes always pass, because they free space. Every copy from another node must pass this check,
+/// or a stricter one, before it is stored.
+fn check_disk_space(node: &Node, key: &Key, object: &Object, lane: Lane) -> Result<(), Failure> {
+    let priority = match lane {
+        Lane::Requests => CopyPriority::Request,
+        Lane::Bulk => CopyPriority::Background,
+    };
+    // A corrupt copy has no values. Any other read error also fails the write that follows.
+    let read_local = || node.store.read(key).ok().flatten().unwrap_or_default();
+    if !node.store.has_space_for(priority) && object.adds_values_to(&read_local()) {
+        return Err(errors::no_space_for_copies(&node.name()));
+    }
+    Ok(())
+}
+
 /// Stores an object locally as a hint for `primary`, and waits until it is durable.
 pub async fn store_hint_local(
     node: &Node,
@@ -421,6 +437,11 @@ pub async fn store_hint_local(
     key: &Key,
     object: Object,
 ) -> Result<(), Failure> {
+    if !node.store.has_space_for(CopyPriority::Request) && object.adds_values_to(&Object::default())
+    {
+        drop(node.store.record_overflow(primary)); // anti-entropy repairs the key in any case
+        return Err(errors::no_space_for_copies(&node.name()));
+    }
     let synced = node.store.store_hint(primary, key.clone(), object, clock::now_ms()).await;
     synced
         .map_err(|_| errors::storage_writer_exited())?
@@ -428,7 +449,13 @@ pub async fn store_hint_local(
 }
 
 /// Merges an object into the local store and waits until it is durable.
-pub async fn merge_local(node: &Node, key: &Key, object: Object) -> Result<(), Failure> {
+pub async fn merge_local(
+    node: &Node,
+    key: &Key,
+    object: Object,
+    lane: Lane,
+) -> Result<(), Failure> {
+    check_disk_space(node, key, &object, lane)?;
     let object = node.paxos.leases.record_copy(key, object, 0);
     let synced = node.store.merge(key.clone(), object).await;
     synced
@@ -489,7 +516,9 @@ pub async fn write_to_replicas_at(
         let key = key.clone();
         async move {
             let merged = match *primary == node.uid {
-                true => merge_local(node, &key, object.clone()).await.map_err(CallError::Refused),
+                true => merge_local(node, &key, object.clone(), Lane::Bulk)
+                    .await
+                    .map_err(CallError::Refused),
                 false => {
                     merge_remote(node, cluster, ReplicaTarget::bulk(*primary), &key, object, until)
                         .await

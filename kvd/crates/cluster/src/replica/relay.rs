@@ -3,7 +3,7 @@
 
 use super::selection::rank_node;
 use super::{find_peer, handlers, many};
-use crate::node::lane::CallError;
+use crate::node::lane::{CallError, Lane};
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use futures_util::future::{BoxFuture, FutureExt};
@@ -190,7 +190,8 @@ pub async fn handle_call(
 async fn merge_locally(node: &Arc<Node>, from: Uid, write: Write) -> Result<answer::Body, Failure> {
     match write {
         Write::Merge(merge) => {
-            let mut results = handlers::merge_all(node, from, vec![(0, merge)]).await;
+            let mut results =
+                handlers::merge_all(node, from, vec![(0, merge)], Lane::Requests).await;
             results.pop().expect("each merge should have a result").1
         }
         Write::MergeMany(merge) => many::merge(node, merge).await,

@@ -79,6 +79,12 @@ impl Round {
         }
     }
 
+    /// Returns whether the promises form a quorum without the replicas that satisfy `is_excluded`.
+    pub fn is_promised_without(&self, is_excluded: impl Fn(Uid) -> bool) -> bool {
+        let has = |uid: &Uid| self.promised.contains_key(uid) && !is_excluded(*uid);
+        self.status(has) == RoundStatus::QuorumReached
+    }
+
     fn status(&self, has: impl Fn(&Uid) -> bool) -> RoundStatus {
         let enough = |set: &WriteSet, count: usize| count >= usize::from(set.needed);
         let count = |set: &WriteSet| set.members.iter().filter(|uid| has(uid)).count();

@@ -199,6 +199,20 @@ impl Object {
             && self.metadata == other.metadata
     }
 
+    /// Returns whether merging this object into `other` could add a value to it. A register's value
+    /// gets a new dot whenever it is proposed again, which does not make it a new value.
+    pub fn adds_values_to(&self, other: &Self) -> bool {
+        let is_stored = |record: &Record| {
+            other
+                .siblings
+                .values()
+                .any(|it| it.request == record.request && it.value == record.value)
+        };
+        self.siblings.iter().any(|(dot, record)| {
+            record.value.is_some() && !other.clock.covers(*dot) && !is_stored(record)
+        })
+    }
+
     /// Merges another replica's copy into this one, and returns whether anything changed. The merge is
     /// commutative and idempotent. It is also associative, except that the order of merges can decide
     /// whether an abandoned attempt of a retried write is dropped. The replicas still converge.

@@ -1,8 +1,8 @@
 //! Monitors disk usage against two thresholds (watermarks).
 //!
 //! At the `warn` threshold, the node records a warning. At the `full` threshold, or after the
-//! reserved space has been released, the node rejects client puts but continues to serve gets,
-//! deletes and repair. It accepts puts again automatically when space is freed.
+//! reserved space has been released, the node rejects client puts and pauses incoming copies, but
+//! continues to serve gets and deletes. It resumes automatically when space is freed.
 
 use kvd_cluster::node::Node;
 use kvd_runtime::task::boxed;

@@ -16,6 +16,7 @@ use kvd_core::placement::history::SyncTask;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_storage::CopyPriority;
 use proto::token::Token;
 use proto::v1::{ScanAnswer, ScanCall, answer, call};
 use std::sync::Arc;
@@ -119,7 +120,8 @@ async fn fetch_partition(
     };
     rebalancer.with_transfer(id, |copy| copy.from = Some(from));
     loop {
-        if node.admission.is_stopping() || is_rebalancing_paused(node) {
+        if node.admission.is_stopping() || is_rebalancing_paused(node) || check_space(node).is_err()
+        {
             return;
         }
         let Ok(now) = node.cluster() else { return };
@@ -195,6 +197,7 @@ async fn store_page(
     if page.no_vote {
         return Err("lost data and is not in sync yet".into());
     }
+    check_space(node)?;
     let (mut bytes, mut merging) = (0, Vec::with_capacity(page.entries.len()));
     let mut token = None;
     for entry in page.entries {
@@ -220,6 +223,14 @@ async fn store_page(
     let through = page.through_token.first_chunk::<16>();
     let through = through.map(|token| Token(u128::from_be_bytes(*token)));
     Ok((bytes, through.map(|token| (token, page.through_key))))
+}
+
+/// Fails, with the reason, if this node has no disk space for transfers.
+pub(super) fn check_space(node: &Node) -> Result<(), String> {
+    if node.store.has_space_for(CopyPriority::Background) {
+        return Ok(());
+    }
+    Err(CallError::Refused(errors::no_space_for_copies(&node.name())).describe())
 }
 
 fn is_overload_error(error: &CallError) -> bool {

@@ -401,7 +401,12 @@ async fn fetch_and_sync_partitions(
             }
         }
     }
-    if !control.paused && !to_fetch.is_empty() {
+    if let Err(reason) = fetch::check_space(node) {
+        for (id, task) in to_fetch {
+            let from = rebalancer.with_transfer(id, |copy| copy.from).unwrap_or(me);
+            progress::record_stall(rebalancer, cluster, &task, from, &reason);
+        }
+    } else if !control.paused && !to_fetch.is_empty() {
         // Keyspaces transfer at different rates. Interleaving them makes the recent rate predict the rest.
         to_fetch.sort_by_key(|(_, task)| task.partition);
         fetch::spawn_fetch_task(rebalancer, to_fetch);

@@ -21,8 +21,9 @@ use kvd_core::repair::anti_entropy::{
 };
 use kvd_core::repair::merkle::{Digest, Span};
 use kvd_core::version::object::Object;
-use kvd_net::errors::Failure;
+use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
+use kvd_storage::CopyPriority;
 use proto::v1::{DigestsCall, KeyDigest, TreeCall, TreeSpan, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -84,6 +85,9 @@ pub struct AntiEntropyRound<'a> {
     pub rebuilt: u64,
     /// The number of divergent keys that could not be repaired.
     pub unrepaired: u64,
+    /// The number of keys that are up to date on this node, but that the peer has no disk space for.
+    /// They do not keep this node from counting as synchronized.
+    pub unsent: u64,
     /// The error message from the most recent repair failure.
     pub last_error: String,
     /// The keys and groups of Merkle leaf ranges that are still out of sync after this round.
@@ -121,6 +125,7 @@ impl<'a> AntiEntropyRound<'a> {
             suspects: Vec::new(),
             rebuilt: 0,
             unrepaired: 0,
+            unsent: 0,
             last_error: String::new(),
             divergent: Divergence::default(),
             transition: None,
@@ -181,6 +186,8 @@ enum KeyRepairOutcome {
     /// in-flight write.
     Equal,
     Repaired,
+    /// This node has the merged object, but the peer has no disk space for it.
+    Unsent,
     Failed(String),
 }
 
@@ -507,6 +514,7 @@ impl AntiEntropyRound<'_> {
                 on_repaired(repaired);
             }
             for (key, it) in keys.iter().zip(outcomes) {
+                self.unsent += u64::from(matches!(it, KeyRepairOutcome::Unsent));
                 if let KeyRepairOutcome::Failed(reason) = it {
                     (self.unrepaired, self.last_error) = (self.unrepaired + 1, reason);
                     self.divergent.add_key(keyspace, key.token());
@@ -521,6 +529,14 @@ impl AntiEntropyRound<'_> {
     async fn repair_key(&self, key: &Key) -> KeyRepairOutcome {
         let deadline = clock::now() + KEY_TIMEOUT;
         let (node, cluster, peer) = (self.node, self.cluster, self.peer.uid);
+        // A round that precedes dropping a partition only has to bring the peer up to date.
+        let is_dropping = self.on_repaired.is_none() && self.transition.is_none();
+        let is_full = !node.store.has_space_for(CopyPriority::Background);
+        if is_full && !is_dropping && matches!(node.store.read_outline_or_full(key), Ok(None)) {
+            // Otherwise every round would fetch all missing values, only to discard them.
+            let paused = errors::no_space_for_copies(&node.name());
+            return KeyRepairOutcome::Failed(format_failure(paused));
+        }
         let ours =
             read_with_repair(node, cluster, ReplicaTarget::bulk(node.uid), key, None, deadline);
         let theirs =
@@ -548,36 +564,50 @@ impl AntiEntropyRound<'_> {
         merged.merge(&theirs);
         self.largest_bytes.fetch_max(merged.encoded_len(), Ordering::Relaxed);
         let (we_lack, they_lack) = (!ours.agrees_with(&merged), !theirs.agrees_with(&merged));
-        if they_lack {
-            let sent =
-                merge_remote(node, cluster, ReplicaTarget::bulk(peer), key, &merged, deadline)
-                    .await;
-            if let Err(error) = sent {
+        let sent = if !they_lack {
+            Ok(())
+        } else if self.peer.is_disk_full() && merged.adds_values_to(&theirs) {
+            Err(CallError::Refused(errors::no_space_for_copies(&cluster.name_of(peer))))
+        } else {
+            merge_remote(node, cluster, ReplicaTarget::bulk(peer), key, &merged, deadline).await
+        };
+        let is_unsent = match sent {
+            Ok(()) => false,
+            // A full peer may still have writes that this node needs.
+            Err(error) if error.is_disk_full() && !is_dropping => true,
+            Err(error) => {
                 return build_failed_outcome(
                     "failed to send the merged object to the peer",
                     &error,
                 );
             }
-        }
+        };
         let owed = (takes_over && key.keyspace().is_linearizable()).then(|| theirs.clone());
-        // Under a fallback limit, a former replica hands off its copy but may not update it.
+        // Under a fallback limit or with a full disk, a former replica hands off its copy but may
+        // not update it.
         let is_handoff = !takes_over
-            && !cluster.history.holders().may_store(node.uid, key.keyspace(), key.token());
+            && ((is_dropping && is_full)
+                || !cluster.history.holders().may_store(node.uid, key.keyspace(), key.token()));
         if is_handoff && we_lack && !they_lack {
             return KeyRepairOutcome::Repaired;
         }
         if (we_lack || is_missing)
             && !is_handoff
-            && let Err(failure) = merge_local(node, key, theirs).await
+            && let Err(failure) = merge_local(node, key, theirs, Lane::Bulk).await
         {
             return KeyRepairOutcome::Failed(format_failure(failure));
         }
-        if key.keyspace().is_linearizable() {
-            return self.repair_register(key, !we_lack && !they_lack, owed, deadline).await;
-        }
-        match we_lack || they_lack || is_missing {
-            true => KeyRepairOutcome::Repaired,
-            false => KeyRepairOutcome::Equal,
+        // A Paxos round would store the value on the full peer, so it runs only if this node needs it.
+        let outcome = if key.keyspace().is_linearizable() && (takes_over || !is_unsent) {
+            self.repair_register(key, !we_lack && !they_lack, owed, deadline).await
+        } else if we_lack || they_lack || is_missing {
+            KeyRepairOutcome::Repaired
+        } else {
+            KeyRepairOutcome::Equal
+        };
+        match outcome {
+            KeyRepairOutcome::Repaired if is_unsent => KeyRepairOutcome::Unsent,
+            outcome => outcome,
         }
     }
 

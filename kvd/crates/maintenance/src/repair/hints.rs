@@ -103,7 +103,7 @@ impl HintedHandoff {
                     poll_occasionally(node, &cluster, target);
                 }
                 let member = cluster.peers.contains_key(&target) && !is_vacated(&cluster, target);
-                let usable = cluster.peers.get(&target).is_some_and(|peer| peer.is_usable());
+                let usable = cluster.peers.get(&target).is_some_and(|peer| peer.accepts_puts());
                 let ready = !member || (usable && !self.is_paused());
                 if ready && self.delivering_to.lock().insert(target) {
                     let (this, cluster) = (Arc::clone(&self), Arc::clone(&cluster));
@@ -197,7 +197,7 @@ impl HintedHandoff {
         }
     }
 
-    /// Hands off all hints before this node leaves the cluster. If a hint's target is up, the hint
+    /// Hands off all hints before this node leaves the cluster. If a hint's target can store it, it
     /// is left to normal delivery. Otherwise the write is sent to the key's other replicas, and the
     /// hint is transferred to another node unless the cluster limits its fallbacks.
     pub async fn hand_off_all(&self, cluster: &Arc<Cluster>) {
@@ -205,7 +205,7 @@ impl HintedHandoff {
         *self.handoff_error.lock() = None;
         for target in node.store.hint_totals().into_keys() {
             let peer = cluster.peers.get(&target);
-            if peer.is_some_and(|peer| peer.is_usable()) {
+            if peer.is_some_and(|peer| peer.accepts_puts()) {
                 continue; // normal delivery handles this target
             }
             let mut after = None::<Key>;
@@ -470,8 +470,8 @@ async fn hand_off_hint(
             members.filter(|it| keyspace.is_none_or(|keyspace| keyspace.is_in_region(&it.region)));
         let mut keepers =
             members.map(|member| member.uid).filter(|uid| *uid != target && *uid != node.uid);
-        let up = |uid: &Uid| cluster.peers.get(uid).is_some_and(|peer| peer.is_usable());
-        let keeper = keepers.find(up).ok_or("no other node is up to take over the hint")?;
+        let up = |uid: &Uid| cluster.peers.get(uid).is_some_and(|peer| peer.accepts_puts());
+        let keeper = keepers.find(up).ok_or("no other node can take over the hint")?;
         let encoded = object.encode().into();
         let kept = store_hint_remote(cluster, keeper, target, key, encoded, until).await;
         kept.map_err(|error| format!("{}: {}", cluster.name_of(keeper), error.describe()))?;

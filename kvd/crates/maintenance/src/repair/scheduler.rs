@@ -77,8 +77,10 @@ struct PeerRepairState {
     due: Option<Instant>,
     /// The start time of the last anti-entropy round.
     started_at: Option<Instant>,
-    /// The start time and layout of the last anti-entropy round that ended with no divergent keys.
+    /// The start time and layout of the last anti-entropy round that left this node lacking no key.
     last_clean_round: Option<(Instant, LayoutId)>,
+    /// The start time of the last anti-entropy round that left neither node lacking a key.
+    matched_at: Option<Instant>,
     /// The number of keys that the last anti-entropy round failed to repair.
     unrepaired: u64,
     /// The end time of the last anti-entropy round.
@@ -287,6 +289,7 @@ impl RepairScheduler {
         round.horizon = (!slack.is_zero()).then(|| began - slack);
         let outcome = round.compare_and_repair().await;
         let is_recovery_aborted = outcome.is_err() && !node.read_eligibility.is_eligible();
+        let is_clean = outcome.is_ok() && round.unrepaired == 0;
         let error = match outcome {
             Err(why) => why,
             Ok(()) if round.unrepaired > 0 => {
@@ -295,9 +298,13 @@ impl RepairScheduler {
                     round.unrepaired, round.last_error
                 )
             }
+            Ok(()) if round.unsent > 0 => {
+                format!("the peer has no disk space for {}", counted(round.unsent, "key"))
+            }
             Ok(()) => String::new(),
         };
-        let (rebuilt, left, name) = (round.rebuilt, round.unrepaired, cluster.name_of(peer.uid));
+        let (rebuilt, left, name) =
+            (round.rebuilt, round.unrepaired + round.unsent, cluster.name_of(peer.uid));
         let delay = match self.interval {
             _ if is_recovery_aborted => RECOVERY_RETRY_DELAY,
             Some(interval) if !error.is_empty() => interval.min(RETRY_DELAY),
@@ -319,6 +326,9 @@ impl RepairScheduler {
                 // Use the start time, because writes that arrived later were not necessarily
                 // compared.
                 pair.view.matched_at_ms = began_ms - slack.as_millis() as u64;
+                pair.matched_at = Some(began - slack);
+            }
+            if is_clean {
                 pair.last_clean_round = Some((began - slack, cluster.layout.id()));
             }
             (pair.unrepaired, pair.ended_at) = (left, Some(clock::now()));
@@ -405,8 +415,8 @@ impl RepairScheduler {
             let ago_ms = |at: Instant| now.duration_since(at).as_millis() as u64;
             self.with_peer_state(uid, |pair| PairCheck {
                 peer_uid: uid.to_bytes().to_vec().into(),
-                ever: pair.last_clean_round.is_some(),
-                ago_ms: pair.last_clean_round.map_or(0, |(at, _)| ago_ms(at)),
+                ever: pair.matched_at.is_some(),
+                ago_ms: pair.matched_at.map_or(0, ago_ms),
                 differing: pair.unrepaired,
                 tried_ago_ms: pair.ended_at.map_or(0, |at| ago_ms(at).max(1)),
             })

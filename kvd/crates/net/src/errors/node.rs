@@ -185,11 +185,20 @@ pub fn write_window_expired() -> Failure {
 /// Returns the error for a write that was rejected because the coordinator's disk usage exceeds the
 /// watermark.
 pub fn disk_full(name: &str) -> Failure {
-    let reason = "the node's disk is full or nearly full; gets, deletes and repair still work";
+    let reason = "the node's disk is full or nearly full; gets and deletes still work";
     let mut full = new_failure(ErrorCode::DiskFull, format!("{name} is rejecting puts"), reason);
     full.advice =
         "use another node and free disk space on this one; it resumes accepting puts automatically"
             .into();
+    mark_not_applied(full)
+}
+
+/// Returns the error for a value from another node that was not stored for lack of disk space.
+pub fn no_space_for_copies(name: &str) -> Failure {
+    let what = format!("{name} has paused incoming copies");
+    let reason = "its disk is full or nearly full; copying resumes when space is freed";
+    let mut full = new_failure(ErrorCode::DiskFull, what, reason);
+    full.advice = format!("enlarge the volume of {name}, add nodes or delete data");
     mark_not_applied(full)
 }
 

@@ -10,7 +10,7 @@ use crate::disk::Disk;
 use crate::error::StoreError;
 use crate::memtable::Memtables;
 use crate::record::{self, ValuePointer};
-use crate::reserve::Reserve;
+use crate::reserve::{self, Reserve};
 use crate::scan_chunk::{ScanChunk, ScanDetail, ScanFilter, ScanLimits};
 use crate::segments::Segments;
 use crate::shards::{DatabaseError, SHARDS, Shards, shard_file_name};
@@ -359,6 +359,15 @@ impl StoreInner {
         self.bad_records.fetch_add(1, Ordering::Relaxed);
         let key = record::parse_key(stored_key).map(|(_, _, key)| key.escape_ascii().to_string());
         tracing::error!(key = key.as_deref().unwrap_or("?"), why = %reason, "found a corrupt record; treating it as absent");
+    }
+
+    /// Returns whether the queued and unflushed writes fit without coming close to the reserve.
+    pub(super) fn has_headroom(&self) -> bool {
+        let queued = (QUEUE_KIB_MAX - self.queue_permits.available_permits()) as u64 * 1024;
+        let memtables = self.memtables.read();
+        let unflushed =
+            memtables.active.bytes() + memtables.frozen.as_ref().map_or(0, |frozen| frozen.bytes());
+        self.reserve.has_headroom(queued + reserve::estimate_checkpoint_bytes(unflushed))
     }
 
     /// Ensures that `bytes` more bytes can be written to disk, releasing the emergency disk reserve

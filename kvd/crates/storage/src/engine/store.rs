@@ -39,6 +39,15 @@ pub enum EncodedCopy {
     Outline(Bytes),
 }
 
+/// The importance of a copy from another node, which determines how full the disk may be.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CopyPriority {
+    /// A client request may be waiting for the copy.
+    Request,
+    /// The copy can be sent again later.
+    Background,
+}
+
 /// Store statistics for status reports.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StoreStats {
@@ -319,6 +328,22 @@ impl Store {
     /// is set, the store reclaims space from overwritten and deleted records without delay.
     pub fn set_full(&self, is_full: bool) {
         self.inner.is_full.store(is_full, Ordering::Relaxed);
+    }
+
+    /// Returns whether the disk has space for values from other nodes. They never use the reserve,
+    /// which is needed for checkpoints, deletes and reclamation.
+    ///
+    /// Background copies also stop at the watermark, or before the pending writes could force the
+    /// release of the reserve. Requests stop only when both apply, because a node that accepts puts
+    /// must accept their replication, and a strict get may need a read repair above the watermark.
+    pub fn has_space_for(&self, priority: CopyPriority) -> bool {
+        let store = &self.inner;
+        let is_below_watermark = !store.is_full.load(Ordering::Relaxed);
+        store.reserve.is_allocated()
+            && match priority {
+                CopyPriority::Request => is_below_watermark || store.has_headroom(),
+                CopyPriority::Background => is_below_watermark && store.has_headroom(),
+            }
     }
 
     /// Reallocates the emergency disk reserve if there is enough free space, and returns whether

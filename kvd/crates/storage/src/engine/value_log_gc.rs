@@ -62,7 +62,7 @@ pub(super) enum GcReason {
     DeadBytes,
     /// An operator asked to reclaim all space.
     All,
-    /// The disk is full.
+    /// The disk is full, or so nearly full that incoming copies are paused.
     DiskSpace,
 }
 
@@ -73,6 +73,7 @@ impl GcReason {
             () if !store.reserve.is_allocated() || store.is_full.load(Ordering::Relaxed) => {
                 Self::DiskSpace
             }
+            () if !store.has_headroom() => Self::DiskSpace,
             () if store.reclaim_all.load(Ordering::Relaxed) => Self::All,
             () => Self::DeadBytes,
         }
