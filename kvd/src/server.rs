@@ -20,6 +20,7 @@ use kvd_cluster::node::{Node, Security, clock_monitor, rejoin};
 use kvd_coordinator::batch::BatchExecutor;
 use kvd_coordinator::scan::ScanExecutor;
 use kvd_coordinator::watch::WatchHub;
+use kvd_maintenance::admin::reservation::Reservations;
 use kvd_maintenance::admin::usage::UsageTracker;
 use kvd_maintenance::admin::{certs, compact, disk, status};
 use kvd_maintenance::change::{Planner, automatic, ratification};
@@ -413,14 +414,18 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
         &horizon,
         config.transfer_mib_per_second.bytes(),
     );
+    let reservations = Reservations::load(node);
     {
-        // Both refer to the node, so strong references would keep a stopped node in memory.
+        // These refer to the node, so strong references would keep a stopped node in memory.
         let (moves, repair) = (Arc::downgrade(&moves), Arc::downgrade(&repair));
-        node.status.set_collector(move || match moves.upgrade().zip(repair.upgrade()) {
-            Some((moves, repair)) => status::collect_node_stats(&moves, &repair),
-            None => Default::default(),
-        });
+        let reservations = Arc::downgrade(&reservations);
+        let collect = move || {
+            let (moves, repair) = (moves.upgrade()?, repair.upgrade()?);
+            Some(status::collect_node_stats(&moves, &repair, &*reservations.upgrade()?))
+        };
+        node.status.set_collector(move || collect().unwrap_or_default());
     }
+    node.spawn(Arc::clone(&reservations).run());
     let usage = UsageTracker::new(node);
     node.spawn(Arc::clone(&usage).run());
     node.spawn(Arc::clone(&usage).run_quotas());
@@ -473,6 +478,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
         scrub,
         gc,
         usage,
+        reservations,
         redis: Arc::default(),
         planner,
         node: Arc::clone(node),

@@ -97,6 +97,7 @@ methods! {
     "Admin/Ops": OpsRequest => OpsReply,
     "Admin/Drain": DrainRequest => DrainReply,
     "Admin/GetSafety": GetSafetyRequest => SafetyReply,
+    "Admin/ReserveRestart": ReserveRestartRequest => ReserveRestartReply,
     "Admin/RecordBackup": RecordBackupRequest => RecordBackupReply,
     "Usage/GetKeyspaceUsage": GetKeyspaceUsageRequest => KeyspaceUsageReply,
     "Usage/GetTraffic": GetTrafficRequest => TrafficReply,

@@ -36,7 +36,8 @@ use proto::v1::{
     HintAction, HintsReply, HintsRequest, InitClusterRequest, Keyspace, LayoutView, LocateReply,
     LocateRequest, LocatedNode, MakePlanRequest, NodePage, Op, OpsAction, OpsReply, OpsRequest,
     PartitionsReply, Plan, ReadCopyReply, ReadCopyRequest, RecordBackupReply, RecordBackupRequest,
-    RepairReply, RepairRequest, SafetyReply, ScrubReply, ScrubRequest, WatchClusterRequest,
+    RepairReply, RepairRequest, ReservationAction, ReserveRestartReply, ReserveRestartRequest,
+    SafetyReply, ScrubReply, ScrubRequest, WatchClusterRequest,
 };
 use sha2::{Digest, Sha256};
 use std::pin::Pin;
@@ -377,6 +378,31 @@ impl Admin for AdminService {
             drain::handle_drain_request(&daemon.node, params).await
         };
         self.run_audited(request, action, target, handler, |_| String::new()).await
+    }
+
+    async fn reserve_restart(
+        &self,
+        request: Request<ReserveRestartRequest>,
+    ) -> Result<Response<ReserveRestartReply>, Status> {
+        let action = match request.get_ref().action() {
+            ReservationAction::Renew => {
+                check_admin(&self.daemon.node.security.access.load(), request.extensions())?;
+                return respond(
+                    self.daemon.reservations.handle_request(request.into_inner()).await,
+                );
+            }
+            ReservationAction::Release => "release restart",
+            ReservationAction::Acquire | ReservationAction::Unspecified => "reserve restart",
+        };
+        let target = request.get_ref().nodes.join(" ");
+        let handler = |daemon: Arc<Daemon>, params| async move {
+            daemon.reservations.handle_request(params).await
+        };
+        let describe_result = |reply: &ReserveRestartReply| {
+            let is_granted = reply.rival.is_none() && reply.failures.is_empty();
+            if is_granted { String::new() } else { "(incomplete)".to_owned() }
+        };
+        self.run_audited(request, action, target, handler, describe_result).await
     }
 
     async fn get_safety(

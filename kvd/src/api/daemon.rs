@@ -5,6 +5,7 @@ use kvd_cluster::node::Node;
 use kvd_coordinator::batch::BatchExecutor;
 use kvd_coordinator::scan::ScanExecutor;
 use kvd_coordinator::watch::WatchHub;
+use kvd_maintenance::admin::reservation::Reservations;
 use kvd_maintenance::admin::usage::UsageTracker;
 use kvd_maintenance::change::Planner;
 use kvd_maintenance::repair::gc::TombstoneCollector;
@@ -35,6 +36,8 @@ pub struct Daemon {
     pub gc: Arc<TombstoneCollector>,
     /// The tracker of keyspace sizes and request rates.
     pub usage: Arc<UsageTracker>,
+    /// The restart reservation that this node has granted.
+    pub reservations: Arc<Reservations>,
     /// The script cache and the statistics of the Redis port.
     pub redis: Arc<kvd_redis::Server>,
     /// The planner for cluster layout changes. The rebalancer and the repair scheduler are also

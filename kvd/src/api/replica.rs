@@ -358,6 +358,13 @@ impl Daemon {
                 )
                 .await;
             }
+            Some(call::Body::ReserveRestart(request)) => {
+                let reservations = Arc::clone(&self.reservations);
+                let work = async move {
+                    reservations.handle_local_call(&request).await.map(answer::Body::ReserveRestart)
+                };
+                link.spawn_call(id, timeout, work).await;
+            }
             Some(call::Body::Gossip(GossipCall { packet })) => {
                 let handled = self.detector.handle_packet(cluster, link.from, &packet);
                 link.respond(id, handled.map(|()| answer::Body::Gossip(GossipAnswer {}))).await;

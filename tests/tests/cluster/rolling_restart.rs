@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 use tests::eventually;
-use tests::process::{Cluster, run, run_ok, to_string_lossy};
+use tests::process::{Cluster, Kvctl, run, run_ok, to_string_lossy};
+use tests::requirements::old_release_path;
 use tests::topology::{assert_exit_code, parse_json_output, wait_until_protocol_level_active};
 
 /// Asks the test to restart the node, and returns before the old process has stopped.
@@ -136,4 +137,98 @@ fn dead_node_blocks_only_the_nodes_that_its_partitions_need() {
     let (output, restarted) = supervise(&mut cluster, &["n1", "n2", "--by-zone"], REQUEST);
     assert_exit_code(&output, 0);
     assert!(["n1 n2", "n2 n1"].contains(&restarted.as_str()));
+}
+
+/// Builds a restart command that connects to the node at index `via`. Each node has its own state
+/// file, as if the commands ran on different machines.
+fn restart_via(cluster: &Cluster, via: usize, flags: &[&str], command: &str) -> Kvctl {
+    let state = cluster.dir().join(format!("state-{via}.json"));
+    let args = ["nodes", "restart", "--yes", "--state-file", state.to_str().unwrap(), "--exec"];
+    cluster
+        .kvctl_via(via, &[&args[..], &[command], flags].concat())
+        .with_env("REQUESTS", cluster.dir().to_str().unwrap())
+}
+
+/// Removes the pending restart requests, and returns the indexes of their nodes.
+fn take_requests(cluster: &Cluster) -> Vec<usize> {
+    let path = |at: &usize| cluster.dir().join(format!("{}.restart", cluster.nodes[*at].name));
+    Vec::from_iter((0..cluster.nodes.len()).filter(|at| fs::remove_file(path(at)).is_ok()))
+}
+
+#[test(long)]
+fn concurrent_commands_stop_one_node_at_a_time() {
+    let mut cluster = Cluster::start(3);
+    let commands = [(0, "n1"), (1, "n2"), (2, "n3")].map(|(via, node)| {
+        let kvctl = restart_via(&cluster, via, &[node], REQUEST);
+        thread::spawn(|| run(kvctl))
+    });
+    for _ in 0..commands.len() {
+        let requests = eventually("a restart request", || {
+            Some(take_requests(&cluster)).filter(|requests| !requests.is_empty())
+        });
+        cluster.nodes[requests[0]].stop();
+        assert_eq!((requests.len(), take_requests(&cluster)), (1, Vec::new()));
+        cluster.nodes[requests[0]].start();
+    }
+    commands.into_iter().for_each(|kvctl| assert_exit_code(&kvctl.join().unwrap(), 0));
+}
+
+#[test(long)]
+fn reservation_is_renewed_survives_restarts_and_expires() {
+    let mut cluster = Cluster::start(3);
+    let assert_is_blocked = |cluster: &Cluster, timeout| {
+        let rival = run(restart_via(cluster, 1, &["n2", "--timeout", timeout], "false"));
+        assert_exit_code(&rival, 7);
+        let error = to_string_lossy(&rival.stderr);
+        assert!(error.contains("reserved for the restart of n1 by "), "{error}");
+    };
+    // The command runs until the test removes its request, and then kills kvctl.
+    let request = cluster.dir().join("n1.restart");
+    let command = format!(
+        r#"{REQUEST}; while [ -e "$REQUESTS/n1.restart" ]; do sleep 0.1; done; kill -KILL $PPID"#
+    );
+    let kvctl = restart_via(&cluster, 0, &["n1"], &command);
+    let kvctl = thread::spawn(|| run(kvctl));
+    eventually("the restart request", || request.exists().then_some(()));
+    // The restart undrains n1, so from here on, only the reservation blocks the rival.
+    cluster.nodes[0].stop();
+    cluster.nodes[0].start();
+    let status = |cluster: &Cluster| to_string_lossy(&run_ok(cluster.kvctl_via(2, &["status"])));
+    assert!(status(&cluster).contains("reserved for the restart of n1"), "{}", status(&cluster));
+    assert_is_blocked(&cluster, "40s"); // longer than an unrenewed reservation lasts
+
+    fs::remove_file(request).unwrap();
+    assert!(!kvctl.join().unwrap().status.success());
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    cluster.nodes.iter_mut().for_each(|node| node.start());
+    (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
+    assert_is_blocked(&cluster, "5s");
+    assert_exit_code(&run(restart_via(&cluster, 1, &["n2", "--timeout", "2m"], "false")), 12);
+    eventually("the release", || (!status(&cluster).contains("reserved")).then_some(()));
+}
+
+#[test]
+fn drained_node_does_not_count_as_available() {
+    let cluster = Cluster::start(3);
+    run_ok(cluster.kvctl(&["nodes", "drain", "n1", "--yes"]));
+    let check = |node: &str| {
+        let rule = format!("safe-to-stop:{node}");
+        run(cluster.kvctl_via(2, &["check", "--require", &rule])).status.code()
+    };
+    assert_eq!(["n1", "n2", "n3"].map(check), [Some(0), Some(11), Some(11)]);
+    assert_exit_code(&run(restart_via(&cluster, 2, &["n1", "--dry-run"], "false")), 0);
+    assert_exit_code(&run(restart_via(&cluster, 2, &["n2", "--dry-run"], "false")), 11);
+}
+
+#[test(long, needs(OLD_RELEASE))]
+fn rolling_upgrade_warns_that_it_has_no_reservation() {
+    let mut cluster = Cluster::start_with(3, |node| node.program = Some(old_release_path()));
+    run_ok(cluster.kvctl(&["nodes", "drain", "n1", "--yes"]));
+    assert_exit_code(&run(restart_via(&cluster, 2, &["n2", "--dry-run"], "false")), 11);
+    cluster.nodes.iter_mut().for_each(|node| node.program = None);
+    let (output, restarted) = supervise(&mut cluster, &["--all"], REQUEST);
+    assert_exit_code(&output, 0);
+    assert_eq!(restarted, "n1 n2 n3");
+    let notes = to_string_lossy(&output.stderr);
+    assert!(notes.contains("a concurrent restart cannot be detected"), "{notes}");
 }

@@ -266,6 +266,9 @@ fn suggest_fix(inputs: &CheckInputs, rule: &Rule) -> String {
             "start the nodes that are down, and run anti-entropy: kvctl repair start"
         }
         Rule::NoOps => "wait for the operations: kvctl ops list",
+        Rule::SafeToStop(_) if inputs.view.nodes.iter().any(|node| node.draining) => {
+            "restart or undrain the drained nodes, and start those that are down: kvctl status"
+        }
         Rule::Margin(_) | Rule::SafeToStop(_) | Rule::SafeToLose(_) => {
             "start the nodes that are down, or change the replication: kvctl keyspaces list"
         }

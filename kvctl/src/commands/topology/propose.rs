@@ -422,7 +422,7 @@ fn generate_op_name() -> Result<String, Failure> {
 }
 
 /// Returns `user@host` for the cluster's audit log.
-fn format_requester() -> String {
+pub(super) fn format_requester() -> String {
     let env = filled(|name| std::env::var(name).ok());
     let user = env("USER").or_else(|| env("LOGNAME")).unwrap_or_else(|| "unknown".to_owned());
     let host = proto::env::hostname().or_else(|| env("HOSTNAME"));

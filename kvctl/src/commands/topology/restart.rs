@@ -1,6 +1,7 @@
 //! `nodes restart`: restarts nodes one at a time, or one zone at a time.
 
 mod journal;
+mod reservation;
 mod steps;
 
 use crate::advice::format_rerun_command;
@@ -17,6 +18,7 @@ use journal::{Entry, Journal, Stage};
 use proto::format::counted;
 use proto::region::format_zone;
 use proto::v1::{ClusterView, NodeState, NodeView};
+use reservation::Reservation;
 use schemars::JsonSchema;
 use serde::Serialize;
 use steps::Batch;
@@ -83,6 +85,7 @@ pub(crate) async fn run(
             connection,
             nodes,
             command,
+            reservation: Reservation::new(connection, &journal.reservation_id, &subject, nodes),
             label: format!("[{}/{}] {subject}", index + 1, batches.len()),
         };
         if let Err(failure) = batch.restart(&mut journal).await {

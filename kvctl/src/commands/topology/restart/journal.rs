@@ -21,6 +21,9 @@ pub(super) struct Journal {
     #[serde(skip)]
     _lock: Option<File>,
     cluster_id: String,
+    /// Identifies this restart to the cluster, so that `--resume` can take over its reservation.
+    #[serde(default)]
+    pub(super) reservation_id: String,
     /// The selected nodes, by name.
     pub(super) entries: BTreeMap<String, Entry>,
 }
@@ -77,7 +80,13 @@ impl Journal {
                     })?)
                 }
             };
+        let random = getrandom::u64().map_err(|error| Failure::internal(error.to_string()))?;
+        let reservation_id = format!("{random:016x}");
         match saved {
+            // An older release has written the file.
+            Some(saved) if args.resume && saved.reservation_id.is_empty() => {
+                Ok(Self { path, _lock, reservation_id, ..saved })
+            }
             Some(saved) if args.resume => Ok(Self { path, _lock, ..saved }),
             None if args.resume => Err(Failure::usage("there is no rolling restart to resume")
                 .why(format!("{} does not exist", path.display()))),
@@ -96,7 +105,7 @@ impl Journal {
                     format_rerun_command("--resume")
                 )))
             }
-            _ => Ok(Self { path, _lock, cluster_id, entries: BTreeMap::new() }),
+            _ => Ok(Self { path, _lock, cluster_id, reservation_id, entries: BTreeMap::new() }),
         }
     }
 

@@ -1,6 +1,7 @@
 //! The steps that restart one node, or the nodes of one zone.
 
 use super::journal::{Journal, Stage};
+use super::reservation::Reservation;
 use crate::commands::cluster::nodes::find_node;
 use crate::commands::cluster::{fresh_view, ring};
 use crate::commands::topology::members::{describe_catch_up, set_draining};
@@ -39,6 +40,7 @@ pub(super) struct Batch<'a> {
     pub(super) connection: &'a Connection,
     pub(super) nodes: &'a [&'a NodeView],
     pub(super) command: &'a str,
+    pub(super) reservation: Reservation<'a>,
     /// The prefix of progress messages.
     pub(super) label: String,
 }
@@ -46,8 +48,39 @@ pub(super) struct Batch<'a> {
 impl Batch<'_> {
     pub(super) async fn restart(&self, journal: &mut Journal) -> Result<(), Failure> {
         let started = Instant::now();
-        self.wait_for("the safety check to pass", || find_risk(self.connection, self.nodes))
-            .await?;
+        self.wait_for("the safety check to pass", || self.reserve()).await?;
+        let outcome = tokio::select! {
+            outcome = self.restart_reserved(journal) => outcome,
+            never = self.reservation.keep_alive() => match never {},
+        };
+        self.reservation.release().await;
+        outcome?;
+        self.report(&format!("restarted in {}", duration::format(started.elapsed())));
+        Ok(())
+    }
+
+    /// Reserves the nodes if they are safe to stop. A command that has to wait holds no reservation,
+    /// because it could block the restart that it is waiting for.
+    async fn reserve(&self) -> Result<Option<String>, Failure> {
+        if let Some(risk) = find_risk(self.connection, self.nodes).await? {
+            return Ok(Some(risk));
+        }
+        let obstacle = self.confirm().await;
+        if !matches!(obstacle, Ok(None)) {
+            self.reservation.release().await;
+        }
+        obstacle
+    }
+
+    /// Checks that this command holds the reservation, and then that the nodes are safe to stop.
+    async fn confirm(&self) -> Result<Option<String>, Failure> {
+        match self.reservation.acquire().await? {
+            None => find_risk(self.connection, self.nodes).await,
+            obstacle => Ok(obstacle),
+        }
+    }
+
+    async fn restart_reserved(&self, journal: &mut Journal) -> Result<(), Failure> {
         let view = probe(self.connection, self.nodes).await?;
         let (mut due, mut absent) = (Vec::new(), BTreeSet::new());
         for node in self.nodes {
@@ -77,7 +110,6 @@ impl Batch<'_> {
         self.wait_for("replication to catch up", || self.find_lag(&absent)).await?;
         self.release(journal).await?;
         self.nodes.iter().for_each(|node| journal.entry(&node.name).stage = Stage::Done);
-        self.report(&format!("restarted in {}", duration::format(started.elapsed())));
         journal.save()
     }
 
@@ -166,8 +198,8 @@ impl Batch<'_> {
             requests += u64::from(set_draining(self.connection, &node.name, true).await?.requests);
         }
         match requests {
-            // Another node may have failed since the first check.
-            0 => find_risk(self.connection, self.nodes).await,
+            // Since the first check, another node may have failed or the reservation may have expired.
+            0 => self.confirm().await,
             _ => Ok(Some(format!("{} in flight", counted(requests, "request")))),
         }
     }
@@ -290,13 +322,20 @@ pub(super) async fn find_risk(
     if let Some(doubt) = fresh_view::describe_unreliable_nodes(&view) {
         return Ok(Some(doubt));
     }
+    // Older releases count drained nodes as available, so they are named too.
+    let is_other = |other: &&NodeView| nodes.iter().all(|node| node.name != other.name);
+    let drained = view.nodes.iter().filter(|it| it.draining && it.state() == NodeState::Up);
+    let drained = Vec::from_iter(drained.filter(is_other));
     let request = GetSafetyRequest {
-        stop: nodes.iter().map(|it| it.name.clone()).collect(),
+        stop: nodes.iter().chain(&drained).map(|it| it.name.clone()).collect(),
         ..Default::default()
     };
     let reply = connection
         .call("fetching the safety report", RetryPolicy::Read, |_| request.clone())
         .await?;
+    if let (None, Some(other)) = (&reply.together, drained.first()) {
+        return Ok(Some(format!("{} is drained", other.name)));
+    }
     let single = reply.nodes.into_iter().find(|it| request.stop == [it.node.as_str()]);
     let safety = reply.together.or(single).ok_or_else(|| {
         Failure::new(

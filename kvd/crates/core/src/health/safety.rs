@@ -42,18 +42,25 @@ fn record_below_quorum(below: &mut PartitionsBelowQuorum, partition: u32, keyspa
     }
 }
 
+/// Returns the states after the drained nodes have stopped, which they may do at any moment.
+fn stop_drained_nodes(node_states: &NodeStates) -> NodeStates {
+    NodeStates { up: &node_states.up - &node_states.drained, ..node_states.clone() }
+}
+
 /// Computes the availability impact of stopping each live node, one node at a time. Fallback nodes
-/// are not counted, because hinted writes do not make it safe to stop a replica.
+/// are not counted, because hinted writes do not make it safe to stop a replica. Drained nodes count
+/// as stopped.
 pub fn compute_stop_impact_by_node(
     history: &History,
     node_states: &NodeStates,
 ) -> BTreeMap<Uid, StopImpact> {
-    let nodes = NodeStatesView::new(node_states);
+    let left = stop_drained_nodes(node_states);
+    let nodes = NodeStatesView::new(&left);
     // Partitions that are already below quorum, by region. `None` stands for global keyspaces.
     let mut already_below = BTreeMap::<Option<&RegionId>, PartitionsBelowQuorum>::new();
     let mut by_node = BTreeMap::<Uid, PartitionsBelowQuorum>::new();
     for keyspace in history.serving().keyspaces().values() {
-        let risks = map_partitions(history, keyspace, node_states, |partition, nodes| {
+        let risks = map_partitions(history, keyspace, &left, |partition, nodes| {
             let views = partition.views();
             let below = to_mask(views.iter().map(|view| view.is_below_quorum(nodes)));
             (below, views.iter().any(|view| !find_critical_replicas(view, nodes).is_empty()))
@@ -90,13 +97,13 @@ pub fn compute_stop_impact_by_node(
 }
 
 /// Computes the impact of stopping several nodes at the same time. Partitions that none of them replicates are
-/// ignored, even if they are already below quorum.
+/// ignored, even if they are already below quorum. Drained nodes count as stopped.
 pub fn compute_joint_stop_impact(
     history: &History,
     node_states: &NodeStates,
     stopped: &BTreeSet<Uid>,
 ) -> StopImpact {
-    let mut left = node_states.clone();
+    let mut left = stop_drained_nodes(node_states);
     left.up.retain(|uid| !stopped.contains(uid));
     let nodes = NodeStatesView::new(&left);
     let is_affected = |view: &PartitionView<'_>| {
@@ -397,11 +404,17 @@ mod tests {
                 .put_fault_tolerance,
             0
         );
-        // Only one node still accepts client requests.
-        let drained: BTreeSet<Uid> = all.up.iter().skip(1).copied().collect();
-        let node_states = NodeStates { drained: drained.clone(), ..all };
-        for (uid, safety) in compute_stop_impact_by_node(&history, &node_states) {
-            assert_eq!(safety.is_safe(), drained.contains(&uid), "{uid}: {safety:?}");
+        // A drained node may stop at any moment, so of two drained nodes, neither is safe to stop.
+        for count in [1, 2] {
+            let drained: BTreeSet<Uid> = all.up.iter().take(count).copied().collect();
+            let node_states = NodeStates { drained: drained.clone(), ..all.clone() };
+            let impacts = compute_stop_impact_by_node(&history, &node_states);
+            assert_eq!(impacts.len(), 3);
+            for (uid, safety) in impacts {
+                let alone = BTreeSet::from([uid]);
+                assert_eq!(safety.is_safe(), drained == alone, "{uid}: {safety:?}");
+                assert_eq!(compute_joint_stop_impact(&history, &node_states, &alone), safety);
+            }
         }
     }
 

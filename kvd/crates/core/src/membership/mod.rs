@@ -14,6 +14,7 @@
 //! | [`starvation`] | Longer timeouts on a node that lacks CPU time |
 //! | [`read_eligibility`] | Readmission to read quorums after data loss |
 //! | [`rejoin`] | Readiness of a restarted node |
+//! | [`reservation`] | The exclusive right to stop a node |
 //! | [`feature`] | Protocol levels and feature gates |
 
 pub mod claim;
@@ -27,6 +28,7 @@ pub mod overlay;
 pub mod peer_clock;
 pub mod read_eligibility;
 pub mod rejoin;
+pub mod reservation;
 pub mod round_trip;
 pub mod start;
 pub mod starvation;

@@ -10,6 +10,7 @@
 //! | `rollcall` | The cluster view, refreshed by polling |
 //! | `safety` | Which nodes are safe to stop, and the effect of other quorum settings |
 //! | `drain` | Draining client requests from a node |
+//! | `reservation` | The exclusive right to stop a node during a rolling restart |
 //! | `disk` | Disk usage monitoring and rejecting puts when the disk is full |
 //! | `compact` | Reclaiming free space in the database |
 //! | `events` | Recent events on each node |
@@ -33,6 +34,7 @@ mod observations;
 pub mod page;
 mod recovery;
 pub mod regions;
+pub mod reservation;
 pub mod rollcall;
 pub mod safety;
 pub mod status;

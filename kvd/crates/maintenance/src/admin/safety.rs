@@ -9,11 +9,12 @@ use kvd_core::health::availability::NodeStates;
 use kvd_core::health::safety::{
     compute_joint_stop_impact, compute_quorum_availability, compute_stop_impact_by_node,
 };
+use kvd_core::id::Uid;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Keyspace, Layout};
 use kvd_net::errors::{self, Failure};
 use proto::v1::{GetSafetyRequest, NodeSafety, QuorumMeaning, SafetyReply, SetKeyspace};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Reports which nodes are safe to stop. If the request names a keyspace, also compares its current
 /// and proposed quorum settings.
@@ -65,16 +66,20 @@ fn evaluate_each_node(history: &History, present: &NodeStates) -> Vec<NodeSafety
     nodes
 }
 
+/// Returns the UIDs of the named members of the active layouts.
+pub(super) fn resolve_names(history: &History, names: &[String]) -> Result<BTreeSet<Uid>, Failure> {
+    let uids = BTreeMap::from_iter(history.iter_members().map(|it| (&it.name, it.uid)));
+    let resolve =
+        |name: &String| uids.get(name).copied().ok_or_else(|| errors::node_not_found(name));
+    names.iter().map(resolve).collect()
+}
+
 fn evaluate_joint_stop(
     history: &History,
     present: &NodeStates,
     names: &[String],
 ) -> Result<NodeSafety, Failure> {
-    let uids = BTreeMap::from_iter(history.iter_members().map(|it| (&it.name, it.uid)));
-    let stopped = names
-        .iter()
-        .map(|name| uids.get(name).copied().ok_or_else(|| errors::node_not_found(name)));
-    let impact = compute_joint_stop_impact(history, present, &stopped.collect::<Result<_, _>>()?);
+    let impact = compute_joint_stop_impact(history, present, &resolve_names(history, names)?);
     Ok(NodeSafety {
         safe: impact.is_safe(),
         partitions: impact.partitions,

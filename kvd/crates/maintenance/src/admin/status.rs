@@ -1,6 +1,7 @@
 //! The statistics that a node reports about itself, in every heartbeat and on request.
 
 use crate::admin::hot;
+use crate::admin::reservation::Reservations;
 use crate::rebalance::Rebalancer;
 use crate::repair::partitions::hint_totals_to_wire;
 use crate::repair::scheduler::RepairScheduler;
@@ -10,7 +11,11 @@ use proto::histogram;
 use proto::v1::NodeStats;
 
 /// Collects this node's current statistics.
-pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> NodeStats {
+pub fn collect_node_stats(
+    rebalancer: &Rebalancer,
+    repair: &RepairScheduler,
+    reservations: &Reservations,
+) -> NodeStats {
     let node = &rebalancer.node;
     let facts = node.store.stats();
     let (stats, disk) = (&node.stats, node.store.disk_space());
@@ -57,6 +62,7 @@ pub fn collect_node_stats(rebalancer: &Rebalancer, repair: &RepairScheduler) -> 
         rejects_redis_commands: stats.traffic.is_rejecting_commands(),
         unoptimized: !proto::build::IS_OPTIMIZED,
         developer_mode: node.store.preallocation() == Preallocation::Minimal,
+        restart_reservation: reservations.holder(),
         fetched: rebalancer.fetch_progress(),
         region_traffic: cluster.as_deref().map(super::regions::collect_traffic).unwrap_or_default(),
         stuck: rebalancer.prolonged_stall(),

@@ -24,6 +24,7 @@ pub(super) fn add_node_warnings(
     let verdict = add_screening_notices(add_duplicate_warning(verdict, nodes), nodes);
     let verdict = add_clock_warning(verdict, cluster, nodes);
     let verdict = add_outage_notices(verdict, cluster, nodes);
+    let verdict = add_reservation_notice(verdict, nodes);
     let verdict = add_removal_warning(verdict, node, cluster);
     let verdict = Differences::in_view(nodes).add_warning(verdict);
     let verdict = add_full_keyspace_warning(verdict, node, cluster);
@@ -137,6 +138,17 @@ fn add_clock_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]
         if verdict.next.is_empty() {
             verdict.next = "kvctl doctor".into();
         }
+    }
+    verdict
+}
+
+/// Names the rolling restarts that are in progress. The severity stays the same.
+fn add_reservation_notice(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+    let stats = nodes.iter().filter(|it| it.state() == NodeState::Up).flat_map(|it| &it.stats);
+    let holders = stats.flat_map(|stats| &stats.restart_reservation);
+    let descriptions = BTreeSet::from_iter(holders.map(|holder| holder.description.clone()));
+    if let Some(text) = summary::format_names(&Vec::from_iter(descriptions), "", "") {
+        verdict.headline += &format!("; reserved for the restart of {text}");
     }
     verdict
 }
