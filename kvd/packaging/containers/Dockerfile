@@ -1,4 +1,4 @@
-# Run from the repository root: docker build -f kvd/packaging/containers/Dockerfile -t kvd:0.9.0 .
+# Run from the repository root: docker build -f kvd/packaging/containers/Dockerfile -t kvd:0.10.0 .
 FROM rust:1-slim-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends make
 WORKDIR /src

@@ -14,7 +14,7 @@ spec:
           restartPolicy: Never
           containers:
             - name: kvctl
-              image: kvd:0.9.0
+              image: kvd:0.10.0
               imagePullPolicy: IfNotPresent
               env: [{ name: KVCTL_ENDPOINTS, value: "kvd-clients:7400" }]
               envFrom: [{ secretRef: { name: kvd-backup } }]

@@ -50,7 +50,7 @@ spec:
               labelSelector: { matchLabels: { app: kvd } }
       containers:
         - name: kvd
-          image: kvd:0.9.0
+          image: kvd:0.10.0
           imagePullPolicy: IfNotPresent
           env:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
@@ -84,7 +84,7 @@ spec:
       restartPolicy: OnFailure
       containers:
         - name: kvctl
-          image: kvd:0.9.0
+          image: kvd:0.10.0
           imagePullPolicy: IfNotPresent
           env:
             - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
