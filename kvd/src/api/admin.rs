@@ -228,7 +228,8 @@ impl Admin for AdminService {
     ) -> Result<Response<LayoutView>, Status> {
         check_status_access(&self.daemon.node, &request)?;
         let node = &self.daemon.node;
-        respond_to_read(node.cluster().map(|it| node.offload(|| view::build_layout_view(&it))))
+        let view = node.cluster().map(|it| node.offload(|| view::build_layout_view(node, &it)));
+        respond_to_read(view)
     }
 
     async fn locate(

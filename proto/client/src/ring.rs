@@ -79,11 +79,12 @@ pub struct Placement {
 }
 
 impl Ring {
-    /// Builds the ring for a client in `region`. Returns `None` if the layout has no cluster ID or
-    /// an invalid size. A keyspace without a valid table is omitted, and is therefore not routed.
+    /// Builds the ring for a client in `region`. Returns `None` if the cluster has split, or if the
+    /// layout has no cluster ID or an invalid size. A keyspace without a valid table is omitted, and
+    /// is therefore not routed.
     pub(crate) fn new(view: LayoutView, region: &str) -> Option<Self> {
         let partition_bits = view.partition_bits;
-        if view.cluster_id.is_empty() || !(1..=20).contains(&partition_bits) {
+        if view.split || view.cluster_id.is_empty() || !(1..=20).contains(&partition_bits) {
             return None;
         }
         let remote = view.members.iter().filter(|member| member.region != region);
@@ -459,6 +460,7 @@ mod tests {
     fn malformed_layouts_are_not_routed() {
         let valid = make_layout(&[("", 3, 3)], Keyspace::default());
         assert!(Ring::new(LayoutView { partition_bits: 21, ..valid.clone() }, "").is_none());
+        assert!(Ring::new(LayoutView { split: true, ..valid.clone() }, "").is_none());
         let short = Ring::new(LayoutView { partition_bits: 9, ..valid.clone() }, "").unwrap();
         assert!(short.placement("").is_none());
         let empty = Ring::new(LayoutView { members: Vec::new(), ..valid }, "").unwrap();

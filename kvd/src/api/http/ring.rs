@@ -41,7 +41,7 @@ pub(super) fn handle_ring_request(
         *response.status_mut() = StatusCode::NOT_MODIFIED;
     } else {
         let text = node.offload(|| {
-            let mut ring = ring_to_json(&build_layout_view(&cluster));
+            let mut ring = ring_to_json(&build_layout_view(node, &cluster));
             ring["protocol_level"] = json!(level);
             format!("{ring}\n")
         });

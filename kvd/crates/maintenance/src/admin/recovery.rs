@@ -1,12 +1,13 @@
 //! Adds the next step out of a permanent failure to the health summary. A node cannot know whether an
 //! outage is permanent, so the step names the alternative and only previews a plan.
 
-use kvd_cluster::node::{Cluster, Node};
+use kvd_cluster::node::{Cluster, Node, SplitPeer};
 use kvd_core::health::availability::NodeStates;
 use kvd_core::health::summary::format_names;
 use kvd_core::id::Uid;
 use proto::shell::quoted;
 use proto::v1::{Level, NodeState, NodeView, OpSummary, Verdict};
+use std::collections::BTreeMap;
 
 /// The maximum number of nodes that a suggested command lists.
 const NODES_LISTED_MAX: usize = 16;
@@ -60,20 +61,25 @@ pub(super) fn add_removal_advice(
     let region = &down[0].region;
     let is_region = nodes.iter().all(|view| (view.region == *region) == is_down(&view));
     let command = match names.len() {
-        ..=NODES_LISTED_MAX => format!("nodes remove {}", names.join(" ")),
-        _ if is_region => format!("regions remove {region}"),
+        ..=NODES_LISTED_MAX => format!("kvctl nodes remove {}", names.join(" ")),
+        _ if is_region => format!("kvctl regions remove {region}"),
         _ => return verdict,
     };
-    verdict.next =
-        format!("restart {subject}, or if permanently lost: kvctl {command} --dead --dry-run");
+    verdict.next = format!("restart {subject}, or if permanently lost: {command} --dead --dry-run");
     verdict
+}
+
+/// Returns the members on another branch of the chain.
+pub(super) fn find_split_peers(node: &Node, cluster: &Cluster) -> BTreeMap<Uid, SplitPeer> {
+    let mut split = node.layouts.split_peers.lock().clone();
+    split.retain(|uid, _| cluster.peers.contains_key(uid));
+    split
 }
 
 /// Reports the members on another branch of the chain, and suggests a backup of the side that should
 /// be abandoned.
 pub(super) fn add_split_warning(mut verdict: Verdict, node: &Node, cluster: &Cluster) -> Verdict {
-    let mut split = node.layouts.split_peers.lock().clone();
-    split.retain(|uid, _| cluster.peers.contains_key(uid));
+    let split = find_split_peers(node, cluster);
     let others: Vec<Uid> = split.keys().copied().collect();
     let Some(subject) = format_names(&cluster.names_of(&others), " is", " are") else {
         return verdict;

@@ -135,7 +135,7 @@ fn has_layout(cluster: &Cluster, view: &NodeView, ours: &v1::LayoutRef) -> bool 
 }
 
 /// Builds the admin API representation of the complete cluster layout.
-pub fn build_layout_view(cluster: &Cluster) -> LayoutView {
+pub fn build_layout_view(node: &Node, cluster: &Cluster) -> LayoutView {
     let layout = &cluster.layout;
     let is_named = layout.uses_regions();
     let member = |m: &Member| v1::Member {
@@ -166,6 +166,7 @@ pub fn build_layout_view(cluster: &Cluster) -> LayoutView {
         spread: layout.spread().into(),
         redis_databases: crate::change::redis::list_databases(layout),
         settings: Some(crate::change::settings_to_wire(layout)),
+        split: !super::recovery::find_split_peers(node, cluster).is_empty(),
     }
 }
 
