@@ -163,16 +163,10 @@ impl Run<'_> {
                 self.full.remove(&victim);
                 self.simulation.restart(victim);
             }
-            // Without a spare machine, only a larger region can do without a node.
-            Disaster::FullDisk
-                if self.full.is_empty()
-                    && victims.iter().filter(|node| regions[**node] == regions[victim]).count()
-                        > 3 =>
-            {
+            Disaster::FullDisk => {
                 self.simulation.machines[victim].storage.disk.set_full(true);
                 self.full.insert(victim);
             }
-            Disaster::FullDisk => {}
         }
     }
 

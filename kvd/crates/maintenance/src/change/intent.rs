@@ -74,7 +74,7 @@ pub(super) async fn resolve_changes(
             other => resolve_change(node, cluster, index, other, &mut intent).await?,
         }
     }
-    if !intent.dead.is_empty() {
+    if !intent.dead.is_empty() || removes_full_node(node, cluster, &intent) {
         keyspaces::fit_to_survivors(cluster, &mut intent)?;
     }
     limits::check_note_size(&intent)?;
@@ -415,6 +415,15 @@ async fn resolve_cancellation(
     }
     intent.base = Some(build_current_placement(history, before, id));
     Ok(())
+}
+
+/// Returns whether a node with a full disk is removed. Like a dead node, it blocks other changes.
+fn removes_full_node(node: &Node, cluster: &Cluster, intent: &ResolvedChanges) -> bool {
+    let is_full = |uid: &Uid| match cluster.peers.get(uid) {
+        Some(peer) => peer.is_disk_full(),
+        None => node.admission.is_disk_full(),
+    };
+    intent.changes.iter().any(|change| matches!(change, Change::Remove { uid, .. } if is_full(uid)))
 }
 
 /// Builds placement tables that describe which replicas currently serve reads.

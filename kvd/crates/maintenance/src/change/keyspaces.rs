@@ -57,8 +57,8 @@ pub(super) fn resolve_replication(
     add_replication_change(layout, before, after, intent)
 }
 
-/// Reduces the replicas of each keyspace that the removal of dead nodes leaves too few nodes for. A
-/// separate change could not do so, because it would wait for the dead nodes.
+/// Lowers the replication factor of each keyspace for which too few nodes remain. A separate change
+/// could not do so, because it would wait for the dead or full nodes that are being removed.
 pub(super) fn fit_to_survivors(
     cluster: &Cluster,
     intent: &mut ResolvedChanges,
@@ -93,7 +93,7 @@ pub(super) fn fit_to_survivors(
             (after.r, after.w) = (after.quorum_n() / 2 + 1, after.quorum_n() / 2 + 1);
         }
         intent.reductions.push(format!(
-            "keyspace {} is reduced from {} to {} because too few nodes remain; after adding nodes, restore its replicas with kvctl quorum set",
+            "keyspace {} is reduced from {} to {} because too few nodes remain; after adding nodes, restore its N, R and W",
             before.name,
             before.n,
             proto::format::counted(after.n.into(), "replica"),
