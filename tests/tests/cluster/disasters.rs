@@ -111,7 +111,7 @@ fn wiped_node_recovers_the_partitions_that_a_dead_node_does_not_share() {
             eventually("n2 to count", || get(&cluster, &client, "strict", key, Some(3)).ok());
         assert_eq!(values.len(), 1);
     }
-    let status = wait_for_status(&cluster, 0, "n2 waits for n5 to recover");
+    let status = wait_for_status(&cluster, 0, "n2 needs n5 to recover");
     assert!(status.contains("nodes remove n5 --dead"), "{status}");
     cluster.nodes[2].kill();
     for key in &locks {
@@ -193,6 +193,16 @@ fn provisional_quorums_serve_at_once_and_yield_to_a_later_decision() {
 }
 
 #[test(long)]
+fn removed_node_is_not_advised_to_form_a_second_cluster() {
+    let mut cluster = start_with_lone_survivor(|_| ());
+    let forces = "--dead --force=data-loss,minority --yes";
+    kvctl(&cluster, 0, &format!("nodes remove n2 n3 {forces}"));
+    cluster.nodes[1].start();
+    wait_for_status(&cluster, 1, "stop this node");
+    assert_exit_code(&try_kvctl(&cluster, 1, &format!("nodes remove n1 n3 {forces}")), 8);
+}
+
+#[test(long)]
 fn provisional_truncation_needs_a_command_that_is_still_waiting() {
     let mut cluster = start_with_lone_survivor(|_| ());
     let truncate = "keyspaces truncate default --force=data-loss,minority --op-id wipe --yes";
@@ -200,12 +210,14 @@ fn provisional_truncation_needs_a_command_that_is_still_waiting() {
     switch_to_majority(&mut cluster);
     kvctl(&cluster, 1, "put later v");
     cluster.nodes[0].start();
-    wait_for_status(&cluster, 1, "its command must still be waiting");
+    wait_for_status(&cluster, 1, "this change needs confirmation");
     assert_throughout(Duration::from_secs(5), || {
         assert_eq!(show(&cluster, 0, "ops show wipe")["state"], "running");
     });
     kvctl(&cluster, 1, "quorum set --r 3 --yes");
     assert_eq!(kvctl(&cluster, 1, "get later").trim(), "v");
+    let unconfirmed = "keyspaces truncate default --op-id wipe --yes";
+    assert_exit_code(&try_kvctl(&cluster, 2, unconfirmed), 8);
     kvctl(&cluster, 2, truncate);
     assert_exit_code(&try_kvctl(&cluster, 1, "get later"), 3);
 }

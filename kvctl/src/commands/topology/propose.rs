@@ -154,10 +154,9 @@ pub(crate) async fn attach_to_existing_op(
         let action = "checking the operation ID";
         op = connection.call(action, RetryPolicy::Read, |_| request.clone()).await?;
     }
-    print_note(
-        settings,
-        &format!("{name} already exists as {}; no new operation was started", op.id),
-    );
+    let is_confirmed = !changes.is_empty() && op.stuck.iter().any(|stall| stall.step == "confirm");
+    let outcome = if is_confirmed { "it is now confirmed" } else { "no new operation was started" };
+    print_note(settings, &format!("{name} already exists as {}; {outcome}", op.id));
     wait_and_print_op(settings, connection, view, op, apply).await.map(Some)
 }
 
@@ -223,6 +222,9 @@ pub(crate) async fn review_and_apply(
 ) -> Result<Exit, Failure> {
     if apply.dry_run || plan.lines.is_empty() {
         plan_view::print(settings, &plan_view::wrap_in_envelope(view, plan), &view.name)?;
+        if !plan.forces.is_empty() {
+            print_note(settings, &format!("this plan requires --force={}", plan.forces.join(",")));
+        }
         return Ok(Exit::Ok);
     }
     confirm_plan(settings, &view.name, plan, apply).await?;

@@ -157,7 +157,7 @@ impl ReplyMemory {
         let permit = tokio::time::timeout(WAIT_MAX, permit).await;
         waiters.fetch_sub(1, Ordering::Relaxed);
         let Ok(Ok(permit)) = permit else {
-            let message = "timed out waiting for the memory for a large reply (see --client-mib)";
+            let message = "timed out waiting for memory to buffer a large reply (see --client-mib)";
             return Err(Error::new(ErrorKind::TryAgain, message));
         };
         let mut state = self.state.lock();

@@ -152,7 +152,7 @@ fn no_majority_failure(cluster: &Cluster, responses: usize) -> Failure {
     let noun = if voters == cluster.layout.members().len() { "nodes" } else { "voting nodes" };
     let reason = match 2 * responses > voters {
         true => format!(
-            "{responses} of {voters} {noun} are up, but those that have not lost data are not a majority"
+            "{responses} of {voters} {noun} are up, but too many of them have lost data, and with it their votes on cluster changes; all of the nodes must be up to restore those votes"
         ),
         false => format!("only {responses} of {voters} {noun} are up and reachable from this node"),
     };

@@ -66,7 +66,7 @@ pub(super) async fn rejoin_or_report(
     let notes = cluster.decided.notes_after(epoch).unwrap_or_default();
     let lines = notes.into_iter().flat_map(|note| Note::decode(note).unwrap_or_default().lines);
     let message = format!(
-        "rejoined the cluster after a forced recovery that replaced these changes; repeat those that you still need: {}",
+        "rejoined the cluster after a forced recovery; check whether these earlier changes need to be reapplied: {}",
         Vec::from_iter(lines).join("; ")
     );
     node.events.add(Level::Degraded, message);

@@ -1,6 +1,7 @@
-//! Adds the next step out of a permanent failure to the health summary. A node cannot know whether an
-//! outage is permanent, so the step names the alternative and only previews a plan.
+//! Adds recovery advice for permanent failures to the health summary. A node cannot know whether an
+//! outage is permanent, so the advice names the alternative and only previews a plan.
 
+use crate::change::ops::STEP_DECIDE;
 use kvd_cluster::node::{Cluster, Node, SplitPeer};
 use kvd_core::health::availability::NodeStates;
 use kvd_core::health::summary::format_names;
@@ -32,14 +33,16 @@ pub(super) fn add_removal_advice(
     let mut stalls = ops.iter().flat_map(|op| &op.stuck);
     let mut is_blocked = verdict.level() == Level::Critical
         || !cluster.is_majority_reachable()
-        || stalls.any(|stall| names.contains(&stall.node) || names.contains(&stall.from));
+        || stalls.any(|stall| {
+            stall.step == STEP_DECIDE || names.contains(&stall.node) || names.contains(&stall.from)
+        });
     for (index, (uid, recovery)) in states.recoveries.iter().enumerate() {
         let awaited = recovery.awaited.iter().filter(|uid| !states.up.contains(uid));
         if let Some(awaited) = format_names(&cluster.names_of(awaited), "", "") {
             if index < 2 {
                 let name = cluster.name_of(*uid);
                 verdict.headline += &format!(
-                    "; {name} waits for {awaited} to recover the partitions that they share"
+                    "; {name} needs {awaited} to recover its copies of their shared partitions"
                 );
             }
             is_blocked = true;
@@ -48,12 +51,13 @@ pub(super) fn add_removal_advice(
     let Some(subject) = format_names(&names, "", "").filter(|_| is_blocked) else {
         let is_stalled = ops.iter().any(|op| op.stuck.is_some());
         let mut recovering = states.full.iter().filter(|uid| states.recoveries.contains_key(uid));
-        if let Some(full) = states.full.first()
+        let full = cluster.names_of(states.full.iter().take(NODES_LISTED_MAX));
+        if let Some(subject) = format_names(&full, "", "")
             && (is_stalled || verdict.level() == Level::Critical || recovering.next().is_some())
         {
-            let name = cluster.name_of(*full);
             verdict.next = format!(
-                "free disk space on {name}, or move its data to other nodes: kvctl nodes remove {name} --dry-run"
+                "free disk space on {subject}, or move the data to other nodes: kvctl nodes remove {} --dry-run",
+                full.join(" ")
             );
         }
         return verdict;
@@ -66,6 +70,20 @@ pub(super) fn add_removal_advice(
         _ => return verdict,
     };
     verdict.next = format!("restart {subject}, or if permanently lost: {command} --dead --dry-run");
+    verdict
+}
+
+/// Warns if members have removed this node, but too few of them for the node to shut down.
+pub(super) fn add_removal_warning(mut verdict: Verdict, node: &Node, cluster: &Cluster) -> Verdict {
+    let mut reporters = node.layouts.removed_by();
+    reporters.retain(|uid| cluster.peers.contains_key(uid) && !node.is_leaving());
+    if let Some(subject) = format_names(&cluster.names_of(&reporters), " has", " have") {
+        verdict.headline += &format!(
+            "; {subject} removed this node from the cluster, and will not receive its writes"
+        );
+        verdict.set_level(Level::Critical);
+        verdict.next = "stop this node, and connect to a current member".into();
+    }
     verdict
 }
 
@@ -97,7 +115,7 @@ pub(super) fn add_split_warning(mut verdict: Verdict, node: &Node, cluster: &Clu
         ("the other", &cluster.peers[&others[0]].address)
     };
     verdict.next = format!(
-        "back up {side} side, replace its nodes as dead and restore the backup: kvctl --endpoint {} backup create split-backup",
+        "back up {side} side, remove its nodes with --dead, and restore the backup: kvctl --endpoint {} backup create split-backup",
         quoted(endpoint)
     );
     verdict

@@ -92,6 +92,7 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
         warnings::add_node_warnings(add_affected_regions(verdict, &regions), node, cluster, &nodes);
     let verdict = warnings::add_stalled_operation_warning(verdict, &ops);
     let verdict = recovery::add_removal_advice(verdict, cluster, &nodes, &present, &ops);
+    let verdict = recovery::add_removal_warning(verdict, node, cluster);
     ClusterView {
         name: layout.cluster_name().to_owned(),
         id: cluster.id.to_bytes().to_vec().into(),

@@ -25,7 +25,6 @@ pub(super) fn add_node_warnings(
     let verdict = add_clock_warning(verdict, cluster, nodes);
     let verdict = add_outage_notices(verdict, cluster, nodes);
     let verdict = add_reservation_notice(verdict, nodes);
-    let verdict = add_removal_warning(verdict, node, cluster);
     let verdict = Differences::in_view(nodes).add_warning(verdict);
     let verdict = add_full_keyspace_warning(verdict, node, cluster);
     add_traffic_notices(add_hot_key_warning(verdict, nodes), nodes)
@@ -149,19 +148,11 @@ fn add_reservation_notice(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     let descriptions = BTreeSet::from_iter(holders.map(|holder| holder.description.clone()));
     if let Some(text) = summary::format_names(&Vec::from_iter(descriptions), "", "") {
         verdict.headline += &format!("; reserved for the restart of {text}");
-    }
-    verdict
-}
-
-/// Warns if members have removed this node, but too few of them for the node to shut down.
-fn add_removal_warning(mut verdict: Verdict, node: &Node, cluster: &Cluster) -> Verdict {
-    let mut reporters = node.layouts.removed_by();
-    reporters.retain(|uid| cluster.peers.contains_key(uid) && !node.is_leaving());
-    if let Some(subject) = summary::format_names(&cluster.names_of(&reporters), " has", " have") {
-        verdict.headline += &format!(
-            "; {subject} removed this node from the cluster, and will not receive its writes"
-        );
-        verdict.set_level(v1::Level::Critical);
+        if verdict.next.contains("nodes undrain") {
+            verdict.next =
+                "wait for the restart, or if its command was interrupted, repeat it with --resume"
+                    .into();
+        }
     }
     verdict
 }

@@ -40,7 +40,7 @@ pub(super) fn build_availability_warnings(
             .keys()
             .filter(|uid| !cluster.is_usable(**uid) && !intent.dead.contains(uid));
         warnings.extend(format_names(&cluster.names_of(kept), "", "").map(|names| {
-            format!("no majority is reachable, and this plan does not remove {names}. Restart every node that you can first, because it may know of later cluster changes, and include all lost nodes in the plan")
+            format!("no majority is reachable, and this plan does not remove {names}. First restart any nodes that can be restarted, because they may have newer cluster changes. Then include all lost nodes in the plan")
         }));
     }
     if node.has_feature(Feature::OrderedLayouts)

@@ -322,6 +322,9 @@ fn estimate_plan_data_loss(
         presence::classify_members(node, cluster, presence::list_up_members(node, cluster));
     let dead = intent.dead.iter().copied().collect();
     let names = cluster.names_of(&intent.dead).join(", ");
+    let may_return = |uid: &Uid| !present.up.contains(uid) && !intent.dead.contains(uid);
+    let exception =
+        if cluster.peers.keys().any(may_return) { ", unless another replica returns" } else { "" };
     let keyspaces = cluster.layout.keyspaces().values();
     for keyspace in keyspaces.filter(|it| child.keyspace_by_id(it.id()).is_some()) {
         let DataLoss { without_copy: gone, below_quorum: thin, missing_writes: ahead } =
@@ -331,7 +334,7 @@ fn estimate_plan_data_loss(
             if gone > 0 {
                 warnings.push(format!(
                     "{gone} partitions of keyspace {} have no live replica outside {names}; all of \
-                     their data will be lost",
+                     their data will be lost{exception}",
                     keyspace.name
                 ));
             }
@@ -443,10 +446,7 @@ fn build_sync_gap_warnings(cluster: &Cluster, gaps: &BTreeMap<(Uid, Uid), DataGa
                 format!("{} was last verified in sync with {dead} {ago} ago", cluster.name_of(*of))
             }
             (None, Evidence::NoReport) => {
-                format!(
-                    "{} has received nothing from {dead} since it started",
-                    cluster.name_of(*of)
-                )
+                format!("{} is not known to be in sync with {dead}", cluster.name_of(*of))
             }
             (None, _) => {
                 format!("{} has not yet been verified in sync with {dead}", cluster.name_of(*of))
@@ -455,7 +455,9 @@ fn build_sync_gap_warnings(cluster: &Cluster, gaps: &BTreeMap<(Uid, Uid), DataGa
         let known: Vec<String> = gaps.iter().take(GAPS_SHOWN).map(one).collect();
         let more = match gaps.len().saturating_sub(GAPS_SHOWN) {
             0 => String::new(),
-            more => format!(", and {more} more nodes are behind"),
+            more => {
+                format!(", and {} may be behind", proto::format::counted(more as u64, "other node"))
+            }
         };
         let since = match gaps.iter().all(|(_, gap)| gap.matched_at_ms.is_some()) {
             true => "has accepted since then",

@@ -31,6 +31,10 @@ fn note_from_layout(layout: &Layout) -> Option<Note> {
     (!layout.note().is_empty()).then(|| decode_operation_note(layout.note()))
 }
 
+/// The steps at which a provisional change can stall.
+pub(crate) const STEP_DECIDE: &str = "decide";
+pub(super) const STEP_CONFIRM: &str = "confirm";
+
 /// Decodes the operation metadata stored in a layout.
 pub fn decode_operation_note(bytes: &[u8]) -> Note {
     Note::decode(bytes).unwrap_or_default() // metadata from a newer release may not decode
@@ -55,16 +59,16 @@ fn provisional_note(change: &ProvisionalChange) -> Note {
 fn provisional_stall(cluster: &Cluster, node: &Node, change: &ProvisionalChange) -> Stuck {
     let id = format_operation_id(change.id);
     let (step, why) = if !cluster.is_majority_reachable() {
-        ("decide", "waiting for a majority of the nodes".into())
+        (STEP_DECIDE, "waiting for a majority of the nodes".into())
     } else if staleness::destroys_data(change) {
         (
-            "confirm",
+            STEP_CONFIRM,
             format!(
-                "this change also deletes data that was written after it was requested, so its command must still be waiting. Repeat the command with --op-id {id}, or run kvctl ops cancel {id}"
+                "this change needs confirmation, because it also deletes the data written since it was requested. To confirm it, repeat the command with --force=data-loss --op-id {id}. To discard it, run kvctl ops cancel {id}"
             ),
         )
     } else {
-        ("decide", "the provisional changes are being committed in order".into())
+        (STEP_DECIDE, "the provisional changes are being committed in order".into())
     };
     let since_ms = provisional_note(change).at_ms;
     Stuck { node: node.name(), step: step.into(), why, since_ms, ..Stuck::default() }

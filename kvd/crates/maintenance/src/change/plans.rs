@@ -34,6 +34,17 @@ pub async fn create_plan(planner: &Planner, request: MakePlanRequest) -> Result<
 async fn create_draft(planner: &Planner, changes: Vec<v1::Change>) -> Result<Draft, Failure> {
     let mut cluster = planner.node.cluster()?;
     let mut intent = intent::resolve_changes(planner, &cluster, &changes, Vec::new()).await?;
+    // Removing such a peer would turn this node into a second cluster with the same ID.
+    let removed_by = planner.node.layouts.removed_by();
+    if let Some(peer) = intent.dead.iter().find(|uid| removed_by.contains(uid)) {
+        let name = cluster.name_of(*peer);
+        return Err(errors::plan_rejected(
+            format!("{name} is not dead; it reports that this node was removed from the cluster"),
+            &format!(
+                "stop this node and connect to {name} instead; if {name} has been lost since its report, restart this node and retry"
+            ),
+        ));
+    }
     // A recovery goes ahead of the provisional changes, which cannot be decided without it. Any
     // change goes ahead of those that may be waiting for a confirmation.
     let goes_ahead = !intent.dead.is_empty()
@@ -54,10 +65,12 @@ pub async fn apply_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
     check_op_id(&request)?;
     let (op_id, digest) = (request.op_id.clone(), compute_changes_digest(&request.changes));
     if let Some(op) = find_existing_operation(planner, &op_id, &digest).await? {
-        if request.force.iter().any(|check| check == FORCE_DATA_LOSS)
-            && let Some((id, _)) = ops::find_operation_note(&planner.node, &op_id)?
-        {
-            staleness::confirm(&planner.node, id);
+        if request.force.iter().any(|check| check == FORCE_DATA_LOSS) {
+            let found = ops::find_operation_note(&planner.node, &op_id)?;
+            found.into_iter().for_each(|(id, _)| staleness::confirm(&planner.node, id));
+        } else if op.stuck.iter().any(|stall| stall.step == ops::STEP_CONFIRM) {
+            let reason = format!("{} deletes data, and needs a new confirmation", op.id);
+            return Err(errors::plan_rejected(reason, "to confirm it, add --force=data-loss"));
         }
         return Ok(op);
     }
@@ -162,7 +175,7 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
         Err(CommitError::NoMajority(mut failure)) => {
             match intent.cancels.is_empty() {
                 true if !intent.dead.is_empty() => {
-                    failure.advice = "restart every node that can be restarted, and retry; if a majority is permanently lost and is not running elsewhere, add --force=minority".into()
+                    failure.advice = "restart every node that can be restarted, and retry; if the remaining nodes are permanently lost and are not running elsewhere, add --force=minority".into()
                 }
                 true => failure.advice += "; to proceed without a majority, add --force=minority",
                 false => {

@@ -131,7 +131,7 @@ pub fn backup_time_unverified() -> Failure {
 
 /// Returns the error for a backup that contains an earlier keyspace of the same name.
 pub fn backup_predates_keyspace(name: &str) -> Failure {
-    let what = format!("the backup does not count for keyspace {name}");
+    let what = format!("cannot record the backup for keyspace {name}");
     let mut failure =
         super::invalid_argument(&what, "the keyspace was recreated after the backup started");
     failure.advice = "back up the keyspace again".into();

@@ -10,7 +10,7 @@ use std::sync::Arc;
 /// The number of pending provisional changes at which a node refuses to make another.
 pub const PROVISIONAL_CHANGES_MAX: usize = 64;
 
-/// The lead of a backup's time that can result from the tolerated skew of two clocks, in milliseconds.
+/// How far in the future the tolerated clock skew can put a backup's timestamp, in milliseconds.
 const BACKUP_SKEW_MS_MAX: u64 = 6000;
 
 /// A member's new address. The greatest record wins.
