@@ -527,14 +527,14 @@ mod tests {
     }
 
     #[test]
-    fn scarce_fallbacks_go_to_the_sets_that_lack_a_quorum() {
+    fn one_fallback_can_complete_the_quorums_of_two_sets() {
         let (d, e) = (Uid(4), Uid(5));
         let mut spec = make_write_spec(2, Mode::Sloppy, &[B, C, d, e], &[F, Uid(10)]);
         spec.sets.push(WriteSet { members: vec![A, d, e], needed: 2 });
         spec.primaries.extend([d, e]);
-        let (_, steps) = Write::start(spec).unwrap();
-        assert!(steps.contains(&WriteStep::SendHinted { to: F, primary: B }), "{steps:?}");
-        assert!(steps.contains(&WriteStep::SendHinted { to: Uid(10), primary: d }), "{steps:?}");
+        let (mut write, _) = Write::start(spec).unwrap();
+        assert_eq!(write.record_ack(A), []);
+        assert_eq!(write.record_ack(F), [WriteStep::Respond]);
     }
 
     #[test]
