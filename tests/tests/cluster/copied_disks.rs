@@ -91,7 +91,10 @@ fn old_copy_does_not_displace_a_stopped_node_but_the_node_itself_can_move() {
     cluster.nodes[1].address = reserve_address();
     cluster.nodes[1].start();
     wait_until_all_up(&cluster);
-    assert_eq!(fetch_address_of_n2(&cluster), cluster.nodes[1].address);
+    // The peers can mark n2 up before the layout with its new address is committed.
+    eventually("the layout to have n2's new address", || {
+        (fetch_address_of_n2(&cluster) == cluster.nodes[1].address).then_some(())
+    });
 }
 
 #[test]
