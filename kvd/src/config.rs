@@ -121,6 +121,7 @@ impl Config {
             connects_per_second: NonZeroU32::new(self.connects_per_second_max.get())
                 .unwrap_or(NonZeroU32::MIN),
             age: self.connection_age.and_then(|it| it.0).unwrap_or(DEFAULT_CONNECTION_AGE),
+            sockets: usize::MAX,
         }
     }
 

@@ -1,8 +1,10 @@
 //! The standard gRPC health service, which tells load balancers whether this node accepts client
 //! requests.
 
-use kvd_cluster::node::Node;
-use kvd_net::errors::Failure;
+use kvd_cluster::node::{Node, presence};
+use kvd_core::health::sweep::compute_keyspace_margins;
+use kvd_core::membership::sickness::Sickness;
+use kvd_net::errors::{self, Failure};
 use proto::v1::{admin_server, kv_server};
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -20,7 +22,36 @@ pub fn check_ready(node: &Node) -> Result<(), Failure> {
     node.cluster()?;
     node.admission.check_accepting()?;
     node.fence().check()?;
+    if node.vitals.health().sickness == Some(Sickness::HungDisk) {
+        return Err(errors::disk_hung());
+    }
     node.rejoin.check()
+}
+
+/// Checks that this node is ready, and reaches the quorums of most partitions of a keyspace. Every node
+/// is affected if a few partitions are unavailable, so those must not make a node unready.
+pub fn check_keyspace_ready(node: &Node, name: &str) -> Result<(), Failure> {
+    check_ready(node)?;
+    let cluster = node.cluster()?;
+    // The usual error lists the keyspaces, and this check needs no credentials.
+    let keyspace = cluster
+        .keyspace(name)
+        .map_err(|_| errors::keyspace_not_ready("the keyspace does not exist"))?;
+    let margins = node.offload(|| {
+        let is_local = !keyspace.is_global && keyspace.is_in_region(&cluster.region);
+        let peers = cluster.peers.values().filter(|peer| peer.is_usable());
+        let peers = peers.filter(|peer| !is_local || peer.remote_region.is_none());
+        let up = peers.map(|peer| peer.uid).chain([node.uid]).collect();
+        let mut states = presence::classify_members(node, &cluster, up);
+        states.full.clear(); // clients must still be able to read, and to free space with deletes
+        compute_keyspace_margins(&cluster.history, keyspace, &states)
+    });
+    let (failing, all) = (margins.gets_fail.max(margins.puts_fail), margins.partitions);
+    if 2 * failing > all {
+        let reason = format!("it cannot reach a quorum in {failing} of {all} partitions");
+        return Err(errors::keyspace_not_ready(&reason));
+    }
+    Ok(())
 }
 
 /// A publisher that reports a node's readiness through the gRPC health service.

@@ -10,10 +10,10 @@ use crate::health::HealthPublisher;
 use crate::quarantine::QuarantineFiles;
 use anyhow::{Context, anyhow};
 use kvd_cluster::link::{self, inbound};
-use kvd_cluster::membership::addresses::MemberAddresses;
+use kvd_cluster::membership::addresses::{self, MemberAddresses};
 use kvd_cluster::membership::detector::FailureDetector;
 use kvd_cluster::membership::{
-    commit, consensus, exchange, levels, position, propagation, relocation, witness,
+    commit, consensus, exchange, levels, monitor, position, propagation, relocation, witness,
 };
 use kvd_cluster::node::links::OUTBOUND_CONNECTIONS_MAX;
 use kvd_cluster::node::{Node, Security, clock_monitor, rejoin};
@@ -92,6 +92,7 @@ const METRICS_LIMITS: Limits = Limits {
     connections_per_address: 32,
     connects_per_second: NonZeroU32::new(16).unwrap(),
     age: Duration::ZERO,
+    sockets: usize::MAX,
 };
 
 /// Minimum interval between node events that report that log output has failed or recovered.
@@ -173,8 +174,12 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     if let Some(listener) = metrics_listener {
         tracing::info!(address = %listener.local_addr()?, "serving metrics");
         let addresses = Arc::clone(&services.addresses);
-        let acceptor =
-            Listener::new(None, Limits { age: config.limits().age, ..METRICS_LIMITS }, addresses);
+        let acceptor = Listener::new(
+            None,
+            Limits { age: config.limits().age, ..METRICS_LIMITS },
+            addresses,
+            Arc::default(),
+        );
         let source = ConnectionSource::Socket(listener);
         let accepted = acceptor.start(source, client_threads.handle().clone());
         let http =
@@ -194,10 +199,25 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     close_store(&node).await
 }
 
+/// Runs a step of the shutdown, but abandons it if the disk stops responding.
+async fn unless_disk_stalls<T>(node: &Node, step: impl Future<Output = T>) -> anyhow::Result<T> {
+    tokio::select! {
+        biased;
+        () = monitor::wait_until_disk_stalls(node) => Err(anyhow!(
+            "cannot shut down cleanly, because the disk has stopped responding; acknowledged writes \
+             are durable; check the disk before restarting the node"
+        )),
+        result = step => Ok(result),
+    }
+}
+
 /// Closes the store, and records that the node shut down cleanly.
 pub(crate) async fn close_store(node: &Node) -> anyhow::Result<()> {
-    node.paxos.leases.save_clock(&node.store).await;
-    let Some(mark) = node.store.shut_down().await else {
+    let closing = async {
+        node.paxos.leases.save_clock(&node.store).await;
+        node.store.shut_down().await
+    };
+    let Some(mark) = unless_disk_stalls(node, closing).await? else {
         return Err(anyhow!(
             "storage stopped during shutdown; the node will use a new incarnation when it restarts"
         ));
@@ -268,6 +288,7 @@ pub(crate) fn restore_node(
     if node.cluster().is_ok() {
         position::pin(&node);
     }
+    addresses::restore_last_known(&node);
     levels::load_announcements(&node);
     consensus::load_votes(&node).map_err(|why| anyhow!(why))?;
     match node.cluster() {
@@ -324,7 +345,7 @@ impl Services {
     ) -> anyhow::Result<()> {
         let Self { daemon, health, serving, .. } = self;
         let node = &daemon.node;
-        let outcome = tokio::select! {
+        let mut outcome = tokio::select! {
             why = shutdown => {
                 tracing::info!(why, "draining");
                 Ok(())
@@ -343,7 +364,7 @@ impl Services {
             daemon.watches.wake_all();
             health.publish().await;
             node.admission.wait_for_in_flight(DRAIN_TIMEOUT).await;
-            witness::choose_witnesses(node).await;
+            outcome = unless_disk_stalls(node, witness::choose_witnesses(node)).await;
         }
         node.stop.cancel();
         health.close().await;
@@ -366,10 +387,11 @@ pub(crate) async fn start_services(
     let (health, health_service) = HealthPublisher::new(Arc::clone(node)).await;
     node.spawn(Arc::clone(&health).publish_changes());
     let addresses = MemberAddresses::new(Arc::clone(node));
-    addresses.resolve_at_startup().await;
+    addresses.resolve_due_hosts().await;
     node.spawn(Arc::clone(&addresses).run());
     let tls = node.security.tls.clone();
-    let acceptor = Listener::new(tls, config.limits(), Arc::clone(&addresses) as _);
+    let limits = Limits { sockets: count_available_sockets(), ..config.limits() };
+    let acceptor = Listener::new(tls, limits, Arc::clone(&addresses) as _, Arc::clone(&node.stats));
     let accepted = acceptor.start(source, client_threads.clone());
     let routes = build_grpc_routes(&daemon, health_service);
     let memory = ClientMemory::new(config.client_mib.bytes() as usize);
@@ -432,6 +454,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     node.spawn(clock_monitor::run(Arc::clone(node)));
     node.spawn(link::run(Arc::clone(node)));
     node.spawn(Arc::clone(&detector).run());
+    node.spawn(monitor::run(Arc::clone(node)));
     node.spawn(propagation::run(Arc::clone(node)));
     node.spawn(levels::run(Arc::clone(node)));
     node.spawn(relocation::run(Arc::clone(node)));
@@ -456,6 +479,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
         full: config.disk_full_percent.get() as u8,
     };
     node.spawn(disk::monitor_disk_usage(Arc::clone(node), watermarks));
+    node.spawn(certs::reload_renewed(Arc::clone(node)));
     node.spawn(certs::watch_expiry(Arc::clone(node)));
     let links = Arc::clone(&node.links);
     node.spawn(
@@ -514,6 +538,13 @@ fn raise_open_file_limit(limits: Limits) {
             return;
         }
     }
+}
+
+/// Returns the number of file descriptors that inbound connections may use. The rest are kept for storage,
+/// outbound links and connections that are still being admitted.
+fn count_available_sockets() -> usize {
+    let limit = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |limit| limit as usize);
+    limit.saturating_sub((limit / 8).max(2 * EXTRA_FILES)).max(limit / 4)
 }
 
 fn warn_if_open_file_limit_is_low(node: &Node, limits: Limits) {
@@ -658,8 +689,10 @@ fn build_http_server<H>(node: &Arc<Node>, config: &Config, is_tls: bool, handler
     let weak = Arc::downgrade(node);
     let active_level =
         Arc::new(move || weak.upgrade().map_or(0, |it| it.features.active_level().0));
+    let vitals = Arc::clone(&node.vitals);
     Server {
         handler,
+        avoid_percent: Arc::new(move || vitals.health().avoid_percent),
         browsers,
         active_level,
         connection_age: config.limits().age,

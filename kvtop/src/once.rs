@@ -361,6 +361,7 @@ fn node_to_json(app: &App, cluster: &Cluster, node: &Node) -> Value {
             Membership::Member | Membership::Unspecified => "member",
         },
         "draining": seen.draining,
+        "sickness": proto::health::name(seen.sickness()),
         "level": view::health_name(node.severity().max(Severity::Ok)),
         "since_ms": seen.since_ms,
         "safe_to_stop": safety.filter(|safety| !safety.down).map(|safety| safety.safe),

@@ -316,11 +316,19 @@ impl Node {
         matches!(self.membership(), Membership::Joining | Membership::Leaving)
     }
 
+    /// Describes why the node is sick, if it is.
+    pub fn sickness(&self) -> Option<&'static str> {
+        proto::health::describe(self.view.sickness())
+    }
+
     /// Returns the severity of the node's worst known condition.
     pub fn severity(&self) -> Severity {
         let state = match self.state() {
             NodeState::Up
-                if self.has_lost_data() || self.is_disk_full() || self.is_clock_skewed() =>
+                if self.has_lost_data()
+                    || self.is_disk_full()
+                    || self.is_clock_skewed()
+                    || self.sickness().is_some() =>
             {
                 Severity::Warn
             }

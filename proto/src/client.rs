@@ -6,7 +6,7 @@ use crate::dial::{Dial, DialError};
 use crate::rpc::{self, Rpc};
 use crate::v1::admin_client::AdminClient;
 use crate::v1::kv_client::KvClient;
-use crate::window::{ClockSample, NOT_AFTER_HEADER, NodeClock};
+use crate::window::{ClockSample, NOT_AFTER_HEADER};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -28,7 +28,7 @@ pub struct Client {
     endpoint: String,
     /// The `authorization` metadata, which is marked as sensitive and therefore hidden from `Debug`.
     authorization: Option<MetadataValue<Ascii>>,
-    clock: Arc<NodeClock>,
+    reports: Arc<rpc::NodeReports>,
 }
 
 /// The error returned when no endpoint is reachable. It lists each endpoint with its connection
@@ -104,7 +104,7 @@ impl Client {
                 }
                 let channel = dial.channel(&endpoint, timeout, enable_keepalive).await?;
                 let authorization = token.map(BearerToken::to_metadata);
-                let client = Self { channel, endpoint, authorization, clock: Arc::default() };
+                let client = Self { channel, endpoint, authorization, reports: Arc::default() };
                 accept(client.clone()).await.map(|()| client)
             }
         };
@@ -153,12 +153,18 @@ impl Client {
         if let Some(ms) = not_after_ms {
             metadata.insert(NOT_AFTER_HEADER, MetadataValue::<Ascii>::from(ms));
         }
-        rpc::send(self.channel.clone(), Arc::clone(&self.clock), metadata, request, timeout)
+        rpc::send(self.channel.clone(), Arc::clone(&self.reports), metadata, request, timeout)
     }
 
     /// Returns the node's clock, if a response to [`Self::call`] or [`Self::send`] has reported it.
     pub fn clock(&self) -> Option<ClockSample> {
-        self.clock.sample()
+        self.reports.clock.sample()
+    }
+
+    /// Returns the percentage of requests that should prefer other nodes, according to the last response
+    /// to [`Self::call`] or [`Self::send`]. It is 0 unless the node is sick.
+    pub fn avoid_percent(&self) -> u8 {
+        self.reports.avoid_percent.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// Wraps `message` in a request for [`Self::kv`] or [`Self::admin`]. The request carries this

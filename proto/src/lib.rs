@@ -30,6 +30,7 @@ pub mod env;
 pub mod error;
 pub mod file;
 pub mod format;
+pub mod health;
 pub mod histogram;
 pub mod natural;
 pub mod op;

@@ -5,12 +5,14 @@
 //! decoding depend on the message type, and they are compiled once, in this crate. The entry point
 //! is [`Client::call`](crate::client::Client::call).
 
+use crate::health::AVOID_HEADER;
 use crate::window::NodeClock;
 use crate::{MESSAGE_BYTES_MAX, v1};
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use prost::Message;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
@@ -103,11 +105,18 @@ methods! {
     "Usage/GetTraffic": GetTrafficRequest => TrafficReply,
 }
 
+/// What a node has reported in the headers of its responses.
+#[derive(Debug, Default)]
+pub(crate) struct NodeReports {
+    pub(crate) clock: NodeClock,
+    pub(crate) avoid_percent: AtomicU8,
+}
+
 /// Sends a unary request and returns the reply without decoding it. `timeout` is passed to the
 /// server as the call's deadline.
 pub(crate) fn send(
     channel: Channel,
-    clock: Arc<NodeClock>,
+    reports: Arc<NodeReports>,
     mut metadata: MetadataMap,
     message: Box<dyn Request>,
     timeout: Option<Duration>,
@@ -128,9 +137,12 @@ pub(crate) fn send(
         grpc.ready().await.map_err(not_ready)?;
         let sent_at = Instant::now();
         let result = grpc.unary(request, path, ErasedCodec).await;
-        match &result {
-            Ok(response) => clock.record(response.metadata(), sent_at),
-            Err(status) => clock.record(status.metadata(), sent_at),
+        let headers = result.as_ref().map_or_else(Status::metadata, tonic::Response::metadata);
+        reports.clock.record(headers, sent_at);
+        let percent = headers.get(AVOID_HEADER).and_then(|it| it.to_str().ok()?.parse().ok());
+        // An error may not come from the node.
+        if let Some(percent) = percent.or(result.is_ok().then_some(0)) {
+            reports.avoid_percent.store(percent, Ordering::Relaxed);
         }
         Ok(result?.into_inner())
     })

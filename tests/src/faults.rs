@@ -206,6 +206,22 @@ pub struct Shim {
     library: PathBuf,
 }
 
+/// The time that a [`Shim`] adds to calls.
+#[derive(Clone, Copy, Default)]
+pub struct Delays {
+    /// The delay of `fsync` and `fdatasync`.
+    pub sync_ms: i64,
+    /// The delay of reads that miss the page cache.
+    pub read_ms: i64,
+    /// The delay of DNS lookups. A negative value makes them fail.
+    pub lookup_ms: i64,
+}
+
+impl Delays {
+    /// No sync completes.
+    pub const HUNG_DISK: Self = Self { sync_ms: i64::MAX, read_ms: 0, lookup_ms: 0 };
+}
+
 impl Shim {
     /// Compiles the fault injection library into `dir`.
     pub fn build(dir: &Path) -> Self {
@@ -254,11 +270,27 @@ impl Shim {
 
     /// Steps the wall clock of the processes that use [`Self::adjustable_clock_env`].
     pub fn set_clock_offset(&self, seconds: i64) {
-        let path = self.library.with_extension("clock");
+        self.write_control_file("clock", &[seconds]);
+    }
+
+    /// Returns environment variables that make a process follow [`Self::set_delays`].
+    pub fn adjustable_delays_env(&self) -> Environment {
+        self.set_delays(Delays::default());
+        let path = self.library.with_extension("delays");
+        self.env_with("KVD_SHIM_DELAY_FILE", path.display().to_string())
+    }
+
+    /// Changes the delays, including those of the calls in progress.
+    pub fn set_delays(&self, Delays { sync_ms, read_ms, lookup_ms }: Delays) {
+        self.write_control_file("delays", &[sync_ms, read_ms, lookup_ms]);
+    }
+
+    fn write_control_file(&self, extension: &str, numbers: &[i64]) {
+        let path = self.library.with_extension(extension);
+        let bytes = Vec::from_iter(numbers.iter().flat_map(|number| number.to_ne_bytes()));
         // The processes have mapped the file, so it must not be truncated.
-        let file = std::fs::File::options().write(true).create(true).truncate(false).open(path);
-        file.and_then(|mut file| std::io::Write::write_all(&mut file, &seconds.to_ne_bytes()))
-            .expect("failed to set the clock offset");
+        let file = File::options().write(true).create(true).truncate(false).open(path);
+        file.and_then(|mut file| file.write_all(&bytes)).expect("failed to write the control file");
     }
 
     fn env_with(&self, name: &'static str, value: String) -> Environment {

@@ -111,6 +111,16 @@ impl Net {
         self.add_rules([format!("{between} numgen random mod 100 < {percent} drop")]);
     }
 
+    /// Drops the packets to and from a node, including those of clients, that match an nftables
+    /// expression.
+    pub fn drop_packets_of(&self, node: usize, expression: &str) {
+        // Without this, one loopback packet could carry a whole message.
+        let ethernet = ["link", "set", "lo", "mtu", "1500", "gso_max_segs", "1"];
+        run_checked(Command::new("ip").args(ethernet));
+        let rule = |end| format!("ip {end} {} {expression} drop", node_ip(node));
+        self.add_rules(["saddr", "daddr"].map(rule));
+    }
+
     /// Removes all network faults.
     pub fn heal(&self) {
         let mut rules = self.rules.lock();

@@ -177,7 +177,8 @@ impl Requirement {
     }
 }
 
-pub(crate) fn declare_requirements(needs: &'static [Requirement]) {
+/// Declares the requirements of this process. The test runner does so for every test.
+pub fn declare_requirements(needs: &'static [Requirement]) {
     assert!(
         DECLARED.set(needs).is_ok(),
         "requirements were already declared: each process must run only one test"

@@ -8,7 +8,7 @@ use std::time::Duration;
 /// The list of valid rules, shown in the error for an unknown rule.
 const RULES: &str = "healthy, ring-agreed, margin>=N, lag<TIME, checked<TIME, no-ops, safe-to-stop:NODE, safe-to-lose:REGION, \
     fault-tolerant, zone-spread, disk-headroom, clocks-agreed, certs>TIME, trust-agreed, same-version, \
-    gc-unblocked, backup<TIME";
+    gc-unblocked, resources, backup<TIME";
 
 /// A cluster health condition that `kvctl check` evaluates.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,11 +35,12 @@ pub(crate) enum ProductionRule {
     TrustAgreed,
     SameVersion,
     GcUnblocked,
+    Resources,
     Backup(Duration),
 }
 
 impl ProductionRule {
-    pub(crate) const WITHOUT_ARGUMENT: [Self; 7] = [
+    pub(crate) const WITHOUT_ARGUMENT: [Self; 8] = [
         Self::FaultTolerant,
         Self::ZoneSpread,
         Self::DiskHeadroom,
@@ -47,6 +48,7 @@ impl ProductionRule {
         Self::TrustAgreed,
         Self::SameVersion,
         Self::GcUnblocked,
+        Self::Resources,
     ];
 }
 
@@ -61,6 +63,7 @@ impl fmt::Display for ProductionRule {
             Self::TrustAgreed => f.write_str("trust-agreed"),
             Self::SameVersion => f.write_str("same-version"),
             Self::GcUnblocked => f.write_str("gc-unblocked"),
+            Self::Resources => f.write_str("resources"),
             Self::Backup(limit) => write!(f, "backup<{}", duration::format(*limit)),
         }
     }

@@ -119,6 +119,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} lost data and has not caught up"
           description: "kvctl repair status"
+      - alert: KvdNodeSick
+        expr: kvd_sick == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is sick: {{ $labels.cause }}"
+          description: "kvctl status"
       - alert: KvdClockSkew
         expr: abs(kvd_clock_offset_seconds) > 0
         labels: { severity: warning }

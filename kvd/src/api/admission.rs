@@ -60,7 +60,7 @@ pub(super) async fn admit<'a>(
         keys.first().map_or("", |(keyspace, _)| keyspace),
         (credentials, session.map(|it| it.ip())),
     );
-    session.inspect(|it| it.record_flow(flow));
+    let flow = session.map_or(flow, |it| it.record_flow(flow));
     clock_monitor::wait_until_checked(node).await;
     node.fence().admit_client().await.map_err(reject)?;
     node.duplicates.check_not_suspected().map_err(reject)?;

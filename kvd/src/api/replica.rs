@@ -411,8 +411,9 @@ impl Daemon {
                 link.spawn_tracked_call(id, timeout, part, catch_panic(work)).await;
             }
             Some(call::Body::Decide(request)) => {
-                let from = link.from;
-                let work = async move { acceptor::handle_call(&node, from, request).await };
+                let (from, deadline) = (link.from, clock::now() + timeout);
+                let work =
+                    async move { acceptor::handle_call(&node, from, request, deadline).await };
                 link.spawn_tracked_call(id, timeout, part, catch_panic(work)).await;
             }
             Some(call::Body::Coordinate(request)) => {

@@ -1,4 +1,4 @@
-// An LD_PRELOAD library that injects disk and clock faults into one kvd process. Environment
+// An LD_PRELOAD library that injects disk, DNS and clock faults into one kvd process. Environment
 // variables select the faults, and all other calls pass through unchanged.
 //
 // KVD_SHIM_TEAR=PART:N   completes only half of the Nth write to a file whose path contains PART and
@@ -7,9 +7,13 @@
 // KVD_SHIM_CLOCK_S=N     shifts the wall clock forward by N seconds, or back if N is negative
 // KVD_SHIM_CLOCK_FILE=F  shifts it by the 64-bit number in file F instead, which may change at any time
 // KVD_SHIM_SUSPEND=1     shifts the monotonic clock back instead, so that it misses a pause as in a suspend
+// KVD_SHIM_DELAY_FILE=F  delays syncs, reads from disk and DNS lookups by the three 64-bit numbers of
+//                        milliseconds in file F, which may change at any time. Lookups fail if theirs is -1
 #define _GNU_SOURCE
+#include <dlfcn.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <netdb.h>
 #include <signal.h>
 #include <stdatomic.h>
 #include <stdio.h>
@@ -27,6 +31,9 @@ static int lying_sync;
 static int suspend;
 static long clock_s;
 static volatile long *clock_offset = &clock_s;
+enum { SYNC, READ, LOOKUP, CALLS };
+static long no_delays[CALLS];
+static volatile long *delays_ms = no_delays;
 
 __attribute__((constructor)) static void read_environment(void) {
     const char *tear = getenv("KVD_SHIM_TEAR");
@@ -37,7 +44,24 @@ __attribute__((constructor)) static void read_environment(void) {
     if (seconds) clock_s = atol(seconds);
     const char *file = getenv("KVD_SHIM_CLOCK_FILE");
     if (file) clock_offset = mmap(NULL, sizeof clock_s, PROT_READ, MAP_SHARED, open(file, O_RDONLY), 0);
-    if (clock_offset == MAP_FAILED) abort();
+    file = getenv("KVD_SHIM_DELAY_FILE");
+    if (file) delays_ms = mmap(NULL, sizeof no_delays, PROT_READ, MAP_SHARED, open(file, O_RDONLY), 0);
+    if (clock_offset == MAP_FAILED || delays_ms == MAP_FAILED) abort();
+}
+
+static void delay(int call) {
+    for (long waited_ms = 0; waited_ms < delays_ms[call]; waited_ms += 10) usleep(10000);
+}
+
+ssize_t pread64(int fd, void *data, size_t length, off_t offset) {
+    delay(READ);
+    return syscall(SYS_pread64, fd, data, length, offset);
+}
+
+int getaddrinfo(const char *host, const char *service, const struct addrinfo *hints, struct addrinfo **found) {
+    delay(LOOKUP);
+    __typeof__(&getaddrinfo) real = dlsym(RTLD_NEXT, "getaddrinfo");
+    return delays_ms[LOOKUP] < 0 ? EAI_AGAIN : real(host, service, hints, found);
 }
 
 static int should_tear(int fd) {
@@ -72,9 +96,15 @@ ssize_t write(int fd, const void *data, size_t length) {
     return syscall(SYS_write, fd, data, length);
 }
 
-int fdatasync(int fd) { return lying_sync ? 0 : (int)syscall(SYS_fdatasync, fd); }
+int fdatasync(int fd) {
+    delay(SYNC);
+    return lying_sync ? 0 : (int)syscall(SYS_fdatasync, fd);
+}
 
-int fsync(int fd) { return lying_sync ? 0 : (int)syscall(SYS_fsync, fd); }
+int fsync(int fd) {
+    delay(SYNC);
+    return lying_sync ? 0 : (int)syscall(SYS_fsync, fd);
+}
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
     int failed = (int)syscall(SYS_clock_gettime, clock, now);

@@ -309,10 +309,18 @@ fn connections_per_address_are_limited() {
     });
     let (dial, address) = (cluster.dial(), [cluster.nodes[0].address.clone()]);
     let connect = || cluster.block_on(Client::connect_by(&dial, &address, Duration::from_secs(5)));
+    let connect = || {
+        let (client, get) =
+            (connect().unwrap(), GetRequest { key: "k".into(), ..Default::default() });
+        cluster.block_on(client.call(get, None)).map(|_| client)
+    };
     // The connection of the kvctl that formed the cluster may not be closed yet.
     let mut held: Vec<Client> =
         (0..8).map(|_| eventually("a free connection slot", || connect().ok())).collect();
-    assert!(connect().is_err());
+    assert_eq!(
+        proto::error::detail(&connect().unwrap_err()).unwrap().code(),
+        ErrorCode::Overloaded
+    );
     let message = "the limit of 8 connections per address has been reached";
     eventually("the rejection to be logged", || {
         cluster.nodes[0].log().contains(message).then_some(())

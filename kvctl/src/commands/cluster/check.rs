@@ -269,11 +269,19 @@ fn suggest_fix(inputs: &CheckInputs, rule: &Rule) -> String {
         Rule::SafeToStop(_) if inputs.view.nodes.iter().any(|node| node.draining) => {
             "restart or undrain the drained nodes, and start those that are down: kvctl status"
         }
+        Rule::SafeToStop(_) if inputs.view.nodes.iter().any(has_fault) => {
+            "repair the sick nodes and the faulty links first: kvctl status"
+        }
         Rule::Margin(_) | Rule::SafeToStop(_) | Rule::SafeToLose(_) => {
             "start the nodes that are down, or change the replication: kvctl keyspaces list"
         }
     }
     .to_owned()
+}
+
+fn has_fault(node: &NodeView) -> bool {
+    proto::health::describe(node.sickness()).is_some()
+        || node.stats.iter().any(|stats| !stats.link_faults.is_empty())
 }
 
 fn evaluate(inputs: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure> {

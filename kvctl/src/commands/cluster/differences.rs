@@ -106,6 +106,7 @@ fn describe_node(node: &NodeView) -> String {
         (stats.is_some_and(|stats| stats.clock_offset_ms != 0), "clock skew"),
     ];
     let more = more.into_iter().filter(|(is_so, _)| *is_so).map(|(_, words)| words);
+    let more = more.chain(proto::health::describe(node.sickness()));
     [state_name(node.state())].into_iter().chain(more).collect::<Vec<_>>().join(", ")
 }
 

@@ -68,6 +68,7 @@ fn retain_selected(view: &mut ClusterView, args: &ListNodesArgs, limit: usize) {
 fn is_unhealthy(node: &NodeView) -> bool {
     node.state() != NodeState::Up
         || node.draining
+        || proto::health::describe(node.sickness()).is_some()
         || node
             .stats
             .as_ref()

@@ -25,6 +25,9 @@ pub(crate) struct Node {
     membership: &'static str,
     /// Whether the node rejects client requests, according to its last report.
     draining: bool,
+    /// `network`, `process`, `slow_disk`, `stalled_disk` or `hung_disk`. Omitted unless the node is sick.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sickness: Option<String>,
     /// The state of automatic re-replication. Omitted if it does not concern the node.
     #[serde(skip_serializing_if = "Option::is_none")]
     outage: Option<OutageJson>,
@@ -205,6 +208,7 @@ impl Node {
             state: state_name(node.state()),
             membership: membership_name(node.membership()),
             draining: node.draining,
+            sickness: proto::health::name(node.sickness()),
             outage: node.outage.as_ref().map(|it| OutageJson {
                 out: it.out,
                 held_until: format_optional_time(it.held_until_ms),

@@ -172,7 +172,11 @@ pub(crate) fn format_node_state_cell(settings: &Settings, node: &NodeView) -> Ce
     if node.state() == NodeState::Up && node.stats.iter().any(|it| it.clock_offset_ms != 0) {
         cell = cell.append("clock skew").recolor(Tone::Warning);
     }
-    cell
+    match proto::health::describe(node.sickness()) {
+        Some(cause) if node.state() == NodeState::Up => cell.append(cause).recolor(Tone::Warning),
+        Some(cause) => cell.append(cause),
+        None => cell,
+    }
 }
 
 /// Formats a node state with its symbol.

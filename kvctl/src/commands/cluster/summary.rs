@@ -125,6 +125,9 @@ pub(super) fn describe_changes(old: &ClusterView, new: &ClusterView, ascii: bool
         for node in new.nodes.iter().filter(|node| is_excluded(old, node)) {
             let reason = match &node.stats {
                 _ if !node.why.is_empty() => format!(": {}", node.why),
+                _ if let Some(cause) = proto::health::describe(node.sickness()) => {
+                    format!(", {cause}")
+                }
                 _ if node.draining => ", draining".to_owned(),
                 Some(stats) if stats.disk_full => ", disk full".to_owned(),
                 Some(stats) if stats.lost_data => ", syncing".to_owned(),

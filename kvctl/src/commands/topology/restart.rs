@@ -17,7 +17,7 @@ use crate::output::{CommandResult, Envelope};
 use journal::{Entry, Journal, Stage};
 use proto::format::counted;
 use proto::region::format_zone;
-use proto::v1::{ClusterView, NodeState, NodeView};
+use proto::v1::{ClusterView, NodeState, NodeView, Sickness};
 use reservation::Reservation;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -125,10 +125,16 @@ fn select_nodes<'a>(
             Some(_) => selected.push(node),
         }
     }
-    // An interrupted node goes first, because the others may not be safe to stop without it.
+    let sick =
+        Vec::from_iter(view.nodes.iter().filter(|it| it.sickness() != Sickness::Unspecified));
+    let shares_batch = |a: &NodeView, b: &NodeView| {
+        a.name == b.name || (args.by_zone && (&a.region, &a.zone) == (&b.region, &b.zone))
+    };
+    // Interrupted and sick nodes go first, because the others may not be safe to stop without them.
     proto::sort::by_key(&mut selected, |node| {
         (
             journal.entries[&node.name].stage == Stage::Pending,
+            !sick.iter().any(|sick| shares_batch(sick, node)),
             node.region.clone(),
             node.zone.clone(),
         )

@@ -3,9 +3,13 @@
 pub mod requests;
 pub mod traffic;
 
+use kvd_runtime::clock;
 use kvd_runtime::metrics::{AtomicCounter, LatencyHistogram};
+use kvd_runtime::sync::Mutex;
 use proto::v1::{ErrorCode, ErrorDetail};
 use requests::RequestStats;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Counters and latency histograms of client requests since the node started.
 #[derive(Debug, Default)]
@@ -33,6 +37,28 @@ pub struct Stats {
     pub get_latency: LatencyHistogram,
     /// The latency histogram of puts and deletes.
     pub put_latency: LatencyHistogram,
+    /// The connection limit that was last reached, as a phrase that follows the node's name.
+    pub connection_shortage: RecentProblem,
+    /// The reason why a request was last rejected as overloaded.
+    pub overload: RecentProblem,
+}
+
+/// The time for which a [`RecentProblem`] is reported.
+const PROBLEM_TTL: Duration = Duration::from_secs(60);
+
+/// The description of the latest occurrence of a problem.
+#[derive(Debug, Default)]
+pub struct RecentProblem(Mutex<Option<(Instant, String)>>);
+
+impl RecentProblem {
+    pub fn record(&self, description: String) {
+        *self.0.lock() = Some((clock::now(), description));
+    }
+
+    /// Returns the description, unless the problem has not occurred for a minute.
+    pub fn get(&self) -> Option<String> {
+        self.0.lock().clone().filter(|(at, _)| at.elapsed() < PROBLEM_TTL).map(|(_, text)| text)
+    }
 }
 
 impl Stats {
@@ -41,6 +67,9 @@ impl Stats {
         use ErrorCode::{Internal, Overloaded, QuorumUnmet, StorageFailed};
         if matches!(failure.code(), QuorumUnmet | StorageFailed | Overloaded | Internal) {
             self.failures.increment();
+        }
+        if failure.code() == Overloaded && !proto::window::is_expired(failure) {
+            self.overload.record(failure.why.clone());
         }
     }
 }

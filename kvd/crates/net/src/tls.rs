@@ -56,8 +56,18 @@ pub struct TlsSnapshot {
     pub ca_names: Vec<String>,
     /// A digest of the trusted CAs and their roles.
     pub ca_digest: u64,
+    /// The result of [`TlsFiles::digest_identity`] from just before the files were loaded.
+    identity_digest: u64,
     clients: Arc<dyn ClientCertVerifier>,
     nodes: Arc<dyn ClientCertVerifier>,
+}
+
+impl TlsFiles {
+    /// Returns a digest of the certificate and key files. Their timestamps are unreliable, because
+    /// Kubernetes updates a mounted secret by replacing a symbolic link.
+    fn digest_identity(&self) -> u64 {
+        digest_set([&self.cert, &self.key].into_iter().flat_map(std::fs::read))
+    }
 }
 
 impl Tls {
@@ -82,6 +92,11 @@ impl Tls {
         Ok(facts)
     }
 
+    /// Returns a digest of the certificate and key files if they differ from the loaded ones.
+    pub fn find_change(&self) -> Option<u64> {
+        Some(self.files.digest_identity()).filter(|it| *it != self.current().identity_digest)
+    }
+
     /// Returns the current configuration.
     pub fn current(&self) -> Arc<TlsSnapshot> {
         self.current.load_full()
@@ -96,6 +111,7 @@ impl Tls {
 impl TlsSnapshot {
     fn read(files: &TlsFiles) -> Result<Self, TlsError> {
         let cert_error = |reason: String| TlsError::Content(files.cert.clone(), reason);
+        let identity_digest = files.digest_identity();
         let chain = certificates(&files.cert)?;
         let key = key_for(&files.key, &files.cert)?;
         let node_cas = certificates(&files.ca)?;
@@ -144,6 +160,7 @@ impl TlsSnapshot {
             ca_digest: digest_set(
                 cas.map(|ca| [&[u8::from(node_cas.contains(ca))], &ca[..]].concat()),
             ),
+            identity_digest,
             clients,
             nodes: verifies_nodes,
         })

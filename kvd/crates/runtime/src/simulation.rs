@@ -38,6 +38,7 @@ struct State {
     clock_offset_ms: i64,
     wall_clock_base_us: AtomicU64,
     disk_latency_max: Duration,
+    is_disk_hung: bool,
     status: Status,
     tasks: Vec<AbortHandle>,
 }
@@ -78,6 +79,7 @@ impl Process {
             clock_offset_ms: 0,
             wall_clock_base_us: AtomicU64::new(0),
             disk_latency_max: Duration::ZERO,
+            is_disk_hung: false,
             status: Status::Running,
             tasks: Vec::new(),
         })))
@@ -142,6 +144,11 @@ impl Process {
     /// Sets the maximum duration of a disk operation.
     pub fn set_disk_latency(&self, max: Duration) {
         self.lock().disk_latency_max = max;
+    }
+
+    /// Sets whether disk operations wait until this method is called again.
+    pub fn set_disk_hung(&self, is_hung: bool) {
+        self.lock().is_disk_hung = is_hung;
     }
 
     pub(crate) fn system_time(&self) -> SystemTime {
@@ -225,6 +232,9 @@ impl<T> Drop for Task<T> {
 /// interleave with it. Returns immediately outside a simulation.
 pub async fn disk_latency() {
     let Some(process) = Process::current() else { return };
+    while process.lock().is_disk_hung {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
     let max_ms = process.lock().disk_latency_max.as_millis() as u64;
     match process.random_u64() % (max_ms + 1) {
         0 => tokio::task::yield_now().await,

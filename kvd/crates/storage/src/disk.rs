@@ -3,8 +3,10 @@
 //! Production code uses a real directory. Tests use a simulated disk that can lose power, tear
 //! writes and report success for syncs that it did not perform.
 
+use crate::activity::{DiskActivity, Operation};
 use kvd_runtime::permissions::{create_private_dir, private_file_options, restrict_to_owner};
 use kvd_runtime::{blocking, platform};
+use rustix::io::Errno;
 use std::fmt;
 use std::fs::{self, File};
 use std::io;
@@ -46,6 +48,10 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     /// Returns how much space the store allocates in advance.
     fn preallocation(&self) -> Preallocation {
         Preallocation::Full
+    }
+    /// Returns the tracker to which the files report their operations, if they do.
+    fn activity(&self) -> Option<Arc<DiskActivity>> {
+        None
     }
     /// Returns the location of the directory, for use in messages.
     fn location(&self) -> String;
@@ -125,6 +131,17 @@ pub fn is_disk_full_error(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
+/// Returns whether a read failed because of a bad block. File systems with checksums have their own
+/// error codes for one.
+pub fn is_bad_block_error(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG | Errno::ILSEQ))
+}
+
+/// Describes a failed read.
+pub fn describe_read_error(file: &str, offset: u64, error: &io::Error) -> String {
+    format!("cannot read {file} at offset {offset}: {error}")
+}
+
 /// Implements [`DiskFile::allocate`] with ordinary writes, for systems without preallocation.
 pub fn write_zeros(file: &dyn DiskFile, len: u64) -> io::Result<()> {
     file.set_len(0)?;
@@ -154,6 +171,7 @@ pub fn zero_fill_by_pages(file: &dyn DiskFile, len: u64) -> io::Result<()> {
 pub struct RealDisk {
     path: PathBuf,
     preallocation: Preallocation,
+    activity: Arc<DiskActivity>,
 }
 
 impl RealDisk {
@@ -164,7 +182,11 @@ impl RealDisk {
         if let Some(parent) = path.parent() {
             File::open(parent)?.sync_all()?;
         }
-        Ok(Self { path: path.to_owned(), preallocation: Preallocation::Full })
+        Ok(Self {
+            path: path.to_owned(),
+            preallocation: Preallocation::Full,
+            activity: Arc::default(),
+        })
     }
 
     /// Sets how much space the store allocates in advance.
@@ -188,7 +210,7 @@ impl Disk for RealDisk {
             .truncate(false)
             .open(path)?;
         platform::disable_readahead(&file);
-        Ok(Box::new(RealFile(file)))
+        Ok(Box::new(RealFile { file, activity: Arc::clone(&self.activity) }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -227,68 +249,78 @@ impl Disk for RealDisk {
         self.preallocation
     }
 
+    fn activity(&self) -> Option<Arc<DiskActivity>> {
+        Some(Arc::clone(&self.activity))
+    }
+
     fn location(&self) -> String {
         self.path.display().to_string()
     }
 }
 
 #[derive(Debug)]
-struct RealFile(File);
+struct RealFile {
+    file: File,
+    activity: Arc<DiskActivity>,
+}
 
 impl DiskFile for RealFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
+        Ok(self.file.metadata()?.len())
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         // Fast path: most reads hit the page cache.
-        if platform::read_cached(&self.0, offset, out) {
+        if platform::read_cached(&self.file, offset, out) {
             return Ok(());
         }
-        blocking::run_in_place(|| self.0.read_exact_at(out, offset))
+        let _reading = self.activity.begin(Operation::Read, out.len());
+        blocking::run_in_place(|| self.file.read_exact_at(out, offset))
     }
 
     fn read_or_prefetch(&self, offset: u64, out: &mut [u8]) -> bool {
-        let is_read = platform::read_cached(&self.0, offset, out);
+        let is_read = platform::read_cached(&self.file, offset, out);
         if !is_read {
-            platform::prefetch(&self.0, offset, out.len() as u64);
+            platform::prefetch(&self.file, offset, out.len() as u64);
         }
         is_read
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write_all_at(data, offset)
+        let _writing = self.activity.begin(Operation::Background, data.len());
+        self.file.write_all_at(data, offset)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
+        self.file.set_len(len)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.0.sync_data()
+        let _syncing = self.activity.begin(Operation::Background, 0);
+        self.file.sync_data()
     }
 
     fn evict_cached(&self) -> io::Result<()> {
-        platform::evict_cached(&self.0)
+        platform::evict_cached(&self.file)
     }
 
     fn zero_fill(&self, len: u64) -> io::Result<()> {
         // Direct I/O needs a tenth of the CPU time, but is not available everywhere.
-        match platform::write_zeros_direct(&self.0, len) {
+        match platform::write_zeros_direct(&self.file, len) {
             Err(error) if !is_disk_full_error(&error) => zero_fill_by_pages(self, len),
             filled => filled.and_then(|()| self.sync()),
         }
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(0)?;
-        if platform::allocate(&self.0, 0, len)? { Ok(()) } else { write_zeros(self, len) }
+        self.file.set_len(0)?;
+        if platform::allocate(&self.file, 0, len)? { Ok(()) } else { write_zeros(self, len) }
     }
 
     fn can_grow(&self, more: u64) -> io::Result<bool> {
         let len = self.len()?;
-        let tried = platform::allocate(&self.0, len, more);
-        self.0.set_len(len)?; // a failed allocation may also have extended the file
+        let tried = platform::allocate(&self.file, len, more);
+        self.file.set_len(len)?; // a failed allocation may also have extended the file
         Ok(!tried.is_err_and(|error| is_disk_full_error(&error)))
     }
 }
@@ -301,6 +333,8 @@ impl DiskFile for RealFile {
 pub struct RedbBackend {
     /// The underlying database file.
     pub file: Box<dyn DiskFile>,
+    /// The name of the file, for use in messages.
+    pub name: String,
     /// The message of the first I/O error on this file. It is shared so that the storage engine can
     /// report the root cause when it stops.
     pub first_error: Arc<OnceLock<String>>,
@@ -321,7 +355,11 @@ impl redb::StorageBackend for RedbBackend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.record_error(self.file.read_at(offset, out))
+        let outcome = self.file.read_at(offset, out);
+        if let Err(error) = &outcome {
+            self.first_error.get_or_init(|| describe_read_error(&self.name, offset, error));
+        }
+        outcome
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

@@ -15,16 +15,18 @@
 //! | [`shards`] | The database: one redb file for each token range |
 //! | [`reserve`] | Disk space reserved for when the disk is full |
 //! | [`deadline_file`] | A temporary file of lease deadlines, which is separate from the store |
+//! | [`activity`] | The latency and the age of disk operations |
 //! | [`disk`] | The file interface, which tests replace with a simulated disk |
 //!
 //! Two invariants hold throughout:
 //!
 //! - A write is acknowledged only after it has been synced.
-//! - An I/O error in a log write, a database operation or the read of a value stops the store
-//!   permanently. The write in progress may or may not be on disk, and a database handle cannot be
-//!   trusted after a failure. The process logs the error and exits, and its next start begins a new
-//!   incarnation.
+//! - An I/O error in a log write or a database operation stops the store permanently. The write in
+//!   progress may or may not be on disk, and a database handle cannot be trusted after a failure.
+//!   The process logs the error and exits, and its next start begins a new incarnation. A limited
+//!   number of unreadable values in the log are treated as corrupt instead.
 
+pub mod activity;
 pub mod deadline_file;
 pub mod disk;
 mod engine;

@@ -78,8 +78,8 @@ pub enum BadRecord {
          {FORMAT_PARTIAL})"
     )]
     Format,
-    /// The record is a pointer into a log segment that is missing or truncated.
-    #[error("the WAL segment that contained the record is missing or truncated")]
+    /// The record is a pointer into a log segment that is missing, truncated or unreadable.
+    #[error("the WAL segment that contained the record is missing, truncated or unreadable")]
     Missing,
     /// The checksum matches but the object cannot be decoded, which means that the data was already
     /// invalid when kvd wrote it.

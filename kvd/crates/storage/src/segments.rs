@@ -3,12 +3,12 @@
 //! A segment is kept while it contains live records. It is recycled only after no durable pointer
 //! refers to it and all readers that may hold a pointer into it have finished.
 
-use super::disk::{Disk, DiskFile};
+use super::disk::{Disk, DiskFile, describe_read_error, is_bad_block_error};
 use super::record::ValuePointer;
 use super::wal::segment_file_name;
 use bytes::Bytes;
 use kvd_runtime::sync::{Mutex, RwLock};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +28,10 @@ const TAIL_DIVISOR: u64 = 8;
 /// The polling interval used while waiting for readers to finish before segments are removed.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// The number of unreadable records after which the disk is considered to have failed. The count
+/// starts at 0 whenever the store is opened.
+const UNREADABLE_MAX: usize = 100;
+
 /// The set of existing log segments, with a cache of open files.
 #[derive(Debug)]
 pub struct Segments {
@@ -38,6 +42,7 @@ pub struct Segments {
     /// wait because readers that started before the swap may still hold pointers into the segments
     /// being removed.
     readers: RwLock<Arc<()>>,
+    unreadable: Mutex<BTreeSet<ValuePointer>>,
 }
 
 /// The number of bytes written to each segment, live or dead, by segment number.
@@ -95,7 +100,12 @@ pub struct ReadGuard(#[allow(dead_code, reason = "only the reference count is us
 impl Segments {
     /// Creates an empty set of segments.
     pub fn new(disk: Arc<dyn Disk>) -> Self {
-        Self { disk, files: Mutex::default(), readers: RwLock::default() }
+        Self {
+            disk,
+            files: Mutex::default(),
+            readers: RwLock::default(),
+            unreadable: Mutex::default(),
+        }
     }
 
     /// Registers a segment. Its file must already have its final name.
@@ -151,15 +161,38 @@ impl Segments {
     }
 
     /// Reads the record that `pointer` refers to. Returns `None` if the segment is missing or too
-    /// short.
+    /// short, or if the record is in a bad block.
     pub fn read(&self, pointer: ValuePointer) -> io::Result<Option<Bytes>> {
         let Some(file) = self.open_file(pointer.segment)? else { return Ok(None) };
         let mut bytes = vec![0; pointer.full_length as usize];
         match file.read_at(pointer.offset.into(), &mut bytes) {
             Ok(()) => Ok(Some(bytes.into())),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
-            Err(error) => Err(error),
+            Err(error) => self.record_read_error(pointer, &error).map(|()| None),
         }
+    }
+
+    /// Returns an error unless the record can be treated as corrupt, and repaired from other replicas.
+    fn record_read_error(&self, pointer: ValuePointer, error: &io::Error) -> io::Result<()> {
+        let file = segment_file_name(pointer.segment);
+        let mut reason = describe_read_error(&file, pointer.offset.into(), error);
+        if is_bad_block_error(error) {
+            let mut unreadable = self.unreadable.lock();
+            if unreadable.insert(pointer) {
+                tracing::error!(store = self.disk.location(), "{reason}");
+            }
+            if unreadable.len() <= UNREADABLE_MAX {
+                return Ok(());
+            }
+            reason +=
+                &format!("; more than {UNREADABLE_MAX} values are unreadable; replace the disk");
+        }
+        Err(io::Error::new(error.kind(), reason))
+    }
+
+    /// Returns whether a read of the record has failed with an I/O error.
+    pub fn is_unreadable(&self, pointer: ValuePointer) -> bool {
+        self.unreadable.lock().contains(&pointer)
     }
 
     /// Reads the records that `pointers` refer to, prefetching them concurrently. Records with

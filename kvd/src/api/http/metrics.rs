@@ -21,7 +21,7 @@ use prometheus_client::metrics::exemplar::Exemplar;
 use prometheus_client::registry::Registry;
 use proto::error::code_name;
 use proto::histogram::{BUCKETS, lower_bound};
-use proto::v1::{GcCall, Level, NodeView};
+use proto::v1::{GcCall, Level, NodeView, Sickness};
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
@@ -288,6 +288,19 @@ impl MetricsCollector {
             "kvd_clock_offset_seconds",
             "How far the system clock is ahead of the clocks of peers; 0 if within 3 seconds",
             stats.clock_offset_ms as f64 / 1e3,
+        )?;
+        let causes = (1..).map_while(|number| Sickness::try_from(number).ok());
+        let causes = causes.filter_map(|it| Some((proto::health::name(it)?, it == me.sickness())));
+        let causes = Vec::from_iter(causes);
+        writer.write_gauges(
+            "kvd_sick",
+            "Whether this node is sick, by cause",
+            causes.iter().map(|(name, is_sick)| ([("cause", name.as_str())], f64::from(*is_sick))),
+        )?;
+        writer.write_gauge(
+            "kvd_link_faults",
+            "Slow or failed links to peers that are up",
+            stats.link_faults.len() as f64,
         )?;
         let votes = f64::from(u8::from(!stats.lost_data));
         writer.write_gauge(

@@ -108,7 +108,7 @@ async fn route_request(http: &HttpLayer, request: Request<Body>) -> Response<Bod
         }
         // Liveness only means that the process is running and responding.
         "/healthz" => build_text_response("text/plain", "ok\n"),
-        "/readyz" => match health::check_ready(&daemon.node) {
+        "/readyz" => match check_readiness(daemon, request.uri().query()) {
             Ok(()) => build_text_response("text/plain", "ok\n"),
             Err(reason) => Protocol::Http.error_response(&errors::into_read_failure(reason)),
         },
@@ -129,6 +129,19 @@ async fn route_request(http: &HttpLayer, request: Request<Body>) -> Response<Bod
             ENDPOINT_LIST,
         )),
     }
+}
+
+/// Checks the node's readiness, for one keyspace if the query names it. Any other query is ignored,
+/// because existing probes may send one.
+fn check_readiness(daemon: &Daemon, query: Option<&str>) -> Result<(), Failure> {
+    let Some(query) = query.filter(|query| query.contains("keyspace")) else {
+        return health::check_ready(&daemon.node);
+    };
+    if !query.starts_with("keyspace=") || query.contains('&') {
+        return Err(errors::invalid_argument("unsupported query", "use only keyspace=NAME"));
+    }
+    let parameters = query::QueryParameters::from_query(Some(query), &["keyspace"])?;
+    health::check_keyspace_ready(&daemon.node, parameters.get_text("keyspace")?.unwrap_or_default())
 }
 
 /// Checks that the client is allowed to read metrics. This requires the same permission as viewing

@@ -45,6 +45,8 @@ impl RedisService {
                 connection::serve(daemon, &memory, replies, age, accepted).await;
                 drop(open);
             });
+            // Serve established connections first, so that a connection storm cannot delay them.
+            tokio::task::yield_now().await;
         }
         drop((open, accepted));
         all_closed.recv().await;

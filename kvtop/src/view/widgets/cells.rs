@@ -14,6 +14,12 @@ pub(crate) const BAR_HALF: usize = 4;
 pub(crate) fn format_state_cell(node: &Node, now: Millis) -> (String, Severity) {
     let since = || format_millis(now.saturating_sub(node.view.since_ms));
     let (text, level) = match node.state() {
+        NodeState::Up if let Some(cause) = node.sickness() => {
+            (format!("up, {cause}"), Severity::Warn)
+        }
+        NodeState::Down if let Some(cause) = node.sickness() => {
+            (format!("down, {cause}"), Severity::Critical)
+        }
         NodeState::Down => (format!("down {}", since()), Severity::Critical),
         NodeState::Unknown | NodeState::Unspecified => ("never seen".to_owned(), Severity::Unknown),
         NodeState::Suspect => (format!("suspect {}", since()), Severity::Warn),

@@ -35,6 +35,7 @@ pub(super) async fn review(
         ProductionRule::TrustAgreed => review_trust(&certs().await?.nodes),
         ProductionRule::SameVersion => review_versions(view),
         ProductionRule::GcUnblocked => review_collection(view, &gc().await?.nodes),
+        ProductionRule::Resources => review_resources(view),
         ProductionRule::Backup(limit) => review_backups(view, limit),
     })
 }
@@ -49,6 +50,7 @@ pub(super) fn describe_success(rule: ProductionRule, view: &ClusterView) -> Stri
         ProductionRule::TrustAgreed => "the live nodes have the same CAs and access rules",
         ProductionRule::SameVersion => "the live nodes run the same build",
         ProductionRule::GcUnblocked => "nothing blocks tombstone collection",
+        ProductionRule::Resources => "no live node has recently run out of a resource",
         ProductionRule::Backup(_) => return describe_backups(view),
     };
     text.into()
@@ -80,6 +82,20 @@ fn review_clocks(view: &ClusterView) -> Option<Finding> {
         problems,
         "synchronize the host's clock with NTP; no restart is required",
     )
+}
+
+fn review_resources(view: &ClusterView) -> Option<Finding> {
+    let mut problems = Vec::new();
+    let mut fix = "repair DNS if lookups fail; otherwise close connections or raise the limit";
+    for NodeView { name, stats, .. } in live_nodes(view) {
+        let Some(stats) = stats else { continue };
+        problems.extend(stats.shortages.iter().map(|shortage| format!("{name} {shortage}")));
+        if !stats.overload.is_empty() {
+            problems.push(format!("{name} has rejected requests: {}", stats.overload));
+            fix = "add capacity, or find the clients that cause the load: kvctl clients";
+        }
+    }
+    Finding::from_problems(problems, fix)
 }
 
 fn review_expiry(view: &ClusterView, certs: &[CertsView], limit: Duration) -> Option<Finding> {

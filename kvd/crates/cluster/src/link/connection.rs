@@ -14,15 +14,17 @@ use crate::node::wire::start_from_wire;
 use crate::node::{Node, clock_monitor};
 use kvd_core::membership::overlay::SMALL_CLUSTER_HEARTBEAT;
 use kvd_core::membership::peer_clock::PeerClock;
+use kvd_core::membership::sickness;
 use kvd_core::membership::start::StartCheck;
 use kvd_net::errors::CLUSTER_SPLIT;
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
+use prost::Message;
 use proto::PEER_MESSAGE_BYTES_MAX;
 use proto::client::root_cause;
 use proto::dial::Dial;
 use proto::v1::replica_client::ReplicaClient;
-use proto::v1::{Call, ErrorCode, LinkReply, LinkRequest, Stamp, answer, call};
+use proto::v1::{Answer, Call, ErrorCode, LinkReply, LinkRequest, Stamp, answer, call};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
@@ -277,6 +279,7 @@ impl Link {
                     {
                         return reason;
                     }
+                    let delay_ms;
                     {
                         let mut activity = self.activity.lock();
                         let mut first_sent = None;
@@ -286,7 +289,10 @@ impl Link {
                             self.node.layouts.split_peers.lock().remove(&self.peer.uid);
                         }
                         (activity.last_received, activity.ever_received) = (clock::now(), true);
-                        activity.peer_clock.observe(stamp.uptime_ms, self.node.process.uptime_ms());
+                        let now_ms = self.node.process.uptime_ms();
+                        delay_ms =
+                            activity.peer_clock.estimate(now_ms).saturating_sub(stamp.uptime_ms);
+                        activity.peer_clock.observe(stamp.uptime_ms, now_ms);
                         for response in
                             reply.answers.iter().filter(|answer| answer.id == HEARTBEAT_ID)
                         {
@@ -313,7 +319,11 @@ impl Link {
                         }
                     }
                     if self.lane == Lane::Requests {
-                        self.record_response(&stamp);
+                        self.record_response(
+                            &stamp,
+                            &reply.answers,
+                            Duration::from_millis(delay_ms),
+                        );
                     }
                     reply.answers.into_iter().for_each(|answer| self.sent.complete(answer));
                 }
@@ -552,8 +562,24 @@ impl Link {
     }
 
     /// Records a response on the request link, and wakes the tasks that react to the peer's state.
-    fn record_response(&self, stamp: &Stamp) {
+    ///
+    /// `delay` is how much longer the message was in transit than the fastest ones. It excludes the
+    /// network's base latency and the time that the peer needed to handle the calls.
+    fn record_response(&self, stamp: &Stamp, answers: &[Answer], delay: Duration) {
+        let was_interrupted = self.peer.was_interrupted(stamp);
         self.peer.record_layout(stamp);
+        self.peer.vitals.record_response(stamp.health.unwrap_or_default(), |link| {
+            if was_interrupted {
+                link.record_interruption();
+            } else if sickness::is_late(delay, self.peer.round_trip()) {
+                link.record_late_message(
+                    answers.len(),
+                    answers.iter().map(Answer::encoded_len).sum(),
+                );
+            } else {
+                link.record_timely_message();
+            }
+        });
         if self.peer.mark_responsive() {
             self.node.liveness.link_changed.notify_one();
         }
@@ -605,15 +631,28 @@ impl From<String> for ConnectError {
     }
 }
 
-/// Connects to a peer.
+/// Connects to the first of a peer's addresses that responds.
 pub(super) async fn connect(node: &Node, peer: &Peer) -> Result<Connection, ConnectError> {
+    let mut failure = ConnectError::from("has no address".to_owned());
+    for address in node.resolver.resolve(&peer.address).await? {
+        match connect_to(node, peer, &address.to_string()).await {
+            Err(error) if !error.blank => failure = error,
+            outcome => return outcome,
+        }
+    }
+    if let Some(error) = node.resolver.get(&peer.address).error {
+        failure.why += &format!(" (at its last known address, because DNS failed: {error})");
+    }
+    Err(failure)
+}
+
+async fn connect_to(node: &Node, peer: &Peer, address: &str) -> Result<Connection, ConnectError> {
     let timeout = match peer.remote_region {
         Some(_) => REMOTE_CONNECT_TIMEOUT,
         None => CONNECT_TIMEOUT.max(peer.round_trip() * 8),
     };
-    let address = &peer.address;
     let (dial, timeout) =
-        (node.security.dial_options(address), node.process.scale_timeout(timeout));
+        (node.security.dial_options(&peer.address), node.process.scale_timeout(timeout));
     let connecting = async {
         match connect_native(&dial, address, timeout).await? {
             Some(connection) => Ok(connection),

@@ -14,12 +14,10 @@ use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use foca::{Config, Foca, Member, NoCustomBroadcast, PeriodicParams, Runtime, Timer};
 use kvd_core::id::Uid;
-use kvd_core::membership::directory::MemberStatus;
 use kvd_core::membership::gossip::{self, GossipIdentity, PACKET_BYTES_MAX, PacketCodec};
 use kvd_core::membership::liveness::{
     GossipState, LivenessAction, LivenessMonitor, Observation, PAUSE_THRESHOLD_MS, State,
 };
-use kvd_core::membership::starvation::StarvationMonitor;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
@@ -87,6 +85,12 @@ pub struct FailureDetector {
     directory: Arc<DirectoryDetector>,
 }
 
+/// The time of the next check: `earliest` if a link changes, and otherwise `latest`.
+struct NextCheck {
+    earliest: Instant,
+    latest: Instant,
+}
+
 type SwimProtocol = Foca<GossipIdentity, PacketCodec, SmallRng, NoCustomBroadcast>;
 
 /// The SWIM protocol state, its timers, and the liveness state machine of each peer.
@@ -125,7 +129,7 @@ impl Swim {
     /// Returns when the peers must next be checked, unless a link changes first.
     fn next_check(&self, cluster: &Cluster) -> Instant {
         let is_stable = |(uid, peer): (&Uid, &Arc<Peer>)| {
-            let expected = if peer.is_usable() { State::Up } else { State::Down };
+            let expected = if peer.is_reachable() { State::Up } else { State::Down };
             self.watches.get(uid).is_some_and(|monitor| monitor.state() == expected)
         };
         if !cluster.peers.iter().all(is_stable) {
@@ -172,7 +176,7 @@ impl Swim {
             self.timers.insert((due, self.timers_set), event);
         }
         for (to, packet) in actions.packets {
-            let Some(peer) = cluster.peers.get(&to).filter(|peer| peer.is_usable()) else {
+            let Some(peer) = cluster.peers.get(&to).filter(|peer| peer.is_reachable()) else {
                 continue;
             };
             let Ok(permit) = Arc::clone(&self.packet_permits).try_acquire_owned() else { continue };
@@ -211,61 +215,54 @@ impl FailureDetector {
         Arc::new(Self { node: Arc::clone(node), swim: Mutex::default(), directory: Arc::default() })
     }
 
-    /// Monitors the other members until the node stops.
+    /// Checks the other members until the node stops, periodically and whenever a link changes.
     #[boxed]
     pub async fn run(self: Arc<Self>) {
-        let mut members: Option<Vec<Uid>> = None;
-        let (mut layouts, mut reported) = (self.node.layouts.subscribe(), None);
-        while self.node.cluster().is_err() {
-            let _ = layouts.changed().await; // the sender lives as long as the node
-        }
-        let mut starvation = StarvationMonitor::default();
+        let mut layouts = self.node.layouts.subscribe();
         loop {
-            let checked_at = clock::now();
-            let mut earliest = checked_at + CHECK_INTERVAL;
-            let mut next_check = earliest;
-            if let Ok(cluster) = self.node.cluster() {
-                if cluster.is_sparse {
-                    (members, *self.swim.lock()) = (None, None);
-                    self.directory.check(&self.node, &cluster);
-                    earliest = checked_at + SPARSE_CHECK_INTERVAL;
-                    next_check = clock::next_tick(checked_at, SPARSE_IDLE_CHECK_INTERVAL);
-                } else if !members
-                    .as_ref()
-                    .is_some_and(|known| known.iter().eq(cluster.peers.keys()))
-                {
-                    members = Some(cluster.peers.keys().copied().collect());
-                    self.directory.reset();
-                    // The last sparse check may have run concurrently with the layout change.
-                    cluster.peers.values().for_each(|peer| peer.set_permanent(true));
-                    self.sync_members(&cluster);
-                }
-                report_status_change(&self.node, &cluster, &mut reported);
-                cluster.links.refresh_round_trip();
-                if let Some(swim) = self.swim.lock().as_mut() {
-                    check_all_peers(&self.node, &cluster, swim);
-                    next_check = next_check.max(swim.next_check(&cluster));
-                }
-            }
+            let Ok(cluster) = self.node.cluster() else {
+                let _ = layouts.changed().await; // the sender lives as long as the node
+                continue;
+            };
+            let NextCheck { earliest, latest } = if cluster.is_sparse {
+                self.check_sparse(&cluster)
+            } else {
+                self.check_mesh(&cluster)
+            };
+            drop(cluster);
             let link_changed = self.node.liveness.link_changed.notified();
-            if tokio::time::timeout_at(next_check, link_changed).await.is_ok() {
-                next_check = clock::now().max(earliest);
-                tokio::time::sleep_until(next_check).await;
+            if tokio::time::timeout_at(latest, link_changed).await.is_ok() {
+                tokio::time::sleep_until(earliest).await;
             }
-            // A small cluster has too few links for reconnections to overload it.
-            let late_ms =
-                if self.node.is_cluster_small() { 0 } else { next_check.elapsed().as_millis() };
-            let multiplier = starvation.observe(late_ms as u64, self.node.process.uptime_ms());
-            self.node.process.set_timeout_multiplier(multiplier);
         }
+    }
+
+    fn check_sparse(&self, cluster: &Cluster) -> NextCheck {
+        let now = clock::now();
+        *self.swim.lock() = None;
+        self.directory.check(&self.node, cluster);
+        let latest = clock::next_tick(now, SPARSE_IDLE_CHECK_INTERVAL);
+        NextCheck { earliest: now + SPARSE_CHECK_INTERVAL, latest }
+    }
+
+    fn check_mesh(&self, cluster: &Cluster) -> NextCheck {
+        let (earliest, mut swim) = (clock::now() + CHECK_INTERVAL, self.swim.lock());
+        let is_current = swim.as_ref().is_some_and(|it| it.watches.keys().eq(cluster.peers.keys()));
+        let swim = swim.get_or_insert_with(|| Swim::new(&self.node));
+        if !is_current {
+            self.directory.reset();
+            // The last sparse check may have run concurrently with the layout change.
+            cluster.peers.values().for_each(|peer| peer.set_permanent(true));
+            self.sync_members(cluster, swim);
+        }
+        check_all_peers(&self.node, cluster, swim);
+        NextCheck { earliest, latest: earliest.max(swim.next_check(cluster)) }
     }
 
     /// Replaces the gossip member list with the members in the layout. As a result, new members are
     /// probed without a discovery phase, and former members are no longer probed.
-    fn sync_members(&self, cluster: &Cluster) {
+    fn sync_members(&self, cluster: &Cluster, swim: &mut Swim) {
         let node = &self.node;
-        let mut swim = self.swim.lock();
-        let swim = swim.get_or_insert_with(|| Swim::new(node));
         let now_ms = node.process.uptime_ms();
         swim.watches.retain(|uid, _| cluster.peers.contains_key(uid));
         for uid in cluster.peers.keys() {
@@ -307,15 +304,6 @@ impl FailureDetector {
     }
 }
 
-/// Sends an early heartbeat to each neighbor if this node's ability to serve requests has changed since
-/// `reported`. In a large cluster, the next periodic heartbeat may be many seconds away.
-fn report_status_change(node: &Node, cluster: &Cluster, reported: &mut Option<MemberStatus>) {
-    let status = node.member_status();
-    if reported.replace(status).is_some_and(|before| before != status) && !cluster.is_small() {
-        cluster.neighbor_peers().for_each(|peer| peer.heartbeat_due.notify_one());
-    }
-}
-
 fn check_all_peers(node: &Arc<Node>, cluster: &Cluster, swim: &mut Swim) {
     let now = clock::now();
     let away = now.duration_since(std::mem::replace(&mut swim.last_check, now));
@@ -332,7 +320,7 @@ fn check_all_peers(node: &Arc<Node>, cluster: &Cluster, swim: &mut Swim) {
     }
     swim.fire_due_timers(node, cluster);
     let members = swim.members();
-    let linked = cluster.peers.values().filter(|peer| peer.is_usable()).count();
+    let linked = cluster.peers.values().filter(|peer| peer.is_reachable()).count();
     swim.has_announced = false;
     for peer in cluster.peers.values() {
         if let Some(member) = members.get(&peer.uid) {
@@ -357,8 +345,8 @@ fn check_peer(
             foca::State::Down => GossipState::Down,
         },
         seen: *member.id() != GossipIdentity::placeholder(peer.uid),
-        linked: peer.is_usable(),
-        witnessed: linked_peers > usize::from(peer.is_usable()),
+        linked: peer.is_reachable(),
+        witnessed: linked_peers > usize::from(peer.is_reachable()),
         now_ms: node.process.uptime_ms(),
     };
     let step = watch.observe(look);
@@ -386,6 +374,8 @@ fn check_peer(
 
 /// Stores the peer's liveness state, and logs an event if the peer changed between up and down.
 fn update_liveness(node: &Node, cluster: &Cluster, peer: &Peer, state: State, linked: bool) {
+    let (state, linked) =
+        if peer.vitals.is_hung() { (State::Down, peer.is_reachable()) } else { (state, linked) };
     if !node.liveness.update(peer.uid, state, linked) {
         return;
     }

@@ -3,6 +3,7 @@
 //! it. The decision logic is in [`kvd_core::membership::directory`].
 
 use crate::node::peer::Peer;
+use crate::node::wire::{sickness_from_wire, sickness_to_wire};
 use crate::node::{Cluster, Node};
 use kvd_core::id::Uid;
 use kvd_core::membership::directory::{Directory, FailedLink, MemberReport, MemberStatus};
@@ -31,7 +32,7 @@ struct DetectorState {
     failed_links: BTreeMap<Uid, FailedLink>,
     /// The directory's sequence number as of the last check.
     applied: u64,
-    /// The members that are suspected or have a failed link. Their states change over time.
+    /// The members that are suspected, are sick or have a failed link. Their states change over time.
     unstable: BTreeSet<Uid>,
     /// Whether the absence of a suspicion means that a member is up.
     is_informed: bool,
@@ -171,11 +172,15 @@ impl DetectorState {
         // A neighbor's heartbeats report its status sooner than the directory does.
         let status = self.directory.report(peer.uid).status;
         peer.record_gossip(gossiped, (!cluster.neighbors.contains(&peer.uid)).then_some(status));
-        let is_stable = gossiped == State::Up && !peer.has_failed();
+        let is_stable = gossiped == State::Up
+            && !peer.has_failed()
+            && !peer.vitals.is_sick()
+            && status.sickness.is_none();
         if !is_stable || (!self.is_informed && !peer.is_idle()) {
             self.unstable.insert(peer.uid);
         }
         let state = match gossiped {
+            _ if peer.vitals.is_hung() => State::Down,
             _ if peer.is_connected() => State::Up,
             State::Up | State::Suspect if !self.is_informed => State::Unknown,
             state => state,
@@ -206,6 +211,7 @@ fn report_to_wire((uid, report): (Uid, MemberReport)) -> v1::MemberReport {
         disk_full: report.status.is_disk_full,
         lost_data: report.status.has_lost_data,
         clock_skewed: report.status.is_clock_skewed,
+        sickness: sickness_to_wire(report.status.sickness).into(),
     }
 }
 
@@ -215,6 +221,7 @@ fn report_from_wire(wire: &v1::MemberReport) -> Option<(Uid, MemberReport)> {
         is_disk_full: wire.disk_full,
         has_lost_data: wire.lost_data,
         is_clock_skewed: wire.clock_skewed,
+        sickness: sickness_from_wire(wire.sickness()),
     };
     let report = MemberReport { version: wire.version, is_suspected: wire.suspected, status };
     Some((Uid::from_slice(&wire.uid)?, report))

@@ -219,7 +219,8 @@ async fn connect_replica_client(
     address: &str,
 ) -> Result<ReplicaClient<Channel>, String> {
     let dial = node.security.dial_options(address);
-    let channel = dial.channel(address, INVITE_TIMEOUT, |it| it.timeout(INVITE_TIMEOUT)).await;
+    let address = node.resolver.substitute_if_failing(address);
+    let channel = dial.channel(&address, INVITE_TIMEOUT, |it| it.timeout(INVITE_TIMEOUT)).await;
     let channel = channel.map_err(|refused| refused.why)?;
     Ok(ReplicaClient::new(channel))
 }

@@ -15,6 +15,7 @@
 //! | `levels` | Spreading and activating protocol levels |
 //! | `detector` | Gossip-based failure detection |
 //! | `directory` | Failure detection in a sparse cluster |
+//! | `monitor` | Measuring this node's health |
 //! | `snapshot` | Installing a new view of the cluster |
 //! | `unknown_layouts` | Tracking layouts that peers use and this node lacks |
 //! | `addresses` | Resolving the IP addresses of members |
@@ -41,6 +42,7 @@ mod layout_rpc;
 pub mod legacy;
 pub mod levels;
 pub mod mark_encoding;
+pub mod monitor;
 mod own_address;
 pub mod position;
 mod probe;

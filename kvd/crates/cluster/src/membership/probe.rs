@@ -22,7 +22,8 @@ pub(super) async fn probe_address(
         Box::pin(tokio::time::timeout(PROBE_TIMEOUT, forming::request_identity(node, address)));
     // The kernel completes a TCP handshake even for a paused process.
     let plain = Dial { tls: None, ..node.security.dial_options(address) };
-    let connect = Box::pin(async { plain.stream(address, PROBE_TIMEOUT).await.is_ok() });
+    let target = node.resolver.substitute_if_failing(address);
+    let connect = Box::pin(async { plain.stream(&target, PROBE_TIMEOUT).await.is_ok() });
     let cluster_id = node.layouts.cluster().map(|it| it.id.to_bytes()).unwrap_or_default();
     match tokio::join!(identify, connect) {
         (Ok(Ok(it)), _) if it.uid[..] == member.to_bytes() && it.cluster_id[..] == cluster_id => {

@@ -108,7 +108,7 @@ impl LinkPool {
         self.sent_bytes.lock().get(region).map_or(0, |bytes| bytes.load(Ordering::Relaxed))
     }
 
-    /// Returns the longest round-trip time of any link, as of the failure detector's last check.
+    /// Returns the longest round-trip time of any link, as of the monitor's last check.
     pub fn longest_round_trip(&self) -> Duration {
         Duration::from_micros(self.longest_round_trip_us.load(Ordering::Relaxed))
     }

@@ -27,9 +27,11 @@ pub mod proposals;
 pub mod quotas;
 mod read_eligibility;
 pub mod rejoin;
+pub mod resolver;
 mod security;
 mod status;
 pub mod survey;
+pub mod vitals;
 pub mod wire;
 
 pub use cluster::{Cluster, KnownLayouts, Layouts, Locality, SplitPeer};
@@ -106,8 +108,12 @@ pub struct Node {
     pub features: Features,
     /// The links to peers.
     pub links: Arc<LinkPool>,
+    /// The addresses of the members' host names.
+    pub resolver: Arc<resolver::Resolver>,
     /// The liveness state of each peer, as seen by this node.
     pub liveness: LivenessTable,
+    /// This node's diagnosis of its own health.
+    pub vitals: Arc<vitals::OwnVitals>,
     /// The comparison of the system clock with the clocks of peers.
     pub clock: ClockMonitor,
     /// Whether this node has rejoined its cluster since it started.
@@ -161,8 +167,10 @@ impl Node {
             store,
             layouts: Layouts::default(),
             links: Arc::default(),
+            resolver: Arc::default(),
             invitations: InvitationLimiter::new(),
             liveness: LivenessTable::default(),
+            vitals: Arc::default(),
             clock: ClockMonitor::default(),
             rejoin: Rejoin::default(),
             duplicates: Duplicates::default(),
@@ -264,6 +272,7 @@ impl Node {
             recipient_uptime_ms: 0,
             limits_fallbacks: cluster.history.holders().limits_fallbacks(),
             is_ordered: cluster.history.is_ordered(),
+            health: self.vitals.report(cluster.peers.get(&to).map(|peer| &peer.vitals)),
         }
     }
 
@@ -274,6 +283,7 @@ impl Node {
             is_disk_full: self.admission.is_disk_full(),
             has_lost_data: !self.read_eligibility.is_eligible(),
             is_clock_skewed: self.clock.offset_ms() != 0,
+            sickness: self.vitals.health().sickness,
         }
     }
 

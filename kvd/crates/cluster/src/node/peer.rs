@@ -10,6 +10,7 @@ use super::lane::{CallError, Lane};
 use super::latency::LatencyTracker;
 use super::links::{BACKGROUND_IDLE_TIMEOUT, LinkPool, LinkSlot, REQUEST_IDLE_TIMEOUT};
 use super::read_eligibility::recovery_from_wire;
+use super::vitals::PeerVitals;
 use kvd_core::id::{Incarnation, LayoutId, Uid};
 use kvd_core::membership::directory::MemberStatus;
 use kvd_core::membership::liveness::State;
@@ -19,7 +20,7 @@ use kvd_core::membership::start::RecordedStart;
 use kvd_core::placement::region::RegionId;
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
-use proto::v1::{Beat, LayoutRef, NodeStats, QuotaReport, Stamp, answer, call};
+use proto::v1::{Beat, LayoutRef, NodeStart, NodeStats, QuotaReport, Stamp, answer, call};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -109,6 +110,7 @@ pub struct Peer {
     /// sync.
     latency: LatencyTracker,
     reads: LatencyTracker,
+    pub vitals: PeerVitals,
     /// Cancels the reconnect backoff. Notified when the peer connects to this node.
     pub reconnect: Notify,
     /// Triggers a heartbeat to the peer.
@@ -164,6 +166,7 @@ impl Peer {
             late: AtomicBool::new(false),
             latency: LatencyTracker::default(),
             reads: LatencyTracker::default(),
+            vitals: PeerVitals::default(),
             reconnect: Notify::new(),
             heartbeat_due: Notify::new(),
             disconnected: Notify::new(),
@@ -188,8 +191,14 @@ impl Peer {
         })
     }
 
-    /// Returns whether requests should be sent to the peer.
+    /// Returns whether the peer can handle every kind of call.
     pub fn is_usable(&self) -> bool {
+        self.is_reachable() && !self.vitals.is_hung()
+    }
+
+    /// Returns whether calls can reach the peer. If its disk is hung, it can still serve the reads that
+    /// hit its caches.
+    pub fn is_reachable(&self) -> bool {
         self.is_connected() || (!self.has_failed() && !self.reported_down.load(Ordering::Relaxed))
     }
 
@@ -201,6 +210,12 @@ impl Peer {
     /// Returns whether this node has neither a working nor a failed link to the peer.
     pub fn is_dormant(&self) -> bool {
         self.dormant.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the link has failed although the process that sent `stamp` had responded on it.
+    pub(crate) fn was_interrupted(&self, stamp: &Stamp) -> bool {
+        let is_same_process = |start: &NodeStart| start.count == self.health.lock().responded_start;
+        self.has_failed() && stamp.start.as_ref().is_some_and(is_same_process)
     }
 
     /// Returns whether the peer is neither connected nor dormant.
@@ -220,6 +235,9 @@ impl Peer {
         let was_suspected = self.suspected.swap(state != State::Up, Ordering::Relaxed);
         let mut health = self.health.lock();
         health.gossiped = status;
+        if self.is_dormant() {
+            self.vitals.reset(status.and_then(|status| status.sickness));
+        }
         if was_suspected && state == State::Up {
             self.notify_reachable();
             if self.is_dormant() {
@@ -290,7 +308,7 @@ impl Peer {
     /// Returns whether a heartbeat that was received at `at_ms` is still valid. While the peer
     /// responds, a heartbeat remains valid for more than two heartbeat intervals.
     fn is_fresh(&self, beat: &Beat, at_ms: u64) -> bool {
-        let interval_ms = if self.is_usable() { beat.interval_ms } else { 0 };
+        let interval_ms = if self.is_reachable() { beat.interval_ms } else { 0 };
         is_newer_than(at_ms, HEARTBEAT_TTL.max(Duration::from_millis(interval_ms.into()) * 5 / 2))
     }
 
@@ -330,6 +348,7 @@ impl Peer {
                 is_disk_full: stats.disk_full,
                 has_lost_data: stats.lost_data,
                 is_clock_skewed: stats.clock_offset_ms != 0,
+                sickness: None, // responses report it sooner; see `vitals`
             })
         };
         health.gossiped.or_else(from_heartbeat).unwrap_or_default()
@@ -337,6 +356,9 @@ impl Peer {
 
     /// Returns a short message that explains why the peer is unusable or is rejecting puts.
     pub fn unavailable_reason(&self) -> String {
+        if self.is_reachable() && self.vitals.is_hung() {
+            return "has a hung disk".into();
+        }
         if self.is_usable() && self.is_disk_full() {
             return "has a full disk".into();
         }
@@ -510,7 +532,10 @@ impl Peer {
         bytes: usize,
         deadline: Instant,
     ) -> Result<answer::Body, CallError> {
-        if !self.is_usable() {
+        use call::Body::{Coordinate, Gossip, Hint, Merge, Read, ReadMany, Reports, Scan};
+        let is_request = lane == Lane::Requests;
+        let is_read_only = matches!(body, Read(_) | ReadMany(_) | Scan(_) | Gossip(_) | Reports(_));
+        if !(if is_request && is_read_only { self.is_reachable() } else { self.is_usable() }) {
             return Err(CallError::NotSent(self.unavailable_reason()));
         }
         if fence::exposes_sender(&body) && self.link.pool.fence.admit_call().await.is_err() {
@@ -518,10 +543,8 @@ impl Peer {
                 "was not contacted, because this node is checking its records".into(),
             ));
         }
-        use call::Body::{Coordinate, Hint, Merge, Read};
         // Other call types are either instantaneous or long-running, so they do not reflect the
         // peer's request latency. Neither does a call that has to wait for a connection.
-        let is_request = lane == Lane::Requests;
         let is_latency_sample = is_request
             && self.is_connected()
             && matches!(body, Coordinate(_) | Hint(_) | Merge(_) | Read(_));
@@ -565,6 +588,7 @@ impl Peer {
         if health.connected_ms == 0 {
             health.connected_ms = clock::now_ms();
         }
+        self.vitals.reset(health.gossiped.and_then(|status| status.sickness));
         // Polled statistics are large, and a node may poll every member.
         if health.polled.take().is_some() {
             health.beat = None;
@@ -630,6 +654,7 @@ impl Peer {
             stamp.start.as_ref().and_then(|start| Incarnation::from_slice(&start.incarnation));
         if ![0, start].contains(&std::mem::replace(&mut health.responded_start, start)) {
             health.connected_ms = clock::now_ms(); // the peer may have restarted while dormant
+            self.vitals.reset(None);
         }
         if health.layout.as_ref().is_none_or(|known| known.id != stamp.layout_id) {
             health.layout =

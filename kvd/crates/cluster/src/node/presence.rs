@@ -7,6 +7,7 @@ use super::{Cluster, Node};
 use kvd_core::health::availability::NodeStates;
 use kvd_core::id::Uid;
 use kvd_core::membership::liveness::State;
+use kvd_core::membership::sickness::Sickness;
 use proto::v1::NodeState;
 use std::collections::BTreeSet;
 
@@ -39,6 +40,15 @@ pub fn list_unreachable_members(node: &Node, cluster: &Cluster) -> BTreeSet<Uid>
     let unusable = cluster.peers.values().filter(|peer| !peer.is_usable());
     let is_down = |uid| node.liveness.get(uid).state == State::Down;
     unusable.filter(|peer| !peer.is_new() || is_down(peer.uid)).map(|peer| peer.uid).collect()
+}
+
+/// Returns the reason why a member is sick, according to its last report.
+pub fn get_sickness(node: &Node, cluster: &Cluster, uid: Uid) -> Option<Sickness> {
+    match cluster.peers.get(&uid) {
+        Some(peer) if peer.vitals.is_sick() => peer.vitals.snapshot().reported.sickness,
+        Some(_) => None,
+        None => node.vitals.health().sickness.filter(|_| uid == node.uid),
+    }
 }
 
 /// Groups the nodes in `up` by their last reported status: whether they count toward read quorums,

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, KeyspaceId, LayoutId};
 use kvd_core::key::Key;
+use kvd_core::membership::sickness::Sickness;
 use kvd_core::membership::start::StartAnnouncement;
 use kvd_core::paxos::Ballot;
 use kvd_core::placement::layout::{
@@ -281,4 +282,22 @@ pub(crate) fn ballot_to_wire(ballot: Ballot) -> v1::Ballot {
 
 pub(crate) fn ballot_from_wire(ballot: &v1::Ballot) -> Ballot {
     Ballot { time: ballot.time, tag: ballot.tag }
+}
+
+/// Each sickness and its protobuf representation.
+const SICKNESSES: [(Sickness, v1::Sickness); 5] = [
+    (Sickness::Network, v1::Sickness::Network),
+    (Sickness::Process, v1::Sickness::Process),
+    (Sickness::SlowDisk, v1::Sickness::SlowDisk),
+    (Sickness::StalledDisk, v1::Sickness::StalledDisk),
+    (Sickness::HungDisk, v1::Sickness::HungDisk),
+];
+
+/// Converts a node's sickness, if it has one, to its protobuf representation.
+pub fn sickness_to_wire(sickness: Option<Sickness>) -> v1::Sickness {
+    SICKNESSES.iter().find(|pair| Some(pair.0) == sickness).map(|pair| pair.1).unwrap_or_default()
+}
+
+pub(crate) fn sickness_from_wire(wire: v1::Sickness) -> Option<Sickness> {
+    SICKNESSES.iter().find(|pair| pair.1 == wire).map(|pair| pair.0)
 }

@@ -1,7 +1,7 @@
 //! The Paxos acceptor. This module sends prepare and accept requests to local or remote replicas,
 //! and handles such requests from peers.
 
-use super::{check_disk_space, find_peer, layout_id_to_wire};
+use super::{check_disk_space, corrupt, find_peer, layout_id_to_wire};
 use crate::membership::exchange;
 use crate::node::lane::{CallError, Lane};
 use crate::node::wire::{ballot_from_wire, ballot_to_wire, key_from_peer, parse_layout_id};
@@ -15,6 +15,7 @@ use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, Register};
 use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
+use kvd_storage::StoreError;
 use proto::v1::{DecideAnswer, DecideCall, Promise, answer, call};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +55,7 @@ pub async fn call_acceptor(
     deadline: Instant,
 ) -> Result<Result<AcceptorResponse, BallotRejected>, CallError> {
     if target == node.uid {
-        return apply_local(node, target, key, request.clone(), promises, known)
+        return apply_local(node, target, key, request.clone(), promises, known, deadline)
             .await
             .map_err(CallError::Refused);
     }
@@ -125,6 +126,7 @@ pub async fn handle_call(
     node: &Arc<Node>,
     from: Uid,
     item: DecideCall,
+    deadline: Instant,
 ) -> Result<answer::Body, Failure> {
     let key = key_from_peer(item.keyspace, item.key)?;
     let invalid = |reason: &str| errors::invalid_argument("invalid Paxos request", reason);
@@ -146,7 +148,7 @@ pub async fn handle_call(
     };
     let promise = |item: &Promise| Some((Uid::from_slice(&item.uid)?, item.starts));
     let promises = item.promises.iter().filter_map(promise).collect();
-    let response = apply_local(node, from, &key, request, &promises, &known).await?;
+    let response = apply_local(node, from, &key, request, &promises, &known, deadline).await?;
     Ok(answer::Body::Decide(match response {
         Err(BallotRejected(above)) => {
             DecideAnswer { above: Some(ballot_to_wire(above)), ..DecideAnswer::default() }
@@ -168,6 +170,7 @@ async fn apply_local(
     request: AcceptorRequest,
     promises: &Promises,
     known: &KnownLayouts,
+    deadline: Instant,
 ) -> Result<Result<AcceptorResponse, BallotRejected>, Failure> {
     // Check the layout both before and after the write, because a write under a superseded layout
     // must not count.
@@ -196,6 +199,13 @@ async fn apply_local(
     };
     let (decided, synced) = node.store.apply_paxos_request(key.clone(), request);
     let decided = decided.await.map_err(|_| errors::storage_writer_exited())?;
+    if matches!(decided, Err(StoreError::BadRecord)) {
+        // A corrupt copy cannot vote, and no get may ever reach it. The proposer retries after a rejection.
+        let until = corrupt::compute_repair_deadline(deadline);
+        if !corrupt::repair_copy(node, key, Lane::Requests, until).await?.is_partial() {
+            return Ok(Err(BallotRejected(Ballot::default())));
+        }
+    }
     let decided = decided.map_err(|error| store_error_to_failure(&error))?;
     let synced = synced.await.map_err(|_| errors::storage_writer_exited())?;
     synced.map_err(|error| store_error_to_failure(&error))?;

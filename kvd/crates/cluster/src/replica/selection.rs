@@ -19,9 +19,11 @@ pub fn rank_node(
     latency_us: impl Fn(&Peer) -> u64,
 ) -> NodeRank {
     match cluster.peers.get(&uid) {
+        None if node.vitals.should_avoid_disk() => NodeRank::Sick,
         None if node.read_eligibility.is_eligible() => NodeRank::Local,
         None => NodeRank::Deprioritized,
-        Some(peer) if !peer.is_usable() => NodeRank::Unreachable,
+        Some(peer) if !peer.is_reachable() => NodeRank::Unreachable,
+        Some(peer) if peer.vitals.should_avoid() => NodeRank::Sick,
         Some(peer) if peer.has_lost_data() || peer.is_draining() || peer.is_late() => {
             NodeRank::Deprioritized
         }
@@ -34,14 +36,15 @@ pub fn rank_node(
 }
 
 /// Returns the delay before a hedged request is sent. The delay is four times the average latency
-/// of the slowest usable node in `primaries`, and at least two network round trips to that node.
+/// of the slowest healthy node in `primaries`, and at least two network round trips to that node.
 pub fn compute_hedge_delay(
     cluster: &Cluster,
     primaries: &[Uid],
     latency_us: impl Fn(&Peer) -> u64,
 ) -> Duration {
     let peers = primaries.iter().filter_map(|uid| cluster.peers.get(uid));
-    let usual_us = peers.filter(|peer| peer.is_usable()).map(|peer| latency_us(peer)).max();
+    let healthy = peers.filter(|peer| peer.is_usable() && !peer.vitals.is_sick());
+    let usual_us = healthy.map(|peer| latency_us(peer)).max();
     Duration::from_micros(usual_us.unwrap_or(0) * 4)
         .clamp(HEDGE_MIN, HEDGE_MAX)
         .max(2 * cluster.longest_round_trip(primaries))

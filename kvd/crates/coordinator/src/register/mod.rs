@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_cluster::node::lane::CallError;
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::{Cluster, Locality, Node, compute_deadline};
+use kvd_cluster::node::{Cluster, Locality, Node, compute_deadline, presence};
 use kvd_cluster::proposer::{Decision, Program, Proposal, QuorumRequirement, decide};
 use kvd_cluster::replica::acceptor::decode_register;
 use kvd_cluster::replica::selection::compute_hedge_delay;
@@ -258,7 +258,10 @@ impl RegisterRequest<'_> {
         };
         let is_full =
             |uid| peer(uid).map_or_else(|| node.admission.is_disk_full(), |it| it.is_disk_full());
-        route::select_proposer(replica_sets, is_ready, is_full).filter(|uid| *uid != node.uid)
+        // This node's own measurements are ignored, because all nodes must choose the same proposer.
+        let is_sick = |uid| presence::get_sickness(node, cluster, uid).is_some();
+        route::select_proposer(replica_sets, is_ready, is_full, is_sick)
+            .filter(|uid| *uid != node.uid)
     }
 
     /// Decides a write in a Paxos round on this node.

@@ -16,7 +16,7 @@ use kvd_core::placement::layout::{ConflictPolicy, Keyspace, Mode};
 use kvd_core::placement::preference::{self, ReplicaSets};
 use kvd_core::placement::region::Consistency;
 use kvd_core::quorum::forward::attempt_lifetime;
-use kvd_core::quorum::route::{self, WriteRouting};
+use kvd_core::quorum::route::{self, NodeRank, WriteRouting};
 use kvd_core::quorum::sizes::Quorum;
 use kvd_core::quorum::write::{Fallbacks, WriteSpec};
 use kvd_core::value::{Codec, Value};
@@ -265,6 +265,9 @@ impl ValidatedWrite {
         replica_sets: &'a ReplicaSets,
         origin: Origin,
     ) -> WriteRouting<'a> {
+        let is_healthy = |uid: &Uid| {
+            matches!(rank_node(node, &self.cluster, *uid, Peer::write_latency_us), NodeRank::Up(_))
+        };
         WriteRouting {
             me: node.uid,
             replica_sets,
@@ -275,6 +278,8 @@ impl ValidatedWrite {
             refuses_hints: self.cluster.layout.member(node.uid).is_none()
                 || !replica_sets.has_primary_in(&self.cluster.region)
                 || !self.may_be_stored_on(node.uid, replica_sets),
+            prefers_forwarding: node.vitals.should_avoid_disk()
+                && replica_sets.read.iter().any(is_healthy),
         }
     }
 

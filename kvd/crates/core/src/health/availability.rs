@@ -632,6 +632,7 @@ mod tests {
                 is_forwarded,
                 is_read_eligible: self.states.read_eligible.contains(&at),
                 refuses_hints: self.history.head().member(at).is_none(),
+                prefers_forwarding: false,
             };
             let is_up = |uid| self.is_up(uid);
             match writer.choose_coordinator(is_up) {

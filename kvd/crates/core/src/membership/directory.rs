@@ -12,6 +12,7 @@
 
 use super::liveness::{SUSPICION_TIMEOUT_MS, State};
 use crate::id::Uid;
+use crate::membership::sickness::Sickness;
 use std::collections::BTreeMap;
 
 /// The conditions of a running member that every other member must know.
@@ -25,6 +26,8 @@ pub struct MemberStatus {
     pub has_lost_data: bool,
     /// Whether the member's system clock disagrees with those of its peers.
     pub is_clock_skewed: bool,
+    /// The reason why the member is sick.
+    pub sickness: Option<Sickness>,
 }
 
 /// A member's directory entry. The greater of two reports wins, and a member without an entry has

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`gossip`] | The encoding of SWIM packets |
 //! | [`liveness`] | Classification of peers as up, suspect or down |
+//! | [`sickness`] | Whether a running node or a link is too slow to do its work |
 //! | [`directory`] | Liveness and status of all members in a sparse cluster |
 //! | [`monitoring`] | The members that each node of a sparse cluster monitors |
 //! | [`overlay`] | The tree along which layout updates spread, and the heartbeat interval |
@@ -30,5 +31,6 @@ pub mod read_eligibility;
 pub mod rejoin;
 pub mod reservation;
 pub mod round_trip;
+pub mod sickness;
 pub mod start;
 pub mod starvation;

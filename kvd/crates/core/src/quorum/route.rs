@@ -25,6 +25,8 @@ pub enum NodeRank {
     /// A node that has lost data, is drained, or has an overdue response. The node can serve
     /// requests, but other nodes are preferred.
     Deprioritized,
+    /// A [sick](crate::membership::sickness) node, which is used only if a quorum needs it.
+    Sick,
     /// A node that does not respond.
     Unreachable,
 }
@@ -77,6 +79,8 @@ pub struct WriteRouting<'a> {
     /// Whether this node must not store a hint for the key, because it is leaving the cluster, is
     /// outside the replicas' regions, or is not one of the key's holders.
     pub refuses_hints: bool,
+    /// Whether this node's disk is sick, and another replica is healthy.
+    pub prefers_forwarding: bool,
 }
 
 /// The choice of coordinator for a write.
@@ -106,8 +110,9 @@ impl WriteRouting<'_> {
                 return Coordinator::Reject;
             }
         }
+        let is_suitable = has_complete_copy && !self.prefers_forwarding;
         match self.replica_sets.primaries.contains(&self.me) {
-            true if has_complete_copy || self.is_forwarded || !reachable => Coordinator::Local,
+            true if is_suitable || self.is_forwarded || !reachable => Coordinator::Local,
             false if self.can_act_as_fallback(reachable) && !self.is_forwarded => {
                 Coordinator::Local
             }
@@ -218,15 +223,17 @@ pub fn select_fallbacks(
 }
 
 /// Selects the replica that acts as the Paxos proposer for a linearizable key. Using a single
-/// proposer avoids competing rounds. The first ready replica with free disk space is preferred. A
+/// proposer avoids competing rounds. The first ready replica that is not sick is preferred. A
 /// replica with a full disk is a last resort, because it rejects puts.
 pub fn select_proposer(
     replica_sets: &ReplicaSets,
     is_ready: impl Fn(Uid) -> bool,
     is_full: impl Fn(Uid) -> bool,
+    is_sick: impl Fn(Uid) -> bool,
 ) -> Option<Uid> {
     let ready = || replica_sets.primaries.iter().copied().filter(|uid| is_ready(*uid));
-    ready().find(|uid| !is_full(*uid)).or_else(|| ready().next())
+    let writable = || ready().filter(|uid| !is_full(*uid));
+    writable().find(|uid| !is_sick(*uid)).or_else(|| writable().next()).or_else(|| ready().next())
 }
 
 /// Returns whether full disks prevent a put to a linearizable key from reaching a quorum in at
@@ -424,6 +431,7 @@ mod tests {
             is_forwarded: false,
             is_read_eligible: true,
             refuses_hints: false,
+            prefers_forwarding: false,
         }
     }
 
@@ -483,10 +491,16 @@ mod tests {
     #[test]
     fn the_proposer_is_the_first_ready_replica_with_disk_space() {
         let sets = make_replica_sets();
-        assert_eq!(select_proposer(&sets, |_| true, |_| false), Some(NODES[0]));
-        assert_eq!(select_proposer(&sets, |uid| uid.0 != 2, |uid| uid.0 == 1), Some(NODES[2]));
-        assert_eq!(select_proposer(&sets, |uid| uid.0 != 1, |_| true), Some(NODES[1]));
-        assert_eq!(select_proposer(&sets, |_| false, |_| false), None);
+        assert_eq!(select_proposer(&sets, |_| true, |_| false, |_| true), Some(NODES[0]));
+        let is_sick = |uid: Uid| uid.0 == 1;
+        assert_eq!(select_proposer(&sets, |_| true, |_| false, is_sick), Some(NODES[1]));
+        assert_eq!(select_proposer(&sets, |_| true, |uid| uid.0 != 1, is_sick), Some(NODES[0]));
+        assert_eq!(
+            select_proposer(&sets, |uid| uid.0 != 2, |uid| uid.0 == 1, |_| false),
+            Some(NODES[2])
+        );
+        assert_eq!(select_proposer(&sets, |uid| uid.0 != 1, |_| true, |_| false), Some(NODES[1]));
+        assert_eq!(select_proposer(&sets, |_| false, |_| false, |_| false), None);
     }
 
     #[test]

@@ -4,10 +4,11 @@
 use super::trust::{self, Differences};
 use kvd_cluster::node::{Node, survey};
 use kvd_net::access::Access;
+use kvd_net::access::audit::Caller;
 use kvd_net::errors::Failure;
-use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
-use proto::tls::span;
+use kvd_runtime::{blocking, clock};
+use proto::tls::{Facts, span};
 use proto::v1::{CertsCall, CertsReply, CertsRequest, CertsView, Level, answer, call};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +17,9 @@ use std::time::Duration;
 /// repeated daily.
 const WARN_BEFORE: Duration = Duration::from_secs(14 * 86_400);
 const WARN_EVERY: Duration = Duration::from_secs(86_400);
+
+/// The interval between checks for a renewed certificate.
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reports the certificate status of every node, or of the node named in the request. If requested,
 /// each node reloads its certificates first.
@@ -113,12 +117,7 @@ fn try_reload(node: &Node) -> Result<String, String> {
     let mut description = Vec::new();
     if let Some(tls) = &security.tls {
         let facts = tls.reload().map_err(|error| error.to_string())?;
-        let left = facts.not_after.saturating_sub((clock::now_ms() / 1000) as i64).max(0);
-        description.push(format!(
-            "certificate for {} (valid for {})",
-            facts.name,
-            span(left as u64)
-        ));
+        description.push(describe_certificate(&facts));
     }
     if let Some(access) = access {
         security.access.store(Arc::new(access));
@@ -129,6 +128,47 @@ fn try_reload(node: &Node) -> Result<String, String> {
     }
     security.mark_reloaded();
     Ok(description.join(", "))
+}
+
+/// Reloads the TLS files whenever the certificate or the key changes, until the node stops.
+#[boxed]
+pub async fn reload_renewed(node: Arc<Node>) {
+    let Some(tls) = node.security.tls.clone() else { return };
+    let (mut failed, mut reported) = (None, None);
+    loop {
+        clock::sleep_until_tick(RENEWAL_CHECK_INTERVAL).await;
+        let tls = Arc::clone(&tls);
+        let attempt = blocking::spawn(move || tls.find_change().map(|files| (files, tls.reload())));
+        let Ok(Some((files, outcome))) = attempt.await else { continue };
+        match outcome {
+            Ok(facts) => {
+                node.security.audit.record(Caller::default(), "reload renewed certs", "", Ok(()));
+                node.events.add(Level::Ok, format!("reloaded {}", describe_certificate(&facts)));
+            }
+            // The two files may be replaced one after the other, so one failure is not reported.
+            Err(error) if failed.replace(files) == Some(files) && reported != Some(files) => {
+                reported = Some(files);
+                let text = format!("reload failed; keeping the current certificates: {error}");
+                node.events.add(Level::Degraded, text);
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+fn describe_certificate(facts: &Facts) -> String {
+    let left = facts.not_after.saturating_sub((clock::now_ms() / 1000) as i64).max(0);
+    format!("certificate for {} (valid for {})", facts.name, span(left as u64))
+}
+
+/// Returns when the certificate chain expires, in Unix milliseconds, if it should have been renewed. A
+/// short-lived certificate is typically renewed when a third of its validity is left.
+pub(super) fn find_overdue_expiry(node: &Node) -> Option<u64> {
+    let tls = node.security.tls.as_ref()?.current();
+    let [from_ms, until_ms] = [tls.facts.not_before, tls.facts.not_after]
+        .map(|at| (at.max(0) as u64).saturating_mul(1000));
+    let notice_ms = (until_ms.saturating_sub(from_ms) / 4).min(WARN_BEFORE.as_millis() as u64);
+    (clock::now_ms() + notice_ms >= until_ms).then_some(until_ms)
 }
 
 /// Warns when the node's certificate chain is about to expire. Runs until the node stops.

@@ -82,11 +82,18 @@ pub(super) fn select_nodes(node: &Node, cluster: &Cluster, page: &NodePage) -> S
     if page.unhealthy {
         let up = presence::list_up_members(node, cluster);
         let states = presence::classify_members(node, cluster, up);
+        let is_clock_skewed = |uid: &Uid| {
+            cluster
+                .peers
+                .get(uid)
+                .map_or_else(|| node.clock.offset_ms() != 0, |it| it.is_clock_skewed())
+        };
         members.retain(|Member { uid, .. }| {
             !states.read_eligible.contains(uid) // includes the nodes that are not up
                 || states.full.contains(uid)
                 || states.drained.contains(uid)
-|| cluster.peers.get(uid).map_or_else(|| node.clock.offset_ms() != 0, |peer| peer.is_clock_skewed())
+                || presence::get_sickness(node, cluster, *uid).is_some()
+                || is_clock_skewed(uid)
         });
     }
     let default_limit = if cluster.is_sparse { SPARSE_PAGE_NODES } else { usize::MAX };

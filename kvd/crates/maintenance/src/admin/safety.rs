@@ -1,13 +1,15 @@
 //! Reports which nodes are safe to stop, and how other quorum settings would affect availability.
 
 use crate::change::regions::apply_replica_counts;
+use kvd_cluster::membership::monitor::list_link_faults;
 use kvd_cluster::node::wire::{
     layout_to_ref, mode_from_wire, mode_to_wire, replica_count_from_wire,
 };
-use kvd_cluster::node::{Node, presence};
+use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::availability::NodeStates;
 use kvd_core::health::safety::{
     compute_joint_stop_impact, compute_quorum_availability, compute_stop_impact_by_node,
+    exclude_faulty_links,
 };
 use kvd_core::id::Uid;
 use kvd_core::placement::history::History;
@@ -15,6 +17,10 @@ use kvd_core::placement::layout::{Change, Keyspace, Layout};
 use kvd_net::errors::{self, Failure};
 use proto::v1::{GetSafetyRequest, NodeSafety, QuorumMeaning, SafetyReply, SetKeyspace};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The maximum number of nodes with faulty links that are evaluated separately, which examines the whole
+/// ring each time. The result for the others errs on the side of caution.
+const LINK_ENDS_MAX: usize = 8;
 
 /// Reports which nodes are safe to stop. If the request names a keyspace, also compares its current
 /// and proposed quorum settings.
@@ -26,10 +32,11 @@ pub fn build_safety_report(
     let history = &cluster.history;
     let present =
         presence::classify_members(node, &cluster, presence::list_up_members(node, &cluster));
+    let fitness = Fitness::observe(node, &cluster, &present);
     let together = (!request.stop.is_empty())
-        .then(|| evaluate_joint_stop(history, &present, &request.stop))
+        .then(|| evaluate_joint_stop(history, &fitness, &request.stop))
         .transpose()?;
-    let nodes = if together.is_some() { Vec::new() } else { evaluate_each_node(history, &present) };
+    let nodes = if together.is_some() { Vec::new() } else { evaluate_each_node(history, &fitness) };
     let (mut now, mut then) = (None, None);
     if !request.keyspace.is_empty() {
         let keyspace = cluster.keyspace(&request.keyspace)?;
@@ -48,8 +55,42 @@ pub fn build_safety_report(
     })
 }
 
-fn evaluate_each_node(history: &History, present: &NodeStates) -> Vec<NodeSafety> {
-    let without = compute_stop_impact_by_node(history, present);
+/// The nodes that can be relied on to form quorums while another node is stopped.
+struct Fitness {
+    /// The states of the nodes, in which sick nodes count as drained.
+    states: NodeStates,
+    faulty_links: BTreeSet<[Uid; 2]>,
+}
+
+impl Fitness {
+    fn observe(node: &Node, cluster: &Cluster, present: &NodeStates) -> Self {
+        let (mut states, mut faulty_links) = (present.clone(), BTreeSet::new());
+        for &uid in &present.up {
+            states.drained.extend(presence::get_sickness(node, cluster, uid).map(|_| uid));
+            let faults = match cluster.peers.get(&uid) {
+                Some(peer) => peer.stats().map(|(stats, _)| stats.link_faults).unwrap_or_default(),
+                None => list_link_faults(node, cluster),
+            };
+            let others = faults.iter().filter_map(|fault| Uid::from_slice(&fault.uid));
+            faulty_links.extend(others.map(|other| [uid.min(other), uid.max(other)]));
+        }
+        Self { states, faulty_links }
+    }
+
+    fn while_stopping(&self, stopped: &BTreeSet<Uid>) -> NodeStates {
+        exclude_faulty_links(&self.states, &self.faulty_links, stopped)
+    }
+}
+
+fn evaluate_each_node(history: &History, fitness: &Fitness) -> Vec<NodeSafety> {
+    let mut without =
+        compute_stop_impact_by_node(history, &fitness.while_stopping(&BTreeSet::new()));
+    // Stopping one end of a faulty link makes the other end reliable.
+    let ends = BTreeSet::from_iter(fitness.faulty_links.iter().flatten().copied());
+    for uid in ends.into_iter().take(LINK_ENDS_MAX) {
+        let states = fitness.while_stopping(&[uid].into());
+        without.extend(compute_stop_impact_by_node(history, &states).remove_entry(&uid));
+    }
     let members = history.members();
     let nodes = members.iter().map(|member| match without.get(&member.uid) {
         Some(safety) => NodeSafety {
@@ -76,10 +117,11 @@ pub(super) fn resolve_names(history: &History, names: &[String]) -> Result<BTree
 
 fn evaluate_joint_stop(
     history: &History,
-    present: &NodeStates,
+    fitness: &Fitness,
     names: &[String],
 ) -> Result<NodeSafety, Failure> {
-    let impact = compute_joint_stop_impact(history, present, &resolve_names(history, names)?);
+    let stopped = resolve_names(history, names)?;
+    let impact = compute_joint_stop_impact(history, &fitness.while_stopping(&stopped), &stopped);
     Ok(NodeSafety {
         safe: impact.is_safe(),
         partitions: impact.partitions,

@@ -1,10 +1,12 @@
 //! The statistics that a node reports about itself, in every heartbeat and on request.
 
-use crate::admin::hot;
 use crate::admin::reservation::Reservations;
+use crate::admin::{certs, hot};
 use crate::rebalance::Rebalancer;
 use crate::repair::partitions::hint_totals_to_wire;
 use crate::repair::scheduler::RepairScheduler;
+use kvd_cluster::membership::addresses::describe_dns_failure;
+use kvd_cluster::membership::monitor::list_link_faults;
 use kvd_cluster::node::recovered_to_wire;
 use kvd_storage::disk::Preallocation;
 use proto::histogram;
@@ -22,6 +24,7 @@ pub fn collect_node_stats(
     let cluster = node.cluster().ok();
     let linked = cluster.as_ref().map(|cluster| cluster.linked_peers()).unwrap_or_default();
     let recovery = node.read_eligibility.recovery().unwrap_or_default();
+    let dns_failure = cluster.as_ref().and_then(|cluster| describe_dns_failure(node, cluster));
     NodeStats {
         gets: stats.gets.get(),
         puts: stats.puts.get(),
@@ -62,9 +65,14 @@ pub fn collect_node_stats(
         rejects_redis_commands: stats.traffic.is_rejecting_commands(),
         unoptimized: !proto::build::IS_OPTIMIZED,
         developer_mode: node.store.preallocation() == Preallocation::Minimal,
+        link_faults: cluster.as_ref().map(|it| list_link_faults(node, it)).unwrap_or_default(),
+        has_slow_links: node.vitals.health().has_slow_links,
         restart_reservation: reservations.holder(),
         fetched: rebalancer.fetch_progress(),
         region_traffic: cluster.as_deref().map(super::regions::collect_traffic).unwrap_or_default(),
+        shortages: stats.connection_shortage.get().into_iter().chain(dns_failure).collect(),
+        overload: stats.overload.get().unwrap_or_default(),
+        certificate_expires_at_ms: certs::find_overdue_expiry(node).unwrap_or(0),
         stuck: rebalancer.prolonged_stall(),
         hot: cluster.as_ref().map(|cluster| hot::build_hot_key_report(cluster)),
     }

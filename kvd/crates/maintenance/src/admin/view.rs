@@ -9,7 +9,9 @@ use crate::change::{ops, outages};
 use kvd_cluster::membership::levels;
 use kvd_cluster::node::liveness::state_to_wire;
 use kvd_cluster::node::peer::Peer;
-use kvd_cluster::node::wire::{keyspace_to_wire, kvd_version, layout_to_ref, regions_to_wire};
+use kvd_cluster::node::wire::{
+    keyspace_to_wire, kvd_version, layout_to_ref, regions_to_wire, sickness_to_wire,
+};
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::availability::NodeStates;
 use kvd_core::health::safety::count_live_copies;
@@ -17,6 +19,7 @@ use kvd_core::health::summary::{self, MemberHealth, MissingMember, QuorumMargins
 use kvd_core::health::sweep::{compute_keyspace_margins, find_failing_partitions, map_keyspaces};
 use kvd_core::id::Uid;
 use kvd_core::membership::liveness::State;
+use kvd_core::membership::sickness::Sickness;
 use kvd_core::placement::layout::{Keyspace, Layout, Member, TableKey};
 use kvd_runtime::clock;
 use proto::v1::{
@@ -82,11 +85,16 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     let ours = layout_to_ref(layout);
     let agreed =
         nodes.iter().filter(|n| n.state() == NodeState::Up && has_layout(cluster, n, &ours));
-    let keyspaces = map_keyspaces(history, |it| compute_keyspace_margins(history, it, &present));
+    // A stalled disk stores no more puts than a full one.
+    let mut serving = present.clone();
+    let has_stalled =
+        |uid: &&Uid| presence::get_sickness(node, cluster, **uid) >= Some(Sickness::StalledDisk);
+    serving.full.extend(present.up.iter().filter(has_stalled));
+    let keyspaces = map_keyspaces(history, |it| compute_keyspace_margins(history, it, &serving));
     let members = collect_member_health(&nodes, &present, cluster.is_sparse);
     let stuck = nodes.iter().filter_map(|n| n.stats.as_ref()?.stuck.as_ref());
     let ops = ops::summarize_operations(node, cluster, stuck.min_by_key(|stuck| stuck.since_ms));
-    let regions = build_region_views(cluster, &nodes, &present, detail);
+    let regions = build_region_views(cluster, &nodes, &serving, detail);
     let verdict = health_summary_to_wire(summary::summarize_health(&members, &keyspaces));
     let verdict =
         warnings::add_node_warnings(add_affected_regions(verdict, &regions), node, cluster, &nodes);
@@ -106,7 +114,7 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
             Detail::Metrics => Default::default(),
         },
         failing_partitions: match detail {
-            Detail::Status => find_failing_partitions(history, &keyspaces, &present).into(),
+            Detail::Status => find_failing_partitions(history, &keyspaces, &serving).into(),
             Detail::Metrics => Default::default(),
         },
         keyspaces: build_keyspace_views(&keyspaces, cluster),
@@ -239,7 +247,14 @@ fn build_node_views(node: &Node, cluster: &Cluster, table: &TableKey) -> Vec<Nod
             };
             let draining = view.stats.as_ref().map_or(view.draining, |stats| stats.draining);
             let membership = classify_membership(cluster, member.uid).into();
-            NodeView { membership, draining, ..view }
+            // An unreachable node's last report is outdated, unless it explains a brief outage.
+            let sickness = presence::get_sickness(node, cluster, member.uid).filter(|sickness| {
+                cluster.peers.get(&member.uid).is_none_or(|peer| {
+                    let is_brief = !peer.vitals.snapshot().link.is_down();
+                    peer.is_reachable() || (is_brief && *sickness <= Sickness::Process)
+                })
+            });
+            NodeView { membership, draining, sickness: sickness_to_wire(sickness).into(), ..view }
         })
         .collect()
 }
@@ -310,6 +325,7 @@ fn build_peer_view(node: &Node, cluster: &Cluster, peer: &Peer, base_view: NodeV
         (State::Up, false) => {
             format!("{} has no connection to it: {}", node.name(), health.unavailable_reason)
         }
+        _ if peer.vitals.is_hung() => peer.unavailable_reason(),
         _ => health.unavailable_reason,
     };
     let beat = beat.unwrap_or_default();

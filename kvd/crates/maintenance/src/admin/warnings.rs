@@ -6,11 +6,15 @@ use kvd_cluster::node::{Cluster, Node};
 use kvd_core::health::summary;
 use kvd_core::id::Uid;
 use kvd_runtime::clock;
+use proto::health;
 use proto::v1::{self, NodeState, NodeView, OpSummary, Verdict};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The downtime after which the health summary suggests automatic re-replication.
 const LONG_OUTAGE_MS: u64 = 30 * 60_000;
+/// The time after which a failed link is reported. Until then, the node at its other end may still be
+/// declared down.
+const LINK_DOWN_MS: u64 = 10_000;
 /// The maximum number of nodes whose re-replication state the health summary describes.
 const OUTAGES_SHOWN_MAX: usize = 2;
 
@@ -22,9 +26,10 @@ pub(super) fn add_node_warnings(
     nodes: &[NodeView],
 ) -> Verdict {
     let verdict = add_screening_notices(add_duplicate_warning(verdict, nodes), nodes);
+    let verdict = add_sickness_warning(verdict, nodes);
     let verdict = add_clock_warning(verdict, cluster, nodes);
     let verdict = add_outage_notices(verdict, cluster, nodes);
-    let verdict = add_reservation_notice(verdict, nodes);
+    let verdict = add_resource_notices(add_reservation_notice(verdict, nodes), nodes);
     let verdict = Differences::in_view(nodes).add_warning(verdict);
     let verdict = add_full_keyspace_warning(verdict, node, cluster);
     add_traffic_notices(add_hot_key_warning(verdict, nodes), nodes)
@@ -117,6 +122,40 @@ fn add_duplicate_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     verdict
 }
 
+/// Names the sick nodes and the faulty links, and downgrades a healthy cluster to degraded.
+fn add_sickness_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+    let sick = nodes.iter().filter_map(|node| {
+        Some((&node.name, format!("{} has a {}", node.name, health::describe(node.sickness())?)))
+    });
+    let is_up = |node: &&NodeView| node.state() == NodeState::Up;
+    let up = BTreeMap::from_iter(nodes.iter().filter(is_up).map(|node| (&node.uid[..], node)));
+    let mut links = BTreeMap::new();
+    for node in up.values().filter(|node| node.sickness() == v1::Sickness::Unspecified) {
+        let Some(stats) = &node.stats else { continue };
+        for fault in &stats.link_faults {
+            let Some(other) = up.get(&fault.uid[..]) else { continue };
+            let state = match fault.down_for_ms {
+                None if !stats.has_slow_links => "is slow or flapping",
+                Some(ms) if ms >= LINK_DOWN_MS => "is down",
+                _ => continue,
+            };
+            links.insert([(&node.name).min(&other.name), (&node.name).max(&other.name)], state);
+        }
+    }
+    let links = links
+        .into_iter()
+        .map(|([one, other], state)| (one, format!("the link between {one} and {other} {state}")));
+    let (names, problems): (Vec<_>, Vec<_>) = sick.chain(links).unzip();
+    if let Some(text) = summary::format_names(&problems, "", "") {
+        verdict.headline += &format!("; {text}");
+        verdict.set_level(verdict.level().max(v1::Level::Degraded));
+        if verdict.next.is_empty() {
+            verdict.next = format!("kvctl nodes show {}", names[0]);
+        }
+    }
+    verdict
+}
+
 /// Adds a warning to the health summary if a node's system clock is wrong.
 fn add_clock_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]) -> Verdict {
     let describe = |node: &NodeView| {
@@ -136,6 +175,34 @@ fn add_clock_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]
         verdict.set_level(verdict.level().max(v1::Level::Degraded));
         if verdict.next.is_empty() {
             verdict.next = "kvctl doctor".into();
+        }
+    }
+    verdict
+}
+
+/// Reports connection limits, DNS failures and expiring certificates. The severity stays the same,
+/// because the nodes still serve requests.
+fn add_resource_notices(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+    let (mut shortages, mut certificates) = (Vec::new(), Vec::new());
+    for NodeView { name, stats, .. } in nodes.iter().filter(|it| it.state() == NodeState::Up) {
+        let Some(stats) = stats else { continue };
+        shortages.extend(stats.shortages.iter().map(|shortage| format!("{name} {shortage}")));
+        let expires_at_ms = Some(stats.certificate_expires_at_ms).filter(|at_ms| *at_ms > 0);
+        certificates.extend(expires_at_ms.map(
+            |at_ms| match at_ms.saturating_sub(clock::now_ms()) {
+                0 => format!("the certificate of {name} has expired"),
+                left_ms => format!(
+                    "the certificate of {name} expires in {}",
+                    summary::format_duration(left_ms)
+                ),
+            },
+        ));
+    }
+    for (notices, next) in [(certificates, "kvctl certs list"), (shortages, "kvctl doctor")] {
+        let Some(text) = summary::format_names(&notices, "", "") else { continue };
+        verdict.headline += &format!("; {text}");
+        if verdict.next.is_empty() {
+            verdict.next = next.into();
         }
     }
     verdict

@@ -113,6 +113,22 @@ pub fn node_drained(name: &str) -> Failure {
     mark_not_applied(draining)
 }
 
+/// Returns the reason why a node with a hung disk is not ready.
+pub fn disk_hung() -> Failure {
+    let why = "a disk operation has not completed, and the other nodes treat this node as down";
+    let mut hung = new_failure(ErrorCode::Draining, "this node has a hung disk", why);
+    hung.advice = "check the disk; the node recovers automatically if the disk does".into();
+    hung
+}
+
+/// Returns the reason why a node is not ready to serve a keyspace.
+pub fn keyspace_not_ready(reason: &str) -> Failure {
+    let what = "this node cannot serve the keyspace";
+    let mut failure = new_failure(ErrorCode::QuorumUnmet, what, reason);
+    failure.advice = "kvctl status".into();
+    failure
+}
+
 /// Returns the error for a request that was rejected because the node is overloaded.
 pub fn node_overloaded(reason: &str) -> Failure {
     let mut overloaded = new_failure(ErrorCode::Overloaded, "this node is overloaded", reason);

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `mod` | Accept loop and logging of rejected connections |
 //! | `connect_rate` | Per-address connection rate limit |
+//! | `overflow` | Slots for probes, admin calls and peers beyond the connection limits |
 //! | `session` | Per-connection identity and timeouts |
 //! | `serve` | The HTTP/1.1 and HTTP/2 server |
 //! | `redis` | The Redis port |
@@ -31,6 +32,7 @@ pub mod fair_share;
 pub mod flows;
 pub mod large_writes;
 pub mod memory;
+mod overflow;
 pub mod protocol;
 pub mod read_memory;
 pub mod redis;
@@ -42,12 +44,14 @@ pub mod timeout;
 pub mod trace;
 pub mod window;
 
+use crate::stats::Stats;
 use crate::tls::Tls;
 use coalesce::CoalescingStream;
 use connect_rate::ConnectRateLimiter;
 use fair_share::FairShare;
 use kvd_runtime::sync::Mutex;
 use kvd_runtime::{clock, task};
+use overflow::OverflowSlots;
 use proto::dial::{PREFACE, sending_away};
 use rustls::pki_types::CertificateDer;
 use session::{GuardedStream, InboundLink, ProtocolDetection, Session};
@@ -58,7 +62,7 @@ use std::num::NonZeroU32;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
@@ -77,7 +81,7 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 /// Maximum numbers of concurrent TLS handshakes, with separate limits for clients and peers.
 /// Connections over the limit are closed immediately rather than queued, because a queue could be
 /// blocked by clients that deliberately stall their handshakes.
-const CLIENT_HANDSHAKES_MAX: usize = 256;
+const CLIENT_HANDSHAKES_MAX: usize = 512;
 const NODE_HANDSHAKES_MAX: usize = 2048;
 
 /// Maximum number of inbound peer connections. In a large cluster, any member may open a
@@ -85,7 +89,7 @@ const NODE_HANDSHAKES_MAX: usize = 2048;
 const NODE_CONNECTIONS_MAX: usize = 16 * 1024;
 
 /// Maximum concurrent client handshakes per address, so that one stalling client cannot lock out
-/// the others.
+/// the others. While half of the slots are in use, the limit is one, which leaves slots for probes.
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 32;
 
 /// Maximum number of connections that the rate limiter may delay, per address and in total. Excess
@@ -126,6 +130,9 @@ pub struct Limits {
     pub connects_per_second: NonZeroU32,
     /// Maximum lifetime of any connection, from a client or a peer.
     pub age: Duration,
+    /// The number of connections that the open file limit allows, apart from those of peers that have
+    /// presented a certificate.
+    pub sockets: usize,
 }
 
 impl Limits {
@@ -175,7 +182,6 @@ struct AcceptedSocket {
     from: SocketAddr,
     /// Whether the source address belongs to a cluster member.
     is_member: bool,
-    is_redis: bool,
 }
 
 /// A node's listener, which accepts connections and enforces the connection limits.
@@ -188,6 +194,9 @@ pub struct Listener {
     node_handshakes: Arc<Semaphore>,
     clients: Arc<Semaphore>,
     nodes: Arc<Semaphore>,
+    sockets: Arc<Semaphore>,
+    overflow: OverflowSlots,
+    stats: Arc<Stats>,
     handshakes_by_address: AddressCounts,
     connect_rate: ConnectRateLimiter,
     waiting: Arc<Semaphore>,
@@ -216,7 +225,12 @@ pub type IncomingConnection = CoalescingStream<GuardedStream<Stream>>;
 
 impl Listener {
     /// Creates a listener that does not accept connections until [`Listener::start`] is called.
-    pub fn new(tls: Option<Arc<Tls>>, limits: Limits, members: Arc<dyn MemberLookup>) -> Arc<Self> {
+    pub fn new(
+        tls: Option<Arc<Tls>>,
+        limits: Limits,
+        members: Arc<dyn MemberLookup>,
+        stats: Arc<Stats>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             tls,
             limits,
@@ -226,6 +240,9 @@ impl Listener {
             node_handshakes: Arc::new(Semaphore::new(NODE_HANDSHAKES_MAX)),
             clients: Arc::new(Semaphore::new(limits.connections)),
             nodes: Arc::new(Semaphore::new(limits.node_connections())),
+            sockets: Arc::new(Semaphore::new(limits.sockets.min(Semaphore::MAX_PERMITS))),
+            overflow: OverflowSlots::new(),
+            stats,
             handshakes_by_address: AddressCounts::default(),
             connect_rate: ConnectRateLimiter::new(
                 limits.connects_per_second,
@@ -350,12 +367,17 @@ impl Listener {
             };
             let Some(wait) = wait else {
                 let rate = self.limits.connects_per_second;
-                let reason = format!("rejected: more than {rate} new connections per second");
-                self.log.warn(&address.to_string(), &reason);
+                let reason = format!("more than {rate} new connections per second");
+                self.log.warn(&address.to_string(), &format!("rejected: {reason}"));
+                self.stats
+                    .connection_shortage
+                    .record(format!("is receiving {reason} from {address}"));
                 continue;
             };
             let arrival = match wait.is_zero() {
-                true => self.reserve_slot(address, is_member).map(ConnectionAdmission::Admitted),
+                true => {
+                    self.reserve_slot(address, is_member, port).map(ConnectionAdmission::Admitted)
+                }
                 false => self.reserve_waiting_slot().map(ConnectionAdmission::Delayed),
             };
             let arrival = match arrival {
@@ -378,7 +400,7 @@ impl Listener {
                         this.log.warn(&address.to_string(), &reason);
                         tokio::time::sleep(wait).await;
                         drop(slot);
-                        this.reserve_slot(address, is_member)
+                        this.reserve_slot(address, is_member, &port)
                     }
                     ConnectionAdmission::Admitted(reservation) => Ok(reservation),
                 };
@@ -386,8 +408,8 @@ impl Listener {
                     Ok(reservation) => reservation,
                     Err(reason) => return this.log.warn(&address.to_string(), &reason),
                 };
-                let socket = AcceptedSocket { stream, from, is_member, is_redis };
-                let established = this.establish_connection(socket, reservation);
+                let socket = AcceptedSocket { stream, from, is_member };
+                let established = this.establish_connection(socket, reservation, &port);
                 let established = tokio::time::timeout(HANDSHAKE_MAX, established);
                 let established = established.await.unwrap_or_else(|_| {
                     Err(format!(
@@ -435,11 +457,37 @@ impl Listener {
         self: &Arc<Self>,
         address: IpAddr,
         is_member: bool,
+        port: &Port,
     ) -> Result<Reservation, String> {
         match self.tls {
-            Some(_) => Ok(Reservation::Handshake(self.reserve_handshake_slot(address, is_member)?)),
-            None => self.reserve_connection_slot(address, is_member).map(Reservation::Connection),
+            Some(_) => {
+                let slot = self.reserve_handshake_slot(address, is_member).inspect_err(|_| {
+                    let shortage = "has reached its limit of concurrent TLS handshakes";
+                    self.stats.connection_shortage.record(shortage.into());
+                });
+                Ok(Reservation::Handshake(slot?))
+            }
+            None => self.reserve_any_slot(address, is_member, port).map(Reservation::Connection),
         }
+    }
+
+    /// Reserves a regular connection slot or, if a limit has been reached, an overflow slot.
+    fn reserve_any_slot(
+        &self,
+        address: IpAddr,
+        is_node: bool,
+        port: &Port,
+    ) -> Result<ConnectionSlot, String> {
+        self.reserve_connection_slot(address, is_node).or_else(|limit| {
+            let reason = format!("rejected: the limit of {limit} has been reached");
+            self.log.warn(&address.to_string(), &reason);
+            self.stats.connection_shortage.record(format!("has reached its limit of {limit}"));
+            let permit = match port {
+                Port::Main(_) => self.overflow.reserve(),
+                Port::Redis(_) => self.overflow.reserve_for_error(),
+            };
+            permit.map(|_permit| ConnectionSlot::Overflow { _permit }).ok_or(reason)
+        })
     }
 
     /// Reserves a TLS handshake slot, or returns the reason why none is available.
@@ -448,8 +496,10 @@ impl Listener {
         address: IpAddr,
         is_member: bool,
     ) -> Result<HandshakeSlot, &'static str> {
+        let is_crowded = self.client_handshakes.available_permits() <= CLIENT_HANDSHAKES_MAX / 2;
         let (slots, limit) = match is_member {
             true => (&self.node_handshakes, LINKS_PER_ADDRESS_MAX),
+            false if is_crowded => (&self.client_handshakes, 1),
             false => (&self.client_handshakes, HANDSHAKES_PER_ADDRESS_MAX),
         };
         let permit = Arc::clone(slots).try_acquire_owned();
@@ -475,9 +525,11 @@ impl Listener {
     /// reason for rejecting the connection.
     async fn establish_connection(
         self: &Arc<Self>,
-        AcceptedSocket { stream, from, is_member, is_redis }: AcceptedSocket,
+        AcceptedSocket { stream, from, is_member }: AcceptedSocket,
         reservation: Reservation,
+        port: &Port,
     ) -> Result<EstablishedConnection, String> {
+        let is_redis = matches!(port, Port::Redis(_));
         let stream = TcpStream::from_std(stream).map_err(|error| error.to_string())?;
         // Without `TCP_NODELAY`, a small message would wait up to 40 ms for the ACK of the previous
         // one.
@@ -485,7 +537,7 @@ impl Listener {
         if is_redis {
             redis::enable_keepalive(&stream).map_err(|error| error.to_string())?;
         }
-        let (stream, chain) = match &self.tls {
+        let (mut stream, chain) = match &self.tls {
             None => (Either::Left(Either::Left(stream)), None),
             Some(tls) => {
                 let tls_stream = accept_tls(stream, tls, is_redis).await?;
@@ -514,9 +566,16 @@ impl Listener {
             Reservation::Connection(slot) => slot,
             Reservation::Handshake(handshake_slot) => {
                 drop(handshake_slot);
-                self.reserve_connection_slot(from.ip().to_canonical(), is_node)?
+                self.reserve_any_slot(from.ip().to_canonical(), is_node, port)?
             }
         };
+        if matches!(slot, ConnectionSlot::Overflow { .. }) {
+            if is_redis {
+                send_final_response(&mut stream, redis::TOO_MANY_CLIENTS).await;
+                return Err("rejected: too many clients".into());
+            }
+            self.overflow.track(&session);
+        }
         self.track_session(&session);
         // The certificates may have been reloaded since the handshake began, and a resumed TLS
         // session does not present its certificate again.
@@ -560,31 +619,33 @@ impl Listener {
         sessions.push(Arc::downgrade(session));
     }
 
-    /// Reserves a connection slot. Peers and clients have separate slots. A node that authenticated
-    /// with a certificate is exempt from the per-address limit.
+    /// Reserves a connection slot, or describes the limit that has been reached. Peers and clients have
+    /// separate slots. A node that authenticated with a certificate is exempt from the other limits.
     fn reserve_connection_slot(
-        self: &Arc<Self>,
+        &self,
         address: IpAddr,
         is_node: bool,
     ) -> Result<ConnectionSlot, String> {
-        let (slots, limit, kind) = match is_node {
-            true => (&self.nodes, self.limits.node_connections(), "peer"),
-            false => (&self.clients, self.limits.connections, "client"),
-        };
-        let permit = Arc::clone(slots).try_acquire_owned().map_err(|_| {
-            format!("rejected: the limit of {limit} {kind} connections has been reached")
+        let acquire = |slots: &Arc<Semaphore>| Arc::clone(slots).try_acquire_owned();
+        let Limits { connections, connections_per_address, sockets, .. } = self.limits;
+        let _permit = acquire(if is_node { &self.nodes } else { &self.clients }).map_err(|_| {
+            if is_node {
+                format!("{} peer connections", self.limits.node_connections())
+            } else {
+                format!("{connections} client connections (--connections-max)")
+            }
         })?;
-        let (tally, limit) = match (is_node, self.limits.connections_per_address) {
-            (true, _) if self.tls.is_some() => (&self.nodes_by_address, usize::MAX),
-            (true, limit) => (&self.nodes_by_address, limit + LINKS_PER_ADDRESS_MAX),
-            (false, limit) => (&self.clients_by_address, limit),
+        let is_exempt = is_node && self.tls.is_some();
+        let _socket = (!is_exempt).then(|| acquire(&self.sockets)).transpose();
+        let _socket = _socket.map_err(|_| format!("{sockets} sockets (the open file limit)"))?;
+        let (tally, limit) = match is_node {
+            true if is_exempt => (&self.nodes_by_address, usize::MAX),
+            true => (&self.nodes_by_address, connections_per_address + LINKS_PER_ADDRESS_MAX),
+            false => (&self.clients_by_address, connections_per_address),
         };
-        match tally.try_increment(address, limit) {
-            Some(counted) => Ok(ConnectionSlot { _permit: permit, _counted: counted }),
-            None => Err(format!(
-                "rejected: the limit of {limit} connections per address has been reached"
-            )),
-        }
+        let counted = tally.try_increment(address, limit);
+        let _counted = counted.ok_or_else(|| format!("{limit} connections per address"))?;
+        Ok(ConnectionSlot::Regular { _permit, _socket, _counted })
     }
 }
 
@@ -633,9 +694,15 @@ struct HandshakeSlot {
 }
 
 /// A slot for one connection, released on drop.
-struct ConnectionSlot {
-    _permit: OwnedSemaphorePermit,
-    _counted: AddressCountGuard,
+enum ConnectionSlot {
+    Regular {
+        _permit: OwnedSemaphorePermit,
+        _socket: Option<OwnedSemaphorePermit>,
+        _counted: AddressCountGuard,
+    },
+    Overflow {
+        _permit: OwnedSemaphorePermit,
+    },
 }
 
 /// The number of open connections or handshakes for each IP address.
@@ -713,7 +780,12 @@ async fn reject_plaintext(stream: &mut TcpStream, is_redis: bool) {
         )
         .into_bytes(),
     };
-    let _ = stream.write_all(&response).await; // the client may have disconnected
+    send_final_response(stream, &response).await;
+}
+
+/// Sends the response to a rejected client, and waits briefly for the client to disconnect.
+async fn send_final_response(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), response: &[u8]) {
+    let _ = stream.write_all(response).await; // the client may have disconnected
     let _ = stream.shutdown().await;
     // Drain a bounded amount of input. Closing a socket with unread data resets the connection,
     // which would discard the response.
@@ -746,8 +818,9 @@ mod tests {
             connections_per_address: 1,
             connects_per_second: NonZeroU32::MIN,
             age: Duration::ZERO,
+            sockets: usize::MAX,
         };
-        let listener = Listener::new(None, limits, Arc::new(AllMembers));
+        let listener = Listener::new(None, limits, Arc::new(AllMembers), Arc::default());
         let reserve = |number: usize, is_node| {
             listener.reserve_connection_slot(Ipv4Addr::from(number as u32).into(), is_node)
         };

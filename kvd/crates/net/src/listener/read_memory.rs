@@ -29,6 +29,9 @@ const COPIES: usize = 3;
 /// The amount by which a copy may exceed a lease, because the replicas' metadata can differ.
 const SLACK_BYTES: usize = 4096;
 
+/// The amount of large objects that may be processed between two polls of the sockets.
+const BATCH_BYTES: usize = 1024 * 1024;
+
 /// The interval at which background work checks whether other reads need its memory.
 const YIELD_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -44,6 +47,7 @@ tokio::task_local! {
 pub struct ReadMemory {
     free_bytes: Arc<Semaphore>,
     capacity_bytes: AtomicUsize,
+    batch_bytes: Semaphore,
 }
 
 /// The space that is left in a reply, which the concurrent reads of its keys share.
@@ -67,7 +71,11 @@ struct LeaseState {
 
 impl Default for ReadMemory {
     fn default() -> Self {
-        Self { free_bytes: Arc::new(Semaphore::new(0)), capacity_bytes: AtomicUsize::new(0) }
+        Self {
+            free_bytes: Arc::new(Semaphore::new(0)),
+            capacity_bytes: AtomicUsize::new(0),
+            batch_bytes: Semaphore::new(BATCH_BYTES),
+        }
     }
 }
 
@@ -110,6 +118,13 @@ impl ReadMemory {
             Ok(permit) => Ok(permit.ok()),
             Err(_) => Err(errors::node_overloaded(WAIT_TIMED_OUT)),
         }
+    }
+
+    /// Lets the other runnable tasks go first. Copying a large object occupies a thread for
+    /// milliseconds, so a small request would otherwise queue behind every large one at each step.
+    async fn yield_to_small_requests(&self, bytes: usize) {
+        let _permit = self.batch_bytes.acquire_many(bytes.min(BATCH_BYTES) as u32).await;
+        tokio::task::yield_now().await;
     }
 
     /// A read that needs more than the whole budget runs alone.
@@ -231,9 +246,14 @@ pub fn object_bytes_max() -> Option<usize> {
 /// Extends the current lease, if any, to an object of `bytes` bytes. If that is not possible now,
 /// this future never completes, and [`ReadLease::run`] cancels the read.
 pub async fn cover_object(bytes: usize) {
-    if !CURRENT.try_with(|lease| lease.try_cover(bytes)).unwrap_or(true) {
+    if bytes <= UNRESERVED_BYTES_MAX {
+        return;
+    }
+    let Ok(lease) = CURRENT.try_with(ReadLease::clone) else { return };
+    if !lease.try_cover(bytes) {
         pending().await
     }
+    Box::pin(lease.0.memory.yield_to_small_requests(bytes)).await;
 }
 
 /// Wraps the optional remainder of the current read, so that another task can run it under the same

@@ -14,6 +14,9 @@ use tokio::sync::mpsc;
 pub(super) const TLS_REQUIRED: &[u8] =
     b"-ERR this port requires TLS: use a rediss:// URL, with the CA that signed its certificate\r\n";
 
+/// The reply to a client that exceeds a connection limit. Client libraries recognize Redis's wording.
+pub(super) const TOO_MANY_CLIENTS: &[u8] = b"-ERR max number of clients reached\r\n";
+
 /// The idle time after which TCP starts to probe a client, as in Redis.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
 

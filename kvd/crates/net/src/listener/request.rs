@@ -47,11 +47,12 @@ impl<S> Handler for S where
 }
 
 /// Handles one request and returns its response. Errors are encoded as gRPC or plain HTTP to match
-/// the request.
+/// the request. `admission` is an error if the connection may not make the request.
 pub(super) async fn handle_request(
     handler: impl Handler,
     browsers: Arc<BrowserPolicy>,
     reported_level: Option<u32>,
+    admission: Result<(), Failure>,
     mut request: Request<Body>,
 ) -> Response<Body> {
     let mut reports_time = reported_level.is_some();
@@ -65,7 +66,7 @@ pub(super) async fn handle_request(
         protocol.error_response(&if is_read { errors::into_read_failure(failure) } else { failure })
     };
     let is_head = request.method() == Method::HEAD;
-    let mut response = match browsers.check(&request) {
+    let mut response = match admission.and_then(|()| browsers.check(&request)) {
         Ok(sender) => {
             let mut response = match sender.preflight_response(&request) {
                 Some(response) => response,

@@ -6,6 +6,7 @@
 
 use super::IncomingConnection;
 use super::browser::BrowserPolicy;
+use super::overflow;
 use super::request::{self, Handler};
 use crate::access::token::PresentedToken;
 use futures_util::{FutureExt, Stream, StreamExt};
@@ -15,6 +16,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use kvd_runtime::{simulation, task};
+use proto::health::AVOID_HEADER;
 use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
@@ -51,6 +53,8 @@ pub struct Server<H> {
     pub browsers: Arc<BrowserPolicy>,
     /// Returns the cluster's active protocol level.
     pub active_level: Arc<dyn Fn() -> u32 + Send + Sync>,
+    /// Returns the percentage of requests that clients should send to other nodes.
+    pub avoid_percent: Arc<dyn Fn() -> u8 + Send + Sync>,
     /// Age at which a connection is shut down gracefully.
     pub connection_age: Duration,
     /// A token whose cancellation starts a graceful shutdown of all connections.
@@ -67,6 +71,8 @@ impl<H: Handler> Server<H> {
                 if let Ok(connection) = connection {
                     self.spawn(connection, open.clone());
                 }
+                // Serve established connections first, so that a connection storm cannot delay them.
+                tokio::task::yield_now().await;
             }
         }
         drop(open);
@@ -79,9 +85,19 @@ impl<H: Handler> Server<H> {
         let (session, handler) = (connection.connect_info(), self.handler.clone());
         let browsers = Arc::clone(&self.browsers);
         let active_level = Arc::clone(&self.active_level);
+        let avoid_percent = Arc::clone(&self.avoid_percent);
+        // A child token, because polling the shared one would take a lock that all connections contend for.
+        let (stop, age) = (self.stop.child_token(), self.connection_age);
+        let close = stop.clone();
         let service = service_fn(move |request: Request<hyper::body::Incoming>| {
             session.record_headers_received();
             let mut request = request.map(Body::new);
+            let admission = overflow::check_request(&session, request.uri().path());
+            if admission.is_err() {
+                session.record_close_announced();
+                close.cancel(); // the client may get a regular slot when it reconnects
+            }
+            let avoid_percent = avoid_percent();
             request.extensions_mut().insert(Arc::clone(&session));
             if let Some(token) = PresentedToken::take_from(request.headers_mut()) {
                 request.extensions_mut().insert(token);
@@ -91,21 +107,28 @@ impl<H: Handler> Server<H> {
             let level = request.uri().path().starts_with("/kvd.v1.Admin/").then(&*active_level);
             let version = request.version();
             let http1_session = (version < Version::HTTP_2).then(|| Arc::clone(&session));
-            request::handle_request(handler.clone(), Arc::clone(&browsers), level, request)
-                .map(move |mut response| {
-                    if let Some(session) = http1_session.filter(|it| it.is_past_half_of_max_age()) {
-                        session.record_close_announced();
-                        close_after(&mut response, version);
-                    }
-                    Ok::<_, Infallible>(response)
-                })
-                .boxed()
+            request::handle_request(
+                handler.clone(),
+                Arc::clone(&browsers),
+                level,
+                admission,
+                request,
+            )
+            .map(move |mut response| {
+                if let Some(session) = http1_session.filter(|it| it.is_past_half_of_max_age()) {
+                    session.record_close_announced();
+                    close_after(&mut response, version);
+                }
+                if avoid_percent > 0 {
+                    response.headers_mut().insert(AVOID_HEADER, u16::from(avoid_percent).into());
+                }
+                Ok::<_, Infallible>(response)
+            })
+            .boxed()
         });
         let connection = http_connection_builder()
             .serve_connection(TokioIo::new(connection), service)
             .into_owned();
-        // A child token, because polling the shared one would take a lock that all connections contend for.
-        let (stop, age) = (self.stop.child_token(), self.connection_age);
         task::spawn(async move {
             let mut connection = pin!(connection);
             let outcome = tokio::select! {

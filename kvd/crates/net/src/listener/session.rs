@@ -4,6 +4,7 @@
 use super::fair_share::ConnectionShare;
 use super::flows::Flow;
 use super::{LINK_GREETING, ThrottledLog};
+use futures_util::task::AtomicWaker;
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
 use proto::dial::{PREFACE, sending_away};
@@ -28,6 +29,9 @@ const PREFACE_MAX: Duration = Duration::from_secs(5);
 /// Time after which a connection without requests is closed.
 const IDLE_MAX: Duration = Duration::from_secs(600);
 
+/// The idle timeout of a connection in an overflow slot. Its client may get a regular slot later.
+const OVERFLOW_IDLE_MAX: Duration = Duration::from_secs(10);
+
 /// Time limit for the headers of an HTTP/1.1 request, counted from their first byte.
 const HEAD_MAX: Duration = Duration::from_secs(30);
 
@@ -48,7 +52,7 @@ const GRACE: Duration = Duration::from_secs(30);
 /// that it will close the connection.
 const LINGER_MAX: Duration = Duration::from_secs(5);
 
-/// Interval between checks of a connection's timeouts.
+/// Interval between checks of a connection's timeouts, unless it is idle.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between checks of a plaintext peer link, to which only the maximum age applies.
@@ -86,6 +90,10 @@ pub struct Session {
     written: AtomicU64,
     /// The reason for closing the connection, if a close has been requested.
     close_reason: Mutex<Option<&'static str>>,
+    /// Wakes the connection's task when a close is requested.
+    close_waker: AtomicWaker,
+    /// Whether the connection exceeds a connection limit, which restricts its requests.
+    is_overflow: AtomicBool,
     /// Whether a response has announced that the connection will close because of its age.
     is_close_announced: AtomicBool,
     /// Whether the connection is a peer link. Links have their own health checks and limits.
@@ -146,6 +154,8 @@ impl Session {
             read: AtomicU64::new(0),
             written: AtomicU64::new(0),
             close_reason: Mutex::new(None),
+            close_waker: AtomicWaker::new(),
+            is_overflow: AtomicBool::new(false),
             is_close_announced: AtomicBool::new(false),
             is_link: AtomicBool::new(false),
             is_redis: AtomicBool::new(false),
@@ -201,6 +211,19 @@ impl Session {
         self.exemption.load(Ordering::Relaxed) >= limits as u8
     }
 
+    pub(super) fn mark_as_overflow(&self) {
+        self.is_overflow.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_overflow(&self) -> bool {
+        self.is_overflow.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether closing the connection would interrupt neither a request nor a peer link.
+    pub(super) fn is_evictable(&self) -> bool {
+        self.in_flight.load(Ordering::Relaxed) == 0 && !self.is_link.load(Ordering::Relaxed)
+    }
+
     pub(super) fn mark_as_redis(&self) {
         self.is_redis.store(true, Ordering::Relaxed);
     }
@@ -211,11 +234,13 @@ impl Session {
         self.pending_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Records the flow of a decoded request.
-    pub fn record_flow(&self, flow: Flow) {
+    /// Records the flow of a decoded request, and returns it with `is_first_request` set.
+    pub fn record_flow(&self, flow: Flow) -> Flow {
+        let is_first_request = self.first_flow.get().is_none();
         if *self.first_flow.get_or_init(|| flow) != flow {
             self.has_several_flows.store(true, Ordering::Relaxed);
         }
+        Flow { is_first_request, ..flow }
     }
 
     /// Predicts the flow of a request that has not been decoded, if all earlier requests had the same one.
@@ -229,9 +254,10 @@ impl Session {
         self.share.acquire().await
     }
 
-    /// Schedules the connection to be closed within one second.
+    /// Closes the connection as soon as it waits for I/O.
     pub fn close(&self, reason: &'static str) {
         self.close_reason.lock().get_or_insert(reason);
+        self.close_waker.wake();
     }
 
     /// Records bytes read from the connection. On an idle HTTP/1.1 connection, this starts the
@@ -301,25 +327,47 @@ impl Session {
         }
     }
 
+    /// Returns whether only the idle timeout and the maximum age apply until more bytes are transferred.
+    fn is_idle(&self) -> bool {
+        let has_started = self.is_redis.load(Ordering::Relaxed)
+            || self.read.load(Ordering::Relaxed) >= PREFACE_BYTES;
+        has_started
+            && self.is_evictable()
+            && self.pending_bytes.load(Ordering::Relaxed) == 0
+            && self.head_started_ms.load(Ordering::Relaxed) == NO_HEAD
+    }
+
+    /// Returns the age at which the connection is closed unless it starts another request.
+    fn idle_deadline(&self) -> Duration {
+        if self.is_exempt_from(Exemption::IdleTime) {
+            return Duration::MAX;
+        }
+        let limit = if self.is_overflow() { OVERFLOW_IDLE_MAX } else { IDLE_MAX };
+        Duration::from_millis(self.active_ms.load(Ordering::Relaxed)) + limit
+    }
+
+    /// Returns the age at which the connection is closed in any case.
+    fn age_deadline(&self) -> Duration {
+        if self.is_exempt_from(Exemption::IdleTimeAndAge) {
+            return Duration::MAX;
+        }
+        self.age_max + GRACE.min(self.age_max)
+    }
+
     fn bytes_transferred(&self) -> u64 {
         self.read.load(Ordering::Relaxed) + self.written.load(Ordering::Relaxed)
     }
 
-    /// Returns the reason to close the connection if a timeout has expired or a close was
-    /// requested, or `None` otherwise. `progress` tracks when the connection last met the minimum
+    /// Returns the reason to close the connection if a timeout has expired, or `None`
+    /// otherwise. `progress` tracks when the connection last met the minimum
     /// transfer rate.
     fn check_timeouts(&self, progress: &mut TransferProgress) -> Option<&'static str> {
-        if let Some(reason) = *self.close_reason.lock() {
-            return Some(reason);
-        }
         let age = self.opened.elapsed();
         let has_preface = !self.is_redis.load(Ordering::Relaxed);
         if has_preface && age > PREFACE_MAX && self.read.load(Ordering::Relaxed) < PREFACE_BYTES {
             return Some("timed out waiting for the first request");
         }
-        if age > self.age_max + GRACE.min(self.age_max)
-            && !self.is_exempt_from(Exemption::IdleTimeAndAge)
-        {
+        if age > self.age_deadline() {
             return Some("maximum connection age exceeded");
         }
         if self.is_link.load(Ordering::Relaxed) {
@@ -329,11 +377,7 @@ impl Session {
         if age.saturating_sub(head_started) > HEAD_MAX {
             return Some("timed out waiting for request headers");
         }
-        let active = Duration::from_millis(self.active_ms.load(Ordering::Relaxed));
-        if self.in_flight.load(Ordering::Relaxed) == 0
-            && age.saturating_sub(active) > IDLE_MAX
-            && !self.is_exempt_from(Exemption::IdleTime)
-        {
+        if self.in_flight.load(Ordering::Relaxed) == 0 && age > self.idle_deadline() {
             return Some("idle timeout exceeded");
         }
         let transferred = self.bytes_transferred();
@@ -357,6 +401,8 @@ pub struct GuardedStream<S> {
     stream: Option<S>,
     session: Arc<Session>,
     check_timer: Pin<Box<Sleep>>,
+    /// The number of bytes transferred, if `check_timer` is set to a deadline of an idle connection.
+    idle_at_bytes: Option<u64>,
     /// The deadline of a lingering close, set once the write side has been shut down.
     linger_timer: Option<Pin<Box<Sleep>>>,
     progress: TransferProgress,
@@ -411,6 +457,7 @@ impl<S> GuardedStream<S> {
             stream: Some(stream),
             session,
             check_timer,
+            idle_at_bytes: None,
             linger_timer: None,
             progress,
             detection,
@@ -455,14 +502,33 @@ impl<S> GuardedStream<S> {
     /// Checks the session's timeouts and schedules a wakeup for the next check. Must be called
     /// whenever a read or write returns `Pending`.
     fn poll_timeouts(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        while self.check_timer.as_mut().poll(context).is_ready() {
-            if let Some(reason) = self.session.check_timeouts(&mut self.progress) {
-                tracing::debug!(from = %self.session.describe(), why = reason, "closing connection");
-                return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
-            }
-            self.check_timer.set(clock::sleep_until_tick(self.session.check_interval()));
+        let session = &self.session;
+        let has_resumed =
+            |bytes: &mut u64| *bytes != session.bytes_transferred() || !session.is_idle();
+        if self.idle_at_bytes.take_if(has_resumed).is_some() {
+            self.progress.at = clock::now();
+            self.check_timer.set(clock::sleep_until_tick(CHECK_INTERVAL));
         }
-        Ok(())
+        session.close_waker.register(context.waker());
+        let mut reason = *session.close_reason.lock();
+        while reason.is_none() && self.check_timer.as_mut().poll(context).is_ready() {
+            let was_silent = self.progress.bytes == session.bytes_transferred();
+            reason = session.check_timeouts(&mut self.progress);
+            // Thousands of idle connections must not wake the node every second.
+            self.idle_at_bytes = (was_silent && session.is_idle()).then_some(self.progress.bytes);
+            let due = match self.idle_at_bytes {
+                Some(_) => {
+                    let deadline = session.idle_deadline().min(session.age_deadline());
+                    let left = deadline.saturating_sub(session.opened.elapsed()).min(IDLE_MAX);
+                    clock::next_tick(clock::now() + left, CHECK_INTERVAL)
+                }
+                None => clock::next_tick(clock::now(), session.check_interval()),
+            };
+            self.check_timer.as_mut().reset(due);
+        }
+        let Some(reason) = reason else { return Ok(()) };
+        tracing::debug!(from = %session.describe(), why = reason, "closing connection");
+        Err(io::Error::new(io::ErrorKind::TimedOut, reason))
     }
 
     fn check_timeouts_if_pending<T>(

@@ -181,6 +181,10 @@ pub(super) fn expose_corruption_to_anti_entropy(
     };
     match record::verify(&stored_key, found.clone()) {
         Ok(_) => {} // repaired or overwritten in the meantime
+        // An I/O error may be temporary, and this may be the only copy.
+        Err(BadRecord::Missing)
+            if record::parse_value_pointer(&stored_key, &found)
+                .is_some_and(|pointer| store.segments.is_unreadable(pointer)) => {}
         Err(BadRecord::Missing) => {
             batch.write(Namespace::Records, stored_key, Bytes::from_static(record::LOST_RECORD));
         }

@@ -225,6 +225,7 @@ impl Store {
         let frozen = ended.as_ref().map(|_| Arc::new(memtable));
         let (jobs, waiting) = mpsc::channel(QUEUE_WRITES_MAX);
         let inner = Arc::new(StoreInner {
+            activity: disk.activity().unwrap_or_default(),
             disk,
             reserve,
             shards,

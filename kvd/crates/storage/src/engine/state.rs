@@ -6,6 +6,7 @@ use super::compaction::CompactionProgress;
 use super::hint_arcs::ArcCounts;
 use super::hint_totals::HintTotals;
 use super::job::{Completion, CompletionSender, Job, KeyFilter, QUEUE_KIB_MAX, QueuedJob};
+use crate::activity::DiskActivity;
 use crate::disk::Disk;
 use crate::error::StoreError;
 use crate::memtable::Memtables;
@@ -70,6 +71,7 @@ pub struct StoreMetrics {
 /// The state shared by all handles and threads of a store.
 pub(super) struct StoreInner {
     pub(super) disk: Arc<dyn Disk>,
+    pub(super) activity: Arc<DiskActivity>,
     pub(super) reserve: Arc<Reserve>,
     pub(super) shards: Shards,
     pub(super) segments: Segments,

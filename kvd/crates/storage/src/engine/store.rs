@@ -7,6 +7,7 @@ use super::job::{
     Completion, Job, KeyFilter, MergeKind, PrepareResult, PreparedWrite, QueuedJob, RemovalReason,
 };
 use super::state::{StoreInner, StoreMetrics};
+use crate::activity::{DiskActivity, Operation};
 use crate::disk::DiskSpace;
 use crate::error::StoreError;
 use crate::wal::Namespace;
@@ -18,7 +19,7 @@ use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::{Object, Outline, Rank, WriteIntent};
 use kvd_core::version::vector::{Actor, Dot};
 use kvd_runtime::panics::enter_fail_stop;
-use kvd_runtime::{clock, worker};
+use kvd_runtime::{blocking, clock, simulation, worker};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::{oneshot, watch};
@@ -363,6 +364,18 @@ impl Store {
     /// Returns the capacity and free space of the file system that holds the store.
     pub fn disk_space(&self) -> DiskSpace {
         self.inner.disk.disk_space()
+    }
+
+    /// Returns the latency and the age of the store's disk operations.
+    pub fn disk_activity(&self) -> &DiskActivity {
+        &self.inner.activity
+    }
+
+    /// Syncs the store's directory, so that the disk is measured even without writes.
+    pub async fn probe_disk(&self) {
+        let _probing = self.inner.activity.begin(Operation::Commit, 0);
+        simulation::disk_latency().await;
+        let _ = blocking::run_in_place(|| self.inner.disk.sync_directory()); // only the time matters
     }
 
     /// Returns a watch receiver for the reason why the store stopped. The value is `None` while the

@@ -10,6 +10,7 @@ use super::commit_queue::{CommitQueue, GroupSpace};
 use super::job::{CompletionSender, Job, PreparedWrite, QueuedJob, notify_all};
 use super::state::StoreInner;
 use super::{hint_totals, retire, throttle};
+use crate::activity::Operation;
 use crate::error::StoreError;
 use crate::record::{self, LogLocation, PointerRecord};
 use crate::wal::{CommitGroup, Entry, Log, Namespace};
@@ -114,12 +115,14 @@ impl Writer {
             let gathered =
                 self.gather_group(&store, &mut group, &mut waiting, space, &mut batch).await;
             let linger_helped = matches!(gathered, Ok(true));
+            let committing = store.activity.begin(Operation::Commit, batch.log.bytes());
             // A write is replicated before it is durable, and is durable before it is acknowledged.
             // A simulated crash can fall into either interval.
             simulation::disk_latency().await;
             let outcome = gathered
                 .and_then(|_| store.stop_on_panic(THREAD, || self.commit(&store, &mut batch)));
             simulation::disk_latency().await;
+            drop(committing);
             buffer = batch.log.into_empty();
             if waiting.is_empty() && !linger_helped {
                 self.linger = Duration::ZERO; // every active client was already in this group

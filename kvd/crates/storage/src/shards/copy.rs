@@ -54,7 +54,11 @@ impl ShardCopy {
             let file = disk.open(&copy_file_name(index))?;
             file.set_len(0)?;
             // Track its errors separately, because abandoning the copy is not a database failure.
-            let backend = RedbBackend { file, first_error: Arc::new(OnceLock::new()) };
+            let backend = RedbBackend {
+                file,
+                name: copy_file_name(index),
+                first_error: Arc::new(OnceLock::new()),
+            };
             let mut builder = redb::Builder::new();
             builder.set_cache_size(CACHE_BYTES);
             let database = Shard::new(builder.create_with_backend(backend)?);

@@ -236,7 +236,7 @@ pub(super) fn open_shard(
                 );
             }
         });
-        let backend = RedbBackend { file, first_error: Arc::clone(first_error) };
+        let backend = RedbBackend { file, name: name.into(), first_error: Arc::clone(first_error) };
         let mut database = Shard::new(builder.create_with_backend(backend)?);
         let is_old = !is_new && tables::needs_upgrade(&database.begin_read()?)?;
         let mut transaction = database.begin_write()?;

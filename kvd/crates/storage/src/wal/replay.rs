@@ -116,7 +116,10 @@ impl Segment {
 
     fn load(number: u64, file: &dyn DiskFile) -> io::Result<Self> {
         let mut bytes = vec![0; file.len()? as usize];
-        file.read_at(0, &mut bytes)?;
+        file.read_at(0, &mut bytes).map_err(|error| {
+            let name = segment_file_name(number);
+            io::Error::new(error.kind(), format!("cannot read {name}: {error}"))
+        })?;
         Ok(Self { number, bytes: bytes.into() })
     }
 

@@ -193,6 +193,7 @@ impl Sim {
                 is_forwarded,
                 is_read_eligible: has_vote,
                 refuses_hints,
+                prefers_forwarding: false,
             };
             let order = writer.forward_order(|uid| ranks[node_index(uid)]);
             (writer.choose_coordinator(|uid| self.can_reach(at, node_index(uid))), order)
