@@ -275,7 +275,15 @@ impl<'a> Runner<'a> {
             budget /= 2;
         }
         let (is_retry, context) = (self.retries.is_in_doubt(), self.context.clone());
-        let reply = timeout_at(self.deadline, start(link, &Attempt { budget, is_retry, context }));
+        let (attempt, started) = (Attempt { budget, is_retry, context }, Instant::now());
+        let reply = timeout_at(self.deadline, start(link, &attempt));
+        // Only a unary call has a log.
+        let is_hedged = self.persists
+            && self.log.is_some()
+            && matches!(
+                self.call,
+                Call { policy: RetryPolicy::Read, route: Route::Key { .. }, .. }
+            );
         let interval = (self.call.timeout / 8).clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL_MAX);
         let frozen = async {
             link.wait_until_frozen(interval).await;
@@ -287,14 +295,33 @@ impl<'a> Runner<'a> {
         let reply = tokio::select! {
             biased;
             reply = reply => reply.unwrap_or_else(|_| Err(timed_out())),
+            Some(reply) = self.hedge(link, &attempt, start), if is_hedged => return Ok(reply),
             () = frozen, if self.persists || link.is_routed() => {
                 Err(Status::unavailable(format!("{} stopped responding", link.endpoint())))
             }
         };
         if reply.is_ok() {
             link.record_response();
+            if is_hedged {
+                self.cluster.0.hedges.record(started.elapsed());
+            }
         }
         reply
+    }
+
+    /// Repeats a slow get on another replica than `first`, if the budget allows it.
+    async fn hedge<T>(
+        &self,
+        first: &Link,
+        attempt: &Attempt,
+        start: StartAttempt<'_, T>,
+    ) -> Option<T> {
+        let hedges = &self.cluster.0.hedges;
+        sleep(hedges.delay()).await;
+        let tried = [first.endpoint().to_owned()];
+        let link = Box::pin(self.cluster.select_replica(self.call.route, &tried)).await?;
+        let reply = hedges.try_spend().then(|| start(&link, attempt))?;
+        reply.await.ok().inspect(|_| link.record_response())
     }
 
     /// Records a failed attempt, and returns whether the call may continue.

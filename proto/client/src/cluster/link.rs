@@ -100,6 +100,16 @@ impl Link {
         self.is_failed.load(Relaxed)
     }
 
+    /// Returns whether the node last reported that it is sick.
+    pub(super) fn is_sick(&self) -> bool {
+        self.client.avoid_percent() > 0
+    }
+
+    /// Decides whether one call should prefer another node.
+    pub(super) fn should_avoid(&self) -> bool {
+        self.is_sick() && crate::random::number() % 100 < self.client.avoid_percent().into()
+    }
+
     pub(super) fn age(&self) -> Duration {
         self.opened_at.elapsed()
     }

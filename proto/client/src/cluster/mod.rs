@@ -5,6 +5,7 @@
 
 mod call;
 mod discovery;
+mod hedge;
 mod identity;
 mod link;
 mod pool;
@@ -73,6 +74,7 @@ struct State {
     seed: SeedLink,
     pool: Arc<Pool>,
     discovery: Discovery,
+    hedges: hedge::Hedges,
     writers: identity::Writers,
     sessions: SessionPool,
 }
@@ -86,6 +88,7 @@ impl Cluster {
             seed: SeedLink::default(),
             pool,
             discovery: Discovery::default(),
+            hedges: hedge::Hedges::default(),
             writers: identity::Writers::default(),
             sessions: SessionPool::default(),
         }))
@@ -219,7 +222,7 @@ impl Cluster {
         };
         let open = |address: &str, idle| self.open(&ring, address, idle);
         let mut replicas = placement.batch_replicas(key).into_iter();
-        replicas.find(|node| !self.0.pool.is_down(node, &open)).cloned()
+        replicas.find(|node| !self.0.pool.is_avoided(node, &open)).cloned()
     }
 
     /// Opens the connection to a discovered node in advance. Returns false if the node is known to

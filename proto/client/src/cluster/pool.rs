@@ -23,6 +23,9 @@ const CONNECT_WAIT: Duration = Duration::from_millis(250);
 /// use, because the transport reconnects silently and the address may have been reassigned.
 pub(super) const IDLE_AFTER: Duration = Duration::from_secs(10);
 
+/// The time after which an unused connection to a sick node is verified, which also updates its health.
+const SICK_IDLE_AFTER: Duration = Duration::from_secs(2);
+
 /// The pause before the first reconnection to a failed node. It doubles with each failure.
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(250);
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(10);
@@ -67,14 +70,14 @@ impl Pool {
         Arc::new(Self { slots: Mutex::default(), slots_max, is_slow: AtomicBool::new(false) })
     }
 
-    /// Returns a connection to the first usable node of `nodes`. If the pool is at its connection
+    /// Returns a connection to the first usable node of `nodes`, preferring healthy ones. If the pool is at its connection
     /// limit, returns a connection to another node in their region instead.
     pub(super) async fn select(
         self: &Arc<Self>,
         nodes: &[&Node],
         open: Open<'_>,
     ) -> Option<Arc<Link>> {
-        let mut is_full = false;
+        let (mut is_full, mut sick) = (false, None);
         for node in nodes {
             let mut checkout = self.check_out(node, open);
             if let Checkout::Pending(done, until) = &mut checkout
@@ -87,12 +90,15 @@ impl Pool {
                 }
             }
             match checkout {
+                Checkout::Ready(link) if link.should_avoid() => sick = sick.or(Some(link)),
                 Checkout::Ready(link) => return Some(link),
                 Checkout::Full => is_full = true,
                 Checkout::Pending(..) | Checkout::Unavailable => {}
             }
         }
-        self.select_substitute(nodes.first().filter(|_| is_full)?)
+        let substitute =
+            nodes.first().filter(|_| is_full).and_then(|it| self.select_substitute(it));
+        substitute.or(sick)
     }
 
     /// Connects to `node`, and waits for the result of the attempt.
@@ -103,9 +109,13 @@ impl Pool {
         matches!(self.check_out(node, open), Checkout::Ready(_) | Checkout::Full)
     }
 
-    /// Returns whether `node` is known to be unusable, and starts a reconnection if one is due.
-    pub(super) fn is_down(self: &Arc<Self>, node: &Node, open: Open<'_>) -> bool {
-        matches!(self.check_out(node, open), Checkout::Unavailable)
+    /// Returns whether `node` is known to be unusable or sick, and starts a reconnection if one is due.
+    pub(super) fn is_avoided(self: &Arc<Self>, node: &Node, open: Open<'_>) -> bool {
+        match self.check_out(node, open) {
+            Checkout::Ready(link) => link.should_avoid(),
+            Checkout::Unavailable => true,
+            Checkout::Pending(..) | Checkout::Full => false,
+        }
     }
 
     /// Returns whether the pool has a working connection to `address`.
@@ -127,6 +137,10 @@ impl Pool {
                     }
                     slot.record_failure();
                     return Checkout::Unavailable;
+                }
+                State::Ready(link) if link.is_sick() && link.idle_time() >= SICK_IDLE_AFTER => {
+                    // Counting this as a failure keeps requests from waiting for the verification.
+                    (idle, failures) = (Some(Arc::clone(link)), slot.failures.max(1));
                 }
                 State::Ready(link) if link.idle_time() < IDLE_AFTER => {
                     return Checkout::Ready(Arc::clone(link));
@@ -180,7 +194,8 @@ impl Pool {
         let slots = self.slots.lock();
         let local = slots.values().filter(|slot| slot.region == node.region);
         let links = Vec::from_iter(local.filter_map(|slot| match &slot.state {
-            State::Ready(link) if !link.is_failed() && link.idle_time() < IDLE_AFTER => Some(link),
+            State::Ready(link) if link.is_failed() || link.is_sick() => None,
+            State::Ready(link) if link.idle_time() < IDLE_AFTER => Some(link),
             _ => None,
         }));
         let index = (crate::random::number() as usize).checked_rem(links.len())?;
@@ -238,7 +253,7 @@ mod tests {
             for _ in 0..10 {
                 assert!(pool.select(&[&node], &open).await.is_none());
             }
-            assert!(pool.is_down(&node, &open));
+            assert!(pool.is_avoided(&node, &open));
             assert_eq!(opened.load(Relaxed), expected);
             tokio::time::sleep(RECONNECT_DELAY_MIN).await;
         }

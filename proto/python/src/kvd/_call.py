@@ -5,8 +5,8 @@ import contextlib
 import ssl
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import TypeVar
+from dataclasses import dataclass, field, replace
+from typing import Any, TypeVar
 
 from ._attempts import Attempts
 from ._cluster import Cluster, Route, WrongCluster
@@ -22,6 +22,7 @@ from ._errors import (
     mark_unknown,
     parse_error,
 )
+from ._hedge import Hedge
 from ._node import Node
 from ._process import rng
 from ._runtime import Interrupt, Runtime
@@ -71,6 +72,7 @@ class Request:
     body: bytes = b""
     is_write: bool = False
     is_increment: bool = False
+    is_hedged: bool = False
     wait: float | None = None
     """The duration of a long poll."""
     items: int = 1
@@ -213,7 +215,15 @@ class Call:
         cluster = self._scope.cluster
         if cluster.is_closed:
             raise _fail_locally(Error, "the client is closed", request)
-        response = await self._exchange(node, request)
+        hedge, started = self._prepare_hedge(node, request, parse), time.monotonic()
+        try:
+            response = await self._exchange(node, request, hedge)
+        except Error:
+            if hedge is None or hedge.result is None:
+                raise
+            cluster.suspect(node)
+            return hedge.result
+        node.record_health(response)
         self.attempts.is_in_doubt |= "kvd-retry" in response.headers
         try:
             result = parse(response)
@@ -225,6 +235,8 @@ class Call:
         if result is not None:
             self._is_misconfigured = False
             node.mark_up()
+            if request.is_hedged:
+                cluster.hedges.record(time.monotonic() - started)
             return result
         error = parse_error(response.error_document(), response.status, is_write=request.is_write)
         self._is_misconfigured &= isinstance(error, Unsupported)
@@ -234,7 +246,24 @@ class Call:
             node.mark_up()
         raise error
 
-    async def _exchange(self, node: Node, request: Request) -> Response:
+    def _prepare_hedge(
+        self, first: Node, request: Request, parse: Callable[[Response], T | None]
+    ) -> Hedge[T] | None:
+        scope, cluster = self._scope, self._scope.cluster
+        if not request.is_hedged or scope.interrupt or not cluster.hedges.is_available:
+            return None
+
+        async def attempt() -> T | None:
+            others = (it for it in cluster.choose_nodes(self._route) if it is not first)
+            node = next((it for it in others if it.is_up and it.region == first.region), None)
+            if node is None:
+                return None
+            call = Call(scope, self._route.key)
+            return await call._attempt(node, replace(request, is_hedged=False), parse)
+
+        return Hedge(scope.runtime, cluster.hedges, attempt)
+
+    async def _exchange(self, node: Node, request: Request, hedge: Hedge[Any] | None) -> Response:
         cluster, interrupt = self._scope.cluster, self._scope.interrupt
         with contextlib.ExitStack() as stack:
             slots = node.slots
@@ -252,6 +281,8 @@ class Call:
                 stack.callback(node.return_connection, connection)
                 if interrupt is not None:
                     stack.enter_context(interrupt.covering(connection.stream))
+                if hedge is not None:
+                    stack.enter_context(hedge.interrupt.covering(connection.stream))
             except NETWORK_ERRORS as cause:
                 is_rejected = _is_tls_rejection(cause)
                 self._is_misconfigured &= is_rejected or isinstance(cause, WrongCluster)
@@ -274,10 +305,13 @@ class Call:
                     request.body,
                     stall_timeout=timeout + (request.wait or 0),
                     deadline=self.backoff.deadline,
+                    hedge=hedge,
                 )
             except NETWORK_ERRORS as cause:
                 self._is_misconfigured = False
-                if is_reused and not isinstance(cause, TimeoutError):
+                if hedge is not None and hedge.result is not None:
+                    pass  # the hedge has interrupted this attempt
+                elif is_reused and not isinstance(cause, TimeoutError):
                     node.drop_idle_connections()  # the node may only have closed idle connections
                 elif not self._is_interrupted():
                     cluster.mark_down(node, cause)

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 
 from ._connection import NETWORK_ERRORS, Connection, Response
 from ._encoding import MALFORMED
+from ._hedge import HedgeBudget
 from ._node import Node
 from ._process import ProcessLocal, is_uwsgi_master, rng
 from ._ring import Ring
@@ -64,6 +65,7 @@ class Cluster:
         self.clock: ClockSample | None = None
         self.configured_region = region
         self.is_closed = False
+        self.hedges = HedgeBudget()
         self._region = region
         self._credentials = credentials
         self._is_direct = is_direct
@@ -92,10 +94,11 @@ class Cluster:
         if ring is not None and route.keyspace not in ring:
             self._is_refresh_urgent = True
         self._start_due_probes(replicas)
-        yield from (node for node in _rotate(replicas, spread) if node.is_up)
+        up = [node for node in _rotate(replicas, spread) if node.is_up]
+        yield from sorted(up, key=Node.should_avoid)
 
         local = [it for it in self._seeds if it.is_up and it.region in (None, region)]
-        yield from _rotate(local, spread)
+        yield from sorted(_rotate(local, spread), key=Node.should_avoid)
         others = [it for it in _rotate(list(members.values()), spread) if not it.is_seed]
         spare = [it for it in others if it.is_up and it.region == region and it not in replicas]
         yield from spare[:_SPARE_NODES]
@@ -193,7 +196,8 @@ class Cluster:
         if self._refreshed_at is None:
             return  # the first request tries the seeds in order
         now = time.monotonic()
-        due = [it for it in (*replicas, *self._seeds) if not it.is_up and it.probe_at <= now]
+        unfit = [it for it in (*replicas, *self._seeds) if not it.is_up or it.avoid_percent]
+        due = [node for node in unfit if node.probe_at <= now]
         interval = _EARLY_REFRESH_INTERVAL_S if self._is_refresh_urgent else REFRESH_INTERVAL_S
         if now - self._refreshed_at >= interval:
             self._refreshed_at, self._is_refresh_urgent = now, False
@@ -259,6 +263,7 @@ class Cluster:
         headers = {"If-None-Match": known.etag} if known and known.etag else {}
         sent_at = time.monotonic()
         response = await _get(connection, "/v1/ring", headers, deadline)
+        node.record_health(response)
         node.clock = parse_clock(response.headers, time.monotonic() - sent_at) or node.clock
         self.clock = node.clock or self.clock
         cluster_id, region = (response.headers.get(it) for it in ("kvd-cluster-id", "kvd-region"))

@@ -13,8 +13,10 @@ import sys
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from ._encoding import MALFORMED, Json
+from ._hedge import Hedge
 from ._runtime import Runtime, Stream
 from ._security import Address, Credentials
 
@@ -79,12 +81,20 @@ class Connection:
         *,
         stall_timeout: float,
         deadline: float,
+        hedge: Hedge[Any] | None = None,
     ) -> Response:
         """Sends a request. Fails at `deadline`, or after `stall_timeout` without progress."""
         self.is_reusable = False
         self._stall_timeout, self._deadline = stall_timeout, deadline
         try:
             await self._send(method, target, headers, body)
+            if hedge is not None:
+                try:
+                    self._buffer += await self.stream.receive(
+                        min(hedge.delay, self._next_timeout())
+                    )
+                except TimeoutError:
+                    hedge.start()
             return await self._receive()
         except BaseException:
             # After a normal close, the kernel keeps retransmitting the request. An abandoned write

@@ -3,7 +3,7 @@
 import threading
 import time
 
-from ._connection import Connection
+from ._connection import Connection, Response
 from ._process import ProcessLocal, rng
 from ._runtime import Runtime, Semaphore
 from ._security import Address
@@ -12,6 +12,7 @@ from ._window import ClockSample
 IDLE_MAX_S = 30.0
 """Proxies and NAT gateways drop idle connections, often without notice."""
 
+_SICK_PROBE_DELAY_S = 2.0
 _PROBE_DELAY_MIN_S = 0.1
 _PROBE_DELAY_MAX_S = 5.0
 _UNREACHED_PROBE_DELAY_MAX_S = 60.0
@@ -37,6 +38,7 @@ class Node:
         self.clock: ClockSample | None = None
         self.probe_at = 0.0
         self.was_ever_up = False
+        self.avoid_percent = 0
         self._failures = 0
         self._connections_max = connections_max
         self._is_closed = False
@@ -50,6 +52,17 @@ class Node:
     def has_failed(self) -> bool:
         """Whether the node is down because it failed, and not because it is untested."""
         return self._failures > 0
+
+    def record_health(self, response: Response) -> None:
+        """Records the share of requests that a sick node asks clients to send to other nodes."""
+        percent = response.headers.get("kvd-avoid-percent", "0")
+        self.avoid_percent = int(percent) if percent.isdecimal() and len(percent) <= 3 else 0
+        if self.avoid_percent and self.is_up:
+            self.probe_at = time.monotonic() + _SICK_PROBE_DELAY_S
+
+    def should_avoid(self) -> bool:
+        """Decides whether one request should prefer another node."""
+        return self.avoid_percent > 0 and rng.randrange(100) < self.avoid_percent
 
     def mark_up(self) -> None:
         self.is_up = self.was_ever_up = True

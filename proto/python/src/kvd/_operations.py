@@ -43,7 +43,8 @@ async def read(scope: Scope, key: bytes, r: int | None = None) -> Entry:
             return None
         return Entry(key, siblings, headers["kvd-context"])
 
-    return await Call(scope, key).send(Request("GET", scope.path(key), {"r": r}), parse)
+    request = Request("GET", scope.path(key), {"r": r}, is_hedged=True)
+    return await Call(scope, key).send(request, parse)
 
 
 async def write(

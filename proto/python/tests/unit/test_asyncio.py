@@ -9,6 +9,7 @@ from unittest import mock
 import kvd
 import test_connections
 import test_retries
+import test_sick_nodes
 import test_watch_and_lock
 import test_windows
 from asyncio_adapter import AdaptedClient
@@ -21,6 +22,7 @@ class SharedTest(
     test_connections.ExchangeTest,
     test_retries.SingleWriteTest,
     test_retries.BatchTest,
+    test_sick_nodes.SickNodeTest,
     test_watch_and_lock.WatchTest,
     test_watch_and_lock.LockTest,
     test_windows.WindowTest,

@@ -16,11 +16,14 @@ use tokio::net::TcpStream;
 
 /// Returns the number of client requests that each node has received for a keyspace.
 fn count_requests(cluster: &Cluster, keyspace: &str) -> Vec<u64> {
-    let label = format!("keyspace=\"{keyspace}\"");
+    count_labelled_requests(cluster, &format!("keyspace=\"{keyspace}\""))
+}
+
+fn count_labelled_requests(cluster: &Cluster, label: &str) -> Vec<u64> {
     let count = |node: &tests::process::Node| {
         let text = to_string_lossy(&send_request(&node.address, "GET", "/metrics", &[], b"").body);
         let lines =
-            text.lines().filter(|it| it.starts_with("kvd_requests_total") && it.contains(&label));
+            text.lines().filter(|it| it.starts_with("kvd_requests_total") && it.contains(label));
         lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
     };
     cluster.nodes.iter().map(count).collect()
@@ -55,11 +58,12 @@ fn requests_are_sent_to_a_replica_in_the_region_of_the_seed() {
     for node in client.cluster().ring().unwrap().placement("remote").unwrap().nodes() {
         assert!(cluster.block_on(client.cluster().warm_up(node)));
     }
+    let mut hedges = 0;
     for (name, region) in [("both", "us"), ("groups", "us"), ("locks", "us"), ("remote", "eu")] {
         let (keyspace, mut expected) = (client.keyspace(name), vec![0; cluster.nodes.len()]);
         for key in (0..40).map(|number| format!("{}/{number}", number % 20)) {
             let replicas = locate(&cluster, &admin, name, &key, region);
-            expected[replicas[0]] += 2;
+            expected[replicas[0]] += 1;
             cluster.block_on(keyspace.put(&key, "v")).unwrap();
             assert_eq!(cluster.block_on(keyspace.get(&key)).unwrap().values(), ["v"]);
             let node = cluster
@@ -67,7 +71,12 @@ fn requests_are_sent_to_a_replica_in_the_region_of_the_seed() {
             let address = node.unwrap().address;
             assert!(replicas.iter().any(|it| cluster.nodes[*it].address == *address));
         }
-        assert_eq!(count_requests(&cluster, name), expected, "{name}");
+        let [puts, gets] = ["put", "get"].map(|kind| {
+            count_labelled_requests(&cluster, &format!("keyspace=\"{name}\",kind=\"{kind}\""))
+        });
+        assert_eq!(puts, expected, "{name}");
+        hedges += gets.iter().zip(&puts).map(|(gets, puts)| gets.abs_diff(*puts)).sum::<u64>();
+        assert!(hedges <= 8, "more than 5% of the gets were hedged in {name}: {gets:?}");
     }
 
     let in_region = |region| Client::builder([&cluster.nodes[7].address]).region(region).connect();
