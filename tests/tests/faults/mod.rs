@@ -8,5 +8,7 @@ mod full_disk;
 mod histories;
 mod injection;
 mod network;
+mod resources;
 mod retries;
 mod scenarios;
+mod sick_nodes;

@@ -35,6 +35,7 @@ struct Faults {
     free_bytes: Option<u64>,
     /// The number of syncs that succeed before all further ones fail.
     syncs_left: Option<u32>,
+    are_values_unreadable: bool,
 }
 
 /// Directory operations are durable immediately. The storage crate's crash tests cover their loss.
@@ -84,6 +85,11 @@ impl SimulatedDisk {
         self.faults.lock().free_bytes = Some(0);
     }
 
+    /// Makes the reads of single values from the log fail. Reads of whole segments still succeed.
+    pub(super) fn set_values_unreadable(&self, are_unreadable: bool) {
+        self.faults.lock().are_values_unreadable = are_unreadable;
+    }
+
     pub(super) fn fail_after_syncs(&self, syncs: u32) {
         self.faults.lock().syncs_left = Some(syncs);
     }
@@ -97,7 +103,11 @@ impl Disk for SimulatedDisk {
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let mut files = self.files.lock();
         let file = Arc::clone(files.entry(name.into()).or_default());
-        Ok(Box::new(SimulatedFile { file, faults: Arc::clone(&self.faults) }))
+        Ok(Box::new(SimulatedFile {
+            file,
+            is_log: name.starts_with("log-"),
+            faults: Arc::clone(&self.faults),
+        }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -133,6 +143,7 @@ impl Disk for SimulatedDisk {
 #[derive(Debug)]
 struct SimulatedFile {
     file: Arc<Mutex<File>>,
+    is_log: bool,
     faults: Arc<Mutex<Faults>>,
 }
 
@@ -155,6 +166,9 @@ impl DiskFile for SimulatedFile {
     }
 
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        if self.is_log && offset > 0 && self.faults.lock().are_values_unreadable {
+            return Err(rustix::io::Errno::IO.into());
+        }
         let contents = &self.file.lock().current;
         if offset + out.len() as u64 > contents.len {
             return Err(io::ErrorKind::UnexpectedEof.into());

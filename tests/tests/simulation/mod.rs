@@ -36,6 +36,7 @@ mod rereplication;
 mod scale;
 mod scans;
 mod shutdown;
+mod sickness;
 mod sparse;
 mod swarm;
 mod trace;

@@ -64,7 +64,12 @@ fn node_address_can_be_changed() {
     let client = cluster.client(0);
     put_all(&cluster, &client, "default", 40, "w");
     let set = ["nodes", "set", "n3", "--address", &address, "--yes", "--timeout", "60s"];
-    assert_exit_code(&run(cluster.kvctl_via(0, &set)), 0);
+    let mut output = run(cluster.kvctl_via(0, &set));
+    // n3 also registers its new address automatically, which can make the plan stale.
+    if output.status.code() == Some(4) {
+        output = run(cluster.kvctl_via(0, &set));
+    }
+    assert_exit_code(&output, 0);
     let settled = wait_until_settled(&cluster, "n3 at its new address", |layout| {
         layout.members.iter().any(|it| it.name == "n3" && it.address == address)
     });

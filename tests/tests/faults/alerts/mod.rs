@@ -11,7 +11,7 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::process::Signal;
 use std::fs;
 use std::time::Duration;
-use tests::faults::{Mount, Shim};
+use tests::faults::{Delays, Mount, Shim};
 use tests::http::send_request;
 use tests::pki::{Ca, CertSpec};
 use tests::process::{Cluster, Node, reserve_address, run_ok};
@@ -81,6 +81,18 @@ fn wrong_clock_raises_an_alert_until_it_is_corrected() {
     shim.set_clock_offset(-3600);
     prometheus.expect(&[("KvdClockSkew", &cluster.nodes[0].address)]);
     shim.set_clock_offset(0);
+    prometheus.wait_until_quiet();
+}
+
+#[test(needs(PROMETHEUS, PRELOAD))]
+fn slow_disk_raises_an_alert_until_it_recovers() {
+    let dir = tempfile::tempdir().unwrap();
+    let shim = Shim::build(dir.path());
+    let cluster = Cluster::start_with(1, |node| node.env.extend(shim.adjustable_delays_env()));
+    let prometheus = Prometheus::watch(&cluster);
+    shim.set_delays(Delays { sync_ms: 2000, ..Delays::default() });
+    prometheus.expect(&[("KvdNodeSick", "slow_disk")]);
+    shim.set_delays(Delays::default());
     prometheus.wait_until_quiet();
 }
 

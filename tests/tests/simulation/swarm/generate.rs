@@ -218,7 +218,7 @@ impl Generator {
     }
 
     fn add_faults(&mut self) {
-        let enabled = Vec::from_iter((0..1 + self.rng.below(4)).map(|_| self.rng.below(18)));
+        let enabled = Vec::from_iter((0..1 + self.rng.below(4)).map(|_| self.rng.below(20)));
         let changes = Vec::from_iter(self.plan.changes());
         for number in 0..3 + self.rng.below(12) {
             let rng = &mut self.rng;
@@ -236,6 +236,7 @@ impl Generator {
                 14 => FaultKind::SlowNetwork { delay_ms: rng.pick(&[150, 400, 1500]) },
                 15 => FaultKind::SlowDisk { latency_ms: rng.pick(&[50, 500, 2000]) },
                 16 => FaultKind::FullDisk,
+                17 | 18 => FaultKind::HungDisk,
                 _ => FaultKind::DiskError { after_syncs: rng.below(10) as u32 },
             };
             // Each change is interrupted by one fault, often on the node that it changes.
@@ -261,7 +262,9 @@ impl Generator {
             let offset_ms = self.rng.pick(&[-DAY_MS, -20_000, -2000, 2000, 20_000, DAY_MS, DAY_MS]);
             let kind = match self.hazard {
                 Hazard::None => return,
-                Hazard::DataLoss => self.rng.pick(&[FaultKind::Wipe, FaultKind::RollBack]),
+                Hazard::DataLoss => {
+                    self.rng.pick(&[FaultKind::Wipe, FaultKind::RollBack, FaultKind::ReadErrors])
+                }
                 Hazard::WrongClock => FaultKind::ClockStep { offset_ms },
             };
             let at_ms = self.choose_time();
@@ -277,6 +280,7 @@ impl Generator {
             FaultKind::Isolate,
             FaultKind::Isolate,
             FaultKind::Pause,
+            FaultKind::HungDisk,
         ]);
         let (at_ms, duration_ms) =
             (500 + self.rng.below(8000) as u64, 30_000 + self.rng.below(20_000) as u64);

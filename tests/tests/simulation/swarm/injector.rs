@@ -141,7 +141,11 @@ impl<'a> Injector<'a> {
             Ok(()) => {}
             Err(error) => {
                 let cause = simulation.node(index).store.subscribe_to_stop().borrow().clone();
-                if !cause.is_some_and(|cause| cause.contains(INJECTED_ERROR)) {
+                let is_injected =
+                    |cause: String| cause.contains(INJECTED_ERROR) || cause.contains("unreadable");
+                let has_hung =
+                    self.stopping.contains(&index) && error.contains("stopped responding");
+                if !cause.is_some_and(is_injected) && !has_hung {
                     report::fail("node liveness", format!("{} exited: {error}", name_of(index)));
                 }
             }
@@ -176,6 +180,9 @@ impl<'a> Injector<'a> {
         }
         let Some(daemon) = simulation.machines[index].running() else { return };
         daemon.process.set_disk_latency(Duration::from_millis(disk_latency_ms));
+        daemon.process.set_disk_hung(faults.contains(&FaultKind::HungDisk));
+        let disk = &simulation.machines[index].storage.disk;
+        disk.set_values_unreadable(faults.contains(&FaultKind::ReadErrors));
         if faults.contains(&FaultKind::Pause) {
             daemon.process.pause();
         } else {

@@ -105,6 +105,9 @@ pub(super) enum FaultKind {
     SlowDisk {
         latency_ms: u64,
     },
+    HungDisk,
+    /// Makes the values in the log unreadable.
+    ReadErrors,
     FullDisk,
     /// Fails a sync, which stops the node and tears its last writes.
     DiskError {
@@ -172,10 +175,11 @@ impl Plan {
 
     /// Returns whether a write that only one node has stored can be lost.
     pub(super) fn may_lose_a_copy(&self) -> bool {
-        self.faults().any(|(_, it)| matches!(it.kind, FaultKind::Wipe | FaultKind::RollBack))
-            || self
-                .changes()
-                .any(|(_, it)| matches!(it, Change::ReplaceDead { .. } | Change::Cancel))
+        self.faults().any(|(_, it)| {
+            matches!(it.kind, FaultKind::Wipe | FaultKind::RollBack | FaultKind::ReadErrors)
+        }) || self
+            .changes()
+            .any(|(_, it)| matches!(it, Change::ReplaceDead { .. } | Change::Cancel))
     }
 
     pub(super) fn changes(&self) -> impl Iterator<Item = (u64, Change)> {

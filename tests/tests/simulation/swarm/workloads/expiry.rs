@@ -232,7 +232,11 @@ fn lateness_max_ms(session: &Session<'_>, lease: &Lease) -> u64 {
         || state.nodes.iter().any(|it| it.has_lost_data);
     // A stalled node cannot save its clock before a crash, and any fault can delay a copy in transit.
     let delays = plan.faults().filter(|(_, fault)| {
-        has_moved || matches!(fault.kind, FaultKind::Pause | FaultKind::SlowDisk { .. })
+        has_moved
+            || matches!(
+                fault.kind,
+                FaultKind::Pause | FaultKind::SlowDisk { .. } | FaultKind::HungDisk
+            )
     });
     losses.extend(delays.map(|(at_ms, fault)| at_ms..at_ms + fault.duration_ms));
     losses.sort_by_key(|it| it.start);

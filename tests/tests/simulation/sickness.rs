@@ -1,0 +1,113 @@
+//! Tests the diagnosis of sick nodes and links.
+
+use super::network::CLIENT;
+use super::{Simulation, ip_of};
+use kvd::simulation::Process;
+use proto::v1::{ClusterSettings, NodeState, Sickness};
+use std::time::Duration;
+use tests::rng::choose_test_seed;
+use tests::{eventually, time};
+
+fn process_of(simulation: &Simulation, index: usize) -> Process {
+    simulation.machines[index].running().unwrap().process.clone()
+}
+
+fn list_sicknesses(simulation: &Simulation, via: usize) -> Vec<Sickness> {
+    simulation.view(via).nodes.iter().map(|node| node.sickness()).collect()
+}
+
+/// Repeats `period` for 20 seconds, and asserts that n3, and nothing else, is blamed from then on.
+fn assert_blames_only_n3(simulation: &Simulation, sickness: Sickness, period: impl Fn()) {
+    let started = time::now();
+    while time::now() - started < Duration::from_secs(40) {
+        period();
+        if time::now() - started > Duration::from_secs(20) {
+            let mut found = list_sicknesses(simulation, 0);
+            assert_eq!(found.remove(2), sickness);
+            assert_eq!(found, [Sickness::Unspecified; 4]);
+            assert!(!simulation.view(0).verdict.unwrap().headline.contains("link"));
+        }
+    }
+}
+
+#[test]
+fn stalling_process_and_flapping_network_are_told_apart() {
+    let simulation = Simulation::start(5, choose_test_seed(), &[]);
+    let sleep = |ms| time::sleep(Duration::from_millis(ms));
+    assert_blames_only_n3(&simulation, Sickness::Process, || {
+        process_of(&simulation, 2).pause();
+        sleep(500);
+        process_of(&simulation, 2).resume();
+        sleep(500);
+    });
+    eventually("n3 to recover", || {
+        (list_sicknesses(&simulation, 0) == [Sickness::Unspecified; 5]).then_some(())
+    });
+    assert_blames_only_n3(&simulation, Sickness::Network, || {
+        simulation.isolate(&[2]);
+        sleep(1500);
+        simulation.network.heal();
+        sleep(3500);
+    });
+}
+
+#[test(long)]
+fn hung_disk_is_marked_out_unless_most_disks_stall() {
+    let simulation = Simulation::start(5, choose_test_seed(), &[]);
+    simulation.configure(ClusterSettings { out_after_ms: Some(10_000), ..Default::default() });
+    let keys = simulation.fill("default");
+    (1..4).for_each(|index| process_of(&simulation, index).set_disk_hung(true));
+    time::sleep(Duration::from_secs(60));
+    assert_eq!(list_sicknesses(&simulation, 0)[1..4], [Sickness::StalledDisk; 3]);
+    assert!(simulation.view(0).nodes.iter().all(|node| node.state() == NodeState::Up));
+    let impact = || simulation.view(0).verdict.unwrap().impact;
+    assert!(impact().starts_with("reads ok, writes ok; fallbacks are in use"), "{}", impact());
+    keys.iter().for_each(|key| simulation.put(0, "default", key, None).unwrap());
+    process_of(&simulation, 4).set_disk_hung(true);
+    eventually("failing writes", || impact().starts_with("reads ok, writes FAIL").then_some(()));
+
+    for index in [1, 3, 4] {
+        process_of(&simulation, index).set_disk_hung(false);
+    }
+    let is_out = || simulation.view(0).nodes.swap_remove(2).outage.is_some_and(|it| it.out);
+    eventually("n3 to be marked out", || is_out().then_some(()));
+    eventually("n3 to be replaced", || simulation.view(0).ops.is_empty().then_some(()));
+    process_of(&simulation, 2).set_disk_hung(false);
+    eventually("n3 to be marked in", || (!is_out()).then_some(()));
+    simulation.wait_until_settled();
+    simulation.wait_for_copies("default", &keys);
+}
+
+#[test(long)]
+fn sparse_cluster_knows_a_hung_disk_everywhere_and_distance_is_no_sickness() {
+    let (regions, round_trip) = (Simulation::SPARSE_REGIONS, Duration::from_millis(300));
+    let simulation = Simulation::start_in_regions(&regions, round_trip, choose_test_seed(), &[]);
+    simulation.make_sparse();
+    for is_hung in [true, false] {
+        process_of(&simulation, 0).set_disk_hung(is_hung);
+        let mut expected = [Sickness::Unspecified; 11];
+        expected[0] = if is_hung { Sickness::HungDisk } else { Sickness::Unspecified };
+        for via in 1..regions.len() {
+            eventually("the diagnosis to spread", || {
+                let is_down = simulation.view(via).nodes[0].state() == NodeState::Down;
+                (list_sicknesses(&simulation, via) == expected && is_down == is_hung).then_some(())
+            });
+        }
+    }
+}
+
+#[test]
+fn library_hedges_slow_gets_within_its_budget() {
+    let simulation = Simulation::start(3, choose_test_seed(), &[]);
+    let client = simulation.block_on(kvd_client::Client::connect(simulation.addresses())).unwrap();
+    let (keyspace, delay) = (client.keyspace("default"), Duration::from_millis(500));
+    let is_fast = |_: &u32| {
+        let started = time::now();
+        simulation.block_on(keyspace.get("k")).unwrap();
+        time::now() - started < delay
+    };
+    assert_eq!((0..200).filter(is_fast).count(), 200);
+    simulation.network.delay(CLIENT, ip_of(simulation.preference_list("default", "k")[0]), delay);
+    let hedged = (0..20).filter(is_fast).count();
+    assert!((8..=11).contains(&hedged), "{hedged} gets were hedged");
+}
