@@ -1,10 +1,11 @@
-//! Produces the tables and the chart in docs/reference/performance.md. Every section runs three
-//! nodes with N=3, R=2 and W=2.
+//! Produces the tables and the chart in docs/reference/performance.md. All keyspaces have N=3, R=2
+//! and W=2.
 //!
 //! `cargo build --release --workspace && cargo bench --workspace --bench performance [-- SECTION...]`
 //!
 //! Without arguments, all [`SECTIONS`] run. `redis` needs `redis-benchmark`, and `hot-key` needs
-//! `redis-server`. The comparisons include etcd and Redis Cluster if they are installed.
+//! `redis-server`. The comparisons include etcd and Redis Cluster if they are installed. `sick-node`
+//! needs root, `nft` and Python.
 //!
 //! Workloads that are compared with each other alternate in short rounds, because the speed of a
 //! shared machine varies within seconds. CPU times are totals for all servers.
@@ -13,6 +14,7 @@
 //! |---|---|---|
 //! | `KVD_BENCH_SECONDS` | Number of one-second rounds per row in the first four sections | 5 |
 //! | `KVD_BENCH_BESIDE` | Other kvd binaries for `comparison` and `keyspaces`, separated by colons | None |
+//! | `KVD_BENCH_FAULT` | Limits `sick-node` to the faults whose name contains this text | All |
 //! | `KVD_BENCH_ROWS` | Number of rows in `bulk` | 50000 |
 //! | `KVD_BENCH_KEYS` | Approximate number of keys in `data-size` | 250000 |
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
@@ -22,24 +24,27 @@ mod chart;
 mod comparison;
 mod connection;
 mod data_size;
-mod frozen_node;
 mod hot_key;
 mod load;
+mod many_clients;
 mod measure;
+mod open_loop;
 mod redis;
 mod servers;
+mod sick_node;
 
 use std::process::ExitCode;
 use std::time::Instant;
 use tests::host::describe_machine;
 
-const SECTIONS: [(&str, fn()); 7] = [
+const SECTIONS: [(&str, fn()); 8] = [
     ("comparison", comparison::compare_stores),
     ("keyspaces", comparison::compare_keyspace_kinds),
     ("redis", redis::run),
     ("hot-key", hot_key::run),
     ("bulk", bulk::run),
-    ("frozen-node", frozen_node::run),
+    ("sick-node", sick_node::run),
+    ("many-clients", many_clients::run),
     ("data-size", data_size::run),
 ];
 
