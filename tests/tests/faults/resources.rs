@@ -56,36 +56,46 @@ fn nodes_reconnect_while_dns_is_slow_or_failing() {
     wait_for_status(&cluster, 0, "n1 cannot resolve localhost:");
 }
 
+/// Restarts n2, and fails its reads of the log segment that contains `value`. Also returns the name of
+/// the segment.
+fn make_unreadable(cluster: &mut Cluster, value: &str) -> (SyscallFault, String) {
+    assert!(cluster.nodes[1].stop().success());
+    cluster.nodes[1].start();
+    (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
+    let segment = find_file(&cluster.nodes[1], "log-", value).unwrap();
+    let pid = cluster.nodes[1].pid();
+    let fault = SyscallFault::fail_calls(pid, "pread64,preadv2", "EIO", Some(&segment));
+    (fault, segment.file_name().unwrap().to_str().unwrap().into())
+}
+
 #[test(needs(STRACE))]
 fn unreadable_value_is_repaired_from_other_replicas() {
     let mut cluster = Cluster::start(3);
     let value = "v".repeat(4000);
     run_ok(cluster.kvctl(&["put", "k", &value, "--w", "3"]));
-    run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
-    run_ok(cluster.kvctl(&["check", "--require", "healthy,no-ops", "--wait"]));
-    let write_registers = |cluster: &Cluster| {
-        for key in ["a", "b", "c", "d"] {
-            let put = ["put", key, &value, "--keyspace", "locks", "--blind", "--w", "3"];
-            run_ok(cluster.kvctl_via(0, &put));
-        }
-    };
-    write_registers(&cluster);
-    assert!(cluster.nodes[1].stop().success());
-    cluster.nodes[1].start();
-    (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
-    let segment = find_file(&cluster.nodes[1], "log-", &value).unwrap();
-    let pid = cluster.nodes[1].pid();
-    let _failing = SyscallFault::fail_calls(pid, "pread64,preadv2", "EIO", Some(&segment));
+    let (_fault, segment) = make_unreadable(&mut cluster, &value);
     let get = || run_ok(cluster.kvctl_via(1, &["get", "k"]));
     eventually("the value to be repaired", || {
         assert_eq!(get().trim_ascii(), value.as_bytes());
         cluster.nodes[1].log().contains("repaired corrupt record").then_some(())
     });
-    let name = segment.file_name().unwrap().to_str().unwrap();
-    assert!(cluster.nodes[1].log().contains(&format!("cannot read {name} at offset")));
+    assert!(cluster.nodes[1].log().contains(&format!("cannot read {segment} at offset")));
     assert_eq!(get().trim_ascii(), value.as_bytes());
-    // These writes need n2's vote, and no get has repaired its copies.
-    write_registers(&cluster);
+}
+
+#[test(long, needs(STRACE))]
+fn unreadable_register_is_repaired_by_a_write_that_needs_its_vote() {
+    let mut cluster = Cluster::start(3);
+    run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    run_ok(cluster.kvctl(&["check", "--require", "healthy,no-ops", "--wait"]));
+    let value = "v".repeat(4000);
+    let put = ["put", "k", &value, "--keyspace", "locks", "--blind", "--w", "3"];
+    run_ok(cluster.kvctl(&put));
+    let _fault = make_unreadable(&mut cluster, &value);
+    run_ok(cluster.kvctl(&put));
+    eventually("the register to be repaired", || {
+        cluster.nodes[1].log().contains("repaired corrupt record").then_some(())
+    });
 }
 
 #[test]
