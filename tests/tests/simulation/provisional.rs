@@ -144,6 +144,16 @@ fn only_a_change_to_the_same_setting_conflicts() {
 }
 
 #[test]
+fn later_change_with_the_same_effect_is_no_conflict() {
+    let simulation = start_split();
+    let change = make_weight_change("n1", 2);
+    let op = force(&simulation, change.change.clone().unwrap());
+    simulation.apply(vec![change], &[]).unwrap();
+    simulation.network.heal();
+    simulation.wait_for_op(0, &op, OpState::Done);
+}
+
+#[test]
 fn change_can_be_cancelled_on_its_own_side() {
     let simulation = start_split();
     let op = force(&simulation, make_sloppy());

@@ -74,8 +74,10 @@ fn find_cancellation_reason(cluster: &Cluster, change: &ProvisionalChange) -> Op
         Some(format!("another keyspace named {} was created first", it.name))
     } else if staleness::decode_request(change).keyspaces.iter().any(is_gone) {
         Some("its keyspace has been truncated or deleted".into())
+    } else if staleness::destroys_data(change) {
+        staleness::find_conflict(history, change, None)
     } else {
-        staleness::find_conflict(history, change)
+        None
     }
 }
 
@@ -92,8 +94,11 @@ async fn resolve(
     let reason = if let Some(reason) = find_cancellation_reason(&cluster, change) {
         reason
     } else {
-        match replan(planner, cluster, change, request).await {
-            Ok(draft) => {
+        let replanned = replan(planner, Arc::clone(&cluster), change, request).await;
+        let intent = replanned.as_ref().ok().map(|draft| &draft.intent);
+        match (staleness::find_conflict(&cluster.decided, change, intent), replanned) {
+            (Some(conflict), _) => conflict,
+            (None, Ok(draft)) => {
                 // The previous values may differ from those that the operator saw.
                 let is_current = change.created.is_empty() && !draft.intent.lines.is_empty();
                 let (lines, undo) = (draft.intent.lines.clone(), draft.intent.undo.clone());
@@ -105,14 +110,14 @@ async fn resolve(
                 );
                 return Ok(());
             }
-            Err(failure)
+            (None, Err(failure))
                 if may_be_transient
                     && invalid_since.get_or_insert((change.id, clock::now())).1.elapsed()
                         < RETRY_FOR =>
             {
                 return Err(failure);
             }
-            Err(failure) => format!("{}: {}", failure.what, failure.why),
+            (None, Err(failure)) => format!("{}: {}", failure.what, failure.why),
         }
     };
     let reason = reason.chars().take(REASON_CHARS_MAX).collect();

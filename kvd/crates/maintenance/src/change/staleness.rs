@@ -1,10 +1,12 @@
 //! Keeps a provisional change from overriding what happened after it was made. Its node may have
 //! been down for days.
 //!
-//! A change is cancelled if a later decision changed the same setting. A change that destroys data
-//! is applied only while its requester is still waiting for it, and does not delay other changes.
+//! A change is cancelled if a later decision gave the same setting another value. A change that
+//! destroys data is applied only while its requester is still waiting for it, and does not delay
+//! other changes.
 
 use super::effects::FORCE_DATA_LOSS;
+use super::resolved::ResolvedChanges;
 use kvd_cluster::node::Node;
 use kvd_core::id::LayoutId;
 use kvd_core::placement::history::History;
@@ -55,10 +57,15 @@ pub(super) fn is_awaited_since(node: &Node, id: LayoutId, since: Instant) -> boo
     awaited.get(&id).is_some_and(|polled| *polled >= since && polled.elapsed() < POLL_INTERVAL_MAX)
 }
 
-/// Returns the reason why a later decision in `history` rules out `change`, if one does.
-pub(super) fn find_conflict(history: &History, change: &ProvisionalChange) -> Option<String> {
+/// Returns the reason why a later decision in `history` rules out `change`, if one does. `replanned`
+/// is the change as it would be applied now, which omits the settings that already have its values.
+pub(super) fn find_conflict(
+    history: &History,
+    change: &ProvisionalChange,
+    replanned: Option<&ResolvedChanges>,
+) -> Option<String> {
     let own = decode_request(change).note?;
-    let settings = list_settings(&own);
+    let settings = list_settings(replanned.map_or(&own.undo, |it| &it.undo));
     let Some(later) = history.notes_after(change.epoch) else {
         let reason = "too many changes were decided after it to rule out a conflict";
         return (!settings.is_empty()).then(|| reason.into());
@@ -67,15 +74,15 @@ pub(super) fn find_conflict(history: &History, change: &ProvisionalChange) -> Op
     later.find_map(|note| {
         // Provisional changes are decided in order, so an older one does not override this one.
         let is_older = !note.provisional_id.is_empty() && note.at_ms <= own.at_ms;
-        let setting = list_settings(&note).into_iter().find(|it| settings.contains(it))?;
+        let setting = list_settings(&note.undo).into_iter().find(|it| settings.contains(it))?;
         (!is_older)
             .then(|| format!("a later operation changed {setting}: {}", note.lines.join(", ")))
     })
 }
 
 /// Describes the settings that an operation changes. Its undo steps name exactly those settings.
-fn list_settings(note: &Note) -> BTreeSet<String> {
-    note.undo.iter().flat_map(|undo| &undo.change).flat_map(describe_settings).collect()
+fn list_settings(undo: &[v1::Change]) -> BTreeSet<String> {
+    undo.iter().flat_map(|undo| &undo.change).flat_map(describe_settings).collect()
 }
 
 fn describe_settings(change: &Change) -> Vec<String> {
