@@ -2,6 +2,7 @@
 //! requests.
 
 use kvd_cluster::node::{Node, presence};
+use kvd_core::health::summary::Side;
 use kvd_core::health::sweep::compute_keyspace_margins;
 use kvd_core::membership::sickness::Sickness;
 use kvd_net::errors::{self, Failure};
@@ -28,8 +29,7 @@ pub fn check_ready(node: &Node) -> Result<(), Failure> {
     node.rejoin.check()
 }
 
-/// Checks that this node is ready, and reaches the quorums of most partitions of a keyspace. Every node
-/// is affected if a few partitions are unavailable, so those must not make a node unready.
+/// Checks that this node is ready, and can serve most partitions of a keyspace.
 pub fn check_keyspace_ready(node: &Node, name: &str) -> Result<(), Failure> {
     check_ready(node)?;
     let cluster = node.cluster()?;
@@ -46,8 +46,9 @@ pub fn check_keyspace_ready(node: &Node, name: &str) -> Result<(), Failure> {
         states.full.clear(); // clients must still be able to read, and to free space with deletes
         compute_keyspace_margins(&cluster.history, keyspace, &states)
     });
-    let (failing, all) = (margins.gets_fail.max(margins.puts_fail), margins.partitions);
-    if 2 * failing > all {
+    let side = if cluster.is_majority_reachable() { Side::Majority } else { Side::Minority };
+    if let Some(failing) = margins.find_unreadiness(side) {
+        let all = margins.partitions;
         let reason = format!("it cannot reach a quorum in {failing} of {all} partitions");
         return Err(errors::keyspace_not_ready(&reason));
     }

@@ -97,6 +97,19 @@ fn node_with_a_hung_disk_is_down_but_serves_reads_and_can_be_stopped() {
     wait_for_status(&cluster, 0, "OK");
 }
 
+#[test]
+fn nodes_stay_ready_for_a_keyspace_that_none_of_them_can_write() {
+    let mut cluster = Cluster::start(3);
+    run_ok(cluster.kvctl(&["keyspaces", "create", "all", "--mode", "strict", "--w", "3"]));
+    cluster.nodes[2].kill();
+    wait_for_status(&cluster, 0, "n3 down");
+    assert_eq!(probe(&cluster, 0, "/readyz?keyspace=all"), 200);
+    cluster.nodes[1].kill();
+    eventually("n1 to be unready", || {
+        (probe(&cluster, 0, "/readyz?keyspace=all") == 503).then_some(())
+    });
+}
+
 #[test(long, needs(NETWORK))]
 fn cut_link_is_named_and_an_isolated_node_is_not_ready_for_a_keyspace() {
     with_private_network(|net| {

@@ -62,6 +62,28 @@ pub struct QuorumMargins {
     pub worst_partition: (u32, i32),
 }
 
+/// The side of a network partition that a node is on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Side {
+    /// The node reaches a majority of the voters.
+    Majority,
+    /// The node does not reach a majority of the voters.
+    Minority,
+}
+
+impl QuorumMargins {
+    /// Returns the number of failing partitions if clients should use other nodes instead of the one
+    /// that observed these margins. A few failing partitions affect every node. So does a quorum that
+    /// even the majority cannot form, and clients can then still use the other quorum.
+    pub fn find_unreadiness(&self, side: Side) -> Option<u32> {
+        let failing = match side {
+            Side::Majority => self.gets_fail.min(self.puts_fail),
+            Side::Minority => self.gets_fail.max(self.puts_fail),
+        };
+        (2 * failing > self.partitions).then_some(failing)
+    }
+}
+
 /// The health summary that is shown to operators.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HealthSummary {
