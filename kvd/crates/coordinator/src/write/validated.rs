@@ -12,6 +12,7 @@ use kvd_cluster::replica::selection::rank_node;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
+use kvd_core::membership::sickness::Sickness;
 use kvd_core::placement::layout::{ConflictPolicy, Keyspace, Mode};
 use kvd_core::placement::preference::{self, ReplicaSets};
 use kvd_core::placement::region::Consistency;
@@ -280,6 +281,11 @@ impl ValidatedWrite {
                 || !self.may_be_stored_on(node.uid, replica_sets),
             prefers_forwarding: node.vitals.should_avoid_disk()
                 && replica_sets.read.iter().any(is_healthy),
+            defers_to_fallbacks: origin == Origin::Client
+                && node.vitals.health().sickness >= Some(Sickness::StalledDisk)
+                && self.intent.action == WriteAction::Write
+                && !self.is_blind_delete()
+                && !self.find_fallbacks().nodes.is_empty(),
         }
     }
 

@@ -633,6 +633,7 @@ mod tests {
                 is_read_eligible: self.states.read_eligible.contains(&at),
                 refuses_hints: self.history.head().member(at).is_none(),
                 prefers_forwarding: false,
+                defers_to_fallbacks: false,
             };
             let is_up = |uid| self.is_up(uid);
             match writer.choose_coordinator(is_up) {

@@ -81,6 +81,8 @@ pub struct WriteRouting<'a> {
     pub refuses_hints: bool,
     /// Whether this node's disk is sick, and another replica is healthy.
     pub prefers_forwarding: bool,
+    /// Whether this node's disk has stopped responding, and a fallback could coordinate the write.
+    pub defers_to_fallbacks: bool,
 }
 
 /// The choice of coordinator for a write.
@@ -110,6 +112,9 @@ impl WriteRouting<'_> {
                 return Coordinator::Reject;
             }
         }
+        if self.defers_to_fallbacks {
+            return Coordinator::Replica;
+        }
         let is_suitable = has_complete_copy && !self.prefers_forwarding;
         match self.replica_sets.primaries.contains(&self.me) {
             true if is_suitable || self.is_forwarded || !reachable => Coordinator::Local,
@@ -125,14 +130,15 @@ impl WriteRouting<'_> {
     /// `is_up` must be false for the replicas that a fallback may bypass.
     pub fn can_coordinate_as_last_resort(&self, is_up: impl Fn(Uid) -> bool) -> bool {
         let is_primary = self.replica_sets.primaries.contains(&self.me);
-        (is_primary && !self.is_blind)
-            || self.can_act_as_fallback(self.is_any_other_replica_up(&is_up))
+        !self.defers_to_fallbacks
+            && ((is_primary && !self.is_blind)
+                || self.can_act_as_fallback(self.is_any_other_replica_up(&is_up)))
     }
 
     /// Returns whether the write can succeed only if a fallback coordinates it.
     pub fn needs_fallback_coordinator(&self, is_up: impl Fn(Uid) -> bool) -> bool {
         self.allows_fallback_coordinator()
-            && !self.replica_sets.primaries.contains(&self.me)
+            && (self.defers_to_fallbacks || !self.replica_sets.primaries.contains(&self.me))
             && !self.is_any_other_replica_up(is_up)
     }
 
@@ -432,6 +438,7 @@ mod tests {
             is_read_eligible: true,
             refuses_hints: false,
             prefers_forwarding: false,
+            defers_to_fallbacks: false,
         }
     }
 

@@ -194,6 +194,7 @@ impl Sim {
                 is_read_eligible: has_vote,
                 refuses_hints,
                 prefers_forwarding: false,
+                defers_to_fallbacks: false,
             };
             let order = writer.forward_order(|uid| ranks[node_index(uid)]);
             (writer.choose_coordinator(|uid| self.can_reach(at, node_index(uid))), order)
