@@ -411,8 +411,7 @@ impl Admin for AdminService {
         request: Request<GetSafetyRequest>,
     ) -> Result<Response<SafetyReply>, Status> {
         check_status_access(&self.daemon.node, &request)?;
-        let node = &self.daemon.node;
-        respond_to_read(node.offload(|| safety::build_safety_report(node, request.get_ref())))
+        respond_to_read(safety::build_safety_report(&self.daemon.node, request.get_ref()).await)
     }
 
     async fn record_backup(

@@ -3,7 +3,7 @@
 use super::network::CLIENT;
 use super::{Simulation, ip_of};
 use kvd::simulation::Process;
-use proto::v1::{ClusterSettings, NodeState, Sickness};
+use proto::v1::{ClusterSettings, GetSafetyRequest, NodeState, Sickness};
 use std::time::Duration;
 use tests::rng::choose_test_seed;
 use tests::{eventually, time};
@@ -62,7 +62,9 @@ fn hung_disk_is_marked_out_unless_most_disks_stall() {
     assert!(simulation.view(0).nodes.iter().all(|node| node.state() == NodeState::Up));
     let impact = || simulation.view(0).verdict.unwrap().impact;
     assert!(impact().starts_with("reads ok, writes ok; fallbacks are in use"), "{}", impact());
-    keys.iter().for_each(|key| simulation.put(0, "default", key, None).unwrap());
+    for via in [0, 2] {
+        keys.iter().for_each(|key| simulation.put(via, "default", key, None).unwrap());
+    }
     process_of(&simulation, 4).set_disk_hung(true);
     eventually("failing writes", || impact().starts_with("reads ok, writes FAIL").then_some(()));
 
@@ -93,6 +95,25 @@ fn sparse_cluster_knows_a_hung_disk_everywhere_and_distance_is_no_sickness() {
                 (list_sicknesses(&simulation, via) == expected && is_down == is_hung).then_some(())
             });
         }
+    }
+}
+
+#[test(long)]
+fn sparse_cluster_finds_a_cut_link_between_distant_co_replicas() {
+    let (regions, round_trip) = (Simulation::SPARSE_REGIONS, Duration::from_millis(60));
+    let simulation = Simulation::start_in_regions(&regions, round_trip, choose_test_seed(), &[]);
+    simulation.make_sparse();
+    // n1, n2 and n3 form a region, and the queried node needs no link to most of them.
+    simulation.cut_one_way(&[0], &[2]);
+    simulation.cut_one_way(&[2], &[0]);
+    time::sleep(Duration::from_secs(600));
+    for via in 3..regions.len() {
+        let is_safe = |name: &str| {
+            let request = GetSafetyRequest { stop: vec![name.into()], ..Default::default() };
+            let reply = simulation.block_on(simulation.client(via).admin().get_safety(request));
+            reply.unwrap().into_inner().together.unwrap().safe
+        };
+        assert_eq!(["n2", "n1", "n3"].map(is_safe), [false, true, true], "at node {via}");
     }
 }
 

@@ -94,7 +94,7 @@ pub(crate) async fn fetch_with_view(
     Ok((connection.fetch_metadata().await?, reply))
 }
 
-async fn fetch_safety_report(
+pub(crate) async fn fetch_safety_report(
     connection: &Connection,
     request: GetSafetyRequest,
 ) -> Result<SafetyReply, Failure> {

@@ -3,11 +3,11 @@
 use super::journal::{Journal, Stage};
 use super::reservation::Reservation;
 use crate::commands::cluster::nodes::find_node;
-use crate::commands::cluster::{fresh_view, ring};
+use crate::commands::cluster::{fresh_view, ring, safety};
 use crate::commands::topology::members::{describe_catch_up, set_draining};
 use crate::commands::topology::propose::{apply_unattended, create_plan, retry_while_unsettled};
 use crate::config::Settings;
-use crate::connection::{Connection, RetryPolicy};
+use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::print_note;
@@ -330,9 +330,7 @@ pub(super) async fn find_risk(
         stop: nodes.iter().chain(&drained).map(|it| it.name.clone()).collect(),
         ..Default::default()
     };
-    let reply = connection
-        .call("fetching the safety report", RetryPolicy::Read, |_| request.clone())
-        .await?;
+    let reply = safety::fetch_safety_report(connection, request.clone()).await?;
     if let (None, Some(other)) = (&reply.together, drained.first()) {
         return Ok(Some(format!("{} is drained", other.name)));
     }

@@ -3,6 +3,7 @@
 
 use crate::node::wire::sickness_to_wire;
 use crate::node::{Cluster, Node};
+use kvd_core::health::fitness::LINK_FAULTS_MAX;
 use kvd_core::membership::directory::MemberStatus;
 use kvd_core::membership::liveness::State;
 use kvd_core::membership::sickness::{LinkState, NodeMonitor, NodeSample, PeerSample, Sickness};
@@ -28,9 +29,6 @@ const PROBE_INTERVALS: u64 = 2;
 
 /// The shortest delay of an idle thread that counts as a stall of the process.
 const STALL_MIN: Duration = Duration::from_millis(100);
-
-/// The maximum number of link faults that a node reports.
-const LINK_FAULTS_MAX: usize = 16;
 
 /// Monitors the node until it stops.
 #[boxed]

@@ -9,12 +9,14 @@
 //! | [`holders`] | The nodes whose reports determine the lag of a replica |
 //! | [`rereplication`] | When a node that is down is marked out |
 //! | [`safety`] | Whether a node can be stopped safely |
+//! | [`fitness`] | The effect of sick nodes and faulty links on stop safety |
 //! | [`summary`] | The health summary: severity, impact and next step |
 //! | [`heavy_hitters`] | The most frequent keys and clients |
 //! | [`usage`] | The number and size of a keyspace's live keys |
 
 pub mod arc;
 pub mod availability;
+pub mod fitness;
 pub mod heavy_hitters;
 pub mod holders;
 pub mod lag;

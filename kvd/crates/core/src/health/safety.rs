@@ -47,27 +47,6 @@ fn stop_drained_nodes(node_states: &NodeStates) -> NodeStates {
     NodeStates { up: &node_states.up - &node_states.drained, ..node_states.clone() }
 }
 
-/// Returns the states in which one end of each of the `faulty_links` counts as stopped, so that the
-/// remaining nodes can reach each other. A link to a node in `stopped` needs no further exclusion.
-pub fn exclude_faulty_links(
-    node_states: &NodeStates,
-    faulty_links: &BTreeSet<[Uid; 2]>,
-    stopped: &BTreeSet<Uid>,
-) -> NodeStates {
-    let mut states = node_states.clone();
-    let mut faults = BTreeMap::<Uid, usize>::new();
-    faulty_links.iter().flatten().for_each(|uid| *faults.entry(*uid).or_default() += 1);
-    for ends in faulty_links {
-        let counts = |uid: &Uid| {
-            states.up.contains(uid) && !states.drained.contains(uid) && !stopped.contains(uid)
-        };
-        if ends.iter().all(counts) {
-            states.drained.extend(ends.iter().max_by_key(|uid| faults[*uid]));
-        }
-    }
-    states
-}
-
 /// Computes the availability impact of stopping each live node, one node at a time. Fallback nodes
 /// are not counted, because hinted writes do not make it safe to stop a replica. Drained nodes count
 /// as stopped.

@@ -11,7 +11,7 @@ use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::Uid;
 use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
-use proto::v1::{ClusterView, NodePage, StatsCall, answer, call};
+use proto::v1::{ClusterView, LinkFault, NodePage, StatsCall, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,6 +76,23 @@ pub async fn detailed_cluster_view(
     poll_peers(&cluster, peers, limit).await;
     drop(polling);
     view::build_selected_view(node, events_since, &selection)
+}
+
+/// The link faults of some peers, or `None` for a peer that did not report them.
+pub(super) type PolledFaults = BTreeMap<Uid, Option<Vec<LinkFault>>>;
+
+/// Returns the link faults of the peers in `uids`, polling those that have no recent statistics.
+pub(super) async fn poll_link_faults(cluster: &Cluster, uids: &BTreeSet<Uid>) -> PolledFaults {
+    let deadline = clock::now() + POLLING_MAX;
+    let poll = |peer: Arc<Peer>| async move {
+        if peer.stats().is_none() {
+            poll_peer(&peer, deadline.min(clock::now() + SPARSE_POLL_TIMEOUT)).await;
+        }
+        (peer.uid, peer.stats().map(|(stats, _)| stats.link_faults))
+    };
+    let polls: Vec<_> =
+        uids.iter().filter_map(|uid| cluster.peers.get(uid).cloned()).map(poll).collect();
+    stream::iter(polls).buffer_unordered(POLLS_MAX).collect().await
 }
 
 /// Returns the nodes to list and the peers to poll, starting with the listed ones.

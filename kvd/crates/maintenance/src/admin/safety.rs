@@ -1,5 +1,6 @@
 //! Reports which nodes are safe to stop, and how other quorum settings would affect availability.
 
+use super::rollcall::{self, PolledFaults};
 use crate::change::regions::apply_replica_counts;
 use kvd_cluster::membership::monitor::list_link_faults;
 use kvd_cluster::node::wire::{
@@ -7,35 +8,47 @@ use kvd_cluster::node::wire::{
 };
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::availability::NodeStates;
-use kvd_core::health::safety::{
-    compute_joint_stop_impact, compute_quorum_availability, compute_stop_impact_by_node,
-    exclude_faulty_links,
-};
+use kvd_core::health::fitness::{Condition, Fitness};
+use kvd_core::health::safety::compute_quorum_availability;
 use kvd_core::id::Uid;
+use kvd_core::membership::reservation::find_grantors;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Keyspace, Layout};
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::task::boxed;
 use proto::v1::{GetSafetyRequest, NodeSafety, QuorumMeaning, SafetyReply, SetKeyspace};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The maximum number of nodes with faulty links that are evaluated separately, which examines the whole
-/// ring each time. The result for the others errs on the side of caution.
-const LINK_ENDS_MAX: usize = 8;
-
 /// Reports which nodes are safe to stop. If the request names a keyspace, also compares its current
 /// and proposed quorum settings.
-pub fn build_safety_report(
+#[boxed]
+pub async fn build_safety_report(
     node: &Node,
     request: &GetSafetyRequest,
 ) -> Result<SafetyReply, Failure> {
     let cluster = node.cluster()?;
+    let (mut stopped, mut polled) = (BTreeSet::new(), PolledFaults::new());
+    if !request.stop.is_empty() {
+        stopped = resolve_names(&cluster.history, &request.stop)?;
+        let affected = node.offload(|| find_grantors(&cluster.history, &stopped));
+        let affected = &affected & &presence::list_up_members(node, &cluster);
+        polled = rollcall::poll_link_faults(&cluster, &affected).await;
+    }
+    node.offload(|| evaluate(node, &cluster, request, &stopped, polled))
+}
+
+fn evaluate(
+    node: &Node,
+    cluster: &Cluster,
+    request: &GetSafetyRequest,
+    stopped: &BTreeSet<Uid>,
+    mut polled: PolledFaults,
+) -> Result<SafetyReply, Failure> {
     let history = &cluster.history;
     let present =
-        presence::classify_members(node, &cluster, presence::list_up_members(node, &cluster));
-    let fitness = Fitness::observe(node, &cluster, &present);
-    let together = (!request.stop.is_empty())
-        .then(|| evaluate_joint_stop(history, &fitness, &request.stop))
-        .transpose()?;
+        presence::classify_members(node, cluster, presence::list_up_members(node, cluster));
+    let fitness = Fitness::new(&present, |uid| observe(node, cluster, &mut polled, uid));
+    let together = (!stopped.is_empty()).then(|| evaluate_joint_stop(history, &fitness, stopped));
     let nodes = if together.is_some() { Vec::new() } else { evaluate_each_node(history, &fitness) };
     let (mut now, mut then) = (None, None);
     if !request.keyspace.is_empty() {
@@ -55,42 +68,25 @@ pub fn build_safety_report(
     })
 }
 
-/// The nodes that can be relied on to form quorums while another node is stopped.
-struct Fitness {
-    /// The states of the nodes, in which sick nodes count as drained.
-    states: NodeStates,
-    faulty_links: BTreeSet<[Uid; 2]>,
-}
-
-impl Fitness {
-    fn observe(node: &Node, cluster: &Cluster, present: &NodeStates) -> Self {
-        let (mut states, mut faulty_links) = (present.clone(), BTreeSet::new());
-        for &uid in &present.up {
-            states.drained.extend(presence::get_sickness(node, cluster, uid).map(|_| uid));
-            let faults = match cluster.peers.get(&uid) {
-                Some(peer) => peer.stats().map(|(stats, _)| stats.link_faults).unwrap_or_default(),
-                None => list_link_faults(node, cluster),
-            };
-            let others = faults.iter().filter_map(|fault| Uid::from_slice(&fault.uid));
-            faulty_links.extend(others.map(|other| [uid.min(other), uid.max(other)]));
-        }
-        Self { states, faulty_links }
-    }
-
-    fn while_stopping(&self, stopped: &BTreeSet<Uid>) -> NodeStates {
-        exclude_faulty_links(&self.states, &self.faulty_links, stopped)
+/// Returns the condition of a node that is up. `polled` has the link faults of the peers that the
+/// result must account for. Other peers count as having none if their statistics are not at hand.
+fn observe(node: &Node, cluster: &Cluster, polled: &mut PolledFaults, uid: Uid) -> Condition {
+    let faults = match cluster.peers.get(&uid) {
+        Some(peer) => polled.remove(&uid).unwrap_or_else(|| {
+            Some(peer.stats().map(|(stats, _)| stats.link_faults).unwrap_or_default())
+        }),
+        None => Some(list_link_faults(node, cluster)),
+    };
+    match faults.filter(|_| presence::get_sickness(node, cluster, uid).is_none()) {
+        Some(faults) => Condition::FaultyLinks(
+            faults.iter().filter_map(|fault| Uid::from_slice(&fault.uid)).collect(),
+        ),
+        None => Condition::Unreliable,
     }
 }
 
 fn evaluate_each_node(history: &History, fitness: &Fitness) -> Vec<NodeSafety> {
-    let mut without =
-        compute_stop_impact_by_node(history, &fitness.while_stopping(&BTreeSet::new()));
-    // Stopping one end of a faulty link makes the other end reliable.
-    let ends = BTreeSet::from_iter(fitness.faulty_links.iter().flatten().copied());
-    for uid in ends.into_iter().take(LINK_ENDS_MAX) {
-        let states = fitness.while_stopping(&[uid].into());
-        without.extend(compute_stop_impact_by_node(history, &states).remove_entry(&uid));
-    }
+    let without = fitness.evaluate_each_stop(history);
     let members = history.members();
     let nodes = members.iter().map(|member| match without.get(&member.uid) {
         Some(safety) => NodeSafety {
@@ -118,16 +114,15 @@ pub(super) fn resolve_names(history: &History, names: &[String]) -> Result<BTree
 fn evaluate_joint_stop(
     history: &History,
     fitness: &Fitness,
-    names: &[String],
-) -> Result<NodeSafety, Failure> {
-    let stopped = resolve_names(history, names)?;
-    let impact = compute_joint_stop_impact(history, &fitness.while_stopping(&stopped), &stopped);
-    Ok(NodeSafety {
+    stopped: &BTreeSet<Uid>,
+) -> NodeSafety {
+    let impact = fitness.evaluate_joint_stop(history, stopped);
+    NodeSafety {
         safe: impact.is_safe(),
         partitions: impact.partitions,
         keyspaces: impact.keyspaces.into_iter().collect(),
         ..NodeSafety::default()
-    })
+    }
 }
 
 fn apply_proposed_settings(
