@@ -17,7 +17,7 @@ use crate::output::{CommandResult, Envelope};
 use crate::poller::Poller;
 use proto::duration;
 use proto::format::counted;
-use proto::v1::{ClusterView, GetSafetyRequest, Keyspace, Level, NodeSafety, NodeState, NodeView};
+use proto::v1::{ClusterView, Keyspace, Level, NodeSafety, NodeState, NodeView};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -135,7 +135,12 @@ pub(super) async fn fetch_inputs(
     }
     let needs = |required: fn(&Rule) -> bool| rules.iter().any(required);
     let safety = match needs(|rule| matches!(rule, Rule::SafeToStop(_))) {
-        true => fetch_stop_safety(connection, &view, rules).await?,
+        true => {
+            let is_target = |node: &str| {
+                rules.iter().any(|rule| matches!(rule, Rule::SafeToStop(name) if name == node))
+            };
+            safety::fetch_verified_safety(connection, &view, is_target).await?
+        }
         false => Vec::new(),
     };
     let margins = match needs(|rule| matches!(rule, Rule::Margin(_))) {
@@ -153,25 +158,6 @@ pub(super) async fn fetch_inputs(
         }
     }
     Ok(CheckInputs { view, findings, safety, margins, violations })
-}
-
-/// Fetches whether each node is safe to stop. In a sparse cluster, the connected node may not know the
-/// link faults of a node's co-replicas unless the request names that node.
-async fn fetch_stop_safety(
-    connection: &Connection,
-    view: &ClusterView,
-    rules: &[Rule],
-) -> Result<Vec<NodeSafety>, Failure> {
-    let mut nodes = safety::fetch_node_safety(connection).await?.nodes;
-    for node in nodes.iter_mut().filter(|node| view.sparse && node.safe) {
-        if rules.iter().any(|rule| matches!(rule, Rule::SafeToStop(name) if *name == node.node)) {
-            let request = GetSafetyRequest { stop: vec![node.node.clone()], ..Default::default() };
-            if let Some(it) = safety::fetch_safety_report(connection, request).await?.together {
-                *node = NodeSafety { node: node.node.clone(), ..it };
-            }
-        }
-    }
-    Ok(nodes)
 }
 
 /// Returns the nodes of the `safe-to-stop` rules, or nothing if another rule needs every node.

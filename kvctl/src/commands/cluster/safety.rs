@@ -69,6 +69,23 @@ pub(crate) async fn fetch_node_safety(connection: &Connection) -> Result<SafetyR
     fetch_safety_report(connection, GetSafetyRequest::default()).await
 }
 
+/// Like [`fetch_node_safety`], but verifies the result for the selected nodes. In a sparse cluster, the
+/// connected node may not know the link faults of a node's co-replicas unless the request names that node.
+pub(crate) async fn fetch_verified_safety(
+    connection: &Connection,
+    view: &ClusterView,
+    is_selected: impl Fn(&str) -> bool,
+) -> Result<Vec<NodeSafety>, Failure> {
+    let mut nodes = fetch_node_safety(connection).await?.nodes;
+    for node in nodes.iter_mut().filter(|it| view.sparse && it.safe && is_selected(&it.node)) {
+        let request = GetSafetyRequest { stop: vec![node.node.clone()], ..Default::default() };
+        if let Some(verified) = fetch_safety_report(connection, request).await?.together {
+            *node = NodeSafety { node: node.node.clone(), ..verified };
+        }
+    }
+    Ok(nodes)
+}
+
 /// Fetches the availability and consistency guarantees of a keyspace under both its current and its
 /// proposed quorum settings.
 pub(crate) async fn fetch_quorum_safety(

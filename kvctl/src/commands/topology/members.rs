@@ -189,8 +189,9 @@ pub(crate) async fn drain(
 ) -> Result<Exit, Failure> {
     let view = connection.fetch_node_view(&args.node).await?;
     nodes::find_node(&view, &args.node)?;
-    let safe = safety::fetch_node_safety(connection).await.ok();
-    let safe = safe.and_then(|reply| reply.nodes.into_iter().find(|node| node.node == args.node));
+    let safe =
+        safety::fetch_verified_safety(connection, &view, |name| name == args.node).await.ok();
+    let safe = safe.and_then(|nodes| nodes.into_iter().find(|node| node.node == args.node));
     let details =
         safe.map(|safe| format!("  safe to stop  {}", safety::describe_stop_safety(&safe)));
     let question = ConfirmationPrompt {
