@@ -108,6 +108,10 @@ fn sparse_cluster_finds_a_cut_link_between_distant_co_replicas() {
     simulation.cut_one_way(&[2], &[0]);
     time::sleep(Duration::from_secs(600));
     for via in 3..regions.len() {
+        let all = GetSafetyRequest::default();
+        let all = simulation.block_on(simulation.client(via).admin().get_safety(all)).unwrap();
+        let listed = |name| all.get_ref().nodes.iter().find(|it| it.node == name).unwrap().safe;
+        assert_eq!(["n2", "n1", "n3"].map(listed), [false, true, true], "listed at node {via}");
         let is_safe = |name: &str| {
             let request = GetSafetyRequest { stop: vec![name.into()], ..Default::default() };
             let reply = simulation.block_on(simulation.client(via).admin().get_safety(request));

@@ -2,9 +2,11 @@
 //! member directory, gossips the directory's changes, and derives the liveness of all members from
 //! it. The decision logic is in [`kvd_core::membership::directory`].
 
+use super::monitor::list_link_faults;
 use crate::node::peer::Peer;
 use crate::node::wire::{sickness_from_wire, sickness_to_wire};
 use crate::node::{Cluster, Node};
+use kvd_core::health::fitness::LINK_DOWN_MS;
 use kvd_core::id::Uid;
 use kvd_core::membership::directory::{Directory, FailedLink, MemberReport, MemberStatus};
 use kvd_core::membership::liveness::State;
@@ -59,7 +61,10 @@ impl DirectoryDetector {
             state.cursors.clear();
         }
         state.peers = Arc::clone(&cluster.peers);
-        state.directory.publish(node.uid, node.member_status());
+        let is_lasting =
+            |fault: &v1::LinkFault| fault.down_for_ms.is_none_or(|ms| ms >= LINK_DOWN_MS);
+        let has_link_faults = list_link_faults(node, cluster).iter().any(is_lasting);
+        state.directory.publish(node.uid, MemberStatus { has_link_faults, ..node.member_status() });
         let linked = cluster.linked_peers();
         state.suspect_failed_links(&linked, node.process.uptime_ms());
         state.update_permanent_links(node.uid, cluster, has_new_layout);
@@ -211,6 +216,7 @@ fn report_to_wire((uid, report): (Uid, MemberReport)) -> v1::MemberReport {
         disk_full: report.status.is_disk_full,
         lost_data: report.status.has_lost_data,
         clock_skewed: report.status.is_clock_skewed,
+        has_link_faults: report.status.has_link_faults,
         sickness: sickness_to_wire(report.status.sickness).into(),
     }
 }
@@ -221,6 +227,7 @@ fn report_from_wire(wire: &v1::MemberReport) -> Option<(Uid, MemberReport)> {
         is_disk_full: wire.disk_full,
         has_lost_data: wire.lost_data,
         is_clock_skewed: wire.clock_skewed,
+        has_link_faults: wire.has_link_faults,
         sickness: sickness_from_wire(wire.sickness()),
     };
     let report = MemberReport { version: wire.version, is_suspected: wire.suspected, status };

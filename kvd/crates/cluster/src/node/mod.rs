@@ -284,6 +284,7 @@ impl Node {
             has_lost_data: !self.read_eligibility.is_eligible(),
             is_clock_skewed: self.clock.offset_ms() != 0,
             sickness: self.vitals.health().sickness,
+            has_link_faults: false, // set by the member directory, which alone reports it
         }
     }
 

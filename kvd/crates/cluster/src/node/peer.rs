@@ -338,6 +338,11 @@ impl Peer {
         self.status().is_clock_skewed
     }
 
+    /// Returns whether the peer recently reported a slow or failed link.
+    pub fn has_link_faults(&self) -> bool {
+        self.status().has_link_faults
+    }
+
     /// Returns the peer's status from the member directory or from a recent heartbeat.
     fn status(&self) -> MemberStatus {
         let health = self.health.lock();
@@ -348,6 +353,7 @@ impl Peer {
                 is_disk_full: stats.disk_full,
                 has_lost_data: stats.lost_data,
                 is_clock_skewed: stats.clock_offset_ms != 0,
+                has_link_faults: !stats.link_faults.is_empty(),
                 sickness: None, // responses report it sooner; see `vitals`
             })
         };

@@ -9,6 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The maximum number of link faults that a node reports.
 pub const LINK_FAULTS_MAX: usize = 16;
 
+/// The time after which a failed link is reported to all members. Until then, the node at its other
+/// end may yet be declared down, which would explain the failure.
+pub const LINK_DOWN_MS: u64 = 10_000;
+
 /// The maximum number of nodes with faulty links that are evaluated separately, which examines the whole
 /// ring each time. The result for the others errs on the side of caution.
 const LINK_ENDS_MAX: usize = 8;

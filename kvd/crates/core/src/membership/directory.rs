@@ -28,6 +28,8 @@ pub struct MemberStatus {
     pub is_clock_skewed: bool,
     /// The reason why the member is sick.
     pub sickness: Option<Sickness>,
+    /// Whether the member has a slow link, or one that has been down for several seconds.
+    pub has_link_faults: bool,
 }
 
 /// A member's directory entry. The greater of two reports wins, and a member without an entry has

@@ -19,6 +19,10 @@ use kvd_runtime::task::boxed;
 use proto::v1::{GetSafetyRequest, NodeSafety, QuorumMeaning, SafetyReply, SetKeyspace};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The maximum number of nodes with link faults that are polled for a report on all nodes. The
+/// others count as stopped.
+const FLAGGED_POLLS_MAX: usize = 32;
+
 /// Reports which nodes are safe to stop. If the request names a keyspace, also compares its current
 /// and proposed quorum settings.
 #[boxed]
@@ -27,13 +31,17 @@ pub async fn build_safety_report(
     request: &GetSafetyRequest,
 ) -> Result<SafetyReply, Failure> {
     let cluster = node.cluster()?;
-    let (mut stopped, mut polled) = (BTreeSet::new(), PolledFaults::new());
-    if !request.stop.is_empty() {
+    let mut stopped = BTreeSet::new();
+    let to_poll = if request.stop.is_empty() {
+        let flagged =
+            cluster.peers.values().filter(|peer| peer.is_usable() && peer.has_link_faults());
+        node.offload(|| flagged.take(FLAGGED_POLLS_MAX).map(|peer| peer.uid).collect())
+    } else {
         stopped = resolve_names(&cluster.history, &request.stop)?;
         let affected = node.offload(|| find_grantors(&cluster.history, &stopped));
-        let affected = &affected & &presence::list_up_members(node, &cluster);
-        polled = rollcall::poll_link_faults(&cluster, &affected).await;
-    }
+        &affected & &presence::list_up_members(node, &cluster)
+    };
+    let polled = rollcall::poll_link_faults(&cluster, &to_poll).await;
     node.offload(|| evaluate(node, &cluster, request, &stopped, polled))
 }
 
@@ -69,11 +77,13 @@ fn evaluate(
 }
 
 /// Returns the condition of a node that is up. `polled` has the link faults of the peers that the
-/// result must account for. Other peers count as having none if their statistics are not at hand.
+/// result must account for. For other peers without statistics, its link-fault flag in the member
+/// directory is used.
 fn observe(node: &Node, cluster: &Cluster, polled: &mut PolledFaults, uid: Uid) -> Condition {
     let faults = match cluster.peers.get(&uid) {
         Some(peer) => polled.remove(&uid).unwrap_or_else(|| {
-            Some(peer.stats().map(|(stats, _)| stats.link_faults).unwrap_or_default())
+            let reported = peer.stats().map(|(stats, _)| stats.link_faults);
+            reported.or_else(|| (!peer.has_link_faults()).then(Vec::new))
         }),
         None => Some(list_link_faults(node, cluster)),
     };

@@ -3,6 +3,7 @@
 use super::trust::Differences;
 use kvd_cluster::membership::claims;
 use kvd_cluster::node::{Cluster, Node};
+use kvd_core::health::fitness::LINK_DOWN_MS;
 use kvd_core::health::summary;
 use kvd_core::id::Uid;
 use kvd_runtime::clock;
@@ -12,9 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The downtime after which the health summary suggests automatic re-replication.
 const LONG_OUTAGE_MS: u64 = 30 * 60_000;
-/// The time after which a failed link is reported. Until then, the node at its other end may still be
-/// declared down.
-const LINK_DOWN_MS: u64 = 10_000;
 /// The maximum number of nodes whose re-replication state the health summary describes.
 const OUTAGES_SHOWN_MAX: usize = 2;
 
