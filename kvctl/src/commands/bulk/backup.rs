@@ -2,6 +2,7 @@
 
 mod catalog;
 mod create;
+mod diff;
 mod files;
 mod manifest;
 mod prune;

@@ -3,11 +3,12 @@
 
 use super::ListedBackup;
 use super::catalog::StoredBackup;
+use super::diff::{FileKeys, PartitionDiff};
 use super::files::BackupFiles;
 use super::manifest::{
     Coverage, KeyspaceBackup, KeyspaceSettings, Manifest, PartitionBackup, RedisMapping,
 };
-use super::records::{self, DataFileWriter, Fingerprint};
+use super::records::{self, DataFileWriter};
 use super::storage::{ARCHIVED, Draft, format_backup_id, run_blocking};
 use super::throttle::Throttle;
 use crate::commands::bulk::gaps::describe_gaps;
@@ -29,9 +30,10 @@ use futures_util::stream::FuturesUnordered;
 use proto::format::{hex, size};
 use proto::natural;
 use proto::v1::{
-    ClusterView, GetManyRequest, GetOutcome, GetReply, KeyspaceView, ScanItem, get_outcome,
+    ClusterView, GetManyRequest, GetOutcome, GetReply, KeyspaceView, ScanItem, ScanReply,
+    get_outcome,
 };
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -91,6 +93,7 @@ pub(super) async fn run(
             before: previous
                 .as_ref()
                 .and_then(|previous| find_previous_keyspace_backup(previous, &policy)),
+            group_separator: policy.group_by.bytes().next(),
             is_complete: AtomicBool::new(true),
         };
         let mut partitions = tokio::select! {
@@ -223,6 +226,10 @@ fn find_previous_keyspace_backup<'a>(
     Some((previous, kept.find(|kept| kept.policy.name == policy.name)?))
 }
 
+fn build_filter(partition: u32) -> ScanFilter {
+    ScanFilter { partition: Some(partition), limit: PAGE_KEYS, ..ScanFilter::default() }
+}
+
 /// Copies one keyspace from the cluster into a new backup.
 struct KeyspaceCopier<'a> {
     settings: &'a Settings,
@@ -231,6 +238,7 @@ struct KeyspaceCopier<'a> {
     throttle: &'a Throttle,
     new: &'a Arc<dyn Draft>,
     before: Option<(&'a StoredBackup, &'a KeyspaceBackup)>,
+    group_separator: Option<u8>,
     is_complete: AtomicBool,
 }
 
@@ -275,7 +283,7 @@ impl KeyspaceCopier<'_> {
         }
         let mut part = PartitionBackup { partition: number, ..PartitionBackup::default() };
         let mut file = None;
-        self.for_each_page(number, false, |_, items| {
+        self.for_each_page(number, |items| {
             for item in items {
                 self.write_key(&mut file, &mut part, &item.key, &item.siblings, &item.context)?;
             }
@@ -287,29 +295,66 @@ impl KeyspaceCopier<'_> {
         Ok((part, read))
     }
 
-    /// Scans a partition and calls `on_page` for each page of keys. The callback's first argument
-    /// is true if enough replicas responded to the scan request for that page.
+    /// Scans a partition and calls `on_page` for each page of keys.
     async fn for_each_page(
         &self,
         partition: u32,
-        keys_only: bool,
-        mut on_page: impl FnMut(bool, Vec<ScanItem>) -> Result<(), Failure>,
+        mut on_page: impl FnMut(Vec<ScanItem>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let partition = Some(partition);
-        let filter = ScanFilter { partition, limit: PAGE_KEYS, keys_only, ..ScanFilter::default() };
-        let mut cursor = Bytes::new();
+        let (filter, mut cursor) = (build_filter(partition), Bytes::new());
         loop {
-            let asked = Instant::now();
-            let mut page = self.pages.fetch_page(self.settings, &filter, &cursor).await?;
-            tokio::time::sleep(self.throttle.pause_after(asked.elapsed())).await;
-            page.items.retain(|item| !item.siblings.is_empty());
-            self.is_complete.fetch_and(page.complete, Ordering::Relaxed);
-            on_page(page.complete, page.items)?;
+            let page = self.fetch_page(&filter, &cursor).await?;
+            on_page(page.items)?;
             if page.next.is_empty() {
                 return Ok(());
             }
             cursor = page.next;
         }
+    }
+
+    async fn fetch_page(&self, filter: &ScanFilter, cursor: &Bytes) -> Result<ScanReply, Failure> {
+        let asked = Instant::now();
+        let mut page = self.pages.fetch_page(self.settings, filter, cursor).await?;
+        let pause = self.throttle.pause_after(asked.elapsed());
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
+        page.items.retain(|item| !item.siblings.is_empty());
+        self.is_complete.fetch_and(page.complete, Ordering::Relaxed);
+        Ok(page)
+    }
+
+    /// Compares a partition with its earlier backup. Also returns whether enough replicas responded
+    /// for every page.
+    async fn compare_partition(
+        &self,
+        backup: &StoredBackup,
+        earlier: &PartitionBackup,
+    ) -> Result<(PartitionDiff, bool), Failure> {
+        let (source, files, separator) =
+            (backup.files.clone(), earlier.files.clone(), self.group_separator);
+        let mut diff = run_blocking(move || {
+            let open = |file| Ok(Box::new(records::read_fingerprints(&source, file)?) as FileKeys);
+            PartitionDiff::new(files.iter().map(open), separator)
+        })
+        .await?;
+        let filter = ScanFilter { keys_only: true, ..build_filter(earlier.partition) };
+        let (mut next, mut is_complete) = (Some(Bytes::new()), true);
+        while let Some(cursor) = next.filter(|_| diff.is_usable()) {
+            let page = self.fetch_page(&filter, &cursor).await?;
+            is_complete &= page.complete;
+            next = Some(page.next).filter(|next| !next.is_empty());
+            let is_last = next.is_none();
+            diff = run_blocking(move || {
+                diff.compare(page.items)?;
+                if is_last {
+                    diff.finish()?;
+                }
+                Ok(diff)
+            })
+            .await?;
+        }
+        Ok((diff, is_complete))
     }
 
     /// Writes a key's values to the partition's data file, creating the file on first use.
@@ -378,22 +423,21 @@ impl KeyspaceCopier<'_> {
         if earlier.files.len() >= FILES_MAX {
             return Ok(None);
         }
-        let (source, files) = (backup.files.clone(), earlier.files.clone());
-        let known = match run_blocking(move || records::read_fingerprints(&source, &files)).await {
+        let (diff, is_complete) = match self.compare_partition(backup, earlier).await {
             // A corrupt or archived file cannot be reused, so back up the partition in full.
             Err(failure) if matches!(failure.code(), "BACKUP_DAMAGED" | ARCHIVED) => {
                 return Ok(None);
             }
-            known => known?,
+            compared => compared?,
         };
-        let mut found = PartitionDiff { unseen: known, ..PartitionDiff::default() };
-        self.for_each_page(earlier.partition, true, |is_complete, items| {
-            found.compare(is_complete, items);
-            Ok(())
-        })
-        .await?;
-        let PartitionDiff { unseen: gone, changed, unchanged: mut same, is_complete } = found;
-        if changed.len() as u64 > same.keys {
+        if !diff.is_usable() {
+            return Ok(None);
+        }
+        let PartitionDiff { gone, changed, unchanged: mut same, .. } = diff;
+        // If most keys have changed, a full copy costs little more, and releases the obsolete
+        // values.
+        let deleted = if is_complete { gone.len() } else { 0 };
+        if (changed.len() + deleted) as u64 > same.keys {
             return Ok(None);
         }
         same.partition = earlier.partition;
@@ -406,7 +450,7 @@ impl KeyspaceCopier<'_> {
             part.keys += gone.len() as u64;
             // A get would fail without a quorum, whereas a scan returns the available copies.
             let changed: HashSet<Bytes> = changed.into_iter().collect();
-            self.for_each_page(earlier.partition, false, |_, items| {
+            self.for_each_page(earlier.partition, |items| {
                 read += items.iter().flat_map(|it| &it.siblings).map(|it| it.size).sum::<u64>();
                 items.iter().filter(|it| changed.contains(&it.key)).try_for_each(|it| {
                     self.write_key(&mut file, &mut part, &it.key, &it.siblings, &it.context)
@@ -416,7 +460,7 @@ impl KeyspaceCopier<'_> {
             self.finish_file(file, &mut part).await?;
             return Ok(Some((part, read)));
         }
-        for key in gone.keys() {
+        for key in &gone {
             self.get_or_create_writer(&mut file, &part)?.write_deletion(key)?;
         }
         for keys in changed.chunks(GET_KEYS) {
@@ -475,38 +519,5 @@ impl KeyspaceCopier<'_> {
             .report(self.settings.error_format());
         self.mark_incomplete();
         None
-    }
-}
-
-/// The differences between a partition's current contents and its contents in an earlier backup.
-struct PartitionDiff {
-    /// Keys in the earlier backup that the scan has not returned yet.
-    unseen: HashMap<Bytes, Fingerprint>,
-    changed: Vec<Bytes>,
-    /// Backup statistics for the keys that have not changed since the earlier backup.
-    unchanged: PartitionBackup,
-    is_complete: bool,
-}
-
-impl Default for PartitionDiff {
-    fn default() -> Self {
-        let (unseen, changed) = (HashMap::new(), Vec::new());
-        Self { unseen, changed, unchanged: PartitionBackup::default(), is_complete: true }
-    }
-}
-
-impl PartitionDiff {
-    fn compare(&mut self, is_complete: bool, items: Vec<ScanItem>) {
-        self.is_complete &= is_complete;
-        for ScanItem { key, siblings, context } in items {
-            let values = siblings.iter().map(|it| (it.expires_at_ms, it.checksum));
-            let mark = records::compute_fingerprint(&context, values);
-            if self.unseen.remove(&key) == Some(mark) {
-                self.unchanged.keys += 1;
-                self.unchanged.value_bytes += siblings.iter().map(|it| it.size).sum::<u64>();
-            } else {
-                self.changed.push(key);
-            }
-        }
     }
 }

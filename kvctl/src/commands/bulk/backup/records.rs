@@ -16,7 +16,7 @@ use proto::v1::Sibling;
 use proto::value_type::ValueType;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -252,25 +252,20 @@ impl Iterator for KeyReader {
     }
 }
 
-/// Returns the fingerprint of every key in a backed-up partition. Fails if any of the partition's
-/// data files is corrupt.
+/// A key of a data file and its fingerprint, or `None` if the key was deleted.
+pub(super) type FingerprintedKey = (Bytes, Option<Fingerprint>);
+
+/// Iterates over the keys of a data file. If the file is corrupt, the last item is an error.
 pub(super) fn read_fingerprints(
     backup: &BackupFiles,
-    files: &[DataFile],
-) -> Result<HashMap<Bytes, Fingerprint>, Failure> {
-    let mut marks = HashMap::new();
-    for file in files {
-        for key in KeyReader::open(backup, file)? {
-            let KeyRecord { key, values, context, expiries, .. } = key?;
-            let checksums = values.iter().map(|value| compute_checksum(&key, value));
-            let mark = compute_fingerprint(&context, expiries.into_iter().zip(checksums));
-            match values.is_empty() {
-                true => marks.remove(&key),
-                false => marks.insert(key, mark),
-            };
-        }
-    }
-    Ok(marks)
+    file: &DataFile,
+) -> Result<impl Iterator<Item = Result<FingerprintedKey, Failure>> + Send + use<>, Failure> {
+    Ok(KeyReader::open(backup, file)?.map(|key| {
+        let KeyRecord { key, values, context, expiries, .. } = key?;
+        let checksums = values.iter().map(|value| compute_checksum(&key, value));
+        let mark = compute_fingerprint(&context, expiries.into_iter().zip(checksums));
+        Ok((key, (!values.is_empty()).then_some(mark)))
+    }))
 }
 
 /// An iterator that yields the keys of a backed-up keyspace as input for `load`. If a key appears
@@ -408,10 +403,10 @@ mod tests {
             found.sort();
             expected.sort();
             prop_assert_eq!(found, expected);
-            let marks = read_fingerprints(&backup, &files).unwrap();
-            prop_assert_eq!(marks.len(), before.len());
+            let count = |file: &DataFile| read_fingerprints(&backup, file)?.try_fold(0, |count, key| key.map(|_| count + 1));
+            prop_assert_eq!(count(&files[0]).unwrap(), states[0].len());
             files[0].sha256.clear();
-            let mismatch = read_fingerprints(&backup, &files).unwrap_err();
+            let mismatch = count(&files[0]).unwrap_err();
             prop_assert!(mismatch.summary().ends_with("checksum mismatch"));
         }
     }
