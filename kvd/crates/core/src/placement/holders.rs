@@ -30,13 +30,13 @@ pub(super) fn find_holder_slots(
     for (_, columns) in key.columns() {
         let rows =
             (1..=FALLBACK_ROWS_MAX).map(|step| table.row((partition + step) % layout.partitions()));
-        let end = holders.len() + usize::from(limit);
+        let end = layout.members().len().min(holders.len() + usize::from(limit));
         for slot in rows.flat_map(|row| &row[columns.clone()]) {
-            if !holders.contains(slot) {
-                holders.push(*slot);
-            }
             if holders.len() == end {
                 break;
+            }
+            if !holders.contains(slot) {
+                holders.push(*slot);
             }
         }
     }
