@@ -440,7 +440,7 @@ Exits 0 if every rule holds, and 11 otherwise. Rules:
   trust-agreed         all nodes have the same CAs and access rules
   same-version         all nodes run the same build, and its features are active
   gc-unblocked         nothing blocks tombstone collection
-  resources            no recent connection limit, overload or DNS failure
+  resources            no recent connection limit, overload or DNS failure, and enough page cache
   backup<TIME          every keyspace has a complete backup newer than TIME
 
 Examples:

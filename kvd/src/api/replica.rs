@@ -186,6 +186,9 @@ impl Daemon {
         request: &ReadCall,
         received_at: Instant,
     ) -> Option<Result<answer::Body, Failure>> {
+        if self.node.store.disk_activity().has_slow_reads() {
+            return None; // a disk read would delay all other calls on this link
+        }
         let began = clock::now();
         let outcome = panics::contain_sync(|| {
             panics::inject_test_panic("replica", &request.key);

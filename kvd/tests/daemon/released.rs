@@ -7,6 +7,9 @@
 //! `keyspaces` is a one-node cluster written by commit `6581be9`. `level-9` holds a one-node cluster,
 //! a backup, a dump and a kvtop recording written by commit `d7f99761`, and `level-10` holds the
 //! same for commit `e236d8dc`. `tests/tests/cluster/upgrade.rs` reads these three samples.
+//!
+//! `embedded-runs` has the format of commit `e236d8dc` and unmerged sorted runs. The storage
+//! crate's crash tests read it.
 
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, RequestId};

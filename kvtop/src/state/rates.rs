@@ -2,7 +2,7 @@
 
 use super::Millis;
 use proto::histogram::{BUCKETS, dense, quantile};
-use proto::v1::{Histogram, NodeStats};
+use proto::v1::{Histogram, NodeStats, StorageStats};
 use std::ops::{Add, Mul};
 
 /// The minimum interval between two statistics reports that is required to compute a rate. Over a
@@ -57,6 +57,17 @@ pub struct Load {
     pub rates: Rates,
     pub gets: LatencyHistogram,
     pub puts: LatencyHistogram,
+    pub storage: StorageLoad,
+}
+
+/// The activity of a node's storage engine between its last two reports.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct StorageLoad {
+    pub merged_bytes_per_s: f64,
+    /// The fraction of the time for which writes were stalled.
+    pub stall_ratio: f64,
+    /// `None` if the page cache was not used.
+    pub cache_hit_ratio: Option<f64>,
 }
 
 impl Load {
@@ -125,7 +136,15 @@ fn has_restarted(before: &NodeStats, after: &NodeStats) -> bool {
 
 fn compute_load(before: &NodeStats, after: &NodeStats, seconds: f64) -> Load {
     let rate = |count: fn(&NodeStats) -> u64| (count(after) - count(before)) as f64 / seconds;
+    let [old, new] = [before, after].map(|stats| stats.storage.unwrap_or_default());
+    let growth = |count: fn(&StorageStats) -> u64| count(&new).saturating_sub(count(&old)) as f64;
+    let (hits, misses) = (growth(|s| s.cache_hits), growth(|s| s.cache_misses));
     Load {
+        storage: StorageLoad {
+            merged_bytes_per_s: growth(|s| s.merged_bytes) / seconds,
+            stall_ratio: (growth(|s| s.write_stall_ms) / 1000.0 / seconds).min(1.0),
+            cache_hit_ratio: (hits + misses > 0.0).then(|| hits / (hits + misses)),
+        },
         rates: Rates {
             gets: rate(|s| s.gets),
             puts: rate(|s| s.puts) + rate(|s| s.deletes),

@@ -432,6 +432,40 @@ fn node_with_stale_counters_is_excluded_from_total_rates() {
 }
 
 #[test]
+fn node_details_show_storage_activity() {
+    let scene = Scene::new(3, &[]);
+    let mut app = app_with_samples(&scene, 10);
+    for second in 11..13 {
+        let mut view = scene.view(second);
+        for stats in view.nodes.iter_mut().flat_map(|node| &mut node.stats) {
+            stats.storage = Some(proto::v1::StorageStats {
+                runs: 7,
+                merged_bytes: second << 20,
+                write_stall_ms: second * 250,
+                cache_hits: second * 9,
+                cache_misses: second,
+                reclaimable_bytes: 3 << 30,
+                ..Default::default()
+            });
+            let awaits = vec![vec![1; 16].into()];
+            stats.backlog =
+                Some(proto::v1::CollectionBacklog { records: 42, awaits, disk_full_in_ms: None });
+        }
+        sample(&mut app, view, crate::fixture::START + second * 1000);
+    }
+    press_keys(&mut app, &[Action::Lag, Action::Down, Action::Enter]);
+    for (width, height) in [(80, 24), (120, 40)] {
+        let frame = text(&draw(&app, &Theme::MONO, width, height));
+        assert!(
+            frame.contains("runs 7  merging 1.0MiB/s  write stalls 25.0%  cache hits 90.0%"),
+            "{frame}"
+        );
+        let space = "reclaimable 3.0GiB  deleted or expired records 42 (waiting for a node)";
+        assert!(frame.contains(space), "{frame}");
+    }
+}
+
+#[test]
 fn help_screen_lists_every_key_binding() {
     let mut app = connecting();
     press_keys(&mut app, &[Action::Help]);

@@ -50,7 +50,8 @@ __attribute__((constructor)) static void read_environment(void) {
 }
 
 static void delay(int call) {
-    for (long waited_ms = 0; waited_ms < delays_ms[call]; waited_ms += 10) usleep(10000);
+    for (long waited_ms = 0, left_ms; (left_ms = delays_ms[call] - waited_ms) > 0; waited_ms += 10)
+        usleep(1000 * (left_ms < 10 ? left_ms : 10));
 }
 
 ssize_t pread64(int fd, void *data, size_t length, off_t offset) {

@@ -11,6 +11,7 @@ mod clients;
 mod consensus;
 mod contention;
 mod cost;
+mod density;
 mod disk;
 mod failed_join;
 mod fairness;

@@ -25,7 +25,6 @@ mod job;
 mod merkle;
 mod open;
 mod retire;
-mod run_merger;
 mod scan;
 mod sizes;
 mod state;

@@ -1,5 +1,5 @@
 //! The storage engine: a write-ahead log that also serves as the value log, memtables, and a sharded
-//! B-tree database with one level of sorted runs.
+//! B-tree database with tiers of sorted runs.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -11,11 +11,11 @@
 //! | [`memtable`] | Records that are in the log but not yet in the database |
 //! | [`sorted_map`] | The in-memory map behind a memtable |
 //! | [`scan_chunk`] | One bounded step of a range scan |
-//! | [`run`] | The format of a sorted run (pure) |
+//! | [`run`] | The format of a sorted run and the merge policy (pure) |
 //! | [`shards`] | The database: one redb file for each token range |
 //! | [`reserve`] | Disk space reserved for when the disk is full |
 //! | [`deadline_file`] | A temporary file of lease deadlines, which is separate from the store |
-//! | [`activity`] | The latency and the age of disk operations |
+//! | [`activity`] | The latency and the age of disk operations, and concurrent reads |
 //! | [`disk`] | The file interface, which tests replace with a simulated disk |
 //!
 //! Two invariants hold throughout:

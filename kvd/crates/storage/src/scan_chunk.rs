@@ -8,7 +8,6 @@ use super::record;
 use bytes::Bytes;
 use kvd_core::id::KeyspaceId;
 use kvd_core::quorum::scan::Order;
-use std::collections::BTreeMap;
 
 /// The maximum number of records examined for one chunk, whether or not they match.
 pub const EXAMINED_RECORDS_MAX: usize = 16 * 1024;
@@ -104,18 +103,20 @@ impl ScanChunk {
     /// Merges this chunk with an `older` chunk that covers the same range. If both contain a key,
     /// this chunk's record wins. Both chunks must be sorted in the given order.
     pub fn merge_over(self, older: Self, order: Order) -> Self {
+        if self == Self::default() {
+            return older;
+        }
         // Stop where the shorter chunk ends, because its source may have unseen records after that
         // key.
         let ends = self.through.into_iter().chain(older.through);
         let through = ends.reduce(|one, other| order.earlier(one, other));
-        let mut merged: BTreeMap<Bytes, Bytes> = older.records.into_iter().collect();
-        merged.extend(self.records);
-        let is_covered = |key: &Bytes| through.as_ref().is_none_or(|end| order.reaches(end, key));
-        let covered = |(key, _): &(Bytes, Bytes)| is_covered(key);
-        let records = match order {
-            Order::Ascending => merged.into_iter().take_while(covered).collect(),
-            Order::Descending => merged.into_iter().rev().take_while(covered).collect(),
-        };
+        let mut records = self.records;
+        records.extend(older.records);
+        // The sort is stable, and merges two sorted sequences in linear time.
+        records
+            .sort_by(|a, b| if order == Order::Ascending { a.0.cmp(&b.0) } else { b.0.cmp(&a.0) });
+        records.dedup_by(|later, first| later.0 == first.0);
+        records.retain(|(key, _)| through.as_ref().is_none_or(|end| order.reaches(end, key)));
         Self { records, through }
     }
 
@@ -133,6 +134,7 @@ impl ScanChunk {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeMap;
 
     fn make_chunk(names: &str, limit: usize) -> ScanChunk {
         let records: BTreeMap<Bytes, Bytes> = names

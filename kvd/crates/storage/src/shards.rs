@@ -6,45 +6,48 @@
 //! several files for two reasons: redb allows only one writer per file, and compaction (`copy`)
 //! needs little extra disk space if it rewrites one file at a time.
 //!
-//! A memtable is flushed directly into a table only if it is large relative to that table.
-//! Otherwise it is stored as a sorted run (`runs`), and merged into the table once enough runs have
-//! accumulated.
+//! A memtable is flushed directly into the tables only if it is large relative to them. Otherwise
+//! it is stored as sorted runs (`runs`), which are merged later (`merges`).
 
 mod bulk;
+mod changes;
 mod copy;
 mod derived;
+mod entries;
 mod file;
 mod key_filter;
+mod merges;
 mod runs;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 mod view;
 
+pub use changes::Changes;
 pub use copy::ShardCopy;
 use file::{Shard, open_shard};
-pub use runs::{MERGE_STEP_RECORDS, MergeProgress, MergedRecords};
+pub use merges::{MergeStep, Merges};
 
 use super::disk::Disk;
 use super::memtable::Memtable;
 use super::record::{self, ValuePointer};
-use super::scan_chunk::{ScanChunk, ScanFilter, ScanLimits};
+use super::scan_chunk::{EXAMINED_RECORDS_MAX, ScanChunk, ScanFilter, ScanLimits};
 use super::segments::LiveBytes;
 use super::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;
-use kvd_core::repair::merkle::{LEAVES, Span};
-use kvd_runtime::sync::RwLock;
+use kvd_core::repair::merkle::Span;
+use kvd_runtime::sync::{Mutex, RwLock};
 use proto_base::token::Token;
-use redb::{
-    ReadOnlyTable, ReadableDatabase, ReadableTable, ReadableTableMetadata, Table, TableDefinition,
-};
+use redb::{ReadableDatabase, ReadableTable, Table, TableDefinition};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
+use tables::Column;
 
 /// The number of shard files. It must be a power of two, because the top bits of a token select the
 /// shard.
@@ -61,7 +64,7 @@ const META_SHARD: &str = "shard";
 const META_STOP_MARK: &str = "stop_mark";
 const META_BOOT_ID: &str = "life";
 const META_APPLIED: &str = "log_applied";
-const META_KEYS: &str = "keys";
+const META_MANIFEST: &str = "run_files";
 
 /// An error returned by the database.
 pub type DatabaseError = redb::Error;
@@ -83,18 +86,36 @@ pub struct Shards {
     /// The page cache size of each shard, in bytes.
     cache_bytes: usize,
     first_error: Arc<OnceLock<String>>,
+    /// The cache lookups of the files that compaction has replaced.
+    replaced_lookups: Mutex<CacheLookups>,
 }
 
-type OpenTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
+/// The number of page lookups in the database's cache since the store was opened.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct CacheLookups {
+    /// The lookups that found the page.
+    pub hits: u64,
+    /// The lookups that had to read the file.
+    pub misses: u64,
+}
 
-/// The place where a flush stored a memtable's records within one database shard.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FlushTarget {
-    /// The records were written directly to the shard's main table, or the memtable had no records
-    /// for this shard.
-    Table,
-    /// The records were written as a new sorted run.
-    Run,
+impl CacheLookups {
+    fn add(self, shard: &Shard) -> Self {
+        let stats = shard.cache_stats();
+        Self { hits: self.hits + stats.read_hits(), misses: self.misses + stats.read_misses() }
+    }
+}
+
+/// The disk usage of one shard, including its sorted runs.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct ShardUsage {
+    /// The number of sorted runs.
+    pub runs: usize,
+    /// The allocated disk space.
+    pub bytes: u64,
+    /// The estimated space that compaction would free. redb counts its free pages only in a full
+    /// scan, so the estimate is based on how far the number of keys has fallen from its peak.
+    pub reclaimable_bytes: u64,
 }
 
 /// How a shard file is opened.
@@ -139,11 +160,15 @@ pub enum ShardError {
 
 impl Shards {
     /// Opens or creates all database shard files.
-    pub fn open(disk: &dyn Disk, mode: OpenMode, cache_bytes: usize) -> Result<Self, ShardError> {
+    pub fn open(
+        disk: &Arc<dyn Disk>,
+        mode: OpenMode,
+        cache_bytes: usize,
+    ) -> Result<Self, ShardError> {
         let first_error = Arc::new(OnceLock::new());
         let cache_bytes = cache_bytes / SHARDS;
         let io_error = |error: io::Error| ShardError::Io(error.to_string());
-        copy::remove_unfinished_copies(disk).map_err(io_error)?;
+        copy::remove_unfinished_copies(&**disk).map_err(io_error)?;
         let open = |index| {
             let name = shard_file_name(index);
             let shard = open_shard(disk, index, &name, mode, cache_bytes, &first_error)?;
@@ -153,7 +178,45 @@ impl Shards {
         if mode == OpenMode::Create {
             disk.sync_directory().map_err(io_error)?;
         }
-        Ok(Self { databases, cache_bytes, first_error })
+        Ok(Self { databases, cache_bytes, first_error, replaced_lookups: Mutex::default() })
+    }
+
+    /// Deletes the run files that no shard lists. Call this only after the shards have been
+    /// verified, because a misplaced shard file does not list the runs that the right one needs.
+    pub fn remove_unlisted_runs(&self, disk: &dyn Disk) -> Result<(), DatabaseError> {
+        let mut names =
+            BTreeSet::from_iter(disk.list()?.into_iter().filter(|it| runs::is_run_file(it)));
+        for shard in self.all_shards() {
+            for run in shard.view()?.manifest.all_runs() {
+                names.remove(&runs::run_file_name(run.id));
+            }
+        }
+        Ok(names.iter().try_for_each(|name| disk.remove(name))?)
+    }
+
+    fn replace(&self, index: usize, new: Shard) {
+        let mut lookups = self.replaced_lookups.lock();
+        let old = std::mem::replace(&mut *self.databases[index].write(), Arc::new(new));
+        *lookups = lookups.add(&old);
+    }
+
+    /// Returns the page cache statistics of all shards.
+    pub fn cache_lookups(&self) -> CacheLookups {
+        let replaced = self.replaced_lookups.lock();
+        self.all_shards().fold(*replaced, |lookups, shard| lookups.add(&shard))
+    }
+
+    /// Returns the disk usage of a shard.
+    pub fn usage(&self, index: usize) -> Result<ShardUsage, DatabaseError> {
+        let shard = self.shard(index);
+        let view = shard.view()?;
+        let manifest = &view.manifest;
+        let bytes = shard.disk.allocated_bytes(&shard_file_name(index))?
+            + manifest.all_runs().map(|run| run.header.data_bytes()).sum::<u64>();
+        let removed = manifest.peak_count - manifest.live_count();
+        let share = removed as f64 / manifest.peak_count.max(1) as f64;
+        let reclaimable_bytes = (bytes as f64 * share) as u64;
+        Ok(ShardUsage { runs: manifest.all_runs().count(), bytes, reclaimable_bytes })
     }
 
     /// Returns a handle to a database shard. The handle stays valid even if compaction replaces the
@@ -226,27 +289,27 @@ impl Shards {
     pub fn record(&self, space: Namespace, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
         catch_redb_panic(|| {
             let shard = self.shard(shard_index(space, key));
-            shard.view(space)?.record(key)
+            shard.view()?.get(space.into(), key)
         })
     }
 
     /// Returns the record or pointer record stored under each of these keys.
-    pub fn get_many<'a>(
+    pub fn get_many(
         &self,
         space: Namespace,
-        keys: impl Iterator<Item = &'a [u8]>,
+        keys: &[&[u8]],
     ) -> Result<Vec<Option<Bytes>>, DatabaseError> {
-        catch_redb_panic(|| {
-            let shards: Vec<_> = self.all_shards().collect();
-            let views = shards.iter().map(|shard| shard.view(space));
-            let views = views.collect::<Result<Vec<_>, DatabaseError>>()?;
-            keys.map(|key| views[shard_index(space, key)].record(key)).collect()
-        })
+        let mut found = Vec::with_capacity(keys.len());
+        for keys in keys.chunk_by(|a, b| shard_index(space, a) == shard_index(space, b)) {
+            let shard = self.shard(shard_index(space, keys[0]));
+            found.extend(shard.view()?.get_many(space.into(), keys)?);
+        }
+        Ok(found)
     }
 
-    /// Scans a database shard's table for records whose values are stored in the given log
-    /// segments, and returns their keys and locations. The scan starts after the key `after` and
-    /// stops once it has found at least `limit` records.
+    /// Scans a database shard for records whose values are stored in the given log segments, and
+    /// returns their keys and locations. The scan starts after the key `after` and stops once it
+    /// has found `limit` records.
     pub fn find_records_in_segments(
         &self,
         space: Namespace,
@@ -256,8 +319,17 @@ impl Shards {
         limit: usize,
     ) -> Result<Vec<(Bytes, ValuePointer)>, DatabaseError> {
         catch_redb_panic(|| {
-            let shard = self.shard(index);
-            shard.view(space)?.find_records_in_segments(segments, after, limit)
+            let (shard, range) = (self.shard(index), entries::range_after(Some(after)));
+            let view = shard.view()?;
+            let locate = |(key, stored): entries::Entry| {
+                let location = record::parse_value_pointer(&key, &stored)?;
+                segments
+                    .contains(&location.segment)
+                    .then(|| (Bytes::copy_from_slice(&key), location))
+            };
+            let entries =
+                view.entries(space.into(), range, Order::Ascending, EXAMINED_RECORDS_MAX)?;
+            entries.filter_map(|entry| entry.map(locate).transpose()).take(limit).collect()
         })
     }
 
@@ -308,12 +380,13 @@ impl Shards {
         limits: ScanLimits,
     ) -> Result<ScanChunk, DatabaseError> {
         // The hints for one target node are spread over all shards.
-        let (last_shard, last_leaf) = match (space, end) {
+        let last_shard = match (space, end) {
             (Namespace::Records, Bound::Included(end) | Bound::Excluded(end)) => {
-                (shard_index(space, end), leaf_index(end))
+                shard_index(space, end)
             }
-            _ => (SHARDS - 1, LEAVES - 1),
+            _ => SHARDS - 1,
         };
+        let range = (Bound::Included(start), end);
         catch_redb_panic(|| {
             let (mut found, mut bytes) = (ScanChunk::default(), 0);
             for index in shard_index(space, start)..=last_shard {
@@ -322,7 +395,13 @@ impl Shards {
                     records: limits.records - found.records.len(),
                     bytes: limits.bytes - bytes,
                 };
-                let more = shard.view(space)?.scan_chunk(start, end, filter, left, last_leaf)?;
+                let more = shard.view()?.scan_chunk(
+                    space.into(),
+                    range,
+                    Order::Ascending,
+                    filter,
+                    left,
+                )?;
                 bytes += more
                     .records
                     .iter()
@@ -352,9 +431,14 @@ impl Shards {
             for index in 0..SHARDS {
                 let shard = self.shard(index);
                 let limits = ScanLimits { records: 1, bytes: usize::MAX };
-                let view = shard.view(Namespace::Hints)?;
-                let found =
-                    view.scan_chunk(start, Bound::Unbounded, ScanFilter::All, limits, LEAVES - 1)?;
+                let (view, range) = (shard.view()?, (Bound::Included(start), Bound::Unbounded));
+                let found = view.scan_chunk(
+                    Column::Hints,
+                    range,
+                    Order::Ascending,
+                    ScanFilter::All,
+                    limits,
+                )?;
                 keys.extend(found.into_first_key());
             }
             Ok(keys.into_iter().min())
@@ -371,7 +455,10 @@ impl Shards {
         limits: ScanLimits,
     ) -> Result<ScanChunk, DatabaseError> {
         let shard = self.shard(shard_index(Namespace::Records, low));
-        catch_redb_panic(|| shard.view(Namespace::Records)?.scan_ordered(low, high, order, limits))
+        let range = (Bound::Included(low), Bound::Excluded(high));
+        catch_redb_panic(|| {
+            shard.view()?.scan_chunk(Column::Records, range, order, ScanFilter::All, limits)
+        })
     }
 
     /// Returns the total size of the live records and hints in each log segment, as of the last
@@ -391,97 +478,17 @@ impl Shards {
 
     /// Returns the number of records in each database shard, as of the last checkpoint.
     pub fn record_counts(&self) -> Result<[u64; SHARDS], DatabaseError> {
-        catch_redb_panic(|| {
-            let mut records = [0; SHARDS];
-            for (records, shard) in records.iter_mut().zip(self.all_shards()) {
-                let transaction = shard.begin_read()?;
-                let counted = read_fixed_bytes(&transaction.open_table(META)?, META_KEYS)?;
-                // Without a stored count the shard has no runs, so the table length is exact.
-                *records = match counted {
-                    Some(counted) => u64::from_be_bytes(counted),
-                    None => transaction.open_table(tables::RECORDS)?.len()?,
-                };
-            }
-            Ok(records)
-        })
-    }
-
-    /// Computes the number of records that each database shard will contain after `memtable` is
-    /// flushed. `records` contains the current counts.
-    pub fn record_counts_after(
-        &self,
-        memtable: &Memtable,
-        mut records: [u64; SHARDS],
-    ) -> Result<[u64; SHARDS], DatabaseError> {
-        catch_redb_panic(|| {
-            for (index, shard) in self.all_shards().enumerate() {
-                let view = shard.view(Namespace::Records)?;
-                for (key, value) in iter_shard_entries(memtable, Namespace::Records, index) {
-                    match (view.record(key)?.is_some(), value.is_empty()) {
-                        (false, false) => records[index] += 1,
-                        (true, true) => records[index] -= 1,
-                        _ => {}
-                    }
-                }
-            }
-            Ok(records)
-        })
-    }
-
-    /// Merges all sorted runs into the main tables of their database shards.
-    pub fn merge_all(&self) -> Result<(), DatabaseError> {
-        for mut merge in self.pending_merges() {
-            while !self.run_merge_step(&mut merge)?.1 {}
+        let mut records = [0; SHARDS];
+        for (records, shard) in records.iter_mut().zip(self.all_shards()) {
+            *records = shard.view()?.manifest.counts[Column::Records];
         }
-        Ok(())
+        Ok(records)
     }
 
-    /// Returns the merge tasks needed to merge all existing sorted runs into the main tables.
-    pub fn pending_merges(&self) -> Vec<MergeProgress> {
-        self.all_shards()
-            .enumerate()
-            .filter_map(|(index, shard)| shard.begin_merge(index))
-            .collect()
-    }
-
-    /// Returns the next sorted-run merge to perform, if any. A database shard needs a merge when
-    /// its sorted runs are too numerous, too old, or too large relative to its main table.
-    pub fn next_merge(&self) -> Result<Option<MergeProgress>, DatabaseError> {
-        catch_redb_panic(|| {
-            // Prefer the shard with the most runs, so that the first shards cannot starve the last
-            // ones.
-            let mut shards: Vec<_> = self.all_shards().enumerate().collect();
-            shards.sort_by_cached_key(|(_, shard)| std::cmp::Reverse(shard.runs().len()));
-            for (index, shard) in shards {
-                if shard.needs_merge()? {
-                    return Ok(shard.begin_merge(index));
-                }
-            }
-            Ok(None)
-        })
-    }
-
-    /// Returns whether any database shard has so many sorted runs that memtable flushes must wait
-    /// for a merge.
-    pub fn has_merge_backlog(&self) -> bool {
-        self.all_shards().any(|shard| shard.has_merge_backlog())
-    }
-
-    /// Merges the next batch of records from a database shard's sorted runs into its main table.
-    /// Returns the merged records and a flag that is `true` if the merge is complete and the sorted
-    /// runs have been deleted.
-    ///
-    /// A crash during a merge is harmless, because the restarted merge writes the same records.
-    pub fn run_merge_step(
-        &self,
-        merge: &mut MergeProgress,
-    ) -> Result<(MergedRecords, bool), DatabaseError> {
-        catch_redb_panic(|| self.shard(merge.index).run_merge_step(merge))
-    }
-
-    /// Flushes a memtable that covers the log up to and including segment `through`. `records` is
-    /// the record count of each shard after the flush. The flush is split into small transactions,
-    /// so that a concurrent log sync is delayed by at most one transaction's disk writes.
+    /// Flushes a memtable that covers the log up to and including segment `through`. The flush is
+    /// split into small transactions, so that a concurrent log sync is delayed by at most one
+    /// transaction's disk writes. `committed` receives the shard index and the changes of each
+    /// transaction.
     ///
     /// A crash during the flush can leave the memtable partially applied. This is safe because log
     /// segments are recycled only after all shards have been flushed, so recovery replays the
@@ -490,14 +497,12 @@ impl Shards {
         &self,
         memtable: &Memtable,
         through: u64,
-        records: [u64; SHARDS],
-    ) -> Result<[FlushTarget; SHARDS], DatabaseError> {
+        committed: &mut dyn FnMut(usize, Changes),
+    ) -> Result<(), DatabaseError> {
         catch_redb_panic(|| {
-            let mut targets = [FlushTarget::Table; SHARDS];
-            for (index, shard) in self.all_shards().enumerate() {
-                targets[index] = shard.flush(memtable, index, through, records[index])?;
-            }
-            Ok(targets)
+            self.all_shards().enumerate().try_for_each(|(index, shard)| {
+                shard.flush(memtable, index, through, &mut |changes| committed(index, changes))
+            })
         })
     }
 }
@@ -507,7 +512,7 @@ fn iter_shard_entries(
     memtable: &Memtable,
     space: Namespace,
     index: usize,
-) -> impl Iterator<Item = (&[u8], &[u8])> {
+) -> impl Iterator<Item = entries::Entry> {
     let is_ours = move |key: &[u8]| shard_index(space, key) == index;
     // A shard's records are contiguous, but hints are sorted by target node first.
     let first = [(index << SHARD_SHIFT) as u8];
@@ -515,7 +520,7 @@ fn iter_shard_entries(
     let records = memtable.entries(space).range(start, Bound::Unbounded);
     let records = records.take_while(move |(key, _)| space == Namespace::Hints || is_ours(key));
     let records = records.filter(move |(key, _)| is_ours(key));
-    records.map(|(key, value)| (&key[..], &value[..]))
+    records.map(|(key, value)| (key.clone(), value.clone()))
 }
 
 thread_local! {

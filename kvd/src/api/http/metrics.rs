@@ -205,6 +205,32 @@ impl MetricsCollector {
             "Time to flush a memtable to the database",
             [([("disk", "database")], &activity.checkpoints)],
         )?;
+        writer.write_gauge("kvd_sorted_runs", "Sorted runs on disk", facts.runs as f64)?;
+        writer.write_counter(
+            "kvd_merge_bytes",
+            "Bytes of entries written by merges of sorted runs",
+            activity.merged_bytes.get(),
+        )?;
+        writer.write_counter(
+            "kvd_write_stall_seconds",
+            "Total time that writes were stalled by flushes and merges",
+            activity.stall_us.get() as f64 / 1e6,
+        )?;
+        writer.write_counters(
+            "kvd_cache_lookups",
+            "Lookups in the database page cache, by outcome (hit or miss)",
+            [([("outcome", "hit")], facts.cache.hits), ([("outcome", "miss")], facts.cache.misses)],
+        )?;
+        writer.write_gauge(
+            "kvd_reclaimable_bytes",
+            "Estimated disk space that a compaction would free",
+            facts.reclaimable_bytes as f64,
+        )?;
+        writer.write_gauge(
+            "kvd_collection_backlog_records",
+            "Deleted and expired records on this node, as of the last tombstone collection pass",
+            self.0.node.status.backlog().map_or(0, |backlog| backlog.records) as f64,
+        )?;
         let gc = self.0.gc.handle_local_call(GcCall::default());
         writer.write_gauge(
             "kvd_tombstones",

@@ -113,7 +113,10 @@ fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let copies = count_partitions_by_other_replicas(app, cluster, node);
     let free = rest.height.saturating_sub(4 + PANE_HEIGHT);
     let below_panes = PANE_HEIGHT.max(copies.len().min(8) as u16).min(free);
-    let events = free - below_panes;
+    let mut storage = build_storage_lines(node);
+    storage.truncate((free - below_panes).saturating_sub(2).into()); // its border and one event
+    let storage_height = if storage.is_empty() { 0 } else { storage.len() as u16 + 1 };
+    let events = free - below_panes - storage_height;
     // Charts use the space that remains after reserving a few lines for the log.
     let trends = Trends::for_node(app, cluster, node);
     let charts = match rest.width >= CHARTS_WIDTH_MIN {
@@ -125,6 +128,7 @@ fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
         PaneRow::pair("State as seen by peers", format_load_title(node, now), PANE_HEIGHT),
         PaneRow::pair(format_replicas_title(node, &at), "Lag", below_panes),
     ];
+    bands.extend((!storage.is_empty()).then(|| PaneRow::single("Storage", storage_height - 1)));
     bands.extend(charts);
     bands.push(PaneRow::single(format!("Events that mention {}", node.view.name), events - taken));
     let inside = draw_panes(app, &bands, true, rest, theme, buf);
@@ -133,7 +137,8 @@ fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     draw_replica_counts(&copies, theme, inside[2], buf);
     draw_lines(&build_lag_lines(node, &at, inside[3].width), theme, inside[3], buf);
     let last = inside.len() - 1;
-    trends.draw(theme, &inside[4..last], buf);
+    draw_lines(&storage, theme, inside[4], buf);
+    trends.draw(theme, &inside[4 + usize::from(!storage.is_empty())..last], buf);
     draw_lines(&build_event_lines(cluster, node), theme, inside[last], buf);
     dim_if_stale(app, body, buf);
 }
@@ -241,6 +246,7 @@ fn build_metric_lines(node: &Node, at: &RenderContext<'_>) -> TextLines {
         (copies, Severity::Ok),
     ];
     text_lines.extend(build_load_lines(node, now));
+    text_lines.extend(build_storage_lines(node));
     text_lines
 }
 
@@ -341,6 +347,30 @@ fn build_load_lines(node: &Node, now: Millis) -> TextLines {
         level,
     ));
     text_lines
+}
+
+/// Builds the lines about the storage engine. There are none if the node does not report on it.
+fn build_storage_lines(node: &Node) -> TextLines {
+    let Some(stats) = &node.view.stats else { return Vec::new() };
+    let Some(storage) = stats.storage else { return Vec::new() };
+    let load = node.load.as_ref().map(|load| load.storage);
+    let percent = |ratio: Option<f64>| ratio.map_or_else(|| "-".into(), proto::format::percent);
+    let activity = format!(
+        "runs {}  merging {}/s  write stalls {}  cache hits {}",
+        storage.runs,
+        load.map_or_else(|| "-".into(), |load| bytes(load.merged_bytes_per_s as u64)),
+        percent(load.map(|load| load.stall_ratio)),
+        percent(load.and_then(|load| load.cache_hit_ratio)),
+    );
+    let backlog = stats.backlog.clone().unwrap_or_default();
+    let (note, severity) = if backlog.awaits.is_empty() {
+        ("", Severity::Ok)
+    } else {
+        (" (waiting for a node)", Severity::Warn)
+    };
+    let (reclaimable, records) = (bytes(storage.reclaimable_bytes), count(backlog.records));
+    let space = format!("reclaimable {reclaimable}  deleted or expired records {records}{note}");
+    vec![(activity, Severity::Ok), (space, severity)]
 }
 
 fn format_replicas_title(node: &Node, at: &RenderContext<'_>) -> String {

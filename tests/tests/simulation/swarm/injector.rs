@@ -219,6 +219,9 @@ impl<'a> Injector<'a> {
             if !node.store.hint_totals().is_empty() {
                 Milestone::Hint.reach();
             }
+            if node.store.metrics().merged_bytes.get() > 0 {
+                Milestone::RunsMerged.reach();
+            }
         } else {
             is_stable = false;
         }

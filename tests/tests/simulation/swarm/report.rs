@@ -37,10 +37,11 @@ pub(super) enum Milestone {
     ForcedRecovery,
     AnnouncedLoss,
     AbandonedBranch,
+    RunsMerged,
 }
 
 impl Milestone {
-    pub(super) const ALL: [Self; 17] = [
+    pub(super) const ALL: [Self; 18] = [
         Self::UnknownOutcome,
         Self::Hint,
         Self::TombstoneCollected,
@@ -58,6 +59,7 @@ impl Milestone {
         Self::ForcedRecovery,
         Self::AnnouncedLoss,
         Self::AbandonedBranch,
+        Self::RunsMerged,
     ];
 
     pub(super) fn reach(self) {

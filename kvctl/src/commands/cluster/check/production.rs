@@ -95,7 +95,24 @@ fn review_resources(view: &ClusterView) -> Option<Finding> {
             fix = "add capacity, or find the clients that cause the load: kvctl clients";
         }
     }
-    Finding::from_problems(problems, fix)
+    Finding::from_problems(problems, fix).or_else(|| review_caches(view))
+}
+
+fn review_caches(view: &ClusterView) -> Option<Finding> {
+    let problems = live_nodes(view).filter_map(|node| {
+        let stats = node.stats.as_ref()?;
+        let mib =
+            stats.storage.map(|storage| storage.recommended_cache_mib).filter(|mib| *mib > 0)?;
+        let records = proto::format::counted(stats.keys, "record");
+        Some(format!(
+            "{} stores {records}, for which a page cache of {mib} MiB is recommended",
+            node.name
+        ))
+    });
+    Finding::from_problems(
+        problems,
+        "if the host has enough memory, raise --cache-mib and restart the node",
+    )
 }
 
 fn review_expiry(view: &ClusterView, certs: &[CertsView], limit: Duration) -> Option<Finding> {
@@ -195,7 +212,7 @@ fn review_backups(view: &ClusterView, limit: Duration) -> Option<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::v1::NodeStats;
+    use proto::v1::{NodeStats, StorageStats};
 
     #[test]
     fn findings_name_the_node_and_the_amount() {
@@ -226,5 +243,14 @@ mod tests {
             "the certificate of n1 expires in 30s"
         );
         assert_eq!(review_trust(&certs).unwrap().problem, "n1 has different access rules");
+        assert!(review_caches(&view).is_none());
+        let (mut view, storage) =
+            (view, StorageStats { recommended_cache_mib: 16, ..Default::default() });
+        view.nodes[1].stats =
+            Some(NodeStats { keys: 9, storage: Some(storage), ..Default::default() });
+        assert_eq!(
+            review_caches(&view).unwrap().problem,
+            "n2 stores 9 records, for which a page cache of 16 MiB is recommended"
+        );
     }
 }

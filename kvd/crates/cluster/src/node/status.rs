@@ -3,7 +3,7 @@
 use kvd_core::id::Uid;
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
-use proto::v1::{NodeStats, PairCheck};
+use proto::v1::{CollectionBacklog, NodeStats, PairCheck};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -24,6 +24,7 @@ pub struct StatusReporter {
     cache: Mutex<Option<(Instant, Arc<SharedStats>)>>,
     peer_poll: tokio::sync::Mutex<()>,
     quarantine_bytes: AtomicU64,
+    backlog: Mutex<CollectionBacklog>,
 }
 
 /// The statistics that all brief heartbeats share, and the anti-entropy results for all peers.
@@ -60,6 +61,15 @@ impl StatusReporter {
         self.quarantine_bytes.store(bytes, Ordering::Relaxed);
     }
 
+    /// Returns the deleted and expired records that the last tombstone collection pass left.
+    pub fn backlog(&self) -> Option<CollectionBacklog> {
+        Some(self.backlog.lock().clone()).filter(|backlog| backlog.records > 0)
+    }
+
+    pub fn update_backlog(&self, update: impl FnOnce(&mut CollectionBacklog)) {
+        update(&mut self.backlog.lock());
+    }
+
     fn cached_stats(&self) -> Arc<SharedStats> {
         let mut cache = self.cache.lock();
         cache.take_if(|(collected_at, _)| collected_at.elapsed() >= STATS_CACHE_TTL);
@@ -67,6 +77,8 @@ impl StatusReporter {
             let mut stats = self.collect();
             let checks = RepairResults::new(std::mem::take(&mut stats.checks));
             let hot = stats.hot.filter(|hot| hot.limits); // the health summary reports these
+            stats.backlog.take_if(|backlog| backlog.awaits.is_empty()); // and these
+            stats.storage = None;
             let (get_latency, put_latency, opinions) = (None, None, Vec::new());
             (
                 clock::now(),

@@ -90,8 +90,8 @@ pub fn read_fast_path(
     Some(Ok(answer::Body::Read(answer)))
 }
 
-/// Handles a read RPC that [`read_fast_path`] could not serve. Fetches the caller's layout and
-/// repairs the local object, as needed, before reading.
+/// Handles a read RPC that may have to wait. Fetches the caller's layout and repairs the local object,
+/// as needed, before reading.
 pub async fn read_slow_path(
     node: &Arc<Node>,
     from: Uid,
@@ -99,6 +99,11 @@ pub async fn read_slow_path(
     lane: Lane,
     until: Instant,
 ) -> Result<answer::Body, Failure> {
+    if node.store.disk_activity().has_slow_reads()
+        && let Some(outcome) = read_fast_path(node, &*node.cluster()?, &request)
+    {
+        return outcome;
+    }
     if let Some(read_layout) = parse_layout_id(&request.layout_id) {
         exchange::fetch_layout(node, from, read_layout).await;
     }

@@ -139,6 +139,7 @@ async fn read_copies<T: Send + 'static>(
     let was_eligible = is_eligible(&keys); // checked both before and after the reads
     let (this, is_inline) = (Arc::clone(node), keys.len() <= INLINE_KEYS_MAX);
     let read_all = move || {
+        this.store.prefetch(&keys);
         let (mut found, mut bytes) = (Vec::with_capacity(keys.len()), 0);
         for (index, key) in keys.iter().enumerate() {
             let left = match bytes_max {

@@ -119,6 +119,8 @@ pub enum Feature {
     ConcurrentKeys,
     /// The exchange of Redis scripts between nodes.
     SharedScripts,
+    /// Sorted runs in separate files, which older releases would ignore.
+    RunFiles,
 }
 
 impl Feature {
@@ -134,6 +136,7 @@ impl Feature {
             Self::Sessions => Level(proto_base::session::PROTOCOL_LEVEL),
             Self::Collections => Level(proto_base::value_type::PROTOCOL_LEVEL),
             Self::ConcurrentKeys | Self::SharedScripts => Level(10),
+            Self::RunFiles => Level(11),
             Self::Truncation => Level(7),
             Self::RedisDatabases | Self::KeepTtl => Level(8),
             Self::LargeClusters => Level(9),
@@ -162,6 +165,7 @@ impl Feature {
             Self::Collections => "a hash, set or sorted set",
             Self::ConcurrentKeys => "the --concurrent-keys option",
             Self::SharedScripts => "sharing scripts between nodes",
+            Self::RunFiles => "storing sorted runs in files",
             Self::Regions => "a named region",
             Self::Truncation => "truncating a keyspace",
             Self::RedisDatabases => "mapping a Redis database",
@@ -290,7 +294,7 @@ mod tests {
 
     #[test]
     fn this_build_supports_its_newest_feature() {
-        assert_eq!(Feature::CursorGenerations.level(), Level::NEWEST);
+        assert_eq!(Feature::RunFiles.level(), Level::NEWEST);
     }
 
     #[test]

@@ -137,6 +137,18 @@ impl MerkleDescent {
     }
 }
 
+/// Groups sorted Merkle leaves into ranges that are worth copying as a whole. Each range lies
+/// within one of the 2^`partition_bits` partitions, and has no gap of more than [`merkle::FAN_OUT`]
+/// leaves.
+pub fn find_dense_ranges(leaves: &[u32], partition_bits: u32) -> Vec<Span> {
+    const LEAVES_MIN: usize = 8;
+    let partition = |leaf: &u32| leaf >> (merkle::LEAF_BITS - partition_bits);
+    let groups = leaves.chunk_by(|a, b| b - a <= merkle::FAN_OUT && partition(a) == partition(b));
+    let to_span =
+        |group: &[u32]| Span { first: group[0], leaves: group[group.len() - 1] + 1 - group[0] };
+    groups.filter(|group| group.len() >= LEAVES_MIN).map(to_span).collect()
+}
+
 /// The number of consecutive records that are hashed together as one run. Comparing run hashes
 /// finds a few differences in a very large Merkle leaf without comparing every record. A leaf can
 /// be very large if, for example, it contains a large key group.
@@ -213,6 +225,15 @@ mod tests {
     use crate::placement::layout::samples::sample_layout;
     use crate::repair::merkle::{LEAVES, Leaf, compute_span_hashes};
     use proptest::prelude::*;
+
+    #[test]
+    fn dense_ranges_stay_within_a_partition() {
+        // With 12 bits, a partition has 64 leaves.
+        let leaves = Vec::from_iter((50..80).chain([120, 121]).chain((200..216).step_by(2)));
+        let ranges =
+            find_dense_ranges(&leaves, 12).into_iter().map(|span| (span.first, span.end()));
+        assert_eq!(Vec::from_iter(ranges), [(50, 64), (64, 80), (200, 215)]);
+    }
 
     #[test]
     fn divergence_in_one_partition_does_not_affect_another() {

@@ -14,6 +14,10 @@ use std::time::Duration;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The shortest period from which disk usage is extrapolated. Checkpoints and merges dominate the
+/// growth over shorter periods.
+const FORECAST_WINDOW_MIN: Duration = Duration::from_secs(300);
+
 /// Disk usage thresholds, in percent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Watermarks {
@@ -34,6 +38,8 @@ enum DiskState {
 #[boxed]
 pub async fn monitor_disk_usage(node: Arc<Node>, watermarks: Watermarks) {
     let mut before = DiskState::Normal;
+    // The time and the free space at which tombstone collection began to wait for a node.
+    let mut blocked_since = None;
     loop {
         let store = node.store.clone();
         // Recreating the reserved space can block briefly.
@@ -56,8 +62,31 @@ pub async fn monitor_disk_usage(node: Arc<Node>, watermarks: Watermarks) {
             node.events.add(level, format!("disk {description} ({used}% used{reserve})"));
         }
         before = now;
+        node.status.update_backlog(|backlog| {
+            let first = blocked_since.unwrap_or((clock::now(), space.free_bytes));
+            blocked_since = (backlog.records > 0 && !backlog.awaits.is_empty()).then_some(first);
+            let until_full = blocked_since.and_then(|(at, free_bytes)| {
+                estimate_time_until_full(space, watermarks, free_bytes, at.elapsed())
+            });
+            backlog.disk_full_in_ms = until_full.map(|left| left.as_millis() as u64);
+        });
         clock::sleep_until_tick(CHECK_INTERVAL).await;
     }
+}
+
+/// Extrapolates the change since the disk had `free_before` bytes free. Returns `None` unless usage
+/// has grown, and has been observed for [`FORECAST_WINDOW_MIN`].
+fn estimate_time_until_full(
+    space: DiskSpace,
+    watermarks: Watermarks,
+    free_before: u64,
+    elapsed: Duration,
+) -> Option<Duration> {
+    let used =
+        free_before.checked_sub(space.free_bytes).filter(|_| elapsed >= FORECAST_WINDOW_MIN)?;
+    let unusable = space.usable_bytes() / 100 * u64::from(100_u8.saturating_sub(watermarks.full));
+    let left = space.free_bytes.saturating_sub(unusable);
+    Duration::try_from_secs_f64(elapsed.as_secs_f64() * left as f64 / used as f64).ok()
 }
 
 fn classify_usage(space: DiskSpace, watermarks: Watermarks, reserve: bool) -> DiskState {
@@ -78,6 +107,15 @@ fn compute_used_percent(space: DiskSpace) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn time_until_full_ends_at_the_watermark() {
+        let space = DiskSpace { total_bytes: 1000, free_bytes: 250, root_reserved_bytes: 0 };
+        let (watermarks, hour) = (Watermarks { warn: 85, full: 95 }, Duration::from_secs(3600));
+        let estimate = |free_before| estimate_time_until_full(space, watermarks, free_before, hour);
+        assert_eq!([350, 250, 200].map(estimate), [Some(2 * hour), None, None]);
+        assert_eq!(estimate_time_until_full(space, watermarks, 350, hour / 60), None);
+    }
 
     #[test]
     fn disk_state_follows_watermarks_and_unknown_size_is_not_full() {

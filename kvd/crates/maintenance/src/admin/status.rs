@@ -10,7 +10,7 @@ use kvd_cluster::membership::monitor::list_link_faults;
 use kvd_cluster::node::recovered_to_wire;
 use kvd_storage::disk::Preallocation;
 use proto::histogram;
-use proto::v1::NodeStats;
+use proto::v1::{NodeStats, StorageStats};
 
 /// Collects this node's current statistics.
 pub fn collect_node_stats(
@@ -37,6 +37,18 @@ pub fn collect_node_stats(
         put_latency: Some(histogram::sparse(&stats.put_latency.bucket_counts())),
         keys: facts.keys,
         data_bytes: facts.data_bytes,
+        storage: Some(StorageStats {
+            runs: facts.runs as u32,
+            merged_bytes: node.store.metrics().merged_bytes.get(),
+            write_stall_ms: node.store.metrics().stall_us.get() / 1000,
+            cache_hits: facts.cache.hits,
+            cache_misses: facts.cache.misses,
+            reclaimable_bytes: facts.reclaimable_bytes,
+            recommended_cache_mib: facts
+                .recommended_cache_bytes
+                .map_or(0, |it| it.div_ceil(1 << 20) as u32),
+        }),
+        backlog: node.status.backlog(),
         disk_total_bytes: disk.usable_bytes(),
         disk_free_bytes: disk.free_bytes,
         started_at_ms: node.process.started_at_ms,

@@ -26,7 +26,7 @@ pub(super) fn add_node_warnings(
     let verdict = add_screening_notices(add_duplicate_warning(verdict, nodes), nodes);
     let verdict = add_sickness_warning(verdict, nodes);
     let verdict = add_clock_warning(verdict, cluster, nodes);
-    let verdict = add_outage_notices(verdict, cluster, nodes);
+    let verdict = add_backlog_notice(add_outage_notices(verdict, cluster, nodes), nodes);
     let verdict = add_resource_notices(add_reservation_notice(verdict, nodes), nodes);
     let verdict = Differences::in_view(nodes).add_warning(verdict);
     let verdict = add_full_keyspace_warning(verdict, node, cluster);
@@ -175,6 +175,32 @@ fn add_clock_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]
             verdict.next = "kvctl doctor".into();
         }
     }
+    verdict
+}
+
+/// Reports the deleted and expired records that cannot be collected while a node is down.
+fn add_backlog_notice(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+    let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
+    let backlogs = up.filter_map(|node| Some((&node.name, node.stats.as_ref()?.backlog.as_ref()?)));
+    let backlogs = Vec::from_iter(backlogs.filter(|(_, backlog)| !backlog.awaits.is_empty()));
+    let awaited = BTreeSet::from_iter(backlogs.iter().flat_map(|(_, backlog)| &backlog.awaits));
+    let down =
+        nodes.iter().filter(|node| node.state() == NodeState::Down && awaited.contains(&node.uid));
+    let down = Vec::from_iter(down.map(|node| node.name.clone()));
+    let Some(names) = summary::format_names(&down, "", "") else { return verdict };
+    let records = backlogs.iter().map(|(_, backlog)| backlog.records).sum();
+    let first_full =
+        backlogs.iter().filter_map(|(name, it)| Some((it.disk_full_in_ms?, name))).min();
+    let deadline = first_full.map_or_else(String::new, |(left_ms, name)| {
+        let left = summary::format_duration(left_ms);
+        format!("; at the current rate, the disk of {name} will be full in {left}")
+    });
+    verdict.impact += &format!(
+        "; {} cannot be collected without {names} (start {first}, or run kvctl nodes remove {first} \
+         --dead if it is permanently lost){deadline}",
+        proto::format::counted(records, "deleted or expired record"),
+        first = down[0],
+    );
     verdict
 }
 

@@ -3,15 +3,16 @@
 //! are sent to them.
 
 use super::synchronize::{self, SyncOutcome, SyncRequirement};
-use super::{PAGE_RECORDS, Rebalancer, verify};
+use super::{Rebalancer, verify};
+use crate::repair::copy::PAGE_RECORDS;
 use bytes::Bytes;
-use futures_util::future::join_all;
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_cluster::replica::corrupt;
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::Key;
 use kvd_core::placement::history::History;
+use kvd_core::quorum::pages::PageEntry;
 use kvd_core::repair::merkle::{Digest, LEAF_BITS, LEAVES, Span};
 use kvd_core::version::object::Object;
 use kvd_net::errors::Failure;
@@ -85,22 +86,10 @@ pub(super) async fn drop_unowned_partitions(
                     && !history.is_replica_of(me, it.keyspace, it.partition),
             )
         };
-        // Block layout changes while dropping. This node may have become a replica again, and
-        // writes that it has since acknowledged must be kept.
-        let layout_guard =
-            exchange::lock_and_persist(node).await.map_err(|failure| failure.what)?;
-        if !is_unowned()? {
-            continue;
-        }
         let range = Token::range(it.partition, bits);
-        let DropOutcome { damaged, .. } = drop_range(node, it.keyspace, range).await?;
-        drop(layout_guard); // peers may need to exchange layouts with this node before they can respond
+        let DropOutcome { damaged, .. } = drop_range(node, it.keyspace, range, &is_unowned).await?;
         repair_before_drop(node, &damaged).await;
-        let _layout_guard =
-            exchange::lock_and_persist(node).await.map_err(|failure| failure.what)?;
-        if is_unowned()? {
-            remove_unchanged_records(node, &damaged).await?;
-        }
+        remove_unchanged_records(node, damaged, &is_unowned).await?;
         rebalancer.record_progress();
     }
     purge_dropped_keyspaces(rebalancer).await?;
@@ -141,8 +130,9 @@ async fn purge_dropped_keyspaces(rebalancer: &Rebalancer) -> Result<(), String> 
     rebalancer.dropped.lock().retain(|keyspace| cluster.layout.has_dropped(*keyspace));
     let purged = rebalancer.dropped.lock().clone();
     for keyspace in cluster.layout.dropped().filter(|keyspace| !purged.contains(keyspace)) {
-        let outcome = drop_range(node, keyspace, (Token(0), Token(u128::MAX))).await?;
-        remove_unchanged_records(node, &outcome.damaged).await?;
+        let outcome =
+            drop_range(node, keyspace, (Token(0), Token(u128::MAX)), &|| Ok(true)).await?;
+        remove_unchanged_records(node, outcome.damaged, &|| Ok(true)).await?;
         if outcome.found == 0 {
             rebalancer.dropped.lock().insert(keyspace);
         }
@@ -191,8 +181,8 @@ fn list_owned_partitions(history: &History, me: Uid, keyspace: KeyspaceId) -> Ve
     owned
 }
 
-/// Reports that this node complies with the fallback limit of the newest layout in `cluster`, once it
-/// has handed off all other copies and hints. See [`History::has_handed_off`].
+/// Reports that this node stores only what the newest layout in `cluster` allows, once it has
+/// handed off all other copies and hints. See [`History::with_handoff_report`].
 pub(super) async fn complete_handoff(
     rebalancer: &Rebalancer,
     cluster: &Arc<Cluster>,
@@ -231,30 +221,38 @@ struct DropOutcome {
 /// A key and the digest that its record had when it was scanned.
 type ScannedRecord = (Key, Digest);
 
+/// Returns whether the records that are being dropped are still unowned.
+type OwnershipCheck<'a> = &'a (dyn Fn() -> Result<bool, String> + Sync);
+
 /// Removes this node's records in a token range. Corrupt records are returned to the caller instead
 /// of being removed, and records that change after the scan are kept.
 async fn drop_range(
     node: &Arc<Node>,
     keyspace: KeyspaceId,
     (first, last): (Token, Token),
+    is_unowned: OwnershipCheck<'_>,
 ) -> Result<DropOutcome, String> {
     let (mut from, mut outcome) = ((first, Bytes::new()), DropOutcome::default());
     loop {
         let (store, position) = (node.store.clone(), from.clone());
         let page = blocking::spawn(move || {
-            store.scan(keyspace, &position, last, &[], PAGE_RECORDS as usize)
+            store.scan_outlines(keyspace, &position, last, &[], PAGE_RECORDS as usize)
         });
         let page = page.await.map_err(|_| "failed to scan the records to drop")?;
         let page = page.map_err(|error| error.to_string())?;
         outcome.found += page.entries.len();
         let mut intact = Vec::with_capacity(page.entries.len());
-        for (key, object) in page.entries {
+        for (key, entry) in page.entries {
             let Ok(key) = Key::new(keyspace, key) else { continue };
-            let digest = Digest::from_object(&record::build_stored_key(&key), &object);
-            let seen = if object.is_partial() { &mut outcome.damaged } else { &mut intact };
+            let stored_key = record::build_stored_key(&key);
+            let digest = match &entry {
+                PageEntry::Full(object) => Digest::from_object(&stored_key, object),
+                PageEntry::Outline(outline) => Digest::from_outline(&stored_key, outline, false),
+            };
+            let seen = if entry.is_partial() { &mut outcome.damaged } else { &mut intact };
             seen.push((key, digest));
         }
-        remove_unchanged_records(node, &intact).await?;
+        remove_unchanged_records(node, intact, is_unowned).await?;
         match page.through {
             Some(through) => from = through,
             None => return Ok(outcome),
@@ -263,14 +261,22 @@ async fn drop_range(
 }
 
 /// Removes the given records. A record is kept if its digest has changed since it was scanned.
-async fn remove_unchanged_records(node: &Node, copies: &[ScannedRecord]) -> Result<(), String> {
-    for copies in copies.chunks(PAGE_RECORDS as usize) {
-        let gone = copies.iter().map(|(key, digest)| node.store.drop_copy(key.clone(), *digest));
-        for gone in join_all(gone.collect::<Vec<_>>()).await {
-            gone.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())?;
-        }
+async fn remove_unchanged_records(
+    node: &Node,
+    records: Vec<ScannedRecord>,
+    is_unowned: OwnershipCheck<'_>,
+) -> Result<(), String> {
+    if records.is_empty() {
+        return Ok(());
     }
-    Ok(())
+    // Block layout changes during the removal. This node may have become a replica again, and
+    // writes that it has since acknowledged must be kept.
+    let _layout_guard = exchange::lock_and_persist(node).await.map_err(|failure| failure.what)?;
+    if !is_unowned()? {
+        return Ok(());
+    }
+    let removed = node.store.drop_copies(records).await;
+    removed.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())
 }
 
 /// Tries to repair corrupt records before they are dropped.

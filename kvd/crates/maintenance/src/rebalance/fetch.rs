@@ -2,23 +2,20 @@
 //! this node serves concurrently to other nodes.
 
 use super::throttle::AdaptiveThrottle;
-use super::{PAGE_RECORDS, Rebalancer, TransferId};
+use super::{Rebalancer, TransferId};
+use crate::repair::copy::{PAGE_TIMEOUT, build_page_request, check_space, store_page};
 use bytes::Bytes;
-use futures_util::future::join_all;
 use futures_util::stream::StreamExt;
 use kvd_cluster::node::lane::{CallError, Lane};
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node};
-use kvd_core::id::{KeyspaceId, Uid};
-use kvd_core::key::Key;
+use kvd_core::id::Uid;
 use kvd_core::membership::round_trip::pipeline_depth;
 use kvd_core::placement::history::SyncTask;
-use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
-use kvd_storage::CopyPriority;
 use proto::token::Token;
-use proto::v1::{ScanAnswer, ScanCall, answer, call};
+use proto::v1::{ScanCall, answer, call};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -26,10 +23,6 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// Maximum number of partitions fetched concurrently from nearby nodes.
 const CONCURRENT_FETCHES_MAX: usize = 2;
-
-/// Timeout for fetching one page. It includes the time that the source node needs to read the page
-/// from disk.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Interval at which a throttled fetch checks whether the rate limit has changed.
 const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -130,19 +123,10 @@ async fn fetch_partition(
         }
         let Some(peer) = now.peers.get(&from) else { return };
         let cursor = rebalancer.with_transfer(id, |copy| copy.cursor.clone());
-        let (from_token, after_key) = cursor.unwrap_or((first, Bytes::new()));
         let request = ScanCall {
-            bytes_max: 0,
-            keyspace: task.keyspace.0,
-            from_token: from_token.to_bytes().to_vec().into(),
-            after_key,
-            to_token: last.to_bytes().to_vec().into(),
-            limit: PAGE_RECORDS,
-            prefix: Bytes::new(),
             layout_id: task.source_layout.to_bytes().to_vec().into(),
             transfer: true,
-            group: None,
-            outline: false,
+            ..build_page_request(task.keyspace, cursor.unwrap_or((first, Bytes::new())), last)
         };
         let until = clock::now() + PAGE_TIMEOUT;
         let page = match peer.call_on(Lane::Bulk, call::Body::Scan(request), 0, until).await {
@@ -183,54 +167,6 @@ async fn fetch_partition(
             }
         }
     }
-}
-
-/// The result of storing a fetched page: its size in bytes, and the position of its last record.
-/// The position is `None` for the last page of the partition.
-type StoredPage = (u64, Option<(Token, Bytes)>);
-
-async fn store_page(
-    node: &Arc<Node>,
-    keyspace: KeyspaceId,
-    page: ScanAnswer,
-) -> Result<StoredPage, String> {
-    if page.no_vote {
-        return Err("lost data and is not in sync yet".into());
-    }
-    check_space(node)?;
-    let (mut bytes, mut merging) = (0, Vec::with_capacity(page.entries.len()));
-    let mut token = None;
-    for entry in page.entries {
-        bytes += (entry.key.len() + entry.object.len()) as u64;
-        let key = Key::new(keyspace, entry.key).map_err(|error| error.to_string())?;
-        let object = Object::decode(entry.object);
-        let object =
-            object.map_err(|error| format!("sent a record that cannot be decoded: {error}"))?;
-        let object = node.paxos.leases.record_copy(&key, object, entry.lease_age_ms);
-        token = Some(key.token());
-        // A record that is partial on the source stays partial here.
-        merging.push(node.store.merge(key, object.with_partial(entry.partial)));
-    }
-    for merged in join_all(merging).await {
-        merged.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())?;
-    }
-    // The transfer may have been cancelled while this page was in flight.
-    if let Some((token, cluster)) = token.zip(node.layouts.cluster())
-        && cluster.history.is_foreign_key(node.uid, keyspace, token)
-    {
-        node.layouts.flag_stray_records();
-    }
-    let through = page.through_token.first_chunk::<16>();
-    let through = through.map(|token| Token(u128::from_be_bytes(*token)));
-    Ok((bytes, through.map(|token| (token, page.through_key))))
-}
-
-/// Fails, with the reason, if this node has no disk space for transfers.
-pub(super) fn check_space(node: &Node) -> Result<(), String> {
-    if node.store.has_space_for(CopyPriority::Background) {
-        return Ok(());
-    }
-    Err(CallError::Refused(errors::no_space_for_copies(&node.name())).describe())
 }
 
 fn is_overload_error(error: &CallError) -> bool {

@@ -66,9 +66,6 @@ const SWEEP_PAUSE: Duration = Duration::from_secs(1);
 /// Maximum number of transfer pages that this node serves concurrently.
 const OUTBOUND_PAGES_MAX: usize = 2;
 
-/// Maximum number of records in a transfer page.
-const PAGE_RECORDS: u32 = 1024;
-
 /// Delay before retrying a failed rebalancing step.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
@@ -401,7 +398,7 @@ async fn fetch_and_sync_partitions(
             }
         }
     }
-    if let Err(reason) = fetch::check_space(node) {
+    if let Err(reason) = crate::repair::copy::check_space(node) {
         for (id, task) in to_fetch {
             let from = rebalancer.with_transfer(id, |copy| copy.from).unwrap_or(me);
             progress::record_stall(rebalancer, cluster, &task, from, &reason);

@@ -1,6 +1,7 @@
 //! A single anti-entropy round, which compares this node's data with a peer's and repairs the
 //! differences. If the nodes are already in sync, a round costs one RPC per keyspace.
 
+use super::copy;
 use super::merkle_tree::MerkleTree;
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
@@ -16,10 +17,10 @@ use kvd_core::membership::round_trip::pipeline_depth;
 use kvd_core::paxos::Register;
 use kvd_core::placement::partners::PartnerState;
 use kvd_core::repair::anti_entropy::{
-    Divergence, KeyRange, MerkleDescent, RecordRun, SPANS_MAX, find_divergent_keys,
-    find_divergent_runs, find_shared_spans,
+    Divergence, KeyRange, MerkleDescent, RUN_RECORDS, RecordRun, SPANS_MAX, find_dense_ranges,
+    find_divergent_keys, find_divergent_runs, find_shared_spans,
 };
-use kvd_core::repair::merkle::{Digest, Span};
+use kvd_core::repair::merkle::{Digest, Span, find_divergent_spans};
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
@@ -48,9 +49,13 @@ const WINDOW_BYTES: usize = 16 * 1024 * 1024;
 /// later rounds.
 const SUSPECTS_MAX: usize = 64;
 
-/// A round that reuses an old checkpoint rechecks its suspect leaves once in this many rounds. Recent
-/// writes explain most of those leaves, and a recheck forces a checkpoint.
-const RECHECK_EVERY: u64 = 16;
+/// The number of times that a differing Merkle leaf is compared again before its records are
+/// listed. A write that is in flight to one of the nodes makes a leaf differ briefly.
+const RECHECKS: usize = 8;
+const RECHECK_DELAY: Duration = Duration::from_millis(5);
+
+/// If more leaves than this differ, rechecking stops after a pass that resolves none of them.
+const RECHECKED_LEAVES_MAX: usize = 64;
 
 /// Timeout for a Merkle tree call. A timeout aborts the round.
 const TREE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -58,8 +63,7 @@ const TREE_TIMEOUT: Duration = Duration::from_secs(30);
 const KEY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for requesting up-to-date Merkle hashes from a peer. The timeout is long because the
-/// peer must first run a storage checkpoint and merge its on-disk sorted runs while continuing to
-/// accept writes.
+/// peer must first run a storage checkpoint, in which an older release also merges all sorted runs.
 const FRESH_TIMEOUT: Duration = Duration::from_secs(600);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -225,9 +229,6 @@ impl AntiEntropyRound<'_> {
                 self.compare_keyspace(keyspace.id(), spans).await?;
             }
         }
-        if self.horizon.is_some() && !clock::random_u64().is_multiple_of(RECHECK_EVERY) {
-            return Ok(());
-        }
         self.recheck_suspect_leaves().await
     }
 
@@ -267,10 +268,69 @@ impl AntiEntropyRound<'_> {
             let (ours, theirs) = join(ours, theirs).await;
             let leaves = descent.compare_hashes(&pending, &ours?, &theirs?);
             self.is_fresh = true;
+            self.copy_missing_ranges(keyspace, &leaves).await?;
+            let leaves = self.recheck_leaves(keyspace, leaves).await?;
             for leaves in leaves.chunks(LEAVES_MAX * pipeline_depth(self.peer.round_trip())) {
                 self.repair_leaves(keyspace, leaves).await?;
             }
         }
+    }
+
+    /// Returns those of the given leaves whose hashes keep differing.
+    async fn recheck_leaves(
+        &self,
+        keyspace: KeyspaceId,
+        leaves: Vec<u32>,
+    ) -> Result<Vec<u32>, String> {
+        let mut spans = Vec::from_iter(leaves.into_iter().map(|first| Span { first, leaves: 1 }));
+        for _ in 0..RECHECKS {
+            if spans.is_empty() {
+                break;
+            }
+            tokio::time::sleep(RECHECK_DELAY).await;
+            let ours = self.read_local_hashes(keyspace, &spans, false);
+            let (ours, theirs) = join(ours, self.fetch_peer_hashes(keyspace, &spans, false)).await;
+            let checked = spans.len();
+            spans = find_divergent_spans(&spans, &ours?, &theirs?);
+            // Writes in flight cannot explain many leaves that all keep differing.
+            if spans.len() == checked && checked > RECHECKED_LEAVES_MAX {
+                break;
+            }
+        }
+        Ok(spans.into_iter().map(|span| span.first).collect())
+    }
+
+    /// If this node has lost data, copies the ranges in which it lacks most records. That costs far
+    /// less than repairing each key. The caller must still compare the leaves, because a copy can
+    /// fail.
+    async fn copy_missing_ranges(
+        &self,
+        keyspace: KeyspaceId,
+        leaves: &[u32],
+    ) -> Result<(), String> {
+        let (node, history) = (self.node, &self.cluster.history);
+        let is_recovering = !node.read_eligibility.is_eligible() && history.is_settled();
+        let Some(on_repaired) = self.on_repaired.filter(|_| is_recovering) else { return Ok(()) };
+        for span in find_dense_ranges(leaves, history.partition_bits()) {
+            let ours = self.read_local_digests(keyspace, span.first, (None, None)).await?;
+            let (theirs, runs, _) =
+                self.fetch_peer_digests(keyspace, span.first, &(None, None), true).await?;
+            if 2 * ours.len() >= theirs.len() + runs.len() * RUN_RECORDS {
+                continue;
+            }
+            let (first, last) = span.token_range();
+            let mut next = Some((first, Bytes::new()));
+            while let Some(from) = next.take().filter(|_| copy::check_space(node).is_ok()) {
+                self.back_off().await?;
+                let request = call::Body::Scan(copy::build_page_request(keyspace, from, last));
+                let Ok(answer::Body::Scan(page)) = self.call_peer(request, 0).await else { break };
+                let records = page.entries.len() as u64;
+                let Ok((_, through)) = copy::store_page(node, keyspace, page).await else { break };
+                on_repaired(records);
+                next = through;
+            }
+        }
+        Ok(())
     }
 
     /// Raises this node's Paxos ballot floor (the bound below which it rejects ballots) to the
@@ -583,8 +643,8 @@ impl AntiEntropyRound<'_> {
             }
         };
         let owed = (takes_over && key.keyspace().is_linearizable()).then(|| theirs.clone());
-        // Under a fallback limit or with a full disk, a former replica hands off its copy but may
-        // not update it.
+        // A former replica that is no longer a holder, or whose disk is full, hands off its copy
+        // but may not update it.
         let is_handoff = !takes_over
             && ((is_dropping && is_full)
                 || !cluster.history.holders().may_store(node.uid, key.keyspace(), key.token()));
@@ -674,36 +734,14 @@ impl AntiEntropyRound<'_> {
     /// Rechecks the Merkle leaves whose hashes differ between the nodes although their records
     /// match.
     ///
-    /// The local hash is usually correct: either a write arrived between the two nodes'
-    /// checkpoints, or the peer's hash is wrong. A leaf is rebuilt only if its local hash still
-    /// does not match its records after a new checkpoint.
+    /// The local hash is usually correct: either a write arrived during the comparison, or the
+    /// peer's hash is wrong. A leaf is rebuilt only if its local hash does not match its records.
     async fn recheck_suspect_leaves(&mut self) -> Result<(), String> {
-        let mut suspects = std::mem::take(&mut self.suspects);
-        for after_checkpoint in [false, true] {
-            if suspects.is_empty() {
-                return Ok(());
-            }
-            if after_checkpoint {
-                self.tree.refresh().await.map_err(format_failure)?;
-            }
-            let mut mismatched = Vec::new();
-            for (keyspace, leaf_index) in suspects {
-                if self
-                    .tree
-                    .has_hash_mismatch(keyspace, leaf_index)
-                    .await
-                    .map_err(format_failure)?
-                {
-                    mismatched.push((keyspace, leaf_index));
-                }
-            }
-            suspects = mismatched;
-        }
         // A compaction replaces the files, so leave the rebuild to the next round.
         if self.node.store.subscribe_to_compaction().borrow().running {
             return Ok(());
         }
-        for (keyspace, leaf_index) in suspects {
+        for (keyspace, leaf_index) in std::mem::take(&mut self.suspects) {
             let rebuilt = self.tree.rebuild_leaves(keyspace, vec![leaf_index]).await;
             self.rebuilt += rebuilt.map_err(format_failure)?;
         }

@@ -71,6 +71,9 @@ const QUERIES_MAX: usize = 128;
 /// Maximum number of blocking nodes that the status lists.
 const BLOCKERS_LISTED_MAX: usize = 16;
 
+/// The reason that is recorded for a holder that is down.
+const UNREACHABLE: &str = "is unreachable";
+
 /// Pause between batches of tombstones, to give client requests priority.
 const BATCH_PAUSE: Duration = Duration::from_millis(20);
 
@@ -134,6 +137,7 @@ impl TombstoneCollector {
                 subject: CollectionTarget::Tombstones,
             };
             let outcome = walk.run(is_requested).await;
+            walk.publish_backlog().await;
             let (reaped, waiting, stays) =
                 (walk.collected, walk.grace_tracker.len(), walk.describe_blocked());
             let mut walk = CollectionPass {
@@ -236,19 +240,16 @@ impl TombstoneCollector {
             self.horizon.advance().await?;
         }
         if params.remove && !params.retire {
-            let removing = tombstones
-                .iter()
-                .map(|(key, digest)| node.store.collect_tombstone(key.clone(), *digest));
-            for removed in removing.collect::<Vec<_>>() {
-                let removed = removed.await.map_err(|_| errors::storage_writer_exited())?;
-                removed.map_err(|error| store_error_to_failure(&error))?;
-            }
+            let removed = node.store.collect_tombstones(tombstones.clone()).await;
+            let removed = removed.map_err(|_| errors::storage_writer_exited())?;
+            removed.map_err(|error| store_error_to_failure(&error))?;
         }
         let is_read_eligible = node.read_eligibility.is_eligible();
         let now_ms = clock::now_ms();
         let statuses = self.tree.run_blocking_read(move |store| {
             // The hint totals cannot be used here, because log corruption may have lost them.
             let hinted = store.hint_targets()?;
+            store.prefetch(tombstones.iter().map(|(key, _)| key));
             let status = |(key, digest): &(Key, Digest)| {
                 for target in &hinted {
                     if store.read_hint(*target, key)?.is_some() {
@@ -443,7 +444,7 @@ impl CollectionPass<'_> {
             return None;
         };
         if let Some(down) = holders.iter().find(|uid| !self.cluster.is_usable(**uid)) {
-            *self.blocked.entry((*down, "is unreachable")).or_default() += 1;
+            *self.blocked.entry((*down, UNREACHABLE)).or_default() += 1;
             return None;
         }
         Some(Arc::clone(holders))
@@ -458,6 +459,7 @@ impl CollectionPass<'_> {
         self.gc
             .tree
             .run_blocking_read(move |store| {
+                store.prefetch(ours.iter().map(|(key, _)| key));
                 let mut candidates = Vec::new();
                 for (key, nodes) in ours {
                     if let RecordState::Tombstone(digest) = store.record_state(&key, now_ms)? {
@@ -589,6 +591,23 @@ impl CollectionPass<'_> {
         };
         let statuses: Vec<TombstoneStatus> = answer.says().map(status_from_wire).collect();
         (statuses.len() == count).then_some(statuses)
+    }
+
+    /// Reports the records that are waiting for collection, and the unreachable nodes that they wait for.
+    async fn publish_backlog(&self) {
+        let now_ms = clock::now_ms();
+        let count = self.gc.tree.run_blocking_read(move |store| store.count_collectable(now_ms));
+        let Ok(records) = count.await else { return }; // a storage failure stops the node
+        let needs_all = !self.cluster.history.holders().has_bounded_holders();
+        let is_awaited = |uid: &&Uid| {
+            !self.cluster.is_usable(**uid)
+                && (needs_all || self.blocked.contains_key(&(**uid, UNREACHABLE)))
+        };
+        let awaits = self.cluster.peers.keys().filter(is_awaited).take(BLOCKERS_LISTED_MAX);
+        let awaits = awaits.map(|uid| uid.to_bytes().to_vec().into()).collect();
+        self.node
+            .status
+            .update_backlog(|backlog| (backlog.records, backlog.awaits) = (records, awaits));
     }
 
     fn describe_blocked(&self) -> Vec<String> {

@@ -1,13 +1,13 @@
-//! Access to this node's Merkle hashes and record digests for anti-entropy. The hashes reflect the
-//! data as of the last checkpoint. Hashes and digests are both read from the database, so reads run
-//! on blocking threads with limited concurrency.
+//! Access to this node's Merkle hashes and record digests for anti-entropy. The hashes of wide
+//! ranges reflect the last checkpoint. Hashes and digests are both read from the database, so reads
+//! run on blocking threads with limited concurrency.
 
 use bytes::Bytes;
 use kvd_cluster::node::wire::key_from_peer;
 use kvd_cluster::store_errors::store_error_to_failure;
 use kvd_core::id::KeyspaceId;
 use kvd_core::repair::anti_entropy::{self, KeyRange, SPANS_MAX};
-use kvd_core::repair::merkle::{self, Leaf, Span};
+use kvd_core::repair::merkle::Span;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
@@ -115,31 +115,6 @@ impl MerkleTree {
             }
         })
         .await
-    }
-
-    /// Returns whether a Merkle leaf's stored hash differs from the hash of its current records. A
-    /// mismatch means that the stored hash is wrong or that the leaf was written to after the last
-    /// checkpoint.
-    pub async fn has_hash_mismatch(
-        &self,
-        keyspace: KeyspaceId,
-        leaf_index: u32,
-    ) -> Result<bool, Failure> {
-        let span = Span { first: leaf_index, leaves: 1 };
-        let stored = self.read_hashes(keyspace, vec![span]).await?;
-        let mut leaf = Leaf::default();
-        let mut after = None;
-        loop {
-            let listed =
-                self.read_digests(keyspace, leaf_index, (after, None), DIGESTS_MAX).await?;
-            listed.records.iter().for_each(|(_, digest)| leaf.add(*digest));
-            let last = listed.records.last().filter(|_| listed.has_more);
-            after = last.and_then(|(key, _)| key_from_peer(keyspace.0, key.clone()).ok());
-            if after.is_none() {
-                break;
-            }
-        }
-        Ok(stored != merkle::compute_span_hashes(&[span], [(leaf_index, leaf)]))
     }
 
     /// Recomputes the hashes of the given Merkle leaves from their records. Returns the number of

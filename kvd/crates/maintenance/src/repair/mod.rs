@@ -5,6 +5,7 @@
 //! | `hints` | Hinted handoff |
 //! | `scheduler` | Schedules anti-entropy rounds |
 //! | `anti_entropy` | One anti-entropy round with a peer |
+//! | `copy` | Copies pages of records from a peer |
 //! | `merkle_tree` | This node's Merkle hashes and digests |
 //! | `scrub` | Verifies every record and repairs corrupt ones |
 //! | `gc` | Removes tombstones that every replica holds |
@@ -15,6 +16,7 @@
 //! | `partitions` | Replica lag by partition |
 
 pub mod anti_entropy;
+pub(crate) mod copy;
 pub mod gc;
 pub mod hints;
 pub mod horizon;

@@ -39,7 +39,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 const RECOVERY_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// The maximum age of a checkpoint that an automatic round reuses in a large cluster. Otherwise each
-/// of a node's many rounds would force a checkpoint and a merge of its sorted runs. The age is also
+/// of a node's many rounds would force a checkpoint. The age is also
 /// limited to one tenth of the anti-entropy interval.
 const TREE_AGE_MAX: Duration = Duration::from_secs(60);
 

@@ -127,7 +127,7 @@ impl Screener {
             let rest = object.without_actors(&copy.stale);
             let (dropped, stored) = match origin {
                 Origin::Records => (
-                    store.drop_copy(key.clone(), digest),
+                    store.drop_copies(vec![(key.clone(), digest)]),
                     rest.map(|rest| store.merge(key.clone(), rest)),
                 ),
                 Origin::HintsFor(target) => (

@@ -30,6 +30,11 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// round starts earlier if more records become eligible.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The pause before a round is repeated with the same cutoffs, as a multiple of its duration. Such
+/// a round finds only the records that arrived late, but must skip all recently removed index
+/// entries.
+const REPEAT_PAUSE_FACTOR: u32 = 50;
+
 /// Maximum number of expired keys that are processed in one batch.
 const KEYS_MAX: usize = 2048;
 
@@ -106,8 +111,10 @@ pub async fn run_ttl_purge(node: Arc<Node>, tree: Arc<MerkleTree>) {
             has_kept_records: false,
         };
         // A storage error stops the node.
+        let began = clock::now();
         let _ = round.run().await;
-        postponed = round.has_kept_records.then(|| (rules, clock::now() + RETRY_INTERVAL));
+        let pause = if round.has_kept_records { RETRY_INTERVAL } else { Duration::ZERO };
+        postponed = Some((rules, clock::now() + pause.max(began.elapsed() * REPEAT_PAUSE_FACTOR)));
     }
 }
 
@@ -127,6 +134,7 @@ pub(super) async fn report_horizons(
     let keys = keys.collect::<Result<Vec<Key>, Failure>>()?;
     let was_read_eligible = node.read_eligibility.is_eligible();
     let horizons = tree.run_blocking_read(move |store| {
+        store.prefetch(&keys);
         let horizon = |key| Ok(store.horizon(key)?.map_or(0, |(horizon_ms, _)| horizon_ms));
         keys.iter().map(horizon).collect::<Result<Vec<u64>, StoreError>>()
     });
@@ -193,12 +201,14 @@ impl PurgeRound<'_> {
                         self.now_ms,
                     )
                 {
-                    removals.push(self.node.store.collect_tombstone(key, digest));
+                    removals.push((key, digest));
                 } else {
                     self.has_kept_records = true;
                 }
             }
-            join_all(removals).await;
+            if !removals.is_empty() {
+                let _ = self.node.store.collect_tombstones(removals).await; // the next round retries
+            }
         }
     }
 
@@ -219,6 +229,7 @@ impl PurgeRound<'_> {
         let due: Vec<(Key, PurgeRule)> = due.collect();
         let was_read_eligible = self.node.read_eligibility.is_eligible();
         let current = self.tree.run_blocking_read(move |store| {
+            store.prefetch(due.iter().map(|(key, _)| key));
             let current = due.into_iter().map(|(key, rule)| match rule.needs_reports {
                 true => Ok((store.horizon(&key)?, key, rule)),
                 false => Ok((store.expiry(&key)?, key, rule)),

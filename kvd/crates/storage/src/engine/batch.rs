@@ -23,6 +23,9 @@ use tokio::sync::oneshot;
 pub(super) struct Batch {
     pub(super) log: CommitGroup,
     pub(super) memtable: Memtable,
+    /// The committed records that were read ahead for the jobs. An empty record means an absent
+    /// key.
+    pub(super) prefetched: BTreeMap<Bytes, Bytes>,
     /// All entries in write order, each with the offset of its value within the group.
     pub(super) written: Vec<(Entry, u64)>,
     /// The stored keys of the records whose values may have changed, to be reported to watches.
@@ -60,9 +63,9 @@ impl Batch {
         without_values: impl FnOnce(&PointerRecord) -> Option<Object>,
     ) -> Result<Option<Object>, StoreError> {
         if !self.memtable.records.contains_key(key) {
-            let stored =
-                store.stored_entry(Namespace::Records, key).map_err(|error| store.stop(&error))?;
-            let Some(stored) = stored else { return Ok(None) };
+            let Some(stored) = self.stored_entry(store, Namespace::Records, key)? else {
+                return Ok(None);
+            };
             let pointer_record = record::decode_pointer_record(key, &stored);
             if let Some(enough) = pointer_record.as_ref().and_then(without_values) {
                 return Ok(Some(enough));
@@ -83,7 +86,8 @@ impl Batch {
         space: Namespace,
         key: &Bytes,
     ) -> Result<Option<Bytes>, StoreError> {
-        match self.memtable.entries(space).get(key) {
+        let prefetched = || self.prefetched.get(key).filter(|_| space == Namespace::Records);
+        match self.memtable.entries(space).get(key).or_else(prefetched) {
             Some(bytes) => Ok(Some(bytes.clone()).filter(|bytes| !bytes.is_empty())),
             None => store.stored_entry(space, key).map_err(|error| store.stop(&error)),
         }

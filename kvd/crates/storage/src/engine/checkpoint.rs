@@ -1,15 +1,14 @@
 //! The checkpoint thread, which flushes frozen memtables to the database and recycles their WAL
 //! segments. Between checkpoints, the thread merges sorted runs and performs compaction steps.
 
-use super::compactor::Compactor;
-use super::job::{CompletionSender, Job, notify_all};
-use super::run_merger::RunMerger;
+use super::compactor::{CompactionTrigger, Compactor};
+use super::job::{Job, notify_all};
 use super::state::{CheckpointState, StoreInner};
 use super::value_log_gc::GcReason;
 use crate::error::StoreError;
 use crate::memtable::Memtable;
 use crate::reserve;
-use crate::shards::{MERGE_STEP_RECORDS, SHARDS};
+use crate::shards::Merges;
 use crate::wal::SparePool;
 use kvd_runtime::{clock, platform, simulation, worker};
 use std::sync::atomic::Ordering;
@@ -47,98 +46,67 @@ pub(super) async fn run_checkpoint_thread(
     if !simulation::is_active() {
         platform::set_thread_niceness(CHECKPOINT_NICENESS); // requests take priority
     }
-    let mut last = clock::now();
-    let (mut compactor, mut merging, mut merged) = (None, RunMerger::default(), 0);
-    let mut merge_time = Duration::ZERO;
+    let (mut last, mut compactor) = (clock::now(), None);
+    let (mut merger, mut trigger) = (Merger::default(), CompactionTrigger::new());
     loop {
         let Some(store) = store.upgrade() else { return };
         let due = compactor.as_ref().map(Compactor::next_step_at);
-        if !merging.has_work() {
+        if !merger.merges.has_work() {
             wait_while_idle(&store, due).await;
         }
         simulation::disk_latency().await;
-        let outcome =
-            match choose_task(&store, &mut last, due, merging.has_work().then_some(merged)) {
-                CheckpointTask::Flush(memtable, segments, keys) => {
-                    (last, merged, merge_time) = (clock::now(), 0, Duration::ZERO);
-                    store.merge_backlog_ms.store(0, Ordering::Relaxed);
+        if trigger.is_due(&store) {
+            store.request_compaction();
+        }
+        let task = choose_task(&store, &mut last, due, &merger.merges);
+        let is_flush = matches!(task, CheckpointTask::Flush(..));
+        let outcome = store.stop_on_panic(THREAD, || {
+            match task {
+                CheckpointTask::Flush(memtable, segments) => {
+                    last = clock::now();
                     let through = segments.iter().copied().max().unwrap_or(0);
-                    store.stop_on_panic(THREAD, || {
-                        flush_memtable(&store, &memtable, through, keys, &mut compactor)?;
-                        recycle_segments(&store, &spares, through, &segments)?;
-                        merging.schedule_if_needed(&store)
-                    })
+                    flush_memtable(&store, &memtable, through, &mut compactor)?;
+                    recycle_segments(&store, &spares, through, &segments)?;
                 }
                 CheckpointTask::Compact => {
-                    let before = compactor.take();
-                    let writing = store.reserve.lock_database();
-                    let after = store.stop_on_panic(THREAD, || Compactor::advance(before, &store));
-                    drop(writing);
-                    match after {
-                        Ok(after) => {
-                            compactor = after;
-                            continue;
-                        }
-                        Err(error) => Err(error),
-                    }
+                    let _writing = store.reserve.lock_database();
+                    compactor = Compactor::advance(compactor.take(), &store)?;
                 }
-                CheckpointTask::MergeAll(waiters) => {
-                    merging.schedule_all(&store, waiters);
-                    continue;
-                }
-                CheckpointTask::Merge => {
-                    let began = clock::now();
-                    match store.stop_on_panic(THREAD, || merging.advance(&store, &mut compactor)) {
-                        Ok(records) => {
-                            (merged, merge_time) = (merged + records, merge_time + began.elapsed());
-                            publish_merge_backlog(&store, merged, merge_time);
-                            continue;
-                        }
-                        Err(error) => Err(error),
-                    }
-                }
+                CheckpointTask::Merge => merger.step(&store)?,
                 CheckpointTask::Idle => {
                     if GcReason::current(&store) != GcReason::DeadBytes
                         && last.elapsed() > URGENT_GC_INTERVAL
                     {
                         let _ = collect.try_send(()); // fails if a collection is already pending
                     }
-                    match store.stop_on_panic(THREAD, || merging.schedule_if_needed(&store)) {
-                        Ok(()) => continue,
-                        error => error,
-                    }
                 }
                 CheckpointTask::Stop(reason) => {
                     compactor.take().into_iter().for_each(|it| it.abort(&store));
-                    Err(StoreError::Stopped(reason))
+                    return Err(StoreError::Stopped(reason));
                 }
-            };
-        let is_closing = store.jobs.lock().is_none();
+            }
+            merger.update(&store)
+        });
+        if !is_flush && outcome.is_ok() {
+            continue;
+        }
         let mut checkpoint = store.checkpoint.lock();
         checkpoint.segments = None;
-        let mut waiting = std::mem::take(&mut checkpoint.waiting);
-        waiting.append(&mut checkpoint.merge_waiters);
-        waiting.retain(|it| !it.is_closed());
-        // Merge the runs too if a caller is still waiting. During shutdown, runs are left unmerged.
-        match &outcome {
-            Ok(()) if !is_closing && !waiting.is_empty() => merging.schedule_all(&store, waiting),
-            outcome => notify_all(waiting, outcome),
-        }
+        notify_all(std::mem::take(&mut checkpoint.waiting), &outcome);
         let next = std::mem::take(&mut checkpoint.next_waiters);
         // The lock was held until here, so no caller can have started waiting unnoticed.
         drop(checkpoint);
         store.checkpoint_changed.notify_waiters();
         next.into_iter().for_each(|done| store.submit(Job::Checkpoint { done }, 0));
-        if let Err(error) = outcome {
-            return merging.abort(&error);
+        if outcome.is_err() {
+            return;
         }
         let _ = collect.try_send(()); // fails if a collection is already pending
     }
 }
 
 enum CheckpointTask {
-    Flush(Arc<Memtable>, Vec<u64>, [u64; SHARDS]),
-    MergeAll(Vec<CompletionSender>),
+    Flush(Arc<Memtable>, Vec<u64>),
     Merge,
     Compact,
     Idle,
@@ -146,32 +114,36 @@ enum CheckpointTask {
     Stop(String),
 }
 
-/// Returns the number of records that must still be merged from sorted runs before `memtable` may
-/// be flushed. `merged` is the number of records merged since the previous flush.
-///
-/// While a merge is pending, the checkpoint thread must merge 1.5 records for every record that it
-/// flushes, so that the backlog shrinks even under load. If merges ran only when the store was
-/// idle, a steady load would starve them. All writes would eventually stall until a whole table had
-/// been merged, which takes ten seconds for ten million keys.
-fn remaining_merge_records(memtable: &Memtable, merged: usize) -> usize {
-    // With a smaller factor, if all four shards become due together, the last one accumulates too
-    // many runs before it is merged.
-    (memtable.records.len() * 3 / 2).saturating_sub(merged)
+/// The merges of sorted runs, and their recent speed.
+#[derive(Default)]
+struct Merger {
+    merges: Merges,
+    /// Decaying sums over the recent steps.
+    entries: u64,
+    elapsed: Duration,
 }
 
-/// Estimates how long the outstanding sorted-run merge work will take, and publishes the estimate
-/// so that the writer thread can throttle writes. The estimate is based on
-/// [`remaining_merge_records`] and the merge rate so far.
-fn publish_merge_backlog(store: &StoreInner, merged: usize, elapsed: Duration) {
-    let debt = store
-        .memtables
-        .read()
-        .frozen
-        .as_ref()
-        .map_or(0, |memtable| remaining_merge_records(memtable, merged));
-    // The commit dominates, so a few records take as long as a full merge step.
-    let ms = elapsed.as_millis() as usize * debt / merged.max(MERGE_STEP_RECORDS);
-    store.merge_backlog_ms.store(ms as u64, Ordering::Relaxed);
+impl Merger {
+    fn step(&mut self, store: &StoreInner) -> Result<(), StoreError> {
+        store.ensure_space(self.merges.next_step_bytes())?;
+        let (_writing, began) = (store.reserve.lock_database(), clock::now());
+        let step = self.merges.step(&store.shards).map_err(|error| store.stop(&error))?;
+        store.metrics.merged_bytes.increment_by(step.bytes);
+        self.entries = self.entries - self.entries / 8 + step.entries;
+        self.elapsed = self.elapsed - self.elapsed / 8 + began.elapsed();
+        Ok(())
+    }
+
+    /// Plans further merges, and publishes how long they will delay a pending flush, so that the
+    /// writer thread can throttle writes.
+    fn update(&mut self, store: &StoreInner) -> Result<(), StoreError> {
+        let updated = self.merges.update(&store.shards, store.free_bytes());
+        updated.map_err(|error| store.stop(&error))?;
+        let debt = store.memtables.read().frozen.as_ref().map_or(0, |_| self.merges.debt());
+        let ms = self.elapsed.as_millis() as u64 * debt / self.entries.max(1);
+        store.merge_backlog_ms.store(ms, Ordering::Relaxed);
+        Ok(())
+    }
 }
 
 /// Waits until the checkpoint thread may have work. If a compaction is running, `due` is the time of
@@ -180,10 +152,7 @@ async fn wait_while_idle(store: &StoreInner, due: Option<Instant>) {
     let changed = store.checkpoint_changed.notified();
     let is_idle = {
         let checkpoint = store.checkpoint.lock();
-        checkpoint.segments.is_none()
-            && checkpoint.merge_waiters.is_empty()
-            && !checkpoint.closing
-            && !is_compaction_due(&checkpoint, due)
+        checkpoint.segments.is_none() && !checkpoint.closing && !is_compaction_due(&checkpoint, due)
     };
     if is_idle && store.check_running().is_ok() {
         let until_due =
@@ -199,42 +168,31 @@ fn is_compaction_due(checkpoint: &CheckpointState, due: Option<Instant>) -> bool
 /// Returns the checkpoint thread's next task: a memtable flush, a compaction step or a sorted-run
 /// merge step.
 ///
-/// If a compaction is running, `due` is the time of its next step. If sorted runs are waiting to be
-/// merged, `merged` is the number of records merged since the last flush.
+/// If a compaction is running, `due` is the time of its next step.
 fn choose_task(
     store: &StoreInner,
     last: &mut Instant,
     due: Option<Instant>,
-    merged: Option<usize>,
+    merges: &Merges,
 ) -> CheckpointTask {
-    let merges = merged.is_some();
     let is_closing = store.jobs.lock().is_none();
-    let mut checkpoint = store.checkpoint.lock();
+    let checkpoint = store.checkpoint.lock();
     let stopped = store.stopped.borrow().clone();
     if let Some(reason) = stopped {
         return CheckpointTask::Stop(reason);
     }
-    if !checkpoint.merge_waiters.is_empty() && !checkpoint.closing {
-        return CheckpointTask::MergeAll(std::mem::take(&mut checkpoint.merge_waiters));
-    }
-    let comes_first = |memtable: &Memtable| match merged {
-        // During shutdown, runs are left unmerged.
-        Some(merged) if !checkpoint.closing && !is_closing => {
-            remaining_merge_records(memtable, merged) == 0 && !store.shards.has_merge_backlog()
-        }
-        _ => true,
-    };
     if let Some(segments) = checkpoint.segments.clone()
         && let Some(memtable) = store.memtables.read().frozen.clone()
-        && comes_first(&memtable)
+        && (merges.debt() == 0 || is_closing)
+    // during shutdown, runs are left unmerged
     {
-        return CheckpointTask::Flush(memtable, segments, checkpoint.keys);
+        return CheckpointTask::Flush(memtable, segments);
     }
     if checkpoint.closing {
         return CheckpointTask::Stop("the node is shutting down".into());
     }
     // Compaction must not delay a memtable that is waiting for merges.
-    let is_due = is_compaction_due(&checkpoint, due) && !(merges && checkpoint.segments.is_some());
+    let is_due = is_compaction_due(&checkpoint, due) && checkpoint.segments.is_none();
     drop(checkpoint);
     if last.elapsed() > CHECKPOINT_INTERVAL {
         *last = clock::now();
@@ -242,41 +200,43 @@ fn choose_task(
     }
     match () {
         () if is_due => CheckpointTask::Compact,
-        () if merges => CheckpointTask::Merge,
+        () if merges.has_work() => CheckpointTask::Merge,
         () => CheckpointTask::Idle,
     }
 }
 
 /// Flushes a memtable to the database. If a database shard is being compacted, the memtable is also
-/// applied to the compaction's output file. `keys` is the number of records in each database shard
-/// after the flush.
+/// applied to the compaction's output file.
 fn flush_memtable(
     store: &StoreInner,
     memtable: &Memtable,
     through: u64,
-    mut keys: [u64; SHARDS],
     compactor: &mut Option<Compactor>,
 ) -> Result<(), StoreError> {
     store.ensure_space(reserve::estimate_checkpoint_bytes(memtable.bytes()))?;
     let _writing = store.reserve.lock_database();
-    let began = clock::now();
-    if !store.is_replay_counted.load(Ordering::Relaxed) {
-        let before = keys;
-        keys = store
-            .shards
-            .record_counts_after(memtable, before)
-            .map_err(|error| store.stop(&error))?;
-        for (index, count) in store.keys.iter().enumerate() {
-            // The addition wraps if the memtable removed more records than it added.
-            count.fetch_add(keys[index].wrapping_sub(before[index]), Ordering::Relaxed);
-        }
-        store.is_replay_counted.store(true, Ordering::Relaxed);
+    let (shards, began, stop) = (&store.shards, clock::now(), |error| store.stop(&error));
+    // A blank node keeps the old format, because it may still join a cluster at a lower level.
+    if store.may_use_run_files.load(Ordering::Relaxed)
+        && compactor.is_none()
+        && !memtable.records.is_empty()
+    {
+        shards.enable_run_files().map_err(stop)?;
     }
-    let targets = store.shards.checkpoint(memtable, through, keys);
-    let targets = targets.map_err(|error| store.stop(&error))?;
+    let before = shards.record_counts().map_err(stop)?;
+    let (copied_shard, mut copied) = (compactor.as_ref().and_then(Compactor::shard), Vec::new());
+    let mut committed =
+        |index, changes| copied.extend((Some(index) == copied_shard).then_some(changes));
+    shards.checkpoint(memtable, through, &mut committed).map_err(stop)?;
+    if !store.is_replay_counted.swap(true, Ordering::Relaxed) {
+        for (index, after) in shards.record_counts().map_err(stop)?.into_iter().enumerate() {
+            // The addition wraps if the memtable removed more records than it added.
+            store.keys[index].fetch_add(after.wrapping_sub(before[index]), Ordering::Relaxed);
+        }
+    }
     store.metrics.checkpoints.record(began.elapsed());
     if let Some(before) = compactor.take() {
-        *compactor = before.apply_flush(store, memtable, targets)?;
+        *compactor = before.apply_flush(store, &copied)?;
     }
     store.flush_count.fetch_add(1, Ordering::Release);
     store.memtables.write().frozen = None;

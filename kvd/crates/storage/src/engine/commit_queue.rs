@@ -4,7 +4,6 @@
 use super::job::{Job, QueuedJob};
 use kvd_core::admission::SMALL_BYTES_MAX;
 use kvd_core::admission::fair_queue::{FairQueue, FlowId};
-use kvd_core::key::Key;
 use kvd_runtime::clock;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -94,7 +93,7 @@ impl CommitQueue {
     }
 
     fn schedule(&mut self, queued: QueuedJob) {
-        let keyspace = keys(&queued.job).next().map(|key| key.keyspace().0);
+        let keyspace = queued.job.keys().next().map(|key| key.keyspace().0);
         self.has_new_small_write |= keyspace.is_some() && !is_large(&queued);
         let flow = FlowId(keyspace.unwrap_or(0)).for_size(size(&queued));
         self.scheduled.push_ordered(flow, size(&queued), queued, |a, b| conflicts(&a.job, &b.job));
@@ -112,43 +111,19 @@ fn is_large(job: &QueuedJob) -> bool {
 /// Returns whether two jobs must keep their order. A job without keys, such as a checkpoint, is a barrier.
 /// A relocation is not, because it skips the records that have changed.
 fn conflicts(a: &Job, b: &Job) -> bool {
-    let is_barrier = |job| !matches!(job, &Job::Relocate { .. }) && keys(job).next().is_none();
+    let is_barrier =
+        |job: &Job| !matches!(job, Job::Relocate { .. }) && job.keys().next().is_none();
     is_barrier(a)
         || is_barrier(b)
-        || keys(a).size_hint().0 * keys(b).size_hint().0 > COMPARISONS_MAX
-        || keys(a).any(|one| keys(b).any(|other| one.token() == other.token() && one == other))
-}
-
-fn keys(job: &Job) -> impl Iterator<Item = &Key> {
-    let (mut single, mut coordinated, mut merged) = (None, &[][..], &[][..]);
-    match job {
-        Job::Coordinate { key, .. }
-        | Job::MergeOutline { key, .. }
-        | Job::Paxos { key, .. }
-        | Job::Remove { key, .. }
-        | Job::Retire { key, .. }
-        | Job::StoreHint { key, .. }
-        | Job::DropHint { key, .. }
-        | Job::ExposeCorruption { key, .. } => single = Some(key),
-        Job::CoordinateAll { writes, .. } => coordinated = writes,
-        Job::Merge { objects, .. } => merged = objects,
-        Job::RaiseBallotFloor { .. }
-        | Job::SetOverflow { .. }
-        | Job::PutNodeMetadata { .. }
-        | Job::Relocate { .. }
-        | Job::CountHints { .. }
-        | Job::Checkpoint { .. } => {}
-    }
-    single
-        .into_iter()
-        .chain(coordinated.iter().map(|(key, ..)| key))
-        .chain(merged.iter().map(|(key, _)| key))
+        || a.keys().size_hint().0 * b.keys().size_hint().0 > COMPARISONS_MAX
+        || a.keys().any(|one| b.keys().any(|other| one.token() == other.token() && one == other))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use kvd_core::id::KeyspaceId;
+    use kvd_core::key::Key;
     use kvd_core::version::object::Object;
     use std::sync::Arc;
     use tokio::sync::{Semaphore, oneshot};

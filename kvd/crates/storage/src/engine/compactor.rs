@@ -5,10 +5,7 @@ use super::job::Completion;
 use super::state::StoreInner;
 use crate::disk::{DiskSpace, is_disk_full_error};
 use crate::error::StoreError;
-use crate::memtable::Memtable;
-use crate::shards::{
-    DatabaseError, FlushTarget, MergedRecords, SHARDS, ShardCopy, shard_file_name,
-};
+use crate::shards::{Changes, DatabaseError, SHARDS, ShardCopy, shard_file_name};
 use kvd_runtime::clock;
 use std::io;
 use std::time::Duration;
@@ -28,6 +25,45 @@ const STEP_DIVISOR: usize = 4;
 /// The interval at which a compaction polls for the completion of its initial checkpoint.
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// A compaction starts automatically if it would free `1 / RECLAIMABLE_DIVISOR` of the database,
+/// and at least the size of two log segments.
+const RECLAIMABLE_DIVISOR: u64 = 3;
+
+/// The interval between checks for reclaimable space.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The delay before an aborted compaction is retried automatically.
+const RETRY_DELAY_MS: u64 = 10 * 60 * 1000;
+
+/// Decides when to compact without an operator's request.
+pub(super) struct CompactionTrigger {
+    checked_at: Instant,
+    /// The number of records at the last check.
+    keys: u64,
+}
+
+impl CompactionTrigger {
+    pub(super) fn new() -> Self {
+        Self { checked_at: clock::now(), keys: u64::MAX }
+    }
+
+    pub(super) fn is_due(&mut self, store: &StoreInner) -> bool {
+        if self.checked_at.elapsed() < CHECK_INTERVAL {
+            return false;
+        }
+        let keys = store.key_counts().iter().sum();
+        // Wait for the end of a mass removal, or its last part would be too small to be reclaimed.
+        let is_shrinking = keys < self.keys - self.keys / 100;
+        *self = Self { checked_at: clock::now(), keys };
+        let last = store.compaction.borrow().clone();
+        let may_retry =
+            last.error.is_empty() || clock::now_ms() > last.ended_at_ms + RETRY_DELAY_MS;
+        let usage = store.database_usage();
+        let threshold = (usage.bytes / RECLAIMABLE_DIVISOR).max(2 * store.options.segment_bytes);
+        !is_shrinking && may_retry && usage.reclaimable_bytes >= threshold
+    }
+}
+
 /// The state of a running compaction. Each variant holds the earliest time of the next step.
 pub(super) enum Compactor {
     /// The compaction is waiting for its initial checkpoint. Flushing first avoids copying records
@@ -39,7 +75,8 @@ pub(super) enum Compactor {
 
 /// The reason why a compaction cannot continue.
 enum CompactionError {
-    /// The disk is full or the store is overloaded. The compaction is aborted without data loss.
+    /// The disk is full, the store is overloaded or the copy is incomplete. The compaction is
+    /// aborted without data loss.
     Aborted(String),
     /// The disk failed.
     Failed(DatabaseError),
@@ -67,6 +104,14 @@ impl Compactor {
     pub(super) fn next_step_at(&self) -> Instant {
         match self {
             Self::Checkpoint(_, due) | Self::Copy(_, due) => *due,
+        }
+    }
+
+    /// Returns the index of the shard that is being copied.
+    pub(super) fn shard(&self) -> Option<usize> {
+        match self {
+            Self::Checkpoint(..) => None,
+            Self::Copy(copy, _) => Some(copy.index()),
         }
     }
 
@@ -105,7 +150,8 @@ impl Compactor {
 
     fn begin_shard(store: &StoreInner, index: usize) -> Result<Self, CompactionError> {
         let name = shard_file_name(index);
-        let needed = store.disk.allocated_bytes(&name)?;
+        let usage = store.shards.usage(index)?;
+        let needed = usage.bytes - usage.reclaimable_bytes;
         check_free_space(store.disk.disk_space(), needed, store.reserve.size()).map_err(
             |reason| {
                 CompactionError::Aborted(format!(
@@ -138,10 +184,13 @@ impl Compactor {
     /// Replaces the old shard file with the new one, and starts compacting the next shard.
     fn finish_shard(copy: ShardCopy, store: &StoreInner) -> Result<Option<Self>, CompactionError> {
         let index = copy.index();
-        let name = shard_file_name(index);
-        let before = store.disk.allocated_bytes(&name)?;
-        copy.finish(&store.shards, &*store.disk)?;
-        let after = store.disk.allocated_bytes(&name)?;
+        if let Some(mismatch) = copy.find_mismatch(&store.shards)? {
+            copy.abandon(&*store.disk)?;
+            return Err(CompactionError::Aborted(mismatch));
+        }
+        let before = store.shards.usage(index)?.bytes;
+        copy.finish(&store.shards)?;
+        let after = store.shards.usage(index)?.bytes;
         store.compaction.send_modify(|compaction| {
             compaction.files_done += 1;
             compaction.bytes_before += before;
@@ -153,32 +202,11 @@ impl Compactor {
         }
     }
 
-    /// Applies a newly flushed memtable to the compaction's output file. `targets` gives the flush
-    /// destination that each database shard used for the records.
+    /// Applies the changes that a flush made to the shard that is being copied.
     pub(super) fn apply_flush(
         self,
         store: &StoreInner,
-        memtable: &Memtable,
-        targets: [FlushTarget; SHARDS],
-    ) -> Result<Option<Self>, StoreError> {
-        self.update_copy(store, |copy| copy.apply_flush(memtable, targets[copy.index()]))
-    }
-
-    /// Applies records to the compaction's output file after they have been merged from sorted runs
-    /// into database shard `index`.
-    pub(super) fn apply_merge(
-        self,
-        store: &StoreInner,
-        index: usize,
-        merged: &MergedRecords,
-    ) -> Result<Option<Self>, StoreError> {
-        self.update_copy(store, |copy| copy.apply_merge(index, merged))
-    }
-
-    fn update_copy(
-        self,
-        store: &StoreInner,
-        update: impl FnOnce(&mut ShardCopy) -> Result<(), DatabaseError>,
+        changes: &[Changes],
     ) -> Result<Option<Self>, StoreError> {
         let (mut copy, due) = match self {
             Self::Copy(copy, due) => (copy, due),
@@ -186,7 +214,11 @@ impl Compactor {
             // immediately.
             Self::Checkpoint(done, _) => return Ok(Some(Self::Checkpoint(done, clock::now()))),
         };
-        match update(&mut copy).map_err(CompactionError::from) {
+        match changes
+            .iter()
+            .try_for_each(|changes| copy.apply(changes))
+            .map_err(CompactionError::from)
+        {
             Ok(()) => Ok(Some(Self::Copy(copy, due))),
             Err(CompactionError::Failed(error)) => Err(store.stop(&error)),
             Err(CompactionError::Aborted(reason)) => {

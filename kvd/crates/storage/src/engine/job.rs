@@ -161,9 +161,9 @@ pub(super) enum Job {
         through: u64,
         synced: CompletionSender,
     },
+    /// Removes each record that still has the given digest.
     Remove {
-        key: Key,
-        digest: Digest,
+        records: Vec<(Key, Digest)>,
         reason: RemovalReason,
         synced: CompletionSender,
     },
@@ -218,6 +218,35 @@ pub(super) enum Job {
 }
 
 impl Job {
+    /// Returns the keys whose order the writer must preserve.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
+        let (mut single, mut coordinated, mut merged, mut removed) =
+            (None, &[][..], &[][..], &[][..]);
+        match self {
+            Self::Coordinate { key, .. }
+            | Self::MergeOutline { key, .. }
+            | Self::Paxos { key, .. }
+            | Self::Retire { key, .. }
+            | Self::StoreHint { key, .. }
+            | Self::DropHint { key, .. }
+            | Self::ExposeCorruption { key, .. } => single = Some(key),
+            Self::CoordinateAll { writes, .. } => coordinated = writes,
+            Self::Merge { objects, .. } => merged = objects,
+            Self::Remove { records, .. } => removed = records,
+            Self::RaiseBallotFloor { .. }
+            | Self::SetOverflow { .. }
+            | Self::PutNodeMetadata { .. }
+            | Self::Relocate { .. }
+            | Self::CountHints { .. }
+            | Self::Checkpoint { .. } => {}
+        }
+        single
+            .into_iter()
+            .chain(coordinated.iter().map(|(key, ..)| key))
+            .chain(merged.iter().map(|(key, _)| key))
+            .chain(removed.iter().map(|(key, _)| key))
+    }
+
     /// Returns whether `filter` accepts every key for which the job could create a record or hint.
     pub(super) fn is_accepted_by(&self, filter: &KeyFilter) -> bool {
         match self {

@@ -4,13 +4,14 @@
 use super::store::Store;
 use crate::error::StoreError;
 use crate::record::{self, RecordSummary};
-use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanFilter};
+use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanChunk, ScanFilter};
 use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::id::KeyspaceId;
 use kvd_core::key::Key;
 use kvd_core::repair::merkle::{self, Digest, Span};
 use kvd_runtime::panics::enter_fail_stop;
+use std::ops::Bound;
 
 /// The maximum number of digests in one page.
 const DIGESTS_MAX: usize = 4096;
@@ -39,7 +40,9 @@ impl Store {
     /// Returns the hash of each leaf range in `spans` from a keyspace's Merkle tree. The ranges
     /// must be in ascending order and must not overlap.
     ///
-    /// The tree reflects the last checkpoint, so request a checkpoint before comparing hashes.
+    /// The hash of a wider range reflects the last checkpoint, so request a checkpoint before
+    /// comparing hashes. The hash of a single leaf also includes later writes, so that replicas
+    /// whose checkpoints differ do not have to compare the leaf's records.
     pub fn merkle_hashes(
         &self,
         keyspace: KeyspaceId,
@@ -49,10 +52,21 @@ impl Store {
         self.inner.check_running()?;
         let mut hashes = Vec::with_capacity(spans.len());
         // Read adjacent spans with a single range scan.
-        for run in spans.chunk_by(|span, next| span.end() == next.first) {
+        let is_adjacent =
+            |span: &Span, next: &Span| span.end() == next.first && span.is_leaf() == next.is_leaf();
+        for run in spans.chunk_by(is_adjacent) {
             let (Some(first), Some(last)) = (run.first(), run.last()) else { continue };
             let whole = Span { first: first.first, leaves: last.end() - first.first };
-            let leaves = self.inner.shards.leaves(keyspace.0, whole);
+            let mut recent = ScanChunk::default();
+            if first.is_leaf() {
+                let start = whole.first_token().to_bytes();
+                let end = whole.token_range().1.0.checked_add(1).map(u128::to_be_bytes);
+                let end = end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(&end[..]));
+                let (memtables, filter) =
+                    (self.inner.memtables.read(), ScanFilter::Prefix(keyspace, b""));
+                recent = memtables.scan_chunk(Namespace::Records, &start, end, filter, usize::MAX);
+            }
+            let leaves = self.inner.shards.leaves(keyspace.0, whole, &recent.records);
             let leaves = leaves.map_err(|error| self.inner.stop(&error))?;
             hashes.extend(merkle::compute_span_hashes(run, leaves));
         }
@@ -214,6 +228,15 @@ impl Store {
         let stored = self.inner.stored_entry(Namespace::Records, &stored_key);
         let stored = stored.map_err(|error| self.inner.stop(&error))?;
         Ok(stored.map(|stored| record::summarize(&stored_key, &stored)))
+    }
+
+    /// Returns the number of records that are tombstones or have expired by `now_ms`, as of the
+    /// last checkpoint. The cost is proportional to the number of expired records.
+    pub fn count_collectable(&self, now_ms: u64) -> Result<u64, StoreError> {
+        let _fail_stop = enter_fail_stop();
+        let tombstones = self.tombstone_count()?;
+        let expired = self.inner.shards.expired_count(now_ms);
+        Ok(tombstones + expired.map_err(|error| self.inner.stop(&error))?)
     }
 
     /// Returns the number of stored tombstones as of the last checkpoint.

@@ -18,6 +18,7 @@ use crate::shards::{self, DatabaseError, OpenMode, ShardError, Shards};
 use crate::wal::{self, Entry, Log, LogState, SparePool};
 use bytes::Bytes;
 use kvd_core::id::Uid;
+use kvd_core::membership::feature::Feature;
 use kvd_core::version::hlc::{Counter, HybridClock};
 use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, RwLock};
@@ -129,7 +130,7 @@ impl Store {
         } else {
             OpenMode::Recover
         };
-        let shards = Shards::open(&*disk, mode, options.cache_bytes)
+        let shards = Shards::open(&disk, mode, options.cache_bytes)
             .map_err(|error| OpenError::from_shard_error(directory, error))?;
         let headers = shards.read_headers().map_err(database_error)?;
         let uid = directory.uid().to_bytes();
@@ -141,6 +142,7 @@ impl Store {
         let log_state = if directory.has_booted() { LogState::Existing } else { LogState::New };
         let boot_id = directory.begin_boot(headers.stop_mark, &headers.boot_ids)?;
         shards.write_boot_id(uid, boot_id).map_err(database_error)?;
+        shards.remove_unlisted_runs(&*disk).map_err(database_error)?;
 
         let mut memtable = Memtable::default();
         // Every shard has applied the log up to the minimum. Some shards may be further ahead, and
@@ -168,7 +170,6 @@ impl Store {
             register_live_segments(&shards, &mut log, &segments).map_err(database_error)?;
         if !missing.is_empty() {
             directory.record_data_loss("a WAL segment is missing")?;
-            shards.merge_all().map_err(database_error)?; // the lookup uses the tables
             mark_lost_records(&shards, &missing, applied).map_err(database_error)?;
         }
         let log_bytes = log.closed_segments().len() as u64 * options.segment_bytes;
@@ -177,12 +178,8 @@ impl Store {
                 .ensure_space(reserve::estimate_checkpoint_bytes(memtable.bytes()))
                 .map_err(io_error)?;
             let memtable = std::mem::take(&mut memtable);
-            let records = shards
-                .record_counts()
-                .and_then(|records| shards.record_counts_after(&memtable, records));
-            let records = records.map_err(database_error)?;
             shards
-                .checkpoint(&memtable, log.active_segment() - 1, records)
+                .checkpoint(&memtable, log.active_segment() - 1, &mut |_, _| {})
                 .map_err(database_error)?;
         }
         reserve.restore().map_err(io_error)?;
@@ -250,7 +247,6 @@ impl Store {
             threads: Mutex::new(Vec::new()),
             checkpoint: Mutex::new(CheckpointState {
                 segments: ended,
-                keys,
                 ..CheckpointState::default()
             }),
             checkpoint_changed: Notify::new(),
@@ -260,6 +256,10 @@ impl Store {
             keys: keys.map(AtomicU64::new),
             is_replay_counted: AtomicBool::new(frozen.is_none()),
             bad_records: AtomicU64::new(0),
+            may_use_run_files: AtomicBool::new(
+                directory.protocol_level() >= Feature::RunFiles.level(),
+            ),
+            dead_log_bytes: AtomicU64::default(),
             is_full: AtomicBool::default(),
             reclaim_all: AtomicBool::default(),
             flush_count: AtomicU64::default(),
@@ -350,7 +350,7 @@ fn mark_lost_records(
                 let value = Bytes::from_static(record::LOST_RECORD);
                 memtable.insert(Entry::Record { space, key, value });
             }
-            shards.checkpoint(&memtable, applied, shards.record_counts()?)?;
+            shards.checkpoint(&memtable, applied, &mut |_, _| {})?;
         }
     }
     Ok(())

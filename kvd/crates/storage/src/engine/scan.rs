@@ -127,15 +127,11 @@ impl Store {
             .read()
             .scan_chunk(Namespace::Records, &start, Bound::Unbounded, filter, 1)
             .through;
-        // Read the runs before the Merkle tree, so that a concurrent merge cannot hide a record.
-        let in_runs = self.inner.shards.next_key_in_runs(keyspace, &start);
-        let in_runs = in_runs.map_err(|error| self.inner.stop(&error))?;
         let leaf = self.inner.shards.next_leaf(keyspace.0, Span::leaf_of(next).first);
         let leaf = leaf.map_err(|error| self.inner.stop(&error))?;
         let leaf = leaf.map(|first| Span { first, leaves: 1 }.first_token());
         let token = |key: Bytes| record::parse_key(&key).map(|(token, ..)| token);
-        let unindexed = recent.into_iter().chain(in_runs).filter_map(token);
-        let first_token = leaf.into_iter().chain(unindexed).min();
+        let first_token = leaf.into_iter().chain(recent.and_then(token)).min();
         Ok(first_token.map_or(Token(u128::MAX), |first_token| {
             Token(first_token.0.saturating_sub(1)).max(from)
         }))

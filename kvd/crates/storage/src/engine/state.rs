@@ -14,7 +14,7 @@ use crate::record::{self, ValuePointer};
 use crate::reserve::{self, Reserve};
 use crate::scan_chunk::{ScanChunk, ScanDetail, ScanFilter, ScanLimits};
 use crate::segments::Segments;
-use crate::shards::{DatabaseError, SHARDS, Shards, shard_file_name};
+use crate::shards::{DatabaseError, SHARDS, ShardUsage, Shards};
 use crate::wal::{Namespace, SparePool};
 use bytes::Bytes;
 use kvd_core::admission::has_queue_space;
@@ -28,7 +28,6 @@ use kvd_runtime::worker::Worker;
 use proto_base::token::Token;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::io;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -38,6 +37,12 @@ use tokio::time::Instant;
 
 /// The size limit of a scan page, in bytes. A page ends once its objects reach this total size.
 pub(super) const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// The size of the largest record that is prefetched from the value log.
+const PREFETCHED_BYTES_MAX: usize = 64 * 1024;
+
+/// The size of the largest prefetched record that is kept outside the caches.
+const RETAINED_RECORD_BYTES_MAX: usize = 1024;
 
 /// The configuration of a store.
 #[derive(Clone, Debug)]
@@ -66,6 +71,10 @@ pub struct StoreMetrics {
     pub writes: AtomicCounter,
     /// The duration of each checkpoint.
     pub checkpoints: LatencyHistogram,
+    /// The total size of the entries that merges of sorted runs have written.
+    pub merged_bytes: AtomicCounter,
+    /// The total time for which flushes and merges have delayed the writer thread, in microseconds.
+    pub stall_us: AtomicCounter,
 }
 
 /// The state shared by all handles and threads of a store.
@@ -120,6 +129,10 @@ pub(super) struct StoreInner {
     /// Whether the record counts in `keys` include the records replayed from the WAL at startup.
     pub(super) is_replay_counted: AtomicBool,
     pub(super) bad_records: AtomicU64,
+    /// Whether the active protocol level allows sorted runs in separate files.
+    pub(super) may_use_run_files: AtomicBool,
+    /// The dead bytes in the value log at the last round of garbage collection.
+    pub(super) dead_log_bytes: AtomicU64,
     /// Whether the node is rejecting puts because the disk is full.
     pub(super) is_full: AtomicBool,
     /// Whether an operator has requested that value-log garbage collection reclaim all dead bytes.
@@ -142,12 +155,7 @@ pub(super) struct CheckpointState {
     /// The WAL segments that this checkpoint can release. They contain entries from the frozen
     /// memtable but none from the active memtable.
     pub(super) segments: Option<Vec<u64>>,
-    /// The number of records in each database shard after the checkpoint.
-    pub(super) keys: [u64; SHARDS],
     pub(super) waiting: Vec<CompletionSender>,
-    /// The callers that requested a checkpoint while the memtables were empty. There is nothing to
-    /// flush, but these callers still wait for the sorted runs to be merged.
-    pub(super) merge_waiters: Vec<CompletionSender>,
     /// The callers that requested a checkpoint while one was already running. They must wait for
     /// the next checkpoint.
     pub(super) next_waiters: Vec<CompletionSender>,
@@ -384,11 +392,76 @@ impl StoreInner {
         self.reserve.ensure_space_for_log(bytes).map_err(|error| self.stop(&error))
     }
 
-    /// Returns the disk space used by the log and the database. This does not list the directory,
-    /// which holds tens of thousands of log segments per terabyte.
-    pub(super) fn data_bytes(&self) -> io::Result<u64> {
-        let shards = (0..SHARDS).map(|index| self.disk.allocated_bytes(&shard_file_name(index)));
-        Ok(self.segments.bytes() + self.spares.bytes() + shards.sum::<io::Result<u64>>()?)
+    /// Returns the free disk space that is known to be usable.
+    pub(super) fn free_bytes(&self) -> u64 {
+        match self.disk.disk_space() {
+            space if space.total_bytes == 0 => u64::MAX,
+            space if self.reserve.is_allocated() => space.free_bytes,
+            // Under a quota, only the released reserve is known to be free.
+            space => space.free_bytes.min(self.reserve.size()),
+        }
+    }
+
+    /// Returns the total usage of all shards. Omits a shard that has failed, which stops the store
+    /// anyway.
+    pub(super) fn database_usage(&self) -> ShardUsage {
+        let shards = (0..SHARDS).filter_map(|index| self.shards.usage(index).ok());
+        shards.fold(ShardUsage::default(), |sum, shard| ShardUsage {
+            runs: sum.runs + shard.runs,
+            bytes: sum.bytes + shard.bytes,
+            reclaimable_bytes: sum.reclaimable_bytes + shard.reclaimable_bytes,
+        })
+    }
+
+    /// Loads the records of `keys` into the caches with concurrent reads, if reads are slow. Paxos
+    /// needs the values of a linearizable key, so those are loaded regardless of `detail`.
+    ///
+    /// Returns the small records by stored key, because a small cache may evict them before they
+    /// are used. The record of an absent key is empty.
+    pub(super) fn prefetch<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a Key>,
+        detail: ScanDetail,
+    ) -> BTreeMap<Bytes, Bytes> {
+        if !self.activity.has_slow_reads() {
+            return BTreeMap::new();
+        }
+        let (keys, found) = (Vec::from_iter(keys), Mutex::new(BTreeMap::new()));
+        self.activity.prefetch(keys.len(), &|at| {
+            let (key, _reading) = (record::build_stored_key(keys[at]), self.segments.read_guard());
+            // An error is reported by the read that needs the record.
+            let Ok(stored) = self.stored_entry(Namespace::Records, &key) else { return };
+            if let Some(stored) = &stored
+                && (detail == ScanDetail::Full || keys[at].keyspace().is_linearizable())
+                && record::full_record_length(&key, stored) <= PREFETCHED_BYTES_MAX
+            {
+                let _ = self.resolve_entry(&key, stored.clone());
+            }
+            let stored = stored.unwrap_or_default();
+            if stored.len() <= RETAINED_RECORD_BYTES_MAX {
+                found.lock().insert(key.into(), Bytes::copy_from_slice(&stored));
+            }
+        });
+        std::mem::take(&mut *found.lock())
+    }
+
+    /// Starts a compaction unless one is already running.
+    pub(super) fn request_compaction(&self) {
+        let begin = |compaction: &mut CompactionProgress| {
+            let begins = !compaction.running;
+            if begins {
+                let started_at_ms = kvd_runtime::clock::now_ms();
+                *compaction =
+                    CompactionProgress { running: true, started_at_ms, ..Default::default() };
+            }
+            begins
+        };
+        // Take the lock first, so that the end of the previous compaction cannot cancel this one.
+        let mut checkpoint = self.checkpoint.lock();
+        if self.compaction.send_if_modified(begin) {
+            checkpoint.compact = true;
+            self.checkpoint_changed.notify_waiters();
+        }
     }
 
     /// Runs `work`, and stops the store if it panics. `thread` names the calling thread.

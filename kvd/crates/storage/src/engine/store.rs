@@ -10,11 +10,14 @@ use super::state::{StoreInner, StoreMetrics};
 use crate::activity::{DiskActivity, Operation};
 use crate::disk::DiskSpace;
 use crate::error::StoreError;
+use crate::scan_chunk::ScanDetail;
+use crate::shards::CacheLookups;
 use crate::wal::Namespace;
 use crate::{record, reserve};
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::key::Key;
+use kvd_core::membership::feature::{Feature, Level};
 use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::{Object, Outline, Rank, WriteIntent};
 use kvd_core::version::vector::{Actor, Dot};
@@ -23,6 +26,10 @@ use kvd_runtime::{blocking, clock, simulation, worker};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::{oneshot, watch};
+
+/// The page cache size per key at which the branch pages of the record table stay cached, so that a
+/// lookup needs at most one disk read.
+const CACHE_BYTES_PER_KEY: u64 = 8;
 
 /// A handle to a node's local storage, which holds its records, hints and node metadata. Cloning
 /// the handle is cheap.
@@ -60,6 +67,14 @@ pub struct StoreStats {
     /// The number of corrupt records detected since startup, plus the corrupt commit groups found
     /// during log replay.
     pub bad_records: u64,
+    /// The number of sorted runs.
+    pub runs: usize,
+    /// The estimated disk space that a compaction would free, in the database and in the value log.
+    pub reclaimable_bytes: u64,
+    /// The lookups in the database's page cache.
+    pub cache: CacheLookups,
+    /// A better size for the page cache in bytes, if the cache is too small for the number of keys.
+    pub recommended_cache_bytes: Option<u64>,
 }
 
 impl Store {
@@ -201,23 +216,23 @@ impl Store {
         when_synced
     }
 
-    /// Garbage-collects the tombstone for `key`. The local record is removed only if it has no live
-    /// value and still matches `digest`.
-    pub fn collect_tombstone(&self, key: Key, digest: Digest) -> Completion<()> {
-        let _fail_stop = enter_fail_stop();
-        let (synced, when_synced) = oneshot::channel();
-        let reason = RemovalReason::TombstoneCollection;
-        self.inner.submit(Job::Remove { key, digest, reason, synced }, 0);
-        when_synced
+    /// Garbage-collects tombstones. Each local record is removed only if it has no live value and
+    /// still has the given digest.
+    pub fn collect_tombstones(&self, records: Vec<(Key, Digest)>) -> Completion<()> {
+        self.submit_removal(records, RemovalReason::TombstoneCollection)
     }
 
-    /// Removes the local record of a key that this node no longer owns. The record is removed only
-    /// if it still matches `digest`.
-    pub fn drop_copy(&self, key: Key, digest: Digest) -> Completion<()> {
+    /// Removes the local records of keys that this node no longer owns. Each record is removed only
+    /// if it still has the given digest.
+    pub fn drop_copies(&self, records: Vec<(Key, Digest)>) -> Completion<()> {
+        self.submit_removal(records, RemovalReason::NotOwned)
+    }
+
+    fn submit_removal(&self, records: Vec<(Key, Digest)>, reason: RemovalReason) -> Completion<()> {
         let _fail_stop = enter_fail_stop();
         let (synced, when_synced) = oneshot::channel();
-        let reason = RemovalReason::NotOwned;
-        self.inner.submit(Job::Remove { key, digest, reason, synced }, 0);
+        let bytes = records.iter().map(|(key, _)| key.bytes().len()).sum();
+        self.inner.submit(Job::Remove { records, reason, synced }, bytes);
         when_synced
     }
 
@@ -258,6 +273,17 @@ impl Store {
         *self.inner.incarnation.write() = incarnation;
     }
 
+    /// Lets the store use the file formats of a protocol level. The level must already have been
+    /// persisted, so that older releases refuse the data directory.
+    pub fn set_protocol_level(&self, level: Level) {
+        self.inner.may_use_run_files.store(level >= Feature::RunFiles.level(), Ordering::Relaxed);
+    }
+
+    /// Loads the records of `keys` into the caches with concurrent disk reads, if reads are slow.
+    pub fn prefetch<'a>(&self, keys: impl IntoIterator<Item = &'a Key>) {
+        self.inner.prefetch(keys.into_iter(), ScanDetail::Full);
+    }
+
     /// Restricts the keys for which the store accepts records and hints. A job that contains a
     /// rejected key stores nothing and fails with [`StoreError::NotHolder`]. Existing records can
     /// still be read, repaired and removed. The filter is not persisted.
@@ -285,10 +311,21 @@ impl Store {
     /// Returns the current key count, disk usage and corruption count.
     pub fn stats(&self) -> StoreStats {
         let _fail_stop = enter_fail_stop();
+        let store = &self.inner;
+        let (keys, database) = (store.key_counts().iter().sum::<u64>(), store.database_usage());
+        let needed_cache = keys.saturating_mul(CACHE_BYTES_PER_KEY);
         StoreStats {
-            keys: self.inner.key_counts().iter().sum(),
-            data_bytes: self.inner.data_bytes().unwrap_or(0),
-            bad_records: self.inner.bad_records.load(Ordering::Relaxed),
+            keys,
+            // The directory is not listed, because it holds tens of thousands of segments per
+            // terabyte.
+            data_bytes: store.segments.bytes() + store.spares.bytes() + database.bytes,
+            bad_records: store.bad_records.load(Ordering::Relaxed),
+            runs: database.runs,
+            reclaimable_bytes: database.reclaimable_bytes
+                + store.dead_log_bytes.load(Ordering::Relaxed),
+            cache: store.shards.cache_lookups(),
+            recommended_cache_bytes: (needed_cache > store.options.cache_bytes as u64)
+                .then(|| needed_cache.next_power_of_two()),
         }
     }
 
@@ -302,22 +339,8 @@ impl Store {
     /// files one at a time to eliminate free pages, and reclaims dead bytes in the value log.
     pub fn compact(&self) {
         let _fail_stop = enter_fail_stop();
-        let begin = |compaction: &mut CompactionProgress| {
-            let begins = !compaction.running;
-            if begins {
-                let started_at_ms = clock::now_ms();
-                *compaction =
-                    CompactionProgress { running: true, started_at_ms, ..Default::default() };
-            }
-            begins
-        };
-        // Take the lock first, so that the end of the previous compaction cannot cancel this one.
-        let mut checkpoint = self.inner.checkpoint.lock();
-        if self.inner.compaction.send_if_modified(begin) {
-            checkpoint.compact = true;
-            self.inner.reclaim_all.store(true, Ordering::Relaxed);
-            self.inner.checkpoint_changed.notify_waiters();
-        }
+        self.inner.reclaim_all.store(true, Ordering::Relaxed);
+        self.inner.request_compaction();
     }
 
     /// Subscribes to the progress of compactions.

@@ -18,6 +18,7 @@ use crate::wal::{Entry, Namespace};
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, RequestId};
 use kvd_core::key::Key;
+use kvd_core::membership::feature::Level;
 use kvd_core::value::Value;
 use kvd_core::version::hlc::Counter;
 use kvd_core::version::object::{Object, Record, WriteIntent};
@@ -48,6 +49,7 @@ pub(super) fn try_open_store(path: &Path) -> (DataDirectory, Result<Store, OpenE
 pub(super) fn open_store(path: &Path) -> (DataDirectory, Store) {
     let (mut directory, store) = try_open_store(path);
     let store = store.unwrap();
+    store.set_protocol_level(Level::NEWEST);
     directory
         .resume_incarnation()
         .into_iter()

@@ -70,8 +70,8 @@ impl Store {
     pub fn merkle_record_count(&self, keyspace: KeyspaceId) -> Result<u64, StoreError> {
         let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
-        let leaves = self.inner.shards.leaves(keyspace.0, Span { first: 0, leaves: LEAVES });
+        let leaves = self.inner.shards.leaves(keyspace.0, Span { first: 0, leaves: LEAVES }, &[]);
         let leaves = leaves.map_err(|error| self.inner.stop(&error))?;
-        Ok(leaves.iter().map(|(_, leaf)| leaf.records).sum())
+        Ok(leaves.values().map(|leaf| leaf.records).sum())
     }
 }

@@ -130,14 +130,11 @@ impl Collector {
         let live = store.shards.live_bytes_by_segment().map_err(|error| store.stop(&error))?;
         let written = self.select_candidates(store.segments.written_bytes(last), &live, last);
         let segment_bytes = store.options.segment_bytes;
+        let dead_in =
+            |(segment, bytes): (&u64, &u64)| bytes.saturating_sub(live.get(*segment).unwrap_or(0));
+        store.dead_log_bytes.store(written.0.iter().map(dead_in).sum(), Ordering::Relaxed);
         // Rewritten records use disk space before the old segments are recycled.
-        let free_bytes = match store.disk.disk_space() {
-            space if space.total_bytes == 0 => u64::MAX,
-            space if store.reserve.is_allocated() => space.free_bytes,
-            // Under a quota, only the released reserve is known to be free.
-            space => space.free_bytes.min(store.reserve.size()),
-        };
-        let plan = plan_gc(&written, &live, segment_bytes, reason, free_bytes);
+        let plan = plan_gc(&written, &live, segment_bytes, reason, store.free_bytes());
         if plan.segments.is_empty() {
             store.reclaim_all.store(false, Ordering::Relaxed);
             return Ok(());
@@ -325,7 +322,8 @@ pub(super) fn find_live_records(
     let mut live = Vec::new();
     for namespace in [Namespace::Records, Namespace::Hints] {
         let logged = || logged.iter().filter(|(space, ..)| *space == namespace);
-        let current = store.shards.get_many(namespace, logged().map(|(_, key, ..)| &key[..]))?;
+        let keys = Vec::from_iter(logged().map(|(_, key, ..)| &key[..]));
+        let current = store.shards.get_many(namespace, &keys)?;
         for ((space, key, record, at), stored) in logged().zip(current) {
             let Some(stored) = stored else { continue };
             if let Some(location) = record::parse_value_pointer(key, &stored)

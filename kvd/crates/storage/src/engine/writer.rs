@@ -13,6 +13,7 @@ use super::{hint_totals, retire, throttle};
 use crate::activity::Operation;
 use crate::error::StoreError;
 use crate::record::{self, LogLocation, PointerRecord};
+use crate::scan_chunk::ScanDetail;
 use crate::wal::{CommitGroup, Entry, Log, Namespace};
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, Uid};
@@ -45,6 +46,9 @@ const GATHERED_BYTES_MAX: usize = 128 * 1024;
 /// even if the memtable is not full. This bounds the amount of WAL that must be replayed after a
 /// restart.
 pub(super) const LOG_BYTES_PER_MEMTABLE_BYTE: usize = 4;
+
+/// The shortest pause between commit groups that counts as a write stall.
+const STALL_MIN: Duration = Duration::from_micros(200);
 
 /// A client write that this node coordinates.
 #[derive(Clone, Copy)]
@@ -135,7 +139,13 @@ impl Writer {
                 let _ = caller.send(counted); // the caller may have stopped waiting
             }
             match outcome {
-                Ok(()) => self.freeze_if_needed(&store, batch.checkpoints).await,
+                Ok(()) => {
+                    let began = clock::now();
+                    self.freeze_if_needed(&store, batch.checkpoints).await;
+                    if began.elapsed() >= STALL_MIN {
+                        store.metrics.stall_us.increment_by(began.elapsed().as_micros() as u64);
+                    }
+                }
                 Err(error) => {
                     notify_all(batch.checkpoints, &Err(error.clone()));
                     group.drain(..).for_each(|queued| queued.job.reject(error.clone()));
@@ -182,6 +192,9 @@ impl Writer {
     ) -> Result<(), StoreError> {
         // The jobs are already dequeued, so none was submitted under a newer filter than this one.
         let filter = store.key_filter.read().clone();
+        // Only this thread changes records, so they remain current until the batch overwrites them.
+        let keys = group.iter().flat_map(|queued| queued.job.keys());
+        batch.prefetched = store.prefetch(keys, ScanDetail::Outlines);
         group.reverse(); // pop jobs one by one, so that those left after an error can be rejected
         while let Some(QueuedJob { job, permit: _permit }) = group.pop() {
             if filter.as_ref().is_some_and(|filter| !job.is_accepted_by(filter)) {
@@ -267,9 +280,11 @@ impl Writer {
                     batch.synced.push(synced);
                     raise_ballot_floor(store, batch, through);
                 }
-                Job::Remove { key, digest, reason, synced } => {
+                Job::Remove { records, reason, synced } => {
                     batch.synced.push(synced);
-                    remove_if_unchanged(store, batch, &key, digest, reason)?;
+                    for (key, digest) in records {
+                        remove_if_unchanged(store, batch, &key, digest, reason)?;
+                    }
                 }
                 Job::Retire { key, confirmed, synced } => {
                     batch.synced.push(synced);
@@ -490,12 +505,7 @@ impl Writer {
             return notify_all(waiters, &Err(StoreError::Stopped(reason)));
         }
         if store.memtables.read().active.is_empty() {
-            if is_closing {
-                return notify_all(waiters, &Ok(()));
-            }
-            checkpoint.merge_waiters.extend(waiters);
-            drop(checkpoint);
-            return store.checkpoint_changed.notify_waiters();
+            return notify_all(waiters, &Ok(()));
         }
         let rotated = store.ensure_space_for_log(self.log.space_for_rotation()).and_then(|()| {
             let _writing = store.reserve.lock_log();
@@ -510,7 +520,6 @@ impl Writer {
                 drop(memtables);
                 store.first_active_segment.store(self.log.active_segment(), Ordering::Release);
                 checkpoint.segments = Some(segments);
-                checkpoint.keys = store.key_counts();
                 checkpoint.waiting.extend(waiters);
                 drop(checkpoint);
                 store.checkpoint_changed.notify_waiters();

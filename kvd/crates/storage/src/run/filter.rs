@@ -46,17 +46,14 @@ fn compute_line_index(hash: u64, lines: usize) -> usize {
 }
 
 impl Filter {
-    /// Builds a filter for the keys with these hashes.
-    pub(super) fn from_hashes(hashes: &[u64]) -> Self {
-        let mut filter = Self(vec![[0; WORDS]; hashes.len().div_ceil(KEYS_PER_LINE)]);
-        for hash in hashes {
-            let line = compute_line_index(*hash, filter.0.len());
-            filter.0[line]
-                .iter_mut()
-                .zip(compute_bit_mask(*hash))
-                .for_each(|(word, bits)| *word |= bits);
-        }
-        filter
+    /// Creates an empty filter that is sized for `keys` keys.
+    pub(super) fn new(keys: usize) -> Self {
+        Self(vec![[0; WORDS]; keys.div_ceil(KEYS_PER_LINE).max(1)])
+    }
+
+    pub(super) fn add(&mut self, hash: u64) {
+        let line = compute_line_index(hash, self.0.len());
+        self.0[line].iter_mut().zip(compute_bit_mask(hash)).for_each(|(word, bits)| *word |= bits);
     }
 
     pub(super) fn may_contain(&self, hash: u64) -> bool {
@@ -123,7 +120,8 @@ mod tests {
     #[test]
     fn filter_has_no_false_negatives_and_few_false_positives() {
         let hashes = |from: u32| (from..from + 10_000).map(|it| hash_key(&it.to_be_bytes()));
-        let filter = Filter::from_hashes(&hashes(0).collect::<Vec<_>>());
+        let mut filter = Filter::new(10_000);
+        hashes(0).for_each(|hash| filter.add(hash));
         assert!(hashes(0).all(|hash| filter.may_contain(hash)));
         let wrongly = hashes(10_000).filter(|hash| filter.may_contain(*hash)).count();
         assert!(wrongly < 100, "{wrongly} false positives in 10,000 lookups");

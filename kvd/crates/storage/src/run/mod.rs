@@ -1,27 +1,29 @@
-//! The byte format of a sorted run: blocks of records in key order, and a header that maps a key to
-//! its block. This module performs no I/O, and `shards` stores the runs.
+//! The byte format of a sorted run: blocks of entries in key order, followed by a header that maps
+//! a key to its block. This module performs no I/O, and `shards` stores the runs.
 //!
 //! ```text
-//! block:  crc32 u32 · record count u32 · per record: key end u32, value end u32 · keys · values
-//! header: crc32 u32 · record count u64 · filter line count u32 · filter lines (64 B each) ·
-//!         block count u32 · per block: first key length u32, first key
+//! block:  crc32 u32 · entry count u32 · per entry: key end u32, value end u32 · keys · values
+//! header: crc32 u32 · tier u8 · entry count u64 · removal count u64 · filter line count u32 ·
+//!         filter lines (64 B each) · block count u32 · per block: end offset u64, separator end u32 ·
+//!         separators
 //! ```
 //!
 //! Key ends are relative to the first key, and value ends to the first value. A block's checksum
-//! covers its offsets and keys. The values are records, which have their own checksums.
+//! covers its offsets and keys, and records have their own checksums. An empty value marks a
+//! removal. A block's separator is the shortest prefix of its first key that is greater than all
+//! earlier keys.
 
 mod filter;
+pub mod policy;
 
 pub use filter::{SharedFilter, hash_key};
 
-use super::sorted_map::key_prefix;
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, BufMut};
 use filter::Filter;
+use std::ops::Range;
 
-/// The maximum size of a sorted-run block, in bytes. Only a block that holds a single record may be
-/// larger. The size is chosen so that a block plus the database's overhead fills two database
-/// pages.
-const BLOCK_BYTES_MAX: usize = 8 * 1024 - 64;
+/// The maximum size of a block, in bytes. Only a block that holds a single entry may be larger.
+const BLOCK_BYTES_MAX: usize = 4096;
 
 const BLOCK_HEADER_BYTES: usize = 4 + 4;
 const OFFSETS_BYTES: usize = 4 + 4;
@@ -49,18 +51,17 @@ impl BlockBuilder {
         self.ends.put_u32(self.values.len() as u32);
     }
 
-    fn take(&mut self) -> Vec<u8> {
-        let Self { ends, keys, values } = std::mem::take(self);
-        let mut block =
-            Vec::with_capacity(BLOCK_HEADER_BYTES + ends.len() + keys.len() + values.len());
-        block.put_u32(0); // placeholder for the checksum
-        block.put_u32((ends.len() / OFFSETS_BYTES) as u32);
-        block.put_slice(&ends);
-        block.put_slice(&keys);
-        let checksum = crc32fast::hash(&block[4..]);
-        block[..4].copy_from_slice(&checksum.to_be_bytes());
-        block.put_slice(&values);
-        block
+    /// Appends the encoded block to `out` and starts a new block. Returns the size of the block.
+    fn drain_into(&mut self, out: &mut Vec<u8>) -> usize {
+        let start = out.len();
+        out.put_u32(0); // placeholder for the checksum
+        out.put_u32((self.ends.len() / OFFSETS_BYTES) as u32);
+        out.append(&mut self.ends);
+        out.append(&mut self.keys);
+        let checksum = crc32fast::hash(&out[start + 4..]);
+        out[start..][..4].copy_from_slice(&checksum.to_be_bytes());
+        out.append(&mut self.values);
+        out.len() - start
     }
 }
 
@@ -137,22 +138,38 @@ fn read_u32_at(bytes: &[u8], at: usize) -> usize {
     bytes[at..].first_chunk().map_or(0, |it| u32::from_be_bytes(*it) as usize)
 }
 
-/// The header of a sorted run, which contains the record count, the Bloom filter and the block
-/// index.
+/// The header of a sorted run, which contains its Bloom filter and its block index.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RunHeader {
-    /// The number of records in the sorted run.
-    pub records: u64,
+    /// The number of merges that the run's oldest entries have been through.
+    pub tier: u8,
+    /// The number of entries, including removals.
+    pub entries: u64,
+    /// The number of entries that mark a removal.
+    pub removals: u64,
     filter: Filter,
-    /// The first key of each block, paired with its 16-byte prefix. Comparing the prefixes usually
-    /// avoids a comparison of the full keys.
-    first_keys: Vec<(u128, Bytes)>,
+    /// The file offset at which each block ends.
+    block_ends: Vec<u64>,
+    /// The offset in `separators` at which each block's separator ends.
+    separator_ends: Vec<u32>,
+    separators: Vec<u8>,
 }
 
 impl RunHeader {
     /// Returns the number of blocks in the sorted run.
     pub fn block_count(&self) -> usize {
-        self.first_keys.len()
+        self.block_ends.len()
+    }
+
+    /// Returns the file offsets of a range of blocks.
+    pub fn locate(&self, blocks: Range<usize>) -> Range<u64> {
+        let start_of = |block: usize| block.checked_sub(1).map_or(0, |it| self.block_ends[it]);
+        start_of(blocks.start)..start_of(blocks.end)
+    }
+
+    /// Returns the total size of the blocks, which is also the file offset of the header.
+    pub fn data_bytes(&self) -> u64 {
+        self.block_ends.last().copied().unwrap_or(0)
     }
 
     /// Returns whether the sorted run may contain a key, according to its Bloom filter. `hash` must
@@ -162,25 +179,35 @@ impl RunHeader {
     }
 
     /// Returns the index of the only block that can contain `key`, or `None` if `key` sorts before
-    /// all keys in the run.
+    /// all blocks.
     pub fn find_block(&self, key: &[u8]) -> Option<usize> {
-        let target = (key_prefix(key), key);
-        self.first_keys
-            .partition_point(|(header, first)| (*header, &first[..]) <= target)
-            .checked_sub(1)
+        let (mut low, mut high) = (0, self.block_count());
+        while low < high {
+            let middle = usize::midpoint(low, high);
+            let start = middle.checked_sub(1).map_or(0, |before| self.separator_ends[before]);
+            if self.separators[start as usize..self.separator_ends[middle] as usize] <= *key {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        low.checked_sub(1)
     }
 
     /// Encodes the header for storage.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_u32(0); // placeholder for the checksum
-        out.put_u64(self.records);
+        out.put_u8(self.tier);
+        out.put_u64(self.entries);
+        out.put_u64(self.removals);
         self.filter.encode_into(&mut out);
-        out.put_u32(self.first_keys.len() as u32);
-        for (_, first) in &self.first_keys {
-            out.put_u32(first.len() as u32);
-            out.put_slice(first);
+        out.put_u32(self.block_count() as u32);
+        for (block_end, separator_end) in self.block_ends.iter().zip(&self.separator_ends) {
+            out.put_u64(*block_end);
+            out.put_u32(*separator_end);
         }
+        out.put_slice(&self.separators);
         let checksum = crc32fast::hash(&out[4..]);
         out[..4].copy_from_slice(&checksum.to_be_bytes());
         out
@@ -191,49 +218,75 @@ impl RunHeader {
         if bytes.try_get_u32().ok()? != crc32fast::hash(bytes) {
             return None;
         }
-        let records = bytes.try_get_u64().ok()?;
-        let filter = Filter::decode_from(&mut bytes)?;
-        let mut first_keys = Vec::new();
+        let mut header = Self {
+            tier: bytes.try_get_u8().ok()?,
+            entries: bytes.try_get_u64().ok()?,
+            removals: bytes.try_get_u64().ok()?,
+            filter: Filter::decode_from(&mut bytes)?,
+            ..Self::default()
+        };
         for _ in 0..bytes.try_get_u32().ok()? {
-            let length = bytes.try_get_u32().ok()? as usize;
-            let (first, rest) = bytes.split_at_checked(length)?;
-            first_keys.push((key_prefix(first), Bytes::copy_from_slice(first)));
-            bytes = rest;
+            header.block_ends.push(bytes.try_get_u64().ok()?);
+            header.separator_ends.push(bytes.try_get_u32().ok()?);
         }
-        bytes.is_empty().then_some(Self { records, filter, first_keys })
+        header.separators = bytes.to_vec();
+        let is_valid = header.block_ends.is_sorted()
+            && header.separator_ends.is_sorted()
+            && header.separator_ends.last().is_some_and(|end| *end as usize == bytes.len());
+        is_valid.then(|| header.shrunk_to_fit())
+    }
+
+    fn shrunk_to_fit(mut self) -> Self {
+        self.block_ends.shrink_to_fit();
+        self.separator_ends.shrink_to_fit();
+        self.separators.shrink_to_fit();
+        self
     }
 }
 
-/// A builder for a sorted run. Records must be added in key order.
-#[derive(Default)]
+/// A builder for a sorted run. Entries must be added in key order.
 pub struct RunBuilder {
-    head: RunHeader,
-    hashes: Vec<u64>,
+    header: RunHeader,
     block: BlockBuilder,
+    last_key: Vec<u8>,
 }
 
 impl RunBuilder {
-    /// Appends a record. If the record starts a new block, returns the completed previous block.
-    pub fn push(&mut self, key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
-        let full = if self.block.can_fit(key, value) { None } else { Some(self.block.take()) };
+    /// Starts a run whose Bloom filter is sized for `entries_max` entries.
+    pub fn new(tier: u8, entries_max: u64) -> Self {
+        let filter = Filter::new(entries_max as usize);
+        let header = RunHeader { tier, filter, ..RunHeader::default() };
+        Self { header, block: BlockBuilder::default(), last_key: Vec::new() }
+    }
+
+    /// Adds an entry. If the entry starts a new block, appends the previous block to `out`.
+    pub fn push(&mut self, key: &[u8], value: &[u8], out: &mut Vec<u8>) {
+        if !self.block.can_fit(key, value) {
+            self.finish_block(out);
+        }
+        let header = &mut self.header;
         if self.block.ends.is_empty() {
-            self.head.first_keys.push((key_prefix(key), Bytes::copy_from_slice(key)));
+            let shared = key.iter().zip(&self.last_key).take_while(|(a, b)| a == b).count();
+            header.separators.put_slice(&key[..key.len().min(shared + 1)]);
+            header.separator_ends.push(header.separators.len() as u32);
         }
         self.block.push(key, value);
-        self.hashes.push(hash_key(key));
-        self.head.records += 1;
-        full
+        key.clone_into(&mut self.last_key);
+        header.filter.add(hash_key(key));
+        header.entries += 1;
+        header.removals += u64::from(value.is_empty());
     }
 
-    /// Returns the number of blocks, including the one under construction.
-    pub fn block_count(&self) -> usize {
-        self.head.block_count()
+    fn finish_block(&mut self, out: &mut Vec<u8>) {
+        let bytes = self.block.drain_into(out);
+        self.header.block_ends.push(self.header.data_bytes() + bytes as u64);
     }
 
-    /// Finishes the sorted run and returns its final block and its header.
-    pub fn finish(mut self) -> (Vec<u8>, RunHeader) {
-        self.head.filter = Filter::from_hashes(&self.hashes);
-        (self.block.take(), self.head)
+    /// Appends the final block and the header to `out`. The run must have at least one entry.
+    pub fn finish(mut self, out: &mut Vec<u8>) -> RunHeader {
+        self.finish_block(out);
+        out.append(&mut self.header.encode());
+        self.header.shrunk_to_fit()
     }
 }
 
@@ -255,12 +308,12 @@ mod tests {
     }
 
     fn build_run(records: &BTreeMap<Vec<u8>, Vec<u8>>) -> (Vec<Vec<u8>>, RunHeader) {
-        let mut writer = RunBuilder::default();
-        let full = records.iter().filter_map(|(key, value)| writer.push(key, value));
-        let mut blocks: Vec<Vec<u8>> = full.collect();
-        let (last, header) = writer.finish();
-        blocks.push(last);
-        (blocks, header)
+        let (mut builder, mut file) = (RunBuilder::new(1, records.len() as u64), Vec::new());
+        records.iter().for_each(|(key, value)| builder.push(key, value, &mut file));
+        let header = builder.finish(&mut file);
+        assert_eq!(file[header.data_bytes() as usize..], header.encode());
+        let blocks = (0..header.block_count()).map(|block| header.locate(block..block + 1));
+        (blocks.map(|at| file[at.start as usize..at.end as usize].to_vec()).collect(), header)
     }
 
     proptest! {
@@ -272,7 +325,7 @@ mod tests {
         ) {
             let (blocks, header) = build_run(&records);
             prop_assert_eq!(RunHeader::decode(&header.encode()), Some(header.clone()));
-            prop_assert_eq!((header.block_count(), header.records), (blocks.len(), records.len() as u64));
+            prop_assert_eq!((header.block_count(), header.entries), (blocks.len(), records.len() as u64));
             let opened: Vec<Block<'_>> = blocks.iter().map(|it| Block::parse(it).unwrap()).collect();
             let all = opened.iter().flat_map(Block::records);
             prop_assert!(all.eq(records.iter().map(|(key, value)| (&key[..], &value[..]))));

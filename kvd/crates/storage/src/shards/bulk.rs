@@ -38,25 +38,24 @@ pub(super) enum WriteMethod {
     Insert,
 }
 
-/// Begins a write transaction, runs `work` in it, and returns the uncommitted transaction with the
-/// result.
+/// Begins a write transaction, runs `work` in it, and returns the uncommitted transaction.
 ///
 /// `work` is first called with [`WriteMethod::Rewrite`]. A corrupt key in a B-tree branch page can
 /// direct the rewrite to the wrong page, which is detected only after the rewrite has started. In
 /// that case, the transaction is rolled back and `work` is called again in a new transaction with
 /// [`WriteMethod::Insert`].
-pub(super) fn begin_bulk_write<T>(
+pub(super) fn begin_bulk_write(
     database: &Database,
-    mut work: impl FnMut(&WriteTransaction, WriteMethod) -> Result<T, DatabaseError>,
-) -> Result<(WriteTransaction, T), DatabaseError> {
+    mut work: impl FnMut(&WriteTransaction, WriteMethod) -> Result<(), DatabaseError>,
+) -> Result<WriteTransaction, DatabaseError> {
     let transaction = database.begin_write()?;
     match work(&transaction, WriteMethod::Rewrite) {
         Err(DatabaseError::UnorderedKey) => transaction.abort()?,
-        outcome => return Ok((transaction, outcome?)),
+        outcome => return outcome.map(|()| transaction),
     }
     let transaction = database.begin_write()?;
-    let outcome = work(&transaction, WriteMethod::Insert)?;
-    Ok((transaction, outcome))
+    work(&transaction, WriteMethod::Insert)?;
+    Ok(transaction)
 }
 
 /// Writes `entries` to a redb table. For each entry, calls `replaced` with the entry and the value
@@ -228,8 +227,9 @@ mod tests {
 
     /// Writes and commits the entries, and returns their previous values.
     fn commit(database: &Database, map: &Map) -> Vec<Option<Vec<u8>>> {
+        let mut old_entries = Vec::new();
         let written = begin_bulk_write(database, |transaction, method| {
-            let mut old_entries = Vec::new();
+            old_entries.clear();
             write_entries(
                 &mut transaction.open_table(RECORDS)?,
                 &to_entries(map),
@@ -239,10 +239,9 @@ mod tests {
                     Ok(())
                 },
             )?;
-            Ok(old_entries)
+            Ok(())
         });
-        let (transaction, old_entries) = written.unwrap();
-        transaction.commit().unwrap();
+        written.unwrap().commit().unwrap();
         old_entries
     }
 

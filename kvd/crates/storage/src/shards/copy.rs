@@ -1,28 +1,26 @@
-//! Shard compaction, which rewrites a shard into a new file without its free pages. The old file
-//! keeps serving requests until the new one replaces it.
+//! Shard compaction, which rewrites a shard and its sorted runs into a new file without free pages.
+//! The old file keeps serving requests until the new one replaces it.
 //!
-//! Compaction copies records in key order, and each step reads the current state of the old file.
-//! Checkpoints can flush records between steps. If a flushed key has already been copied, its
-//! record is written to both files. Otherwise, the record is written only to the old file and a
-//! later step copies it. Checkpoints and writes therefore never wait for a whole file to be copied.
+//! Compaction copies one column after another in key order, and each step reads the current state
+//! of the shard. Checkpoints can flush entries between steps. If a flushed key has already been
+//! copied, its entry is written to both files. Otherwise, a later step copies it. Checkpoints and
+//! writes therefore never wait for a whole file to be copied.
 //!
 //! After a crash, the shard's file name refers to either the old file or the completed new file,
 //! and both have the same contents. An unfinished new file is removed at the next startup.
 
-use super::bulk::WriteMethod;
-use super::runs::{self, RUNS};
-use super::tables::{self, HINTS, RECORDS, table_definition};
+use super::changes::Changes;
+use super::entries::{Chunk, Entry, range_after};
+use super::runs::{Manifest, run_file_name};
+use super::tables::{self, Column};
 use super::{
-    DatabaseError, FlushTarget, META, META_STOP_MARK, MergedRecords, OpenMode, SHARDS, Shard,
-    Shards, catch_redb_panic, iter_shard_entries, open_shard, shard_file_name,
+    DatabaseError, META, META_MANIFEST, META_STOP_MARK, OpenMode, SHARDS, Shard, Shards, bulk,
+    catch_redb_panic, open_shard, shard_file_name,
 };
 use crate::disk::{Disk, RedbBackend};
-use crate::memtable::Memtable;
-use crate::wal::Namespace;
-use bytes::Bytes;
-use redb::{ReadableDatabase, ReadableTable, ReadableTableMetadata, WriteTransaction};
+use kvd_core::quorum::scan::Order;
+use redb::{Database, ReadableDatabase, ReadableTable};
 use std::io;
-use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -35,16 +33,17 @@ const CACHE_BYTES: usize = 8 * 1024 * 1024;
 /// The interval at which compaction polls for the readers of a replaced shard file to finish.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// The approximate size of an entry, from which a step's read size is derived.
+const ENTRY_BYTES: u64 = 256;
+
 /// An in-progress copy of a database shard into a new, compacted file.
 pub struct ShardCopy {
     index: usize,
-    database: Shard,
-    /// The namespace currently being copied. Records and their indexes are copied first, followed
-    /// by hints.
-    space: Namespace,
-    /// The last key copied in the current namespace.
-    through: Option<Bytes>,
-    complete: bool,
+    database: Database,
+    /// The column that is being copied, or `None` if the copy is complete.
+    column: Option<Column>,
+    /// The last key copied in that column.
+    through: Option<Vec<u8>>,
 }
 
 impl ShardCopy {
@@ -61,11 +60,11 @@ impl ShardCopy {
             };
             let mut builder = redb::Builder::new();
             builder.set_cache_size(CACHE_BYTES);
-            let database = Shard::new(builder.create_with_backend(backend)?);
+            let database = builder.create_with_backend(backend)?;
             let transaction = database.begin_write()?;
             tables::create_tables(&transaction)?;
             transaction.commit()?;
-            Ok(Self { index, database, space: Namespace::Records, through: None, complete: false })
+            Ok(Self { index, database, column: Some(Column::Records), through: None })
         });
         if begun.is_err() {
             let _ = disk.remove(&copy_file_name(index)); // startup removes any leftover
@@ -80,94 +79,54 @@ impl ShardCopy {
         shards: &Shards,
         bytes_max: u64,
     ) -> Result<u64, DatabaseError> {
+        let Some(column) = self.column else { return Ok(0) };
         catch_redb_panic(|| {
-            let from =
-                shards.shard(self.index).begin_read()?.open_table(table_definition(self.space))?;
-            let start = self.through.as_ref().map_or(Bound::Unbounded, |k| Bound::Excluded(&k[..]));
-            let (mut bytes, mut page, mut ended) = (0, Vec::new(), false);
-            let mut records = from.range::<&[u8]>((start, Bound::Unbounded))?;
-            while bytes < bytes_max && !ended {
-                let Some(record) = records.next() else {
-                    ended = true;
-                    continue;
-                };
-                let (key, value) = record?;
-                bytes += (key.value().len() + value.value().len()) as u64;
-                page.push((key, value));
+            let shard = shards.shard(self.index);
+            let (view, range) = (shard.view()?, range_after(self.through.as_deref()));
+            let expected = (bytes_max / ENTRY_BYTES) as usize;
+            let mut entries = view.entries(column, range, Order::Ascending, expected)?;
+            let chunk = Chunk::read(&mut entries, usize::MAX, bytes_max)?;
+            drop(entries);
+            self.write(&[(column, &chunk.entries)])?;
+            self.through = chunk.last_key();
+            if chunk.is_last {
+                (self.column, self.through) = (Column::ALL.get(column as usize + 1).copied(), None);
             }
-            let transaction = self.database.begin_write()?;
-            let records = page.iter().map(|(key, value)| (key.value(), value.value()));
-            write_entries(&transaction, self.space, records)?;
-            transaction.commit()?;
-            if let Some((key, _)) = page.last() {
-                self.through = Some(Bytes::copy_from_slice(key.value()));
-            }
-            match self.space {
-                Namespace::Records if ended => {
-                    (self.space, self.through) = (Namespace::Hints, None)
-                }
-                Namespace::Hints if ended => self.complete = true,
-                _ => {}
-            }
-            Ok(bytes)
+            Ok(chunk.bytes)
         })
     }
 
-    /// Applies a flushed memtable's entries to the compaction's output file, skipping keys that
-    /// have not been copied yet. If the memtable's records were flushed as a sorted run, only its
-    /// hints are applied, because sorted runs are copied at the end of the compaction.
-    pub fn apply_flush(
-        &mut self,
-        memtable: &Memtable,
-        target: FlushTarget,
-    ) -> Result<(), DatabaseError> {
-        catch_redb_panic(|| {
-            let transaction = self.database.begin_write()?;
-            for space in [Namespace::Records, Namespace::Hints] {
-                if space == Namespace::Hints || target == FlushTarget::Table {
-                    let records = iter_shard_entries(memtable, space, self.index);
-                    write_entries(
-                        &transaction,
-                        space,
-                        records.filter(|(key, _)| self.is_copied(space, key)),
-                    )?;
-                }
-            }
-            Ok(transaction.commit()?)
-        })
+    /// Applies changes that a checkpoint has written to the shard, skipping keys that have not been
+    /// copied yet.
+    pub fn apply(&mut self, changes: &Changes) -> Result<(), DatabaseError> {
+        let copied = Column::ALL.map(|column| {
+            let entries = &changes.entries[column];
+            let is_copied = |(key, _): &Entry| match self.column {
+                Some(current) if current == column => self.through.as_deref() >= Some(&key[..]),
+                current => current.is_none_or(|current| column < current),
+            };
+            (column, &entries[..entries.partition_point(is_copied)])
+        });
+        catch_redb_panic(|| self.write(&copied))
     }
 
-    /// Applies records to the compaction's output file after they have been merged from sorted runs
-    /// into database shard `index`. Keys that have not been copied yet are skipped.
-    pub fn apply_merge(
-        &mut self,
-        index: usize,
-        merged: &MergedRecords,
-    ) -> Result<(), DatabaseError> {
-        if index != self.index {
+    /// Writes entries to the new file. Live bytes are recounted, which corrects the counts for
+    /// corrupt pointers.
+    fn write(&self, columns: &[(Column, &[Entry])]) -> Result<(), DatabaseError> {
+        if columns.iter().all(|(_, entries)| entries.is_empty()) {
             return Ok(());
         }
-        catch_redb_panic(|| {
-            let transaction = self.database.begin_write()?;
-            let records = merged.iter().map(|(key, value)| (&key[..], &value[..]));
-            let behind = records.filter(|(key, _)| self.is_copied(Namespace::Records, key));
-            write_entries(&transaction, Namespace::Records, behind)?;
-            Ok(transaction.commit()?)
-        })
+        let transaction = bulk::begin_bulk_write(&self.database, |transaction, method| {
+            columns.iter().try_for_each(|(column, entries)| {
+                column.write(transaction, entries, method)?.write(transaction)
+            })
+        })?;
+        Ok(transaction.commit()?)
     }
 
-    /// Returns whether `key` has already been copied to the compaction's output file.
-    fn is_copied(&self, space: Namespace, key: &[u8]) -> bool {
-        match (space, self.space) {
-            (Namespace::Records, Namespace::Hints) => true,
-            (Namespace::Hints, Namespace::Records) => false,
-            _ => self.complete || self.through.as_ref().is_some_and(|through| *key <= through[..]),
-        }
-    }
-
-    /// Returns whether all records and hints have been copied.
+    /// Returns whether all columns have been copied.
     pub fn is_complete(&self) -> bool {
-        self.complete
+        self.column.is_none()
     }
 
     /// Returns the index of the shard being compacted.
@@ -175,9 +134,9 @@ impl ShardCopy {
         self.index
     }
 
-    /// Returns the fraction of the shard's token range that has been copied.
+    /// Returns the fraction of the shard's token range whose records have been copied.
     pub fn progress_ratio(&self) -> f64 {
-        if self.complete || self.space == Namespace::Hints {
+        if self.column != Some(Column::Records) {
             return 1.0;
         }
         let first = self.through.as_ref().and_then(|key| key.first_chunk::<8>());
@@ -186,100 +145,86 @@ impl ShardCopy {
         (position * SHARDS as f64 - self.index as f64).clamp(0.0, 1.0)
     }
 
-    /// Replaces the old shard file with the new one. Every checkpoint since the last call to
-    /// [`ShardCopy::copy_next_chunk`] must have been passed to [`ShardCopy::apply_flush`].
-    pub fn finish(self, shards: &Shards, disk: &dyn Disk) -> Result<(), DatabaseError> {
+    /// Compares the number of records and hints in the completed copy with the original, and
+    /// describes any difference. A corrupt key can make a step skip other keys.
+    pub fn find_mismatch(&self, shards: &Shards) -> Result<Option<String>, DatabaseError> {
+        catch_redb_panic(|| {
+            let (copy, shard) = (self.database.begin_read()?, shards.shard(self.index));
+            for column in [Column::Records, Column::Hints] {
+                let found = tables::OpenTable::open(&copy, column)?.count()?;
+                let expected = shard.view()?.manifest.counts[column];
+                if found != expected {
+                    let name = shard_file_name(self.index);
+                    return Ok(Some(format!(
+                        "the copy of store/{name} has {found} entries instead of {expected}, so the \
+                         original was kept; it may be corrupt, so replace the node or run kvctl scrub start"
+                    )));
+                }
+            }
+            Ok(None)
+        })
+    }
+
+    /// Replaces the old shard file and its runs with the new file. All changes since the first call
+    /// to [`ShardCopy::copy_next_chunk`] must have been passed to [`ShardCopy::apply`].
+    pub fn finish(self, shards: &Shards) -> Result<(), DatabaseError> {
         let (index, name) = (self.index, copy_file_name(self.index));
         let old = shards.shard(index);
+        let disk = Arc::clone(&old.disk);
         self.seal(&old)?;
         let as_corrupt = |error: super::ShardError| DatabaseError::Corrupted(format!("{error:?}"));
         let (cache, errors) = (shards.cache_bytes, &shards.first_error);
         let new =
-            open_shard(disk, index, &name, OpenMode::Clean, cache, errors).map_err(as_corrupt)?;
+            open_shard(&disk, index, &name, OpenMode::Clean, cache, errors).map_err(as_corrupt)?;
         disk.rename(&name, &shard_file_name(index))?;
-        // The rename must be durable before a checkpoint writes to the file and recycles log
-        // segments.
+        // The rename must be durable before the runs are deleted, and before a checkpoint writes to
+        // the file and recycles log segments.
         disk.sync_directory()?;
-        *shards.databases[index].write() = Arc::new(new);
-        close_when_unused(old);
-        Ok(())
+        shards.replace(index, new);
+        let old = wait_until_unused(old);
+        let view = old.view()?;
+        Ok(view.manifest.all_runs().try_for_each(|run| disk.remove(&run_file_name(run.id)))?)
     }
 
-    /// Finalizes the compaction's output file: copies the metadata and sorted runs from `old`,
-    /// verifies that both files have the same entry counts, and closes the output file.
-    fn seal(mut self, old: &Shard) -> Result<(), DatabaseError> {
+    /// Copies the metadata from `old`, and closes the new file.
+    fn seal(self, old: &Shard) -> Result<(), DatabaseError> {
         catch_redb_panic(|| {
-            let (runs, old) = (old.runs(), old.begin_read()?);
             let mut transaction = self.database.begin_write()?;
             transaction.set_quick_repair(true);
-            let (expected, found) = {
-                let (from, mut to) = (old.open_table(META)?, transaction.open_table(META)?);
-                for entry in from.iter()? {
-                    let (name, value) = entry?;
-                    if name.value() != META_STOP_MARK {
-                        to.insert(name.value(), value.value())?;
+            let mut meta = transaction.open_table(META)?;
+            for entry in old.begin_read()?.open_table(META)?.iter()? {
+                let (name, value) = entry?;
+                match name.value() {
+                    META_STOP_MARK => None,
+                    META_MANIFEST => {
+                        meta.insert(META_MANIFEST, &Manifest::default().encode()[..])?
                     }
-                }
-                let (blocks, mut to) = (old.open_table(RUNS)?, transaction.open_table(RUNS)?);
-                for entry in blocks.iter()? {
-                    let (at, block) = entry?;
-                    to.insert(at.value(), block.value())?;
-                }
-                runs::compute_live_bytes_delta(&runs, &blocks, &transaction)?
-                    .write(&transaction)?;
-                let expected = (old.open_table(RECORDS)?.len()?, old.open_table(HINTS)?.len()?);
-                let found = (
-                    transaction.open_table(RECORDS)?.len()?,
-                    transaction.open_table(HINTS)?.len()?,
-                );
-                (expected, found)
-            };
-            if expected != found {
-                let message = format!(
-                    "entry count mismatch after shard compaction: found {found:?} records and \
-                     hints, expected {expected:?}"
-                );
-                return Err(DatabaseError::Corrupted(message));
+                    name => meta.insert(name, value.value())?,
+                };
             }
+            drop(meta);
             transaction.commit()?;
             // Close the database explicitly, because dropping it would hide an error.
-            Ok(self
-                .database
-                .database
-                .take()
-                .expect("the database is open until it is sealed")
-                .close()?)
+            Ok(self.database.close()?)
         })
     }
 
     /// Closes and deletes the partially written output file of an aborted compaction.
     pub fn abandon(self, disk: &dyn Disk) -> io::Result<()> {
         let name = copy_file_name(self.index);
-        drop(self);
+        let _ = catch_redb_panic(|| Ok(self.database.close()?)); // the contents are not needed
         disk.remove(&name)
     }
 }
 
-fn write_entries<'a>(
-    transaction: &WriteTransaction,
-    space: Namespace,
-    records: impl Iterator<Item = (&'a [u8], &'a [u8])>,
-) -> Result<(), DatabaseError> {
-    match space {
-        Namespace::Records => {
-            tables::write_records(transaction, &records.collect::<Vec<_>>(), WriteMethod::Insert)?
-                .write(transaction)
+/// Waits until a shard that compaction has replaced has no readers. Otherwise, the last reader
+/// would close its files, which is too slow for a request thread.
+fn wait_until_unused(mut old: Arc<Shard>) -> Shard {
+    loop {
+        match Arc::try_unwrap(old) {
+            Ok(unused) => return unused,
+            Err(shared) => old = shared,
         }
-        Namespace::Hints => tables::write_hints(transaction, records),
-    }
-}
-
-/// Waits until a shard file that compaction has replaced has no readers, then closes it on the
-/// calling thread. Otherwise, the last reader would close the file, which is too slow for a request
-/// thread.
-fn close_when_unused(mut old: Arc<Shard>) {
-    while let Err(read) = Arc::try_unwrap(old) {
-        old = read;
         std::thread::sleep(READER_POLL_INTERVAL);
     }
 }

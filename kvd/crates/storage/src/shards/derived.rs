@@ -1,83 +1,76 @@
-//! Reads from the tables that are derived from records: the Merkle leaves, the tombstone index and
-//! the expiry index. These tables do not reflect records that are still in sorted runs.
+//! Reads from the columns that are derived from records: the Merkle leaves, the tombstone index and
+//! the expiry index. They reflect the last checkpoint.
 
-use super::runs::{self, RUNS};
-use super::{DatabaseError, Shards, catch_redb_panic, shard_index, tables};
-use crate::scan_chunk::ScanFilter;
+use super::changes::Changes;
+use super::entries::KeyRange;
+use super::file::Placement;
+use super::tables::{self, Column, LeafId};
+use super::view::ShardView;
+use super::{DatabaseError, Shards, catch_redb_panic, shard_index};
+use crate::scan_chunk::EXAMINED_RECORDS_MAX;
 use crate::wal::Namespace;
 use bytes::Bytes;
-use kvd_core::id::KeyspaceId;
-use kvd_core::repair::merkle::{LEAVES, Leaf, Span};
-use redb::{ReadableDatabase, ReadableTableMetadata};
-use std::collections::BTreeSet;
+use kvd_core::quorum::scan::Order;
+use kvd_core::repair::merkle::{Leaf, Span};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+fn shard_of_leaf(first: u32) -> usize {
+    shard_index(Namespace::Records, &Span { first, leaves: 1 }.first_token().to_bytes())
+}
+
+/// Returns the first `limit` keys in a range of an index.
+fn list_index(
+    view: &ShardView,
+    column: Column,
+    range: KeyRange<'_>,
+    limit: usize,
+) -> Result<Vec<Bytes>, DatabaseError> {
+    let entries = view.entries(column, range, Order::Ascending, limit)?;
+    let listed = entries.filter(|entry| !matches!(entry, Ok((_, value)) if value.is_empty()));
+    listed.take(limit).map(|entry| Ok(Bytes::copy_from_slice(&entry?.0))).collect()
+}
+
 impl Shards {
-    /// Returns the first Merkle leaf at or after `first` that may contain records of a keyspace, as
-    /// of the last checkpoint. Returns `None` if there is no such leaf.
+    /// Returns the first Merkle leaf at or after `first` that may contain records of a keyspace, or
+    /// `None` if there is no such leaf.
     pub fn next_leaf(&self, keyspace: u64, first: u32) -> Result<Option<u32>, DatabaseError> {
         catch_redb_panic(|| {
-            let rest = Span { first, leaves: LEAVES - first };
-            for database in self
-                .all_shards()
-                .skip(shard_index(Namespace::Records, &rest.first_token().to_bytes()))
-            {
-                let tree = database.begin_read()?.open_table(tables::TREE)?;
-                if let Some(leaf) = tables::find_next_leaf(&tree, keyspace, rest)? {
-                    return Ok(Some(leaf));
-                }
-            }
-            Ok(None)
+            let mut shards = self.all_shards().skip(shard_of_leaf(first));
+            let next =
+                |shard: std::sync::Arc<super::Shard>| shard.view()?.next_leaf(keyspace, first);
+            shards.find_map(|shard| next(shard).transpose()).transpose()
         })
     }
 
-    /// Returns a lower bound on the first key of `keyspace` at or after `start` in the sorted runs,
-    /// or `None` if there is no such key. Use this together with [`Shards::next_leaf`], which does
-    /// not see records in sorted runs.
-    pub fn next_key_in_runs(
+    /// Returns a keyspace's non-empty Merkle leaves in `span`, as they will be once the sorted
+    /// records in `recent` have been flushed. Those records must belong to the keyspace and the
+    /// span.
+    pub fn leaves(
         &self,
-        keyspace: KeyspaceId,
-        start: &[u8],
-    ) -> Result<Option<Bytes>, DatabaseError> {
+        keyspace: u64,
+        span: Span,
+        recent: &[(Bytes, Bytes)],
+    ) -> Result<BTreeMap<u32, Leaf>, DatabaseError> {
         catch_redb_panic(|| {
-            for shard in self.all_shards().skip(shard_index(Namespace::Records, start)) {
-                let runs = shard.runs();
-                if !runs.is_empty() {
-                    let blocks = shard.begin_read()?.open_table(RUNS)?;
-                    let range = (Bound::Included(start), Bound::Unbounded);
-                    let next = runs::find_next_candidate_key(
-                        &runs,
-                        &blocks,
-                        range,
-                        ScanFilter::Prefix(keyspace, b""),
-                    )?;
-                    if next.is_some() {
-                        return Ok(next);
-                    }
-                }
-            }
-            Ok(None)
-        })
-    }
-
-    /// Returns a keyspace's non-empty Merkle leaves in `span`, in ascending order, as of the last
-    /// checkpoint.
-    pub fn leaves(&self, keyspace: u64, span: Span) -> Result<Vec<(u32, Leaf)>, DatabaseError> {
-        catch_redb_panic(|| {
-            let start = tables::TreeKey::new(span.first, 0);
-            let last = tables::TreeKey::new(span.end() - 1, u64::MAX);
             let mut leaves = Vec::new();
-            for database in self.all_shards().skip(shard_index(Namespace::Records, &start.0)) {
-                let tree = database.begin_read()?.open_table(tables::TREE)?;
-                for entry in tree.range(&start.0[..]..=&last.0[..])? {
-                    let (key, value) = entry?;
-                    let leaf_index = tables::TreeKey::parse(key.value());
-                    let leaf_index = leaf_index
-                        .filter(|(_, of)| *of == keyspace)
-                        .map(|(leaf_index, _)| leaf_index);
-                    leaves.extend(leaf_index.zip(tables::parse_leaf(value.value())));
+            for index in shard_of_leaf(span.first)..=shard_of_leaf(span.end() - 1) {
+                let shard = self.shard(index);
+                let view = shard.view()?;
+                view.visit_leaves(keyspace, span, span.leaves as usize, &mut |id, leaf| {
+                    leaves.extend((id.keyspace == keyspace).then_some((id.index, leaf)));
+                    true
+                })?;
+                let recent =
+                    recent.iter().filter(|(key, _)| shard_index(Namespace::Records, key) == index);
+                let changes = Changes::derive(&view, recent.cloned().collect(), Vec::new())?;
+                for (key, value) in &changes.entries[Column::Leaves] {
+                    let leaf = tables::parse_leaf(value).unwrap_or_default();
+                    leaves.extend(LeafId::parse(key, view.leaf_order()).map(|id| (id.index, leaf)));
                 }
             }
+            let mut leaves = BTreeMap::from_iter(leaves); // keeps the last of equal keys
+            leaves.retain(|_, leaf| !leaf.is_empty());
             Ok(leaves)
         })
     }
@@ -89,45 +82,45 @@ impl Shards {
         keyspace: u64,
         leaf_indexes: &[u32],
     ) -> Result<u64, DatabaseError> {
-        let keys =
-            leaf_indexes.iter().map(|leaf_index| tables::TreeKey::new(*leaf_index, keyspace));
-        let keys: BTreeSet<tables::TreeKey> = keys.collect();
         catch_redb_panic(|| {
             let mut corrected = 0;
-            for (index, database) in self.all_shards().enumerate() {
-                let is_in_shard =
-                    |key: &&tables::TreeKey| shard_index(Namespace::Records, &key.0) == index;
-                let keys: BTreeSet<_> = keys.iter().filter(is_in_shard).copied().collect();
-                if keys.is_empty() {
+            for (at, shard) in self.all_shards().enumerate() {
+                let indexes = leaf_indexes.iter().filter(|index| shard_of_leaf(**index) == at);
+                let ids = BTreeSet::from_iter(indexes.map(|&index| LeafId { keyspace, index }));
+                if ids.is_empty() {
                     continue;
                 }
-                let mut transaction = database.begin_write()?;
-                transaction.set_quick_repair(true);
-                corrected += tables::rebuild_leaves(&transaction, &keys)?;
-                database.commit(transaction, None)?;
+                let writer = shard.lock();
+                let changes = Changes::rebuild_leaves(&*shard.view()?, ids)?;
+                if !changes.entries[Column::Leaves].is_empty() {
+                    corrected += changes.entries[Column::Leaves].len() as u64;
+                    let (transaction, manifest) = writer.stage(&changes, Placement::Cheapest)?;
+                    writer.commit(transaction, manifest)?;
+                }
             }
             Ok(corrected)
         })
     }
 
     /// Returns the stored keys of up to `limit` tombstones in ascending order, beginning at
-    /// `start`, as of the last checkpoint.
+    /// `start`.
     pub fn tombstones(&self, start: &[u8], limit: usize) -> Result<Vec<Bytes>, DatabaseError> {
         catch_redb_panic(|| {
-            let mut found = Vec::new();
-            for database in self.all_shards().skip(shard_index(Namespace::Records, start)) {
-                let table = database.begin_read()?.open_table(tables::TOMBSTONES)?;
-                for entry in table.range(start..)?.take(limit - found.len()) {
-                    found.push(Bytes::copy_from_slice(entry?.0.value()));
-                }
+            let (range, mut found) = ((Bound::Included(start), Bound::Unbounded), Vec::new());
+            for shard in self.all_shards().skip(shard_index(Namespace::Records, start)) {
+                found.extend(list_index(
+                    &*shard.view()?,
+                    Column::Tombstones,
+                    range,
+                    limit - found.len(),
+                )?);
             }
             Ok(found)
         })
     }
 
     /// Returns the expiry times and stored keys of up to `limit` records that have expired by
-    /// `now_ms`, as of the last checkpoint. The results are ordered by expiry time and start after
-    /// `after`.
+    /// `now_ms`. The results are ordered by expiry time and start after `after`.
     pub fn expired_keys(
         &self,
         after: Option<(u64, Vec<u8>)>,
@@ -135,15 +128,13 @@ impl Shards {
         limit: usize,
     ) -> Result<Vec<(u64, Bytes)>, DatabaseError> {
         let after = after.map(|(expiry_ms, key)| tables::encode_expiry_key(expiry_ms, &key));
-        let start = after.as_ref().map_or(Bound::Unbounded, |after| Bound::Excluded(&after[..]));
+        let start = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let end = tables::encode_expiry_key(now_ms.saturating_add(1), &[]);
         catch_redb_panic(|| {
-            let mut found = Vec::new();
-            for database in self.all_shards() {
-                let table = database.begin_read()?.open_table(tables::EXPIRIES)?;
-                for entry in table.range::<&[u8]>((start, Bound::Excluded(&end[..])))?.take(limit) {
-                    found.extend(tables::parse_expiry_key(entry?.0.value()));
-                }
+            let (range, mut found) = ((start, Bound::Excluded(&end[..])), Vec::new());
+            for shard in self.all_shards() {
+                let keys = list_index(&*shard.view()?, Column::Expiries, range, limit)?;
+                found.extend(keys.iter().filter_map(|key| tables::parse_expiry_key(key)));
             }
             found.sort_unstable();
             found.truncate(limit);
@@ -151,14 +142,25 @@ impl Shards {
         })
     }
 
+    /// Returns the number of records that have expired by `now_ms`.
+    pub fn expired_count(&self, now_ms: u64) -> Result<u64, DatabaseError> {
+        let end = tables::encode_expiry_key(now_ms.saturating_add(1), &[]);
+        catch_redb_panic(|| {
+            let (range, mut count) = ((Bound::Unbounded, Bound::Excluded(&end[..])), 0);
+            for shard in self.all_shards() {
+                let view = shard.view()?;
+                for entry in
+                    view.entries(Column::Expiries, range, Order::Ascending, EXAMINED_RECORDS_MAX)?
+                {
+                    count += u64::from(!entry?.1.is_empty());
+                }
+            }
+            Ok(count)
+        })
+    }
+
     /// Returns the total number of tombstones in all shards.
     pub fn tombstone_count(&self) -> Result<u64, DatabaseError> {
-        catch_redb_panic(|| {
-            let mut sum = 0;
-            for database in self.all_shards() {
-                sum += database.begin_read()?.open_table(tables::TOMBSTONES)?.len()?;
-            }
-            Ok(sum)
-        })
+        self.all_shards().map(|shard| Ok(shard.view()?.manifest.counts[Column::Tombstones])).sum()
     }
 }

@@ -1,161 +1,185 @@
-//! Operations on a single shard file: opening it, and flushing memtable entries to it during a
-//! checkpoint.
+//! Operations on a single shard file: opening it, and writing changes to its tables and runs.
 
+use super::changes::Changes;
+use super::entries::Entry;
 use super::key_filter::{self, KeyFilter};
-use super::runs::{self, RUNS, Runs};
+use super::runs::{Manifest, RunWriter};
+use super::tables::{self, Column};
 use super::view::ShardView;
 use super::{
-    DatabaseError, FlushTarget, META, META_APPLIED, META_KEYS, META_SHARD, OpenMode, ShardError,
+    DatabaseError, META, META_APPLIED, META_MANIFEST, META_SHARD, OpenMode, ShardError,
     as_os_error, bulk, catch_redb_panic, iter_shard_entries, node_metadata_key, read_fixed_bytes,
-    tables,
+    upgrade,
 };
+use crate::activity::DiskActivity;
 use crate::disk::{Disk, RedbBackend};
 use crate::memtable::Memtable;
 use crate::wal::Namespace;
-use kvd_runtime::sync::{Mutex, RwLock};
+use kvd_runtime::sync::{Mutex, MutexGuard, RwLock};
 use redb::{Database, ReadableDatabase, Table, WriteTransaction};
 use std::io;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
-/// The maximum number of records inserted into the table in one transaction. Each record may modify
-/// a different page.
+/// The maximum number of records or hints that a flush inserts into a table in one transaction.
+/// Each of them may modify a different page.
 const RECORDS_PER_TRANSACTION: usize = 2048;
 
 /// An open database shard file. The `Drop` implementation catches redb panics, because redb writes
 /// to the file on close and may panic again after an earlier panic.
 pub(super) struct Shard {
-    pub(super) database: Option<Database>,
-    runs: RwLock<Runs>,
+    database: Option<Database>,
+    pub(super) disk: Arc<dyn Disk>,
+    activity: Arc<DiskActivity>,
     pub(super) key_filter: KeyFilter,
-    /// A cached snapshot of the records as of the last commit, which saves each read from starting
-    /// a transaction. It is `None` after an error, and while compaction is still writing this file.
+    /// A snapshot as of the last commit. It is `None` after an error.
     view: RwLock<Option<Arc<ShardView>>>,
-    /// The lock that serializes refreshes of `view`. It is separate from the lock that readers
-    /// take, so that reads are not blocked if the low-priority checkpoint thread is preempted in
-    /// the middle of a refresh.
-    view_refresh_lock: Mutex<()>,
+    write_lock: Mutex<()>,
+}
+
+/// Exclusive write access to a shard. While it is held, the shard's view is current.
+pub(super) struct ShardWriter<'a> {
+    shard: &'a Shard,
+    _guard: MutexGuard<'a, ()>,
+}
+
+/// The destination of each column's entries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Placement {
+    /// Write to the tables. The shard must have no runs.
+    Tables,
+    /// Write to a new run, unless writing to the table costs about as much.
+    Cheapest,
 }
 
 impl Shard {
-    pub(super) fn new(database: Database) -> Self {
-        Self {
-            database: Some(database),
-            runs: RwLock::default(),
-            key_filter: KeyFilter::default(),
-            view: RwLock::default(),
-            view_refresh_lock: Mutex::default(),
-        }
+    /// Returns a current snapshot. The shard must outlive the snapshot.
+    pub(super) fn view(&self) -> Result<Arc<ShardView>, DatabaseError> {
+        self.view.read().clone().ok_or(DatabaseError::PreviousIo)
     }
 
-    /// Returns a current snapshot of a namespace. The shard must outlive the snapshot.
-    pub(super) fn view(&self, space: Namespace) -> Result<Arc<ShardView>, DatabaseError> {
-        match &*self.view.read() {
-            Some(view) if space == Namespace::Records => Ok(Arc::clone(view)),
-            _ => Ok(Arc::new(ShardView::new(self, space)?)),
-        }
+    pub(super) fn lock(&self) -> ShardWriter<'_> {
+        ShardWriter { shard: self, _guard: self.write_lock.lock() }
     }
 
-    /// Commits a transaction that may have changed records or sorted runs, and makes the changes
-    /// visible to readers.
-    pub(super) fn commit(
-        &self,
-        transaction: WriteTransaction,
-        runs: Option<Runs>,
-    ) -> Result<(), DatabaseError> {
-        transaction.commit()?;
-        if let Some(runs) = runs {
-            *self.runs.write() = runs;
-        }
-        self.refresh_view()
-    }
-
-    fn refresh_view(&self) -> Result<(), DatabaseError> {
-        let _renewing = self.view_refresh_lock.lock(); // the view of the later commit must win
-        let view = ShardView::new(self, Namespace::Records);
+    fn refresh_view(&self, manifest: Manifest) -> Result<(), DatabaseError> {
+        let open = || {
+            let (transaction, activity) = (self.begin_read()?, Arc::clone(&self.activity));
+            ShardView::new(&transaction, manifest, self.key_filter.filter(), activity)
+        };
         let (view, outcome) =
-            view.map_or_else(|it| (None, Err(it)), |it| (Some(Arc::new(it)), Ok(())));
+            open().map_or_else(|it| (None, Err(it)), |it| (Some(Arc::new(it)), Ok(())));
         let before = std::mem::replace(&mut *self.view.write(), view);
         drop(before); // drop the old view outside the lock
         outcome
     }
 
-    /// Returns this database shard's sorted runs, newest first. Call this before beginning the
-    /// transaction that reads them. A list obtained afterwards could include a new run that is not
-    /// visible to the transaction.
-    pub(super) fn runs(&self) -> Runs {
-        Arc::clone(&self.runs.read())
-    }
-
-    /// Begins a write transaction, writes `records` to the record table and adds their keys to the
-    /// table's Bloom filter. All writes to the record table must use this function, because lookups
-    /// treat keys that are not in the filter as absent.
-    pub(super) fn begin_record_write<'a>(
-        &self,
-        records: impl Iterator<Item = bulk::Entry<'a>>,
-    ) -> Result<(WriteTransaction, tables::LiveBytesDelta), DatabaseError> {
-        let records: Vec<_> = records.inspect(|(key, _)| self.key_filter.add(key)).collect();
-        bulk::begin_bulk_write(self, |transaction, method| {
-            tables::write_records(transaction, &records, method)
-        })
-    }
-
-    /// Flushes the entries of a memtable that belong to this shard.
+    /// Flushes the entries of a memtable that belong to this shard, and passes the changes of each
+    /// transaction to `committed`.
     pub(super) fn flush(
         &self,
         memtable: &Memtable,
         index: usize,
         through: u64,
-        count: u64,
-    ) -> Result<FlushTarget, DatabaseError> {
+        committed: &mut dyn FnMut(Changes),
+    ) -> Result<(), DatabaseError> {
+        let (writer, view) = (self.lock(), self.view()?);
         let mut records = iter_shard_entries(memtable, Namespace::Records, index).peekable();
         let mut hints = iter_shard_entries(memtable, Namespace::Hints, index).peekable();
-        let flushed_records = iter_shard_entries(memtable, Namespace::Records, index).count();
-        self.key_filter
-            .continue_build(&self.begin_read()?.open_table(tables::RECORDS)?, flushed_records)?;
-        let mut run = self.begin_run(flushed_records as u64)?;
-        // Without runs, the table length is the record count, even after a crash between two
-        // transactions.
-        let table_has_count = run.is_none() && self.runs().is_empty();
+        let count = iter_shard_entries(memtable, Namespace::Records, index).count();
+        self.key_filter.continue_build(&view, count)?;
+        let has_runs = view.manifest.all_runs().next().is_some();
+        let (placement, records_max) = if !has_runs && view.prefers_table(Column::Records, count) {
+            (Placement::Tables, RECORDS_PER_TRANSACTION)
+        } else {
+            (Placement::Cheapest, count)
+        };
+        drop(view);
         loop {
-            let mut transaction = if let Some(run) = &mut run {
-                let transaction = self.begin_write()?;
-                run.write(&transaction, &*self.view(Namespace::Records)?, &mut records)?;
-                transaction
-            } else {
-                let (transaction, live_delta) =
-                    self.begin_record_write(records.by_ref().take(RECORDS_PER_TRANSACTION))?;
-                live_delta.write(&transaction)?;
-                transaction
-            };
-            transaction.set_quick_repair(true);
-            if table_has_count {
-                transaction.open_table(META)?.remove(META_KEYS)?;
-            }
-            if records.peek().is_none() {
-                tables::write_hints(&transaction, hints.by_ref().take(RECORDS_PER_TRANSACTION))?;
-            }
-            if records.peek().is_some() || hints.peek().is_some() {
-                self.commit(transaction, None)?;
-                continue;
-            }
-            let run = run.take().map(|run| run.finish(&transaction)).transpose()?;
-            {
+            let some_records = records.by_ref().take(records_max).collect();
+            let some_hints = hints.by_ref().take(RECORDS_PER_TRANSACTION).collect();
+            let changes = Changes::derive(&*self.view()?, some_records, some_hints)?;
+            let (transaction, manifest) = writer.stage(&changes, placement)?;
+            let is_last = records.peek().is_none() && hints.peek().is_none();
+            if is_last {
                 let mut meta = transaction.open_table(META)?;
                 if index == 0 {
                     put_node_metadata(&mut meta, memtable)?;
                 }
                 meta.insert(META_APPLIED, &through.to_be_bytes()[..])?;
-                if run.is_some() {
-                    meta.insert(META_KEYS, &count.to_be_bytes()[..])?;
-                }
             }
-            let target = if run.is_some() { FlushTarget::Run } else { FlushTarget::Table };
-            let older = self.runs();
-            let all = run.map(|run| [Arc::new(run)].into_iter().chain(older.iter().cloned()));
-            self.commit(transaction, all.map(|all| Arc::new(all.collect())))?;
-            return Ok(target);
+            writer.commit(transaction, manifest)?;
+            committed(changes);
+            if is_last {
+                return Ok(());
+            }
         }
+    }
+}
+
+impl ShardWriter<'_> {
+    /// Begins a transaction and writes entries to tables. All writes to the record table must use
+    /// this function, because lookups treat keys that are not in its Bloom filter as absent.
+    pub(super) fn write_tables(
+        &self,
+        columns: &[(Column, &[Entry])],
+    ) -> Result<WriteTransaction, DatabaseError> {
+        for (_, records) in columns.iter().filter(|(column, _)| *column == Column::Records) {
+            records.iter().for_each(|(key, _)| self.shard.key_filter.add(key));
+        }
+        bulk::begin_bulk_write(self.shard, |transaction, method| {
+            // Live bytes are counted when the changes are derived, because runs may shadow the
+            // table.
+            let write = |&(column, entries): &(Column, &[Entry])| {
+                column.write(transaction, entries, method).map(drop)
+            };
+            columns.iter().try_for_each(write)
+        })
+    }
+
+    /// Writes `changes`, and returns the arguments for [`Self::commit`].
+    pub(super) fn stage(
+        &self,
+        changes: &Changes,
+        placement: Placement,
+    ) -> Result<(WriteTransaction, Manifest), DatabaseError> {
+        let (view, disk) = (self.shard.view()?, &*self.shard.disk);
+        let (mut manifest, mut for_tables, mut has_new_runs) =
+            (view.manifest.clone(), Vec::new(), false);
+        for column in Column::ALL.into_iter().filter(|it| !changes.entries[*it].is_empty()) {
+            let entries = &changes.entries[column][..];
+            manifest.counts[column] =
+                manifest.counts[column].saturating_add_signed(changes.growth[column]);
+            if placement == Placement::Tables || view.prefers_table(column, entries.len()) {
+                for_tables.push((column, entries));
+                continue;
+            }
+            let mut run = RunWriter::create(disk, 0, entries.len() as u64)?;
+            run.append(entries)?;
+            manifest.runs[column].insert(0, run.finish()?);
+            has_new_runs = true;
+        }
+        if has_new_runs {
+            disk.sync_directory()?;
+        }
+        let transaction = self.write_tables(&for_tables)?;
+        changes.live.write(&transaction)?;
+        Ok((transaction, manifest))
+    }
+
+    /// Commits a transaction together with the shard's new manifest, and makes both visible to
+    /// readers.
+    pub(super) fn commit(
+        &self,
+        mut transaction: WriteTransaction,
+        manifest: Manifest,
+    ) -> Result<(), DatabaseError> {
+        if manifest.is_enabled {
+            transaction.open_table(META)?.insert(META_MANIFEST, &manifest.encode()[..])?;
+        }
+        transaction.set_quick_repair(true);
+        transaction.commit()?;
+        self.shard.refresh_view(manifest)
     }
 }
 
@@ -195,7 +219,7 @@ fn put_node_metadata(
 }
 
 pub(super) fn open_shard(
-    disk: &dyn Disk,
+    disk: &Arc<dyn Disk>,
     index: usize,
     name: &str,
     mode: OpenMode,
@@ -237,15 +261,21 @@ pub(super) fn open_shard(
             }
         });
         let backend = RedbBackend { file, name: name.into(), first_error: Arc::clone(first_error) };
-        let mut database = Shard::new(builder.create_with_backend(backend)?);
-        let is_old = !is_new && tables::needs_upgrade(&database.begin_read()?)?;
+        let database = Shard {
+            database: Some(builder.create_with_backend(backend)?),
+            disk: Arc::clone(disk),
+            activity: disk.activity().unwrap_or_default(),
+            key_filter: KeyFilter::new(filter_bytes),
+            view: RwLock::default(),
+            write_lock: Mutex::default(),
+        };
+        let is_old = !is_new && !upgrade::has_table(&database, tables::TREE)?;
         let mut transaction = database.begin_write()?;
         // Compaction also opens files, and the next commit may be a long time away.
         transaction.set_quick_repair(true);
+        tables::create_tables(&transaction)?;
         if is_old {
-            tables::upgrade_tables(&transaction)?;
-        } else {
-            tables::create_tables(&transaction)?;
+            upgrade::derive_tables(&transaction)?;
         }
         {
             let mut meta = transaction.open_table(META)?;
@@ -254,10 +284,11 @@ pub(super) fn open_shard(
             }
         }
         transaction.commit()?;
-        let blocks = database.begin_read()?.open_table(RUNS)?;
-        database.runs = RwLock::new(runs::load_runs(&blocks)?);
-        database.key_filter = KeyFilter::new(filter_bytes);
-        database.refresh_view()?;
+        let manifest = database.begin_read()?.open_table(META)?.get(META_MANIFEST)?;
+        let manifest =
+            manifest.map(|stored| Manifest::load(&**disk, stored.value())).transpose()?;
+        database.refresh_view(manifest.unwrap_or_default())?;
+        upgrade::merge_embedded_runs(&database)?;
         Ok(database)
     };
     let database = catch_redb_panic(open).map_err(unusable)?;

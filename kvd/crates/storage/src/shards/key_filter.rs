@@ -9,14 +9,15 @@
 //! node that receives no writes does not scan at all. Once the number of keys has doubled, a larger
 //! filter is built in the same way.
 
-use super::{DatabaseError, OpenTable};
+use super::DatabaseError;
+use super::entries::range_after;
+use super::tables::Column;
+use super::view::ShardView;
 use crate::record;
 use crate::run::{SharedFilter, hash_key};
 use arc_swap::ArcSwapOption;
-use bytes::Bytes;
+use kvd_core::quorum::scan::Order;
 use kvd_runtime::sync::Mutex;
-use redb::ReadableTableMetadata;
-use std::ops::Bound;
 use std::sync::Arc;
 
 /// A table's Bloom filter may use at most `1 / CACHE_DIVISOR` of the page cache size. Memory usage
@@ -29,6 +30,9 @@ pub(super) const CACHE_DIVISOR: usize = 16;
 /// that it flushes. A database page holds about a dozen records, so the scan reads less than one
 /// page per flushed record.
 const SCANNED_PER_FLUSHED_RECORD: usize = 4;
+
+/// The density above which a filter would match most absent keys, and is therefore not built.
+const KEYS_PER_BYTE_MAX: usize = 3;
 
 /// The Bloom filter over one table's keys. Only the thread that writes the table modifies it.
 #[derive(Default)]
@@ -85,16 +89,18 @@ impl KeyFilter {
     /// before each flush. The size of the step is proportional to `flushed_records`, the number of
     /// records about to be flushed.
     ///
-    /// `table` must reflect the writes of all keys passed to [`KeyFilter::add`] so far, because a
-    /// new filter is populated by scanning `table` and would otherwise miss those keys.
+    /// `view` must reflect the writes of all keys passed to [`KeyFilter::add`] so far, because a
+    /// new filter is populated by scanning its table and would otherwise miss those keys.
     pub(super) fn continue_build(
         &self,
-        table: &OpenTable,
+        view: &ShardView,
         flushed_records: usize,
     ) -> Result<(), DatabaseError> {
-        let (mut next, keys) = (self.next.lock(), table.len()? as usize + flushed_records);
+        let mut next = self.next.lock();
+        let keys = view.table_counts[Column::Records] as usize + flushed_records;
+        let is_useful = keys <= self.bytes_max * KEYS_PER_BYTE_MAX;
         // Check the table size too, because an overfull filter reports no key as new.
-        if matches!(*next, FilterBuildState::Idle { capacity: made_for, added } if added.max(keys / 2) >= made_for)
+        if matches!(*next, FilterBuildState::Idle { capacity: made_for, added } if is_useful && added.max(keys / 2) >= made_for)
         {
             let filter = Arc::new(SharedFilter::new(keys, self.bytes_max));
             *next = FilterBuildState::Building { filter, capacity: keys, through: None };
@@ -102,17 +108,17 @@ impl KeyFilter {
         let FilterBuildState::Building { filter, capacity: made_for, through } = &mut *next else {
             return Ok(());
         };
-        let start = through.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        for (read, entry) in table.range::<&[u8]>((start, Bound::Unbounded))?.enumerate() {
+        let after = through.clone();
+        let table =
+            view.table_entries(Column::Records, range_after(after.as_deref()), Order::Ascending)?;
+        for (read, entry) in table.enumerate() {
             let (key, value) = entry?;
-            filter.add(hash_key(key.value()));
+            filter.add(hash_key(&key));
             // Never resume from a corrupt key, which could skip other keys and hide them from
             // lookups.
-            let is_intact = || {
-                !record::summarize(key.value(), &Bytes::copy_from_slice(value.value())).is_corrupt
-            };
+            let is_intact = || !record::summarize(&key, &value).is_corrupt;
             if read >= SCANNED_PER_FLUSHED_RECORD * flushed_records && is_intact() {
-                *through = Some(key.value().to_vec());
+                *through = Some(key.to_vec());
                 return Ok(());
             }
         }

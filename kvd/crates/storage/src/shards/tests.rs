@@ -1,8 +1,9 @@
 //! Model-based tests that check the database shards against an in-memory map.
 
-use super::{OpenMode, SHARDS, ShardCopy, Shards, shard_index};
-use crate::disk::RealDisk;
+use super::{Merges, OpenMode, SHARDS, ShardCopy, Shards, shard_index};
+use crate::disk::{Disk, RealDisk};
 use crate::memtable::Memtable;
+use crate::run::policy::TIER_RUNS;
 use crate::scan_chunk::{ScanFilter, ScanLimits};
 use crate::segments::LiveBytes;
 use crate::wal::{Entry, Namespace, encoded_entry_size};
@@ -19,6 +20,7 @@ use kvd_core::version::vector::{Actor, Clock, Dot};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::sync::Arc;
 use tempfile::TempDir;
 use test_support::tier::by_tier;
 
@@ -35,6 +37,8 @@ enum Step {
     Merge {
         pieces: usize,
     },
+    /// Flushes enough memtables to fill a tier of runs.
+    FillTier(u16),
     /// Compacts every database shard while flushing the given writes.
     Compact(Vec<(u16, Option<u16>)>),
     Reopen,
@@ -46,7 +50,8 @@ fn arbitrary_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => writes.clone().prop_map(Step::Checkpoint),
         1 => writes.prop_map(Step::Compact),
-        2 => (1..3_usize).prop_map(|pieces| Step::Merge { pieces }),
+        2 => (1..20_usize).prop_map(|pieces| Step::Merge { pieces }),
+        1 => (0..KEYS).prop_map(Step::FillTier),
         1 => Just(Step::Reopen),
     ]
 }
@@ -62,13 +67,14 @@ fn make_database_entry(key: &Bytes, version: u64, length: u16) -> Bytes {
     let dot = Dot { actor: Actor(7), counter: Counter(version) };
     let mut clock = Clock::new();
     clock.advance(dot);
-    let value = Some(Value::Plain(vec![version as u8; length.into()].into()));
+    let value = Value::Plain(vec![version as u8; length.into()].into());
+    let value = Some(value).filter(|_| !length.is_multiple_of(5));
     let record = Record {
-        value,
+        value: value.clone(),
         request: RequestId(1),
         checksum: 0,
         rank: None,
-        expires_at_ms: None,
+        expires_at_ms: value.as_ref().filter(|_| length.is_multiple_of(3)).map(|_| version % 7 + 1),
         attempt_tag: None,
         value_type: Default::default(),
     };
@@ -80,6 +86,7 @@ fn make_database_entry(key: &Bytes, version: u64, length: u16) -> Bytes {
 struct Model {
     dir: TempDir,
     shards: Shards,
+    merges: Merges,
     records: BTreeMap<Bytes, Bytes>,
     writes: u64,
     memtables: u64,
@@ -88,8 +95,10 @@ struct Model {
 }
 
 fn open_shards(dir: &TempDir, mode: OpenMode) -> Shards {
-    let disk = RealDisk::new(dir.path()).unwrap();
-    Shards::open(&disk, mode, 1 << 20).unwrap_or_else(|error| panic!("{error:?}"))
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk::new(dir.path()).unwrap());
+    let shards = Shards::open(&disk, mode, 1 << 20).unwrap_or_else(|error| panic!("{error:?}"));
+    shards.remove_unlisted_runs(&*disk).unwrap();
+    shards
 }
 
 impl Model {
@@ -97,8 +106,17 @@ impl Model {
         let dir = tempfile::tempdir().unwrap();
         let shards = open_shards(&dir, OpenMode::Create);
         let records = BTreeMap::new();
-        let mut model = Self { dir, shards, records, writes: 0, memtables: 0, had_runs: 0 };
+        let mut model = Self {
+            dir,
+            shards,
+            merges: Merges::default(),
+            records,
+            writes: 0,
+            memtables: 0,
+            had_runs: 0,
+        };
         model.flush((0..KEYS).map(|key| (key, Some(9))), None);
+        model.shards.enable_run_files().unwrap();
         model
     }
 
@@ -111,9 +129,9 @@ impl Model {
     fn flush(
         &mut self,
         writes: impl Iterator<Item = (u16, Option<u16>)>,
-        copy: Option<&mut ShardCopy>,
+        mut copy: Option<&mut ShardCopy>,
     ) {
-        let (before, mut memtable) = (self.counts(), Memtable::default());
+        let mut memtable = Memtable::default();
         for (key, length) in writes {
             self.writes += 1;
             let key = make_stored_key(key);
@@ -126,11 +144,12 @@ impl Model {
             memtable.insert(Entry::Record { space: Namespace::Records, key, value });
         }
         self.memtables += 1;
-        let counts = self.shards.record_counts_after(&memtable, before).unwrap();
-        assert_eq!(counts, self.counts());
-        let targets = self.shards.checkpoint(&memtable, self.memtables, counts).unwrap();
-        copy.into_iter()
-            .for_each(|copy| copy.apply_flush(&memtable, targets[copy.index()]).unwrap());
+        let mut committed = |index, changes| {
+            copy.iter_mut()
+                .filter(|it| it.index() == index)
+                .for_each(|it| it.apply(&changes).unwrap());
+        };
+        self.shards.checkpoint(&memtable, self.memtables, &mut committed).unwrap();
     }
 
     fn apply_step(&mut self, step: Step) {
@@ -144,28 +163,52 @@ impl Model {
                     self.flush(writes.iter().copied(), Some(&mut copy));
                     while !copy.is_complete() {
                         copy.copy_next_chunk(&self.shards, 1 << 20).unwrap();
+                        self.flush(writes.iter().copied().take(4), Some(&mut copy));
+                        self.merge(1, u64::MAX);
                     }
-                    copy.finish(&self.shards, &disk).unwrap();
+                    assert_eq!(copy.find_mismatch(&self.shards).unwrap(), None);
+                    copy.finish(&self.shards).unwrap();
                 }
             }
             Step::Merge { pieces } => {
-                for mut merging in self.shards.pending_merges() {
-                    for _ in 0..pieces {
-                        self.shards.run_merge_step(&mut merging).unwrap();
-                    }
+                self.merge(pieces, if pieces % 3 == 0 { 0 } else { u64::MAX })
+            }
+            Step::FillTier(first) => {
+                for length in 0..TIER_RUNS as u16 {
+                    self.flush(
+                        [first, (first + length) % KEYS].map(|key| (key, Some(length))).into_iter(),
+                        None,
+                    );
                 }
             }
             Step::Reopen => {
+                self.merges = Merges::default();
                 let elsewhere = tempfile::tempdir().unwrap();
                 // Close the files before reopening them.
                 self.shards = open_shards(&elsewhere, OpenMode::Create);
                 self.shards = open_shards(&self.dir, OpenMode::Clean);
             }
         }
-        self.had_runs += usize::from(!self.shards.pending_merges().is_empty());
+        self.had_runs += usize::from(self.count_runs() > 0);
+    }
+
+    fn count_runs(&self) -> usize {
+        (0..SHARDS).map(|index| self.shards.usage(index).unwrap().runs).sum()
+    }
+
+    /// Performs up to `steps` merge steps. Without free space, all runs are merged into the tables.
+    fn merge(&mut self, steps: usize, free_bytes: u64) {
+        for _ in 0..steps {
+            self.merges.update(&self.shards, free_bytes).unwrap();
+            if !self.merges.has_work() {
+                return;
+            }
+            self.merges.step(&self.shards).unwrap();
+        }
     }
 
     fn assert_matches_model(&self) {
+        self.assert_derived_columns_match();
         for number in 0..KEYS {
             let key = make_stored_key(number);
             let found = self.shards.record(Namespace::Records, &key).unwrap();
@@ -207,10 +250,8 @@ impl Model {
             let leaf = self.shards.next_leaf(keyspace.0, Span::leaf_of(token).first).unwrap();
             let leaf =
                 leaf.map(|first| Span { first, leaves: 1 }.first_token().to_bytes().to_vec());
-            let in_runs = self.shards.next_key_in_runs(*keyspace, start).unwrap();
-            let next = leaf.into_iter().chain(in_runs.map(|key| key.to_vec())).min();
             let is_known =
-                first.is_none_or(|(key, _)| next.is_some_and(|next| next[..] <= key[..]));
+                first.is_none_or(|(key, _)| leaf.is_some_and(|next| next[..] <= key[..]));
             assert!(is_known, "a scan would skip this record");
         }
         let keys = (self.records.keys().next().unwrap(), self.records.keys().nth(40).unwrap());
@@ -221,9 +262,18 @@ impl Model {
         assert!(expected.eq(found.map(|(key, value)| (key, value))));
     }
 
-    /// Merges all sorted runs and checks that the Merkle tree matches the records.
-    fn assert_merkle_tree_matches(&self) {
-        self.shards.merge_all().unwrap();
+    fn assert_derived_columns_match(&self) {
+        let summaries =
+            self.records.iter().map(|(key, value)| (key, record::summarize(key, value)));
+        let tombstones =
+            summaries.clone().filter(|(_, it)| it.is_tombstone).map(|(key, _)| key.clone());
+        let tombstones = Vec::from_iter(tombstones);
+        assert_eq!(self.shards.tombstones(&[], usize::MAX).unwrap(), tombstones);
+        assert_eq!(self.shards.tombstone_count().unwrap(), tombstones.len() as u64);
+        let mut expiries =
+            Vec::from_iter(summaries.filter_map(|(key, it)| Some((it.expiry_ms?, key.clone()))));
+        expiries.sort();
+        assert_eq!(self.shards.expired_keys(None, 1000, usize::MAX).unwrap(), expiries);
         for keyspace in KEYSPACES {
             let mut expected: BTreeMap<u32, Leaf> = BTreeMap::new();
             for (key, value) in &self.records {
@@ -233,23 +283,37 @@ impl Model {
                     leaf.add(record::summarize(key, value).digest);
                 }
             }
-            let leaves = self.shards.leaves(keyspace.0, Span { first: 0, leaves: LEAVES }).unwrap();
+            let leaves =
+                self.shards.leaves(keyspace.0, Span { first: 0, leaves: LEAVES }, &[]).unwrap();
             assert!(leaves.into_iter().eq(expected));
         }
     }
 }
 
 #[test]
-fn record_count_is_the_table_length_when_there_are_no_runs() {
-    let model = Model::new();
-    let mut memtable = Memtable::default();
-    for (key, value) in &model.records {
-        let (key, value) = (key.clone(), value.clone());
-        memtable.insert(Entry::Record { space: Namespace::Records, key, value });
+fn repeated_flush_changes_nothing() {
+    let mut model = Model::new();
+    model.flush((0..50).map(|key| (key, Some(10 * key))), None);
+    // WAL replay after a crash flushes records that a shard already has.
+    for keys in [20, usize::from(KEYS)] {
+        let mut memtable = Memtable::default();
+        for (key, value) in model.records.clone().into_iter().take(keys) {
+            memtable.insert(Entry::Record { space: Namespace::Records, key, value });
+        }
+        model.shards.checkpoint(&memtable, 9, &mut |_, _| {}).unwrap();
+        model.assert_matches_model();
     }
-    // Simulates a crash that left part of a memtable in the table without an updated record count.
-    model.shards.checkpoint(&memtable, 9, [0; SHARDS]).unwrap();
-    assert_eq!(model.shards.record_counts().unwrap(), model.counts());
+}
+
+#[test]
+fn full_tier_is_merged_into_one_run() {
+    let mut model = Model::new();
+    (0..TIER_RUNS).for_each(|_| model.flush([(1, Some(8))].into_iter(), None));
+    // The first write also removes the key's expiry.
+    assert_eq!(model.count_runs(), 2 * TIER_RUNS + 1);
+    model.merge(usize::MAX, u64::MAX);
+    assert_eq!(model.count_runs(), 3, "expected one run each of records, leaves and expiries");
+    model.assert_matches_model();
 }
 
 #[test]
@@ -259,7 +323,7 @@ fn key_filter_stays_accurate_as_the_table_grows() {
     // Each filter takes several checkpoints to build, and new keys arrive behind its scan position.
     for first in (KEYS..8 * KEYS).step_by(100) {
         model.flush((first..first + 100).map(|key| (key, Some(9))), None);
-        model.shards.merge_all().unwrap();
+        model.merge(usize::MAX, 0);
         for key in model.records.keys() {
             assert!(model.shards.record(Namespace::Records, key).unwrap().is_some());
         }
@@ -296,7 +360,9 @@ proptest! {
             model.assert_matches_model();
         }
         prop_assert!(model.had_runs > 0);
-        model.assert_merkle_tree_matches();
+        model.merge(usize::MAX, 0);
         model.assert_matches_model();
+        let files = std::fs::read_dir(model.dir.path()).unwrap().count();
+        prop_assert_eq!((model.count_runs(), files), (0, SHARDS));
     }
 }

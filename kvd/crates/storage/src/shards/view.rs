@@ -1,208 +1,208 @@
-//! Consistent snapshots of a database shard, covering both its record table and its newer sorted
-//! runs.
+//! Consistent snapshots of a database shard, covering both its tables and its sorted runs.
 
-use super::runs::{BlockTable, KeyRange, RUNS, Runs};
-use super::tables::{self, table_definition};
-use super::{DatabaseError, OpenTable, Shard, leaf_index};
-use crate::record::{self, ValuePointer};
-use crate::run::{self, SharedFilter};
+use super::entries::{self, Entries, KeyRange};
+use super::runs::Manifest;
+use super::tables::{self, Column, LeafId, LeafOrder, OpenTable, PerColumn};
+use super::{DatabaseError, catch_redb_panic, leaf_index};
+use crate::activity::DiskActivity;
+use crate::record;
+use crate::run::{self, SharedFilter, policy};
 use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanChunk, ScanFilter, ScanLimits};
-use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;
-use kvd_core::repair::merkle::{LEAVES, Span};
-use redb::{ReadTransaction, ReadableDatabase};
-use std::collections::BTreeSet;
-use std::ops::Bound;
-use std::sync::{Arc, OnceLock};
+use kvd_core::repair::merkle::{LEAVES, Leaf, Span};
+use redb::ReadTransaction;
+use std::cell::LazyCell;
+use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
 
 /// The number of consecutive non-matching records after which a scan uses the Merkle tree to skip
 /// ahead.
 const SKIP_AHEAD_THRESHOLD: usize = 64;
 
-/// A snapshot of one namespace of a database shard. While the snapshot exists, pages that are freed
-/// in the shard file cannot be reused.
+/// The bounds on the size of the table range that a scan prefetches at a time.
+const READAHEAD_BYTES_MIN: u128 = 32 * 1024;
+const READAHEAD_BYTES_MAX: u128 = 1024 * 1024;
+
+/// The distance between two prefetched positions. It is less than a page, because keys are not
+/// evenly spaced.
+const READAHEAD_STRIDE_BYTES: u128 = 2048;
+
+/// A snapshot of a database shard. While the snapshot exists, pages that are freed in the shard
+/// file cannot be reused.
 pub(super) struct ShardView {
-    /// The shard's sorted runs, captured before the read transaction began. If one of these runs
-    /// was merged and deleted before the transaction began, no records are missed, because the
-    /// transaction finds them in the main table.
-    runs: Runs,
-    blocks: OnceLock<BlockTable>,
-    /// The Bloom filter over the table's keys.
+    pub(super) manifest: Manifest,
+    /// The number of entries in each table, without the runs.
+    pub(super) table_counts: PerColumn<u64>,
+    tables: Vec<OpenTable>,
+    /// The Bloom filter over the keys of the record table.
     filter: Option<Arc<SharedFilter>>,
-    table: OpenTable,
-    transaction: ReadTransaction,
+    activity: Arc<DiskActivity>,
 }
 
 impl ShardView {
-    pub(super) fn new(shard: &Shard, space: Namespace) -> Result<Self, DatabaseError> {
-        let runs = match space {
-            Namespace::Records => shard.runs(),
-            Namespace::Hints => Runs::default(),
-        };
-        let transaction = shard.begin_read()?;
-        let table = transaction.open_table(table_definition(space))?;
-        let filter = shard.key_filter.filter().filter(|_| space == Namespace::Records);
-        Ok(Self { runs, blocks: OnceLock::new(), filter, table, transaction })
-    }
-
-    fn blocks(&self) -> Result<&BlockTable, DatabaseError> {
-        if let Some(blocks) = self.blocks.get() {
-            return Ok(blocks);
+    pub(super) fn new(
+        transaction: &ReadTransaction,
+        mut manifest: Manifest,
+        filter: Option<Arc<SharedFilter>>,
+        activity: Arc<DiskActivity>,
+    ) -> Result<Self, DatabaseError> {
+        let (mut tables, mut table_counts) = (Vec::new(), PerColumn::default());
+        for column in Column::ALL {
+            let table = OpenTable::open(transaction, column)?;
+            table_counts[column] = table.count()?;
+            if manifest.runs[column].is_empty() {
+                manifest.counts[column] = table_counts[column];
+            }
+            tables.push(table);
         }
-        let blocks = self.transaction.open_table(RUNS)?;
-        Ok(self.blocks.get_or_init(|| blocks))
+        manifest.peak_count = manifest.peak_count.max(manifest.live_count());
+        Ok(Self { manifest, table_counts, tables, filter, activity })
     }
 
-    /// Returns the entry stored under `key`, which is either an inline record or a pointer into the
+    pub(super) fn leaf_order(&self) -> LeafOrder {
+        if self.manifest.is_enabled { LeafOrder::KeyspaceFirst } else { LeafOrder::IndexFirst }
+    }
+
+    /// Returns whether `entries` new entries should be written to a column's table instead of a
+    /// run.
+    pub(super) fn prefers_table(&self, column: Column, entries: usize) -> bool {
+        // Existing runs would shadow the newer entries in the table.
+        let is_dense = self.manifest.runs[column].is_empty()
+            && policy::is_dense(entries as u64, self.table_counts[column]);
+        is_dense || !self.manifest.is_enabled || column == Column::Hints
+    }
+
+    /// Returns the value of a key. For a record, that is the record itself or a pointer into the
     /// value log.
-    pub(super) fn record(&self, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
-        let hash = run::hash_key(key);
-        for run in self.runs.iter().filter(|run| run.header.may_contain(hash)) {
-            if let Some(found) = run.get(self.blocks()?, key)? {
-                return Ok(Some(found).filter(|record| !record.is_empty())); // empty: removed
+    pub(super) fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
+        let hash = LazyCell::new(|| run::hash_key(key));
+        for run in self.manifest.runs[column].iter().filter(|run| run.header.may_contain(*hash)) {
+            if let Some(found) = run.get(key)? {
+                return Ok(Some(found).filter(|value| !value.is_empty())); // empty: removed
             }
         }
-        if self.filter.as_ref().is_some_and(|filter| !filter.may_contain(hash)) {
+        let filter = self.filter.as_ref().filter(|_| column == Column::Records);
+        if filter.is_some_and(|filter| !filter.may_contain(*hash)) {
             return Ok(None);
         }
-        Ok(self.table.get(key)?.map(|found| Bytes::copy_from_slice(found.value())))
+        self.tables[column as usize].get(key)
     }
 
-    /// Returns the log location of a key's record, if the record is in the value log.
-    pub(super) fn value_pointer(&self, key: &[u8]) -> Result<Option<ValuePointer>, DatabaseError> {
-        Ok(self.record(key)?.and_then(|found| record::parse_value_pointer(key, &found)))
-    }
-
-    /// Returns the keys and value pointers of the records that are stored in the given WAL
-    /// segments.
-    ///
-    /// This is a full table scan that starts after the key `after`. It stops once it has found at
-    /// least `limit` records, and may return more.
-    pub(super) fn find_records_in_segments(
+    /// Looks up several keys, with concurrent disk reads.
+    pub(super) fn get_many(
         &self,
-        segments: &BTreeSet<u64>,
-        after: &[u8],
-        limit: usize,
-    ) -> Result<Vec<(Bytes, ValuePointer)>, DatabaseError> {
-        let limits = ScanLimits { records: EXAMINED_RECORDS_MAX, bytes: usize::MAX };
-        let mut located = Vec::new();
-        let mut next = Some([after, &[0]].concat());
-        while let Some(start) = next.take().filter(|_| located.len() < limit) {
-            let page =
-                self.scan_chunk(&start, Bound::Unbounded, ScanFilter::All, limits, LEAVES - 1)?;
-            next = page.next_start();
-            for (key, stored) in page.records {
-                let location = record::parse_value_pointer(&key, &stored);
-                let location = location.filter(|location| segments.contains(&location.segment));
-                located.extend(location.map(|location| (key, location)));
-            }
-        }
-        Ok(located)
+        column: Column,
+        keys: &[&[u8]],
+    ) -> Result<Vec<Option<Bytes>>, DatabaseError> {
+        let get = |at: usize| catch_redb_panic(|| self.get(column, keys[at]));
+        self.activity.read_all(keys.len(), get).into_iter().collect()
     }
 
-    /// Scans from `start` (inclusive) to `end` for records that match `filter`. `last_leaf` is the
-    /// index of the Merkle leaf in which the range ends.
+    /// Loads the table pages that hold the given keys into the cache, if reads are slow.
+    pub(super) fn prefetch(&self, column: Column, keys: &[&[u8]]) {
+        // An error is reported by the read that needs the page.
+        let get = |at: usize| _ = catch_redb_panic(|| self.tables[column as usize].get(keys[at]));
+        self.activity.prefetch(keys.len(), &get);
+    }
+
+    /// Iterates over a key range of a column, including removals. `expected` is the approximate
+    /// number of entries that the caller will consume.
+    pub(super) fn entries<'a>(
+        &'a self,
+        column: Column,
+        range: KeyRange<'a>,
+        order: Order,
+        expected: usize,
+    ) -> Result<Entries<'a>, DatabaseError> {
+        let (runs, table) =
+            (&self.manifest.runs[column], self.table_entries(column, range, order)?);
+        if runs.is_empty() {
+            return Ok(table);
+        }
+        let share = expected as f64 / self.manifest.counts[column].max(1) as f64;
+        let runs = runs.iter().map(|run| run.entries(range, order, share.min(1.0))).collect();
+        Ok(entries::overlay(entries::merge(runs, order), table, order))
+    }
+
+    /// Iterates over a key range of a column's table, ignoring the runs.
+    pub(super) fn table_entries<'a>(
+        &'a self,
+        column: Column,
+        range: KeyRange<'a>,
+        order: Order,
+    ) -> Result<Entries<'a>, DatabaseError> {
+        let entries = self.tables[column as usize].entries(range, order)?;
+        if column != Column::Records || order == Order::Descending {
+            return Ok(entries);
+        }
+        // redb reads one page at a time. Tokens are uniformly distributed, so the keys that have
+        // been read predict the keys of the next pages.
+        let (mut first, mut bytes, mut next_bytes) = (None, 0, READAHEAD_BYTES_MIN);
+        Ok(Box::new(entries.inspect(move |entry| {
+            let Ok((key, value)) = entry else { return };
+            let token = key.first_chunk().map_or(0, |token| u128::from_be_bytes(*token));
+            let distance = token.saturating_sub(*first.get_or_insert(token));
+            bytes += (key.len() + value.len()) as u128;
+            if bytes < next_bytes {
+                return;
+            }
+            let stride = distance / bytes * READAHEAD_STRIDE_BYTES;
+            (first, bytes, next_bytes) = (None, 0, READAHEAD_BYTES_MAX.min(2 * next_bytes));
+            let tokens = (1..=next_bytes / READAHEAD_STRIDE_BYTES)
+                .filter_map(|step| {
+                    Some(token.checked_add(stride.checked_mul(step)?)?.to_be_bytes())
+                })
+                .filter(|token| stride > 0 && RangeBounds::<[u8]>::contains(&range, &token[..]));
+            let tokens = Vec::from_iter(tokens);
+            self.prefetch(column, &Vec::from_iter(tokens.iter().map(|token| &token[..])));
+        })))
+    }
+
+    /// Scans a key range for entries that match `filter`. The result contains no removals. A scan
+    /// for a keyspace must be in ascending order.
     pub(super) fn scan_chunk(
         &self,
-        start: &[u8],
-        end: Bound<&[u8]>,
-        filter: ScanFilter<'_>,
-        limits: ScanLimits,
-        last_leaf: u32,
-    ) -> Result<ScanChunk, DatabaseError> {
-        let older = self.scan_table(start, end, filter, limits, last_leaf)?;
-        let range = (Bound::Included(start), end);
-        self.overlay_runs(older, range, filter, limits.records, Order::Ascending)
-    }
-
-    /// Scans from `low` (inclusive) to `high` (exclusive) in the given order. `high` must be
-    /// greater than `low`.
-    pub(super) fn scan_ordered(
-        &self,
-        low: &[u8],
-        high: &[u8],
-        order: Order,
-        limits: ScanLimits,
-    ) -> Result<ScanChunk, DatabaseError> {
-        let mut entries = self.table.range::<&[u8]>(low..high)?;
-        let (mut found, mut bytes) = (ScanChunk::default(), 0);
-        while let Some(entry) = match order {
-            Order::Ascending => entries.next(),
-            Order::Descending => entries.next_back(),
-        } {
-            let (key, value) = entry?;
-            let (key, value) = (key.value(), value.value());
-            bytes += record::full_record_length(key, value);
-            found.records.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-            if limits.is_reached(found.records.len(), bytes) {
-                found.through = Some(Bytes::copy_from_slice(key));
-                break;
-            }
-        }
-        let range = (Bound::Included(low), Bound::Excluded(high));
-        self.overlay_runs(found, range, ScanFilter::All, limits.records, order)
-    }
-
-    /// Merges the sorted runs' records for a key range into `older`, the result of scanning that
-    /// range in the table. Records from the sorted runs take precedence.
-    fn overlay_runs(
-        &self,
-        older: ScanChunk,
+        column: Column,
         (start, end): KeyRange<'_>,
-        filter: ScanFilter<'_>,
-        limit: usize,
         order: Order,
-    ) -> Result<ScanChunk, DatabaseError> {
-        let reached = older.through.as_deref();
-        let range = match (reached, order) {
-            (None, _) => (start, end),
-            (Some(reached), Order::Ascending) => (start, Bound::Included(reached)),
-            (Some(reached), Order::Descending) => (Bound::Included(reached), end),
-        };
-        let mut newer = ScanChunk::default();
-        for run in self.runs.iter() {
-            let found = run.scan_chunk(self.blocks()?, range, filter, limit, order)?;
-            if found != ScanChunk::default() {
-                newer = newer.merge_over(found, order);
-            }
-        }
-        Ok(if newer == ScanChunk::default() { older } else { newer.merge_over(older, order) })
-    }
-
-    fn scan_table(
-        &self,
-        start: &[u8],
-        end: Bound<&[u8]>,
         filter: ScanFilter<'_>,
         limits: ScanLimits,
-        last_leaf: u32,
     ) -> Result<ScanChunk, DatabaseError> {
         let (mut found, mut bytes, mut examined) = (ScanChunk::default(), 0, 0);
-        let mut next = Some(start.to_vec());
+        let mut next = Some(start.map(<[u8]>::to_vec));
         while let Some(from) = next.take() {
-            let mut skipped = 0;
-            for entry in self.table.range::<&[u8]>((Bound::Included(&from[..]), end))? {
+            // After a skip, the keyspace is known to be sparse.
+            let expected = if examined == 0 { limits.records } else { SKIP_AHEAD_THRESHOLD };
+            let (range, mut skipped) = ((from.as_ref().map(Vec::as_slice), end), 0);
+            for entry in self.entries(column, range, order, expected)? {
                 let (key, value) = entry?;
-                let key = key.value();
                 examined += 1;
-                if filter.matches(key) {
+                if filter.matches(&key) && !value.is_empty() {
                     skipped = 0;
-                    bytes += record::full_record_length(key, value.value());
-                    let value = Bytes::copy_from_slice(value.value());
-                    found.records.push((Bytes::copy_from_slice(key), value));
+                    bytes += record::full_record_length(&key, &value);
+                    found.records.push((key.clone(), value));
                 } else {
                     skipped += 1;
                 }
                 if limits.is_reached(found.records.len(), bytes) || examined >= EXAMINED_RECORDS_MAX
                 {
-                    found.through = Some(Bytes::copy_from_slice(key));
+                    found.through = Some(key);
                     return Ok(found);
                 }
                 if let ScanFilter::Prefix(keyspace, _) = filter
                     && skipped == SKIP_AHEAD_THRESHOLD
                 {
-                    next = self.skip_ahead(keyspace.0, key, last_leaf)?;
+                    let leaf = self.next_leaf(keyspace.0, leaf_index(&key))?;
+                    if leaf == Some(leaf_index(&key)) {
+                        skipped = 0;
+                        continue;
+                    }
+                    let start =
+                        leaf.map(|first| Span { first, leaves: 1 }.first_token().to_bytes());
+                    let is_in_range =
+                        |start: &[u8; 16]| RangeBounds::<[u8]>::contains(&range, &start[..]);
+                    next = start.filter(is_in_range).map(|start| Bound::Included(start.to_vec()));
                     break;
                 }
             }
@@ -210,22 +210,46 @@ impl ShardView {
         Ok(found)
     }
 
-    /// Returns the next key after `key` at which a scan of `keyspace` should resume. Uses the
-    /// Merkle tree to skip leaves that have no records of the keyspace. Returns `None` if there are
-    /// no such records up to and including `last_leaf`.
-    fn skip_ahead(
+    /// Passes each Merkle leaf that is stored between the leaves of `keyspace` in `span` to
+    /// `visit`, until `visit` returns false. The leaves can be empty or belong to other keyspaces.
+    pub(super) fn visit_leaves(
         &self,
         keyspace: u64,
-        key: &[u8],
-        last_leaf: u32,
-    ) -> Result<Option<Vec<u8>>, DatabaseError> {
-        let current_leaf = leaf_index(key);
-        let rest = Span { first: current_leaf, leaves: last_leaf + 1 - current_leaf };
-        let tree = self.transaction.open_table(tables::TREE)?;
-        let leaf = tables::find_next_leaf(&tree, keyspace, rest)?;
-        Ok(leaf.map(|leaf| match leaf == current_leaf {
-            true => [key, &[0]].concat(),
-            false => Span { first: leaf, leaves: 1 }.first_token().to_bytes().to_vec(),
-        }))
+        span: Span,
+        expected: usize,
+        visit: &mut dyn FnMut(LeafId, Leaf) -> bool,
+    ) -> Result<(), DatabaseError> {
+        let order = self.leaf_order();
+        let [first, last] =
+            [span.first, span.end() - 1].map(|index| LeafId { keyspace, index }.encode(order));
+        let range = (Bound::Included(&first[..]), Bound::Included(&last[..]));
+        for entry in self.entries(Column::Leaves, range, Order::Ascending, expected)? {
+            let (key, value) = entry?;
+            let leaf = tables::parse_leaf(&value).unwrap_or_default();
+            if LeafId::parse(&key, order).is_some_and(|id| !visit(id, leaf)) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the first Merkle leaf at or after `first` that may contain records of `keyspace`.
+    ///
+    /// The search gives up after examining [`EXAMINED_RECORDS_MAX`] other entries, and returns the
+    /// leaf at which it stopped. The result is then only a lower bound.
+    pub(super) fn next_leaf(
+        &self,
+        keyspace: u64,
+        first: u32,
+    ) -> Result<Option<u32>, DatabaseError> {
+        let (mut found, mut examined) = (None, 0);
+        self.visit_leaves(keyspace, Span { first, leaves: LEAVES - first }, 1, &mut |id, leaf| {
+            examined += 1;
+            let is_match = id.keyspace == keyspace && !leaf.is_empty();
+            // A corrupt key must not move a scan backward.
+            found = (is_match || examined >= EXAMINED_RECORDS_MAX).then_some(id.index.max(first));
+            found.is_none()
+        })?;
+        Ok(found)
     }
 }

@@ -11,6 +11,8 @@ mod compaction;
 mod completions;
 mod corruption;
 mod faults;
+mod merges;
+mod migration;
 mod model;
 mod node;
 mod reserve;

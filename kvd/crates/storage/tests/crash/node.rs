@@ -6,6 +6,7 @@ use crate::simdisk::SimDisk;
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, RequestId};
 use kvd_core::key::Key;
+use kvd_core::membership::feature::Level;
 use kvd_core::value::Value;
 use kvd_core::version::object::{Record, WriteIntent};
 use kvd_core::version::vector::Actor;
@@ -48,6 +49,7 @@ impl Node {
         };
         let mut directory = DataDirectory::open(self.identity_dir.path())?;
         let store = Store::open(&mut directory, Arc::new(self.disk.clone()), &options)?;
+        store.set_protocol_level(Level::NEWEST);
         // Resume the incarnation as if every other member had confirmed that it saw no later start.
         directory
             .resume_incarnation()

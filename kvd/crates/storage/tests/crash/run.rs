@@ -11,6 +11,7 @@ use crate::simdisk::{EIO, SimDisk};
 use bytes::Bytes;
 use kvd_core::id::{Incarnation, KeyspaceId, Uid};
 use kvd_core::key::Key;
+use kvd_core::membership::feature::Level;
 use kvd_core::repair::merkle::{self, Digest, LEAVES, Leaf, Span};
 use kvd_core::version::hlc::{Counter, HybridClock};
 use kvd_core::version::object::Object;
@@ -339,8 +340,9 @@ impl CrashRun {
                 let checkpoint = self.store().checkpoint();
                 return self.wait_for_writes(vec![PendingWrite::Checkpoint(checkpoint)]);
             }
-            // Do not wait for this checkpoint, so that its records may stay in a sorted run.
             5..=8 => drop(self.store().checkpoint()),
+            // The next checkpoint converts the shards.
+            9..=12 => self.store().set_protocol_level(Level::NEWEST),
             _ => {}
         }
         let together = if self.rng.one_in(2) { 1 } else { self.rng.below(12) + 2 };

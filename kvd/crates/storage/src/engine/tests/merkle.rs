@@ -37,7 +37,7 @@ fn corrupt_copy_changes_the_merkle_hash_and_can_be_dropped() {
     let page = store.scan(keyspace, &(Token(0), Bytes::new()), Token(u128::MAX), &[], 9).unwrap();
     let [(_, copy)] = &page.entries[..] else { panic!("{page:?}") };
     assert!(copy.is_partial() && copy.clock().is_empty());
-    let dropped = store.drop_copy(make_key("k"), Digest::from_object(&stored_key, copy));
+    let dropped = store.drop_copies(vec![(make_key("k"), Digest::from_object(&stored_key, copy))]);
     dropped.blocking_recv().unwrap().unwrap();
     checkpoint();
     assert_eq!(store.merkle_hashes(keyspace, &whole).unwrap(), [0]);
@@ -80,7 +80,7 @@ fn listed_tombstone_is_collected_only_if_unchanged() {
         Digest::from_object(&record::build_stored_key(&make_key(name)), &copy)
     };
     let collect = |name, digest| {
-        store.collect_tombstone(make_key(name), digest).blocking_recv().unwrap().unwrap()
+        store.collect_tombstones(vec![(make_key(name), digest)]).blocking_recv().unwrap().unwrap()
     };
     let (a, b, c) = (digest("a"), digest("b"), digest("c"));
     put(&store, "b", "again", 20);
@@ -163,4 +163,19 @@ fn leaf_digests_are_complete_and_stay_within_the_leaf() {
         }
     }
     assert_eq!(store.list_digests(keyspace, LEAVES - 1, None, None).unwrap(), Default::default());
+}
+
+#[test]
+fn hash_of_a_single_leaf_includes_unflushed_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_directory, store) = open_store(dir.path());
+    let leaf = [Span::leaf_of(make_key("k").token())];
+    let hash = || store.merkle_hashes(KeyspaceId::from_name("default"), &leaf).unwrap();
+    for request in 1..3 {
+        let before = hash();
+        put(&store, "k", "v", request);
+        let unflushed = hash();
+        store.checkpoint().blocking_recv().unwrap().unwrap();
+        assert!(unflushed != before && unflushed == hash());
+    }
 }

@@ -1,6 +1,8 @@
 //! Tests that sorted runs are merged under continuous write load.
 
 use super::*;
+use crate::run::policy::TIER_RUNS;
+use crate::shards::SHARDS;
 use std::collections::VecDeque;
 
 /// The number of keys written by the test. With this many keys, several memtables are flushed as
@@ -17,6 +19,7 @@ fn merges_keep_up_with_continuous_writes() {
     let disk = Arc::new(RealDisk::new(&dir.path().join(STORE_DIR)).unwrap());
     let options = StoreOptions { write_buffer_bytes: WRITE_BUFFER_BYTES, ..OPTIONS };
     let store = Store::open(&mut directory, disk, &options).unwrap();
+    store.set_protocol_level(Level::NEWEST);
     let written = |i: u64, counter: u64| {
         let dot = Dot { actor: Actor(1), counter: Counter(counter) };
         let value = Some(Value::Plain(Bytes::from_static(b"value")));
@@ -52,11 +55,12 @@ fn merges_keep_up_with_continuous_writes() {
         let now = flush_count() - before;
         if now > memtables {
             memtables = now;
-            // A shard that falls behind blocks flushes, and therefore all writes, until its whole
-            // table is merged.
-            assert!(!store.inner.shards.has_merge_backlog(), "after {memtables} memtables");
+            // Each shard has records and leaves, and a merge ends before half of its input is
+            // replaced.
+            let runs = store.stats().runs;
+            assert!(runs <= SHARDS * 2 * 2 * TIER_RUNS, "{runs} runs after {memtables} memtables");
         }
-        if memtables >= 100 {
+        if memtables >= 200 {
             break;
         }
     }

@@ -72,7 +72,7 @@ impl CrashRun {
                 let copy = self.copies.get(&key).and_then(|copies| copies.acknowledged.clone());
                 let digest =
                     Digest::from_object(&record::build_stored_key(&key), &copy.unwrap_or_default());
-                let completion = self.store().collect_tombstone(key.clone(), digest);
+                let completion = self.store().collect_tombstones(vec![(key.clone(), digest)]);
                 return PendingWrite::CollectTombstone(key, digest, completion);
             }
             3..=5 => {

@@ -1,0 +1,70 @@
+//! Tests that nodes return disk space and report what they cannot collect.
+
+use super::{Simulation, make_keyspace};
+use proto::v1::change::Change as ChangeKind;
+use proto::v1::{
+    Change, GetClusterRequest, Keyspace, Mode, PutManyRequest, PutRequest,
+};
+use std::time::Duration;
+use tests::rng::choose_test_seed;
+use tests::{eventually, time};
+
+const KEYSPACE: &str = "data";
+
+fn load(simulation: &Simulation, keys: u32, ttl_ms: Option<u64>) {
+    for first in (0..keys).step_by(250) {
+        let put = |number: u32| PutRequest {
+            keyspace: KEYSPACE.into(),
+            key: number.to_string().into(),
+            value: vec![b'x'; 100].into(),
+            ttl_ms,
+            ..Default::default()
+        };
+        let puts = (first..keys.min(first + 250)).map(put).collect();
+        let batch = PutManyRequest { puts, timeout_ms: 0 };
+        simulation.block_on(simulation.client(0).kv().put_many(batch)).unwrap();
+    }
+}
+
+#[test(long)]
+fn truncation_returns_disk_space_without_an_operator() {
+    const KEYS: u32 = 30_000;
+    let simulation = Simulation::start(1, choose_test_seed(), &[]);
+    simulation
+        .create_keyspace(0, Keyspace { n: 1, r: 1, w: 1, ..make_keyspace(KEYSPACE, Mode::Sloppy) });
+    simulation.wait_until_level_is_active();
+    load(&simulation, KEYS, None);
+    time::sleep(Duration::from_secs(120));
+    let full = simulation.node(0).store.stats();
+    assert_eq!(full.keys, u64::from(KEYS));
+    let truncation = Change { change: Some(ChangeKind::TruncateKeyspace(KEYSPACE.into())) };
+    simulation.apply(vec![truncation], &["data-loss"]).unwrap();
+    time::sleep(Duration::from_secs(180));
+    let empty = simulation.node(0).store.stats();
+    assert_eq!((empty.keys, empty.runs, empty.reclaimable_bytes), (0, 0, 0));
+    assert!(empty.data_bytes < full.data_bytes / 2, "{full:?} became {empty:?}");
+}
+
+#[test]
+fn status_shows_the_backlog_that_waits_for_a_node() {
+    let mut simulation = Simulation::start(3, choose_test_seed(), &["--gc-after", "5s"]);
+    simulation.create_keyspace(0, make_keyspace(KEYSPACE, Mode::Sloppy));
+    simulation.wait_until_settled();
+    load(&simulation, 20, Some(10_000));
+    simulation.crash(2);
+    time::sleep(Duration::from_secs(120));
+    let impact = |simulation: &Simulation| {
+        let view = simulation
+            .block_on(simulation.client(0).admin().get_cluster(GetClusterRequest::default()));
+        view.unwrap().into_inner().verdict.unwrap().impact
+    };
+    let notice = "40 deleted or expired records cannot be collected without n3 (start n3, or run kvctl \
+                  nodes remove n3 --dead if it is permanently lost)";
+    assert!(impact(&simulation).contains(notice), "{}", impact(&simulation));
+    simulation.restart(2);
+    time::sleep(Duration::from_secs(120));
+    eventually("the backlog to end", || {
+        simulation.node(0).status.backlog().is_none().then_some(())
+    });
+    assert!(!impact(&simulation).contains("collected"));
+}
