@@ -3,7 +3,7 @@
 use super::{Simulation, make_keyspace};
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
-    Change, GetClusterRequest, Keyspace, Mode, PutManyRequest, PutRequest,
+    Change, ClusterSettings, GetClusterRequest, Keyspace, Mode, PutManyRequest, PutRequest,
 };
 use std::time::Duration;
 use tests::rng::choose_test_seed;
@@ -67,4 +67,41 @@ fn status_shows_the_backlog_that_waits_for_a_node() {
         simulation.node(0).status.backlog().is_none().then_some(())
     });
     assert!(!impact(&simulation).contains("collected"));
+}
+
+#[test]
+fn expired_sessions_are_collected_unless_the_absent_node_held_them() {
+    const KEYS: u32 = 100;
+    const ABSENT: usize = 4;
+    for out_after_ms in [0, 10_000] {
+        let mut simulation = Simulation::start(5, choose_test_seed(), &["--gc-after", "5s"]);
+        simulation.wait_until_level_is_active();
+        simulation
+            .configure(ClusterSettings { out_after_ms: Some(out_after_ms), ..Default::default() });
+        simulation.create_keyspace(0, make_keyspace(KEYSPACE, Mode::Linearizable));
+        simulation.wait_until_settled();
+        let keys = || (0..KEYS).map(|number| number.to_string());
+        let is_held =
+            |key: &String| simulation.preference_list(KEYSPACE, key)[..3].contains(&ABSENT);
+        let held = Vec::from_iter(keys().filter(is_held));
+        assert!((30..90).contains(&held.len()));
+        load(&simulation, KEYS, Some(60_000));
+        simulation.crash(ABSENT);
+        let list_stored = |simulation: &Simulation| {
+            let is_stored =
+                |key: &String| simulation.count_copies(&simulation.stored_key(KEYSPACE, key)) > 0;
+            Vec::from_iter(keys().filter(is_stored))
+        };
+        time::sleep(Duration::from_secs(150));
+        assert_eq!(
+            simulation.view(0).nodes[ABSENT].outage.iter().any(|it| it.out),
+            out_after_ms > 0
+        );
+        assert_eq!(list_stored(&simulation), held);
+        simulation.restart(ABSENT);
+        time::sleep(Duration::from_secs(120));
+        eventually("the collection to finish", || {
+            list_stored(&simulation).is_empty().then_some(())
+        });
+    }
 }

@@ -6,7 +6,7 @@ use crate::node::wire;
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
 use kvd_core::placement::history::{
-    AddressRecord, BackupRecord, History, HistoryError, PastLayout, ProgressDelta,
+    AddressRecord, BackupRecord, History, HistoryError, PartitionSet, PastLayout, ProgressDelta,
     RebalanceControl, SettledLayout, TransitionMark, TransitionMarks, Undecided,
 };
 use kvd_core::placement::layout::{Keyspace, Layout, ProvisionalChange};
@@ -41,17 +41,18 @@ pub fn to_wire(
 
 /// Encodes the history with layout IDs only, omitting the layouts themselves.
 fn to_wire_ids_only(history: &History, encoding: MarkEncoding) -> v1::History {
+    let former = |(uid, set): (&Uid, &PartitionSet)| v1::FormerHolder {
+        uid: uid.to_bytes().to_vec().into(),
+        bits: set.bits(),
+        partitions: encoding.encode(set, set.bits()),
+    };
     let settled = |(id, settled): (&LayoutId, &SettledLayout)| v1::Settled {
         layout_id: id.to_bytes().to_vec().into(),
         at_ms: settled.at_ms,
         past: settled.past.iter().map(past_layout_to_wire).collect(),
-        former_holders: Vec::from_iter(settled.former_holders.iter().map(|(uid, set)| {
-            v1::FormerHolder {
-                uid: uid.to_bytes().to_vec().into(),
-                bits: set.bits(),
-                partitions: encoding.encode(set, set.bits()),
-            }
-        })),
+        former_holders: settled.former_holders.iter().map(former).collect(),
+        tracks_former_replicas: settled.former_replicas.is_some(),
+        former_replicas: settled.former_replicas.iter().flatten().map(former).collect(),
     };
     let reports = [history.acknowledged(), history.handed_off()];
     v1::History {
@@ -204,19 +205,20 @@ pub fn has_same_layouts(wire: &v1::History, local: &History) -> bool {
 }
 
 fn settled_from_wire(wire: &v1::History) -> Result<BTreeMap<LayoutId, SettledLayout>, String> {
+    let former = |holder: &v1::FormerHolder| -> Result<(Uid, PartitionSet), String> {
+        let partitions = decode_partition_set(holder.bits, &holder.partitions);
+        Ok((decode_uid(&holder.uid)?, partitions.ok_or("invalid partition set")?))
+    };
     let mut settled = BTreeMap::new();
     for it in &wire.settled {
-        let past = it.past.iter().map(past_layout_from_wire).collect::<Result<_, _>>()?;
-        let mut former_holders = BTreeMap::new();
-        for holder in &it.former_holders {
-            let partitions = decode_partition_set(holder.bits, &holder.partitions);
-            former_holders
-                .insert(decode_uid(&holder.uid)?, partitions.ok_or("invalid partition set")?);
-        }
-        settled.insert(
-            decode_layout_id(&it.layout_id)?,
-            SettledLayout { at_ms: it.at_ms, past, former_holders },
-        );
+        let former_replicas = it.former_replicas.iter().map(former).collect::<Result<_, _>>()?;
+        let record = SettledLayout {
+            at_ms: it.at_ms,
+            past: it.past.iter().map(past_layout_from_wire).collect::<Result<_, _>>()?,
+            former_holders: it.former_holders.iter().map(former).collect::<Result<_, _>>()?,
+            former_replicas: it.tracks_former_replicas.then_some(former_replicas),
+        };
+        settled.insert(decode_layout_id(&it.layout_id)?, record);
     }
     Ok(settled)
 }

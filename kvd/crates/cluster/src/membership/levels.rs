@@ -264,6 +264,7 @@ async fn persist_active_level(
             failure
         })?;
         node.features.set_active(level);
+        node.store.set_protocol_level(level);
         node.features.init_typed_counters_timestamp(&node.store);
         node.features.changed.notify_one();
         Ok(true)

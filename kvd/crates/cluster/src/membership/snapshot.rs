@@ -124,6 +124,6 @@ fn create_peer(node: &Node, member: Member, own_region: &RegionId, is_sparse: bo
 
 /// Returns the filter that keeps this node from storing keys of which it is not a holder.
 fn build_key_filter(me: Uid, history: &Arc<History>) -> Option<KeyFilter> {
-    let history = history.holders().limits_fallbacks().then(|| Arc::clone(history))?;
+    let history = history.holders().restricts_keys().then(|| Arc::clone(history))?;
     Some(Arc::new(move |key: &Key| history.holders().may_store(me, key.keyspace(), key.token())))
 }

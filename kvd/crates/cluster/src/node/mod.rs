@@ -270,7 +270,7 @@ impl Node {
             active_level: self.features.active_level().0,
             uptime_ms: self.process.uptime_ms(),
             recipient_uptime_ms: 0,
-            limits_fallbacks: cluster.history.holders().limits_fallbacks(),
+            limits_fallbacks: cluster.history.holders().restricts_keys(),
             is_ordered: cluster.history.is_ordered(),
             health: self.vitals.report(cluster.peers.get(&to).map(|peer| &peer.vitals)),
         }

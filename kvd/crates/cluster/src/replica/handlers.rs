@@ -6,7 +6,7 @@ use crate::node::lane::Lane;
 use crate::node::wire::{key_from_peer, parse_layout_id};
 use crate::node::{Cluster, KnownLayouts, Node};
 use crate::store_errors::store_error_to_failure;
-use kvd_core::id::Uid;
+use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::Key;
 use kvd_core::paxos::{Register, deadlines};
 use kvd_core::placement::history::ConfigCoverage;
@@ -90,8 +90,8 @@ pub fn read_fast_path(
     Some(Ok(answer::Body::Read(answer)))
 }
 
-/// Handles a read RPC that may have to wait. Fetches the caller's layout and repairs the local object,
-/// as needed, before reading.
+/// Handles a read RPC that may have to wait. Fetches the caller's layout and repairs the local
+/// object, as needed, before reading.
 pub async fn read_slow_path(
     node: &Arc<Node>,
     from: Uid,
@@ -141,9 +141,11 @@ pub async fn merge_all(
     let mut outlines = Vec::new();
     for (id, mut request) in requests {
         if request.epoch > 0
-            && node
-                .cluster()
-                .is_ok_and(|it| it.history.fencing().predates_dead_removal(request.epoch))
+            && node.cluster().is_ok_and(|it| {
+                it.history
+                    .fencing()
+                    .predates_dead_removal(KeyspaceId(request.keyspace), request.epoch)
+            })
         {
             answers.push((id, Err(errors::coordinator_layout_stale())));
             continue;
@@ -199,7 +201,7 @@ pub async fn merge_all(
     answers
 }
 
-/// Returns whether the fallback limit allows this node to store `key`, fetching the sender's layout
+/// Returns whether this node is a holder of `key`, fetching the sender's layout
 /// if that could change the answer.
 async fn may_store(node: &Arc<Node>, from: Uid, key: &Key, request: &MergeCall) -> bool {
     let is_allowed = || {

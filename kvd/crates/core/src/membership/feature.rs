@@ -121,6 +121,8 @@ pub enum Feature {
     SharedScripts,
     /// Sorted runs in separate files, which older releases would ignore.
     RunFiles,
+    /// The former replicas of linearizable keyspaces in the layout history.
+    FormerReplicas,
 }
 
 impl Feature {
@@ -136,7 +138,7 @@ impl Feature {
             Self::Sessions => Level(proto_base::session::PROTOCOL_LEVEL),
             Self::Collections => Level(proto_base::value_type::PROTOCOL_LEVEL),
             Self::ConcurrentKeys | Self::SharedScripts => Level(10),
-            Self::RunFiles => Level(11),
+            Self::RunFiles | Self::FormerReplicas => Level(11),
             Self::Truncation => Level(7),
             Self::RedisDatabases | Self::KeepTtl => Level(8),
             Self::LargeClusters => Level(9),
@@ -166,6 +168,7 @@ impl Feature {
             Self::ConcurrentKeys => "the --concurrent-keys option",
             Self::SharedScripts => "sharing scripts between nodes",
             Self::RunFiles => "storing sorted runs in files",
+            Self::FormerReplicas => "tracking former replicas",
             Self::Regions => "a named region",
             Self::Truncation => "truncating a keyspace",
             Self::RedisDatabases => "mapping a Redis database",

@@ -40,6 +40,7 @@ mod config;
 mod delta;
 mod fencing;
 mod former_holders;
+mod former_replicas;
 mod group;
 mod holders;
 mod index;
@@ -60,6 +61,7 @@ pub use config::{KeyspacePartition, ReplicaConfig};
 pub use delta::ProgressDelta;
 pub use fencing::ConfigCoverage;
 pub use fencing::Fencing;
+pub use former_replicas::FormerPartitions;
 pub use group::QuorumGroup;
 pub use holders::Holders;
 pub use marks::{PartitionSet, TransitionMark, TransitionMarks};
@@ -167,7 +169,10 @@ pub struct SettledLayout {
     pub past: Vec<PastLayout>,
     /// The members that have not reported a handoff, each with the partitions that it may still store
     /// although it is no longer one of their holders.
-    pub former_holders: BTreeMap<Uid, PartitionSet>,
+    pub former_holders: FormerPartitions,
+    /// The members that may still store linearizable keys of partitions that they have lost, or
+    /// `None` if any member may. See [`History::with_former_replicas_tracked`].
+    pub former_replicas: Option<FormerPartitions>,
 }
 
 /// The rebalancing settings that an operator can change.
@@ -623,11 +628,16 @@ impl SettledLayout {
         };
         self.past.extend(other.past.iter().cloned());
         // Each side's record is an upper bound on what a member stores, so their intersection is too.
-        self.former_holders.retain(|uid, ours| {
-            *ours =
-                other.former_holders.get(uid).map(|it| ours.intersection(it)).unwrap_or_default();
-            !ours.is_empty()
-        });
+        let intersect = |ours: &mut FormerPartitions, theirs: &FormerPartitions| {
+            ours.retain(|uid, ours| {
+                *ours = theirs.get(uid).map(|it| ours.intersection(it)).unwrap_or_default();
+                !ours.is_empty()
+            });
+        };
+        intersect(&mut self.former_holders, &other.former_holders);
+        if let Some(theirs) = &other.former_replicas {
+            intersect(self.former_replicas.get_or_insert_with(|| theirs.clone()), theirs);
+        }
         self.compact();
     }
 

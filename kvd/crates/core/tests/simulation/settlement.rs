@@ -9,7 +9,8 @@ use kvd_core::placement::history::{
 use kvd_core::placement::holders::find_holders;
 use kvd_core::placement::layout::samples::{sample_keyspace, sample_layout};
 use kvd_core::placement::layout::{
-    Change, KEYSPACES_MERGED_MAX, Keyspace, Layout, Member, OutageChange, ProvisionalChange,
+    Change, ConflictPolicy, KEYSPACES_MERGED_MAX, Keyspace, Layout, Member, Mode, OutageChange,
+    ProvisionalChange,
 };
 use proto_base::token::Token;
 use std::collections::BTreeSet;
@@ -151,8 +152,8 @@ fn new_fallback_stores_nothing_until_a_previous_holder_knows_it() {
 fn copy_from_before_a_dead_removal_is_rejected_before_the_removal_settles() {
     let (first, uids) = start(5);
     let next = change(&first, &[Change::Remove { uid: uids[0], lost: true }]);
-    assert!(next.fencing().predates_dead_removal(first.head().depth()));
-    assert!(!change(&next, &[]).fencing().predates_dead_removal(next.head().depth()));
+    assert!(next.fencing().predates_dead_removal(keyspace(), first.head().depth()));
+    assert!(!change(&next, &[]).fencing().predates_dead_removal(keyspace(), next.head().depth()));
 }
 
 #[test]
@@ -272,4 +273,61 @@ fn provisional_change_that_outlives_the_resolution_records_keeps_its_keyspace() 
     assert_eq!(pending.keyspaces_for(applied.head()), []);
     let dropped = change(&applied, &[Change::DropKeyspace(created.id())]);
     assert_eq!(pending.keyspaces_for(dropped.head()), []);
+}
+
+fn create_locks() -> (Change, KeyspaceId) {
+    let conflicts = ConflictPolicy::Linearizable;
+    let locks = Keyspace { conflicts, mode: Mode::Strict, ..sample_keyspace("locks", 3) };
+    let id = locks.id();
+    (Change::CreateKeyspace(locks), id)
+}
+
+/// Returns the tokens whose tombstones cannot be collected without `uid`.
+fn awaiting(history: &History, keyspace: KeyspaceId, uid: Uid) -> BTreeSet<Token> {
+    let holders = |token| history.holders().find_tombstone_holders(keyspace, token);
+    tokens().filter(|token| holders(*token).is_none_or(|it| it.contains(&uid))).collect()
+}
+
+fn owned_by(history: &History, keyspace: KeyspaceId, uid: Uid) -> BTreeSet<Token> {
+    tokens().filter(|token| history.holders().may_store(uid, keyspace, *token)).collect()
+}
+
+#[test]
+fn linearizable_tombstones_wait_only_for_replicas_and_former_replicas() {
+    for limit in [None, Some(1)] {
+        let ((first, uids), (create, locks)) = (start(6), create_locks());
+        let created = change(&first, &[create, Change::FallbacksMax(limit)]);
+        let created = advance(created.with_former_replicas_tracked().unwrap(), &[]);
+        let (absent, owned) = (uids[0], owned_by(&created, locks, uids[0]));
+        assert_eq!((owned.len(), &awaiting(&created, locks, absent)), (256, &owned));
+
+        // Later layouts inherit the record.
+        let out = advance(change(&created, &[mark_out(absent)]), &[absent]);
+        let later = advance(change(&out, &[reweight(&out, uids[1], 2)]), &[absent]);
+        assert!(later.is_settled() && owned_by(&later, locks, absent).is_empty());
+        assert_eq!(awaiting(&later, locks, absent), owned);
+        assert!(later.holders().needs_handoff_report(absent));
+        let reported = later.merge(&later.clone().with_handoff_report(absent)).unwrap();
+        assert!(awaiting(&reported, locks, absent).is_empty());
+
+        let recovery = later.head().with_changes(&[], Vec::new(), None).unwrap();
+        let recovered = later.with_child(recovery.into_recovery().unwrap()).unwrap();
+        assert!(awaiting(&recovered, locks, absent).len() > owned.len());
+    }
+}
+
+#[test]
+fn member_of_an_upgraded_cluster_may_store_any_linearizable_key_until_it_reports() {
+    let ((first, uids), (create, locks)) = (start(6), create_locks());
+    let untracked = advance(change(&first, &[create, Change::FallbacksMax(None)]), &[]);
+    let tracked = untracked.with_former_replicas_tracked().unwrap();
+    let reported = tracked.clone().with_handoff_report(uids[0]);
+    assert_eq!(reported.with_former_replicas_tracked(), None);
+    for other in [untracked, tracked] {
+        assert_eq!(awaiting(&other, locks, uids[0]).len(), tokens().count());
+        for merged in [other.merge(&reported), reported.merge(&other)].map(Result::unwrap) {
+            assert_eq!(awaiting(&merged, locks, uids[0]), owned_by(&merged, locks, uids[0]));
+            assert_eq!(awaiting(&merged, locks, uids[1]).len(), tokens().count());
+        }
+    }
 }

@@ -209,11 +209,14 @@ impl TombstoneCollector {
         // During a layout transition, additional nodes may still hold the deleted values.
         let is_stable =
             |it: &Tombstone| cluster.history.stable_origin(KeyspaceId(it.keyspace)).is_some();
+        let is_bounded = |it: &Tombstone| {
+            cluster.history.holders().has_bounded_holders_for(KeyspaceId(it.keyspace))
+        };
         let is_settled = cluster.history.is_settled()
             || match params.horizons {
                 true => params.tombstones.iter().all(is_stable),
                 // The collector has the same layout, and skips the partitions in transition.
-                false => cluster.history.holders().has_bounded_holders(),
+                false => params.tombstones.iter().all(is_bounded),
             };
         if params.layout_id[..] != cluster.layout.id().to_bytes() || !is_settled {
             return Err(errors::layout_stale());
@@ -284,8 +287,8 @@ struct CollectionPass<'a> {
     gc: &'a TombstoneCollector,
     node: &'a Arc<Node>,
     cluster: &'a Arc<Cluster>,
-    /// The holders of each partition visited so far. Without a fallback limit, all partitions share
-    /// the entry for `None`.
+    /// The holders of each partition visited so far. The partitions that any member may hold
+    /// share the entry for `None`.
     holders: BTreeMap<Option<KeyspacePartition>, Option<Holders>>,
     /// The number of tombstones that were skipped because their partitions are being rebalanced.
     in_transition: u64,
@@ -397,13 +400,14 @@ impl CollectionPass<'_> {
         Ok(())
     }
 
-    /// Checks that no layout transition is in progress and that all members are reachable.
-    /// With a fallback limit, these conditions are checked for each partition instead.
+    /// Checks that no layout transition is in progress and that all members are reachable. If any
+    /// keyspace has a bounded set of holders, these conditions are checked for each partition
+    /// instead.
     fn check_all_members_available(&self) -> Result<(), String> {
         if self.node.admission.is_stopping() {
             return Err("this node is stopping".into());
         }
-        if self.cluster.history.holders().has_bounded_holders() {
+        if self.checks_each_partition() {
             return Ok(());
         }
         if !self.cluster.history.is_settled() {
@@ -416,6 +420,11 @@ impl CollectionPass<'_> {
                 Err(format!("waiting for {name}: {}", absent.unavailable_reason()))
             }
         }
+    }
+
+    fn checks_each_partition(&self) -> bool {
+        let holders = self.cluster.history.holders();
+        self.cluster.layout.keyspaces().keys().any(|id| holders.has_bounded_holders_for(*id))
     }
 
     /// Returns the primary replicas of a key, or `None` if another node coordinates the key's
@@ -436,8 +445,8 @@ impl CollectionPass<'_> {
     fn find_available_holders(&mut self, key: &Key) -> Option<Holders> {
         let (history, keyspace, token) = (&self.cluster.history, key.keyspace(), key.token());
         let partition = (keyspace, token.partition(history.partition_bits()));
-        let entry =
-            self.holders.entry(history.holders().has_bounded_holders().then_some(partition));
+        let is_bounded = history.holders().has_bounded_holders_for(keyspace);
+        let entry = self.holders.entry(is_bounded.then_some(partition));
         let find = || history.holders().find_tombstone_holders(keyspace, token).map(Arc::new);
         let Some(holders) = entry.or_insert_with(find) else {
             self.in_transition += 1;
@@ -593,12 +602,13 @@ impl CollectionPass<'_> {
         (statuses.len() == count).then_some(statuses)
     }
 
-    /// Reports the records that are waiting for collection, and the unreachable nodes that they wait for.
+    /// Reports the records that are waiting for collection, and the unreachable nodes that they
+    /// wait for.
     async fn publish_backlog(&self) {
         let now_ms = clock::now_ms();
         let count = self.gc.tree.run_blocking_read(move |store| store.count_collectable(now_ms));
         let Ok(records) = count.await else { return }; // a storage failure stops the node
-        let needs_all = !self.cluster.history.holders().has_bounded_holders();
+        let needs_all = !self.checks_each_partition();
         let is_awaited = |uid: &&Uid| {
             !self.cluster.is_usable(**uid)
                 && (needs_all || self.blocked.contains_key(&(**uid, UNREACHABLE)))

@@ -12,7 +12,6 @@ use kvd_cluster::proposer;
 use kvd_core::membership::round_trip::pipeline_depth;
 use kvd_core::paxos::Register;
 use kvd_core::paxos::change::encode_ttl;
-use kvd_core::placement::layout::{Keyspace, Layout};
 use kvd_core::placement::preference;
 use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
@@ -62,8 +61,8 @@ pub async fn run_lease_expiry(node: Arc<Node>, tree: Arc<MerkleTree>) {
 /// in clusters that have no such keyspace.
 async fn wait_for_linearizable_keyspace(node: &Node) {
     let mut changes = node.layouts.subscribe();
-    let has_one = |layout: &Arc<Layout>| layout.keyspaces().values().any(Keyspace::is_linearizable);
-    while !node.cluster().is_ok_and(|cluster| cluster.history.layouts().iter().any(has_one)) {
+    while !node.cluster().is_ok_and(|cluster| cluster.history.holders().has_linearizable_keyspace())
+    {
         let _ = changes.changed().await; // the sender lives as long as `node`
     }
 }

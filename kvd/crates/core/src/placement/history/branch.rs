@@ -65,6 +65,7 @@ impl History {
             let Some(at) = theirs.position(ancestor) else { return Ok((theirs.clone(), epoch)) };
             let mut record = settled.remove(&self.layouts[0].id()).unwrap_or_default();
             record.past.retain(|layout| layout.depth < epoch);
+            record.former_replicas = None; // recorded for an abandoned layout
             shared.push(theirs.layouts[at].clone());
             settled = BTreeMap::from([(ancestor, record)]);
         }

@@ -116,13 +116,14 @@ impl Fencing<'_> {
         }
     }
 
-    /// Returns whether a copy that was read at `epoch` may come from a node that has since been removed
-    /// as dead. Such a node is not asked about tombstones, so its values may have been deleted. Without
-    /// a fallback limit, collection waits until the sender has learned of the removal.
-    pub fn predates_dead_removal(self, epoch: u64) -> bool {
+    /// Returns whether a copy that was read at `epoch` may come from a node that has since been
+    /// removed as dead. Such a node is not asked about tombstones, so its values may have been
+    /// deleted. If all members are queried, collection waits until the sender has learned of the
+    /// removal.
+    pub fn predates_dead_removal(self, keyspace: KeyspaceId, epoch: u64) -> bool {
         let head = self.history.head();
         epoch < head.depth()
-            && self.history.holders().limits_fallbacks()
+            && (keyspace.is_linearizable() || self.history.holders().limits_fallbacks())
             && head.removed().values().any(|it| it.lost && it.stamp > epoch)
     }
 }

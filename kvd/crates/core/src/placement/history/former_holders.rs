@@ -2,8 +2,7 @@
 //! report. Tombstone collection keeps querying the member about them, and removing the member as
 //! dead can lose writes to them.
 
-use super::Holders;
-use super::PartitionSet;
+use super::{FormerPartitions, Holders, PartitionSet};
 use crate::id::Uid;
 use crate::placement::holders::{find_holder_slots, slots_to_uids};
 use crate::placement::layout::{Keyspace, Layout, TableKey};
@@ -15,17 +14,19 @@ impl<'a> Holders<'a> {
         self.history.settled.values().flat_map(|settled| &settled.former_holders)
     }
 
-    /// Returns whether `uid` has yet to report a handoff. Without a fallback limit, only a former holder
-    /// reports, and settlement does not wait for it.
+    /// Returns whether `uid` has yet to report a handoff. Without a fallback limit, only former
+    /// holders and former replicas report, and settlement does not wait for them.
     pub fn needs_handoff_report(self, uid: Uid) -> bool {
-        match self.history.head().fallbacks_max() {
-            Some(_) => !self.has_handed_off(uid),
-            None => self.former_holders().any(|(former, _)| *former == uid),
-        }
+        let is_former_replica = self.former_replicas().is_some_and(|it| it.contains_key(&uid));
+        (is_former_replica && self.history.is_settled())
+            || match self.history.head().fallbacks_max() {
+                Some(_) => !self.has_handed_off(uid),
+                None => self.former_holders().any(|(former, _)| *former == uid),
+            }
     }
 
     /// Returns the former holders that remain if the newest layout settles now.
-    pub(super) fn collect_former_holders(self) -> BTreeMap<Uid, PartitionSet> {
+    pub(super) fn collect_former_holders(self) -> FormerPartitions {
         let is_limited = self.history.head().fallbacks_max().is_some();
         let pending = self.history.head().members().iter().filter(|it| {
             self.needs_handoff_report(it.uid)
@@ -35,22 +36,29 @@ impl<'a> Holders<'a> {
             return pending.map(|it| (it.uid, PartitionSet::full())).collect();
         }
         let mut found = BTreeMap::from_iter(pending.map(|it| (it.uid, PartitionSet::default())));
-        if found.is_empty() {
-            return found;
-        }
         for (uid, inherited) in self.former_holders() {
             found.entry(*uid).and_modify(|partitions| partitions.merge(inherited));
         }
+        let fallbacks =
+            |layout: &Layout| layout.fallbacks_max().filter(|_| is_limited).unwrap_or(0);
+        self.add_lost_partitions(found, |_| true, fallbacks)
+    }
+
+    /// Adds the partitions of the selected keyspaces that each member of `found` holds in an active
+    /// layout but not in the newest one. Omits the members that end up without any partition.
+    pub(super) fn add_lost_partitions(
+        self,
+        mut found: FormerPartitions,
+        is_selected: fn(&Keyspace) -> bool,
+        fallbacks: impl Fn(&Layout) -> u8,
+    ) -> FormerPartitions {
+        if found.is_empty() {
+            return found;
+        }
         let (head, bits) = (self.history.head(), self.history.partition_bits());
         let holders = |layout: &Layout, table: &TableKey, partition: u32| {
-            let (partition, limit) = (
-                partition >> (bits - layout.partition_bits()),
-                layout.fallbacks_max().filter(|_| is_limited),
-            );
-            slots_to_uids(
-                layout,
-                &find_holder_slots(layout, table, partition, limit.unwrap_or_default()),
-            )
+            let partition = partition >> (bits - layout.partition_bits());
+            slots_to_uids(layout, &find_holder_slots(layout, table, partition, fallbacks(layout)))
         };
         let changes = self
             .history
@@ -60,7 +68,8 @@ impl<'a> Holders<'a> {
         for layout in changes.map(|pair| &pair[0]) {
             let tables =
                 |old: &Keyspace| Some((old.table(), head.keyspace_by_id(old.id())?.table()));
-            for (old, new) in BTreeSet::from_iter(layout.keyspaces().values().filter_map(tables)) {
+            let keyspaces = layout.keyspaces().values().filter(|keyspace| is_selected(keyspace));
+            for (old, new) in BTreeSet::from_iter(keyspaces.filter_map(tables)) {
                 for partition in 0..1 << bits {
                     for uid in holders(layout, &old, partition) {
                         if let Some(partitions) = found.get_mut(&uid)

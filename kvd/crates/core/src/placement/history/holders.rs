@@ -1,10 +1,11 @@
-//! Determines which nodes may store a key if the cluster limits the number of fallbacks.
+//! Determines which nodes may store a key, if it is linearizable or the cluster limits the number
+//! of fallbacks.
 //!
 //! A tombstone can be collected only if no node still stores the deleted value. With a fallback
 //! limit, it is enough to query the partition's *holders*: its replicas and fallbacks in the active
 //! layouts. `docs/internals/repair.md` gives the rules and the safety argument.
 
-use super::History;
+use super::{History, PartitionSet};
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::holders::find_holders;
 use proto_base::token::Token;
@@ -28,11 +29,25 @@ impl Holders<'_> {
         self.history.layouts.iter().all(|layout| layout.fallbacks_max().is_some())
     }
 
+    /// Returns whether any keys are restricted to their holders. See [`Self::may_store`].
+    pub fn restricts_keys(self) -> bool {
+        self.limits_fallbacks() || self.has_linearizable_keyspace()
+    }
+
+    /// Returns whether a tombstone of `keyspace` can be collected without querying every member.
+    pub fn has_bounded_holders_for(self, keyspace: KeyspaceId) -> bool {
+        self.has_bounded_holders()
+            || (keyspace.is_linearizable() && self.former_replicas().is_some())
+    }
+
     /// Returns whether node `uid` may store a new copy of a key, or a hint for it.
     ///
     /// A fallback must be a holder in every active layout. A tombstone collector that does not know
     /// the newest layout yet would not query a node that only the newest layout names.
     pub fn may_store(self, uid: Uid, keyspace: KeyspaceId, token: Token) -> bool {
+        if keyspace.is_linearizable() && self.history.is_foreign_key(uid, keyspace, token) {
+            return false;
+        }
         if !self.limits_fallbacks() {
             return true;
         }
@@ -56,16 +71,25 @@ impl Holders<'_> {
         keyspace: KeyspaceId,
         token: Token,
     ) -> Option<BTreeSet<Uid>> {
-        if !self.has_bounded_holders() {
+        if !self.has_bounded_holders_for(keyspace) {
             let members = self.history.head().members().iter().map(|member| member.uid);
             return self.history.is_settled().then(|| members.collect());
         }
-        let holders =
-            self.history.layouts.iter().filter_map(|it| find_holders(it, keyspace, token));
-        let bits = self.history.partition_bits();
-        let former =
-            self.former_holders().filter(|(_, it)| it.contains(bits, token.partition(bits)));
-        let holders: BTreeSet<Uid> = holders.flatten().chain(former.map(|(uid, _)| *uid)).collect();
+        let (layouts, bits) = (self.history.layouts.iter(), self.history.partition_bits());
+        let holds = |(uid, partitions): (&Uid, &PartitionSet)| {
+            partitions.contains(bits, token.partition(bits)).then_some(*uid)
+        };
+        let holders: BTreeSet<Uid> = match self.former_replicas() {
+            Some(former) if keyspace.is_linearizable() => {
+                let configs = self.history.configs(keyspace, token);
+                let replicas = configs.iter().flat_map(|config| config.members.iter().copied());
+                replicas.chain(former.iter().filter_map(holds)).collect()
+            }
+            _ => {
+                let holders = layouts.filter_map(|it| find_holders(it, keyspace, token)).flatten();
+                holders.chain(self.former_holders().filter_map(holds)).collect()
+            }
+        };
         // A holder that was removed as dead may be alive behind a network partition, and may have
         // passed its hints to the replicas of a layout that this node does not know.
         let is_complete = !holders.iter().any(|uid| self.history.is_lost(*uid));

@@ -16,6 +16,7 @@ pub(super) struct LayoutIndex {
     pub(super) in_transition_by_node: OnceLock<BTreeMap<Uid, OnceLock<Vec<KeyspacePartition>>>>,
     /// Whether every partition has the same holders in all layouts.
     pub(super) keeps_holders: OnceLock<bool>,
+    pub(super) has_linearizable_keyspace: OnceLock<bool>,
     /// The delta encoding of each layout.
     pub(super) deltas: OnceLock<Vec<OnceLock<Vec<u8>>>>,
     keyspaces: OnceLock<BTreeMap<KeyspaceId, KeyspaceIndex>>,

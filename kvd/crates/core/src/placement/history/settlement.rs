@@ -98,8 +98,12 @@ impl History {
     }
 
     fn settle_now(&mut self, now_ms: u64) -> bool {
-        let former_holders = self.holders().collect_former_holders();
-        let settled = SettledLayout { at_ms: now_ms, past: Vec::new(), former_holders };
+        let settled = SettledLayout {
+            at_ms: now_ms,
+            past: Vec::new(),
+            former_holders: self.holders().collect_former_holders(),
+            former_replicas: self.holders().collect_former_replicas(),
+        };
         self.settled.insert(self.head().id(), settled);
         // The settings applied to the transition that just ended. Reset them so that the next
         // change does not start paused.

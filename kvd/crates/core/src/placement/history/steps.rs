@@ -180,7 +180,10 @@ impl History {
 
     /// Records that `me` stores nothing that the newest layout forbids.
     pub fn with_handoff_report(mut self, me: Uid) -> Self {
-        self.settled.values_mut().for_each(|settled| _ = settled.former_holders.remove(&me));
+        for settled in self.settled.values_mut() {
+            settled.former_holders.remove(&me);
+            settled.former_replicas.iter_mut().for_each(|former| _ = former.remove(&me));
+        }
         let report = BTreeMap::from([(me, self.head().id())]);
         self.with_handed_off(&report)
     }
