@@ -8,18 +8,12 @@
 
 use crate::chart::{self, Bar};
 use crate::load::{Protocol, RowStats, Store, connect_etcd, connect_kvd, connect_redis};
-use crate::measure::{CONCURRENCY, Op, print_header, quantile_ms, round_count, settle};
+use crate::measure::{
+    Build, CONCURRENCY, KEYSPACE_KINDS, Op, print_header, quantile_ms, round_count, settle,
+};
 use crate::servers::{start_etcd, start_redis};
-use std::path::{Path, PathBuf};
-use tests::process::{Cluster, assign_own_address, binary_path, run_ok};
-
-/// The name of each keyspace kind, and the flags that create it.
-const KEYSPACE_KINDS: [(&str, [&str; 2]); 4] = [
-    ("sloppy", ["--mode", "sloppy"]),
-    ("strict", ["--mode", "strict"]),
-    ("last-write-wins", ["--conflicts", "newest"]),
-    ("linearizable", ["--mode", "linearizable"]),
-];
+use std::path::Path;
+use tests::process::run_ok;
 
 pub(crate) fn compare_stores() {
     let builds = Build::list();
@@ -73,31 +67,6 @@ pub(crate) fn compare_keyspace_kinds() {
         warm_up(&mut stores).await;
         measure_table(&mut stores, CONCURRENCY).await;
     });
-}
-
-/// A kvd binary to measure.
-struct Build {
-    name: String,
-    program: PathBuf,
-}
-
-impl Build {
-    /// Returns the current build, followed by those in `KVD_BENCH_BESIDE`.
-    fn list() -> Vec<Self> {
-        let mut builds = vec![Self { name: "kvd".into(), program: binary_path("kvd") }];
-        for program in std::env::var_os("KVD_BENCH_BESIDE").iter().flat_map(std::env::split_paths) {
-            builds.push(Self { name: program.display().to_string(), program });
-        }
-        builds
-    }
-
-    /// Starts nodes whose IP addresses differ from the clients', as on separate machines.
-    fn start_cluster(&self) -> Cluster {
-        Cluster::start_with(3, |node| {
-            assign_own_address(node);
-            node.program = Some(self.program.clone());
-        })
-    }
 }
 
 async fn warm_up(stores: &mut [Store]) {

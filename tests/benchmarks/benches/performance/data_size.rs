@@ -2,16 +2,14 @@
 //! between two clusters, one of which has ten times as many keys as the other.
 
 use crate::measure::{
-    CONCURRENCY, LONG_TIMEOUT_MS, ResourceUsage, VALUE_BYTES, key, print_header, quantile_ms,
-    settle,
+    CONCURRENCY, LONG_TIMEOUT_MS, ResourceUsage, VALUE_BYTES, disk_bytes, key, open_store_files,
+    print_header, quantile_ms, settle,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
 use proto::client::Client;
 use proto::v1::{GetRequest, PutRequest};
-use std::fs::File;
 use std::io::Read;
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -107,16 +105,15 @@ impl Bench {
     }
 
     /// Returns the ratio of disk usage to the logical size of the stored values. Only files whose
-    /// names start with `file_prefix` are counted.
-    fn space_amplification(&self, file_prefix: &str) -> f64 {
-        let files = open_store_files(&self.cluster, file_prefix);
-        let bytes: u64 = files.filter_map(|file| Some(file.metadata().ok()?.blocks() * 512)).sum();
+    /// names start with one of `prefixes` are counted.
+    fn space_amplification(&self, prefixes: &[&str]) -> f64 {
+        let bytes = disk_bytes(&self.cluster.nodes, prefixes);
         bytes as f64 / (self.keys.count.load(Ordering::Relaxed) * 3 * VALUE_BYTES as u64) as f64
     }
 
     fn format_space_amplification(&self) -> String {
-        let [log, spare, database] =
-            ["log", "spare", "shard"].map(|file_prefix| self.space_amplification(file_prefix));
+        let [log, spare, database] = [&["log"][..], &["spare"], &["shard", "run"]]
+            .map(|prefixes| self.space_amplification(prefixes));
         format!("{log:.2} | {spare:.2} | {database:.2} | {:.2}", log + spare + database)
     }
 }
@@ -128,7 +125,8 @@ fn compare_sizes(label: &str, op: Op, both: [(&Bench, u64); 2]) {
         for ((bench, count), line) in both.into_iter().zip(&mut lines) {
             // Warm the page cache for every round, because some systems evict pages continuously. A
             // put reads no values.
-            warm(&bench.cluster, if let Op::Get = op { "" } else { "shard" });
+            let prefixes = if let Op::Get = op { &[""][..] } else { &["shard", "run"] };
+            prefixes.iter().for_each(|prefix| warm(&bench.cluster, prefix));
             bench.run_round(line, op, count / ROUNDS);
         }
     }
@@ -249,18 +247,10 @@ impl<'a> Measurement<'a> {
 /// disk speed.
 fn warm(cluster: &Cluster, prefix: &str) {
     let mut piece = vec![0; 2 << 20];
-    for mut file in open_store_files(cluster, prefix) {
+    for mut file in open_store_files(&cluster.nodes, prefix) {
         // Use the same advice as the nodes, or later writes to these pages cost more.
         #[cfg(target_os = "linux")]
         rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random).expect("fadvise failed");
         while file.read(&mut piece).expect("failed to read a store file") > 0 {}
     }
-}
-
-fn open_store_files(cluster: &Cluster, prefix: &str) -> impl Iterator<Item = File> {
-    let stores = cluster.nodes.iter().map(|node| std::fs::read_dir(node.data_dir.join("store")));
-    let files =
-        stores.flat_map(|store| store.expect("failed to list the store directory").flatten());
-    let files = files.filter(move |file| file.file_name().to_string_lossy().starts_with(prefix));
-    files.filter_map(|file| File::open(file.path()).ok())
 }

@@ -13,10 +13,12 @@
 //! | Variable | Meaning | Default |
 //! |---|---|---|
 //! | `KVD_BENCH_SECONDS` | Number of one-second rounds per row in the first four sections | 5 |
-//! | `KVD_BENCH_BESIDE` | Other kvd binaries for `comparison` and `keyspaces`, separated by colons | None |
+//! | `KVD_BENCH_BESIDE` | Other kvd binaries for `comparison`, `keyspaces` and `density`, separated by colons | None |
 //! | `KVD_BENCH_FAULT` | Limits `sick-node` to the faults whose name contains this text | All |
 //! | `KVD_BENCH_ROWS` | Number of rows in `bulk` | 50000 |
-//! | `KVD_BENCH_KEYS` | Approximate number of keys in `data-size` | 250000 |
+//! | `KVD_BENCH_KEYS` | Approximate number of keys in `data-size` and `density` | 250000 |
+//! | `KVD_BENCH_SCENARIO` | Limits `density` to the scenarios whose name contains this text | All |
+//! | `KVD_BENCH_MINUTES` | Duration of `churn` | 3 |
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 mod bulk;
@@ -24,6 +26,7 @@ mod chart;
 mod comparison;
 mod connection;
 mod data_size;
+mod density;
 mod hot_key;
 mod load;
 mod many_clients;
@@ -36,8 +39,9 @@ mod sick_node;
 use std::process::ExitCode;
 use std::time::Instant;
 use tests::host::describe_machine;
+use tests::requirements::{NETWORK, PRELOAD, declare_requirements};
 
-const SECTIONS: [(&str, fn()); 8] = [
+const SECTIONS: [(&str, fn()); 10] = [
     ("comparison", comparison::compare_stores),
     ("keyspaces", comparison::compare_keyspace_kinds),
     ("redis", redis::run),
@@ -46,6 +50,8 @@ const SECTIONS: [(&str, fn()); 8] = [
     ("sick-node", sick_node::run),
     ("many-clients", many_clients::run),
     ("data-size", data_size::run),
+    ("density", density::run),
+    ("churn", density::churn::run),
 ];
 
 fn main() -> ExitCode {
@@ -56,6 +62,7 @@ fn main() -> ExitCode {
         eprintln!("unknown section {unknown:?}: expected one of {}", names.join(", "));
         return ExitCode::from(2);
     }
+    declare_requirements(&[NETWORK, PRELOAD]);
     println!("{}", describe_machine());
     for (name, run) in SECTIONS {
         if requested.is_empty() || requested.iter().any(|arg| arg == name) {

@@ -1,9 +1,12 @@
 //! Measurement and reporting code that the sections share.
 
 use bytes::Bytes;
+use std::fs::File;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::time::Duration;
 use tests::host::{cpu_us, number_from_env};
-use tests::process::{Cluster, run_ok};
+use tests::process::{Cluster, Node, assign_own_address, binary_path, run_ok};
 
 pub(crate) const CONCURRENCY: usize = 64;
 pub(crate) const VALUE_BYTES: usize = 1024;
@@ -16,6 +19,39 @@ pub(crate) const LONG_TIMEOUT_MS: u32 = 60_000;
 pub(crate) enum Op {
     Put,
     Get,
+}
+
+/// The name of each keyspace kind, and the flags that create it.
+pub(crate) const KEYSPACE_KINDS: [(&str, [&str; 2]); 4] = [
+    ("sloppy", ["--mode", "sloppy"]),
+    ("strict", ["--mode", "strict"]),
+    ("last-write-wins", ["--conflicts", "newest"]),
+    ("linearizable", ["--mode", "linearizable"]),
+];
+
+/// A kvd binary to measure.
+pub(crate) struct Build {
+    pub(crate) name: String,
+    pub(crate) program: PathBuf,
+}
+
+impl Build {
+    /// Returns the current build, followed by those in `KVD_BENCH_BESIDE`.
+    pub(crate) fn list() -> Vec<Self> {
+        let mut builds = vec![Self { name: "kvd".into(), program: binary_path("kvd") }];
+        for program in std::env::var_os("KVD_BENCH_BESIDE").iter().flat_map(std::env::split_paths) {
+            builds.push(Self { name: program.display().to_string(), program });
+        }
+        builds
+    }
+
+    /// Starts nodes whose IP addresses differ from the clients', as on separate machines.
+    pub(crate) fn start_cluster(&self) -> Cluster {
+        Cluster::start_with(3, |node| {
+            assign_own_address(node);
+            node.program = Some(self.program.clone());
+        })
+    }
 }
 
 /// Returns the number of rounds per table row.
@@ -40,6 +76,8 @@ pub(crate) struct ResourceUsage {
     pub(crate) cpu_us: u64,
     /// Bytes written to disk, including those still in the page cache.
     pub(crate) written_bytes: u64,
+    /// Bytes read from files, including those in the operating system's cache.
+    pub(crate) read_bytes: u64,
 }
 
 impl ResourceUsage {
@@ -49,22 +87,39 @@ impl ResourceUsage {
     /// If the statistics in `/proc` are unavailable.
     pub(crate) fn from_cluster(cluster: &Cluster) -> Self {
         let mut sum = Self::default();
-        for pid in cluster.nodes.iter().map(tests::process::Node::pid) {
+        for pid in cluster.nodes.iter().map(Node::pid) {
             let io = std::fs::read_to_string(format!("/proc/{pid}/io"))
                 .expect("failed to read the process I/O statistics from /proc");
-            let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-            sum.written_bytes += written.unwrap().parse::<u64>().unwrap();
+            let field =
+                |name| io.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok());
+            sum.written_bytes += field("write_bytes: ").unwrap();
+            sum.read_bytes += field("rchar: ").unwrap();
             sum.cpu_us += cpu_us(pid);
         }
         sum
     }
 }
 
-/// Triggers a checkpoint and compaction on the nodes, and then waits until the nodes are nearly
+/// Opens the store files of `nodes` whose names start with `prefix`.
+pub(crate) fn open_store_files(nodes: &[Node], prefix: &str) -> impl Iterator<Item = File> {
+    let stores = nodes.iter().map(|node| std::fs::read_dir(node.data_dir.join("store")));
+    let files =
+        stores.flat_map(|store| store.expect("failed to list the store directory").flatten());
+    let files = files.filter(move |file| file.file_name().to_string_lossy().starts_with(prefix));
+    files.filter_map(|file| File::open(file.path()).ok())
+}
+
+/// Returns the disk space of the store files of `nodes` whose names start with one of `prefixes`.
+pub(crate) fn disk_bytes(nodes: &[Node], prefixes: &[&str]) -> u64 {
+    let files = prefixes.iter().flat_map(|prefix| open_store_files(nodes, prefix));
+    files.filter_map(|file| Some(file.metadata().ok()?.blocks() * 512)).sum()
+}
+
+/// Triggers a checkpoint on the nodes, and then waits until the nodes are nearly
 /// idle for one second. Gives up after two minutes.
 pub(crate) fn settle(cluster: &Cluster) {
     const QUIET_US: u64 = 50_000;
-    run_ok(cluster.kvctl(&["gc", "run"])); // triggers a checkpoint and merges all sorted runs
+    run_ok(cluster.kvctl(&["gc", "run"])); // triggers a checkpoint
     for _ in 0..120 {
         let before = ResourceUsage::from_cluster(cluster).cpu_us;
         std::thread::sleep(Duration::from_secs(1));

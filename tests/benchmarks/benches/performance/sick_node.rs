@@ -13,7 +13,7 @@ use tests::faults::{Delays, Shim};
 use tests::net::{Net, with_private_network};
 use tests::process::{Cluster, run_ok, to_string_lossy};
 use tests::redis::{RedisClient, Reply, create_database, enable_redis};
-use tests::requirements::{NETWORK, PRELOAD, declare_requirements, python_interpreter};
+use tests::requirements::python_interpreter;
 use tests::sources::workspace_root;
 
 const SCHEDULE: Schedule =
@@ -55,7 +55,6 @@ const FAULTS: [(Fault, &str, &str); 10] = [
 ];
 
 pub(crate) fn run() {
-    declare_requirements(&[NETWORK, PRELOAD]);
     let filter = std::env::var("KVD_BENCH_FAULT").unwrap_or_default();
     print_header("Fault | Failures | Rust library | Python library | HTTP | Redis | Named after");
     for (fault, name, diagnosis) in FAULTS.into_iter().filter(|it| it.1.contains(&filter)) {
