@@ -74,7 +74,9 @@ fn expired_sessions_are_collected_unless_the_absent_node_held_them() {
     const KEYS: u32 = 100;
     const ABSENT: usize = 4;
     for out_after_ms in [0, 10_000] {
-        let mut simulation = Simulation::start(5, choose_test_seed(), &["--gc-after", "5s"]);
+        // A Paxos round may reach only a majority, and collection then waits for anti-entropy.
+        let flags = ["--gc-after", "5s", "--repair-every", "30s"];
+        let mut simulation = Simulation::start(5, choose_test_seed(), &flags);
         simulation.wait_until_level_is_active();
         simulation
             .configure(ClusterSettings { out_after_ms: Some(out_after_ms), ..Default::default() });
