@@ -33,7 +33,16 @@ impl Worker {
             drop(running);
         };
         match Process::current() {
-            None => drop(thread.spawn(|| block_on(work))?),
+            None => {
+                // Dropping the handle detaches the thread, which can crash the process if the thread
+                // is exiting (glibc bug 19951). The thread therefore waits until `detaching` drops.
+                let (detaching, detached) = std::sync::mpsc::channel::<()>();
+                drop(thread.spawn(move || {
+                    block_on(work);
+                    let _ = detached.recv();
+                })?);
+                drop(detaching);
+            }
             Some(process) => drop(process.spawn(Box::pin(work))),
         }
         Ok(Self(ended))

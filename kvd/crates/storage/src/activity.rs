@@ -100,12 +100,18 @@ impl DiskActivity {
         let needs_thread = |_: &usize| next.load(Ordering::Relaxed) + 1 < count;
         blocking::run_in_place(|| {
             thread::scope(|scope| {
-                for _ in (1..READ_THREADS_MAX.min(count)).take_while(needs_thread) {
-                    // If no thread can be created, this one does the work.
-                    let _ =
-                        thread::Builder::new().name("kvd-read".into()).spawn_scoped(scope, work);
-                }
+                // If no thread can be created, this one does the work.
+                let spawn = |_| {
+                    thread::Builder::new().name("kvd-read".into()).spawn_scoped(scope, work).ok()
+                };
+                let threads = (1..READ_THREADS_MAX.min(count)).take_while(needs_thread);
+                let threads = Vec::from_iter(threads.filter_map(spawn));
                 work();
+                // Dropping a handle would detach its thread, which can crash the process if that
+                // thread is exiting (glibc bug 19951).
+                for thread in threads {
+                    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+                }
             });
         });
     }
@@ -170,27 +176,43 @@ impl Drop for Unfinished<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::Barrier;
+    use std::cell::Cell;
+    use std::sync::{Arc, Barrier};
 
-    #[test]
-    fn reads_overlap_only_while_they_are_slow() {
-        let (activity, caller) = (DiskActivity::default(), thread::current().id());
-        assert_eq!(activity.read_all(2, |_| thread::current().id()), [caller; 2]);
+    fn with_slow_reads() -> DiskActivity {
+        let activity = DiskActivity::default();
         let mut read = activity.begin(Operation::Read, 0);
         read.began -= SLOW_READ;
         drop(read);
+        *activity.state.lock().last_slow_read.as_mut().unwrap() += Duration::from_secs(3600);
         activity
-            .state
-            .lock()
-            .last_slow_read
-            .iter_mut()
-            .for_each(|at| *at += Duration::from_secs(3600));
+    }
+
+    #[test]
+    fn reads_overlap_only_while_they_are_slow() {
+        let caller = thread::current().id();
+        assert_eq!(DiskActivity::default().read_all(2, |_| thread::current().id()), [caller; 2]);
         // Each read returns only once all of them have started.
         let all_started = Barrier::new(8);
         let read = |index| {
             all_started.wait();
             index
         };
-        assert_eq!(activity.read_all(8, read), Vec::from_iter(0..8));
+        assert_eq!(with_slow_reads().read_all(8, read), Vec::from_iter(0..8));
+    }
+
+    #[test]
+    fn read_threads_are_joined_instead_of_detached() {
+        // Only a join waits for a thread to drop its thread-local values.
+        thread_local!(static HELD: Cell<Option<Arc<()>>> = const { Cell::new(None) });
+        let (activity, all_started, shared) = (with_slow_reads(), Barrier::new(4), Arc::new(()));
+        for _ in 0..200 {
+            activity.prefetch(4, &|_| {
+                HELD.set(Some(Arc::clone(&shared)));
+                all_started.wait();
+            });
+            HELD.take();
+            assert_eq!(Arc::strong_count(&shared), 1);
+        }
     }
 }
