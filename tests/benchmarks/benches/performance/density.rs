@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tests::faults::{Delays, Shim};
 use tests::host::number_from_env;
-use tests::process::{self, Cluster, Node, read_memory_usage_kib, run_ok, spawn_kvctl};
+use tests::process::{Cluster, Node, read_memory_usage_kib, run_ok, spawn_kvctl};
 use workload::{DATA_FILES, DATABASE_FILES, DataSet, evict, measure_rate, restart, scale_down};
 
 const MIB: u64 = 1 << 20;
@@ -279,11 +279,8 @@ impl Bench {
         cluster.nodes[1].kill();
         std::fs::remove_dir_all(cluster.nodes[1].data_dir.join("store")).unwrap();
         cluster.nodes[1].start();
-        let (took, usage) = measure(&cluster, || {
-            while !process::run(cluster.kvctl_via(1, &["check", "healthy"])).status.success() {
-                std::thread::sleep(Duration::from_millis(500));
-            }
-        });
+        let wait = ["check", "--wait", "--timeout", "2h"];
+        let (took, usage) = measure(&cluster, || _ = run_ok(cluster.kvctl_via(1, &wait)));
         self.print_transfer("Refill of a wiped node", data.keys, took, usage);
         restart(&mut cluster, |node| {
             scale_down(node);
