@@ -3,7 +3,7 @@
 use super::admin::wrap;
 use super::{Simulation, make_keyspace, name_of};
 use proto::v1::change::Change as Kind;
-use proto::v1::{DeleteRequest, Mode, OpState, OpsAction, RepairRequest};
+use proto::v1::{DeleteRequest, Keyspace, Mode, OpState, OpsAction, RepairRequest};
 use std::time::Duration;
 use tests::rng::choose_test_seed;
 use tests::topology::{control_transfers, make_remove_change};
@@ -133,6 +133,26 @@ fn full_node_hands_off_its_partitions() {
     assert_eq!(count_values(&simulation, 3, "default", &old), old.len());
     assert_eq!(count_values(&simulation, 3, "default", &new), new.len());
     assert_eq!(count_values(&simulation, 3, "linearizable", &new), new.len());
+}
+
+#[test]
+fn full_node_that_lost_data_can_be_removed() {
+    let mut simulation = start(3);
+    // With R=3 and W=1, a new replica needs every old replica as a source.
+    simulation.create_keyspaces([Keyspace { r: 3, w: 1, ..make_keyspace("w1", Mode::Strict) }]);
+    let keys = simulation.fill("w1");
+    simulation.wait_for_copies("w1", &keys);
+    simulation.crash(FULL);
+    simulation.machines[FULL].storage.disk = Default::default();
+    simulation.restart(FULL);
+    fill_disk(&simulation);
+    time::sleep(REPAIR_TIME);
+    assert!(!simulation.node(FULL).read_eligibility.is_eligible());
+    let add = wrap(Kind::Add(simulation.start_blank_node()));
+    let changes = vec![add, make_remove_change(&name_of(FULL), false)];
+    let op = simulation.apply_via(1, changes, &[]).unwrap().id;
+    simulation.wait_for_op(1, &op, OpState::Done);
+    assert_eq!(count_values(&simulation, 3, "w1", &keys), keys.len());
 }
 
 #[test]

@@ -50,8 +50,10 @@ pub(super) fn add_removal_advice(
     }
     let Some(subject) = format_names(&names, "", "").filter(|_| is_blocked) else {
         let is_stalled = ops.iter().any(|op| op.stuck.is_some());
-        let mut recovering = states.full.iter().filter(|uid| states.recoveries.contains_key(uid));
-        let full = cluster.names_of(states.full.iter().take(NODES_LISTED_MAX));
+        // A node that is already leaving cannot be removed again.
+        let full = states.full.iter().filter(|uid| cluster.layout.member(**uid).is_some());
+        let mut recovering = full.clone().filter(|uid| states.recoveries.contains_key(uid));
+        let full = cluster.names_of(full.take(NODES_LISTED_MAX));
         if let Some(subject) = format_names(&full, "", "")
             && (is_stalled || verdict.level() == Level::Critical || recovering.next().is_some())
         {

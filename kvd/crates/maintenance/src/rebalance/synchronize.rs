@@ -215,6 +215,7 @@ pub(super) async fn run_sync_tasks(
         let first = requirements.len();
         requirements.push(build_sync_requirement(
             &rebalancer.node,
+            cluster,
             task,
             &task.source_layout,
             &task.candidates,
@@ -224,6 +225,7 @@ pub(super) async fn run_sync_tasks(
         requirements.extend(also.map(|it| {
             build_sync_requirement(
                 &rebalancer.node,
+                cluster,
                 task,
                 &it.source_layout,
                 &it.candidates,
@@ -249,12 +251,13 @@ pub(super) async fn run_sync_tasks(
 
 fn build_sync_requirement(
     node: &Node,
+    cluster: &Cluster,
     task: &SyncTask,
     under: &LayoutId,
     candidates: &[Uid],
     needed: usize,
 ) -> SyncRequirement {
-    let others = candidates.iter().copied().filter(|uid| *uid != node.uid);
+    let others = Vec::from_iter(candidates.iter().copied().filter(|uid| *uid != node.uid));
     // This node counts as one of the required replicas if it is a candidate and has not lost data.
     // In its own replica set, W other replicas are in sync, so it needs to query N-W of them.
     let (first, last) = Token::range(task.partition, task.bits);
@@ -265,9 +268,23 @@ fn build_sync_requirement(
         partition: task.partition,
         origin: Some(task.origin),
         under: *under,
-        candidates: others.collect(),
-        needed: needed.saturating_sub(counts.into()),
+        needed: needed
+            .saturating_sub(usize::from(counts) + count_unrecoverable(cluster, task, &others)),
+        candidates: others,
     }
+}
+
+/// Returns the number of `sources` that count although they have lost data, because they are leaving
+/// and have no disk space to recover it. Every source must then take part, so that the sync finds
+/// each surviving write. A replica of a linearizable keyspace must recover its promises first.
+fn count_unrecoverable(cluster: &Cluster, task: &SyncTask, sources: &[Uid]) -> usize {
+    let peers = sources.iter().filter_map(|uid| cluster.peers.get(uid));
+    let usable = peers.filter(|peer| peer.is_usable());
+    if task.keyspace.is_linearizable() || usable.clone().count() < sources.len() {
+        return 0;
+    }
+    let leaving = usable.filter(|peer| cluster.layout.member(peer.uid).is_none());
+    leaving.filter(|peer| peer.has_lost_data() && peer.is_disk_full()).count()
 }
 
 /// Checks that this node may act as the sync source for a peer that is joining a new replica set.
