@@ -77,8 +77,8 @@ fn evaluate(
 }
 
 /// Returns the condition of a node that is up. `polled` has the link faults of the peers that the
-/// result must account for. For other peers without statistics, its link-fault flag in the member
-/// directory is used.
+/// result must account for. For any other peer without statistics, the link-fault flag in the
+/// member directory is used.
 fn observe(node: &Node, cluster: &Cluster, polled: &mut PolledFaults, uid: Uid) -> Condition {
     let faults = match cluster.peers.get(&uid) {
         Some(peer) => polled.remove(&uid).unwrap_or_else(|| {

@@ -274,9 +274,11 @@ fn build_sync_requirement(
     }
 }
 
-/// Returns the number of `sources` that count although they have lost data, because they are leaving
-/// and have no disk space to recover it. Every source must then take part, so that the sync finds
-/// each surviving write. A replica of a linearizable keyspace must recover its promises first.
+/// Returns the number of `sources` that are leaving, have lost data, and have no disk space to
+/// recover it. They count toward the sync quorum, because waiting for them would never end.
+///
+/// Returns 0 unless every source is reachable, because the sync could otherwise miss a surviving
+/// write. Also returns 0 in a linearizable keyspace, whose replicas must recover their promises.
 fn count_unrecoverable(cluster: &Cluster, task: &SyncTask, sources: &[Uid]) -> usize {
     let peers = sources.iter().filter_map(|uid| cluster.peers.get(uid));
     let usable = peers.filter(|peer| peer.is_usable());

@@ -181,10 +181,10 @@ fn choose_task(
     if let Some(reason) = stopped {
         return CheckpointTask::Stop(reason);
     }
+    // A flush waits for merges that have fallen behind, except during shutdown.
     if let Some(segments) = checkpoint.segments.clone()
         && let Some(memtable) = store.memtables.read().frozen.clone()
         && (merges.debt() == 0 || is_closing)
-    // during shutdown, runs are left unmerged
     {
         return CheckpointTask::Flush(memtable, segments);
     }
