@@ -5,7 +5,7 @@ use super::storage::{FileReader, Storage, describe_damage, is_archived};
 use crate::error::Failure;
 use crate::exit::Exit;
 use proto::format::hex;
-use sha2::{Digest, Sha256};
+use ring::digest::{self, SHA256};
 use std::io::{self, ErrorKind, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -81,14 +81,15 @@ impl BackupFiles {
     /// the manifest.
     pub(super) fn open_data_file(&self, file: &DataFile) -> io::Result<FileReader> {
         let (source, expected) = (self.open(&file.name)?, file.clone());
-        Ok(Box::new(VerifyingReader { source, expected, hasher: Sha256::new(), bytes: 0 }))
+        let hasher = digest::Context::new(&SHA256);
+        Ok(Box::new(VerifyingReader { source, expected, hasher, bytes: 0 }))
     }
 }
 
 struct VerifyingReader {
     source: FileReader,
     expected: DataFile,
-    hasher: Sha256,
+    hasher: digest::Context,
     bytes: u64,
 }
 
@@ -104,7 +105,7 @@ impl Read for VerifyingReader {
         if bytes != expected {
             return Err(io::Error::other(format!("size is {bytes} bytes, expected {expected}")));
         }
-        match hex(&self.hasher.clone().finalize()) == self.expected.sha256 {
+        match hex(self.hasher.clone().finish().as_ref()) == self.expected.sha256 {
             true => Ok(0),
             false => Err(io::Error::other("checksum mismatch")),
         }

@@ -14,11 +14,15 @@ use bytes::Bytes;
 use proto::format::hex;
 use proto::v1::Sibling;
 use proto::value_type::ValueType;
-use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
+use ring::digest::{self, SHA256};
+use serde::Deserialize;
+use serde_json::json;
+use siphasher::sip128::{Hasher128, SipHasher13};
 use std::collections::HashSet;
+use std::fmt;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Write};
+use std::hash::Hash;
+use std::io::{self, BufRead, BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use zstd::stream::{read, write};
 
@@ -26,16 +30,12 @@ use zstd::stream::{read, write};
 /// smaller than the uncompressed base64 text.
 const LEVEL: i32 = 1;
 
-#[derive(Debug, Deserialize, Serialize)]
+#[derive(Debug, Deserialize)]
 struct DataFileLine<'a> {
     key_b64: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
     value_b64: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     context: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     value_type: Option<ValueType>,
 }
 
@@ -51,21 +51,14 @@ pub(super) fn compute_fingerprint(
 ) -> Fingerprint {
     let mut values: Vec<(u64, u32)> = values.into_iter().collect();
     values.sort_unstable();
-    let mut hasher = Sha256::new();
-    for (at_ms, checksum) in &values {
-        hasher.update(at_ms.to_be_bytes());
-        hasher.update(checksum.to_be_bytes());
-    }
-    hasher.update(context);
-    hasher.update((values.len() as u64).to_be_bytes());
-    let mut mark = Fingerprint::default();
-    mark.copy_from_slice(&hasher.finalize()[..16]);
-    mark
+    let mut hasher = SipHasher13::new();
+    (values, context).hash(&mut hasher);
+    hasher.finish128().as_bytes()
 }
 
 /// A writer for one backup data file.
 pub(super) struct DataFileWriter {
-    out: write::Encoder<'static, HashingFile>,
+    out: BufWriter<write::Encoder<'static, HashingFile>>,
     path: PathBuf,
     name: String,
     has_collections: bool,
@@ -75,7 +68,7 @@ pub(super) struct DataFileWriter {
 struct HashingFile {
     file: File,
     bytes: u64,
-    hasher: Sha256,
+    hasher: digest::Context,
 }
 
 impl Write for HashingFile {
@@ -95,8 +88,8 @@ impl DataFileWriter {
     /// Creates a data file, which must not exist yet.
     pub(super) fn new(draft: &dyn Draft, name: String) -> Result<Self, Failure> {
         let (file, path) = draft.create_file(&name)?;
-        let created =
-            write::Encoder::new(HashingFile { file, bytes: 0, hasher: Sha256::new() }, LEVEL);
+        let file = HashingFile { file, bytes: 0, hasher: digest::Context::new(&SHA256) };
+        let created = write::Encoder::new(file, LEVEL).map(BufWriter::new);
         let out = created.map_err(|error| Failure::file(&path, &error))?;
         Ok(Self { out, path, name, has_collections: false })
     }
@@ -109,40 +102,39 @@ impl DataFileWriter {
         context: &[u8],
     ) -> Result<(), Failure> {
         let (key, context) = (to_base64(key), context::to_text(context));
-        siblings.iter().try_for_each(|sibling| {
-            self.write_line(&DataFileLine {
-                key_b64: &key,
-                value_b64: Some(&to_base64(&sibling.value)),
-                context: Some(&context),
-                value_type: Some(sibling.stored_type()).filter(|it| it.is_collection()),
-                expires_at_ms: Some(sibling.expires_at_ms).filter(|at_ms| *at_ms > 0),
-            })
-        })
+        for sibling in siblings {
+            let (value, mut optional) = (to_base64(&sibling.value), String::new());
+            if sibling.expires_at_ms > 0 {
+                optional += &format!(r#","expires_at_ms":{}"#, sibling.expires_at_ms);
+            }
+            if sibling.stored_type().is_collection() {
+                self.has_collections = true;
+                optional += &format!(r#","value_type":{}"#, json!(sibling.stored_type()));
+            }
+            self.write_line(format_args!(
+                r#"{{"key_b64":"{key}","value_b64":"{value}","context":"{context}"{optional}}}"#
+            ))?;
+        }
+        Ok(())
     }
 
     /// Appends a deletion record for a key to the data file.
     pub(super) fn write_deletion(&mut self, key: &[u8]) -> Result<(), Failure> {
-        let key_b64 = &to_base64(key);
-        self.write_line(&DataFileLine {
-            key_b64,
-            value_b64: None,
-            context: None,
-            expires_at_ms: None,
-            value_type: None,
-        })
+        self.write_line(format_args!(r#"{{"key_b64":"{}"}}"#, to_base64(key)))
     }
 
-    fn write_line(&mut self, line: &DataFileLine<'_>) -> Result<(), Failure> {
-        self.has_collections |= line.value_type.is_some();
-        let text = crate::output::to_json_line(line)?;
-        let written = self.out.write_all(text.as_bytes());
-        written.map_err(|error| Failure::file(&self.path, &error))
+    /// Appends a [`DataFileLine`]. Callers format the JSON themselves, because base64 needs no
+    /// escaping, and a serializer would spend a third of kvctl's CPU time on checking that.
+    fn write_line(&mut self, line: fmt::Arguments<'_>) -> Result<(), Failure> {
+        writeln!(self.out, "{line}").map_err(|error| Failure::file(&self.path, &error))
     }
 
     /// Finishes the file and stores it in the backup. This method blocks.
     pub(super) fn finish(self, draft: &dyn Draft) -> Result<DataFile, Failure> {
-        let done = self.out.finish().map_err(|error| Failure::file(&self.path, &error))?;
-        let sha256 = hex(&done.hasher.finalize());
+        let encoder = self.out.into_inner().map_err(io::Error::from);
+        let done = encoder.and_then(write::Encoder::finish);
+        let done = done.map_err(|error| Failure::file(&self.path, &error))?;
+        let sha256 = hex(done.hasher.finish().as_ref());
         let file = DataFile {
             name: self.name,
             bytes: done.bytes,
