@@ -58,15 +58,16 @@ fn status_shows_the_backlog_that_waits_for_a_node() {
             .block_on(simulation.client(0).admin().get_cluster(GetClusterRequest::default()));
         view.unwrap().into_inner().verdict.unwrap().impact
     };
-    let notice = "40 deleted or expired records cannot be collected without n3 (start n3, or run kvctl \
-                  nodes remove n3 --dead if it is permanently lost)";
+    let notice = "tombstone collection is waiting for n3 (start n3, or run kvctl nodes remove n3 \
+                  --dead if it is permanently lost), and the affected nodes store 40 deleted or \
+                  expired records";
     assert!(impact(&simulation).contains(notice), "{}", impact(&simulation));
     simulation.restart(2);
     time::sleep(Duration::from_secs(120));
     eventually("the backlog to end", || {
         simulation.node(0).status.backlog().is_none().then_some(())
     });
-    assert!(!impact(&simulation).contains("collected"));
+    assert!(!impact(&simulation).contains("collection"));
 }
 
 #[test]

@@ -178,7 +178,8 @@ fn add_clock_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]
     verdict
 }
 
-/// Reports the deleted and expired records that cannot be collected while a node is down.
+/// Reports that tombstone collection is waiting for a node. The count includes records that are
+/// only in their grace period, so the message must not attribute all of them to that node.
 fn add_backlog_notice(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
     let backlogs = up.filter_map(|node| Some((&node.name, node.stats.as_ref()?.backlog.as_ref()?)));
@@ -196,8 +197,8 @@ fn add_backlog_notice(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
         format!("; at the current rate, the disk of {name} will be full in {left}")
     });
     verdict.impact += &format!(
-        "; {} cannot be collected without {names} (start {first}, or run kvctl nodes remove {first} \
-         --dead if it is permanently lost){deadline}",
+        "; tombstone collection is waiting for {names} (start {first}, or run kvctl nodes remove \
+         {first} --dead if it is permanently lost), and the affected nodes store {}{deadline}",
         proto::format::counted(records, "deleted or expired record"),
         first = down[0],
     );
