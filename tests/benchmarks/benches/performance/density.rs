@@ -22,6 +22,18 @@ const MIB: u64 = 1 << 20;
 /// The time that a node is given to return disk space.
 const RECLAIM_TIME: Duration = Duration::from_secs(180);
 
+/// The number of overwrites between two merges into the database, as a percentage of the keys. A
+/// merge starts at 50%, but some keys are overwritten twice. A shorter measurement would either
+/// omit the merge or divide its cost among too few puts.
+const MERGE_CYCLE_PERCENT: u64 = 55;
+
+/// The rate of the overwrites that do not run at full speed, per second.
+const MODERATE_RATE: u64 = 2000;
+
+/// Creates an empty linearizable keyspace, whose lease scans must not force merges.
+const CREATE_LOCKS: [&str; 7] =
+    ["keyspaces", "create", "locks", "--mode", "linearizable", "--n", "1"];
+
 type Scenario = fn(&Bench);
 
 const SCENARIOS: [(&str, Scenario); 6] = [
@@ -175,35 +187,43 @@ impl Bench {
         );
     }
 
-    /// Prints the cost of overwrites at a moderate rate, and at full speed for a whole merge cycle.
-    fn measure_overwrites(&self, cluster: &Cluster, data: DataSet<'_>, conditions: &str) {
-        let nodes = cluster.nodes.len() as u64;
-        for (count, per_second) in [(data.keys.min(300_000), Some(2000)), (data.keys, None)] {
-            let (mut report, mut took) = Default::default();
-            let (_, usage) = measure(cluster, || {
-                (took, _) =
-                    measure(cluster, || report = data.overwrite(cluster, count, per_second));
-                settle(cluster);
-            });
-            self.print(
-                format_args!("{:.0} overwrites/s, {conditions}", count as f64 / took.as_secs_f64()),
-                format_args!(
-                    "{} B written per put, {} failed, slowest {} ms, peak memory {} MiB",
-                    usage.written_bytes / count / nodes,
-                    report.failed_puts,
-                    report.slowest.as_millis(),
-                    peak_memory_mib(&cluster.nodes[0]),
-                ),
-            );
-        }
+    /// Prints the cost of overwrites over one merge cycle.
+    fn measure_overwrites(
+        &self,
+        cluster: &Cluster,
+        data: DataSet<'_>,
+        per_second: Option<u64>,
+        conditions: &str,
+    ) {
+        let count = data.keys * MERGE_CYCLE_PERCENT / 100;
+        let (mut report, mut took) = Default::default();
+        let (_, usage) = measure(cluster, || {
+            (took, _) = measure(cluster, || report = data.overwrite(cluster, count, per_second));
+            settle(cluster);
+        });
+        self.print(
+            format_args!("{:.0} overwrites/s, {conditions}", count as f64 / took.as_secs_f64()),
+            format_args!(
+                "{} B written per put, {} failed, slowest {} ms, peak memory {} MiB",
+                usage.written_bytes / count / cluster.nodes.len() as u64,
+                report.failed_puts,
+                report.slowest.as_millis(),
+                peak_memory_mib(&cluster.nodes[0]),
+            ),
+        );
     }
 
     fn overwrites(&self) {
         let (mut cluster, data) = self.start_loaded(1);
-        kvctl(&cluster, &["keyspaces", "create", "locks", "--mode", "linearizable", "--n", "1"]);
-        self.measure_overwrites(&cluster, data, "default memory");
+        kvctl(&cluster, &CREATE_LOCKS);
+        let default_env = cluster.nodes[0].env.clone();
         restart(&mut cluster, scale_down);
-        self.measure_overwrites(&cluster, data, "scaled");
+        self.measure_overwrites(&cluster, data, None, "scaled, at full speed");
+        restart(&mut cluster, |node| {
+            self.configure(node);
+            node.env.clone_from(&default_env);
+        });
+        self.measure_overwrites(&cluster, data, Some(MODERATE_RATE), "default memory");
     }
 
     fn transfers(&self) {
@@ -286,7 +306,9 @@ impl Bench {
             scale_down(node);
             node.env.push(("KVD_REPAIR_EVERY", "1m".into()));
         });
-        self.measure_overwrites(&cluster, data, "scaled, anti-entropy every minute");
+        kvctl(&cluster, &CREATE_LOCKS);
+        let conditions = "scaled, anti-entropy every minute";
+        self.measure_overwrites(&cluster, data, Some(MODERATE_RATE), conditions);
     }
 
     /// Loads a scaled node, kills it, and verifies every key.

@@ -82,7 +82,7 @@ impl<'a> DataSet<'a> {
         count: u64,
         per_second: Option<u64>,
     ) -> BatchReport {
-        let mut rng = Rng::new(count);
+        let mut rng = Rng::new(count + per_second.unwrap_or(0));
         let puts = (0..count).map(|_| self.put(rng.below(self.keys as usize) as u64));
         send_batches(cluster, puts, per_second, 0)
     }
