@@ -194,7 +194,7 @@ fn add_backlog_notice(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
         backlogs.iter().filter_map(|(name, it)| Some((it.disk_full_in_ms?, name))).min();
     let deadline = first_full.map_or_else(String::new, |(left_ms, name)| {
         let left = summary::format_duration(left_ms);
-        format!("; at the current rate, the disk of {name} will be full in {left}")
+        format!("; at its current growth rate, {name}'s file system will be full in about {left}")
     });
     verdict.impact += &format!(
         "; tombstone collection is waiting for {names} (start {first}, or run kvctl nodes remove \
