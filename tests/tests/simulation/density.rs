@@ -4,6 +4,7 @@ use super::{Simulation, make_keyspace};
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
     Change, ClusterSettings, GetClusterRequest, Keyspace, Mode, PutManyRequest, PutRequest,
+    RepairRequest,
 };
 use std::time::Duration;
 use tests::rng::choose_test_seed;
@@ -43,6 +44,28 @@ fn truncation_returns_disk_space_without_an_operator() {
     let empty = simulation.node(0).store.stats();
     assert_eq!((empty.keys, empty.runs, empty.reclaimable_bytes), (0, 0, 0));
     assert!(empty.data_bytes < full.data_bytes / 2, "{full:?} became {empty:?}");
+}
+
+#[test(long)]
+fn wiped_node_fetches_its_keys_while_its_source_sends_none() {
+    const KEYS: u32 = 30_000; // enough for bulk copies, with sparse ranges between them
+    let mut simulation = Simulation::start(2, choose_test_seed(), &["--repair-every", "1h"]);
+    simulation
+        .create_keyspace(0, Keyspace { n: 2, r: 1, w: 2, ..make_keyspace(KEYSPACE, Mode::Strict) });
+    simulation.wait_until_level_is_active();
+    time::sleep(Duration::from_secs(10)); // the first round must not overlap the load
+    load(&simulation, KEYS, None);
+    simulation.crash(1);
+    simulation.machines[1].storage.disk = Default::default();
+    simulation.restart(1);
+    assert!(!simulation.node(1).read_eligibility.is_eligible());
+    time::sleep(Duration::from_secs(120));
+    assert!(simulation.node(1).read_eligibility.is_eligible());
+    assert_eq!(simulation.node(1).store.stats().keys, u64::from(KEYS));
+    let request = RepairRequest { start: false, node: "n1".into() };
+    let reply = simulation.block_on(simulation.client(0).admin().repair(request)).unwrap();
+    let pair = &reply.get_ref().nodes[0].pairs[0];
+    assert!(pair.rounds >= 2 && pair.repaired == 0, "{pair:?}");
 }
 
 #[test]

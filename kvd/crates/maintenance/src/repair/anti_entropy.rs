@@ -255,9 +255,19 @@ impl AntiEntropyRound<'_> {
         keyspace: KeyspaceId,
         spans: Vec<Span>,
     ) -> Result<(), String> {
-        let mut descent = MerkleDescent::new(spans);
+        let mut descent = MerkleDescent::new(spans.clone());
+        let mut may_copy = true;
+        let mut has_copied = false;
         loop {
             let pending = descent.next_spans();
+            // After a checkpoint, a few hashes verify the copied ranges. Comparing their leaves
+            // immediately would cost more than the copy did.
+            if pending.is_empty() && std::mem::take(&mut has_copied) {
+                descent = MerkleDescent::new(spans.clone());
+                may_copy = false;
+                self.is_fresh = false;
+                continue;
+            }
             if pending.is_empty() {
                 return self.adopt_peer_promises(keyspace).await;
             }
@@ -268,7 +278,10 @@ impl AntiEntropyRound<'_> {
             let (ours, theirs) = join(ours, theirs).await;
             let leaves = descent.compare_hashes(&pending, &ours?, &theirs?);
             self.is_fresh = true;
-            self.copy_missing_ranges(keyspace, &leaves).await?;
+            if may_copy && self.copy_missing_ranges(keyspace, &leaves).await? > 0 {
+                has_copied = true;
+                continue;
+            }
             let leaves = self.recheck_leaves(keyspace, leaves).await?;
             for leaves in leaves.chunks(LEAVES_MAX * pipeline_depth(self.peer.round_trip())) {
                 self.repair_leaves(keyspace, leaves).await?;
@@ -301,16 +314,17 @@ impl AntiEntropyRound<'_> {
     }
 
     /// If this node has lost data, copies the ranges in which it lacks most records. That costs far
-    /// less than repairing each key. The caller must still compare the leaves, because a copy can
-    /// fail.
+    /// less than repairing each key. Returns the number of copied records. The caller must still
+    /// compare the ranges, because a copy can fail.
     async fn copy_missing_ranges(
         &self,
         keyspace: KeyspaceId,
         leaves: &[u32],
-    ) -> Result<(), String> {
+    ) -> Result<u64, String> {
         let (node, history) = (self.node, &self.cluster.history);
         let is_recovering = !node.read_eligibility.is_eligible() && history.is_settled();
-        let Some(on_repaired) = self.on_repaired.filter(|_| is_recovering) else { return Ok(()) };
+        let Some(on_repaired) = self.on_repaired.filter(|_| is_recovering) else { return Ok(0) };
+        let mut copied = 0;
         for span in find_dense_ranges(leaves, history.partition_bits()) {
             let ours = self.read_local_digests(keyspace, span.first, (None, None)).await?;
             let (theirs, runs, _) =
@@ -327,10 +341,11 @@ impl AntiEntropyRound<'_> {
                 let records = page.entries.len() as u64;
                 let Ok((_, through)) = copy::store_page(node, keyspace, page).await else { break };
                 on_repaired(records);
+                copied += records;
                 next = through;
             }
         }
-        Ok(())
+        Ok(copied)
     }
 
     /// Raises this node's Paxos ballot floor (the bound below which it rejects ballots) to the

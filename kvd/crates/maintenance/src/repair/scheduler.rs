@@ -194,7 +194,14 @@ impl RepairScheduler {
                         pair.is_requested,
                     )
                 };
-                if !is_due {
+                // A peer that is recovering from this node runs its own rounds, which copy in bulk.
+                // A concurrent round from this side would send the same keys one by one. The peer
+                // awaits no replica until it has first reported its progress.
+                let is_source = revoked_at.is_none()
+                    && peer.recovery().is_some_and(|recovery| {
+                        recovery.awaited.is_empty() || recovery.awaited.contains(&node.uid)
+                    });
+                if !is_due || (is_source && !is_requested) {
                     continue;
                 }
                 if is_requested || revoked_at.is_some() || cluster.is_small() {
