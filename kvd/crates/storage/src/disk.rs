@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 const ZERO_PAGE: [u8; 4096] = [0; 4096];
 
@@ -322,56 +322,6 @@ impl DiskFile for RealFile {
         let tried = platform::allocate(&self.file, len, more);
         self.file.set_len(len)?; // a failed allocation may also have extended the file
         Ok(!tried.is_err_and(|error| is_disk_full_error(&error)))
-    }
-}
-
-/// An adapter from [`DiskFile`] to redb's storage backend interface.
-///
-/// The adapter saves the first I/O error, because redb returns that error only once. Later calls
-/// report only that a previous operation failed.
-#[derive(Debug)]
-pub struct RedbBackend {
-    /// The underlying database file.
-    pub file: Box<dyn DiskFile>,
-    /// The name of the file, for use in messages.
-    pub name: String,
-    /// The message of the first I/O error on this file. It is shared so that the storage engine can
-    /// report the root cause when it stops.
-    pub first_error: Arc<OnceLock<String>>,
-}
-
-impl RedbBackend {
-    fn record_error<T>(&self, outcome: io::Result<T>) -> io::Result<T> {
-        if let Err(error) = &outcome {
-            self.first_error.get_or_init(|| error.to_string());
-        }
-        outcome
-    }
-}
-
-impl redb::StorageBackend for RedbBackend {
-    fn len(&self) -> io::Result<u64> {
-        self.record_error(self.file.len())
-    }
-
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let outcome = self.file.read_at(offset, out);
-        if let Err(error) = &outcome {
-            self.first_error.get_or_init(|| describe_read_error(&self.name, offset, error));
-        }
-        outcome
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.record_error(self.file.set_len(len))
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        self.record_error(self.file.sync())
-    }
-
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.record_error(self.file.write_at(offset, data))
     }
 }
 

@@ -2,16 +2,16 @@
 //!
 //! If another process fills the disk, releasing the reserve provides enough space for a checkpoint,
 //! for logging deletes and repairs, and for a clean shutdown. The reserve is released just before a
-//! write that would not fit. Releasing it after a failed write would be too late, because a single
-//! failed database write stops the store. After the release, the node rejects client puts until the
+//! write that would not fit, because some file systems report a full disk only in the sync, and a
+//! failed sync stops the store. After the release, the node rejects client puts until the
 //! reserve can be reallocated. The last `START_RESERVE_BYTES` are released only at startup, so that
 //! the node can start even if another process has taken the rest.
 //!
 //! The free space that a file system reports does not account for quotas, so the node checks for an
 //! exhausted quota by making a trial allocation. This allocation briefly consumes space and could
 //! make a concurrent write fail, so it is made only while neither the database nor the log is being
-//! written. It is too slow for every commit group, so a write into a sparse WAL segment can still
-//! reach the quota. Unlike a database write, that write can be repeated after the release.
+//! written. It is too slow for every commit group, and the disk can also fill up just after a
+//! check. A write that fails for lack of space therefore releases the reserve and is repeated.
 
 use super::disk::{Disk, DiskSpace, Preallocation, is_disk_full_error};
 use kvd_runtime::sync::{Mutex, MutexGuard};
@@ -187,7 +187,7 @@ impl Reserve {
 
     /// Runs a write that is safe to repeat. If the write does not fit, releases the reserve and runs
     /// it again.
-    pub fn retry_if_full(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
+    pub fn retry_if_full<T>(&self, write: impl Fn() -> io::Result<T>) -> io::Result<T> {
         match write() {
             Err(error) if is_disk_full_error(&error) => {
                 self.release(&error.to_string()).and_then(|()| write())

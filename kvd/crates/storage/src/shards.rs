@@ -1,5 +1,5 @@
 //! The database, which consists of one redb file (a shard) for each token range. Only this module
-//! and `disk` use redb directly.
+//! uses redb directly.
 //!
 //! Checkpoints write whole memtables to the database in key order. They use redb's durable commit
 //! and quick repair, so the database opens immediately after a crash. The data is split into
@@ -9,6 +9,7 @@
 //! A memtable is flushed directly into the tables only if it is large relative to them. Otherwise
 //! it is stored as sorted runs (`runs`), which are merged later (`merges`).
 
+mod backend;
 mod bulk;
 mod changes;
 mod copy;
@@ -32,6 +33,7 @@ pub use merges::{MergeStep, Merges};
 use super::disk::Disk;
 use super::memtable::Memtable;
 use super::record::{self, ValuePointer};
+use super::reserve::Reserve;
 use super::scan_chunk::{EXAMINED_RECORDS_MAX, ScanChunk, ScanFilter, ScanLimits};
 use super::segments::LiveBytes;
 use super::wal::Namespace;
@@ -162,6 +164,7 @@ impl Shards {
     /// Opens or creates all database shard files.
     pub fn open(
         disk: &Arc<dyn Disk>,
+        reserve: &Arc<Reserve>,
         mode: OpenMode,
         cache_bytes: usize,
     ) -> Result<Self, ShardError> {
@@ -171,7 +174,7 @@ impl Shards {
         copy::remove_unfinished_copies(&**disk).map_err(io_error)?;
         let open = |index| {
             let name = shard_file_name(index);
-            let shard = open_shard(disk, index, &name, mode, cache_bytes, &first_error)?;
+            let shard = open_shard(disk, reserve, index, &name, mode, cache_bytes, &first_error)?;
             Ok(RwLock::new(Arc::new(shard)))
         };
         let databases = (0..SHARDS).map(open).collect::<Result<_, _>>()?;

@@ -130,7 +130,7 @@ impl Store {
         } else {
             OpenMode::Recover
         };
-        let shards = Shards::open(&disk, mode, options.cache_bytes)
+        let shards = Shards::open(&disk, &reserve, mode, options.cache_bytes)
             .map_err(|error| OpenError::from_shard_error(directory, error))?;
         let headers = shards.read_headers().map_err(database_error)?;
         let uid = directory.uid().to_bytes();

@@ -9,6 +9,7 @@
 //! After a crash, the shard's file name refers to either the old file or the completed new file,
 //! and both have the same contents. An unfinished new file is removed at the next startup.
 
+use super::backend::RedbBackend;
 use super::changes::Changes;
 use super::entries::{Chunk, Entry, range_after};
 use super::runs::{Manifest, run_file_name};
@@ -17,7 +18,7 @@ use super::{
     DatabaseError, META, META_MANIFEST, META_STOP_MARK, OpenMode, SHARDS, Shard, Shards, bulk,
     catch_redb_panic, open_shard, shard_file_name,
 };
-use crate::disk::{Disk, RedbBackend};
+use crate::disk::Disk;
 use kvd_core::quorum::scan::Order;
 use redb::{Database, ReadableDatabase, ReadableTable};
 use std::io;
@@ -57,6 +58,7 @@ impl ShardCopy {
                 file,
                 name: copy_file_name(index),
                 first_error: Arc::new(OnceLock::new()),
+                reserve: None,
             };
             let mut builder = redb::Builder::new();
             builder.set_cache_size(CACHE_BYTES);
@@ -174,8 +176,8 @@ impl ShardCopy {
         self.seal(&old)?;
         let as_corrupt = |error: super::ShardError| DatabaseError::Corrupted(format!("{error:?}"));
         let (cache, errors) = (shards.cache_bytes, &shards.first_error);
-        let new =
-            open_shard(&disk, index, &name, OpenMode::Clean, cache, errors).map_err(as_corrupt)?;
+        let new = open_shard(&disk, &old.reserve, index, &name, OpenMode::Clean, cache, errors)
+            .map_err(as_corrupt)?;
         disk.rename(&name, &shard_file_name(index))?;
         // The rename must be durable before the runs are deleted, and before a checkpoint writes to
         // the file and recycles log segments.

@@ -1,5 +1,6 @@
 //! Operations on a single shard file: opening it, and writing changes to its tables and runs.
 
+use super::backend::RedbBackend;
 use super::changes::Changes;
 use super::entries::Entry;
 use super::key_filter::{self, KeyFilter};
@@ -12,8 +13,9 @@ use super::{
     upgrade,
 };
 use crate::activity::DiskActivity;
-use crate::disk::{Disk, RedbBackend};
+use crate::disk::Disk;
 use crate::memtable::Memtable;
+use crate::reserve::Reserve;
 use crate::wal::Namespace;
 use kvd_runtime::sync::{Mutex, MutexGuard, RwLock};
 use redb::{Database, ReadableDatabase, Table, WriteTransaction};
@@ -30,6 +32,7 @@ const RECORDS_PER_TRANSACTION: usize = 2048;
 pub(super) struct Shard {
     database: Option<Database>,
     pub(super) disk: Arc<dyn Disk>,
+    pub(super) reserve: Arc<Reserve>,
     activity: Arc<DiskActivity>,
     pub(super) key_filter: KeyFilter,
     /// A snapshot as of the last commit. It is `None` after an error.
@@ -154,7 +157,7 @@ impl ShardWriter<'_> {
                 for_tables.push((column, entries));
                 continue;
             }
-            let mut run = RunWriter::create(disk, 0, entries.len() as u64)?;
+            let mut run = RunWriter::create(disk, &self.shard.reserve, 0, entries.len() as u64)?;
             run.append(entries)?;
             manifest.runs[column].insert(0, run.finish()?);
             has_new_runs = true;
@@ -220,6 +223,7 @@ fn put_node_metadata(
 
 pub(super) fn open_shard(
     disk: &Arc<dyn Disk>,
+    reserve: &Arc<Reserve>,
     index: usize,
     name: &str,
     mode: OpenMode,
@@ -260,10 +264,16 @@ pub(super) fn open_shard(
                 );
             }
         });
-        let backend = RedbBackend { file, name: name.into(), first_error: Arc::clone(first_error) };
+        let backend = RedbBackend {
+            file,
+            name: name.into(),
+            first_error: Arc::clone(first_error),
+            reserve: Some(Arc::clone(reserve)),
+        };
         let database = Shard {
             database: Some(builder.create_with_backend(backend)?),
             disk: Arc::clone(disk),
+            reserve: Arc::clone(reserve),
             activity: disk.activity().unwrap_or_default(),
             key_filter: KeyFilter::new(filter_bytes),
             view: RwLock::default(),

@@ -200,7 +200,7 @@ impl Merge {
                 (writer.write_tables(&[(column, &chunk.entries)])?, None)
             }
             MergeOutput::Run(tier) => {
-                let create = || RunWriter::create(&*shard.disk, tier, total);
+                let create = || RunWriter::create(&*shard.disk, &shard.reserve, tier, total);
                 let mut output = self.writer.take().map_or_else(create, Ok)?;
                 output.append(&chunk.entries)?;
                 if !chunk.is_last {

@@ -18,6 +18,7 @@ use super::DatabaseError;
 use super::entries::{Entries, Entry, KeyRange};
 use super::tables::{Column, PerColumn};
 use crate::disk::{Disk, DiskFile, describe_read_error};
+use crate::reserve::Reserve;
 use crate::run::{Block, RunBuilder, RunHeader};
 use bytes::{Buf, BufMut, Bytes};
 use kvd_core::quorum::scan::Order;
@@ -137,17 +138,24 @@ impl Run {
 pub(super) struct RunWriter {
     pub(super) id: u64,
     file: Box<dyn DiskFile>,
+    reserve: Arc<Reserve>,
     builder: RunBuilder,
     buffer: Vec<u8>,
     written: u64,
 }
 
 impl RunWriter {
-    pub(super) fn create(disk: &dyn Disk, tier: u8, entries_max: u64) -> io::Result<Self> {
+    pub(super) fn create(
+        disk: &dyn Disk,
+        reserve: &Arc<Reserve>,
+        tier: u8,
+        entries_max: u64,
+    ) -> io::Result<Self> {
         // With sequential IDs, a shard that was restored from a copy could adopt an unrelated run.
         let id = clock::random_u64();
-        let (file, builder) = (disk.open(&run_file_name(id))?, RunBuilder::new(tier, entries_max));
-        Ok(Self { id, file, builder, buffer: Vec::new(), written: 0 })
+        let file = reserve.retry_if_full(|| disk.open(&run_file_name(id)))?;
+        let builder = RunBuilder::new(tier, entries_max);
+        Ok(Self { id, file, reserve: Arc::clone(reserve), builder, buffer: Vec::new(), written: 0 })
     }
 
     /// Appends entries, which must follow all earlier ones in key order.
@@ -155,7 +163,7 @@ impl RunWriter {
         for (key, value) in entries {
             self.builder.push(key, value, &mut self.buffer);
             if self.buffer.len() >= SYNC_BYTES {
-                self.file.write_at(self.written, &self.buffer)?;
+                self.reserve.retry_if_full(|| self.file.write_at(self.written, &self.buffer))?;
                 self.file.sync()?;
                 self.written += self.buffer.len() as u64;
                 self.buffer.clear();
@@ -167,9 +175,9 @@ impl RunWriter {
     /// Completes and syncs the file. The caller must sync the directory before it adds the run to
     /// the manifest.
     pub(super) fn finish(self) -> io::Result<Arc<Run>> {
-        let Self { id, file, builder, mut buffer, written } = self;
+        let Self { id, file, reserve, builder, mut buffer, written } = self;
         let header = builder.finish(&mut buffer);
-        file.write_at(written, &buffer)?;
+        reserve.retry_if_full(|| file.write_at(written, &buffer))?;
         file.sync()?;
         Ok(Arc::new(Run { id, header, file }))
     }

@@ -94,6 +94,27 @@ fn dead_bytes_are_reclaimed_on_a_full_disk() {
 }
 
 #[test]
+fn checkpoint_completes_if_the_disk_fills_after_its_space_check() {
+    // Many new keys are flushed to the tables, and a single key to a sorted run.
+    for (stored_keys, flushed_keys) in [(0, 64), (64, 1)] {
+        let mut node = Node::new();
+        node.disk.set_capacity(SMALL_DISK);
+        let (_directory, store) = node.open().unwrap();
+        node.put_keys(&store, stored_keys);
+        wait_for_result(store.checkpoint()).unwrap().unwrap();
+        let writing = node.disk.set_breakpoint("kvd-checkpoint", Operation::Write);
+        node.put_keys(&store, flushed_keys);
+        let done = store.checkpoint();
+        writing.wait();
+        node.disk.set_capacity(node.disk.used_bytes());
+        writing.resume();
+        assert_eq!(wait_for_result(done).unwrap(), Ok(()), "{flushed_keys} keys");
+        assert!(!store.restore_reserve().unwrap(), "the checkpoint should have needed the reserve");
+        node.assert_has_acked_writes(&store);
+    }
+}
+
+#[test]
 fn startup_releases_an_existing_reserve_if_needed() {
     let mut node = Node::new();
     node.disk.set_capacity(SMALL_DISK);

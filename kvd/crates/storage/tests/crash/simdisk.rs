@@ -724,6 +724,7 @@ impl DiskFile for SimFile {
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.disk.check_breakpoint(Operation::Write);
         let mut state = self.disk.lock_state();
         let torn = state.begin_operation()?;
         let failed = state.check_fault(Operation::Write, Some(self.id));
