@@ -4,6 +4,7 @@
 use kvd_core::membership::sickness::DiskSample;
 use kvd_runtime::sync::Mutex;
 use kvd_runtime::{blocking, clock};
+use std::cell::Cell;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
@@ -22,6 +23,24 @@ const SLOW_READS_EXPECTED_FOR: Duration = Duration::from_secs(1);
 
 /// The maximum number of concurrent reads in one batch.
 const READ_THREADS_MAX: usize = 32;
+
+/// The approximate CPU time needed to start and join a thread.
+const THREAD_COST: Duration = Duration::from_micros(100);
+
+thread_local! {
+    /// The total time that this thread has spent in slow reads.
+    static DISK_WAIT: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+/// The policy for starting the threads of a batch of reads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FanOut {
+    /// Start the threads before the first read, which minimizes latency.
+    Immediate,
+    /// Spend at most as much time on starting threads as the caller has waited for the disk. A
+    /// batch of cached reads then starts none.
+    OnCacheMiss,
+}
 
 /// The kind of a disk operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -87,26 +106,42 @@ impl DiskActivity {
 
     /// Warms the caches by calling `read` concurrently for each index below `count`. Does nothing
     /// unless reads are slow.
-    pub fn prefetch(&self, count: usize, read: &(dyn Fn(usize) + Sync)) {
+    pub fn prefetch(&self, count: usize, fan_out: FanOut, read: &(dyn Fn(usize) + Sync)) {
         if count < 2 || !self.has_slow_reads() {
             return;
         }
+        // Adjacent keys often share a page, so each thread claims a range of them.
+        let step = count.div_ceil(4 * READ_THREADS_MAX);
         let next = AtomicUsize::new(0);
-        let work = || {
-            let indexes = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-            indexes.take_while(|index| *index < count).for_each(read);
+        let claim = || {
+            let starts = std::iter::repeat_with(|| next.fetch_add(step, Ordering::Relaxed));
+            starts
+                .take_while(|start| *start < count)
+                .flat_map(|start| start..count.min(start + step))
         };
-        // If most reads are cached, the first threads finish the work before others are started.
-        let needs_thread = |_: &usize| next.load(Ordering::Relaxed) + 1 < count;
+        let waited_before = DISK_WAIT.get();
+        let needs_thread = |started: usize| {
+            let waited = DISK_WAIT.get() - waited_before;
+            started + 1 < READ_THREADS_MAX.min(count)
+                && next.load(Ordering::Relaxed) < count
+                && (fan_out == FanOut::Immediate || waited >= THREAD_COST * (started as u32 + 1))
+        };
         blocking::run_in_place(|| {
             thread::scope(|scope| {
-                // If no thread can be created, this one does the work.
-                let spawn = |_| {
-                    thread::Builder::new().name("kvd-read".into()).spawn_scoped(scope, work).ok()
+                let spawn = || {
+                    let builder = thread::Builder::new().name("kvd-read".into());
+                    builder.spawn_scoped(scope, || claim().for_each(read))
                 };
-                let threads = (1..READ_THREADS_MAX.min(count)).take_while(needs_thread);
-                let threads = Vec::from_iter(threads.filter_map(spawn));
-                work();
+                let mut threads = Vec::new();
+                for index in claim() {
+                    // If no thread can be created, this one does the work.
+                    while needs_thread(threads.len())
+                        && let Ok(thread) = spawn()
+                    {
+                        threads.push(thread);
+                    }
+                    read(index);
+                }
                 // Dropping a handle would detach its thread, which can crash the process if that
                 // thread is exiting (glibc bug 19951).
                 for thread in threads {
@@ -124,7 +159,7 @@ impl DiskActivity {
         read: impl Fn(usize) -> T + Sync,
     ) -> Vec<T> {
         let results = Vec::from_iter((0..count).map(|_| OnceLock::new()));
-        self.prefetch(count, &|index| _ = results[index].set(read(index)));
+        self.prefetch(count, FanOut::OnCacheMiss, &|index| _ = results[index].set(read(index)));
         let results = results.into_iter().enumerate();
         results.map(|(index, result)| result.into_inner().unwrap_or_else(|| read(index))).collect()
     }
@@ -160,6 +195,7 @@ impl Drop for Unfinished<'_> {
             state.unfinished.swap_remove(index);
         }
         if self.operation == Operation::Read && self.began.elapsed() >= SLOW_READ {
+            DISK_WAIT.set(DISK_WAIT.get() + self.began.elapsed());
             state.last_slow_read = Some(clock::now());
             self.activity.has_slow_reads.store(true, Ordering::Relaxed);
         }
@@ -176,14 +212,15 @@ impl Drop for Unfinished<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::cell::Cell;
     use std::sync::{Arc, Barrier};
+
+    fn record_read(activity: &DiskActivity, latency: Duration) {
+        activity.begin(Operation::Read, 0).began -= latency;
+    }
 
     fn with_slow_reads() -> DiskActivity {
         let activity = DiskActivity::default();
-        let mut read = activity.begin(Operation::Read, 0);
-        read.began -= SLOW_READ;
-        drop(read);
+        record_read(&activity, SLOW_READ);
         *activity.state.lock().last_slow_read.as_mut().unwrap() += Duration::from_secs(3600);
         activity
     }
@@ -192,13 +229,20 @@ mod tests {
     fn reads_overlap_only_while_they_are_slow() {
         let caller = thread::current().id();
         assert_eq!(DiskActivity::default().read_all(2, |_| thread::current().id()), [caller; 2]);
-        // Each read returns only once all of them have started.
+        let activity = with_slow_reads();
+        let is_caller = activity.read_all(100_000, |_| thread::current().id() == caller);
+        assert!(!is_caller.contains(&false), "cached reads should start no thread");
+        // After a cache miss, each read returns only once all of them have started.
         let all_started = Barrier::new(8);
         let read = |index| {
-            all_started.wait();
+            if index == 0 {
+                record_read(&activity, 8 * THREAD_COST);
+            } else {
+                all_started.wait();
+            }
             index
         };
-        assert_eq!(with_slow_reads().read_all(8, read), Vec::from_iter(0..8));
+        assert_eq!(activity.read_all(9, read), Vec::from_iter(0..9));
     }
 
     #[test]
@@ -207,7 +251,7 @@ mod tests {
         thread_local!(static HELD: Cell<Option<Arc<()>>> = const { Cell::new(None) });
         let (activity, all_started, shared) = (with_slow_reads(), Barrier::new(4), Arc::new(()));
         for _ in 0..200 {
-            activity.prefetch(4, &|_| {
+            activity.prefetch(4, FanOut::Immediate, &|_| {
                 HELD.set(Some(Arc::clone(&shared)));
                 all_started.wait();
             });

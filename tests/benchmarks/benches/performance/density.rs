@@ -19,8 +19,8 @@ use workload::{DATA_FILES, DATABASE_FILES, DataSet, evict, measure_rate, restart
 
 const MIB: u64 = 1 << 20;
 
-/// The time that a node is given to return disk space.
-const RECLAIM_TIME: Duration = Duration::from_secs(180);
+/// The maximum wait for a node to reclaim disk space. The result shows the time that it took.
+const RECLAIM_TIME: Duration = Duration::from_secs(600);
 
 /// The number of overwrites between two merges into the database, as a percentage of the keys. A
 /// merge starts at 50%, but some keys are overwritten twice. A shorter measurement would either

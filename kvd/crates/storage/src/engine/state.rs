@@ -6,7 +6,7 @@ use super::compaction::CompactionProgress;
 use super::hint_arcs::ArcCounts;
 use super::hint_totals::HintTotals;
 use super::job::{Completion, CompletionSender, Job, KeyFilter, QUEUE_KIB_MAX, QueuedJob};
-use crate::activity::DiskActivity;
+use crate::activity::{DiskActivity, FanOut};
 use crate::disk::Disk;
 use crate::error::StoreError;
 use crate::memtable::Memtables;
@@ -43,6 +43,10 @@ const PREFETCHED_BYTES_MAX: usize = 64 * 1024;
 
 /// The size of the largest prefetched record that is kept outside the caches.
 const RETAINED_RECORD_BYTES_MAX: usize = 1024;
+
+/// A batch of this many keys needs several rounds of reads if it is not cached, so waiting for its
+/// first cache miss adds little latency.
+const BULK_KEYS_MIN: usize = 128;
 
 /// The configuration of a store.
 #[derive(Clone, Debug)]
@@ -427,7 +431,9 @@ impl StoreInner {
             return BTreeMap::new();
         }
         let (keys, found) = (Vec::from_iter(keys), Mutex::new(BTreeMap::new()));
-        self.activity.prefetch(keys.len(), &|at| {
+        let fan_out =
+            if keys.len() < BULK_KEYS_MIN { FanOut::Immediate } else { FanOut::OnCacheMiss };
+        self.activity.prefetch(keys.len(), fan_out, &|at| {
             let (key, _reading) = (record::build_stored_key(keys[at]), self.segments.read_guard());
             // An error is reported by the read that needs the record.
             let Ok(stored) = self.stored_entry(Namespace::Records, &key) else { return };

@@ -4,7 +4,7 @@ use super::entries::{self, Entries, KeyRange};
 use super::runs::Manifest;
 use super::tables::{self, Column, LeafId, LeafOrder, OpenTable, PerColumn};
 use super::{DatabaseError, catch_redb_panic, leaf_index};
-use crate::activity::DiskActivity;
+use crate::activity::{DiskActivity, FanOut};
 use crate::record;
 use crate::run::{self, SharedFilter, policy};
 use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanChunk, ScanFilter, ScanLimits};
@@ -103,7 +103,7 @@ impl ShardView {
     pub(super) fn prefetch(&self, column: Column, keys: &[&[u8]]) {
         // An error is reported by the read that needs the page.
         let get = |at: usize| _ = catch_redb_panic(|| self.tables[column as usize].get(keys[at]));
-        self.activity.prefetch(keys.len(), &get);
+        self.activity.prefetch(keys.len(), FanOut::OnCacheMiss, &get);
     }
 
     /// Iterates over a key range of a column, including removals. `expected` is the approximate
