@@ -38,7 +38,7 @@ pub enum FanOut {
     /// Start the threads before the first read, which minimizes latency.
     Immediate,
     /// Spend at most as much time on starting threads as the caller has waited for the disk. A
-    /// batch of cached reads then starts none.
+    /// batch of cached reads therefore does not start any threads.
     OnCacheMiss,
 }
 
@@ -110,7 +110,7 @@ impl DiskActivity {
         if count < 2 || !self.has_slow_reads() {
             return;
         }
-        // Adjacent keys often share a page, so each thread claims a range of them.
+        // Adjacent keys often share a page, so each thread claims a contiguous range of keys.
         let step = count.div_ceil(4 * READ_THREADS_MAX);
         let next = AtomicUsize::new(0);
         let claim = || {
@@ -134,7 +134,7 @@ impl DiskActivity {
                 };
                 let mut threads = Vec::new();
                 for index in claim() {
-                    // If no thread can be created, this one does the work.
+                    // If no thread can be created, the calling thread performs the reads.
                     while needs_thread(threads.len())
                         && let Ok(thread) = spawn()
                     {

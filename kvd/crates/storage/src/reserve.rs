@@ -2,7 +2,7 @@
 //!
 //! If another process fills the disk, releasing the reserve provides enough space for a checkpoint,
 //! for logging deletes and repairs, and for a clean shutdown. The reserve is released just before a
-//! write that would not fit, because some file systems report a full disk only in the sync, and a
+//! write that would not fit, because some file systems report a full disk only on fsync, and a
 //! failed sync stops the store. After the release, the node rejects client puts until the
 //! reserve can be reallocated. The last `START_RESERVE_BYTES` are released only at startup, so that
 //! the node can start even if another process has taken the rest.
@@ -10,8 +10,8 @@
 //! The free space that a file system reports does not account for quotas, so the node checks for an
 //! exhausted quota by making a trial allocation. This allocation briefly consumes space and could
 //! make a concurrent write fail, so it is made only while neither the database nor the log is being
-//! written. It is too slow for every commit group, and the disk can also fill up just after a
-//! check. A write that fails for lack of space therefore releases the reserve and is repeated.
+//! written. The check is too slow to run for every commit group, and the disk can fill up just
+//! after it. A write that fails for lack of space therefore releases the reserve and is retried.
 
 use super::disk::{Disk, DiskSpace, Preallocation, is_disk_full_error};
 use kvd_runtime::sync::{Mutex, MutexGuard};

@@ -19,7 +19,7 @@ use workload::{DATA_FILES, DATABASE_FILES, DataSet, evict, measure_rate, restart
 
 const MIB: u64 = 1 << 20;
 
-/// The maximum wait for a node to reclaim disk space. The result shows the time that it took.
+/// The timeout for reclaiming disk space. The benchmark reports the elapsed time.
 const RECLAIM_TIME: Duration = Duration::from_secs(600);
 
 /// The number of overwrites between two merges into the database, as a percentage of the keys. A

@@ -44,8 +44,8 @@ const PREFETCHED_BYTES_MAX: usize = 64 * 1024;
 /// The size of the largest prefetched record that is kept outside the caches.
 const RETAINED_RECORD_BYTES_MAX: usize = 1024;
 
-/// A batch of this many keys needs several rounds of reads if it is not cached, so waiting for its
-/// first cache miss adds little latency.
+/// The minimum batch size for [`FanOut::OnCacheMiss`]. An uncached batch of this size needs several
+/// rounds of reads, so waiting for its first cache miss adds little latency.
 const BULK_KEYS_MIN: usize = 128;
 
 /// The configuration of a store.

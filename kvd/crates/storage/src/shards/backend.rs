@@ -18,7 +18,8 @@ pub(super) struct RedbBackend {
     /// The message of the first I/O error on this file. It is shared so that the storage engine can
     /// report the root cause when it stops.
     pub(super) first_error: Arc<OnceLock<String>>,
-    /// The reserve to release if a write does not fit. A compaction has none, because it can abort.
+    /// The reserve to release if the disk is full. This is `None` for a compaction, which can
+    /// abort instead.
     pub(super) reserve: Option<Arc<Reserve>>,
 }
 

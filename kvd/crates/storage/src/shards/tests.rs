@@ -3,6 +3,7 @@
 use super::{Merges, OpenMode, SHARDS, ShardCopy, Shards, shard_index};
 use crate::disk::{Disk, RealDisk};
 use crate::memtable::Memtable;
+use crate::reserve::Reserve;
 use crate::run::policy::TIER_RUNS;
 use crate::scan_chunk::{ScanFilter, ScanLimits};
 use crate::segments::LiveBytes;
