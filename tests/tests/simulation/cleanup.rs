@@ -31,3 +31,21 @@ fn restored_node_drops_moved_copies_that_it_recovers_from_its_wal() {
         keys.iter().all(|key| simulation.count_copies(key) == 3).then_some(())
     });
 }
+
+#[test]
+fn copy_that_arrives_at_a_non_replica_is_dropped_before_the_periodic_sweep() {
+    let simulation = Simulation::start(4, choose_test_seed(), &["--repair-every", "off"]);
+    let key = simulation.stored_key("default", "k");
+    let put = PutRequest { key: key.bytes().clone(), w: Some(3), ..Default::default() };
+    simulation.block_on(simulation.client(0).kv().put(put)).unwrap();
+    let nodes = simulation.running_nodes();
+    let copy = nodes.iter().find_map(|node| node.store.read(&key).unwrap()).unwrap();
+    let outsider = nodes.iter().find(|node| node.store.read(&key).unwrap().is_none()).unwrap();
+    // The sweep at startup may remove the first copy, but not the second.
+    for _ in 0..2 {
+        simulation.block_on(outsider.store.merge(key.clone(), copy.clone())).unwrap().unwrap();
+        eventually("the stray copy to be dropped", || {
+            (simulation.count_copies(&key) == 3).then_some(())
+        });
+    }
+}

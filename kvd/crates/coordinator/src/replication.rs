@@ -466,11 +466,6 @@ impl Replication {
         let started = start_replication(&self.node, &mut self.write, &mut replica_sets).await?;
         (self.state, self.steps) = started.ok_or_else(|| self.quorum_error())?;
         self.known = self.write.known_layouts(&replica_sets);
-        let (me, key) = (self.node.uid, &self.write.key);
-        if self.write.cluster.history.is_foreign_key(me, key.keyspace(), key.token()) {
-            // This node applied the write, and is no longer a replica of its key.
-            self.node.layouts.flag_stray_records();
-        }
         (self.replicas, self.stale) = (replica_sets.primaries, None);
         self.in_flight = FuturesUnordered::new();
         self.sent.clear();

@@ -40,7 +40,7 @@ pub use bounded::Bounded;
 pub use changes::ChangeQueue;
 pub use compaction::CompactionProgress;
 pub use hint_totals::HintTotals;
-pub use job::{Completion, KeyFilter, PaxosResult, PrepareResult, PreparedWrite};
+pub use job::{Completion, KeyFilter, PaxosResult, PrepareResult, PreparedWrite, WriteObserver};
 pub use merkle::{DigestPage, RecordState};
 pub use open::OpenError;
 pub use scan::VerifiedPage;

@@ -47,6 +47,6 @@ pub mod wal;
 pub use engine::{
     Bounded, ChangeQueue, CompactionProgress, Completion, CopyPriority, DigestPage, EncodedCopy,
     HintTotals, KeyFilter, KeyspaceSample, OpenError, PaxosResult, PrepareResult, PreparedWrite,
-    RecordState, Store, StoreMetrics, StoreOptions, StoreStats, VerifiedPage,
+    RecordState, Store, StoreMetrics, StoreOptions, StoreStats, VerifiedPage, WriteObserver,
 };
 pub use error::StoreError;

@@ -13,6 +13,7 @@ use kvd_core::version::context::ContextSealer;
 use kvd_storage::KeyFilter;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How long the node that added a member keeps trying to invite it. Its neighbors never give up.
@@ -34,6 +35,7 @@ pub(super) fn install(node: &Node, id: ClusterId, secret: [u8; 16], history: His
     let sightings = node.layouts.sightings.load_full();
     // The store must enforce a layout before this node can report that it complies with it.
     node.store.set_key_filter(build_key_filter(node.uid, &history));
+    detect_stray_records(node, Arc::clone(&history));
     if let Some(before) = &before
         && before.is_sparse == is_sparse
         && Arc::ptr_eq(&before.sightings, &sightings)
@@ -126,4 +128,16 @@ fn create_peer(node: &Node, member: Member, own_region: &RegionId, is_sparse: bo
 fn build_key_filter(me: Uid, history: &Arc<History>) -> Option<KeyFilter> {
     let history = history.holders().restricts_keys().then(|| Arc::clone(history))?;
     Some(Arc::new(move |key: &Key| history.holders().may_store(me, key.keyspace(), key.token())))
+}
+
+/// Requests a cleanup whenever the store commits a record that `history` does not assign to this
+/// node. Any write, repair or transfer can still be in flight when the layout changes.
+fn detect_stray_records(node: &Node, history: Arc<History>) {
+    let me = node.uid;
+    let has_stray_records = Arc::clone(&node.layouts.has_stray_records);
+    node.store.set_write_observer(Arc::new(move |keyspace, token| {
+        if history.is_foreign_key(me, keyspace, token) || history.serving().has_dropped(keyspace) {
+            has_stray_records.store(true, Ordering::Relaxed);
+        }
+    }));
 }

@@ -304,7 +304,7 @@ pub struct Layouts {
     /// The peers that have reported that this node was removed from the cluster.
     removed_by: Mutex<BTreeSet<Uid>>,
     /// Whether the node may store keys for which it is not a replica.
-    has_stray_records: AtomicBool,
+    pub(crate) has_stray_records: Arc<AtomicBool>,
 }
 
 impl Default for Layouts {
@@ -314,7 +314,7 @@ impl Default for Layouts {
             changes: watch::Sender::new(()),
             changing: tokio::sync::Mutex::new(()),
             has_unsaved_progress: AtomicBool::new(false),
-            has_stray_records: AtomicBool::new(false),
+            has_stray_records: Arc::default(),
             exchange_needed: Notify::new(),
             delta_bases: DeltaBases::default(),
             progress_bases: ProgressBases::default(),

@@ -257,10 +257,6 @@ async fn check_placement(
     request: &MergeCall,
 ) -> Result<(), Failure> {
     let cluster = node.cluster()?;
-    let is_foreign = cluster.history.is_foreign_key(node.uid, key.keyspace(), key.token());
-    if is_foreign || cluster.layout.has_dropped(key.keyspace()) {
-        node.layouts.flag_stray_records();
-    }
     if let Some(newest) = parse_layout_id(&request.layout_id) {
         let sets = request.sets.iter().filter_map(|id| parse_layout_id(id)).collect();
         let known = KnownLayouts { newest, sets };
@@ -273,7 +269,7 @@ async fn check_placement(
         if covers != ConfigCoverage::Known {
             return Err(errors::coordinator_layout_stale());
         }
-    } else if is_foreign {
+    } else if cluster.history.is_foreign_key(node.uid, key.keyspace(), key.token()) {
         // This node may be dropping its copies, including this one, so the sender must keep its
         // own.
         return Err(errors::layout_stale());

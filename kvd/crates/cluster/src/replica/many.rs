@@ -76,7 +76,6 @@ pub async fn merge(node: &Arc<Node>, request: MergeManyCall) -> Result<answer::B
     // Check again after the write, because a layout learned in the meantime may already have moved
     // reads elsewhere.
     if !is_current() {
-        node.layouts.flag_stray_records();
         return Err(errors::coordinator_layout_stale());
     }
     let newer = ranked.into_iter().map(|(key, sent)| {

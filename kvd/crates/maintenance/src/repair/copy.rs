@@ -53,7 +53,6 @@ pub(crate) async fn store_page(
     }
     check_space(node)?;
     let (mut bytes, mut merging) = (0, Vec::with_capacity(page.entries.len()));
-    let mut token = None;
     for entry in page.entries {
         bytes += (entry.key.len() + entry.object.len()) as u64;
         let key = Key::new(keyspace, entry.key).map_err(|error| error.to_string())?;
@@ -61,19 +60,12 @@ pub(crate) async fn store_page(
         let object =
             object.map_err(|error| format!("sent a record that cannot be decoded: {error}"))?;
         let object = node.paxos.leases.record_copy(&key, object, entry.lease_age_ms);
-        token = Some(key.token());
         // A record that is partial on the source stays partial here.
         merging.push((key, object.with_partial(entry.partial)));
     }
     if !merging.is_empty() {
         let merged = node.store.merge_all(merging).await;
         merged.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())?;
-    }
-    // The transfer may have been cancelled while this page was in flight.
-    if let Some((token, cluster)) = token.zip(node.layouts.cluster())
-        && cluster.history.is_foreign_key(node.uid, keyspace, token)
-    {
-        node.layouts.flag_stray_records();
     }
     let through = page.through_token.first_chunk::<16>();
     let through = through.map(|token| Token(u128::from_be_bytes(*token)));

@@ -4,7 +4,7 @@ use crate::error::StoreError;
 use crate::record::{self, ValuePointer};
 use crate::wal::Namespace;
 use bytes::Bytes;
-use kvd_core::id::Uid;
+use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::Key;
 use kvd_core::paxos::{AcceptorRequest, BallotRejected, Register};
 use kvd_core::repair::merkle::Digest;
@@ -12,6 +12,7 @@ use kvd_core::version::object::{
     AppliedWrite, CausalContext, Object, Outline, Rank, WriteAction, WriteIntent,
 };
 use kvd_core::version::vector::{Actor, Dot};
+use proto_base::token::Token;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
@@ -69,6 +70,9 @@ impl PreparedWrite {
 
 /// A predicate that returns whether this node may store a record or a hint for a key.
 pub type KeyFilter = Arc<dyn Fn(&Key) -> bool + Send + Sync>;
+
+/// A callback that receives the keyspace and token of each committed record.
+pub type WriteObserver = Arc<dyn Fn(KeyspaceId, Token) + Send + Sync>;
 
 /// The outcome of one write in a batch.
 pub type PrepareResult = Result<PreparedWrite, StoreError>;

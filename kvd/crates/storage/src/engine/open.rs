@@ -241,6 +241,7 @@ impl Store {
             ballots: Mutex::new(BallotBounds::from_entry(ballots)),
             incarnation: RwLock::new(directory.incarnation()),
             key_filter: RwLock::new(None),
+            write_observer: RwLock::new(None),
             jobs: Mutex::new(Some(jobs)),
             queue_permits: Arc::new(Semaphore::new(QUEUE_KIB_MAX)),
             compaction: watch::Sender::default(),

@@ -5,7 +5,9 @@ use super::changes::ChangeQueue;
 use super::compaction::CompactionProgress;
 use super::hint_arcs::ArcCounts;
 use super::hint_totals::HintTotals;
-use super::job::{Completion, CompletionSender, Job, KeyFilter, QUEUE_KIB_MAX, QueuedJob};
+use super::job::{
+    Completion, CompletionSender, Job, KeyFilter, QUEUE_KIB_MAX, QueuedJob, WriteObserver,
+};
 use crate::activity::{DiskActivity, FanOut};
 use crate::disk::Disk;
 use crate::error::StoreError;
@@ -109,6 +111,7 @@ pub(super) struct StoreInner {
     /// when peers confirm or reject the incarnation from before the restart.
     pub(super) incarnation: RwLock<Incarnation>,
     pub(super) key_filter: RwLock<Option<KeyFilter>>,
+    pub(super) write_observer: RwLock<Option<WriteObserver>>,
     pub(super) jobs: Mutex<Option<mpsc::Sender<QueuedJob>>>,
     pub(super) queue_permits: Arc<Semaphore>,
     pub(super) compaction: watch::Sender<CompactionProgress>,

@@ -5,6 +5,7 @@ use super::changes::ChangeQueue;
 use super::compaction::CompactionProgress;
 use super::job::{
     Completion, Job, KeyFilter, MergeKind, PrepareResult, PreparedWrite, QueuedJob, RemovalReason,
+    WriteObserver,
 };
 use super::state::{StoreInner, StoreMetrics};
 use crate::activity::{DiskActivity, Operation};
@@ -296,6 +297,15 @@ impl Store {
     /// The filter must not block, and must not own a handle to this store.
     pub fn set_key_filter(&self, filter: Option<KeyFilter>) {
         *self.inner.key_filter.write() = filter;
+    }
+
+    /// Replaces the observer of committed records. It is not called for hints or removals.
+    ///
+    /// The writer thread calls it after a record has become visible, so every record is either
+    /// passed to `observer` or visible to a read that starts after this call. The observer must not
+    /// block, and must not own a handle to this store.
+    pub fn set_write_observer(&self, observer: WriteObserver) {
+        *self.inner.write_observer.write() = Some(observer);
     }
 
     /// Returns the queue of changes to watched records.

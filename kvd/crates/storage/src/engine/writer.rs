@@ -367,6 +367,12 @@ impl Writer {
         written.into_iter().for_each(|entry| memtables.active.insert(entry));
         drop(memtables);
         store.changes.report(&mut batch.changed);
+        if let Some(observer) = &*store.write_observer.read() {
+            let records = batch.memtable.records.iter().filter(|(_, record)| !record.is_empty());
+            for (token, keyspace, _) in records.filter_map(|(key, _)| record::parse_key(key)) {
+                observer(keyspace, token);
+            }
+        }
         retire::queue_candidates(store, batch.retirement_candidates.drain(..));
         for (keys, more) in store.keys.iter().zip(batch.keys) {
             keys.fetch_add(more, Ordering::Relaxed);

@@ -376,7 +376,12 @@ impl History {
     /// Node `me` may drop its data for such a key at any time, so the key's durability must not
     /// depend on a copy stored on `me`.
     pub fn is_foreign_key(&self, me: Uid, keyspace: KeyspaceId, token: Token) -> bool {
-        let configs = self.configs(keyspace, token);
+        // This runs for every stored record, so the common case does not allocate.
+        if let Some((origin, policy)) = self.find_single_config(keyspace, token) {
+            let slots = origin.row(&policy.table(), origin.partition_of(token));
+            return !slots_to_uids(origin, slots).any(|member| member == me);
+        }
+        let configs = self.configs_by_layout(keyspace, token).0;
         let has_part = |config: &ReplicaConfig| !config.is_retired && config.members.contains(&me);
         !configs.is_empty() && !configs.iter().any(has_part)
     }
