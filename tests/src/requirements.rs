@@ -105,9 +105,11 @@ pub const SEAWEEDFS: Requirement = Requirement {
 pub const PYTHON: Requirement =
     Requirement { name: "Python", probe: || require_python_modules("json") };
 
-/// Requires [`PYTHON`] with the packages `grpcio` and `grpcio-tools`.
-pub const PYTHON_GRPC: Requirement =
-    Requirement { name: "Python with gRPC", probe: || require_python_modules("grpc, grpc_tools") };
+/// Requires [`PYTHON`] with the packages `grpcio`, `grpcio-status` and `grpcio-tools`.
+pub const PYTHON_GRPC: Requirement = Requirement {
+    name: "Python with gRPC",
+    probe: || require_python_modules("grpc, grpc_status, grpc_tools"),
+};
 
 /// Requires [`PYTHON`] with the packages `gunicorn` and `pyuwsgi`.
 pub const PYTHON_WSGI: Requirement = Requirement {
