@@ -29,7 +29,10 @@ NETWORK_ERRORS = (OSError, UnicodeError)
 _LINE_BYTES_MAX = 64 << 10
 _HEADERS_MAX = 100
 _STATUS_LINE = re.compile(r"HTTP/1\.([01]) +([1-9][0-9]{2})(?: .*)?")
-_CONTENT_LENGTH = re.compile(r"[0-9]{1,20}")
+_HEADER = re.compile(r"([-!#$%&'*+.^_`|~0-9A-Za-z]+):(.*)")
+_CONTENT_LENGTH = re.compile(r"([0-9]{1,20})(?:[ \t]*,[ \t]*\1)*")
+"""A length may be repeated, but the values must be identical."""
+
 _CHUNK_SIZE = re.compile(r"([0-9A-Fa-f]{1,16})[ \t]*(?:;.*)?")
 _RESET_ON_CLOSE = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)
 
@@ -38,7 +41,7 @@ _RESET_ON_CLOSE = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)
 class Response:
     status: int
     headers: dict[str, str]
-    """The headers by lowercase name."""
+    """The headers by lowercase name. The values of a repeated header are joined with commas."""
     body: bytes
 
     def error_document(self) -> Json:
@@ -120,6 +123,7 @@ class Connection:
         self, method: str, target: str, headers: Mapping[str, str], body: bytes
     ) -> None:
         lines = [f"{method} {target} HTTP/1.1", f"Host: {self._address}"]
+        lines.append("Accept-Encoding: identity")  # otherwise a proxy may choose any coding
         lines += [f"{name}: {value}" for name, value in headers.items()]
         if token := self._credentials.get_token():
             lines.append(f"Authorization: Bearer {token}")
@@ -134,14 +138,22 @@ class Connection:
         while status < 200:
             line = _match(_STATUS_LINE, await self._read_line(), "status line")
             status, headers = int(line[2]), await self._read_headers()
-        options = headers.get("connection", "").lower()
-        is_persistent = "close" not in options if line[1] == "1" else "keep-alive" in options
+        options = _split_list(headers.get("connection", ""))
+        is_persistent = "close" not in options and (line[1] == "1" or "keep-alive" in options)
+        length = headers.get("content-length")
         if status in (204, 304):
             body = b""
-        elif headers.get("transfer-encoding", "").lower() == "chunked":
+        elif set(_split_list(headers.get("content-encoding", ""))) - {"identity"}:
+            coding = headers["content-encoding"]
+            raise ConnectionError(f"the response has an unsupported content coding: {coding!r:.80}")
+        elif (coding := headers.get("transfer-encoding", "identity")).lower() != "identity":
+            if _split_list(coding) != ["chunked"] or length is not None or line[1] == "0":
+                raise ConnectionError(
+                    f"the response has an unsupported or ambiguous transfer coding: {coding!r:.80}"
+                )
             body = await self._read_chunks()
-        elif (length := headers.get("content-length")) is not None:
-            body = await self._read(int(_match(_CONTENT_LENGTH, length, "content length")[0]))
+        elif length is not None:
+            body = await self._read(int(_match(_CONTENT_LENGTH, length, "content length")[1]))
         else:
             while await self._fill(may_end=True):
                 _check_size(len(self._buffer))
@@ -151,11 +163,17 @@ class Connection:
 
     async def _read_headers(self) -> dict[str, str]:
         headers: dict[str, str] = {}
+        name = ""
         for _ in range(_HEADERS_MAX + 1):
             if not (line := await self._read_line()):
                 return headers
-            name, _, value = line.partition(":")
-            headers[name.lower()] = value.strip()
+            if name and line[0] in " \t":  # a folded line continues the previous value
+                separator, value = " ", line
+            else:
+                field = _match(_HEADER, line, "header")
+                name, separator, value = field[1].lower(), ", ", field[2]
+            earlier = headers[name] + separator if name in headers else ""
+            headers[name] = (earlier + value.strip(" \t")).strip(" \t")
         raise ConnectionError(f"the response has more than {_HEADERS_MAX} headers")
 
     async def _read_chunks(self) -> bytes:
@@ -163,8 +181,8 @@ class Connection:
         while size := int(_match(_CHUNK_SIZE, await self._read_line(), "chunk size")[1], 16):
             _check_size(len(body) + size)
             body += await self._read(size)
-            if await self._read_line():
-                raise ConnectionError("a chunk of the response exceeds its declared size")
+            if await self._read(2) != b"\r\n":
+                raise ConnectionError("a chunk of the response does not have its declared size")
         await self._read_headers()  # trailers
         return bytes(body)
 
@@ -173,7 +191,10 @@ class Connection:
             if len(self._buffer) >= _LINE_BYTES_MAX:
                 raise ConnectionError(f"a line of the response exceeds {_LINE_BYTES_MAX} bytes")
             await self._fill()
-        return (await self._read(end + 1)).decode("latin-1").rstrip("\r\n")
+        line = (await self._read(end + 1))[:-1].removesuffix(b"\r")
+        if b"\r" in line or b"\0" in line:
+            raise ConnectionError(f"a line of the response contains CR or NUL: {line[:80]!r}")
+        return line.decode("latin-1")
 
     async def _read(self, size: int) -> bytes:
         _check_size(size)
@@ -196,6 +217,10 @@ def _match(pattern: re.Pattern[str], text: str, name: str) -> re.Match[str]:
     if (match := pattern.fullmatch(text)) is None:
         raise ConnectionError(f"the response has an invalid {name}: {text[:80]!r}")
     return match
+
+
+def _split_list(value: str) -> list[str]:
+    return [item for it in value.lower().split(",") if (item := it.strip(" \t"))]
 
 
 def _check_size(size: int) -> None:
