@@ -25,6 +25,7 @@ from ._errors import (
 from ._hedge import Hedge
 from ._node import Node
 from ._process import rng
+from ._queue import Ticket
 from ._runtime import Interrupt, Runtime
 from ._window import ClockSample, Windows, is_window_unsupported, parse_clock
 
@@ -37,6 +38,14 @@ _BACKOFF_MIN_S = 0.02
 _BACKOFF_MAX_S = 1.0
 _SERVER_TIMEOUT_SHARE = 0.8
 """The node times out before the client does, so that it can still report the outcome."""
+
+_ATTEMPT_SHARE_MIN = 0.1
+"""The part of the timeout that a queued request needs for an attempt. A later attempt would risk
+an unknown outcome, and the loss of a healthy connection."""
+
+_FAILOVER_WAITERS_MAX = 256
+"""The number of requests in a node's queue that fail over if the node is busy. Moving all requests
+of a burst between the nodes would take more CPU time than sending them."""
 
 _NODE_FAILURES = frozenset(["DRAINING", "BLANK", "REMOVED", "STORAGE_FAILED"])
 _RECORDED_REJECTIONS = frozenset(["CONDITION_FAILED", "NOT_A_NUMBER"])
@@ -256,7 +265,7 @@ class Call:
         async def attempt() -> T | None:
             others = (it for it in cluster.choose_nodes(self._route) if it is not first)
             node = next((it for it in others if it.is_up and it.region == first.region), None)
-            if node is None:
+            if node is None or cluster.queues.count_waiters(node):
                 return None
             call = Call(scope, self._route.key)
             return await call._attempt(node, replace(request, is_hedged=False), parse)
@@ -266,13 +275,9 @@ class Call:
     async def _exchange(self, node: Node, request: Request, hedge: Hedge[Any] | None) -> Response:
         cluster, interrupt = self._scope.cluster, self._scope.interrupt
         with contextlib.ExitStack() as stack:
-            slots = node.slots
             if interrupt is None:
-                if not await slots.acquire(timeout=self._attempt_timeout()):
-                    self._is_misconfigured = False
-                    message = f"all connections to {node.address} are busy; see max_connections"
-                    raise _fail_locally(Unavailable, message, request)
-                stack.callback(slots.release)
+                ticket = cluster.queues.create_ticket(node, node.connections_max)
+                await self._wait_for_connection(stack.enter_context(ticket), node, request)
             connection = node.take_idle_connection()
             is_reused = connection is not None
             try:
@@ -321,6 +326,28 @@ class Call:
                 node.clock = parse_clock(response.headers, clock.round_trip) or node.clock
                 cluster.clock = node.clock or cluster.clock
             return response
+
+    async def _wait_for_connection(self, ticket: Ticket, node: Node, request: Request) -> None:
+        cluster, had_failed = self._scope.cluster, node.has_failed
+        deadline = latest = self.backoff.deadline - self._scope.timeout * _ATTEMPT_SHARE_MIN
+        if cluster.queues.count_waiters(node) < _FAILOVER_WAITERS_MAX:
+            deadline = min(latest, time.monotonic() + self._attempt_timeout())
+        if not await ticket.wait(deadline):
+            message = f"all connections to {node.address} are busy; see max_connections"
+            if (now := time.monotonic()) >= latest:
+                self.backoff.deadline = now  # too little time is left for another node
+        elif cluster.is_closed:
+            raise _fail_locally(Error, "the client is closed", request)
+        elif node.has_failed and not had_failed and self._can_fail_over():
+            message = f"{node.address} failed while the request was queued"
+        else:
+            return
+        self._is_misconfigured = False
+        raise _fail_locally(Unavailable, message, request)
+
+    def _can_fail_over(self) -> bool:
+        nodes = self._scope.cluster.choose_nodes(self._route)
+        return any(not node.has_failed and node not in self._tried for node in nodes)
 
     def _describe_attempt(self, request: Request, clock: ClockSample | None) -> dict[str, str]:
         """Returns the headers with the window and the identity of the next attempt."""

@@ -21,6 +21,7 @@ from ._encoding import MALFORMED
 from ._hedge import HedgeBudget
 from ._node import Node
 from ._process import ProcessLocal, is_uwsgi_master, rng
+from ._queue import Queues
 from ._ring import Ring
 from ._runtime import Interrupt, Runtime
 from ._security import Address, Credentials, parse_address
@@ -66,13 +67,12 @@ class Cluster:
         self.configured_region = region
         self.is_closed = False
         self.hedges = HedgeBudget()
+        self.queues = Queues(runtime)
         self._region = region
         self._credentials = credentials
         self._is_direct = is_direct
         self._connections_max = connections_max
-        self._seeds = [
-            Node(runtime, it, connections_max, is_seed=True) for it in dict.fromkeys(seeds)
-        ]
+        self._seeds = [Node(it, connections_max, is_seed=True) for it in dict.fromkeys(seeds)]
         self._members: dict[str, Node] = {}
         self._cluster_id: str | None = None
         self._refreshed_at: float | None = None
@@ -298,7 +298,7 @@ class Cluster:
                 continue
             if self._credentials.may_contact(address):
                 node = known.pop(address, None) or Node(
-                    self.runtime, address, self._connections_max, is_seed=False
+                    address, self._connections_max, is_seed=False
                 )
                 node.region = member.region
                 members[member.address] = node

@@ -13,7 +13,14 @@ from . import _operations
 from ._batch import Batch, Delete, Get, Operation, Put, Result
 from ._call import Backoff, Scope
 from ._encoding import Data, Duration, Parameters, to_bytes, to_seconds
-from ._errors import ConditionFailed, Error, InvalidRequest, Outcome, is_from_truncation
+from ._errors import (
+    ConditionFailed,
+    Error,
+    InvalidRequest,
+    Outcome,
+    Unavailable,
+    is_from_truncation,
+)
 from ._lock import AsyncLock, Lock
 from ._results import Entry, Written
 from ._runtime_blocking import run_blocking
@@ -26,6 +33,21 @@ K = TypeVar("K", bound=Data)
 Consistency: TypeAlias = Literal["local", "each"]
 
 _PAGE_SIZE_MAX = 1024
+
+_UPDATE_QUEUE_SHARE = 0.8
+"""The part of the timeout that an update may spend waiting for other updates of its key."""
+
+_UPDATE_STALL_SHARE = 1 / 3
+"""The part of the timeout after which a queue skips an update, whose callback may be blocked."""
+
+
+class _Callbacks(threading.local):
+    """The number of update callbacks that the current thread is running."""
+
+    depth = 0
+
+
+_callbacks = _Callbacks()
 
 
 class Handle:
@@ -154,30 +176,46 @@ class AsyncKeyspace(Handle):
         again if the key was written meanwhile, until the timeout raises ConditionFailed. In a
         last-write-wins keyspace, a concurrent update can be lost.
 
+        One client's updates of a key run one at a time, so they do not conflict with each other.
+        An update that times out while it waits for the others raises Unavailable.
+
         A Redis collection keeps its type. With `keep_ttl`, the key keeps its expiry time, and `ttl`
         applies only to a missing key. The time is exact only in a linearizable keyspace.
         """
-        key, backoff = to_bytes(key), Backoff(self._scope, time.monotonic() + self._scope.timeout)
-        while True:
-            try:
-                entry = await self.read(key, r=r)
-            except Error as error:
-                error.outcome = Outcome.NOT_APPLIED
-                raise
-            changed = change(entry.values)
-            value = None if changed is None else to_bytes(changed)
-            try:
-                await _operations.replace(
-                    self._scope, entry, value, ttl=ttl, keep_ttl=keep_ttl, w=w, strict=strict
-                )
-            except ConditionFailed:
-                if not await backoff.pause():
+        key, scope, started = to_bytes(key), self._scope, time.monotonic()
+        backoff = Backoff(scope, started + scope.timeout)
+        with scope.cluster.queues.create_ticket(("update", scope.keyspace, key)) as ticket:
+            # A nested update must not wait, because its caller may be first in the queue.
+            if not _callbacks.depth and not await ticket.wait(
+                started + scope.timeout * _UPDATE_QUEUE_SHARE, scope.timeout * _UPDATE_STALL_SHARE
+            ):
+                message = f"timed out waiting for this client's other updates of key {key!r}"
+                raise Unavailable(message, outcome=Outcome.NOT_APPLIED)
+            scope = dataclasses.replace(scope, timeout=backoff.deadline - time.monotonic())
+            while True:
+                try:
+                    entry = await _operations.read(scope, key, r)
+                except Error as error:
+                    error.outcome = Outcome.NOT_APPLIED
                     raise
-            except InvalidRequest as error:
-                if not (is_from_truncation(error) and await backoff.pause()):
-                    raise
-            else:
-                return value
+                _callbacks.depth += 1
+                try:
+                    changed = change(entry.values)
+                finally:
+                    _callbacks.depth -= 1
+                value = None if changed is None else to_bytes(changed)
+                try:
+                    await _operations.replace(
+                        scope, entry, value, ttl=ttl, keep_ttl=keep_ttl, w=w, strict=strict
+                    )
+                except ConditionFailed:
+                    if not await backoff.pause():
+                        raise
+                except InvalidRequest as error:
+                    if not (is_from_truncation(error) and await backoff.pause()):
+                        raise
+                else:
+                    return value
 
     async def incr(self, key: Data, by: int = 1, *, ttl: Duration | None = None) -> int:
         """Adds to a counter and returns its new value. `ttl` applies only to a new counter.

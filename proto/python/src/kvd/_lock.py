@@ -248,10 +248,20 @@ class _BaseLock(Generic[E]):
         owner = self._owner or f"{socket.gethostname()}:{os.getpid()}"
         value = f"{owner} {os.urandom(16).hex()}".encode()
         lease = _Lease(self._scope, self._key, value, self._ttl, lambda: self._report_loss(lease))
-        # An abandoned attempt could leave the key locked for a whole TTL.
-        while not await self._scope.runtime.shield(lease.try_acquire(), undo=lease.release):
-            if not await self._wait_until_free(value, deadline):
-                return False
+        scope = self._scope
+        # Only this client's first waiter sends requests. Otherwise each release would wake all.
+        with scope.cluster.queues.create_ticket(("lock", scope.keyspace, self._key)) as ticket:
+            await ticket.wait(deadline)  # even a waiter that times out makes one attempt
+            try:
+                # An abandoned attempt could leave the key locked for a whole TTL.
+                while not await scope.runtime.shield(lease.try_acquire(), undo=lease.release):
+                    if not (
+                        await ticket.wait(deadline) and await self._wait_until_free(value, deadline)
+                    ):
+                        return False
+            except Error:
+                ticket.dismiss_waiters()  # so that they do not time out one after another
+                raise
         self.lost.clear()
         self._lease = lease
         lease.start()

@@ -5,7 +5,6 @@ import time
 
 from ._connection import Connection, Response
 from ._process import ProcessLocal, rng
-from ._runtime import Runtime, Semaphore
 from ._security import Address
 from ._window import ClockSample
 
@@ -19,18 +18,15 @@ _UNREACHED_PROBE_DELAY_MAX_S = 60.0
 
 
 class _Pool:
-    def __init__(self, slots: Semaphore) -> None:
+    def __init__(self) -> None:
         self.mutex = threading.Lock()
-        self.slots = slots
         self.idle: list[Connection] = []
 
 
 class Node:
     """A seed or a discovered node. It receives requests in preference to others only while up."""
 
-    def __init__(
-        self, runtime: Runtime, address: Address, connections_max: int, *, is_seed: bool
-    ) -> None:
+    def __init__(self, address: Address, connections_max: int, *, is_seed: bool) -> None:
         self.address = address
         self.is_seed = is_seed
         self.region: str | None = None
@@ -40,13 +36,9 @@ class Node:
         self.was_ever_up = False
         self.avoid_percent = 0
         self._failures = 0
-        self._connections_max = connections_max
+        self.connections_max = connections_max
         self._is_closed = False
-        self._pool = ProcessLocal(lambda: _Pool(runtime.create_semaphore(connections_max)))
-
-    @property
-    def slots(self) -> Semaphore:
-        return self._pool.get().slots
+        self._pool = ProcessLocal(_Pool)
 
     @property
     def has_failed(self) -> bool:
@@ -92,7 +84,7 @@ class Node:
     def return_connection(self, connection: Connection) -> None:
         pool = self._pool.get()
         with pool.mutex:
-            has_capacity = not self._is_closed and len(pool.idle) < self._connections_max
+            has_capacity = not self._is_closed and len(pool.idle) < self.connections_max
             if has_capacity and connection.is_reusable:
                 pool.idle.append(connection)
                 return

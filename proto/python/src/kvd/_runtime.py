@@ -47,19 +47,11 @@ class Event(Protocol):
     async def wait(self, timeout: float) -> bool: ...
 
 
-class Semaphore(Protocol):
-    async def acquire(self, timeout: float) -> bool: ...
-
-    def release(self) -> None: ...
-
-
 class Runtime(Protocol):
     def check_caller(self) -> None:
         """Raises RuntimeError if the caller cannot use this runtime's connections."""
 
     def create_event(self) -> Event: ...
-
-    def create_semaphore(self, permits: int) -> Semaphore: ...
 
     async def connect(
         self, address: Address, tls: ssl.SSLContext | None, timeout: float

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar, cast
 
 from ._errors import Error
-from ._runtime import Event, Job, Join, Semaphore, Stream, is_socket_readable
+from ._runtime import Event, Job, Join, Stream, is_socket_readable
 from ._security import Address
 
 T = TypeVar("T")
@@ -50,24 +50,6 @@ class _Event:
             self._future = self._future or asyncio.get_running_loop().create_future()
             await asyncio.wait([self._future], timeout=timeout)
         return self._is_set
-
-
-class _Semaphore:
-    def __init__(self, permits: int) -> None:
-        self._semaphore = asyncio.BoundedSemaphore(permits)
-
-    async def acquire(self, timeout: float) -> bool:
-        if not self._semaphore.locked():
-            return await self._semaphore.acquire()
-        try:
-            return await _acquire_within(
-                timeout, self._semaphore.acquire(), lambda _: self.release()
-            )
-        except TimeoutError:
-            return False
-
-    def release(self) -> None:
-        self._semaphore.release()
 
 
 class _TransportStream(asyncio.Protocol):
@@ -152,9 +134,6 @@ class AsyncioRuntime:
 
     def create_event(self) -> Event:
         return _Event()
-
-    def create_semaphore(self, permits: int) -> Semaphore:
-        return _Semaphore(permits)
 
     async def connect(self, address: Address, tls: ssl.SSLContext | None, timeout: float) -> Stream:
         loop = asyncio.get_running_loop()

@@ -9,7 +9,7 @@ from collections.abc import Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar, cast
 
-from ._runtime import Event, Job, Join, Semaphore, Stream, is_socket_readable
+from ._runtime import Event, Job, Join, Stream, is_socket_readable
 from ._security import Address
 
 T = TypeVar("T")
@@ -68,26 +68,12 @@ class _Event:
         return self._event.wait(timeout)
 
 
-class _Semaphore:
-    def __init__(self, permits: int) -> None:
-        self._semaphore = threading.BoundedSemaphore(permits)
-
-    async def acquire(self, timeout: float) -> bool:
-        return self._semaphore.acquire(timeout=timeout)
-
-    def release(self) -> None:
-        self._semaphore.release()
-
-
 class BlockingRuntime:
     def check_caller(self) -> None:
         pass
 
     def create_event(self) -> Event:
         return _Event()
-
-    def create_semaphore(self, permits: int) -> Semaphore:
-        return _Semaphore(permits)
 
     async def connect(self, address: Address, tls: ssl.SSLContext | None, timeout: float) -> Stream:
         deadline = time.monotonic() + timeout
