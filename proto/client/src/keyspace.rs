@@ -13,6 +13,9 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// The maximum time for which one update of a key delays the client's next one.
+const UPDATE_STALL_MAX: Duration = Duration::from_secs(1);
+
 /// The operations on one keyspace. A handle is cheap to clone, and its `with_` methods return a
 /// handle with different options.
 ///
@@ -129,6 +132,9 @@ impl Keyspace {
     ///   is called again with the new value.
     /// - In a last-write-wins keyspace, one of two concurrent updates is lost.
     ///
+    /// One client's updates of a key run one at a time, so they do not conflict with each other
+    /// unless one of them stalls. The time in that queue counts toward the timeout.
+    ///
     /// The new value does not inherit the TTL of the old one; see [`Self::with_ttl`].
     /// A Redis collection keeps its type.
     pub async fn update<V: Into<Bytes>>(
@@ -138,6 +144,14 @@ impl Keyspace {
     ) -> Result<Option<Bytes>, Error> {
         let (started, mut conflicts) = (Instant::now(), 0);
         let remaining = || self.timeout.saturating_sub(started.elapsed());
+        let mut ticket = self.cluster.update_queues().create_ticket(&self.name, key.as_ref());
+        let stall = (self.timeout / 3).min(UPDATE_STALL_MAX);
+        // The read and the write get at least 20% of the timeout.
+        let wait_max = self.timeout - self.timeout / 5;
+        if tokio::time::timeout(wait_max, ticket.wait(stall)).await.is_err() {
+            let message = "timed out waiting for this client's other updates of the key";
+            return Err(Error::new(ErrorKind::TimedOut, message));
+        }
         loop {
             let entry = self.with_timeout(remaining()).get(key.as_ref()).await?;
             let value = change(&entry.values()).map(Into::into);

@@ -26,6 +26,7 @@ mod keyspace;
 mod list;
 mod lock;
 mod paging;
+mod queue;
 mod random;
 mod retry;
 mod ring;

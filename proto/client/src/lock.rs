@@ -70,18 +70,25 @@ struct Lease {
 impl Keyspace {
     /// Acquires a lock, and waits for as long as another client holds it. Requires a linearizable
     /// keyspace. `ttl` is how long a holder that has crashed blocks other clients, and must be at
-    /// least 100 ms. Waiters are not served in order.
+    /// least 100 ms. The waiters of one client form a queue, and only the first one sends
+    /// requests. There is no order between clients.
     ///
     /// To limit the wait, use [`tokio::time::timeout`]. If the future is dropped or fails just as
     /// it acquires the lock, the lock remains held until `ttl` has elapsed.
     pub async fn lock(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Lock, Error> {
         let claim = Claim::new(self, key.as_ref(), ttl)?;
+        let watch_max = ttl.max(self.timeout);
+        let stall = watch_max.saturating_mul(2);
+        let mut ticket = self.cluster.lock_queues().create_ticket(&self.name, &claim.key);
+        ticket.wait(stall).await;
         loop {
-            if let Some(lease) = claim.acquire().await? {
+            // In an outage, the waiters must not time out one after another.
+            if let Some(lease) = claim.acquire().await.inspect_err(|_| ticket.dismiss_waiters())? {
                 return Ok(claim.hold(lease));
             }
+            ticket.wait(stall).await;
             // The timeout guards against a watch that stalls.
-            let _ = timeout(ttl.max(self.timeout), claim.wait_until_free()).await;
+            let _ = timeout(watch_max, claim.wait_until_free()).await;
         }
     }
 

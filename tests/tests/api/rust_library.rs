@@ -1,6 +1,7 @@
 //! Tests of the Rust client library on real clusters. The conformance tests check its results.
 
 mod auto_traits;
+mod contention;
 mod delays;
 mod locks;
 mod routing;

@@ -16,6 +16,7 @@ use proto::v1::{ErrorCode, ErrorDetail, Outcome, PutManyReply, PutOutcome, put_o
 use proto::window::is_expired;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Status;
 
@@ -207,6 +208,15 @@ impl<'a> Runner<'a> {
             };
             let (cause, may_retry) = match selected {
                 Some(Ok(link)) if Instant::now() < self.deadline => {
+                    // Only a unary call has a log.
+                    let _permit = match self.log {
+                        None => None,
+                        Some(_) => match self.wait_for_permit(&link).await {
+                            Some(permit) => Some(permit),
+                            None if Instant::now() < self.latest_start() => continue,
+                            None => break previous.unwrap_or_else(|| Cause::Status(timed_out())),
+                        },
+                    };
                     match self.attempt(&link, start).await {
                         Ok(reply) => return Ok(reply),
                         Err(status) => {
@@ -267,6 +277,34 @@ impl<'a> Runner<'a> {
         Err(failure)
     }
 
+    /// Waits until `link` has a free stream. Returns `None` if the link fails or too little time is
+    /// left. A request that waited in the transport instead would use up its budget and its write
+    /// window there, and would have an unknown outcome even if it was never sent.
+    async fn wait_for_permit<'l>(&self, link: &'l Link) -> Option<SemaphorePermit<'l>> {
+        if let Ok(permit) = link.permits.try_acquire() {
+            return Some(permit);
+        }
+        let (had_failed, interval) = (link.is_failed(), self.probe_interval());
+        tokio::select! {
+            biased;
+            () = sleep_until(self.latest_start()) => None,
+            permit = link.permits.acquire() => {
+                permit.ok().filter(|_| had_failed || !link.is_failed())
+            }
+            () = link.wait_until_frozen(interval), if self.persists || link.is_routed() => None,
+        }
+    }
+
+    /// Returns the time after which a delayed attempt is no longer started. An attempt that is
+    /// likely to time out would turn a known outcome into an unknown one.
+    fn latest_start(&self) -> Instant {
+        self.deadline - (self.call.timeout / 10).min(PROBE_INTERVAL_MAX)
+    }
+
+    fn probe_interval(&self) -> Duration {
+        (self.call.timeout / 8).clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL_MAX)
+    }
+
     async fn attempt<T>(&self, link: &Arc<Link>, start: StartAttempt<'_, T>) -> Result<T, Status> {
         let may_repeat = self.call.policy != RetryPolicy::Once;
         let mut budget = self.deadline.saturating_duration_since(Instant::now());
@@ -284,7 +322,7 @@ impl<'a> Runner<'a> {
                 self.call,
                 Call { policy: RetryPolicy::Read, route: Route::Key { .. }, .. }
             );
-        let interval = (self.call.timeout / 8).clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL_MAX);
+        let interval = self.probe_interval();
         let frozen = async {
             link.wait_until_frozen(interval).await;
             // Other calls now avoid the node, but this call needs the node's response.
@@ -408,10 +446,7 @@ impl<'a> Runner<'a> {
             None if self.persists => backoff(self.failures, crate::random::number()),
             None => return Instant::now() < self.deadline,
         };
-        // An attempt that is likely to time out would turn a known outcome into an unknown one.
-        if Instant::now() + pause + (self.call.timeout / 10).min(PROBE_INTERVAL_MAX)
-            >= self.deadline
-        {
+        if Instant::now() + pause >= self.latest_start() {
             return false;
         }
         sleep(pause).await;

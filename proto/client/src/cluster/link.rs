@@ -8,9 +8,13 @@ use proto::v1::LocateRequest;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
+
+/// Maximum number of unary calls in flight per connection, which is a node's limit on streams.
+const CALLS_MAX: usize = 128;
 
 /// Maximum number of watches per connection. A node allows 128 streams.
 const STREAMS_MAX: usize = 100;
@@ -45,6 +49,8 @@ pub struct Link {
     /// Whether the node failed a probe. The lock is held while a probe is in flight.
     is_frozen: tokio::sync::Mutex<bool>,
     stream_channels: tokio::sync::Mutex<Vec<Weak<Channel>>>,
+    /// One permit for each unary call in flight.
+    pub(super) permits: Semaphore,
 }
 
 impl Dialer {
@@ -69,6 +75,7 @@ impl Link {
             is_failed: AtomicBool::new(false),
             is_frozen: tokio::sync::Mutex::new(false),
             stream_channels: tokio::sync::Mutex::default(),
+            permits: Semaphore::new(CALLS_MAX),
         })
     }
 

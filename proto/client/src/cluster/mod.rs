@@ -23,6 +23,7 @@ pub use seed::{ConnectFailure, Rejection, SeedSource};
 pub use subscription::Subscription;
 pub use window::{AttemptLog, learn_clock};
 
+use crate::queue::KeyQueues;
 use call::Runner;
 use discovery::{Discovery, REFRESH_INTERVAL, REFRESH_INTERVAL_MIN};
 use futures_util::FutureExt;
@@ -77,6 +78,8 @@ struct State {
     hedges: hedge::Hedges,
     writers: identity::Writers,
     sessions: SessionPool,
+    update_queues: KeyQueues,
+    lock_queues: KeyQueues,
 }
 
 impl Cluster {
@@ -91,6 +94,8 @@ impl Cluster {
             hedges: hedge::Hedges::default(),
             writers: identity::Writers::default(),
             sessions: SessionPool::default(),
+            update_queues: KeyQueues::default(),
+            lock_queues: KeyQueues::default(),
         }))
     }
 
@@ -243,6 +248,14 @@ impl Cluster {
             link.mark_failed();
             let _ = self.select(Route::Any).await;
         }
+    }
+
+    pub(crate) fn update_queues(&self) -> &KeyQueues {
+        &self.0.update_queues
+    }
+
+    pub(crate) fn lock_queues(&self) -> &KeyQueues {
+        &self.0.lock_queues
     }
 
     fn config(&self) -> &Config {

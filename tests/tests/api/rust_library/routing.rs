@@ -15,7 +15,7 @@ use tests::topology::{apply_changes, make_add_change, wait_until_settled};
 use tokio::net::TcpStream;
 
 /// Returns the number of client requests that each node has received for a keyspace.
-fn count_requests(cluster: &Cluster, keyspace: &str) -> Vec<u64> {
+pub(super) fn count_requests(cluster: &Cluster, keyspace: &str) -> Vec<u64> {
     count_labelled_requests(cluster, &format!("keyspace=\"{keyspace}\""))
 }
 
