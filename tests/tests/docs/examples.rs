@@ -10,7 +10,7 @@ use std::time::Duration;
 use tests::dev::DevCluster;
 use tests::faults::Mount;
 use tests::process::{binary_path, reserve_ports};
-use tests::requirements::{CURL, Requirement, python_interpreter, require_optional_tool};
+use tests::requirements::CURL;
 use tests::{assert_throughout, eventually, readme};
 
 /// A guard that cleans up nodes started directly by documentation examples. Dropping the guard
@@ -90,32 +90,13 @@ fn check_pages(is_selected: impl Fn(&str) -> bool) {
 
 /// Extracts a program's expected output from the comments that follow its print calls, as in
 /// `print(x)  # expected`.
-fn extract_expected_output(program: &[&str], print: &str, comment: &str) -> Vec<String> {
+pub(super) fn extract_expected_output(program: &[&str], print: &str, comment: &str) -> Vec<String> {
     let lines = program.iter().filter(|line| line.trim_start().starts_with(print));
     lines.map(|line| line.rsplit_once(comment).unwrap().1.to_owned()).collect()
 }
 
-const NODE_JS: Requirement =
-    Requirement { name: "Node.js", probe: || require_optional_tool("node") };
-const GO: Requirement = Requirement { name: "Go", probe: || require_optional_tool("go") };
-
 #[test(needs(PYTHON))]
 fn python_examples_print_the_documented_output() {
-    check_example_programs("python", "it.py", &[&python_interpreter()], "print(", "# ");
-}
-
-#[test(needs(NODE_JS))]
-fn javascript_example_prints_the_documented_output() {
-    check_example_programs("javascript", "it.js", &["node"], "console.log(", "// ");
-}
-
-#[test(needs(GO))]
-fn go_example_prints_the_documented_output() {
-    check_example_programs("go", "it.go", &["go", "run"], "fmt.Println(", "// ");
-}
-
-/// Runs the guides' example programs that are written in `language`, and checks their output.
-fn check_example_programs(language: &str, file: &str, run: &[&str], print: &str, comment: &str) {
     let pages = ["python", "applications", "retries", "locks", "examples"];
     let text = pages.map(|name| read_page(&format!("{GUIDES}{name}.md"))).concat();
     let dir = tempfile::tempdir().unwrap();
@@ -125,8 +106,8 @@ fn check_example_programs(language: &str, file: &str, run: &[&str], print: &str,
         run_shell(dir.path(), &port, &format!("kvctl keyspaces create {keyspace}"));
     }
     let mut ran = 0;
-    for (block_language, program) in readme::parse_code_blocks(&text) {
-        if block_language != language || program[0].contains("grpc") {
+    for (language, program) in readme::parse_code_blocks(&text) {
+        if language != "python" {
             continue;
         }
         let mut source = program.join("\n");
@@ -134,16 +115,13 @@ fn check_example_programs(language: &str, file: &str, run: &[&str], print: &str,
             let here = (port.parse::<u16>().unwrap() + at).to_string();
             source = source.replace(&format!("127.0.0.1:740{at}"), &format!("127.0.0.1:{here}"));
         }
-        fs::write(dir.path().join(file), source).unwrap();
+        fs::write(dir.path().join("it.py"), source).unwrap();
         // The example applications come last. They run twice, and a node is killed in between.
         for node_to_die in [Some("n2"), None] {
-            let mut command =
-                if language == "python" { python_command() } else { Command::new(run[0]) };
-            let output = command.args(&run[1..]).arg(file).current_dir(&dir).output();
-            let output = output.unwrap();
+            let output = python_command().arg("it.py").current_dir(&dir).output().unwrap();
             let printed = String::from_utf8_lossy(&output.stdout);
             let error = String::from_utf8_lossy(&output.stderr);
-            let expected = extract_expected_output(&program, print, comment);
+            let expected = extract_expected_output(&program, "print(", "# ");
             assert_eq!(printed.lines().collect::<Vec<_>>(), expected, "{error}");
             assert!(output.status.success(), "{error}");
             ran += 1;
@@ -159,7 +137,7 @@ fn check_example_programs(language: &str, file: &str, run: &[&str], print: &str,
             }
         }
     }
-    assert!(ran > 0, "the page has no {language} program");
+    assert!(ran > 0, "the guides have no Python program");
 }
 
 /// Runs the example commands on the documentation page at `path` in order, and checks their output.
@@ -214,35 +192,6 @@ fn check_page_commands(path: &str) {
             step.expected.join("\n"),
         );
     }
-}
-
-#[test(needs(PYTHON_GRPC))]
-fn grpc_example_prints_the_documented_output() {
-    let python = python_interpreter();
-    let text = read_page("docs/guides/grpc.md");
-    let blocks = readme::parse_code_blocks(&text);
-    let is_it = |(language, program): &&(&str, Vec<&str>)| {
-        *language == "python" && program[0].contains("grpc")
-    };
-    let (_, program) = blocks.iter().find(is_it).unwrap();
-    let mut typed = blocks.iter().filter(|(language, _)| *language == "sh").flat_map(|it| &it.1);
-    let generate = typed.find(|line| line.starts_with("python3 -m grpc_tools.protoc ")).unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    std::os::unix::fs::symlink(workspace_root().join("proto"), dir.path().join("proto")).unwrap();
-    let port = reserve_base_port();
-    let _dev = DevCluster::start(dir.path(), &["--nodes", "3", "--base-port", &port]);
-    fs::write(dir.path().join("cart.py"), program.join("\n").replace("7400", &port)).unwrap();
-    let script = format!("python3() {{ \"$PYTHON\" \"$@\"; }}; {generate} && python3 cart.py");
-    let output = Command::new("bash")
-        .args(["-c", &script])
-        .env("PYTHON", python)
-        .current_dir(dir.path())
-        .output()
-        .unwrap();
-    let expected = extract_expected_output(program, "print(", "# ");
-    let printed = String::from_utf8_lossy(&output.stdout);
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(printed.lines().collect::<Vec<_>>(), expected, "{error}");
 }
 
 #[test(quick)]

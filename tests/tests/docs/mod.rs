@@ -1,5 +1,6 @@
 //! Tests of the documentation examples and references, the `--help` examples and the packaging.
 
+mod clients;
 mod containers;
 mod debian;
 mod examples;
