@@ -58,4 +58,5 @@ class _EventAdapter(_Adapter):
 
 class AdaptedClient(_Adapter):
     def __init__(self, *arguments, **options):
+        _start_loop()  # concurrent first calls could each start a loop
         super().__init__(kvd.AsyncClient(*arguments, **options))
