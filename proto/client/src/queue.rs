@@ -89,8 +89,9 @@ impl Ticket<'_> {
             .or_insert_with(|| Queue { callers: BTreeMap::new(), advanced_at: Instant::now() });
         if !queue.callers.contains_key(&self.number) {
             // The number 0 belongs to tickets that have never joined.
-            self.number = self.owner.next_number.fetch_add(1, Relaxed) + 1;
-            queue.callers.insert(self.number, Arc::clone(&self.wake));
+            let number = self.owner.next_number.fetch_add(1, Relaxed) + 1;
+            queue.callers.insert(number, Arc::clone(&self.wake));
+            self.number = number;
         }
         let is_first = queue.is_first(self.number);
         if is_first {
