@@ -7,11 +7,14 @@ use crate::value_type::ValueType;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
-/// The maximum number of elements. Every command decodes the whole collection.
+/// The maximum number of elements. Every command reads the whole collection.
 pub const ELEMENTS_MAX: usize = 16_384;
 
 /// The maximum encoded size of a collection, in bytes. Every write replicates the whole collection.
@@ -31,15 +34,18 @@ pub struct Collection {
     encoded_len: usize,
 }
 
-#[derive(Serialize, Deserialize)]
-#[serde(
-    untagged,
-    deny_unknown_fields,
-    expecting = "expected a string or an object with a b64 field"
-)]
+#[derive(Serialize)]
+#[serde(untagged)]
 enum Item<'a> {
     Text(Cow<'a, str>),
-    Binary { b64: String },
+    Binary(Binary<'a>),
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Binary<'a> {
+    #[serde(borrow)]
+    b64: Cow<'a, str>,
 }
 
 impl Collection {
@@ -56,6 +62,11 @@ impl Collection {
     /// Returns the elements, ordered by field or member.
     pub fn elements(&self) -> &Elements {
         &self.elements
+    }
+
+    /// Returns the size of the stored form, in bytes.
+    pub fn encoded_len(&self) -> usize {
+        self.encoded_len
     }
 
     /// Applies all edits, or none if the collection would grow beyond `bytes_max` or a fixed limit.
@@ -102,29 +113,52 @@ impl Collection {
 
     /// Parses and validates the stored form. The order of the elements does not matter.
     pub fn decode(value_type: ValueType, bytes: &[u8]) -> Result<Self, String> {
+        let collection = Self::decode_matching(value_type, bytes, |_| true)?;
+        if collection.elements.is_empty() {
+            return Err("a collection cannot be empty".into());
+        }
+        Ok(collection)
+    }
+
+    /// Decodes only the elements in `names`, which is much faster than [`Self::decode`].
+    pub fn select(value_type: ValueType, bytes: &[u8], names: &[Bytes]) -> Result<Self, String> {
+        if let [wanted] = names {
+            return Self::decode_matching(value_type, bytes, |name| name == wanted);
+        }
+        let names = BTreeSet::from_iter(names.iter().map(|name| &name[..]));
+        Self::decode_matching(value_type, bytes, |name| names.contains(name))
+    }
+
+    fn decode_matching(
+        value_type: ValueType,
+        bytes: &[u8],
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Result<Self, String> {
         if bytes.len() > COLLECTION_BYTES_MAX {
             return Err(format!(
                 "{} bytes exceed the limit of {COLLECTION_BYTES_MAX}",
                 bytes.len()
             ));
         }
+        let text = str::from_utf8(bytes).map_err(|error| error.to_string())?;
         let pairs: Result<Vec<[Item<'_>; 2]>, _> = match value_type {
-            ValueType::Set => serde_json::from_slice(bytes).map(|members: Vec<_>| {
+            ValueType::Set => serde_json::from_str(text).map(|members: Vec<_>| {
                 members.into_iter().map(|it| [it, Item::Text("".into())]).collect()
             }),
-            _ => serde_json::from_slice(bytes),
+            _ => serde_json::from_str(text),
         };
         let mut edits = Edits::new();
-        for (number, [name, value]) in (1..).zip(pairs.map_err(|error| error.to_string())?) {
-            let value = value.into_bytes()?;
+        for (number, [name, value]) in (1..).zip(&pairs.map_err(|error| error.to_string())?) {
+            let name = name.to_bytes()?;
+            if !is_wanted(&name) {
+                continue;
+            }
+            let value = Bytes::from(value.to_bytes()?.into_owned());
             if value_type == ValueType::SortedSet && parse_score(&value).is_none() {
                 return Err(format!("the score of element {number} is not a number"));
-            } else if edits.insert(name.into_bytes()?, Some(value)).is_some() {
+            } else if edits.insert(name.into_owned().into(), Some(value)).is_some() {
                 return Err(format!("element {number} is a duplicate"));
             }
-        }
-        if edits.is_empty() {
-            return Err("a collection cannot be empty".into());
         }
         let mut collection = Self::new(value_type);
         collection.apply(edits, COLLECTION_BYTES_MAX).map(|()| collection)
@@ -142,19 +176,48 @@ impl Collection {
 impl<'a> Item<'a> {
     fn new(bytes: &'a Bytes) -> Self {
         as_text(bytes).map_or_else(
-            || Self::Binary { b64: STANDARD.encode(bytes) },
+            || Self::Binary(Binary { b64: STANDARD.encode(bytes).into() }),
             |it| Self::Text(it.into()),
         )
     }
 
-    fn into_bytes(self) -> Result<Bytes, String> {
+    fn to_bytes(&self) -> Result<Cow<'_, [u8]>, String> {
         match self {
-            Self::Text(text) => Ok(text.into_owned().into()),
-            Self::Binary { b64 } => STANDARD
-                .decode(b64)
-                .map(Bytes::from)
+            Self::Text(text) => Ok(text.as_bytes().into()),
+            Self::Binary(Binary { b64 }) => STANDARD
+                .decode(b64.as_bytes())
+                .map(Cow::Owned)
                 .map_err(|error| format!("invalid base64: {error}")),
         }
+    }
+}
+
+/// The derived implementation for an untagged enum would buffer and copy every item.
+impl<'de> Deserialize<'de> for Item<'de> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(ItemVisitor)
+    }
+}
+
+struct ItemVisitor;
+
+impl<'de> Visitor<'de> for ItemVisitor {
+    type Value = Item<'de>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a string or an object with a b64 field")
+    }
+
+    fn visit_borrowed_str<E>(self, text: &'de str) -> Result<Self::Value, E> {
+        Ok(Item::Text(text.into()))
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<Self::Value, E> {
+        Ok(Item::Text(text.to_owned().into()))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
+        Binary::deserialize(MapAccessDeserializer::new(map)).map(Item::Binary)
     }
 }
 
@@ -197,6 +260,7 @@ mod tests {
         #[test]
         fn encoding_round_trips_and_has_the_tracked_length(
             is_set: bool,
+            names in vec(arbitrary_item(), 1..4),
             steps in vec(btree_map(arbitrary_item(), proptest::option::of(arbitrary_item()), 1..6), 1..6),
         ) {
             let mut collection = Collection::new(if is_set { ValueType::Set } else { ValueType::Hash });
@@ -207,6 +271,10 @@ mod tests {
             prop_assume!(!collection.elements.is_empty());
             let encoded = collection.encode();
             prop_assert_eq!(encoded.len(), collection.encoded_len);
+            let mut expected = collection.elements.clone();
+            expected.retain(|name, _| names.contains(name));
+            let selected = Collection::select(collection.value_type, &encoded, &names).unwrap();
+            prop_assert_eq!(selected.elements, expected);
             prop_assert_eq!(Collection::decode(collection.value_type, &encoded), Ok(collection));
         }
     }
