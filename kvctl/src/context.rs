@@ -12,7 +12,9 @@ pub(crate) fn from_text(text: &str) -> Result<Bytes, Failure> {
         Failure::new(Exit::Conflict, "CONTEXT_INVALID", "invalid causal context")
             .why("a context consists of `kvc1.` followed by URL-safe base64")
             .state("nothing was sent")
-            .advice("kvctl get KEY --context-out FILE\nkvctl put KEY VALUE --context @FILE")
+            .advice(
+                "kvctl get KEY --context-out FILE\nkvctl put KEY VALUE --context @FILE --keep-type",
+            )
     })
 }
 

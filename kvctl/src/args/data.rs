@@ -154,6 +154,10 @@ pub(crate) struct PutArgs {
     /// TTL]
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     pub ttl: Option<u64>,
+    /// If the key is a Redis hash, set or sorted set, keep its type instead of storing a string. The
+    /// value must be in the JSON form that `kvctl get` prints
+    #[arg(long)]
+    pub keep_type: bool,
     /// Write the new causal context to this file
     #[arg(long, value_name = "FILE")]
     pub context_out: Option<PathBuf>,

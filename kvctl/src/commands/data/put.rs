@@ -112,7 +112,12 @@ pub(crate) async fn run(
                 Err(failure) => return Err(failure),
             },
         };
-        let write = PutParams::new(&key, bytes.clone(), context, args.ttl)?;
+        let mut write = PutParams::new(&key, bytes.clone(), context, args.ttl)?;
+        if args.keep_type {
+            // If the type changes in the meantime, the context makes the put fail.
+            let siblings = fetch_key(settings, connection, &key, None, false).await?.siblings;
+            write.value_type = siblings.first().map(Sibling::stored_type).unwrap_or_default();
+        }
         let write = PutParams { only_if, explain: args.explain, ..write };
         tries += 1;
         match send_put(settings, connection, write, &args.quorum).await {

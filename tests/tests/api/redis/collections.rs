@@ -91,3 +91,22 @@ fn opposing_renames_never_lose_the_value() {
     });
     assert!(client.run("HGET a f") == "v" || client.run("HGET b f") == "v");
 }
+
+#[test]
+fn advice_of_edit_and_touch_keeps_a_hash() {
+    let cluster = start_cluster(&[(LINEARIZABLE, "")]);
+    let (mut client, file) =
+        (RedisClient::select(&cluster.nodes[0], 0), cluster.dir().join("file"));
+    let file = file.display().to_string();
+    for command in [&["edit", "h"][..], &["touch", "h", "--ttl", "1h"]] {
+        client.check("HSET h old v", "1");
+        let output = run(cluster.kvctl(&[&["-k", "db0"], command].concat()));
+        let advice = to_string_lossy(&output.stderr);
+        let put = advice.lines().find_map(|line| line.split_once("kvctl put ")).expect(&advice).1;
+        let put = put.replace("KEY", "h").replace("VALUE", FORGED).replace("CONTEXT", "@FILE");
+        run_ok(cluster.kvctl(&["-k", "db0", "get", "h", "--context-out", &file]));
+        let put = format!("-k db0 put {}", put.replace("FILE", &file));
+        run_ok(cluster.kvctl(&Vec::from_iter(put.split(' '))));
+        client.check("HGETALL h", "[f, v]");
+    }
+}

@@ -161,7 +161,7 @@ pub fn touch_unsupported(keyspace: &str) -> Failure {
     let mut rejection = invalid_argument("linearizable keyspaces do not support touch", reason);
     rejection.advice =
         "rewrite the value with a conditional put: kvctl put KEY VALUE --ttl 30s --if-context \
-         CONTEXT"
+         CONTEXT --keep-type"
             .into();
     rejection
 }
