@@ -106,6 +106,8 @@ pub(crate) enum Change {
         scripts: bool,
         #[serde(default)]
         concurrent_keys: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        multi_key_scripts: bool,
     },
     /// Changes the cluster settings. A null setting is unchanged.
     SetCluster {
@@ -258,6 +260,7 @@ impl Change {
                 weak_conditions,
                 scripts,
                 concurrent_keys,
+                multi_key_scripts,
             } => ChangeKind::MapRedisDatabase(RedisDatabase {
                 number,
                 keyspace,
@@ -265,6 +268,7 @@ impl Change {
                 weak_conditions,
                 scripts,
                 concurrent_keys,
+                multi_key_scripts,
             }),
             Self::SetCluster { fallbacks_max, full_mesh_max, out_after_ms } => {
                 ChangeKind::SetCluster(ClusterSettings {
@@ -349,6 +353,7 @@ impl Change {
                 weak_conditions: mapping.weak_conditions,
                 scripts: mapping.scripts,
                 concurrent_keys: mapping.concurrent_keys,
+                multi_key_scripts: mapping.multi_key_scripts,
             },
             ChangeKind::SetCluster(ClusterSettings {
                 fallbacks_max,

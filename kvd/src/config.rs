@@ -95,6 +95,9 @@ impl Config {
         }
         let other_ports = [Some(listen), self.metrics_listen.map(|it| it.0)];
         let may_be_public = has_tls || (is_insecure && self.access.is_none());
+        if self.redis_advertise.is_some() && self.redis_listen.is_none() {
+            return Err("--redis-advertise requires --redis-listen");
+        }
         redis::check_address(self.redis_listen.map(|it| it.0), &other_ports, may_be_public)?;
         if self.connection_age == Some(Interval(None)) {
             return Err(

@@ -168,7 +168,9 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     let source = ConnectionSource::Socket(listener);
     let mut services = start_services(&node, &config, source, client_threads.handle()).await?;
     if let Some(listener) = redis_listener {
-        tracing::info!(address = %listener.local_addr()?, "serving the Redis protocol");
+        let address = listener.local_addr()?;
+        tracing::info!(%address, "serving the Redis protocol");
+        node.redis_address.get_or_init(|| select_redis_address(&config, address, &node.address));
         services.serve_redis(&config, ConnectionSource::Socket(listener), client_threads.handle());
     }
     if let Some(listener) = metrics_listener {
@@ -507,6 +509,17 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
         planner,
         node: Arc::clone(node),
     })
+}
+
+/// Returns the address that Redis Sentinel clients receive. The advertised host is preferred, because
+/// the node's certificate names it.
+fn select_redis_address(config: &Config, listens_on: SocketAddr, advertised: &str) -> String {
+    let is_same_host = listens_on.ip().is_unspecified() || listens_on.ip() == config.listen.0.ip();
+    match (&config.redis_advertise, advertised.rsplit_once(':')) {
+        (Some(address), _) => address.0.clone(),
+        (None, Some((host, _))) if is_same_host => format!("{host}:{}", listens_on.port()),
+        (None, _) => listens_on.to_string(),
+    }
 }
 
 /// Returns the source IP address for outgoing peer connections, or `None` to let the operating

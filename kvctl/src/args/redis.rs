@@ -7,9 +7,9 @@ use clap::{Args, Subcommand};
 pub(crate) enum RedisCommand {
     /// Create a Redis database for session, cache, lock and rate-limit libraries
     ///
-    /// Creates a linearizable keyspace, unless it exists, and maps it with --scripts and
-    /// --non-atomic-multi. A command then needs a majority of its key's replicas, and commands with
-    /// several keys are atomic only per key.
+    /// Creates a linearizable keyspace, unless it exists, and maps it with --scripts,
+    /// --multi-key-scripts and --non-atomic-multi. A command then needs a majority of its key's
+    /// replicas, and commands and scripts with several keys are atomic only per key.
     #[command(
         after_help = "Examples:\n  kvctl redis create 5 app --dry-run\n  kvctl redis create 5 app --concurrent-keys --dry-run"
     )]
@@ -53,8 +53,12 @@ pub(crate) struct RedisMapArgs {
     /// Allow Lua scripts with one key in a linearizable keyspace
     #[arg(long)]
     pub scripts: bool,
-    /// Run one connection's pipelined commands for different keys concurrently. Each key's commands and
-    /// all replies stay in order, but writes to different keys can take effect out of order
+    /// Allow scripts with several keys. Such a script fails if another client changes one of its keys
+    /// while it runs, but it is not atomic and can be partially applied
+    #[arg(long, requires = "scripts")]
+    pub multi_key_scripts: bool,
+    /// Run the different keys of a pipeline or transaction concurrently. Each key's commands and all
+    /// replies stay in order, but writes to different keys can take effect out of order
     #[arg(long)]
     pub concurrent_keys: bool,
 
@@ -70,8 +74,8 @@ pub(crate) struct RedisCreateArgs {
     /// Keyspace to create
     #[arg(value_name = "KEYSPACE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub name: String,
-    /// Run one connection's pipelined commands for different keys concurrently. Each key's commands and
-    /// all replies stay in order, but writes to different keys can take effect out of order
+    /// Run the different keys of a pipeline or transaction concurrently. Each key's commands and all
+    /// replies stay in order, but writes to different keys can take effect out of order
     #[arg(long)]
     pub concurrent_keys: bool,
     #[command(flatten)]

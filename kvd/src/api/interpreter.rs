@@ -13,12 +13,16 @@ pub(super) fn create_interpreter(server: &Arc<Server>) -> Arc<dyn Interpreter> {
 
 impl Interpreter for RedisInterpreter {
     fn run<'a>(&'a self, body: &'a [u8], state: KeyState) -> BoxFuture<'a, Option<ProgramResult>> {
-        let KeyState { value, value_type, expires_at_ms, context } = state;
+        let KeyState { value, value_type, expires_at_ms, context, expired_context } = state;
+        let entry = Entry {
+            value,
+            value_type,
+            expires_at_ms,
+            version: context,
+            expired_version: expired_context,
+        };
         Box::pin(async move {
-            let ProgramOutput { write, reply } = self
-                .0
-                .run_program(body, Entry { value, value_type, expires_at_ms, version: context })
-                .await?;
+            let ProgramOutput { write, reply } = self.0.run_program(body, entry).await?;
             let write =
                 write.map(|Write { value, value_type, ttl_ms, keeps_ttl, .. }| match value {
                     None => ProgramWrite::Delete,

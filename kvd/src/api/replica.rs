@@ -334,7 +334,8 @@ impl Daemon {
                     .await;
             }
             Some(call::Body::Script(request)) => {
-                link.respond(id, Ok(super::redis::handle_script_call(&self.redis, request))).await;
+                let work = super::redis::handle_script_call(node, Arc::clone(&self.redis), request);
+                link.spawn_call(id, timeout, work).await;
             }
             Some(call::Body::Usage(_)) => {
                 let usage = Arc::clone(&self.usage);

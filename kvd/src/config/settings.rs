@@ -71,6 +71,10 @@ settings! {
     /// control as the main port. By default, the node does not serve it.
     #[arg(env = "KVD_REDIS_LISTEN", value_name = "IP:PORT")]
     redis_listen: ListenAddress;
+    /// Address that Redis Sentinel clients use to reach this node. By default, this is the advertised
+    /// host with the Redis port, or the Redis listen address if that has its own IP address.
+    #[arg(env = "KVD_REDIS_ADVERTISE", value_name = "HOST:PORT")]
+    redis_advertise: AdvertisedAddress;
     /// Time after which a restarted node reports itself as ready even if it has not rejoined its
     /// cluster, such as 5m. Set this to off to wait indefinitely, which stops a rolling update at a
     /// node that its peers cannot reach.

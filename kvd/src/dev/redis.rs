@@ -87,6 +87,7 @@ async fn map_databases(client: &Client, layout: &LayoutView) -> anyhow::Result<(
             keyspace,
             scripts,
             non_atomic_multi: is_linearizable,
+            multi_key_scripts: is_linearizable,
             ..Default::default()
         }));
     }

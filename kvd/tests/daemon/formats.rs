@@ -487,12 +487,8 @@ fn layout_v3_matches_golden_file() {
 fn layouts_v8_and_v9_match_golden_files() {
     let (conflicts, keyspace) =
         (ConflictPolicy::LastWriteWins, make_keyspace("cache", 2, Mode::Sloppy, None));
-    let options = RedisOptions {
-        non_atomic_multi: true,
-        weak_conditions: true,
-        scripts: false,
-        concurrent_keys: false,
-    };
+    let options =
+        RedisOptions { non_atomic_multi: true, weak_conditions: true, ..RedisOptions::default() };
     let changes = [
         Change::CreateKeyspace(Keyspace { conflicts, ..keyspace }),
         Change::MapRedisDatabase(0, None),

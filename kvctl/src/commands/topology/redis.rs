@@ -23,11 +23,17 @@ const REDIS_LEVEL: u32 = 8;
 /// The lowest protocol level that supports `--concurrent-keys`. Older nodes would ignore the option.
 const CONCURRENT_KEYS_LEVEL: u32 = 10;
 
+/// The lowest protocol level that supports `--multi-key-scripts`.
+const MULTI_KEY_SCRIPTS_LEVEL: u32 = 11;
+
+const ONE_KEY: &str = "note: scripts will be limited to one key, because the cluster is not fully upgraded. \
+    After the upgrade, add --multi-key-scripts with kvctl redis map.";
+
 const ONE_REGION: &str = "note: all replicas will be in one region. To choose the regions, first create the \
     keyspace with --mode linearizable and --regions.";
 
 const TRADE_OFF: &str = "note: a command needs a majority of its key's replicas, so it fails on the minority side of a \
-    network partition. Commands and transactions with several keys are atomic per key, not as a whole.";
+    network partition. Commands, transactions and scripts with several keys are atomic per key, not as a whole.";
 
 /// The mapping of a Redis database.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -44,6 +50,8 @@ pub(crate) struct Database {
     scripts: bool,
     /// Whether one connection's commands for different keys run concurrently.
     concurrent_keys: bool,
+    /// Whether scripts may access several keys.
+    multi_key_scripts: bool,
 }
 
 pub(crate) async fn run(
@@ -62,6 +70,7 @@ pub(crate) async fn run(
                 weak_conditions,
                 scripts,
                 concurrent_keys,
+                multi_key_scripts,
                 propose,
             } = args;
             let (number, keyspace) = (database.into(), name);
@@ -73,6 +82,7 @@ pub(crate) async fn run(
                     weak_conditions,
                     scripts,
                     concurrent_keys,
+                    multi_key_scripts,
                 },
                 propose,
             )
@@ -91,19 +101,27 @@ async fn create(
     connection: &Connection,
     args: RedisCreateArgs,
 ) -> Result<Exit, Failure> {
-    let mapping = RedisDatabase {
+    let mut mapping = RedisDatabase {
         number: args.database.into(),
         keyspace: args.name.clone(),
         non_atomic_multi: true,
         weak_conditions: false,
         scripts: true,
         concurrent_keys: args.concurrent_keys,
+        multi_key_scripts: false,
     };
     require_support(connection, &mapping).await?;
     let layout = fetch_layout(connection).await?;
-    if let Some(current) =
-        layout.redis_databases.iter().find(|it| it.number == mapping.number && **it != mapping)
-    {
+    let current = layout.redis_databases.iter().find(|it| it.number == mapping.number);
+    // Repeating the command must not change a database that an earlier release created.
+    if let Some(current) = current {
+        mapping.multi_key_scripts = current.multi_key_scripts;
+    } else if connection.fetch_view().await?.protocol_level >= MULTI_KEY_SCRIPTS_LEVEL {
+        mapping.multi_key_scripts = true;
+    } else {
+        print_note(settings, ONE_KEY);
+    }
+    if let Some(current) = current.filter(|it| **it != mapping) {
         return Err(Failure::usage(format!("database {} is already mapped", mapping.number))
             .why(format!("its mapping is: {}", format_map_command(current)))
             .state("nothing was changed")
@@ -142,17 +160,14 @@ async fn create(
 }
 
 async fn require_support(connection: &Connection, mapping: &RedisDatabase) -> Result<(), Failure> {
-    match mapping.concurrent_keys {
-        true => {
-            require_protocol_level(
-                connection,
-                CONCURRENT_KEYS_LEVEL,
-                "mappings with --concurrent-keys",
-            )
-            .await
-        }
-        false => require_protocol_level(connection, REDIS_LEVEL, "Redis databases").await,
-    }
+    let (level, features) = if mapping.multi_key_scripts {
+        (MULTI_KEY_SCRIPTS_LEVEL, "mappings with --multi-key-scripts")
+    } else if mapping.concurrent_keys {
+        (CONCURRENT_KEYS_LEVEL, "mappings with --concurrent-keys")
+    } else {
+        (REDIS_LEVEL, "Redis databases")
+    };
+    require_protocol_level(connection, level, features).await
 }
 
 /// Maps a database without confirmation. Fails if the database is mapped to another keyspace.
@@ -190,6 +205,7 @@ fn list_flags(mapping: &RedisDatabase) -> Vec<&'static str> {
         mapping.non_atomic_multi.then_some("non-atomic-multi"),
         mapping.weak_conditions.then_some("weak-conditions"),
         mapping.scripts.then_some("scripts"),
+        mapping.multi_key_scripts.then_some("multi-key-scripts"),
         mapping.concurrent_keys.then_some("concurrent-keys"),
     ];
     flags.into_iter().flatten().collect()
@@ -207,6 +223,7 @@ async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Fail
             weak_conditions,
             scripts,
             concurrent_keys,
+            multi_key_scripts,
         } = mapping;
         let flags = if flags.is_empty() { "-".to_owned() } else { flags };
         table.add_row(vec![number.to_string().into(), keyspace.as_str().into(), flags.into()]);
@@ -217,6 +234,7 @@ async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Fail
             weak_conditions,
             scripts,
             concurrent_keys,
+            multi_key_scripts,
         });
     }
     let answer = CommandResult {

@@ -3,6 +3,8 @@
 use crate::error::Error;
 use bytes::Bytes;
 use proto_base::value_type::ValueType;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// A database number's keyspace and options.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -23,6 +25,8 @@ pub struct Database {
     pub weak_conditions: bool,
     /// Whether Lua scripts are enabled.
     pub scripts: bool,
+    /// Whether a script may access several keys.
+    pub multi_key_scripts: bool,
     /// Whether pipelined commands for different keys of a linearizable keyspace may overlap.
     pub concurrent_keys: bool,
     /// Whether every node supports hashes, sets and sorted sets.
@@ -44,10 +48,12 @@ pub struct Entry {
     pub expires_at_ms: Option<u64>,
     /// An opaque version, which changes whenever the key is written.
     pub version: Bytes,
+    /// The previous version, if its expiry was the last change. Only programs receive it.
+    pub expired_version: Bytes,
 }
 
 /// A put or a delete.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Write {
     /// The key to write.
     pub key: Bytes,
@@ -124,8 +130,18 @@ pub trait Backend: Send + Sync {
     /// Checks that the node accepts client requests.
     fn check_accepting(&self) -> Result<(), Error>;
 
-    /// Reports an unsupported command to operators, because many client libraries ignore the error.
-    fn record_rejection(&self, database: u8, message: &str);
+    /// Returns whether this node can serve most keys of the database.
+    fn is_ready(&self, database: &Database) -> bool;
+
+    /// Returns the Redis address of this node, followed by those of a few live nodes nearby.
+    fn list_addresses(&self) -> Vec<String>;
+
+    /// Shows an error to operators if it is a [rejection](Error::is_rejection), because many client
+    /// libraries ignore errors.
+    fn report(&self, database: u8, error: &Error);
+
+    /// Shows operators that a transaction was slow, with the `kvctl` command that would prevent it.
+    fn report_slow_transaction(&self, database: &Database, duration: Duration, remedy: String);
 
     /// Checks that the client has valid credentials, or needs none.
     fn check_authenticated(&self) -> Result<(), Error>;
@@ -183,6 +199,14 @@ pub trait Backend: Send + Sync {
         program: EncodedProgram,
     ) -> impl Future<Output = Result<Bytes, Error>> + Send;
 
+    /// Waits until no other script uses `keys`, and delays such scripts until the guard is dropped.
+    /// The locks are advisory, and may be lost or never acquired.
+    fn lock_keys(
+        &self,
+        database: &Database,
+        keys: &[Bytes],
+    ) -> impl Future<Output = impl Send> + Send;
+
     /// Sets a value's TTL in a last-write-wins keyspace. Returns `false` if the key is missing.
     fn touch(
         &self,
@@ -214,13 +238,18 @@ pub trait Backend: Send + Sync {
     fn estimate_keys(&self) -> impl Future<Output = Result<Vec<KeyCount>, Error>> + Send;
 
     /// Sends a script to the nodes that [`Self::fetch_script`] queries, if they are reachable.
-    fn publish_script(&self, digest: &str, source: &Bytes) -> impl Future<Output = ()> + Send;
+    fn publish_script(
+        &self,
+        database: &Database,
+        digest: &str,
+        source: &Bytes,
+    ) -> impl Future<Output = ()> + Send;
 
     /// Fetches the source of a script that was loaded through another node.
     fn fetch_script(&self, digest: &str) -> impl Future<Output = Option<Bytes>> + Send;
 
-    /// Empties the script caches of the other nodes that are reachable.
-    fn flush_scripts(&self) -> impl Future<Output = ()> + Send;
+    /// Empties the script caches of the other reachable nodes, except for the keyspaces in `kept`.
+    fn flush_scripts(&self, kept: Vec<String>) -> impl Future<Output = ()> + Send;
 
     /// Deletes all keys, and waits until no node can return them.
     fn truncate(&self, database: &Database) -> impl Future<Output = Result<(), Error>> + Send;

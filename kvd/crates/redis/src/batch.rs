@@ -15,6 +15,9 @@ use std::collections::{HashMap, HashSet, VecDeque};
 /// The maximum number of requests that one connection has in flight, apart from batches.
 pub(crate) const CONCURRENCY_MAX: usize = 16;
 
+/// The maximum number of keys that one connection has in flight with `--concurrent-keys`.
+pub(crate) const CONCURRENT_KEYS_MAX: usize = 128;
+
 /// The execution route of a pipelined command.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Route {
@@ -140,7 +143,7 @@ impl<B: Backend> Executor<'_, B> {
             sets.iter().map(|(key, _)| outcomes[batch_index[*key]].clone()).collect();
         // An invalid set overwrites nothing, so the earlier sets of its key must be sent after all.
         let was_wrongly_skipped = |index: &usize| {
-            results[*index].as_ref().is_err_and(|error| error.kind == ErrorKind::Invalid)
+            results[*index].as_ref().is_err_and(|error| error.kind == ErrorKind::Unsupported)
                 && sent[batch_index[sets[*index].0]] != *index
         };
         let skipped: Vec<usize> = (0..sets.len()).filter(was_wrongly_skipped).collect();

@@ -2,6 +2,7 @@
 //! replies keep the order of the commands.
 
 use crate::backend::Backend;
+use crate::batch::CONCURRENT_KEYS_MAX;
 use crate::error::Error;
 use crate::executor::Executor;
 use crate::program::Step;
@@ -11,13 +12,10 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 
-/// The maximum number of keys that one connection has in flight.
-const KEYS_MAX: usize = 128;
-
 /// The maximum number of jobs for one key. They delay the replies for all other keys.
 const JOBS_PER_KEY_MAX: usize = 8;
 
-/// A unit of work on one key.
+/// A unit of work on one key. A script with several keys belongs to its first key.
 pub(crate) enum Job {
     Step(Step),
     Transaction(Transaction),
@@ -26,7 +24,8 @@ pub(crate) enum Job {
 /// A command that has left the session's queue, but whose reply has not been sent.
 pub(crate) enum Pending {
     Done(Result<Reply, Error>),
-    /// The job lacked memory, or follows such a job for its key. It must run on its own.
+    /// The job lacked memory, needed an undeclared key, or follows such a job for its key. It must
+    /// run on its own.
     Deferred(Option<Bytes>, Job),
 }
 
@@ -34,6 +33,8 @@ pub(crate) enum Pending {
 #[derive(Default)]
 pub(crate) struct ConcurrentBatch {
     jobs: BTreeMap<Option<Bytes>, Vec<(usize, Job)>>,
+    /// Maps each key that the jobs declare to the key under which those jobs are stored.
+    owners: BTreeMap<Bytes, Bytes>,
     results: Vec<(usize, Pending)>,
     length: usize,
     is_full: bool,
@@ -49,6 +50,7 @@ impl Job {
             (Some(key), Self::Step(Step::Operation(operation))) => {
                 executor.run(key, operation).await
             }
+            (_, Self::Step(Step::Script(script))) => executor.run_script(script).await,
             (key, Self::Step(step)) => executor.run_step(key, step.clone()).await,
             (_, Self::Transaction(transaction)) => {
                 executor.exec(transaction, &Watches::default()).await
@@ -62,6 +64,15 @@ impl ConcurrentBatch {
         self.is_full
     }
 
+    /// Reserves `keys` for the next job. Returns `false` if that job must wait for another key's jobs.
+    pub(crate) fn claim(&mut self, keys: &[Bytes]) -> bool {
+        let is_free = keys.iter().all(|key| self.owners.get(key).is_none_or(|it| *it == keys[0]));
+        if is_free {
+            self.owners.extend(keys.iter().map(|key| (key.clone(), keys[0].clone())));
+        }
+        is_free
+    }
+
     /// Adds a command that has already been executed or rejected.
     pub(crate) fn push_result(&mut self, result: Result<Reply, Error>) {
         self.results.push((self.length, Pending::Done(result)));
@@ -72,7 +83,7 @@ impl ConcurrentBatch {
         let jobs = self.jobs.entry(key).or_default();
         jobs.push((self.length, job));
         self.length += 1;
-        self.is_full = jobs.len() == JOBS_PER_KEY_MAX || self.jobs.len() == KEYS_MAX;
+        self.is_full = jobs.len() == JOBS_PER_KEY_MAX || self.jobs.len() == CONCURRENT_KEYS_MAX;
     }
 
     pub(crate) async fn run(mut self, executor: &Executor<'_, impl Backend>) -> Vec<Pending> {
@@ -95,7 +106,8 @@ async fn run_in_order(
     for (position, job) in jobs {
         if !is_deferred {
             let result = job.run(executor, key.as_ref()).await;
-            is_deferred = result.as_ref().is_err_and(Error::lacks_memory);
+            is_deferred =
+                result.as_ref().is_err_and(|it| it.lacks_memory() || it.is_undeclared_key());
             if !is_deferred {
                 results.push((position, Pending::Done(result)));
                 continue;

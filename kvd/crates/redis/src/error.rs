@@ -18,7 +18,7 @@ pub struct Error {
 /// The class of an error. Unless stated otherwise, the command had no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ErrorKind {
-    /// The command is invalid.
+    /// The command is invalid, and Redis would also reject it.
     Invalid,
     /// The command may succeed later or on another node.
     TryAgain,
@@ -40,7 +40,7 @@ pub enum ErrorKind {
     ExecAbort,
     /// The keyspace has reached its size limit, which corresponds to `maxmemory` in Redis.
     OutOfMemory,
-    /// kvd or the database's mapping does not support the command. Such errors are reported to operators.
+    /// The command exceeds a limit, or kvd or the database's mapping does not support it.
     Unsupported,
     /// The key has a different type than the command requires.
     WrongType,
@@ -61,8 +61,28 @@ impl Error {
         Self::new(ErrorKind::Invalid, message)
     }
 
+    /// Returns whether the error is caused by kvd, its limits or its configuration. Applications
+    /// expect the other errors from Redis too.
+    pub fn is_rejection(&self) -> bool {
+        use ErrorKind::{ExecAbort, Invalid, NoProtocol, NoScript, WrongType};
+        !matches!(self.kind, ExecAbort | Invalid | NoProtocol | NoScript | WrongType)
+    }
+
     pub(crate) fn unsupported(message: String) -> Self {
         Self::new(ErrorKind::Unsupported, message)
+    }
+
+    pub(crate) fn script_stopped(reason: &str) -> Self {
+        Self::unsupported(format!("the script was stopped, because {reason}; it wrote no data"))
+    }
+
+    pub(crate) fn undeclared_key() -> Self {
+        Self::script_stopped("it accessed a key other than KEYS[1]")
+    }
+
+    /// Compares only the message, because an older proposer sends it with another kind.
+    pub(crate) fn is_undeclared_key(&self) -> bool {
+        self.message == Self::undeclared_key().message
     }
 
     pub(crate) fn reply_memory(bytes: usize) -> Self {

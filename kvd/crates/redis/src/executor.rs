@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind};
 use crate::memory::ReplyMemory;
 use crate::number::add_integer;
 use crate::operation::{ExpireFlags, Operation, SetCondition};
-use crate::program::{self, Committed, Program, ProgramReply, Step, Watched};
+use crate::program::{self, Committed, Evaluation, Program, ProgramReply, Step, Watched};
 use crate::reply::{Reply, check_reply_size};
 use crate::script::QUEUE_TIME_MAX;
 use crate::server::Server;
@@ -29,6 +29,9 @@ pub(crate) struct Executor<'a, B> {
     pub(crate) server: &'a Server,
     pub(crate) memory: &'a ReplyMemory,
     pub(crate) database: Database,
+    /// Whether other commands of the connection may be running. A script must then keep to its
+    /// declared keys, because only those determine its order in the pipeline.
+    pub(crate) is_overlapping: bool,
 }
 
 impl<B: Backend> Executor<'_, B> {
@@ -76,7 +79,7 @@ impl<B: Backend> Executor<'_, B> {
         entry: &Entry,
         operation: &Operation,
     ) -> Result<Reply, Error> {
-        let reply = operation.apply(&mut Slot::new(entry, &self.database, clock::now_ms()));
+        let reply = operation.apply(&mut Slot::new(entry, &self.database, clock::now_ms()))?;
         check_reply_size(reply.size())?;
         Ok(detach(reply, entry))
     }
@@ -121,9 +124,10 @@ impl<B: Backend> Executor<'_, B> {
                 }
                 let value_bytes = entry.value.as_ref().map_or(0, Bytes::len);
                 let evaluating = backend.reserve_value(value_bytes)?;
-                let (slot, replies) =
+                let Evaluation { slot, replies, rejection } =
                     self.server.evaluate(database, &entry, steps, QUEUE_TIME_MAX).await?;
                 drop(evaluating);
+                self.report(rejection);
                 let mut bytes: usize = replies.iter().map(Reply::size).sum();
                 if slot.change() != Change::None {
                     // The value stays in memory while the steps wait for their write.
@@ -133,7 +137,7 @@ impl<B: Backend> Executor<'_, B> {
                 reserved = reserved.max(bytes);
                 let replies = replies.into_iter().map(|reply| detach(reply, &entry)).collect();
                 let Some(key) = key.filter(|_| slot.change() != Change::None) else {
-                    return Ok(Some(Committed { replies, has_written: false }));
+                    return Ok(Some(Committed { replies, has_written: false, rejection: None }));
                 };
                 let write = slot.to_write(key);
                 let is_committed = match slot.change() {
@@ -142,7 +146,7 @@ impl<B: Backend> Executor<'_, B> {
                     _ => backend.write(database, write, Condition::Always).await.map(|_| true)?,
                 };
                 if is_committed {
-                    return Ok(Some(Committed { replies, has_written: true }));
+                    return Ok(Some(Committed { replies, has_written: true, rejection: None }));
                 }
             }
             Err(contention_error())
@@ -158,24 +162,15 @@ impl<B: Backend> Executor<'_, B> {
     ) -> ProgramReply {
         let (backend, database) = (self.backend, &self.database);
         backend.check_permission(database, false)?;
-        let write_permission = backend.check_permission(database, true);
-        let (may_write, &Database { default_ttl_ms, value_bytes_max, supports_collections, .. }) =
-            (write_permission.is_ok(), database);
-        let program = Program {
-            steps: steps.into(),
-            watched: watched.cloned(),
-            may_write,
-            default_ttl_ms,
-            value_bytes_max,
-            supports_collections,
-        };
+        let program = self.build_program(steps, watched.cloned());
         let mut expected_bytes = PROGRAM_REPLY_BYTES_MIN;
         for _ in 0..ATTEMPTS_MAX {
             let allowed_bytes = self.memory.reserve_at_least(expected_bytes)?;
             let reply = self.send_program(key, &program, allowed_bytes).await;
             self.memory.release(allowed_bytes);
             match &reply {
-                Ok(Some(Committed { replies, has_written })) => {
+                Ok(Some(Committed { replies, has_written, rejection })) => {
+                    self.report(rejection.clone());
                     let bytes = replies.iter().map(Reply::size).sum();
                     match self.memory.reserve(bytes) {
                         // An older proposer ignores the limit, and its write must be acknowledged.
@@ -188,7 +183,9 @@ impl<B: Backend> Executor<'_, B> {
                     expected_bytes = bytes + bytes / 8;
                     continue;
                 }
-                Err(error) if error.kind == ErrorKind::NoPermission => write_permission?,
+                Err(error) if error.kind == ErrorKind::NoPermission => {
+                    backend.check_permission(database, true)?
+                }
                 _ => {}
             }
             return reply;
@@ -196,8 +193,29 @@ impl<B: Backend> Executor<'_, B> {
         Err(contention_error())
     }
 
+    pub(crate) fn report(&self, rejection: Option<Error>) {
+        rejection.inspect(|error| self.backend.report(self.database.number, error));
+    }
+
+    pub(crate) fn build_program<'a>(
+        &self,
+        steps: &'a [Step],
+        watched: Option<Watched>,
+    ) -> Program<'a> {
+        let Database { default_ttl_ms, value_bytes_max, supports_collections, .. } = self.database;
+        let may_write = self.backend.check_permission(&self.database, true).is_ok();
+        Program {
+            steps: steps.into(),
+            watched,
+            may_write,
+            default_ttl_ms,
+            value_bytes_max,
+            supports_collections,
+        }
+    }
+
     /// Runs a program, which has no effect if its replies would exceed `reply_bytes_max`.
-    async fn send_program(
+    pub(crate) async fn send_program(
         &self,
         key: &Bytes,
         program: &Program<'_>,
@@ -236,6 +254,6 @@ fn detach(reply: Reply, entry: &Entry) -> Reply {
     reply
 }
 
-fn contention_error() -> Error {
+pub(crate) fn contention_error() -> Error {
     Error::new(ErrorKind::TryAgain, "the key kept changing; no data was written")
 }

@@ -24,7 +24,9 @@ enum Element {
 impl Glob {
     pub(crate) fn parse(mut rest: &[u8]) -> Result<Self, Error> {
         if rest.len() > PATTERN_BYTES_MAX {
-            return Err(Error::invalid(format!("the pattern exceeds {PATTERN_BYTES_MAX} bytes")));
+            return Err(Error::unsupported(format!(
+                "the pattern exceeds {PATTERN_BYTES_MAX} bytes"
+            )));
         }
         let mut elements = Vec::new();
         loop {

@@ -15,6 +15,8 @@
 //! | `concurrent` | Linearizable pipelines with `--concurrent-keys` |
 //! | `memory` | The memory budget for replies |
 //! | `transaction` | `MULTI`, `EXEC` and `WATCH` |
+//! | `multi_key`, `workspace` | Scripts with several keys |
+//! | `sentinel` | Sentinel discovery |
 //! | `scan`, `glob` | `SCAN`, `KEYS` and `DBSIZE` |
 //! | `script` | The Lua sandbox and the script cache |
 //! | `server`, `introspection` | State that all connections share, `INFO` and `COMMAND` |
@@ -31,6 +33,7 @@ mod executor;
 mod glob;
 mod introspection;
 mod memory;
+mod multi_key;
 mod number;
 mod operation;
 mod policy;
@@ -40,10 +43,12 @@ mod reply;
 mod request;
 mod scan;
 mod script;
+mod sentinel;
 mod server;
 mod session;
 mod slot;
 mod transaction;
+mod workspace;
 
 pub use backend::{
     Backend, Condition, Database, EncodedProgram, Entry, KeyCount, ScanPage, ScannedKey, Write,

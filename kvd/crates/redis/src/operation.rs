@@ -126,12 +126,8 @@ impl Operation {
         }
     }
 
-    /// Applies the operation and returns its reply. After an error reply, the slot is unchanged.
-    pub(crate) fn apply(&self, slot: &mut Slot) -> Reply {
-        self.try_apply(slot).unwrap_or_else(Reply::from)
-    }
-
-    fn try_apply(&self, slot: &mut Slot) -> Result<Reply, Error> {
+    /// Applies the operation and returns its reply. After an error, the slot is unchanged.
+    pub(crate) fn apply(&self, slot: &mut Slot) -> Result<Reply, Error> {
         let exists = slot.exists();
         Ok(match self {
             Self::Get => slot.string()?.into(),
@@ -297,7 +293,7 @@ mod tests {
         let value = Some(Bytes::from_static(b"1"));
         let entry = Entry { value, expires_at_ms: Some(5000), ..Entry::default() };
         let mut slot = Slot::new(&entry, &database, 1000);
-        operation.apply(&mut slot);
+        operation.apply(&mut slot).unwrap();
         slot.advance_to(now_ms);
         slot
     }

@@ -71,6 +71,17 @@ pub(crate) fn check_several_keys(database: &Database, subject: &str) -> Result<(
     )))
 }
 
+/// Checks that the database accepts a script that declares `keys` keys.
+pub(crate) fn check_script(database: &Database, keys: usize) -> Result<(), Error> {
+    check_scripts(database)?;
+    if keys <= 1 {
+        return Ok(());
+    }
+    let reason =
+        format!("the script has {keys} keys, but only a script with one key can be atomic");
+    check_multi_key_scripts(database, &reason)
+}
+
 /// Checks that the database accepts scripts.
 pub(crate) fn check_scripts(database: &Database) -> Result<(), Error> {
     match database.scripts {
@@ -86,12 +97,24 @@ pub(crate) fn check_scripts(database: &Database) -> Result<(), Error> {
     }
 }
 
+/// Checks that the database accepts scripts with several keys. `reason` starts the error message.
+pub(crate) fn check_multi_key_scripts(database: &Database, reason: &str) -> Result<(), Error> {
+    if database.multi_key_scripts {
+        return Ok(());
+    }
+    Err(Error::unsupported(format!(
+        "{reason}; to allow scripts with several keys, which are not atomic: {}",
+        format_map_command(&Database { multi_key_scripts: true, ..database.clone() })
+    )))
+}
+
 /// Returns the command that creates the mapping. It lists all flags, because it replaces the old ones.
-fn format_map_command(database: &Database) -> String {
+pub(crate) fn format_map_command(database: &Database) -> String {
     let flags = [
         (database.non_atomic_multi, " --non-atomic-multi"),
         (database.weak_conditions, " --weak-conditions"),
         (database.scripts, " --scripts"),
+        (database.multi_key_scripts, " --multi-key-scripts"),
         (database.concurrent_keys, " --concurrent-keys"),
     ];
     let flags: String = flags.into_iter().filter_map(|(is_set, it)| is_set.then_some(it)).collect();

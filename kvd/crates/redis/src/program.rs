@@ -5,7 +5,7 @@
 //! position. A new variant must therefore be added last, and needs a new protocol level.
 //!
 //! A program is followed by the size of the replies for which the sender has memory. Older releases
-//! neither send nor read this number.
+//! neither send nor read this number. Likewise, a reply may be followed by a rejection to report.
 
 use crate::backend::{Database, Entry, Write};
 use crate::error::{Error, ErrorKind};
@@ -14,6 +14,7 @@ use crate::reply::{Reply, check_reply_size};
 use crate::script::{self, Invocation};
 use crate::server::Server;
 use crate::slot::{Change, Slot};
+use crate::workspace::Workspace;
 use bytes::Bytes;
 use kvd_runtime::clock;
 use serde::{Deserialize, Serialize};
@@ -32,6 +33,29 @@ const INLINE_COLLECTION_STEPS_MAX: usize = 8;
 pub(crate) enum Step {
     Operation(Operation),
     Script(Arc<Invocation>),
+    Commit(Commit),
+}
+
+/// The effect of a script with several keys on one of them. It requires protocol level 11.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Commit {
+    /// The write, or `None` if the key is only validated.
+    pub(crate) write: Option<Write>,
+    pub(crate) expiry: Expiry,
+}
+
+/// Whether the expiry of the watched version counts as a change of the key.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Expiry {
+    Conflicts,
+    Ignored,
+}
+
+/// The effect of a sequence of steps on a key in memory.
+pub(crate) struct Evaluation {
+    pub(crate) slot: Slot,
+    pub(crate) replies: Vec<Reply>,
+    pub(crate) rejection: Option<Error>,
 }
 
 /// The state of a key when it was watched.
@@ -47,13 +71,23 @@ pub(crate) struct Watched {
 pub(crate) struct Committed {
     pub(crate) replies: Vec<Reply>,
     pub(crate) has_written: bool,
+    /// A rejection that is embedded in a reply, or that a script caught.
+    #[serde(skip)]
+    pub(crate) rejection: Option<Error>,
 }
 
 impl Step {
     pub(crate) fn operation(&self) -> Option<&Operation> {
         match self {
             Self::Operation(operation) => Some(operation),
-            Self::Script(_) => None,
+            _ => None,
+        }
+    }
+
+    pub(crate) fn script(&self) -> Option<&Invocation> {
+        match self {
+            Self::Script(invocation) => Some(invocation),
+            _ => None,
         }
     }
 }
@@ -92,13 +126,19 @@ pub(crate) fn encode(message: &impl Serialize) -> Bytes {
         .into()
 }
 
+fn encode_reply(reply: &ProgramReply) -> Bytes {
+    match reply {
+        Ok(Some(Committed { rejection: Some(rejection), .. })) => encode(&(reply, rejection)),
+        _ => encode(reply),
+    }
+}
+
 pub(crate) fn decode_reply(reply: &[u8]) -> ProgramReply {
-    postcard::from_bytes(reply).unwrap_or_else(|error| {
-        Err(Error::new(
-            ErrorKind::OutcomeUnknown,
-            format!("the command ran, but its reply is malformed: {error}"),
-        ))
-    })
+    let (reply, rest) = postcard::take_from_bytes::<ProgramReply>(reply).map_err(|error| {
+        let message = format!("the command ran, but its reply is malformed: {error}");
+        Error::new(ErrorKind::OutcomeUnknown, message)
+    })?;
+    Ok(reply?.map(|it| Committed { rejection: postcard::from_bytes(rest).ok(), ..it }))
 }
 
 impl Server {
@@ -116,7 +156,10 @@ impl Server {
                 value_bytes_max,
                 supports_collections,
             } = program;
-            if watched.is_some_and(|watched| watched != Watched::new(&entry)) {
+            let ignores_expiry =
+                matches!(&steps[..], [Step::Commit(commit)] if commit.expiry == Expiry::Ignored);
+            let has_expired = |it: &Watched| ignores_expiry && it.version == entry.expired_version;
+            if watched.is_some_and(|it| it != Watched::new(&entry) && !has_expired(&it)) {
                 return Ok(None);
             }
             let database = Database {
@@ -125,7 +168,8 @@ impl Server {
                 supports_collections,
                 ..Database::default()
             };
-            let (slot, replies) = self.evaluate(&database, &entry, &steps, THREAD_WAIT_MAX).await?;
+            let Evaluation { slot, replies, rejection } =
+                self.evaluate(&database, &entry, &steps, THREAD_WAIT_MAX).await?;
             let has_written =
                 slot.change() != Change::None && (entry.value.is_some() || slot.exists());
             if has_written && !may_write {
@@ -139,11 +183,11 @@ impl Server {
                 return Err(Error::reply_memory(reply_bytes));
             }
             write = has_written.then(|| slot.to_write(&Bytes::new()));
-            ProgramReply::Ok(Some(Committed { replies, has_written }))
+            ProgramReply::Ok(Some(Committed { replies, has_written, rejection }))
         };
         match run.await {
             Err(error) if error.kind == ErrorKind::TryAgain => None,
-            reply => Some(ProgramOutput { write, reply: encode(&reply) }),
+            reply => Some(ProgramOutput { write, reply: encode_reply(&reply) }),
         }
     }
 
@@ -154,17 +198,17 @@ impl Server {
         entry: &Entry,
         steps: &[Step],
         thread_wait_max: Duration,
-    ) -> Result<(Slot, Vec<Reply>), Error> {
+    ) -> Result<Evaluation, Error> {
         let slot = Slot::new(entry, database, clock::now_ms());
-        let (mut slot, replies) = if may_be_slow(steps) {
+        let mut evaluation = if may_be_slow(steps) {
             let steps = steps.to_vec();
             Box::pin(self.scripts.run_on_thread(thread_wait_max, move || apply_steps(slot, &steps)))
                 .await?
         } else {
             apply_steps(slot, steps)?
         };
-        slot.advance_to(clock::now_ms());
-        Ok((slot, replies))
+        evaluation.slot.advance_to(clock::now_ms());
+        Ok(evaluation)
     }
 }
 
@@ -172,34 +216,44 @@ impl Server {
 pub(crate) fn may_be_slow(steps: &[Step]) -> bool {
     let collection_steps =
         steps.iter().filter(|it| matches!(it, Step::Operation(Operation::Collection(_))));
-    steps.iter().any(|step| step.operation().is_none())
+    steps.iter().any(|step| step.script().is_some())
         || collection_steps.count() > INLINE_COLLECTION_STEPS_MAX
 }
 
-fn apply_steps(mut slot: Slot, steps: &[Step]) -> Result<(Slot, Vec<Reply>), Error> {
+fn apply_steps(mut slot: Slot, steps: &[Step]) -> Result<Evaluation, Error> {
     let (mut replies, mut bytes) = (Vec::with_capacity(steps.len()), 0);
-    let mut budget = None;
+    let (mut budget, mut rejection) = (None, None);
     for step in steps {
         let reply = match step {
             Step::Operation(Operation::Collection(_))
                 if clock::now() > *budget.get_or_insert_with(script::compute_deadline) =>
             {
-                return Err(Error::invalid(format!(
+                return Err(Error::unsupported(format!(
                     "the transaction exceeded the time limit of {:?} for one key, which was not changed",
                     script::RUNNING_TIME_MAX
                 )));
             }
-            Step::Operation(operation) => operation.apply(&mut slot),
+            Step::Operation(operation) => {
+                Reply::from_result(operation.apply(&mut slot), &mut rejection)
+            }
             Step::Script(invocation) => {
                 let deadline = *budget.get_or_insert_with(script::compute_deadline);
-                script::run(invocation, &mut slot, deadline)?
+                let mut workspace = Workspace::for_one_key(invocation.key.clone(), slot.clone());
+                let reply = script::run(invocation, &mut workspace, deadline)?;
+                rejection = workspace.rejection.take().or(rejection);
+                slot = workspace.into_slot().unwrap_or(slot);
+                reply
+            }
+            Step::Commit(commit) => {
+                commit.write.iter().for_each(|write| slot.apply_write(write));
+                Reply::OK
             }
         };
         bytes += reply.size();
         check_reply_size(bytes)?;
         replies.push(reply);
     }
-    Ok((slot, replies))
+    Ok(Evaluation { slot, replies, rejection })
 }
 
 #[cfg(test)]

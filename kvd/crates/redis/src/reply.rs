@@ -57,6 +57,17 @@ impl Reply {
         Self::Map(entries.into_iter().map(|(name, value)| (name.into(), value)).collect())
     }
 
+    /// Converts the result of a command within a transaction or a script. A rejection is also stored
+    /// in `rejection`, because an error reply has no kind.
+    pub(crate) fn from_result(result: Result<Self, Error>, rejection: &mut Option<Error>) -> Self {
+        result.unwrap_or_else(|error| {
+            if error.is_rejection() {
+                *rejection = Some(error.clone());
+            }
+            error.into()
+        })
+    }
+
     /// Returns the approximate memory that the reply needs, in bytes.
     pub(crate) fn size(&self) -> usize {
         OVERHEAD_BYTES
@@ -127,7 +138,7 @@ impl From<Option<Bytes>> for Reply {
 pub(crate) fn check_reply_size(bytes: usize) -> Result<(), Error> {
     match bytes <= REPLY_BYTES_MAX {
         true => Ok(()),
-        false => Err(Error::invalid(format!(
+        false => Err(Error::unsupported(format!(
             "the reply would exceed the limit of {} MiB; request fewer values at a time",
             REPLY_BYTES_MAX >> 20
         ))),

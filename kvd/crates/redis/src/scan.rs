@@ -136,7 +136,7 @@ impl<B: Backend> Executor<'_, B> {
 
 fn too_many_keys_error(is_scan: bool) -> Error {
     let limit = format!("the limit of {EXAMINED_KEYS_MAX} keys or {LISTING_TIME_MAX:?}");
-    Error::invalid(match is_scan {
+    Error::unsupported(match is_scan {
         true => format!("SCAN cannot split a key group, and one exceeds {limit}; use kvctl ls"),
         false => format!("KEYS exceeded {limit}; use SCAN instead"),
     })

@@ -2,6 +2,7 @@
 
 use crate::backend::KeyCount;
 use crate::script::Scripts;
+use crate::sentinel::Sentinel;
 use bytes::Bytes;
 use kvd_runtime::clock;
 use kvd_runtime::metrics::AtomicCounter;
@@ -15,6 +16,7 @@ pub struct Server {
     /// The number of commands whose reply was an error.
     pub errors: AtomicCounter,
     pub(crate) scripts: Scripts,
+    pub(crate) sentinel: Sentinel,
     pub(crate) started_at: Instant,
     /// The last key counts for `INFO`, and the time at which they were collected.
     pub(crate) key_counts: tokio::sync::Mutex<Option<(Instant, Vec<KeyCount>)>>,
@@ -28,6 +30,7 @@ impl Default for Server {
             commands: AtomicCounter::new(),
             errors: AtomicCounter::new(),
             scripts: Scripts::default(),
+            sentinel: Sentinel::default(),
             started_at: clock::now(),
             key_counts: Default::default(),
             last_connection_id: AtomicU64::new(0),
@@ -43,8 +46,8 @@ impl Server {
     }
 
     /// Caches a script that another node has loaded.
-    pub fn store_script(&self, source: &[u8]) {
-        let _ = self.scripts.insert(source); // the sender has checked the size
+    pub fn store_script(&self, keyspace: &str, source: &[u8]) {
+        let _ = self.scripts.insert(keyspace, source); // the sender has checked the size
     }
 
     /// Returns the source of a script in this node's cache.
@@ -52,9 +55,9 @@ impl Server {
         self.scripts.find(digest)
     }
 
-    /// Empties this node's script cache.
-    pub fn flush_scripts(&self) {
-        self.scripts.flush();
+    /// Empties this node's script cache, except for the keyspaces in `kept`.
+    pub fn flush_scripts(&self, kept: &[String]) {
+        self.scripts.flush(kept);
     }
 
     /// Counts a new connection and returns its ID.

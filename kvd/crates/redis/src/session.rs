@@ -15,7 +15,6 @@ use crate::number::parse_integer;
 use crate::program::Step;
 use crate::reply::{OVERHEAD_BYTES, Protocol, Reply};
 use crate::request::{Decoder, FrameError};
-use crate::script::Invocation;
 use crate::server::Server;
 use crate::transaction::{Transaction, Watches};
 use crate::{policy, script};
@@ -147,6 +146,17 @@ impl<B: Backend> Session<B> {
     /// or batch that may have waited, so that a long pipeline does not delay its first replies.
     pub async fn execute(&mut self, output: &mut BytesMut) {
         while !self.is_closed && output.len() < OUTPUT_BYTES_MAX {
+            if self.pending.is_empty()
+                && self.queue.front().is_some_and(Command::uses_keys)
+                && self.server.sentinel.must_fail_over(&self.backend, self.selected)
+            {
+                // Clients pass an error reply to the application, but handle a disconnection.
+                let message =
+                    "the connection was closed, because the node cannot serve the keyspace";
+                self.backend.report(self.selected, &Error::new(ErrorKind::TryAgain, message));
+                self.is_closed = true;
+                return;
+            }
             if self.pending.is_empty() && self.queue.len() > 1 {
                 let held_bytes = self.held_bytes();
                 self.execute_batch().await;
@@ -158,7 +168,10 @@ impl<B: Backend> Session<B> {
             let (Some(command), Some(bytes)) = (self.queue.pop_front(), self.sizes.pop_front())
             else {
                 if let Some(FrameError::Malformed(reason)) = self.frame_error {
-                    self.reply(&Error::invalid(format!("Protocol error: {reason}")).into(), output);
+                    self.close_with(
+                        Error::unsupported(format!("Protocol error: {reason}")),
+                        output,
+                    );
                 }
                 self.is_closed = self.frame_error.is_some();
                 return;
@@ -175,18 +188,13 @@ impl<B: Backend> Session<B> {
 
     /// Closes the session, and appends `error` to `output` as the last reply.
     pub fn close_with(&mut self, error: Error, output: &mut BytesMut) {
-        self.reply(&error.into(), output);
+        self.finish_command(Err(error), output);
         self.is_closed = true;
     }
 
     fn finish_command(&self, result: Result<Reply, Error>, output: &mut BytesMut) {
-        if let Err(Error { kind: ErrorKind::Unsupported, message }) = &result {
-            self.backend.record_rejection(self.selected, message);
-        }
-        self.reply(&result.unwrap_or_else(Reply::from), output);
-    }
-
-    fn reply(&self, reply: &Reply, output: &mut BytesMut) {
+        let result = result.inspect_err(|error| self.backend.report(self.selected, error));
+        let reply = result.unwrap_or_else(Reply::from);
         self.server.commands.increment();
         if matches!(reply, Reply::Error(_)) {
             self.server.errors.increment();
@@ -214,6 +222,7 @@ impl<B: Backend> Session<B> {
             server: &self.server,
             memory: &self.memory,
             database,
+            is_overlapping: false,
         })
     }
 
@@ -261,7 +270,8 @@ impl<B: Backend> Session<B> {
                 return transaction.push_constant(Reply::OK, bytes);
             }
             Command::Other { name: name @ ("eval" | "evalsha"), arguments } => {
-                let prepared = self.prepare_script(&database, name, arguments).await;
+                let prepared =
+                    self.server.scripts.prepare(&self.backend, &database, name, arguments).await;
                 let transaction = self.transaction.get_or_insert_default();
                 return match prepared {
                     Ok(call) => {
@@ -300,6 +310,11 @@ impl<B: Backend> Session<B> {
                 return self.control_transaction(name, arguments).await;
             }
             "select" => return self.select(&arguments[0]),
+            // A drained node must still direct clients to another one.
+            "sentinel" => {
+                self.backend.check_authenticated()?;
+                return self.server.sentinel.run(&self.backend, &arguments);
+            }
             _ => self.check_access()?,
         }
         match name {
@@ -321,10 +336,18 @@ impl<B: Backend> Session<B> {
                 .map(Reply::from),
             "eval" | "evalsha" => {
                 let executor = self.executor()?;
-                let call = self.prepare_script(&executor.database, name, arguments).await?;
-                let step = || Step::Script(Arc::clone(&call));
-                self.memory.run(|| executor.run_step(call.key.as_ref(), step())).await
+                let call = self
+                    .server
+                    .scripts
+                    .prepare(&self.backend, &executor.database, name, arguments)
+                    .await?;
+                self.memory.run(|| executor.run_script(&call)).await
             }
+            "role" => Ok(Reply::Array(vec![
+                Reply::text("master"),
+                Reply::Integer(0),
+                Reply::Array(Vec::new()),
+            ])),
             "time" => Ok(script::time_reply(clock::now_ms())),
             "scan" => self.executor()?.scan(&arguments).await,
             "keys" => self.executor()?.keys(&arguments[0]).await,
@@ -388,30 +411,26 @@ impl<B: Backend> Session<B> {
         Ok(Reply::OK)
     }
 
-    async fn prepare_script(
-        &self,
-        database: &Database,
-        name: &str,
-        arguments: Vec<Bytes>,
-    ) -> Result<Arc<Invocation>, Error> {
-        self.backend.check_permission(database, false)?;
-        policy::check_scripts(database)?;
-        self.server.scripts.prepare(&self.backend, name, arguments).await.map(Arc::new)
-    }
-
     /// Executes `SCRIPT`.
     async fn manage_scripts(&self, arguments: Vec<Bytes>) -> Result<Reply, Error> {
         let (executor, scripts) = (self.executor()?, &self.server.scripts);
         self.backend.check_permission(&executor.database, false)?;
         policy::check_scripts(&executor.database)?;
         match &arguments[..] {
-            [name, source] if is_word(name, "load") => {
-                scripts.load(&self.backend, source.clone()).await.map(Reply::text)
-            }
+            [name, source] if is_word(name, "load") => scripts
+                .load(&self.backend, &executor.database, source.clone())
+                .await
+                .map(Reply::text),
             [name, digests @ ..] if is_word(name, "exists") && !digests.is_empty() => {
                 let mut found = Vec::new();
                 for digest in digests {
-                    found.push(scripts.resolve(&self.backend, digest).await.is_some().into());
+                    found.push(
+                        scripts
+                            .resolve(&self.backend, &executor.database, digest)
+                            .await
+                            .is_some()
+                            .into(),
+                    );
                 }
                 Ok(Reply::Array(found))
             }
@@ -420,8 +439,12 @@ impl<B: Backend> Session<B> {
                     return Err(Error::syntax());
                 }
                 self.backend.check_permission(&executor.database, true)?;
-                scripts.flush();
-                self.backend.flush_scripts().await;
+                let databases = (0..=u8::MAX).filter_map(|it| self.backend.database(it).ok()?);
+                let foreign =
+                    databases.filter(|it| self.backend.check_permission(it, true).is_err());
+                let kept = Vec::from_iter(foreign.map(|database| database.keyspace));
+                scripts.flush(&kept);
+                self.backend.flush_scripts(kept).await;
                 Ok(Reply::OK)
             }
             _ => Err(unknown_subcommand_error(&arguments[0], "EXISTS, FLUSH and LOAD")),
@@ -499,7 +522,7 @@ impl<B: Backend> Session<B> {
 /// Validates a connection's name. An empty name removes the current one.
 fn parse_name(name: &Bytes) -> Result<Option<Bytes>, Error> {
     if name.len() > NAME_BYTES_MAX {
-        return Err(Error::invalid(format!("the client name exceeds {NAME_BYTES_MAX} bytes")));
+        return Err(Error::unsupported(format!("the client name exceeds {NAME_BYTES_MAX} bytes")));
     } else if !name.iter().all(u8::is_ascii_graphic) {
         return Err(Error::invalid(
             "Client names cannot contain spaces, newlines or special characters.",

@@ -8,6 +8,9 @@ use proto_base::value_type::ValueType;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
+/// The approximate memory of a decoded element in addition to its contents, in bytes.
+const ELEMENT_BYTES: usize = 128;
+
 /// The state of a key while operations are applied to it, all at the same instant.
 #[derive(Clone, Debug)]
 pub(crate) struct Slot {
@@ -21,6 +24,8 @@ pub(crate) struct Slot {
     default_ttl_ms: u64,
     value_bytes_max: usize,
     supports_collections: bool,
+    /// Whether an operation has searched the encoded collection.
+    was_searched: bool,
     change: Change,
 }
 
@@ -67,6 +72,7 @@ impl Slot {
             default_ttl_ms: database.default_ttl_ms,
             value_bytes_max: database.value_bytes_max,
             supports_collections: database.supports_collections,
+            was_searched: false,
             change: Change::None,
         }
     }
@@ -114,12 +120,26 @@ impl Slot {
             Some(Value::Decoded(collection)) => Ok(Arc::clone(collection)),
             Some(Value::Encoded(_, bytes)) => {
                 let collection = Collection::decode(value_type, bytes).map(Arc::new);
-                let collection = collection.map_err(|reason| {
-                    Error::invalid(format!("the stored value is malformed: {reason}"))
-                })?;
+                let collection = collection.map_err(malformed_error)?;
                 self.value = Some(Value::Decoded(Arc::clone(&collection)));
                 Ok(collection)
             }
+        }
+    }
+
+    /// Returns a collection that has at least those stored elements that are in `names`. Searching
+    /// the encoded value is much faster than decoding it, unless the search is repeated.
+    pub(crate) fn select_elements(
+        &mut self,
+        value_type: ValueType,
+        names: &[Bytes],
+    ) -> Result<Arc<Collection>, Error> {
+        match &self.value {
+            Some(Value::Encoded(stored, bytes)) if *stored == value_type && !self.was_searched => {
+                self.was_searched = true;
+                Collection::select(value_type, bytes, names).map(Arc::new).map_err(malformed_error)
+            }
+            _ => self.collection(value_type),
         }
     }
 
@@ -132,12 +152,20 @@ impl Slot {
         let existed = self.value.take().is_some(); // drops a reference, which avoids a copy
         let result = Arc::make_mut(&mut collection).apply(edits, self.value_bytes_max);
         self.value = existed.then(|| Value::Decoded(Arc::clone(&collection)));
-        result.map_err(Error::invalid)?;
+        result.map_err(Error::unsupported)?;
         match collection.elements().is_empty() {
             true => self.delete(),
             false => self.replace(Value::Decoded(collection)),
         }
         Ok(())
+    }
+
+    /// Returns the approximate memory that the value uses, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.value.as_ref().map_or(0, |value| match value {
+            Value::Encoded(_, bytes) => bytes.len(),
+            Value::Decoded(it) => it.encoded_len() + it.elements().len() * ELEMENT_BYTES,
+        })
     }
 
     pub(crate) fn expires_at_ms(&self) -> Option<u64> {
@@ -179,7 +207,7 @@ impl Slot {
     pub(crate) fn check_size(&self, bytes: usize) -> Result<(), Error> {
         match bytes <= self.value_bytes_max {
             true => Ok(()),
-            false => Err(Error::invalid(format!(
+            false => Err(Error::unsupported(format!(
                 "the value is too large: {bytes} bytes exceed the keyspace's limit of {}",
                 self.value_bytes_max
             ))),
@@ -189,6 +217,23 @@ impl Slot {
     /// Replaces the value. An existing key keeps its expiry time, and a new one gets the default.
     pub(crate) fn update(&mut self, value: Bytes) {
         self.replace(Value::Encoded(ValueType::String, value));
+    }
+
+    /// Replaces the value and the expiry time with those of another key.
+    pub(crate) fn replace_with(&mut self, other: Self) {
+        *self = Self { keeps_ttl: false, change: Change::Value, ..other };
+    }
+
+    /// Applies a write from [`Self::to_write`]. A write that keeps the TTL has no effect if the key
+    /// has expired since.
+    pub(crate) fn apply_write(&mut self, write: &Write) {
+        let Some(bytes) = &write.value else { return self.delete() };
+        if !write.keeps_ttl || self.exists() {
+            self.replace(Value::Encoded(write.value_type, bytes.clone()));
+        }
+        if !write.keeps_ttl {
+            self.set_expiry((write.ttl_ms > 0).then_some(Deadline::AfterMs(write.ttl_ms as i64)));
+        }
     }
 
     fn replace(&mut self, value: Value) {
@@ -216,4 +261,8 @@ impl Slot {
             (self.expires_at_ms, self.change) = (at_ms, self.change.max(Change::Expiry));
         }
     }
+}
+
+fn malformed_error(reason: String) -> Error {
+    Error::unsupported(format!("the stored value is malformed: {reason}"))
 }

@@ -1,7 +1,8 @@
-//! Transactions. The queued commands are grouped by key, and each group takes effect in one write.
+//! Transactions. The queued commands are grouped by key, and each group takes effect in one write. A
+//! transaction that contains a script with several keys runs [like that script](crate::multi_key).
 
 use crate::backend::{Backend, Database};
-use crate::batch::CONCURRENCY_MAX;
+use crate::batch::{CONCURRENCY_MAX, CONCURRENT_KEYS_MAX};
 use crate::command::Combine;
 use crate::error::{Error, ErrorKind};
 use crate::executor::Executor;
@@ -13,6 +14,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use kvd_runtime::clock;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// The maximum number of operations in a transaction. A command has one for each of its keys.
 const OPERATIONS_MAX: usize = 16_384;
@@ -23,6 +25,12 @@ const TRANSACTION_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The maximum number of keys that a connection can watch.
 const WATCHED_MAX: usize = 1024;
 
+/// The duration above which a transaction is reported, because clients may time out and resend it.
+const SLOW_AFTER: Duration = Duration::from_secs(1);
+
+/// A slow transaction with at most this many keys is not reported, because it has another cause.
+const SERIAL_KEYS_MAX: usize = 3;
+
 /// The commands that were queued since `MULTI`.
 #[derive(Default)]
 pub(crate) struct Transaction {
@@ -32,6 +40,7 @@ pub(crate) struct Transaction {
     operations: usize,
     bytes: usize,
     is_aborted: bool,
+    has_multi_key_script: bool,
 }
 
 enum Queued {
@@ -63,7 +72,10 @@ impl Transaction {
 
     /// Returns the key of a transaction that has exactly one.
     pub(crate) fn only_key(&self) -> Option<&Bytes> {
-        if let [group] = &self.groups[..] { group.key.as_ref() } else { None }
+        match &self.groups[..] {
+            [group] if !self.has_multi_key_script => group.key.as_ref(),
+            _ => None,
+        }
     }
 
     /// Makes `EXEC` fail, and frees the queued commands.
@@ -88,6 +100,7 @@ impl Transaction {
         self.count(steps.len(), bytes)?;
         let mut indexes = Vec::with_capacity(steps.len());
         for (key, step) in steps {
+            self.has_multi_key_script |= step.script().is_some_and(|it| !it.other_keys.is_empty());
             let index = self.find_or_add_group(key);
             self.groups[index].steps.push(step);
             indexes.push(index);
@@ -100,7 +113,7 @@ impl Transaction {
         (self.operations, self.bytes) = (self.operations + operations, self.bytes + bytes);
         match self.operations <= OPERATIONS_MAX && self.bytes <= TRANSACTION_BYTES_MAX {
             true => Ok(()),
-            false => Err(Error::invalid(format!(
+            false => Err(Error::unsupported(format!(
                 "the transaction exceeds the limit of {OPERATIONS_MAX} operations or {} MiB",
                 TRANSACTION_BYTES_MAX >> 20
             ))),
@@ -119,7 +132,7 @@ impl Transaction {
         if watches.has_failed {
             return Err(Error::invalid("an earlier WATCH failed"));
         } else if !watches.keys.is_empty() && watches.database != database.number {
-            return Err(Error::invalid("the watched keys are in another database"));
+            return Err(Error::unsupported("the watched keys are in another database".into()));
         }
         let mut keys =
             self.groups.iter().filter_map(|it| it.key.as_ref()).chain(watches.keys.keys());
@@ -129,9 +142,10 @@ impl Transaction {
         for group in &self.groups {
             // The mapping may have changed since the commands were queued.
             for step in &group.steps {
-                match step.operation() {
-                    Some(operation) => policy::check_operation(database, "exec", operation)?,
-                    None => policy::check_scripts(database)?,
+                match step {
+                    Step::Operation(it) => policy::check_operation(database, "exec", it)?,
+                    Step::Script(it) => policy::check_script(database, it.keys().count())?,
+                    Step::Commit(_) => {}
                 }
             }
             if group.reads_before_writing() {
@@ -142,6 +156,30 @@ impl Transaction {
             }
         }
         Ok(())
+    }
+
+    /// Returns the steps in the order in which they were queued, each with its key.
+    fn list_steps(&self) -> Vec<(Option<Bytes>, Step)> {
+        let mut remaining = Vec::from_iter(self.groups.iter().map(|group| group.steps.iter()));
+        let indexes = self.commands.iter().flat_map(|command| match command {
+            Queued::Constant(_) => &[][..],
+            Queued::Steps(indexes, _) => &indexes[..],
+        });
+        let next_step = |&index: &usize| {
+            Some((self.groups[index].key.clone(), remaining[index].next()?.clone()))
+        };
+        indexes.filter_map(next_step).collect()
+    }
+
+    /// Builds the reply of `EXEC`. `next_reply` returns the reply of the next step in a given group.
+    fn build_reply(&self, mut next_reply: impl FnMut(usize) -> Option<Reply>) -> Reply {
+        let replies = self.commands.iter().map(|command| match command {
+            Queued::Constant(reply) => reply.clone(),
+            Queued::Steps(groups, combine) => {
+                combine.apply(groups.iter().copied().filter_map(&mut next_reply).collect())
+            }
+        });
+        Reply::Array(replies.collect())
     }
 }
 
@@ -173,14 +211,16 @@ impl<B: Backend> Executor<'_, B> {
     pub(crate) async fn watch(&self, watches: &mut Watches, keys: Vec<Bytes>) -> Result<(), Error> {
         policy::check_conditions(&self.database, "WATCH")?;
         if !watches.keys.is_empty() && watches.database != self.database.number {
-            return Err(Error::invalid("all watched keys must be in one database"));
+            return Err(Error::unsupported("all watched keys must be in one database".into()));
         }
         watches.database = self.database.number;
         for key in keys {
             if watches.keys.contains_key(&key) {
                 continue;
             } else if watches.keys.len() == WATCHED_MAX {
-                return Err(Error::invalid(format!("at most {WATCHED_MAX} keys can be watched")));
+                return Err(Error::unsupported(format!(
+                    "at most {WATCHED_MAX} keys can be watched"
+                )));
             }
             let entry = self.backend.read(&self.database, &key, false).await?;
             watches.bytes += key.len() + entry.version.len() + OVERHEAD_BYTES;
@@ -203,13 +243,35 @@ impl<B: Backend> Executor<'_, B> {
         }
         transaction
             .check(&self.database, watches)
-            .inspect_err(|it| {
-                if it.kind == ErrorKind::Unsupported {
-                    self.backend.record_rejection(self.database.number, &it.message);
-                }
-            })
+            .inspect_err(|it| self.backend.report(self.database.number, it))
             .map_err(|it| discard(&format!(": {}", it.message)))?;
-        let Transaction { commands, groups, .. } = transaction;
+        if !transaction.has_multi_key_script {
+            let started = clock::now();
+            let result = self.exec_by_key(transaction, watches).await;
+            let (database, duration) = (&self.database, started.elapsed());
+            let is_serial = database.is_linearizable && !database.concurrent_keys;
+            if is_serial && transaction.groups.len() > SERIAL_KEYS_MAX && duration > SLOW_AFTER {
+                let concurrent = Database { concurrent_keys: true, ..database.clone() };
+                let remedy = policy::format_map_command(&concurrent);
+                self.backend.report_slow_transaction(database, duration, remedy);
+            }
+            match result {
+                Err(error) => self.allow_undeclared_key(error)?,
+                reply => return reply,
+            }
+        }
+        let steps = transaction.list_steps();
+        let replies = Box::pin(self.run_across_keys(&steps, &watches.keys)).await?;
+        let Some(mut replies) = replies.map(Vec::into_iter) else { return Ok(Reply::NullArray) };
+        Ok(transaction.build_reply(|_| replies.next()))
+    }
+
+    async fn exec_by_key(
+        &self,
+        transaction: &Transaction,
+        watches: &Watches,
+    ) -> Result<Reply, Error> {
+        let groups = &transaction.groups;
         // Watched keys run first, so that a conflict on one of them precedes the other writes.
         let mut order: Vec<usize> = (0..groups.len()).collect();
         order.sort_by_key(|&index| {
@@ -231,13 +293,7 @@ impl<B: Backend> Executor<'_, B> {
         let mut replies: Vec<(usize, Vec<Reply>)> = order.into_iter().zip(replies).collect();
         replies.sort_by_key(|it| it.0);
         let mut replies: Vec<_> = replies.into_iter().map(|it| it.1.into_iter()).collect();
-        let replies = commands.iter().map(|command| match command {
-            Queued::Constant(reply) => reply.clone(),
-            Queued::Steps(groups, combine) => {
-                combine.apply(groups.iter().filter_map(|it| replies[*it].next()).collect())
-            }
-        });
-        Ok(Reply::Array(replies.collect()))
+        Ok(transaction.build_reply(|group| replies[group].next()))
     }
 
     /// Returns the replies of each group, or `None` if a watched key changed before the first write.
@@ -246,19 +302,31 @@ impl<B: Backend> Executor<'_, B> {
         groups: &[&Group],
         watches: &Watches,
     ) -> Result<Option<Vec<Vec<Reply>>>, Error> {
-        let is_ordered = self.database.is_linearizable || !watches.keys.is_empty();
         let (mut replies, mut bytes, mut has_written) = (Vec::new(), 0, false);
         let run = |index: usize| {
             let Group { key, steps } = groups[index];
             let watched = key.as_ref().and_then(|key| watches.keys.get(key));
             Box::pin(self.run_steps(key.as_ref(), steps, watched))
         };
-        let chunk_size = if is_ordered { 1 } else { CONCURRENCY_MAX };
-        let mut wait = None;
-        for first in (0..groups.len()).step_by(chunk_size) {
-            let chunk = first..groups.len().min(first + chunk_size);
+        let chunk_size = if self.database.concurrent_keys {
+            CONCURRENT_KEYS_MAX
+        } else if self.database.is_linearizable || !watches.keys.is_empty() {
+            1
+        } else {
+            CONCURRENCY_MAX
+        };
+        let (mut wait, mut first) = (None, 0);
+        while let Some(Group { key, .. }) = groups.get(first) {
+            let is_watched = key.as_ref().is_some_and(|key| watches.keys.contains_key(key));
+            let chunk = first..groups.len().min(first + if is_watched { 1 } else { chunk_size });
+            first = chunk.end;
             let mut failures = Vec::new();
             for (index, mut result) in chunk.clone().zip(join_all(chunk.map(run)).await) {
+                if chunk_size > 1
+                    && result.as_ref().is_err_and(|it| it.kind == ErrorKind::ReadMemory)
+                {
+                    result = run(index).await;
+                }
                 // With several keys, the whole transaction cannot be repeated.
                 if let Err(Error { kind: ErrorKind::ReplyMemory(_), .. }) = result
                     && groups.len() > 1

@@ -8,6 +8,7 @@
 //! | [`metrics`] | Counters and latency histograms |
 //! | [`panics`] | The panic policy |
 //! | [`sync`] | Locks that follow the panic policy |
+//! | [`weak_map`] | Per-key state that exists only while it is in use |
 //! | [`threads`] | The thread pool for client requests |
 //! | [`task`] | Task spawning |
 //! | [`worker`] | Dedicated threads |
@@ -32,4 +33,5 @@ pub mod sync;
 pub mod systemd;
 pub mod task;
 pub mod threads;
+pub mod weak_map;
 pub mod worker;

@@ -7,8 +7,10 @@ use super::truncate::truncate_keyspace;
 use crate::api::caller::{get_credentials, get_session};
 use crate::api::daemon::Daemon;
 use crate::api::kv::traced;
+use crate::health::check_keyspace_ready;
 use bytes::Bytes;
 use kvd_coordinator::batch::KEYS_MAX;
+use kvd_coordinator::register::ScriptLease;
 use kvd_core::key::{Key, compute_token, extract_group_prefix};
 use kvd_core::membership::feature::Feature;
 use kvd_net::access::token::PresentedToken;
@@ -25,14 +27,18 @@ use kvd_redis::{
 use proto::v1::script_call::Action;
 use proto::v1::{
     AddRequest, BatchWrite, DeleteRequest, ErrorCode, ErrorDetail, GetManyRequest, GetReply,
-    GetRequest, OnlyIf, ProgramCall, PutRequest, RedisRejection, ScanRequest, Sibling,
-    TouchRequest, WriteManyRequest, batch_write, get_outcome, put_outcome,
+    GetRequest, OnlyIf, ProgramCall, PutRequest, RedisRejection, ScanRequest, ScriptCall, Sibling,
+    SlowRequest, TouchRequest, WriteManyRequest, batch_write, get_outcome, put_outcome,
 };
 use std::sync::Arc;
+use std::time::Duration;
 use tonic::Extensions;
 
 /// The timeout of a command in a database with scripts, where it may have to wait for a slow one.
 const SCRIPT_TIMEOUT_MS: u32 = 10_000;
+
+/// The maximum number of other nodes that a node lists as sentinels.
+const SENTINELS_MAX: usize = 8;
 
 /// The store backend of one Redis connection.
 pub(super) struct NodeBackend {
@@ -57,6 +63,14 @@ impl NodeBackend {
         self.daemon.node.stats.count_failure(&failure);
         to_error(&failure)
     }
+
+    fn client_name(&self) -> String {
+        let sender = Sender {
+            credentials: get_credentials(&self.extensions),
+            address: get_session(&self.extensions).map(|it| it.ip()),
+        };
+        sender.name(&self.daemon.node.security.access.load())
+    }
 }
 
 impl Backend for NodeBackend {
@@ -64,24 +78,46 @@ impl Backend for NodeBackend {
         self.daemon.node.admission.check_accepting().map_err(read_error)
     }
 
-    fn record_rejection(&self, database: u8, message: &str) {
+    fn is_ready(&self, database: &Database) -> bool {
+        check_keyspace_ready(&self.daemon.node, &database.keyspace).is_ok()
+    }
+
+    fn list_addresses(&self) -> Vec<String> {
         let node = &self.daemon.node;
-        let sender = Sender {
-            credentials: get_credentials(&self.extensions),
-            address: get_session(&self.extensions).map(|it| it.ip()),
+        let (Some(own), Ok(cluster)) = (node.redis_address.get(), node.cluster()) else {
+            return Vec::new();
         };
-        node.stats.traffic.record_rejection(RedisRejection {
-            keyspace: self
-                .database(database)
-                .ok()
-                .flatten()
-                .map(|it| it.keyspace)
-                .unwrap_or_default(),
+        let peers =
+            cluster.neighbor_peers().filter(|it| it.remote_region.is_none() && it.is_usable());
+        let peers = peers.filter_map(|peer| peer.redis_address()).take(SENTINELS_MAX);
+        std::iter::once(own.clone()).chain(peers).collect()
+    }
+
+    fn report(&self, database: u8, error: &Error) {
+        if !error.is_rejection() {
+            return;
+        }
+        let message = error.to_string();
+        let keyspace = self.database(database).ok().flatten().map(|it| it.keyspace);
+        self.daemon.node.stats.traffic.record_rejection(RedisRejection {
+            keyspace: keyspace.unwrap_or_default(),
             database: database.into(),
-            message: message.into(),
-            client: sender.name(&node.security.access.load()),
+            message: message.strip_prefix("ERR ").unwrap_or(&message).into(),
+            client: self.client_name(),
             ..RedisRejection::default()
         });
+    }
+
+    fn report_slow_transaction(&self, database: &Database, duration: Duration, remedy: String) {
+        let entry = SlowRequest {
+            operation: "transaction".into(),
+            node: self.daemon.node.name(),
+            keyspace: database.keyspace.clone(),
+            client: self.client_name(),
+            duration_us: duration.as_micros() as u64,
+            ..SlowRequest::default()
+        };
+        self.daemon.node.stats.traffic.record_slow_transaction(entry, remedy);
     }
 
     fn check_authenticated(&self) -> Result<(), Error> {
@@ -126,6 +162,7 @@ impl Backend for NodeBackend {
             non_atomic_multi: options.non_atomic_multi,
             weak_conditions: options.weak_conditions,
             scripts: options.scripts,
+            multi_key_scripts: options.multi_key_scripts,
             concurrent_keys: options.concurrent_keys,
             supports_collections: self.daemon.node.has_feature(Feature::Collections),
             generation: keyspace.generation,
@@ -304,6 +341,10 @@ impl Backend for NodeBackend {
         reply.map_err(|it| if program.may_write { to_write_error(&it) } else { to_error(&it) })
     }
 
+    async fn lock_keys(&self, database: &Database, keys: &[Bytes]) -> impl Send {
+        ScriptLease::acquire(&self.daemon.node, &database.keyspace, keys).await
+    }
+
     async fn touch(&self, database: &Database, key: &Bytes, ttl_ms: u64) -> Result<bool, Error> {
         let (keyspace, key) = (database.keyspace.clone(), key.clone());
         let request = TouchRequest { keyspace, key, ttl_ms: Some(ttl_ms), ..Default::default() };
@@ -391,16 +432,20 @@ impl Backend for NodeBackend {
             .collect())
     }
 
-    async fn publish_script(&self, digest: &str, source: &Bytes) {
-        scripts::call_holders(&self.daemon.node, digest, Action::Store(source.clone())).await;
+    async fn publish_script(&self, database: &Database, digest: &str, source: &Bytes) {
+        let (action, keyspace) = (Some(Action::Store(source.clone())), database.keyspace.clone());
+        let request = ScriptCall { action, keyspace, ..Default::default() };
+        scripts::call_holders(&self.daemon.node, digest, request).await;
     }
 
     async fn fetch_script(&self, digest: &str) -> Option<Bytes> {
-        scripts::call_holders(&self.daemon.node, digest, Action::Fetch(digest.into())).await
+        let request =
+            ScriptCall { action: Some(Action::Fetch(digest.into())), ..Default::default() };
+        scripts::call_holders(&self.daemon.node, digest, request).await
     }
 
-    async fn flush_scripts(&self) {
-        scripts::flush_peers(&self.daemon.node).await;
+    async fn flush_scripts(&self, kept: Vec<String>) {
+        scripts::flush_peers(&self.daemon.node, kept).await;
     }
 
     async fn truncate(&self, database: &Database) -> Result<(), Error> {
@@ -422,7 +467,8 @@ fn to_entry(GetReply { mut siblings, context, .. }: GetReply) -> Entry {
     let sibling = siblings.pop();
     let expires_at_ms = sibling.as_ref().map(|it| it.expires_at_ms).filter(|at_ms| *at_ms > 0);
     let value_type = sibling.as_ref().map(Sibling::stored_type).unwrap_or_default();
-    Entry { value_type, value: sibling.map(|it| it.value), expires_at_ms, version: context }
+    let value = sibling.map(|it| it.value);
+    Entry { value_type, value, expires_at_ms, version: context, expired_version: Bytes::new() }
 }
 
 /// Treats a key that the keyspace cannot store as missing.

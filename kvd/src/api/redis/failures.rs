@@ -27,7 +27,7 @@ pub(super) fn to_error(failure: &ErrorDetail) -> Error {
         | ErrorCode::Blank
         | ErrorCode::DiskFull
         | ErrorCode::StorageFailed => ErrorKind::TryAgain,
-        _ => ErrorKind::Invalid,
+        _ => ErrorKind::Unsupported,
     };
     Error::new(kind, describe(failure))
 }

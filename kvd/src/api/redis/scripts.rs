@@ -4,8 +4,9 @@
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kvd_cluster::node::{Node, survey};
+use kvd_cluster::node::{Node, script_locks, survey};
 use kvd_core::membership::feature::Feature;
+use kvd_net::errors::Failure;
 use kvd_redis::Server;
 use kvd_runtime::clock;
 use proto::v1::script_call::Action;
@@ -21,8 +22,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The length of a SHA-1 digest in hexadecimal.
 const DIGEST_LENGTH: usize = 40;
 
-/// Sends `action` to the holders of a script. Returns as soon as one of them responds with the source.
-pub(super) async fn call_holders(node: &Node, digest: &str, action: Action) -> Option<Bytes> {
+/// Sends `request` to the holders of a script. Returns as soon as one of them responds with the source.
+pub(super) async fn call_holders(node: &Node, digest: &str, request: ScriptCall) -> Option<Bytes> {
     if digest.len() != DIGEST_LENGTH || !node.has_feature(Feature::SharedScripts) {
         return None;
     }
@@ -33,7 +34,11 @@ pub(super) async fn call_holders(node: &Node, digest: &str, action: Action) -> O
     let mut calls = FuturesUnordered::new();
     for member in after.iter().chain(before).take(HOLDERS) {
         if let Some(peer) = cluster.peers.get(&member.uid).filter(|it| it.is_usable()) {
-            calls.push(peer.call(to_body(action.clone()), 0, clock::now() + CALL_TIMEOUT));
+            calls.push(peer.call(
+                call::Body::Script(request.clone()),
+                0,
+                clock::now() + CALL_TIMEOUT,
+            ));
         }
     }
     while let Some(answer) = calls.next().await {
@@ -44,25 +49,28 @@ pub(super) async fn call_holders(node: &Node, digest: &str, action: Action) -> O
     None
 }
 
-pub(super) async fn flush_peers(node: &Arc<Node>) {
+pub(super) async fn flush_peers(node: &Arc<Node>, kept_keyspaces: Vec<String>) {
     if node.has_feature(Feature::SharedScripts) {
+        let action = Some(Action::Flush(true));
+        let body = call::Body::Script(ScriptCall { action, kept_keyspaces, ..Default::default() });
         // A script that survives on an unreachable node is harmless, because its digest identifies it.
-        let _ =
-            survey::call_members(node, "", to_body(Action::Flush(true)), || (), |_| Some(())).await;
+        let _ = survey::call_members(node, "", body, || (), |_| Some(())).await;
     }
 }
 
-pub(in crate::api) fn handle_script_call(server: &Server, call: ScriptCall) -> answer::Body {
+pub(in crate::api) async fn handle_script_call(
+    node: Arc<Node>,
+    server: Arc<Server>,
+    call: ScriptCall,
+) -> Result<answer::Body, Failure> {
     let mut answer = ScriptAnswer::default();
     match call.action {
-        Some(Action::Store(source)) => server.store_script(&source),
+        Some(Action::Store(source)) => server.store_script(&call.keyspace, &source),
         Some(Action::Fetch(digest)) => answer.source = server.find_script(&digest),
-        Some(Action::Flush(_)) => server.flush_scripts(),
+        Some(Action::Flush(_)) => server.flush_scripts(&call.kept_keyspaces),
+        Some(Action::Lock(lease)) => script_locks::acquire(&node, lease, call.locks).await,
+        Some(Action::Unlock(lease)) => node.paxos.script_locks.release(lease),
         None => {}
     }
-    answer::Body::Script(answer)
-}
-
-fn to_body(action: Action) -> call::Body {
-    call::Body::Script(ScriptCall { action: Some(action) })
+    Ok(answer::Body::Script(answer))
 }

@@ -126,6 +126,7 @@ impl Script {
             commit: COMMIT.into(),
             announcements_digest: self.announcements_digest.load(Relaxed),
             quotas: Vec::new(),
+            redis_address: String::new(),
             accepts_compact: true,
             brief,
             interval_ms: self.heartbeat_interval.as_millis() as u32,

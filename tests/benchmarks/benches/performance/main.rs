@@ -41,10 +41,11 @@ use std::time::Instant;
 use tests::host::describe_machine;
 use tests::requirements::{NETWORK, PRELOAD, declare_requirements};
 
-const SECTIONS: [(&str, fn()); 10] = [
+const SECTIONS: [(&str, fn()); 11] = [
     ("comparison", comparison::compare_stores),
     ("keyspaces", comparison::compare_keyspace_kinds),
     ("redis", redis::run),
+    ("redis-hashes", redis::run_hashes),
     ("hot-key", hot_key::run),
     ("bulk", bulk::run),
     ("sick-node", sick_node::run),

@@ -1,4 +1,5 @@
-//! Compares `GET` and `SET` from `redis-benchmark` with the equivalent HTTP requests.
+//! Compares `GET` and `SET` from `redis-benchmark` with the equivalent HTTP requests, and measures
+//! `HGET` in small and large hashes.
 
 use crate::measure::{
     ROUND_DURATION, ResourceUsage, VALUE_BYTES, print_header, round_count, settle,
@@ -18,6 +19,29 @@ pub(crate) fn run() {
     print_header("Keyspace | Command | Protocol | Per second | CPU time | Ratio to HTTP");
     compare_with_http("Last-write-wins", "--conflicts newest");
     compare_with_http("Linearizable", "--mode linearizable");
+}
+
+pub(crate) fn run_hashes() {
+    print_header("Fields | Stored size | CPU time per `HGET`");
+    let cluster = start_cluster("--mode linearizable");
+    let mut client = RedisClient::select(&cluster.nodes[0], 0);
+    let cpu_us = || ResourceUsage::from_cluster(&cluster).cpu_us;
+    for (fields, value_bytes) in [(10, 10), (16_000, 10), (16_000, 40)] {
+        let (key, value) = (format!("hash{fields}.{value_bytes}"), "x".repeat(value_bytes));
+        let pairs = String::from_iter((0..fields).map(|it| format!(" {} {value}", format_key(it))));
+        client.check(&format!("HSET {key}{pairs}"), &fields.to_string());
+        let mut row = Row::default();
+        while row.elapsed < ROUND_DURATION * round_count() as u32 {
+            row.measure(cpu_us, || {
+                let get =
+                    |number: usize| format!("HGET {key} {}", format_key(number * 16 % fields));
+                (0..1000).for_each(|number| client.check(&get(number), &value));
+                1000
+            });
+        }
+        let kib = fields * (format_key(0).len() + value_bytes + r#"["",""],"#.len()) / 1024;
+        println!("| {fields} | {kib} KiB | {:.0} µs |", row.cpu_us_per_request());
+    }
 }
 
 fn start_cluster(keyspace_flags: &str) -> Cluster {

@@ -1,10 +1,10 @@
-//! Tests `kvctl redis create`, `INFO`, `CONFIG`, shared scripts, and `FLUSHDB` under load.
+//! Tests `kvctl redis create`, `INFO`, `CONFIG`, Sentinel, rejections, shared scripts, and `FLUSHDB` under load.
 
 use super::{LAST_WRITE_WINS, LINEARIZABLE, start_cluster};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tests::eventually;
-use tests::process::{run, to_string_lossy};
-use tests::redis::{RedisClient, Reply};
+use tests::process::{run, run_ok, to_string_lossy};
+use tests::redis::{RedisClient, Reply, redis_address};
 use tests::topology::assert_exit_code;
 
 #[test]
@@ -22,6 +22,7 @@ fn created_database_shares_scripts_and_reports_its_keys() {
     assert_exit_code(&create(), 0);
     let mut client = RedisClient::select(&cluster.nodes[0], 3);
     client.check("MSET a 1 b 2", "OK");
+    client.check("EVAL return(redis.call('mget','a','b')) 0", "[1, 2]");
     client.check("EXPIRE a 500", "1");
     client.check("CONFIG GET maxmemory*", "[maxmemory, 0, maxmemory-policy, noeviction]");
     eventually("the key counts", || {
@@ -74,4 +75,66 @@ fn flushdb_does_not_fail_other_commands() {
             assert!(replies.iter().all(|it| it.text() == "OK"), "{replies:?}");
         });
     }
+}
+
+#[test]
+fn repeating_create_keeps_the_options_of_an_earlier_release() {
+    let cluster = start_cluster(&[(LINEARIZABLE, "--scripts --non-atomic-multi")]);
+    run_ok(cluster.kvctl(&["redis", "create", "0", "db0", "--yes"]));
+    RedisClient::select(&cluster.nodes[0], 0)
+        .check_error("EVAL return 2 a b", "--multi-key-scripts");
+}
+
+#[test]
+fn every_kind_of_rejection_is_reported() {
+    let cluster = start_cluster(&[(LINEARIZABLE, "--scripts")]);
+    let mut client = RedisClient::select(&cluster.nodes[0], 0);
+    let report = || to_string_lossy(&run_ok(cluster.kvctl(&["clients", "-o", "json"])));
+    client.run(&format!("SADD full{}", String::from_iter((0..16_384).map(|it| format!(" {it}")))));
+    for ordinary in ["GET full", "INCRBY k x", "EVALSHA 00 0", "GET"] {
+        client.check_error(ordinary, "");
+    }
+    assert!(report().contains(r#""redis_rejections":[]"#), "{}", report());
+    for (commands, expected) in [
+        ("EVAL redis.call('get','b') 1 a", "other than KEYS[1]"),
+        ("EVAL redis.pcall('sadd',KEYS[1],'a') 1 full", "16385 elements"),
+        ("MULTI;SADD full a b;EXEC", "16386 elements"),
+        ("SADD full a b c", "16387 elements"),
+        ("EVAL redis.pcall('lpush',KEYS[1],1) 1 k", "lists are out of scope"),
+        ("EVAL return(cjson) 1 k", "global variable 'cjson'"),
+        ("EVAL redis.pcall('keys','*') 0", "not supported inside a script"),
+        ("SET  v", "invalid key"),
+        ("SET k v EX 99999999999", "TTL"),
+        ("SETRANGE k 9999999999 x", "the value is too large"),
+    ] {
+        commands.split(';').for_each(|command| _ = client.run(command));
+        assert!(report().contains(expected), "{commands}: {}", report());
+    }
+    assert_eq!(report().matches("elements exceed").count(), 1, "{}", report());
+}
+
+#[test]
+fn node_without_a_quorum_sends_sentinel_clients_elsewhere() {
+    let mut cluster = start_cluster(&[(LINEARIZABLE, "")]);
+    let [mut sentinel, mut client] = [(); 2].map(|()| RedisClient::select(&cluster.nodes[0], 0));
+    let master = format!("[{}]", redis_address(&cluster.nodes[0]).replace(':', ", "));
+    for service in ["db0", "mymaster"] {
+        let lookup = format!("SENTINEL get-master-addr-by-name {service}");
+        eventually("the node to be ready", || (sentinel.run(&lookup) == master).then_some(()));
+    }
+    sentinel.check("SENTINEL get-master-addr-by-name other", "(nil)");
+    sentinel.check("SENTINEL replicas db0", "[]");
+    eventually("the other sentinels", || {
+        let listed = sentinel.run("SENTINEL sentinels db0");
+        cluster.nodes[1..].iter().all(|it| listed.contains(redis_address(it))).then_some(())
+    });
+    client.check("ROLE", "[master, 0, []]");
+    client.check("SET k v", "OK");
+    cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
+    eventually("the master to be down", || {
+        sentinel.run("SENTINEL masters").contains("s_down").then_some(())
+    });
+    sentinel.check_error("SENTINEL get-master-addr-by-name db0", "IDONTKNOW");
+    client.send_raw(b"GET k\r\n").unwrap();
+    assert_eq!(client.receive(), None);
 }

@@ -3,6 +3,7 @@
 use super::super::tokens::Tokens;
 use proto::tls::{client_config, roots};
 use rustls::pki_types::ServerName;
+use std::io::{Read, Write};
 use std::sync::Arc;
 use tests::eventually;
 use tests::http::{connect, send_request};
@@ -116,12 +117,7 @@ fn tls_and_tokens_apply_to_the_redis_port() {
     let address = redis_address(&cluster.nodes[0]);
     RedisClient::connect(address).check_error("PING", "requires TLS");
 
-    let mut config =
-        client_config(roots(cluster.files.ca.as_ref().unwrap()).unwrap(), None).unwrap();
-    config.alpn_protocols.clear();
-    let session =
-        rustls::ClientConnection::new(Arc::new(config), ServerName::try_from("localhost").unwrap());
-    let mut client = RedisClient::new(rustls::StreamOwned::new(session.unwrap(), connect(address)));
+    let mut client = connect_with_tls(&cluster);
     let [admin, app] = ["ops", "app"].map(|name| tokens.secret(name));
     for command in ["PING", "GET k", "HELLO 3", "INFO", "MULTI", "FLUSHDB"] {
         client.check_error(command, "NOAUTH");
@@ -152,4 +148,41 @@ fn tls_and_tokens_apply_to_the_redis_port() {
         client.run("GET k").starts_with("NOAUTH").then_some(())
     });
     assert!(!cluster.nodes[0].log().contains(&admin));
+}
+
+fn connect_with_tls(cluster: &Cluster) -> RedisClient<impl Read + Write + use<>> {
+    let mut config =
+        client_config(roots(cluster.files.ca.as_ref().unwrap()).unwrap(), None).unwrap();
+    config.alpn_protocols.clear();
+    let session =
+        rustls::ClientConnection::new(Arc::new(config), ServerName::try_from("localhost").unwrap());
+    let stream = connect(redis_address(&cluster.nodes[0]));
+    RedisClient::new(rustls::StreamOwned::new(session.unwrap(), stream))
+}
+
+#[test(needs(LOCALHOST))]
+fn client_cannot_flush_or_evict_the_scripts_of_another_keyspace() {
+    let tokens = Tokens::create();
+    let access = tokens.path("access.toml");
+    let grants = std::fs::read_to_string(&access).unwrap().replace("default", "db1");
+    std::fs::write(access, grants).unwrap();
+    let cluster = Cluster::start_tls_with(2, |node| {
+        enable_redis(node);
+        tokens.configure(node);
+    });
+    let [mut admin, mut app] = [(0, "ops"), (1, "app")].map(|(number, name)| {
+        create_database(&cluster, number, "--mode linearizable --n 1", "--scripts");
+        let mut client = connect_with_tls(&cluster);
+        client.check(&format!("AUTH {}", tokens.secret(name)), "OK");
+        client.check(&format!("SELECT {number}"), "OK");
+        client
+    });
+    let kept = admin.run("SCRIPT LOAD return(1)");
+    let own = Vec::from_iter((2..520).map(|it| app.run(&format!("SCRIPT LOAD return({it})"))));
+    app.check("SCRIPT FLUSH", "OK");
+    admin.check(&format!("SCRIPT EXISTS {kept} {}", own[517]), "[1, 0]");
+    // As in Redis, a script can be used in any database, and a privileged client flushes all of them.
+    app.check(&format!("EVALSHA {kept} 0"), "1");
+    admin.check("SCRIPT FLUSH", "OK");
+    app.check(&format!("SCRIPT EXISTS {kept}"), "[0]");
 }

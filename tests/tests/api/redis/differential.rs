@@ -95,6 +95,10 @@ const LINEARIZABLE_COMMANDS: &[&str] = &[
     "EVAL SCRIPT 1 KEY VALUE",
     "EVAL SCRIPT 1 KEY VALUE",
     "EVAL SCRIPT 1 KEY VALUE",
+    "EVAL SCRIPT 2 KEY KEY VALUE",
+    "EVAL MULTI_KEY_SCRIPT 2 KEY KEY VALUE",
+    "EVAL MULTI_KEY_SCRIPT 2 KEY KEY VALUE",
+    "EVAL MULTI_KEY_SCRIPT 2 HASH KEY VALUE",
 ];
 
 const COLLECTION_COMMANDS: &[&str] = &[
@@ -208,12 +212,24 @@ const SCRIPTS: &[&str] = &[
     "return missing",
 ];
 
+/// Scripts for two keys. The second is passed as the last argument if it is undeclared.
+const MULTI_KEY_SCRIPTS: &[&str] = &[
+    "return redis.call('mget', a, b)",
+    "redis.call('mset', a, ARGV[1], b, 1) return redis.call('incr', b)",
+    "redis.call('set', b, redis.call('get', a) or ARGV[1], 'keepttl') return redis.call('del', a)",
+    "redis.call('rename', a, b) return {redis.call('type', b), redis.call('ttl', b) > 0}",
+    "return redis.call('renamenx', a, b)",
+    "redis.call('append', a, 1) redis.call('expire', b, 5000) return redis.call('hget', a, 'a')",
+    "redis.call('persist', a) return redis.call('sadd', b, ARGV[1], redis.call('exists', a, b))",
+    "return redis.call('del', a, b, a) + redis.call('setnx', b, ARGV[1])",
+];
+
 #[test(needs(REDIS))]
 fn replies_match_redis() {
     let cluster = start_cluster(&[
-        (LINEARIZABLE, "--non-atomic-multi --scripts"),
+        (LINEARIZABLE, "--non-atomic-multi --scripts --multi-key-scripts"),
         (LAST_WRITE_WINS, "--non-atomic-multi --weak-conditions"),
-        (LINEARIZABLE, "--non-atomic-multi --scripts --concurrent-keys"),
+        (LINEARIZABLE, "--non-atomic-multi --scripts --multi-key-scripts --concurrent-keys"),
     ]);
     let (redis, seed) = (RedisServer::start(&[]), choose_test_seed());
     for database in [0, 1, 2] {
@@ -328,6 +344,11 @@ impl Generator {
                     let template = self.pick(STANDALONE_COMMANDS);
                     pipeline.push(self.expand(template));
                 }
+                5 if self.is_linearizable => {
+                    // A later command can overtake the script at an undeclared key, unless it waits.
+                    pipeline.push(self.expand("EVAL MULTI_KEY_SCRIPT 1 KEY VALUE KEY"));
+                    pipeline.push(self.expand("MGET KEY KEY"));
+                }
                 1 | 2 => pipeline.extend(self.generate_transaction()),
                 _ => pipeline.push(self.generate_command()),
             }
@@ -376,6 +397,10 @@ impl Generator {
             "KEY" => return vec![self.pick(KEYS).into()],
             "VALUE" => return vec![self.pick(VALUES).into()],
             "SCRIPT" => return vec![self.pick(SCRIPTS).into()],
+            "MULTI_KEY_SCRIPT" => {
+                let script = self.pick(MULTI_KEY_SCRIPTS);
+                return vec![format!("local a, b = KEYS[1], KEYS[2] or ARGV[#ARGV] {script}")];
+            }
             "SECONDS" => return vec![seconds.to_string()],
             "MS" => return vec![(seconds * 1000).to_string()],
             "TIME" => return vec![(time::now_ms() / 1000 + seconds).to_string()],

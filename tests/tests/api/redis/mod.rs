@@ -11,6 +11,7 @@ mod expiry;
 mod failures;
 mod frameworks;
 mod load;
+mod multi_key;
 mod scripts;
 
 use tests::process::Cluster;

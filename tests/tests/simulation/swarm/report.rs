@@ -38,10 +38,11 @@ pub(super) enum Milestone {
     AnnouncedLoss,
     AbandonedBranch,
     RunsMerged,
+    MultiKeyScript,
 }
 
 impl Milestone {
-    pub(super) const ALL: [Self; 18] = [
+    pub(super) const ALL: [Self; 19] = [
         Self::UnknownOutcome,
         Self::Hint,
         Self::TombstoneCollected,
@@ -60,6 +61,7 @@ impl Milestone {
         Self::AnnouncedLoss,
         Self::AbandonedBranch,
         Self::RunsMerged,
+        Self::MultiKeyScript,
     ];
 
     pub(super) fn reach(self) {

@@ -102,6 +102,7 @@ pub(super) fn start_cluster(plan: &Plan) -> Simulation {
             number,
             keyspace,
             scripts,
+            multi_key_scripts: scripts,
             concurrent_keys: scripts && plan.seed.is_multiple_of(2),
             ..Default::default()
         }))

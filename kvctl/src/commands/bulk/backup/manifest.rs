@@ -100,6 +100,8 @@ pub(super) struct RedisMapping {
     scripts: bool,
     #[serde(default)]
     concurrent_keys: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    multi_key_scripts: bool,
 }
 
 /// The settings of a backed-up keyspace.
@@ -263,13 +265,28 @@ impl RedisMapping {
             weak_conditions,
             scripts,
             concurrent_keys,
+            multi_key_scripts,
             ..
         } = *database;
-        Self { number, non_atomic_multi, weak_conditions, scripts, concurrent_keys }
+        Self {
+            number,
+            non_atomic_multi,
+            weak_conditions,
+            scripts,
+            concurrent_keys,
+            multi_key_scripts,
+        }
     }
 
     pub(super) fn to_wire(self, keyspace: &str) -> RedisDatabase {
-        let Self { number, non_atomic_multi, weak_conditions, scripts, concurrent_keys } = self;
+        let Self {
+            number,
+            non_atomic_multi,
+            weak_conditions,
+            scripts,
+            concurrent_keys,
+            multi_key_scripts,
+        } = self;
         let keyspace = keyspace.to_owned();
         RedisDatabase {
             number,
@@ -278,6 +295,7 @@ impl RedisMapping {
             weak_conditions,
             scripts,
             concurrent_keys,
+            multi_key_scripts,
         }
     }
 }

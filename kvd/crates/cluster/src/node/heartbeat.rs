@@ -72,6 +72,7 @@ impl Node {
             accepts_compact: true,
             brief: false,
             quotas: self.quotas.reports(),
+            redis_address: self.redis_address.get().cloned().unwrap_or_default(),
             interval_ms: self.heartbeat_interval().as_millis() as u32,
         }
     }

@@ -28,6 +28,7 @@ pub mod quotas;
 mod read_eligibility;
 pub mod rejoin;
 pub mod resolver;
+pub mod script_locks;
 mod security;
 mod status;
 pub mod survey;
@@ -66,7 +67,7 @@ use liveness::LivenessTable;
 use predecessor::Predecessor;
 use proto::v1::Stamp;
 use rejoin::Rejoin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -86,6 +87,8 @@ pub struct Node {
     pub uid: Uid,
     /// The address that the node advertises to its peers.
     pub address: String,
+    /// The address that the node advertises to Redis Sentinel clients, if it has a Redis port.
+    pub redis_address: OnceLock<String>,
     /// The node's data directory and its startup record (startup count and incarnation).
     pub identity: Identity,
     /// The ID and the uptime of the current process.
@@ -160,6 +163,7 @@ impl Node {
         Arc::new(Self {
             uid: directory.uid(),
             address,
+            redis_address: OnceLock::new(),
             read_eligibility: ReadEligibility::from_directory(&directory),
             features,
             paxos: PaxosState::new(Leases::open(&store, directory.path().into(), lease_bytes_max)),

@@ -4,6 +4,7 @@ use super::Cluster;
 use super::decisions::DecisionCache;
 use super::leases::Leases;
 use super::proposals::ProposalQueues;
+use super::script_locks::ScriptLocks;
 use crate::store_errors::store_error_to_failure;
 use kvd_core::id::KeyspaceId;
 use kvd_net::errors::{self, Failure};
@@ -22,6 +23,8 @@ pub struct PaxosState {
     pub sessions: SessionPool,
     /// The deadlines of values with a TTL.
     pub leases: Arc<Leases>,
+    /// The locks that order the Redis scripts on this proposer's keys.
+    pub script_locks: ScriptLocks,
     /// The truncated keyspaces for which this process has raised the ballot floor.
     floored_keyspaces: Mutex<BTreeSet<KeyspaceId>>,
 }
@@ -33,6 +36,7 @@ impl PaxosState {
             decisions: DecisionCache::default(),
             sessions: SessionPool::default(),
             leases,
+            script_locks: ScriptLocks::default(),
             floored_keyspaces: Mutex::default(),
         }
     }

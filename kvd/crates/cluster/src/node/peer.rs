@@ -475,6 +475,12 @@ impl Peer {
         Some(beat.announcements_digest).filter(|it| *it != 0 && self.is_fresh(beat, *at_ms))
     }
 
+    /// Returns the Redis address in the peer's last heartbeat, if it has one.
+    pub fn redis_address(&self) -> Option<String> {
+        let health = self.health.lock();
+        Some(health.beat.as_deref()?.0.redis_address.clone()).filter(|it| !it.is_empty())
+    }
+
     /// Returns the quota reports in the peer's last heartbeat, or `None` if that is not recent.
     pub(super) fn quota_reports(&self) -> Option<Vec<QuotaReport>> {
         let health = self.health.lock();

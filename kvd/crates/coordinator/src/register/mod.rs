@@ -6,9 +6,11 @@
 
 mod change;
 mod program;
+mod script_lease;
 
 pub use change::merge_contexts;
 pub use program::{Interpreter, KeyState, ProgramResult, ProgramWrite};
+pub use script_lease::ScriptLease;
 
 use super::forward::{ForwardResult, Forwarder};
 use super::value;
@@ -160,7 +162,13 @@ async fn forward_or_propose(
         change.attempt = change.attempt.max(Attempt::Failover);
     }
     let mut program: Option<Box<dyn Program>> = None;
+    let mut _script_lock = None;
     if let (ClientWrite::Program(call), Some(interpreter)) = (write, interpreter) {
+        if call.may_be_slow {
+            // The wait precedes the round, and leaves time for it.
+            let halfway = started + (until - started) / 2;
+            _script_lock = Box::pin(node.paxos.script_locks.share(&key, halfway)).await;
+        }
         program = Some(Box::new(program::BoundProgram {
             call: call.clone(),
             interpreter,

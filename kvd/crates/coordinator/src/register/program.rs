@@ -10,6 +10,7 @@ use kvd_core::key::Key;
 use kvd_core::paxos::change::{ProgramOutput, encode_ttl};
 use kvd_core::paxos::{Lease, Register};
 use kvd_core::version::object::Record;
+use kvd_core::version::vector::Clock;
 use kvd_net::errors::Failure;
 use kvd_storage::record::compute_value_checksum;
 use proto::v1::ProgramCall;
@@ -31,6 +32,8 @@ pub struct KeyState {
     pub expires_at_ms: Option<u64>,
     /// The context that a get would return, if the call needs it.
     pub context: Bytes,
+    /// The context of the previous value, if the call needs it and that value has expired.
+    pub expired_context: Bytes,
 }
 
 /// The output of a program.
@@ -81,7 +84,10 @@ impl Program for BoundProgram {
         current: &'a Register,
     ) -> BoxFuture<'a, Result<Option<ProgramOutput>, Failure>> {
         Box::pin(async move {
-            let seal = || self.cluster.sealer.seal(&self.key, &current.context()).into();
+            let seal = |seen: Option<Clock>| match seen.filter(|_| self.call.needs_context) {
+                Some(seen) => self.cluster.sealer.seal(&self.key, &seen).into(),
+                None => Bytes::new(),
+            };
             let state = KeyState {
                 value: current
                     .value()
@@ -89,7 +95,8 @@ impl Program for BoundProgram {
                     .transpose()?,
                 value_type: current.value().map(|it| it.value_type).unwrap_or_default(),
                 expires_at_ms: current.lease().map(Lease::expires_at_ms),
-                context: self.call.needs_context.then(seal).unwrap_or_default(),
+                context: seal(Some(current.context())),
+                expired_context: seal(current.expired_version().map(|it| Clock::from_dots([it]))),
             };
             let previous = self.quota.is_err().then(|| state.value.clone());
             let Some(ProgramResult { write, reply }) =

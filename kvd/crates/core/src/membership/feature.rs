@@ -123,6 +123,8 @@ pub enum Feature {
     RunFiles,
     /// The former replicas of linearizable keyspaces in the layout history.
     FormerReplicas,
+    /// The `multi_key_scripts` option of a Redis database, with its locks and conditional commits.
+    MultiKeyScripts,
 }
 
 impl Feature {
@@ -138,7 +140,7 @@ impl Feature {
             Self::Sessions => Level(proto_base::session::PROTOCOL_LEVEL),
             Self::Collections => Level(proto_base::value_type::PROTOCOL_LEVEL),
             Self::ConcurrentKeys | Self::SharedScripts => Level(10),
-            Self::RunFiles | Self::FormerReplicas => Level(11),
+            Self::RunFiles | Self::FormerReplicas | Self::MultiKeyScripts => Level(11),
             Self::Truncation => Level(7),
             Self::RedisDatabases | Self::KeepTtl => Level(8),
             Self::LargeClusters => Level(9),
@@ -166,6 +168,7 @@ impl Feature {
             Self::BackupRecords => "recording a backup",
             Self::Collections => "a hash, set or sorted set",
             Self::ConcurrentKeys => "the --concurrent-keys option",
+            Self::MultiKeyScripts => "the --multi-key-scripts option",
             Self::SharedScripts => "sharing scripts between nodes",
             Self::RunFiles => "storing sorted runs in files",
             Self::FormerReplicas => "tracking former replicas",

@@ -214,7 +214,13 @@ impl Batch {
         BatchResult { register, effect: self.effect }
     }
 
-    fn write(&mut self, change: &Change, record: Record) {
+    fn write(&mut self, change: &Change, mut record: Record) {
+        // With sessions, an expiry is not recorded in the history, so its request ID is unused.
+        if let (Operation::Expire(_), Some(_), Some(version)) =
+            (&change.operation, &self.history.sessions, self.register.version())
+        {
+            record.request = Register::build_expiry_id(version);
+        }
         let keeps_lease = change.keeps_lease()
             && self.expired_lease().is_none()
             && (self.proposer.keeps_ttl_origin || self.history.ttl_origin.is_some());

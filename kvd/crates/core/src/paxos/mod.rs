@@ -259,6 +259,18 @@ impl Register {
         self.version().filter(|_| self.last_request() == Some(request)).unwrap_or(SUPERSEDED)
     }
 
+    /// Returns the request ID of the tombstone that replaces `version` when it expires.
+    fn build_expiry_id(version: Dot) -> RequestId {
+        RequestId(u128::from(version.actor.0) << 64 | u128::from(version.counter.0))
+    }
+
+    /// Returns the version that has expired, if that was the last change. After a delete, the result
+    /// is `None` or a version that the key never had.
+    pub fn expired_version(&self) -> Option<Dot> {
+        let RequestId(id) = self.last_request().filter(|_| self.value().is_none())?;
+        Some(Dot { actor: Actor((id >> 64) as u64), counter: Counter(id as u64) })
+    }
+
     /// Returns the causal context for the register's current state. For a deleted key, the context
     /// also covers [`UNWRITTEN`], so a conditional write that uses the context still succeeds after
     /// the tombstone is garbage-collected.

@@ -75,6 +75,7 @@ pub fn collect_node_stats(
         clock_offset_ms: node.clock.offset_ms(),
         throttling: stats.traffic.is_throttling(),
         rejects_redis_commands: stats.traffic.is_rejecting_commands(),
+        slow_transaction_remedy: stats.traffic.slow_transaction_remedy().unwrap_or_default(),
         unoptimized: !proto::build::IS_OPTIMIZED,
         developer_mode: node.store.preallocation() == Preallocation::Minimal,
         link_faults: cluster.as_ref().map(|it| list_link_faults(node, it)).unwrap_or_default(),

@@ -3,7 +3,7 @@
 use super::{hot, usage};
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_net::errors::{self, Failure};
-use kvd_net::stats::traffic::BYTES_PER_REQUEST;
+use kvd_net::stats::traffic::{BYTES_PER_REQUEST, classify_rejection};
 use proto::v1::{ClientTraffic, GetTrafficRequest, HotKey, TrafficReply, answer, call};
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -103,11 +103,7 @@ fn summarize(all: &mut TrafficReply) {
     keep_first(&mut all.large_keys, |it| Reverse(it.bytes));
     keep_first(&mut all.slow_requests, |it| it.ago_ms);
     all.redis_rejections.sort_by_key(|it| it.ago_ms);
-    merge(
-        &mut all.redis_rejections,
-        |it| (it.database, it.message.clone()),
-        |kept, other| kept.count += other.count,
-    );
+    merge(&mut all.redis_rejections, classify_rejection, |kept, other| kept.count += other.count);
     keep_first(&mut all.redis_rejections, |it| it.ago_ms);
 }
 

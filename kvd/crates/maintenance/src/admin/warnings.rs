@@ -67,6 +67,12 @@ fn add_traffic_notices(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
             verdict.next = "kvctl clients".into();
         }
     }
+    if let Some(remedy) = stats().map(|it| &it.slow_transaction_remedy).find(|it| !it.is_empty()) {
+        verdict.impact += "; some Redis transactions are slow without --concurrent-keys";
+        if verdict.next.is_empty() {
+            verdict.next.clone_from(remedy);
+        }
+    }
     verdict
 }
 

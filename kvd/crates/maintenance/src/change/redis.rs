@@ -38,14 +38,24 @@ pub(super) fn resolve_mapping(
         weak_conditions,
         scripts,
         concurrent_keys,
+        multi_key_scripts,
     } = *requested;
     if concurrent_keys {
         node.require_feature(Feature::ConcurrentKeys)?;
     }
+    if multi_key_scripts {
+        node.require_feature(Feature::MultiKeyScripts)?;
+    }
     let invalid = |reason| errors::invalid_argument("invalid Redis database", reason);
     let number = u8::try_from(number)
         .map_err(|_| invalid(format!("the number must be at most {}, got {number}", u8::MAX)))?;
-    let options = RedisOptions { non_atomic_multi, weak_conditions, scripts, concurrent_keys };
+    let options = RedisOptions {
+        non_atomic_multi,
+        weak_conditions,
+        scripts,
+        concurrent_keys,
+        multi_key_scripts,
+    };
     let is_created =
         |change: &Change| matches!(change, Change::CreateKeyspace(it) if it.name == *keyspace);
     if keyspace.is_empty() && options != RedisOptions::default() {
@@ -102,6 +112,7 @@ fn describe((keyspace, options): &(String, RedisOptions)) -> String {
         (options.non_atomic_multi, " --non-atomic-multi"),
         (options.weak_conditions, " --weak-conditions (unsafe for locks)"),
         (options.scripts, " --scripts"),
+        (options.multi_key_scripts, " --multi-key-scripts"),
         (options.concurrent_keys, " --concurrent-keys"),
     ];
     let flags = String::from_iter(flags.iter().filter(|(is_set, _)| *is_set).map(|it| it.1));
@@ -110,7 +121,13 @@ fn describe((keyspace, options): &(String, RedisOptions)) -> String {
 
 fn to_wire(number: u8, target: Target) -> RedisDatabase {
     let (keyspace, options) = target.unwrap_or_default();
-    let RedisOptions { non_atomic_multi, weak_conditions, scripts, concurrent_keys } = options;
+    let RedisOptions {
+        non_atomic_multi,
+        weak_conditions,
+        scripts,
+        concurrent_keys,
+        multi_key_scripts,
+    } = options;
     RedisDatabase {
         number: number.into(),
         keyspace,
@@ -118,5 +135,6 @@ fn to_wire(number: u8, target: Target) -> RedisDatabase {
         weak_conditions,
         scripts,
         concurrent_keys,
+        multi_key_scripts,
     }
 }

@@ -26,7 +26,7 @@ const RECENT_MAX: usize = 16;
 /// The time for which they are kept.
 const RETENTION: Duration = Duration::from_secs(600);
 
-/// The time after a rejected Redis command for which the health summary mentions it.
+/// The time after a rejected Redis command or a slow transaction for which the health summary mentions it.
 const REJECTION_NOTICE: Duration = Duration::from_secs(60);
 
 /// The number of bytes that count as much as one request when clients are ranked.
@@ -80,6 +80,8 @@ struct Summaries {
     /// Newest first, like `rejections`.
     slow: Vec<Recent<SlowRequest>>,
     rejections: Vec<Recent<RedisRejection>>,
+    /// The command that would have prevented the last slow Redis transaction.
+    remedy: Option<Recent<String>>,
 }
 
 #[derive(Debug)]
@@ -177,16 +179,27 @@ impl TrafficTracker {
 
     /// Records a rejected Redis command.
     pub fn record_rejection(&self, mut entry: RedisRejection) {
-        let at = clock::now();
+        let (at, reason) = (clock::now(), classify_rejection(&entry));
         let rejections = &mut self.lock(at).rejections;
-        let earlier = rejections
-            .extract_if(.., |it| {
-                it.entry.database == entry.database && it.entry.message == entry.message
-            })
-            .next();
+        let earlier =
+            rejections.extract_if(.., |it| classify_rejection(&it.entry) == reason).next();
         entry.count = 1 + earlier.map_or(0, |it| it.entry.count);
         rejections.insert(0, Recent { at, entry });
         rejections.truncate(RECENT_MAX);
+    }
+
+    /// Records a slow Redis transaction, and the command that would have prevented it.
+    pub fn record_slow_transaction(&self, entry: SlowRequest, remedy: String) {
+        self.record_slow(entry);
+        let at = clock::now();
+        self.lock(at).remedy = Some(Recent { at, entry: remedy });
+    }
+
+    /// Returns the command that would have prevented a recent slow transaction, if there was one.
+    pub fn slow_transaction_remedy(&self) -> Option<String> {
+        let summaries = self.lock(clock::now());
+        let remedy = summaries.remedy.as_ref().filter(|it| it.at.elapsed() < REJECTION_NOTICE)?;
+        Some(remedy.entry.clone())
     }
 
     /// Returns whether a request was recently throttled.
@@ -232,6 +245,15 @@ impl TrafficTracker {
         }
         summaries
     }
+}
+
+/// Returns the database and the reason of a rejection. Sizes, and the keys in transient errors, are
+/// omitted, so that one frequent reason cannot displace all others.
+pub fn classify_rejection(rejection: &RedisRejection) -> (u32, String) {
+    let RedisRejection { database, message, .. } = rejection;
+    let code =
+        ["TRYAGAIN", "OUTCOMEUNKNOWN", "PARTIAL"].into_iter().find(|it| message.starts_with(it));
+    (*database, code.unwrap_or(message).replace(|it: char| it.is_ascii_digit(), ""))
 }
 
 impl Summaries {

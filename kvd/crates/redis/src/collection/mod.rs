@@ -40,7 +40,11 @@ struct Draft<'a> {
 
 impl CollectionCommand {
     pub(crate) fn apply(&self, slot: &mut Slot) -> Result<Reply, Error> {
-        let collection = slot.collection(self.value_type);
+        let collection = match self.name.as_str() {
+            "hexists" | "hget" | "hmget" | "hstrlen" | "sismember" | "smismember" | "zmscore"
+            | "zscore" => slot.select_elements(self.value_type, &self.arguments),
+            _ => slot.collection(self.value_type),
+        };
         let mut draft =
             Draft { stored: collection.as_ref().map(|it| it.elements()), edits: Edits::new() };
         let (name, arguments) = (self.name.as_str(), &self.arguments[..]);
@@ -84,7 +88,7 @@ impl CollectionCommand {
         let pattern_bytes_max =
             COMPARISONS_MAX / elements.keys().map(Bytes::len).sum::<usize>().max(1);
         if pattern.len() > pattern_bytes_max {
-            return Err(Error::invalid(format!(
+            return Err(Error::unsupported(format!(
                 "the pattern exceeds the limit of {pattern_bytes_max} bytes for a collection of this size"
             )));
         }

@@ -44,6 +44,15 @@ impl Command {
             Err(error) => Self::Rejected(error),
         }
     }
+
+    /// Returns whether the command reads or writes keys, or starts a transaction.
+    pub(crate) fn uses_keys(&self) -> bool {
+        match self {
+            Self::Key { .. } | Self::Keys { .. } => true,
+            Self::Other { name, .. } => matches!(*name, "eval" | "evalsha" | "multi" | "watch"),
+            Self::Constant(_) | Self::Rejected(_) => false,
+        }
+    }
 }
 
 impl Combine {
@@ -138,7 +147,7 @@ mod tests {
                 let request = [spec.name].into_iter().chain(arguments.iter().copied());
                 if let Command::Key { operation, key, .. } = Command::parse(request.map(Bytes::from).collect()) {
                     let before = format!("{slot:?}");
-                    if matches!(operation.apply(&mut slot), Reply::Error(_)) || operation.is_read_only() {
+                    if operation.apply(&mut slot).is_err() || operation.is_read_only() {
                         prop_assert_eq!(format!("{slot:?}"), before);
                     }
                     prop_assert!(slot.exists() || slot.to_write(&key).ttl_ms == 0);

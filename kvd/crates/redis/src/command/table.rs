@@ -87,9 +87,11 @@ pub(crate) const COMMANDS: &[Spec] = &[
     other("quit", -1),
     write("rename", 3, [1, 2, 1]),
     write("renamenx", 3, [1, 2, 1]),
+    other("role", 1),
     read("scan", -2, NO_KEY),
     other("script", -2),
     other("select", 2),
+    other("sentinel", -2),
     write("setex", 4, ONE_KEY),
     write("setnx", 3, ONE_KEY),
     write("setrange", 4, ONE_KEY),
@@ -176,7 +178,7 @@ const OUT_OF_SCOPE: [(&str, &str); 5] = [
 ];
 
 /// Commands that monitoring tools try routinely. Their failure does not affect applications.
-const PROBES: &str = "cluster latency memory module sentinel slowlog";
+const PROBES: &str = "cluster latency memory module slowlog";
 
 /// Returns the supported command with this name, in any case.
 pub(crate) fn find(name: &[u8]) -> Option<&'static Spec> {

@@ -28,7 +28,7 @@ pub(super) fn to_request(values: MultiValue) -> Result<Vec<Bytes>, Error> {
         // Lua's memory limit does not cover the copies of a string that is passed many times.
         bytes += argument.len();
         check_reply_size(bytes).map_err(|_| {
-            Error::invalid(format!(
+            Error::unsupported(format!(
                 "the command's arguments are too large: the limit is {} MiB",
                 crate::reply::REPLY_BYTES_MAX >> 20
             ))
@@ -77,7 +77,7 @@ pub(super) fn get_field(table: &Table, name: &str) -> Option<Bytes> {
 fn check_is_array(table: &Table) -> Result<(), Error> {
     for name in ["double", "map", "set", "big_number", "verbatim_string"] {
         if !matches!(table.raw_get(name), Ok(Value::Nil)) {
-            return Err(Error::invalid(format!(
+            return Err(Error::unsupported(format!(
                 "the script returned a '{name}' table, which is not supported, so it wrote no data; \
                  return a string or an array"
             )));
@@ -97,7 +97,7 @@ fn convert_result(value: &Value, depth: usize, bytes: &mut usize) -> Result<Repl
             (Some(text), _) => Reply::Error(String::from_utf8_lossy(&text).into_owned()),
             (None, Some(text)) => Reply::Status(text),
             (None, None) if depth == DEPTH_MAX => {
-                return Err(Error::invalid(format!(
+                return Err(Error::unsupported(format!(
                     "the script's result has more than {DEPTH_MAX} levels"
                 )));
             }

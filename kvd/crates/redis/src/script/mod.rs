@@ -1,27 +1,31 @@
-//! Lua scripts with at most one key: the script cache, and the threads that run scripts.
+//! Lua scripts: the script cache, and the threads that run scripts.
 
+mod cache;
 mod convert;
+pub(crate) mod queue;
 mod sandbox;
 
-pub(crate) use sandbox::{Invocation, RUNNING_TIME_MAX, compute_deadline, run, time_reply};
+pub(crate) use sandbox::{
+    Invocation, RUNNING_TIME_MAX, check_deadline, compute_deadline, run, time_reply,
+};
 
 use crate::argument::to_integer;
-use crate::backend::Backend;
+use crate::backend::{Backend, Database};
 use crate::error::{Error, ErrorKind};
+use crate::policy;
 use bytes::Bytes;
+use cache::Cache;
 use kvd_runtime::panics;
 use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::weak_map::WeakMap;
 use kvd_runtime::worker::Worker;
-use std::collections::{HashMap, VecDeque};
+use queue::{Queue, QueueId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 
 /// The maximum size of a script, in bytes.
 const SCRIPT_BYTES_MAX: usize = 64 * 1024;
-
-/// The number of scripts that a node caches. The oldest one is evicted first.
-const CACHED_SCRIPTS_MAX: usize = 512;
 
 /// The maximum number of scripts that run concurrently on a node.
 const RUNNING_SCRIPTS_MAX: usize = 4;
@@ -36,70 +40,75 @@ const STACK_BYTES: usize = 8 * 1024 * 1024;
 pub(crate) struct Scripts {
     cache: Mutex<Cache>,
     permits: Arc<Semaphore>,
-}
-
-#[derive(Default)]
-struct Cache {
-    sources: HashMap<String, Bytes>,
-    /// The digests in insertion order.
-    order: VecDeque<String>,
+    pub(crate) queues: WeakMap<QueueId, Queue>,
 }
 
 impl Default for Scripts {
     fn default() -> Self {
-        Self { cache: Mutex::default(), permits: Arc::new(Semaphore::new(RUNNING_SCRIPTS_MAX)) }
+        let permits = Arc::new(Semaphore::new(RUNNING_SCRIPTS_MAX));
+        Self { cache: Mutex::default(), permits, queues: WeakMap::default() }
     }
 }
 
+/// Returns the keys among the arguments of `EVAL` or `EVALSHA`.
+pub(crate) fn parse_keys(arguments: &[Bytes]) -> Result<&[Bytes], Error> {
+    let count = usize::try_from(to_integer(&arguments[1])?);
+    let count = count.map_err(|_| Error::invalid("Number of keys can't be negative"))?;
+    let keys = arguments[2..].get(..count);
+    keys.ok_or_else(|| Error::invalid("Number of keys can't be greater than number of args"))
+}
+
 impl Scripts {
-    /// Parses the arguments of `EVAL` or `EVALSHA`.
+    /// Parses the arguments of `EVAL` or `EVALSHA`, and checks that the database accepts the script.
     pub(crate) async fn prepare(
         &self,
         backend: &impl Backend,
+        database: &Database,
         name: &str,
         mut arguments: Vec<Bytes>,
-    ) -> Result<Invocation, Error> {
-        let keys = usize::try_from(to_integer(&arguments[1])?);
-        let keys = keys.map_err(|_| Error::invalid("Number of keys can't be negative"))?;
-        if keys > arguments.len() - 2 {
-            return Err(Error::invalid("Number of keys can't be greater than number of args"));
-        } else if keys > 1 {
-            return Err(Error::unsupported(format!(
-                "the script has {keys} keys, but only a script with one key can be atomic"
-            )));
-        }
+    ) -> Result<Arc<Invocation>, Error> {
+        backend.check_permission(database, false)?;
+        let mut other_keys = parse_keys(&arguments)?.to_vec();
+        policy::check_script(database, other_keys.len())?;
         let (digest, source) = match name {
             "eval" => {
                 check_size(&arguments[0])?;
                 let digest = sandbox::sha1_hex(&arguments[0]);
-                if self.find(&digest).is_none() {
-                    self.publish(backend, &arguments[0]).await?;
+                if self.lock().find_in(&database.keyspace, &digest).is_none() {
+                    self.publish(backend, database, &arguments[0]).await?;
                 }
                 (digest, arguments[0].clone())
             }
-            _ => self.resolve(backend, &arguments[0]).await.ok_or_else(|| {
+            _ => self.resolve(backend, database, &arguments[0]).await.ok_or_else(|| {
                 Error::new(ErrorKind::NoScript, "No matching script. Please use EVAL.")
             })?,
         };
-        let key = (keys == 1).then(|| arguments[2].clone());
-        Ok(Invocation { digest, source, key, arguments: arguments.split_off(2 + keys) })
+        let arguments = arguments.split_off(2 + other_keys.len());
+        let key = (!other_keys.is_empty()).then(|| other_keys.remove(0));
+        Ok(Arc::new(Invocation { digest, source, key, other_keys, arguments }))
     }
 
     /// Compiles and caches a script, and returns its digest.
     pub(crate) async fn load(
         &self,
         backend: &impl Backend,
+        database: &Database,
         source: Bytes,
     ) -> Result<String, Error> {
         check_size(&source)?;
         let compiled = source.clone();
         self.run_on_thread(QUEUE_TIME_MAX, move || sandbox::check_syntax(&compiled)).await?;
-        self.publish(backend, &source).await
+        self.publish(backend, database, &source).await
     }
 
-    async fn publish(&self, backend: &impl Backend, source: &Bytes) -> Result<String, Error> {
-        let digest = self.insert(source)?;
-        Box::pin(backend.publish_script(&digest, source)).await;
+    async fn publish(
+        &self,
+        backend: &impl Backend,
+        database: &Database,
+        source: &Bytes,
+    ) -> Result<String, Error> {
+        let digest = self.insert(&database.keyspace, source)?;
+        Box::pin(backend.publish_script(database, &digest, source)).await;
         Ok(digest)
     }
 
@@ -107,22 +116,26 @@ impl Scripts {
     pub(crate) async fn resolve(
         &self,
         backend: &impl Backend,
+        database: &Database,
         digest: &[u8],
     ) -> Option<(String, Bytes)> {
         let digest = str::from_utf8(digest).ok()?.to_ascii_lowercase();
-        if let Some(source) = self.find(&digest) {
+        if let Some(source) = self.lock().find_in(&database.keyspace, &digest) {
             return Some((digest, source));
         }
-        let source = Box::pin(backend.fetch_script(&digest)).await?;
-        (self.insert(&source).ok()? == digest).then_some((digest, source))
+        let source = match self.find(&digest) {
+            Some(source) => source,
+            None => Box::pin(backend.fetch_script(&digest)).await?,
+        };
+        (self.insert(&database.keyspace, &source).ok()? == digest).then_some((digest, source))
     }
 
     pub(crate) fn find(&self, digest: &str) -> Option<Bytes> {
-        self.lock().sources.get(digest).cloned()
+        self.lock().find(digest)
     }
 
-    pub(crate) fn flush(&self) {
-        *self.lock() = Cache::default();
+    pub(crate) fn flush(&self, kept: &[String]) {
+        self.lock().flush(kept);
     }
 
     /// Runs `work` on a thread of its own, so that a slow script does not delay other requests.
@@ -149,21 +162,14 @@ impl Scripts {
             return Err(busy());
         }
         result.await.unwrap_or_else(|_| {
-            Err(Error::invalid("the script hit an internal error; no data was written"))
+            Err(Error::unsupported("the script hit an internal error; no data was written".into()))
         })
     }
 
-    pub(crate) fn insert(&self, source: &[u8]) -> Result<String, Error> {
+    pub(crate) fn insert(&self, keyspace: &str, source: &[u8]) -> Result<String, Error> {
         check_size(source)?;
-        let (digest, mut cache) = (sandbox::sha1_hex(source), self.lock());
-        if cache.sources.insert(digest.clone(), Bytes::copy_from_slice(source)).is_none() {
-            cache.order.push_back(digest.clone());
-        }
-        if cache.order.len() > CACHED_SCRIPTS_MAX
-            && let Some(oldest) = cache.order.pop_front()
-        {
-            cache.sources.remove(&oldest);
-        }
+        let digest = sandbox::sha1_hex(source);
+        self.lock().insert(keyspace, &digest, source);
         Ok(digest)
     }
 
@@ -175,6 +181,6 @@ impl Scripts {
 fn check_size(source: &[u8]) -> Result<(), Error> {
     match source.len() <= SCRIPT_BYTES_MAX {
         true => Ok(()),
-        false => Err(Error::invalid(format!("the script exceeds {SCRIPT_BYTES_MAX} bytes"))),
+        false => Err(Error::unsupported(format!("the script exceeds {SCRIPT_BYTES_MAX} bytes"))),
     }
 }

@@ -1,6 +1,6 @@
 //! Runs a script in a new Lua state that has no I/O, and limits its memory, instructions and time.
 //!
-//! A script changes only a [`Slot`] in memory, so it can be repeated or abandoned without effect.
+//! A script changes only a [`Workspace`] in memory, so it can be repeated or abandoned without effect.
 //! `prelude.lua` removes the unsafe parts of the standard library and defines the `redis` table.
 //! `matcher.lua` matches the string patterns that could block in the library.
 
@@ -8,7 +8,7 @@ use super::convert;
 use crate::command::Command;
 use crate::error::Error;
 use crate::reply::{Reply, check_reply_size};
-use crate::slot::Slot;
+use crate::workspace::Workspace;
 use bytes::Bytes;
 use kvd_runtime::clock;
 use mlua::chunk::ChunkMode;
@@ -38,12 +38,15 @@ const CHECK_INTERVAL: u32 = 100;
 /// The message of the error that Lua raises when an allocation fails.
 const OUT_OF_MEMORY: &[u8] = b"not enough memory";
 
-/// A script with its key and arguments.
+/// A script with its keys and arguments.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Invocation {
     pub(super) digest: String,
     pub(super) source: Bytes,
     pub(crate) key: Option<Bytes>,
+    /// The declared keys after the first. A script that has any is never sent to a proposer.
+    #[serde(skip)]
+    pub(crate) other_keys: Vec<Bytes>,
     pub(super) arguments: Vec<Bytes>,
 }
 
@@ -51,16 +54,19 @@ impl Invocation {
     pub(crate) fn source_bytes(&self) -> usize {
         self.source.len()
     }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.key.iter().chain(&self.other_keys)
+    }
 }
 
 /// The state that the callbacks of a running script share.
 struct Execution {
-    key: Option<Bytes>,
-    slot: RefCell<Slot>,
+    workspace: RefCell<Workspace>,
     deadline: Instant,
     instructions: Cell<u32>,
     /// The reason for abandoning the script. Once it is set, `pcall` no longer catches errors.
-    fatal: OnceCell<String>,
+    fatal: OnceCell<Error>,
 }
 
 /// Returns the time limit for scripts that start now.
@@ -68,35 +74,41 @@ pub(crate) fn compute_deadline() -> Instant {
     clock::now() + RUNNING_TIME_MAX
 }
 
-/// Runs a script on `slot`. As in Redis, a script that raises an error keeps its earlier writes, and
+/// Fails if the time limit has passed.
+pub(crate) fn check_deadline(deadline: Instant) -> Result<(), Error> {
+    if clock::now() <= deadline {
+        return Ok(());
+    }
+    Err(Error::script_stopped(&format!("it exceeded the time limit of {RUNNING_TIME_MAX:?}")))
+}
+
+/// Runs a script. As in Redis, a script that raises an error keeps its earlier writes, and
 /// the error is its reply. An `Err` result means that none of its writes may be stored.
 pub(crate) fn run(
     invocation: &Invocation,
-    slot: &mut Slot,
+    workspace: &mut Workspace,
     deadline: Instant,
 ) -> Result<Reply, Error> {
     // A short script can finish before the hook runs, and a transaction can queue thousands of them.
-    if clock::now() > deadline {
-        return Err(stopped_error(&describe_time_limit()));
-    }
+    check_deadline(deadline)?;
     let lua = create_state()?;
     let script = match compile(&lua, &invocation.source) {
         Ok(script) => script,
         Err(error) => return Ok(error.into()),
     };
     let execution = Rc::new(Execution {
-        key: invocation.key.clone(),
-        slot: RefCell::new(slot.clone()),
+        workspace: RefCell::new(std::mem::take(workspace)),
         deadline,
         instructions: Cell::new(0),
         fatal: OnceCell::new(),
     });
     let result = call_script(&lua, &execution, invocation, script);
-    if let Some(reason) = execution.fatal.get() {
-        return Err(stopped_error(reason));
+    *workspace = execution.workspace.take();
+    if let Some(error) = execution.fatal.get() {
+        return Err(error.clone());
     }
-    let reply = match result.map_err(setup_error)? {
-        (true, value) => convert::to_reply(&value)?,
+    match result.map_err(setup_error)? {
+        (true, value) => convert::to_reply(&value),
         (false, error) => {
             let text = match &error {
                 Value::Table(table) => convert::get_field(table, "err"),
@@ -104,11 +116,16 @@ pub(crate) fn run(
                 _ => None,
             };
             let text = String::from_utf8_lossy(text.as_deref().unwrap_or(b"ERR unknown error"));
-            Reply::Error(format!("{text} script: {}", invocation.digest))
+            if error.is_string() {
+                // This is usually a library that kvd lacks. Other messages may contain values.
+                let cause =
+                    if text.contains("nonexistent global") { &text[4..] } else { "Lua error" };
+                let message = format!("script {} failed: {cause}", invocation.digest);
+                workspace.rejection = Some(Error::unsupported(message));
+            }
+            Ok(Reply::Error(format!("{text} script: {}", invocation.digest)))
         }
-    };
-    *slot = execution.slot.borrow().clone();
-    Ok(reply)
+    }
 }
 
 pub(super) fn check_syntax(source: &[u8]) -> Result<(), Error> {
@@ -131,16 +148,8 @@ fn create_state() -> Result<Lua, Error> {
     Ok(lua)
 }
 
-fn stopped_error(reason: &str) -> Error {
-    Error::invalid(format!("the script was stopped, because {reason}; it wrote no data"))
-}
-
-fn describe_time_limit() -> String {
-    format!("it exceeded the time limit of {RUNNING_TIME_MAX:?}")
-}
-
 fn setup_error(error: mlua::Error) -> Error {
-    Error::invalid(format!("failed to run the script, so it wrote no data: {error}"))
+    Error::unsupported(format!("failed to run the script, so it wrote no data: {error}"))
 }
 
 fn compile(lua: &Lua, source: &[u8]) -> Result<Function, Error> {
@@ -163,17 +172,18 @@ fn call_script(
     invocation: &Invocation,
     script: Function,
 ) -> mlua::Result<(bool, Value)> {
-    for (name, values) in [("KEYS", invocation.key.as_slice()), ("ARGV", &invocation.arguments)] {
+    let keys = Vec::from_iter(invocation.keys().cloned());
+    for (name, values) in [("KEYS", &keys), ("ARGV", &invocation.arguments)] {
         let table = lua.create_table()?;
         values.iter().try_for_each(|value| table.raw_push(lua.create_string(value)?))?;
         lua.globals().raw_set(name, table)?;
     }
     let shared = Rc::clone(execution);
-    let execute = lua.create_function(move |lua, values: MultiValue| {
-        let reply = match convert::to_request(values) {
-            Ok(request) => shared.execute(Command::parse(request))?,
-            Err(error) => error.into(),
-        };
+    let call = lua.create_function(move |lua, values: MultiValue| {
+        let command = convert::to_request(values).map_or_else(Command::Rejected, Command::parse);
+        let reply = execute(&mut shared.workspace.borrow_mut(), command);
+        let reply = reply.map_err(|error| shared.stop(error))?;
+        check_reply_size(reply.size()).map_err(|_| shared.stop_for_memory())?;
         shared.check_limits()?;
         convert::to_lua(lua, reply).map_err(|_| shared.stop_for_memory())
     })?;
@@ -186,7 +196,7 @@ fn call_script(
     let load_matcher = lua
         .create_function(|lua, (): ()| load_text(lua, "@matcher", include_bytes!("matcher.lua")))?;
     let prelude = lua.load(include_str!("prelude.lua")).set_name("@prelude");
-    let run: Function = prelude.call((execute, check, sha1, load_matcher))?;
+    let run: Function = prelude.call((call, check, sha1, load_matcher))?;
     let shared = Rc::clone(execution);
     lua.set_hook(HookTriggers::new().every_nth_instruction(CHECK_INTERVAL), move |_, _| {
         shared.instructions.set(shared.instructions.get().saturating_add(CHECK_INTERVAL));
@@ -196,67 +206,72 @@ fn call_script(
 }
 
 impl Execution {
-    fn stop(&self, reason: String) -> mlua::Error {
-        mlua::Error::runtime(self.fatal.get_or_init(|| reason))
+    fn stop(&self, error: Error) -> mlua::Error {
+        mlua::Error::runtime(self.fatal.get_or_init(|| error))
     }
 
     fn stop_for_memory(&self) -> mlua::Error {
-        self.stop(format!("it exceeded the memory limit of {} MiB", MEMORY_BYTES_MAX >> 20))
+        let reason = format!("it exceeded the memory limit of {} MiB", MEMORY_BYTES_MAX >> 20);
+        self.stop(Error::script_stopped(&reason))
     }
 
     fn check_limits(&self) -> mlua::Result<()> {
-        if let Some(reason) = self.fatal.get() {
-            Err(mlua::Error::runtime(reason))
+        if let Some(error) = self.fatal.get() {
+            Err(mlua::Error::runtime(error))
         } else if self.instructions.get() > INSTRUCTIONS_MAX {
-            Err(self.stop(format!("it exceeded the limit of {INSTRUCTIONS_MAX} instructions")))
-        } else if clock::now() > self.deadline {
-            Err(self.stop(describe_time_limit()))
+            let reason = format!("it exceeded the limit of {INSTRUCTIONS_MAX} instructions");
+            Err(self.stop(Error::script_stopped(&reason)))
         } else {
-            Ok(())
+            check_deadline(self.deadline).map_err(|error| self.stop(error))
         }
     }
+}
 
-    /// Executes the command of a `redis.call`.
-    fn execute(&self, command: Command) -> mlua::Result<Reply> {
-        let mut slot = self.slot.borrow_mut();
-        let check_key = |key: &Bytes| match self.key.as_ref() == Some(key) {
-            true => Ok(()),
-            false => Err(self.stop("it accessed a key other than KEYS[1]".into())),
-        };
-        match command {
-            Command::Key { key, operation, .. } => {
-                check_key(&key).map(|()| operation.apply(&mut slot))
-            }
-            Command::Keys { items, combine, .. } => {
-                items.iter().try_for_each(|(key, _)| check_key(key))?;
-                let reply =
-                    combine.apply(items.iter().map(|(_, it)| it.apply(&mut slot)).collect());
-                check_reply_size(reply.size()).map_err(|_| self.stop_for_memory())?;
-                Ok(reply)
-            }
-            Command::Constant(reply) => Ok(reply),
-            Command::Rejected(error) => Ok(error.into()),
-            Command::Other { name: "time", .. } => Ok(time_reply(slot.now_ms())),
-            Command::Other { name, .. } => {
-                Ok(Error::invalid(format!("'{name}' is not supported inside a script")).into())
+/// Executes the command of a `redis.call`. An `Err` result stops the script.
+fn execute(workspace: &mut Workspace, command: Command) -> Result<Reply, Error> {
+    let result = match command {
+        Command::Key { key, operation, .. } => return workspace.apply(&key, &operation),
+        Command::Keys { items, combine, .. } => {
+            let replies = items.iter().map(|(key, operation)| workspace.apply(key, operation));
+            Ok(combine.apply(replies.collect::<Result<_, _>>()?))
+        }
+        Command::Constant(reply) => Ok(reply),
+        Command::Rejected(error) => Err(error),
+        Command::Other { name: "time", .. } => Ok(time_reply(workspace.now_ms())),
+        Command::Other { name: name @ ("rename" | "renamenx"), arguments } => {
+            let (source, target) = (&arguments[0], &arguments[1]);
+            if !workspace.exists(source)? {
+                Err(Error::invalid("no such key"))
+            } else if name == "renamenx" && workspace.exists(target)? {
+                Ok(false.into())
+            } else {
+                workspace.rename(source, target)?;
+                Ok(if name == "rename" { Reply::OK } else { true.into() })
             }
         }
-    }
+        Command::Other { name, .. } => {
+            Err(Error::unsupported(format!("'{name}' is not supported inside a script")))
+        }
+    };
+    Ok(Reply::from_result(result, &mut workspace.rejection))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::{Database, Entry};
 
     #[test]
     fn script_does_not_start_after_the_deadline() {
         let source = Bytes::from_static(b"return 1");
-        let invocation =
-            Invocation { digest: String::new(), source, key: None, arguments: Vec::new() };
-        let mut slot = Slot::new(&Entry::default(), &Database::default(), 0);
+        let invocation = Invocation {
+            digest: String::new(),
+            source,
+            key: None,
+            other_keys: Vec::new(),
+            arguments: Vec::new(),
+        };
         let deadline = clock::now() - Duration::from_millis(1);
-        let error = run(&invocation, &mut slot, deadline).unwrap_err();
+        let error = run(&invocation, &mut Workspace::default(), deadline).unwrap_err();
         assert!(error.message.contains("time limit"), "{error}");
     }
 }

@@ -8,7 +8,8 @@ use crate::executor::Executor;
 use crate::policy;
 use crate::program::Step;
 use crate::reply::Reply;
-use bytes::BytesMut;
+use crate::script;
+use bytes::{Bytes, BytesMut};
 
 impl<B: Backend> Session<B> {
     /// Returns whether the selected database has the `--concurrent-keys` option.
@@ -74,7 +75,11 @@ impl<B: Backend> Session<B> {
     async fn execute_concurrently(&mut self, database: Database) {
         let mut batch = ConcurrentBatch::default();
         while !batch.is_full()
-            && self.queue.front().is_some_and(|it| self.may_overlap(it))
+            && self
+                .queue
+                .front()
+                .and_then(|it| self.list_keys(it))
+                .is_some_and(|it| batch.claim(it))
             && let Some((command, bytes)) = self.queue.pop_front().zip(self.sizes.pop_front())
         {
             match command {
@@ -91,7 +96,12 @@ impl<B: Backend> Session<B> {
                 Command::Other { name: name @ ("eval" | "evalsha"), arguments }
                     if self.transaction.is_none() =>
                 {
-                    match self.prepare_script(&database, name, arguments).await {
+                    match self
+                        .server
+                        .scripts
+                        .prepare(&self.backend, &database, name, arguments)
+                        .await
+                    {
                         Ok(call) => batch.push_job(call.key.clone(), Job::Step(Step::Script(call))),
                         Err(error) => batch.push_result(Err(error)),
                     }
@@ -100,19 +110,27 @@ impl<B: Backend> Session<B> {
             }
         }
         let (backend, server, memory) = (&self.backend, &*self.server, &self.memory);
-        self.pending = batch.run(&Executor { backend, server, memory, database }).await.into();
+        let executor = Executor { backend, server, memory, database, is_overlapping: true };
+        self.pending = batch.run(&executor).await.into();
     }
 
-    /// Returns whether a command accesses at most one key. Any other command waits for the earlier ones.
-    fn may_overlap(&self, command: &Command) -> bool {
+    /// Returns the keys that order a command in a concurrent batch, or `None` if the command must wait
+    /// for all earlier ones.
+    fn list_keys<'a>(&'a self, command: &'a Command) -> Option<&'a [Bytes]> {
+        let is_queued = self.transaction.is_some();
         match command {
-            Command::Key { .. } | Command::Constant(_) | Command::Rejected(_) => true,
-            Command::Keys { .. } => self.transaction.is_some(),
-            Command::Other { name: "exec", .. } => {
-                self.watches.is_empty()
-                    && self.transaction.as_ref().is_some_and(|it| it.only_key().is_some())
+            Command::Key { key, .. } if !is_queued => Some(std::slice::from_ref(key)),
+            Command::Other { name: "eval" | "evalsha", arguments } if !is_queued => {
+                script::parse_keys(arguments).ok()
             }
-            Command::Other { name, .. } => matches!(*name, "multi" | "eval" | "evalsha"),
+            Command::Other { name: "exec", .. } if self.watches.is_empty() => {
+                self.transaction.as_ref()?.only_key().map(std::slice::from_ref)
+            }
+            Command::Keys { .. } => is_queued.then_some(&[]),
+            Command::Other { name, .. } => {
+                matches!(*name, "multi" | "eval" | "evalsha").then_some(&[])
+            }
+            Command::Key { .. } | Command::Constant(_) | Command::Rejected(_) => Some(&[]),
         }
     }
 }

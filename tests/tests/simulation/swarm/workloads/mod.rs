@@ -7,6 +7,7 @@ mod expiry;
 mod locks;
 mod redis;
 mod registers;
+mod scripts;
 mod session;
 mod truncation;
 mod values;

@@ -12,7 +12,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 const TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The sessions from this ID on exist only to contend for a key.
-const FIRST_EXTRA_SESSION: u32 = 8;
+pub(super) const FIRST_EXTRA_SESSION: u32 = 8;
 
 type Connection = BufReader<Box<dyn Stream>>;
 
@@ -66,7 +66,9 @@ async fn exchange(connection: &mut Connection, command: &[&str]) -> Reply {
         ("-", error) if error.starts_with("TRYAGAIN") || error.starts_with("OOM") => {
             Err(Failure::NotApplied)
         }
-        ("-", error) if error.starts_with("OUTCOMEUNKNOWN") => Err(Failure::Unknown),
+        ("-", error) if error.starts_with("OUTCOMEUNKNOWN") || error.starts_with("PARTIAL") => {
+            Err(Failure::Unknown)
+        }
         _ => report::fail("request validity", format!("{command:?}: {line}")),
     }
 }

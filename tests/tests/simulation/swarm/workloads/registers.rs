@@ -1,9 +1,10 @@
 //! Reads and conditional writes in a linearizable keyspace, checked for linearizability.
 
-use super::redis::RedisClient;
+use super::redis::{FIRST_EXTRA_SESSION, RedisClient};
+use super::scripts;
 use super::session::{Clients, Failure, Session, value_names};
 use crate::simulation::swarm::report::{self, now_ms};
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use kvd_client::{Entry, Write};
 use std::collections::BTreeMap;
 use tests::check::linearizability::{Observation, State, Step, check_linearizable};
@@ -20,12 +21,17 @@ struct Attempt {
 
 pub(super) async fn run(mut clients: Clients<'_>) {
     let mut histories = BTreeMap::<String, Vec<Step>>::new();
-    for (key, step) in
-        join_all(clients.connect(4).await.into_iter().map(run_session)).await.concat()
-    {
+    let sessions = join_all(clients.connect(4).await.into_iter().map(run_session));
+    let claimants = clients.connect(3).await.into_iter().map(|mut session| {
+        session.id += FIRST_EXTRA_SESSION;
+        scripts::run_session(session)
+    });
+    let (steps, claims) = join(sessions, join_all(claimants)).await;
+    for (key, step) in steps.concat() {
         histories.entry(key).or_default().push(step);
     }
     let (auditor, keyspace) = (&clients.wait_until_healed().await, &clients.workload.keyspace.name);
+    scripts::check(auditor, claims.concat()).await;
     join_all(histories.into_iter().map(|(key, mut steps)| async move {
         let observed = Observation::Exactly(state_of(&auditor.audit(&key).await));
         steps.push(Step {
@@ -111,11 +117,13 @@ async fn send_command(
 ) -> Attempt {
     let text = value.to_string();
     // All of these commands except `SET NX` return the previous value.
-    let (command, written) = match session.rng.below(5) {
+    let (command, written) = match session.rng.below(6) {
         0 => (vec!["GET", key], None),
         1 => (vec!["GETDEL", key], Some(None)),
         2 => (vec!["GETSET", key, &text], Some(Some(value))),
         3 => (vec!["EVAL", SWAP_SCRIPT, "1", key, &text], Some(Some(value))),
+        // A declared second key makes the script commit conditionally.
+        4 => (vec!["EVAL", SWAP_SCRIPT, "2", key, "unused", &text], Some(Some(value))),
         _ => {
             let reply = redis.call(session, &["SET", key, &text, "NX"]).await;
             let result = reply.and_then(|it| it.map(drop).ok_or(Failure::ConditionFailed));

@@ -36,7 +36,8 @@
 //!             group_by u8, was linearizable u8 (both since version 6)
 //!                                                 since version 3; ascending by id
 //! redis       count u16, each database u8, stamp u64, flags u8 (1 mapped, 2 non-atomic multi,
-//!             4 weak conditions, 8 scripts, 16 concurrent keys), keyspace id u64 (only if mapped)
+//!             4 weak conditions, 8 scripts, 16 concurrent keys, 32 multi-key scripts),
+//!             keyspace id u64 (only if mapped)
 //!                                                 since version 8; ascending by database
 //! tables      count u8, each n u8, then 2^bits rows of n slots u16
 //!                                                 ascending by n and then by regions, one for
@@ -272,6 +273,7 @@ impl RedisEntry {
             options.weak_conditions,
             options.scripts,
             options.concurrent_keys,
+            options.multi_key_scripts,
         ];
         out.push(flags.iter().rev().fold(0, |byte, flag| byte << 1 | u8::from(*flag)));
         out.extend(id.0.to_be_bytes());
@@ -279,9 +281,21 @@ impl RedisEntry {
 
     fn decode(bytes: &mut Reader<'_>) -> Result<(u8, Self), LayoutError> {
         let (number, stamp, flags) = (bytes.read_u8()?, bytes.read_u64()?, bytes.read_u8()?);
-        let [is_mapped, non_atomic_multi, weak_conditions, scripts, concurrent_keys] =
-            [1, 2, 4, 8, 16].map(|bit| flags & bit > 0);
-        let options = RedisOptions { non_atomic_multi, weak_conditions, scripts, concurrent_keys };
+        let [
+            is_mapped,
+            non_atomic_multi,
+            weak_conditions,
+            scripts,
+            concurrent_keys,
+            multi_key_scripts,
+        ] = [1, 2, 4, 8, 16, 32].map(|bit| flags & bit > 0);
+        let options = RedisOptions {
+            non_atomic_multi,
+            weak_conditions,
+            scripts,
+            concurrent_keys,
+            multi_key_scripts,
+        };
         let state = match is_mapped {
             true => RedisState::Mapped(KeyspaceId(bytes.read_u64()?), options),
             false => RedisState::Unmapped,

@@ -19,6 +19,8 @@ pub struct RedisOptions {
     pub scripts: bool,
     /// Whether one connection's commands for different keys of a linearizable keyspace may overlap.
     pub concurrent_keys: bool,
+    /// Whether a script may access several keys, although it is then not atomic.
+    pub multi_key_scripts: bool,
 }
 
 /// The latest change to one database number. The field order is the precedence in a merge.
@@ -54,6 +56,9 @@ impl RedisOptions {
                 "--weak-conditions applies only to last-write-wins keyspaces, because conditions \
                  in a linearizable keyspace are always atomic",
             ),
+            _ if self.multi_key_scripts && !self.scripts => {
+                Some("--multi-key-scripts requires --scripts")
+            }
             _ => None,
         }
     }

@@ -1,0 +1,345 @@
+//! Scripts with several keys, which use optimistic concurrency control.
+//!
+//! The keys are read, and the script runs on a [`Workspace`]. Each changed key is then written if its
+//! version is still the one that was read, and the other keys are validated. A conflict at the first
+//! write reruns the script. A later one is reported as `PARTIAL`, because nothing is rolled back.
+//!
+//! Advisory locks on the declared keys keep scripts from conflicting with each other. The scripts
+//! that wait for the same locks on one node run as a batch, with a single commit.
+
+use crate::backend::{Backend, Condition, Write};
+use crate::error::{Error, ErrorKind, combine_writes};
+use crate::executor::{ATTEMPTS_MAX, Executor, contention_error};
+use crate::policy;
+use crate::program::{Commit, Expiry, Step, Watched};
+use crate::reply::{Reply, check_reply_size};
+use crate::script::queue::{Queue, QueueId, Waiter};
+use crate::script::{self, Invocation, QUEUE_TIME_MAX};
+use crate::workspace::{self, CommitPlan, Detail, Fetched, ReadSet, Workspace};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use kvd_runtime::clock;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::time::Instant;
+
+/// The maximum number of scripts in a batch.
+const BATCH_SCRIPTS_MAX: usize = 128;
+
+/// The maximum number of reads or writes that a script has in flight.
+const REQUESTS_MAX: usize = 64;
+
+/// If a script declares more keys, their values are fetched only if it reads one of them.
+const PREFETCHED_VALUES_MAX: usize = 16;
+
+/// The maximum number of times that a script runs before all of its keys have been fetched.
+const RUNS_MAX: usize = 64;
+
+/// The time after which a script is not run again.
+const RERUN_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// A step with the key that it applies to, or the first key of its script.
+pub(crate) type KeyedStep = (Option<Bytes>, Step);
+
+/// The result of a run in which all keys had been fetched.
+struct Draft {
+    read_set: ReadSet,
+    plan: CommitPlan,
+    replies: Vec<Reply>,
+    rejection: Option<Error>,
+}
+
+impl<B: Backend> Executor<'_, B> {
+    /// Executes a script. One that uses at most one key runs atomically, at the key's proposer.
+    pub(crate) async fn run_script(&self, script: &Arc<Invocation>) -> Result<Reply, Error> {
+        if script.other_keys.is_empty() {
+            match self.run_step(script.key.as_ref(), Step::Script(Arc::clone(script))).await {
+                Err(error) => self.allow_undeclared_key(error)?,
+                reply => return reply,
+            }
+        }
+        Box::pin(self.run_in_batch(script)).await
+    }
+
+    /// Returns `Ok` if `error` was caused by an undeclared key, and the script may use that key now.
+    pub(crate) fn allow_undeclared_key(&self, error: Error) -> Result<(), Error> {
+        if !error.is_undeclared_key() {
+            return Err(error);
+        }
+        policy::check_multi_key_scripts(&self.database, &error.message)?;
+        if self.is_overlapping { Err(error) } else { Ok(()) }
+    }
+
+    async fn run_in_batch(&self, script: &Arc<Invocation>) -> Result<Reply, Error> {
+        let (backend, database) = (self.backend, &self.database);
+        let keys = Vec::from_iter(script.keys().cloned());
+        workspace::check_limits(keys.len(), 0)?;
+        let queue = self.server.scripts.queues.get(QueueId {
+            keyspace: database.keyspace.clone(),
+            keys_hash: BuildHasherDefault::<DefaultHasher>::default().hash_one(&keys),
+            may_write: backend.check_permission(database, true).is_ok(),
+            is_overlapping: self.is_overlapping,
+        });
+        let (sender, mut outcome) = oneshot::channel();
+        queue.waiting.lock().push_back(Waiter { script: Arc::clone(script), outcome: sender });
+        let _turn = queue.turn.lock().await;
+        loop {
+            match outcome.try_recv() {
+                Ok(Some(result)) => return result.inspect(|it| self.memory.overdraw(it.size())),
+                Ok(None) => break,
+                Err(TryRecvError::Empty) => self.run_batch(&queue, &keys).await,
+                Err(TryRecvError::Closed) => {
+                    let message =
+                        "the script was interrupted, and may or may not have taken effect";
+                    return Err(Error::new(ErrorKind::OutcomeUnknown, message));
+                }
+            }
+        }
+        let steps = [(None, Step::Script(Arc::clone(script)))];
+        let replies = self.run_across_keys(&steps, &BTreeMap::new()).await?;
+        Ok(replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Null))
+    }
+
+    /// Runs the scripts at the front of `queue`, and sends each one its outcome.
+    async fn run_batch(&self, queue: &Queue, keys: &[Bytes]) {
+        let _locks = self.backend.lock_keys(&self.database, keys).await;
+        let batch = {
+            let mut waiting = queue.waiting.lock();
+            let count = waiting.len().min(BATCH_SCRIPTS_MAX);
+            Vec::from_iter(waiting.drain(..count))
+        };
+        let steps = Vec::from_iter(batch.iter().map(|it| (None, Step::Script(it.script.clone()))));
+        let outcomes = match self.run_until_committed(&steps, &BTreeMap::new()).await {
+            Ok(replies) => {
+                let replies = replies.unwrap_or_default();
+                self.memory.release(replies.iter().map(Reply::size).sum());
+                replies.into_iter().map(|reply| Some(Ok(reply))).collect()
+            }
+            Err(error) => {
+                use ErrorKind::{OutcomeUnknown, Partial, TryAgain};
+                // Any other error had no effect, and may have been caused by just one script.
+                let is_shared = matches!(error.kind, OutcomeUnknown | Partial | TryAgain);
+                vec![(is_shared || batch.len() == 1).then_some(Err(error)); batch.len()]
+            }
+        };
+        for (waiter, outcome) in batch.into_iter().zip(outcomes) {
+            let _ = waiter.outcome.send(outcome); // the connection may have been closed
+        }
+    }
+
+    /// Executes `steps` in order. Returns `None`, without writing, if a watched key has changed.
+    pub(crate) async fn run_across_keys(
+        &self,
+        steps: &[KeyedStep],
+        watched: &BTreeMap<Bytes, Watched>,
+    ) -> Result<Option<Vec<Reply>>, Error> {
+        let keys = list_declared_keys(steps);
+        let _locks = self.backend.lock_keys(&self.database, &keys).await;
+        self.run_until_committed(steps, watched).await
+    }
+
+    async fn run_until_committed(
+        &self,
+        steps: &[KeyedStep],
+        watched: &BTreeMap<Bytes, Watched>,
+    ) -> Result<Option<Vec<Reply>>, Error> {
+        let deadline = clock::now() + RERUN_TIME_MAX;
+        for _ in (0..ATTEMPTS_MAX).take_while(move |_| clock::now() < deadline) {
+            let Draft { read_set, plan, replies, rejection } =
+                self.draft(steps, watched, deadline).await?;
+            if watched.iter().any(|(key, it)| *it != Watched::new(&read_set[key].entry)) {
+                return Ok(None);
+            }
+            let written = plan.writes.iter().flat_map(|write| &write.value).map(Bytes::len);
+            let _memory =
+                self.backend.reserve_value(count_bytes(&read_set) + written.sum::<usize>())?;
+            let reply_bytes = replies.iter().map(Reply::size).sum();
+            self.memory.reserve(reply_bytes)?;
+            let result = self.commit(&plan, &read_set).await;
+            if result == Ok(true) {
+                self.report(rejection);
+                return Ok(Some(replies));
+            }
+            self.memory.release(reply_bytes);
+            result?;
+        }
+        Err(contention_error())
+    }
+
+    /// Fetches keys and runs `steps`, until a run needs no further keys.
+    async fn draft(
+        &self,
+        steps: &[KeyedStep],
+        watched: &BTreeMap<Bytes, Watched>,
+        deadline: Instant,
+    ) -> Result<Draft, Error> {
+        // The time precedes the reads, so that a key that exists has a positive TTL.
+        let now_ms = clock::now_ms();
+        let declared = list_declared_keys(steps);
+        let is_prefetched = declared.len() <= PREFETCHED_VALUES_MAX;
+        let detail = if is_prefetched { Detail::Value } else { Detail::Metadata };
+        let mut missing = Vec::from_iter(declared.into_iter().map(|key| (key, detail)));
+        let (mut read_set, mut leases) = (ReadSet::new(), Vec::new());
+        for _ in (0..RUNS_MAX).take_while(move |_| clock::now() < deadline) {
+            workspace::check_limits(missing.len(), 0)?;
+            for chunk in missing.chunks(REQUESTS_MAX) {
+                let reads =
+                    Vec::from_iter(chunk.iter().map(|it| Box::pin(self.fetch(it.0.clone(), it.1))));
+                for ((key, _), result) in chunk.iter().zip(join_all(reads).await) {
+                    let (fetched, lease) = result?;
+                    read_set.insert(key.clone(), fetched);
+                    leases.push(lease);
+                }
+                workspace::check_limits(read_set.len(), count_bytes(&read_set))?;
+            }
+            let mut workspace = Workspace::new(&read_set, &self.database, now_ms);
+            let (steps, watched) = (steps.to_vec(), Vec::from_iter(watched.keys().cloned()));
+            let run = self.server.scripts.run_on_thread(QUEUE_TIME_MAX, move || {
+                let replies = apply_steps(&mut workspace, &steps, &watched);
+                let (missing, rejection) = (workspace.list_missing(), workspace.rejection.take());
+                if !missing.is_empty() {
+                    return Ok(Err(missing));
+                }
+                Ok(Ok((replies?, rejection, workspace.into_plan(clock::now_ms()))))
+            });
+            missing = match run.await? {
+                Ok((replies, rejection, plan)) => {
+                    return Ok(Draft { read_set, plan, replies, rejection });
+                }
+                Err(missing) => missing,
+            };
+            if self.is_overlapping && missing.iter().any(|(key, _)| !read_set.contains_key(key)) {
+                return Err(Error::undeclared_key());
+            }
+        }
+        Err(Error::script_stopped(&format!(
+            "it still accessed new keys after {RUNS_MAX} runs or {RERUN_TIME_MAX:?} (pass its keys in KEYS)"
+        )))
+    }
+
+    async fn fetch(&self, key: Bytes, detail: Detail) -> Result<(Fetched, impl Send), Error> {
+        let entry = self.backend.read(&self.database, &key, detail == Detail::Value).await?;
+        let lease = self.backend.reserve_value(entry.value.as_ref().map_or(0, Bytes::len))?;
+        Ok((Fetched { entry, detail }, lease))
+    }
+
+    /// Commits a plan. Returns `false` if a key had changed and nothing was written.
+    async fn commit(&self, plan: &CommitPlan, read_set: &ReadSet) -> Result<bool, Error> {
+        let (backend, database) = (self.backend, &self.database);
+        let Some((first, rest)) = plan.writes.split_first() else {
+            return self.validate(&plan.reads, read_set, Expiry::Conflicts).await;
+        };
+        backend.check_permission(database, true)?;
+        if let Some(invalid) = plan.writes.iter().find(|it| !backend.can_store(database, &it.key)) {
+            // This fails with the reason, before any key has been changed.
+            backend.write(database, invalid.clone(), Condition::Always).await?;
+        }
+        if !self.commit_key(&first.key, Some(first), read_set, Expiry::Conflicts).await? {
+            return Ok(false);
+        }
+        let finish = async {
+            Ok::<_, Error>(
+                self.commit_in_order(rest, read_set).await?
+                    && self.validate(&plan.reads, read_set, Expiry::Ignored).await?,
+            )
+        };
+        if finish.await.map_err(Error::into_partial)? {
+            return Ok(true);
+        }
+        let message = "another client changed one of the script's keys while the script was \
+                       running; some or all of its writes were applied";
+        Err(Error::new(ErrorKind::Partial, message))
+    }
+
+    /// Commits consecutive puts, or consecutive deletes, concurrently. A conflict stops the writes
+    /// that follow these, so a value that the script moves is never deleted unless it was copied.
+    async fn commit_in_order(&self, writes: &[Write], read_set: &ReadSet) -> Result<bool, Error> {
+        let groups = writes.chunk_by(|one, other| one.value.is_some() == other.value.is_some());
+        for group in Vec::from_iter(groups) {
+            let mut is_complete = true;
+            for chunk in group.chunks(REQUESTS_MAX) {
+                let commits = Vec::from_iter(chunk.iter().map(|write| {
+                    Box::pin(self.commit_key(&write.key, Some(write), read_set, Expiry::Ignored))
+                }));
+                is_complete &= !combine_writes(join_all(commits).await)?.contains(&false);
+            }
+            if !is_complete {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns whether all of `keys` are still as they were read.
+    async fn validate(
+        &self,
+        keys: &[Bytes],
+        read_set: &ReadSet,
+        expiry: Expiry,
+    ) -> Result<bool, Error> {
+        for chunk in keys.chunks(REQUESTS_MAX) {
+            let reads = chunk.iter().map(|key| Box::pin(self.fetch(key.clone(), Detail::Metadata)));
+            for (key, result) in chunk.iter().zip(join_all(Vec::from_iter(reads)).await) {
+                // Only the proposer can distinguish an expiry from a delete.
+                if Watched::new(&result?.0.entry) != Watched::new(&read_set[key].entry)
+                    && (expiry == Expiry::Conflicts
+                        || !self.commit_key(key, None, read_set, expiry).await?)
+                {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Applies `write` if the key is still as it was read, and returns whether it is.
+    async fn commit_key(
+        &self,
+        key: &Bytes,
+        write: Option<&Write>,
+        read_set: &ReadSet,
+        expiry: Expiry,
+    ) -> Result<bool, Error> {
+        let steps = [Step::Commit(Commit { write: write.cloned(), expiry })];
+        let program = self.build_program(&steps, Some(Watched::new(&read_set[key].entry)));
+        Ok(self.send_program(key, &program, Reply::OK.size()).await?.is_some())
+    }
+}
+
+/// Returns the distinct keys that `steps` name, in order of first use.
+fn list_declared_keys(steps: &[KeyedStep]) -> Vec<Bytes> {
+    let (mut keys, mut seen) = (Vec::new(), BTreeSet::new());
+    for (key, step) in steps {
+        let declared = step.script().into_iter().flat_map(Invocation::keys);
+        keys.extend(key.iter().chain(declared).filter(|key| seen.insert(*key)).cloned());
+    }
+    keys
+}
+
+fn count_bytes(read_set: &ReadSet) -> usize {
+    read_set.values().flat_map(|fetched| &fetched.entry.value).map(Bytes::len).sum()
+}
+
+fn apply_steps(
+    workspace: &mut Workspace,
+    steps: &[KeyedStep],
+    watched: &[Bytes],
+) -> Result<Vec<Reply>, Error> {
+    watched.iter().try_for_each(|key| workspace.exists(key).map(drop))?;
+    let (mut replies, mut bytes, deadline) = (Vec::new(), 0, script::compute_deadline());
+    for step in steps {
+        script::check_deadline(deadline)?;
+        let reply = match step {
+            (_, Step::Script(invocation)) => script::run(invocation, workspace, deadline)?,
+            (Some(key), Step::Operation(operation)) => workspace.apply(key, operation)?,
+            _ => unreachable!("clients send only scripts, and operations with a key"),
+        };
+        bytes += reply.size();
+        check_reply_size(bytes)?;
+        replies.push(reply);
+    }
+    Ok(replies)
+}
