@@ -94,7 +94,7 @@ fn every_kind_of_rejection_is_reported() {
     for ordinary in ["GET full", "INCRBY k x", "EVALSHA 00 0", "GET"] {
         client.check_error(ordinary, "");
     }
-    assert!(report().contains(r#""redis_rejections":[]"#), "{}", report());
+    assert!(report().contains(r#""redis_rejections": []"#), "{}", report());
     for (commands, expected) in [
         ("EVAL redis.call('get','b') 1 a", "other than KEYS[1]"),
         ("EVAL redis.pcall('sadd',KEYS[1],'a') 1 full", "16385 elements"),

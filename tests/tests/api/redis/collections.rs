@@ -102,7 +102,7 @@ fn advice_of_edit_and_touch_keeps_a_hash() {
         client.check("HSET h old v", "1");
         let output = run(cluster.kvctl(&[&["-k", "db0"], command].concat()));
         let advice = to_string_lossy(&output.stderr);
-        let put = advice.lines().find_map(|line| line.split_once("kvctl put ")).expect(&advice).1;
+        let put = advice.lines().find_map(|line| line.rsplit_once(" put ")).expect(&advice).1;
         let put = put.replace("KEY", "h").replace("VALUE", FORGED).replace("CONTEXT", "@FILE");
         run_ok(cluster.kvctl(&["-k", "db0", "get", "h", "--context-out", &file]));
         let put = format!("-k db0 put {}", put.replace("FILE", &file));
