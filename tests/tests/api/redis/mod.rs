@@ -8,6 +8,7 @@ mod connections;
 mod contention;
 mod differential;
 mod expiry;
+mod failover;
 mod failures;
 mod frameworks;
 mod load;
