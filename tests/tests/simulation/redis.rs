@@ -192,3 +192,46 @@ fn expiry_during_a_script_is_not_a_conflict() {
         assert_eq!(exists, if reply == ":1" { ":1" } else { ":0" });
     }
 }
+
+#[test]
+fn concurrent_transactions_wait_instead_of_exceeding_the_admission_limit() {
+    let simulation = start_cluster(RedisDatabase { concurrent_keys: true, ..Default::default() });
+    simulation.block_on(join_all((0..8).map(async |client| {
+        let increments = String::from_iter((0..200).map(|it| format!("INCR {client}.{it}\r\n")));
+        let request = format!("MULTI\r\n{increments}EXEC\r\n");
+        let expected =
+            format!("+OK\r\n{}*200\r\n{}", "+QUEUED\r\n".repeat(200), ":1\r\n".repeat(200));
+        exchange(&mut connect(0).await, request.as_bytes(), &expected).await;
+    })));
+}
+
+/// Another client increments the script's second key, at every stage of the script's execution.
+#[test]
+fn conflict_after_the_first_write_is_retried_only_if_that_write_is_unaffected() {
+    let simulation = start_cluster(RedisDatabase::default());
+    for (first_write, expected) in [
+        ("redis.call('incr', KEYS[1])", &[":1", ":2"][..]),
+        (
+            "redis.call('incrby', KEYS[1], 1 + redis.call('exists', KEYS[2]))",
+            &["-PARTIAL", ":1", ":2"],
+        ),
+    ] {
+        let script = format!("{first_write} return redis.call('incr', KEYS[2])");
+        let mut outcomes = BTreeSet::new();
+        for delay_ms in (0..300).step_by(5) {
+            let [first, second] = [1, 2].map(|key| format!("{}.{delay_ms}.{key}", expected.len()));
+            let interfere = async {
+                sleep(Duration::from_millis(delay_ms)).await;
+                call(1, &["INCR", &second]).await
+            };
+            let command = ["EVAL", &script, "2", &first, &second];
+            let (reply, other) = simulation.block_on(join(call(0, &command), interfere));
+            assert_ne!(reply, other, "an increment was lost");
+            let stored = simulation.block_on(call(0, &["INCRBY", &first, "0"]));
+            let depends = expected.len() == 3;
+            assert_eq!(stored, if depends && reply == ":2" { ":2" } else { ":1" }, "{reply}");
+            outcomes.extend(reply.split(' ').next().map(str::to_owned));
+        }
+        assert_eq!(Vec::from_iter(outcomes), expected);
+    }
+}

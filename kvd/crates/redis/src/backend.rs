@@ -53,7 +53,7 @@ pub struct Entry {
 }
 
 /// A put or a delete.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Write {
     /// The key to write.
     pub key: Bytes,
@@ -129,6 +129,9 @@ pub struct KeyCount {
 pub trait Backend: Send + Sync {
     /// Checks that the node accepts client requests.
     fn check_accepting(&self) -> Result<(), Error>;
+
+    /// Returns the number of requests that the node currently allows in flight.
+    fn admission_limit(&self) -> usize;
 
     /// Returns whether this node can serve most keys of the database.
     fn is_ready(&self, database: &Database) -> bool;

@@ -9,7 +9,6 @@ use crate::program::Step;
 use crate::reply::Reply;
 use crate::transaction::{Transaction, Watches};
 use bytes::Bytes;
-use futures_util::future::join_all;
 use std::collections::BTreeMap;
 
 /// The maximum number of jobs for one key. They delay the replies for all other keys.
@@ -90,7 +89,7 @@ impl ConcurrentBatch {
         let running = Vec::from_iter(
             self.jobs.into_iter().map(|(key, jobs)| Box::pin(run_in_order(executor, key, jobs))),
         );
-        self.results.extend(join_all(running).await.into_iter().flatten());
+        self.results.extend(executor.run_concurrently(running).await.into_iter().flatten());
         self.results.sort_by_key(|(position, _)| *position);
         self.results.into_iter().map(|(_, result)| result).collect()
     }

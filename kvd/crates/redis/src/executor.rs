@@ -193,6 +193,13 @@ impl<B: Backend> Executor<'_, B> {
         Err(contention_error())
     }
 
+    /// Runs `requests` concurrently, as far as the node's load allows.
+    pub(crate) async fn run_concurrently<F: Future>(&self, requests: Vec<F>) -> Vec<F::Output> {
+        let fan_out = self.server.fan_outs.get(self.database.keyspace.clone());
+        fan_out.resize(self.backend.admission_limit());
+        fan_out.run(requests).await
+    }
+
     pub(crate) fn report(&self, rejection: Option<Error>) {
         rejection.inspect(|error| self.backend.report(self.database.number, error));
     }

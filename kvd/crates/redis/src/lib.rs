@@ -13,6 +13,7 @@
 //! | `program` | Read-modify-write sequences, which run at a key's proposer |
 //! | `batch`, `rename` | Last-write-wins pipelines, and commands with several keys |
 //! | `concurrent` | Linearizable pipelines with `--concurrent-keys` |
+//! | `fan_out` | The limit on concurrent requests |
 //! | `memory` | The memory budget for replies |
 //! | `transaction` | `MULTI`, `EXEC` and `WATCH` |
 //! | `multi_key`, `workspace` | Scripts with several keys |
@@ -30,6 +31,7 @@ mod command;
 mod concurrent;
 mod error;
 mod executor;
+mod fan_out;
 mod glob;
 mod introspection;
 mod memory;

@@ -1,8 +1,11 @@
 //! Scripts with several keys, which use optimistic concurrency control.
 //!
 //! The keys are read, and the script runs on a [`Workspace`]. Each changed key is then written if its
-//! version is still the one that was read, and the other keys are validated. A conflict at the first
-//! write reruns the script. A later one is reported as `PARTIAL`, because nothing is rolled back.
+//! version is still the one that was read, and the other keys are validated.
+//!
+//! After a conflict, the script runs again. Nothing is rolled back, so once a key has been written,
+//! only the keys that remain to be written are read again, and the new run must reproduce the earlier
+//! writes. Otherwise, or if the validation then fails, the result is `PARTIAL`.
 //!
 //! Advisory locks on the declared keys keep scripts from conflicting with each other. The scripts
 //! that wait for the same locks on one node run as a batch, with a single commit.
@@ -17,7 +20,6 @@ use crate::script::queue::{Queue, QueueId, Waiter};
 use crate::script::{self, Invocation, QUEUE_TIME_MAX};
 use crate::workspace::{self, CommitPlan, Detail, Fetched, ReadSet, Workspace};
 use bytes::Bytes;
-use futures_util::future::join_all;
 use kvd_runtime::clock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -46,10 +48,32 @@ pub(crate) type KeyedStep = (Option<Bytes>, Step);
 
 /// The result of a run in which all keys had been fetched.
 struct Draft {
-    read_set: ReadSet,
     plan: CommitPlan,
     replies: Vec<Reply>,
     rejection: Option<Error>,
+}
+
+/// The state that the runs of a script share.
+#[derive(Default)]
+struct Progress {
+    /// The time at which the script appears to run.
+    now_ms: u64,
+    read_set: ReadSet,
+    committed: BTreeMap<Bytes, Write>,
+}
+
+impl Progress {
+    /// An expiry is a conflict only while the script can still start over.
+    fn expiry(&self) -> Expiry {
+        if self.committed.is_empty() { Expiry::Conflicts } else { Expiry::Ignored }
+    }
+
+    /// Returns the writes that remain to be committed. Fails unless the others equal the committed ones.
+    fn remove_committed(&self, mut writes: Vec<Write>) -> Result<Vec<Write>, Error> {
+        let repeated =
+            writes.extract_if(.., |write| self.committed.get(&write.key) == Some(&*write));
+        if repeated.count() == self.committed.len() { Ok(writes) } else { Err(conflict_error()) }
+    }
 }
 
 impl<B: Backend> Executor<'_, B> {
@@ -146,19 +170,39 @@ impl<B: Backend> Executor<'_, B> {
         steps: &[KeyedStep],
         watched: &BTreeMap<Bytes, Watched>,
     ) -> Result<Option<Vec<Reply>>, Error> {
+        let mut progress = Progress::default();
+        match self.run_attempts(steps, watched, &mut progress).await {
+            result if progress.committed.is_empty() => result,
+            Ok(None) => Err(conflict_error()),
+            result => result.map_err(Error::into_partial),
+        }
+    }
+
+    async fn run_attempts(
+        &self,
+        steps: &[KeyedStep],
+        watched: &BTreeMap<Bytes, Watched>,
+        progress: &mut Progress,
+    ) -> Result<Option<Vec<Reply>>, Error> {
         let deadline = clock::now() + RERUN_TIME_MAX;
         for _ in (0..ATTEMPTS_MAX).take_while(move |_| clock::now() < deadline) {
-            let Draft { read_set, plan, replies, rejection } =
-                self.draft(steps, watched, deadline).await?;
+            if progress.committed.is_empty() {
+                // The time precedes the reads, so that a key that exists has a positive TTL.
+                *progress = Progress { now_ms: clock::now_ms(), ..Progress::default() };
+            }
+            let Draft { plan, replies, rejection } =
+                self.draft(steps, watched, progress, deadline).await?;
+            let read_set = &progress.read_set;
             if watched.iter().any(|(key, it)| *it != Watched::new(&read_set[key].entry)) {
                 return Ok(None);
             }
             let written = plan.writes.iter().flat_map(|write| &write.value).map(Bytes::len);
             let _memory =
-                self.backend.reserve_value(count_bytes(&read_set) + written.sum::<usize>())?;
+                self.backend.reserve_value(count_bytes(read_set) + written.sum::<usize>())?;
+            let writes = progress.remove_committed(plan.writes)?;
             let reply_bytes = replies.iter().map(Reply::size).sum();
             self.memory.reserve(reply_bytes)?;
-            let result = self.commit(&plan, &read_set).await;
+            let result = self.commit(&writes, &plan.reads, progress).await;
             if result == Ok(true) {
                 self.report(rejection);
                 return Ok(Some(replies));
@@ -166,7 +210,7 @@ impl<B: Backend> Executor<'_, B> {
             self.memory.release(reply_bytes);
             result?;
         }
-        Err(contention_error())
+        Err(if progress.committed.is_empty() { contention_error() } else { conflict_error() })
     }
 
     /// Fetches keys and runs `steps`, until a run needs no further keys.
@@ -174,28 +218,29 @@ impl<B: Backend> Executor<'_, B> {
         &self,
         steps: &[KeyedStep],
         watched: &BTreeMap<Bytes, Watched>,
+        progress: &mut Progress,
         deadline: Instant,
     ) -> Result<Draft, Error> {
-        // The time precedes the reads, so that a key that exists has a positive TTL.
-        let now_ms = clock::now_ms();
+        let Progress { now_ms, read_set, committed } = progress;
         let declared = list_declared_keys(steps);
         let is_prefetched = declared.len() <= PREFETCHED_VALUES_MAX;
         let detail = if is_prefetched { Detail::Value } else { Detail::Metadata };
         let mut missing = Vec::from_iter(declared.into_iter().map(|key| (key, detail)));
-        let (mut read_set, mut leases) = (ReadSet::new(), Vec::new());
+        missing.retain(|(key, _)| !read_set.contains_key(key));
+        let mut leases = Vec::new();
         for _ in (0..RUNS_MAX).take_while(move |_| clock::now() < deadline) {
             workspace::check_limits(missing.len(), 0)?;
             for chunk in missing.chunks(REQUESTS_MAX) {
                 let reads =
                     Vec::from_iter(chunk.iter().map(|it| Box::pin(self.fetch(it.0.clone(), it.1))));
-                for ((key, _), result) in chunk.iter().zip(join_all(reads).await) {
+                for ((key, _), result) in chunk.iter().zip(self.run_concurrently(reads).await) {
                     let (fetched, lease) = result?;
                     read_set.insert(key.clone(), fetched);
                     leases.push(lease);
                 }
-                workspace::check_limits(read_set.len(), count_bytes(&read_set))?;
+                workspace::check_limits(read_set.len(), count_bytes(read_set))?;
             }
-            let mut workspace = Workspace::new(&read_set, &self.database, now_ms);
+            let mut workspace = Workspace::new(read_set, &self.database, *now_ms);
             let (steps, watched) = (steps.to_vec(), Vec::from_iter(watched.keys().cloned()));
             let run = self.server.scripts.run_on_thread(QUEUE_TIME_MAX, move || {
                 let replies = apply_steps(&mut workspace, &steps, &watched);
@@ -207,11 +252,16 @@ impl<B: Backend> Executor<'_, B> {
             });
             missing = match run.await? {
                 Ok((replies, rejection, plan)) => {
-                    return Ok(Draft { read_set, plan, replies, rejection });
+                    return Ok(Draft { plan, replies, rejection });
                 }
                 Err(missing) => missing,
             };
-            if self.is_overlapping && missing.iter().any(|(key, _)| !read_set.contains_key(key)) {
+            if !committed.is_empty() && missing.iter().any(|(key, _)| read_set.contains_key(key)) {
+                // The value that belongs to the earlier read may have been overwritten.
+                return Err(conflict_error());
+            } else if self.is_overlapping
+                && missing.iter().any(|(key, _)| !read_set.contains_key(key))
+            {
                 return Err(Error::undeclared_key());
             }
         }
@@ -226,51 +276,55 @@ impl<B: Backend> Executor<'_, B> {
         Ok((Fetched { entry, detail }, lease))
     }
 
-    /// Commits a plan. Returns `false` if a key had changed and nothing was written.
-    async fn commit(&self, plan: &CommitPlan, read_set: &ReadSet) -> Result<bool, Error> {
+    /// Commits `writes` and validates `reads`. Returns `false` if the script must run again.
+    ///
+    /// After the first write, consecutive puts or consecutive deletes run concurrently. A conflict stops
+    /// the writes that follow these, so a value that the script moves is never lost.
+    async fn commit(
+        &self,
+        writes: &[Write],
+        reads: &[Bytes],
+        progress: &mut Progress,
+    ) -> Result<bool, Error> {
         let (backend, database) = (self.backend, &self.database);
-        let Some((first, rest)) = plan.writes.split_first() else {
-            return self.validate(&plan.reads, read_set, Expiry::Conflicts).await;
-        };
-        backend.check_permission(database, true)?;
-        if let Some(invalid) = plan.writes.iter().find(|it| !backend.can_store(database, &it.key)) {
-            // This fails with the reason, before any key has been changed.
+        backend.check_permission(database, !writes.is_empty())?;
+        if let Some(invalid) = writes.iter().find(|it| !backend.can_store(database, &it.key)) {
+            // This fails with the reason, before any other key is changed.
             backend.write(database, invalid.clone(), Condition::Always).await?;
         }
-        if !self.commit_key(&first.key, Some(first), read_set, Expiry::Conflicts).await? {
-            return Ok(false);
-        }
-        let finish = async {
-            Ok::<_, Error>(
-                self.commit_in_order(rest, read_set).await?
-                    && self.validate(&plan.reads, read_set, Expiry::Ignored).await?,
-            )
-        };
-        if finish.await.map_err(Error::into_partial)? {
-            return Ok(true);
-        }
-        let message = "another client changed one of the script's keys while the script was \
-                       running; some or all of its writes were applied";
-        Err(Error::new(ErrorKind::Partial, message))
-    }
-
-    /// Commits consecutive puts, or consecutive deletes, concurrently. A conflict stops the writes
-    /// that follow these, so a value that the script moves is never deleted unless it was copied.
-    async fn commit_in_order(&self, writes: &[Write], read_set: &ReadSet) -> Result<bool, Error> {
-        let groups = writes.chunk_by(|one, other| one.value.is_some() == other.value.is_some());
-        for group in Vec::from_iter(groups) {
-            let mut is_complete = true;
-            for chunk in group.chunks(REQUESTS_MAX) {
-                let commits = Vec::from_iter(chunk.iter().map(|write| {
-                    Box::pin(self.commit_key(&write.key, Some(write), read_set, Expiry::Ignored))
-                }));
-                is_complete &= !combine_writes(join_all(commits).await)?.contains(&false);
-            }
-            if !is_complete {
+        let (first, rest) = writes.split_at(writes.len().min(1));
+        let mut groups = vec![first];
+        groups.extend(rest.chunk_by(|one, other| one.value.is_some() == other.value.is_some()));
+        for group in groups {
+            if !self.commit_group(group, progress).await? {
+                for write in writes.iter().filter(|it| !progress.committed.contains_key(&it.key)) {
+                    progress.read_set.remove(&write.key);
+                }
                 return Ok(false);
             }
         }
-        Ok(true)
+        let is_valid = self.validate(reads, &progress.read_set, progress.expiry()).await?;
+        if is_valid || progress.committed.is_empty() { Ok(is_valid) } else { Err(conflict_error()) }
+    }
+
+    /// Attempts all of `writes`, and returns whether none of them had a conflict.
+    async fn commit_group(&self, writes: &[Write], progress: &mut Progress) -> Result<bool, Error> {
+        let mut is_complete = true;
+        for chunk in writes.chunks(REQUESTS_MAX) {
+            let (read_set, expiry) = (&progress.read_set, progress.expiry());
+            let commits = Vec::from_iter(
+                chunk
+                    .iter()
+                    .map(|it| Box::pin(self.commit_key(&it.key, Some(it), read_set, expiry))),
+            );
+            let results = self.run_concurrently(commits).await;
+            for (write, _) in chunk.iter().zip(&results).filter(|(_, result)| **result == Ok(true))
+            {
+                progress.committed.insert(write.key.clone(), write.clone());
+            }
+            is_complete &= !combine_writes(results)?.contains(&false);
+        }
+        Ok(is_complete)
     }
 
     /// Returns whether all of `keys` are still as they were read.
@@ -282,7 +336,9 @@ impl<B: Backend> Executor<'_, B> {
     ) -> Result<bool, Error> {
         for chunk in keys.chunks(REQUESTS_MAX) {
             let reads = chunk.iter().map(|key| Box::pin(self.fetch(key.clone(), Detail::Metadata)));
-            for (key, result) in chunk.iter().zip(join_all(Vec::from_iter(reads)).await) {
+            for (key, result) in
+                chunk.iter().zip(self.run_concurrently(Vec::from_iter(reads)).await)
+            {
                 // Only the proposer can distinguish an expiry from a delete.
                 if Watched::new(&result?.0.entry) != Watched::new(&read_set[key].entry)
                     && (expiry == Expiry::Conflicts
@@ -317,6 +373,12 @@ fn list_declared_keys(steps: &[KeyedStep]) -> Vec<Bytes> {
         keys.extend(key.iter().chain(declared).filter(|key| seen.insert(*key)).cloned());
     }
     keys
+}
+
+fn conflict_error() -> Error {
+    let message = "another client changed one of the script's keys while the script was running; \
+                   some or all of its writes were applied";
+    Error::new(ErrorKind::Partial, message)
 }
 
 fn count_bytes(read_set: &ReadSet) -> usize {

@@ -1,11 +1,13 @@
 //! The state that all Redis connections of a node share.
 
 use crate::backend::KeyCount;
+use crate::fan_out::FanOut;
 use crate::script::Scripts;
 use crate::sentinel::Sentinel;
 use bytes::Bytes;
 use kvd_runtime::clock;
 use kvd_runtime::metrics::AtomicCounter;
+use kvd_runtime::weak_map::WeakMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::time::Instant;
 
@@ -17,6 +19,8 @@ pub struct Server {
     pub errors: AtomicCounter,
     pub(crate) scripts: Scripts,
     pub(crate) sentinel: Sentinel,
+    /// The limit on concurrent requests for each keyspace.
+    pub(crate) fan_outs: WeakMap<String, FanOut>,
     pub(crate) started_at: Instant,
     /// The last key counts for `INFO`, and the time at which they were collected.
     pub(crate) key_counts: tokio::sync::Mutex<Option<(Instant, Vec<KeyCount>)>>,
@@ -31,6 +35,7 @@ impl Default for Server {
             errors: AtomicCounter::new(),
             scripts: Scripts::default(),
             sentinel: Sentinel::default(),
+            fan_outs: WeakMap::default(),
             started_at: clock::now(),
             key_counts: Default::default(),
             last_connection_id: AtomicU64::new(0),

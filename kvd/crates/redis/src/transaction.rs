@@ -11,7 +11,6 @@ use crate::policy;
 use crate::program::{Step, Watched};
 use crate::reply::{OVERHEAD_BYTES, REPLY_BYTES_MAX, Reply, check_reply_size};
 use bytes::Bytes;
-use futures_util::future::join_all;
 use kvd_runtime::clock;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -321,7 +320,8 @@ impl<B: Backend> Executor<'_, B> {
             let chunk = first..groups.len().min(first + if is_watched { 1 } else { chunk_size });
             first = chunk.end;
             let mut failures = Vec::new();
-            for (index, mut result) in chunk.clone().zip(join_all(chunk.map(run)).await) {
+            let results = self.run_concurrently(chunk.clone().map(run).collect()).await;
+            for (index, mut result) in chunk.zip(results) {
                 if chunk_size > 1
                     && result.as_ref().is_err_and(|it| it.kind == ErrorKind::ReadMemory)
                 {

@@ -151,7 +151,13 @@ impl Workspace {
         for (key, KeyState { mut slot, existed, .. }) in keys {
             if slot.change() != Change::None && (existed || slot.exists()) {
                 slot.advance_to(now_ms);
-                plan.writes.push(slot.to_write(&key));
+                let write = slot.to_write(&key);
+                // The remainder of a TTL is unused, and would make the writes of two runs differ.
+                plan.writes.push(if write.keeps_ttl {
+                    Write { ttl_ms: 0, ..write }
+                } else {
+                    write
+                });
             } else {
                 plan.reads.push(key);
             }

@@ -78,6 +78,10 @@ impl Backend for NodeBackend {
         self.daemon.node.admission.check_accepting().map_err(read_error)
     }
 
+    fn admission_limit(&self) -> usize {
+        self.daemon.node.admission.limit()
+    }
+
     fn is_ready(&self, database: &Database) -> bool {
         check_keyspace_ready(&self.daemon.node, &database.keyspace).is_ok()
     }

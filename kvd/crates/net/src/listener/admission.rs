@@ -131,7 +131,7 @@ impl AdmissionControl {
     pub fn check_capacity(&self, flow: Option<Flow>) -> Result<(), Failure> {
         self.check_accepting()?;
         let in_flight = self.flows.in_flight(flow, self.in_flight() as usize);
-        match in_flight.admits_another(self.limit.load(Ordering::Relaxed)) {
+        match in_flight.admits_another(self.limit()) {
             true => Ok(()),
             false => Err(overload_error()),
         }
@@ -146,6 +146,11 @@ impl AdmissionControl {
             Some(name) => Err(errors::node_drained(name)),
             None => Ok(()),
         }
+    }
+
+    /// Returns the current limit on in-flight requests.
+    pub fn limit(&self) -> usize {
+        self.limit.load(Ordering::Relaxed)
     }
 
     /// Returns the number of in-flight requests.
