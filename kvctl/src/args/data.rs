@@ -158,6 +158,9 @@ pub(crate) struct PutArgs {
     /// value must be in the JSON form that `kvctl get` prints
     #[arg(long)]
     pub keep_type: bool,
+    /// Give the new value the remaining TTL of the current one
+    #[arg(long, conflicts_with = "ttl")]
+    pub keep_ttl: bool,
     /// Write the new causal context to this file
     #[arg(long, value_name = "FILE")]
     pub context_out: Option<PathBuf>,

@@ -53,12 +53,12 @@ pub(crate) struct RedisMapArgs {
     /// Allow Lua scripts with one key in a linearizable keyspace
     #[arg(long)]
     pub scripts: bool,
-    /// Allow scripts with several keys. Such a script fails if another client changes one of its keys
-    /// while it runs, but it is not atomic and can be partially applied
+    /// Allow scripts with several keys. Such a script is retried or fails if another client changes
+    /// one of its keys, but it is not atomic and can be partially applied
     #[arg(long, requires = "scripts")]
     pub multi_key_scripts: bool,
-    /// Run the different keys of a pipeline or transaction concurrently. Each key's commands and all
-    /// replies stay in order, but writes to different keys can take effect out of order
+    /// Run commands for different keys concurrently within a pipeline or transaction. Each key's
+    /// commands and all replies stay in order, but writes to different keys can take effect out of order
     #[arg(long)]
     pub concurrent_keys: bool,
 
@@ -74,8 +74,8 @@ pub(crate) struct RedisCreateArgs {
     /// Keyspace to create
     #[arg(value_name = "KEYSPACE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub name: String,
-    /// Run the different keys of a pipeline or transaction concurrently. Each key's commands and all
-    /// replies stay in order, but writes to different keys can take effect out of order
+    /// Run commands for different keys concurrently within a pipeline or transaction. Each key's
+    /// commands and all replies stay in order, but writes to different keys can take effect out of order
     #[arg(long)]
     pub concurrent_keys: bool,
     #[command(flatten)]

@@ -72,7 +72,7 @@ settings! {
     #[arg(env = "KVD_REDIS_LISTEN", value_name = "IP:PORT")]
     redis_listen: ListenAddress;
     /// Address that Redis Sentinel clients use to reach this node. By default, this is the advertised
-    /// host with the Redis port, or the Redis listen address if that has its own IP address.
+    /// host with the Redis port, or the Redis listen address if its IP address is not that of --listen.
     #[arg(env = "KVD_REDIS_ADVERTISE", value_name = "HOST:PORT")]
     redis_advertise: AdvertisedAddress;
     /// Time after which a restarted node reports itself as ready even if it has not rejoined its

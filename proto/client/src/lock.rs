@@ -71,7 +71,7 @@ impl Keyspace {
     /// Acquires a lock, and waits for as long as another client holds it. Requires a linearizable
     /// keyspace. `ttl` is how long a holder that has crashed blocks other clients, and must be at
     /// least 100 ms. The waiters of one client form a queue, and only the first one sends
-    /// requests. There is no order between clients.
+    /// requests. Acquisition is not fair across clients.
     ///
     /// To limit the wait, use [`tokio::time::timeout`]. If the future is dropped or fails just as
     /// it acquires the lock, the lock remains held until `ttl` has elapsed.

@@ -31,7 +31,7 @@ pub(crate) async fn run(
     if settings.unattended {
         let message = "editing requires an interactive terminal";
         return Err(Failure::new(Exit::Unconfirmed, "NO_TERMINAL", message).advice(format!(
-            "kvctl get {key_arg} --context-out FILE\nkvctl put {key_arg} VALUE --context @FILE --keep-type"
+            "kvctl get {key_arg} --context-out FILE\nkvctl put {key_arg} VALUE --context @FILE --keep-type --keep-ttl"
         )));
     }
     let found = fetch_key(settings, connection, &key, None, false).await?;

@@ -8,6 +8,7 @@ use crate::connection::{Connection, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::replica::ReplicaResponse;
+use crate::time::now_ms;
 use crate::{context, key, output, value};
 use bytes::Bytes;
 use kvd_client::cluster::AttemptLog;
@@ -113,10 +114,13 @@ pub(crate) async fn run(
             },
         };
         let mut write = PutParams::new(&key, bytes.clone(), context, args.ttl)?;
-        if args.keep_type {
-            // If the type changes in the meantime, the context makes the put fail.
+        if args.keep_type || args.keep_ttl {
+            // In a linearizable keyspace, the context makes the put fail if the key changes meanwhile.
             let siblings = fetch_key(settings, connection, &key, None, false).await?.siblings;
-            write.value_type = siblings.first().map(Sibling::stored_type).unwrap_or_default();
+            let current = siblings.first().filter(|_| args.keep_type);
+            write.value_type = current.map(Sibling::stored_type).unwrap_or_default();
+            write.ttl_ms =
+                remaining_ttl(&siblings, now_ms()).filter(|_| args.keep_ttl).or(args.ttl);
         }
         let write = PutParams { only_if, explain: args.explain, ..write };
         tries += 1;

@@ -12,7 +12,7 @@ mod replication;
 mod response;
 pub mod scan;
 mod stages;
-mod ttl;
+pub mod ttl;
 pub mod value;
 pub mod watch;
 mod write;

@@ -194,6 +194,9 @@ pub trait Backend: Send + Sync {
     /// Returns whether `key` is valid in the database's keyspace.
     fn can_store(&self, database: &Database, key: &Bytes) -> bool;
 
+    /// Checks the client's permission, and the key and the TTL of a write, without sending it.
+    fn check_write(&self, database: &Database, write: &Write) -> Result<(), Error>;
+
     /// Runs a program atomically in a linearizable keyspace, and returns its encoded reply.
     fn run_program(
         &self,

@@ -125,6 +125,11 @@ impl Error {
     pub(crate) fn into_partial(self) -> Self {
         match self.kind {
             ErrorKind::OutcomeUnknown | ErrorKind::Partial => self,
+            _ if self.is_undeclared_key() => Self::new(
+                ErrorKind::Partial,
+                "some keys were changed, but then a script accessed a key that is not in KEYS; \
+                 declare all of its keys",
+            ),
             _ => Self::new(
                 ErrorKind::Partial,
                 format!("some keys were changed, but another one failed: {}", self.message),

@@ -29,8 +29,8 @@ pub(crate) struct Executor<'a, B> {
     pub(crate) server: &'a Server,
     pub(crate) memory: &'a ReplyMemory,
     pub(crate) database: Database,
-    /// Whether other commands of the connection may be running. A script must then keep to its
-    /// declared keys, because only those determine its order in the pipeline.
+    /// Whether other commands of the connection may be running. A script may then access only
+    /// its declared keys, because only those determine its order in the pipeline.
     pub(crate) is_overlapping: bool,
 }
 

@@ -10,7 +10,7 @@
 //! Advisory locks on the declared keys keep scripts from conflicting with each other. The scripts
 //! that wait for the same locks on one node run as a batch, with a single commit.
 
-use crate::backend::{Backend, Condition, Write};
+use crate::backend::{Backend, Write};
 use crate::error::{Error, ErrorKind, combine_writes};
 use crate::executor::{ATTEMPTS_MAX, Executor, contention_error};
 use crate::policy;
@@ -34,7 +34,8 @@ const BATCH_SCRIPTS_MAX: usize = 128;
 /// The maximum number of reads or writes that a script has in flight.
 const REQUESTS_MAX: usize = 64;
 
-/// If a script declares more keys, their values are fetched only if it reads one of them.
+/// The maximum number of declared keys whose values are prefetched. With more keys, the values are
+/// fetched only if the script reads one.
 const PREFETCHED_VALUES_MAX: usize = 16;
 
 /// The maximum number of times that a script runs before all of its keys have been fetched.
@@ -68,11 +69,12 @@ impl Progress {
         if self.committed.is_empty() { Expiry::Conflicts } else { Expiry::Ignored }
     }
 
-    /// Returns the writes that remain to be committed. Fails unless the others equal the committed ones.
-    fn remove_committed(&self, mut writes: Vec<Write>) -> Result<Vec<Write>, Error> {
+    /// Removes the writes that have been committed. Fails unless `plan` repeats all of them.
+    fn remove_committed(&self, plan: &mut CommitPlan) -> Result<(), Error> {
+        let is_committed = |write: &mut Write| self.committed.get(&write.key) == Some(&*write);
         let repeated =
-            writes.extract_if(.., |write| self.committed.get(&write.key) == Some(&*write));
-        if repeated.count() == self.committed.len() { Ok(writes) } else { Err(conflict_error()) }
+            plan.writes.iter_mut().map(|group| group.extract_if(.., is_committed).count());
+        if repeated.sum::<usize>() == self.committed.len() { Ok(()) } else { Err(conflict_error()) }
     }
 }
 
@@ -190,19 +192,20 @@ impl<B: Backend> Executor<'_, B> {
                 // The time precedes the reads, so that a key that exists has a positive TTL.
                 *progress = Progress { now_ms: clock::now_ms(), ..Progress::default() };
             }
-            let Draft { plan, replies, rejection } =
+            let Draft { mut plan, replies, rejection } =
                 self.draft(steps, watched, progress, deadline).await?;
             let read_set = &progress.read_set;
             if watched.iter().any(|(key, it)| *it != Watched::new(&read_set[key].entry)) {
                 return Ok(None);
             }
-            let written = plan.writes.iter().flat_map(|write| &write.value).map(Bytes::len);
+            let written =
+                plan.writes.iter().flatten().flat_map(|write| &write.value).map(Bytes::len);
             let _memory =
                 self.backend.reserve_value(count_bytes(read_set) + written.sum::<usize>())?;
-            let writes = progress.remove_committed(plan.writes)?;
+            progress.remove_committed(&mut plan)?;
             let reply_bytes = replies.iter().map(Reply::size).sum();
             self.memory.reserve(reply_bytes)?;
-            let result = self.commit(&writes, &plan.reads, progress).await;
+            let result = self.commit(&plan, progress).await;
             if result == Ok(true) {
                 self.report(rejection);
                 return Ok(Some(replies));
@@ -266,7 +269,7 @@ impl<B: Backend> Executor<'_, B> {
             }
         }
         Err(Error::script_stopped(&format!(
-            "it still accessed new keys after {RUNS_MAX} runs or {RERUN_TIME_MAX:?} (pass its keys in KEYS)"
+            "it was still accessing new undeclared keys after {RUNS_MAX} runs or {RERUN_TIME_MAX:?} (pass its keys in KEYS)"
         )))
     }
 
@@ -276,29 +279,20 @@ impl<B: Backend> Executor<'_, B> {
         Ok((Fetched { entry, detail }, lease))
     }
 
-    /// Commits `writes` and validates `reads`. Returns `false` if the script must run again.
-    ///
-    /// After the first write, consecutive puts or consecutive deletes run concurrently. A conflict stops
-    /// the writes that follow these, so a value that the script moves is never lost.
-    async fn commit(
-        &self,
-        writes: &[Write],
-        reads: &[Bytes],
-        progress: &mut Progress,
-    ) -> Result<bool, Error> {
-        let (backend, database) = (self.backend, &self.database);
-        backend.check_permission(database, !writes.is_empty())?;
-        if let Some(invalid) = writes.iter().find(|it| !backend.can_store(database, &it.key)) {
-            // This fails with the reason, before any other key is changed.
-            backend.write(database, invalid.clone(), Condition::Always).await?;
-        }
-        let (first, rest) = writes.split_at(writes.len().min(1));
-        let mut groups = vec![first];
-        groups.extend(rest.chunk_by(|one, other| one.value.is_some() == other.value.is_some()));
-        for group in groups {
-            if !self.commit_group(group, progress).await? {
-                for write in writes.iter().filter(|it| !progress.committed.contains_key(&it.key)) {
-                    progress.read_set.remove(&write.key);
+    /// Commits a plan's writes and validates its reads. Returns `false` if the script must run again.
+    async fn commit(&self, plan: &CommitPlan, progress: &mut Progress) -> Result<bool, Error> {
+        let CommitPlan { writes, reads } = plan;
+        writes.iter().flatten().try_for_each(|it| self.backend.check_write(&self.database, it))?;
+        for group in writes {
+            // The first write runs alone, so that the script can start over after a conflict.
+            let (first, rest) = group.split_at(progress.committed.is_empty().into());
+            if !(self.commit_group(first, progress).await?
+                && self.commit_group(rest, progress).await?)
+            {
+                for write in writes.iter().flatten() {
+                    if !progress.committed.contains_key(&write.key) {
+                        progress.read_set.remove(&write.key);
+                    }
                 }
                 return Ok(false);
             }

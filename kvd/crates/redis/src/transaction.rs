@@ -54,6 +54,16 @@ struct Group {
     steps: Vec<Step>,
 }
 
+/// The stages in which groups run.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    /// A conflict on a watched key must precede the other writes.
+    Watched,
+    /// If a script accesses an undeclared key, the transaction can start over only before any write.
+    Scripts,
+    Other,
+}
+
 /// The keys that a connection watches, which are all in one database.
 #[derive(Default)]
 pub(crate) struct Watches {
@@ -183,6 +193,16 @@ impl Transaction {
 }
 
 impl Group {
+    fn phase(&self, database: &Database, watches: &Watches) -> Phase {
+        if self.key.as_ref().is_some_and(|key| watches.keys.contains_key(key)) {
+            Phase::Watched
+        } else if database.concurrent_keys && self.steps.iter().any(|it| it.script().is_some()) {
+            Phase::Scripts
+        } else {
+            Phase::Other
+        }
+    }
+
     fn reads_before_writing(&self) -> bool {
         let mut operations = self.steps.iter().filter_map(Step::operation);
         let now_ms = clock::now_ms();
@@ -271,11 +291,8 @@ impl<B: Backend> Executor<'_, B> {
         watches: &Watches,
     ) -> Result<Reply, Error> {
         let groups = &transaction.groups;
-        // Watched keys run first, so that a conflict on one of them precedes the other writes.
         let mut order: Vec<usize> = (0..groups.len()).collect();
-        order.sort_by_key(|&index| {
-            groups[index].key.as_ref().is_none_or(|key| !watches.keys.contains_key(key))
-        });
+        order.sort_by_key(|&index| groups[index].phase(&self.database, watches));
         let groups: Vec<&Group> = order.iter().map(|&index| &groups[index]).collect();
         // The first group checks its own key before anything is written.
         let first_key = groups.first().and_then(|group| group.key.as_ref());
@@ -315,9 +332,10 @@ impl<B: Backend> Executor<'_, B> {
             CONCURRENCY_MAX
         };
         let (mut wait, mut first) = (None, 0);
-        while let Some(Group { key, .. }) = groups.get(first) {
-            let is_watched = key.as_ref().is_some_and(|key| watches.keys.contains_key(key));
-            let chunk = first..groups.len().min(first + if is_watched { 1 } else { chunk_size });
+        let phases = Vec::from_iter(groups.iter().map(|it| it.phase(&self.database, watches)));
+        while let Some(&phase) = phases.get(first) {
+            let size = if phase == Phase::Watched { 1 } else { chunk_size };
+            let chunk = first..phases.partition_point(|it| *it <= phase).min(first + size);
             first = chunk.end;
             let mut failures = Vec::new();
             let results = self.run_concurrently(chunk.clone().map(run).collect()).await;

@@ -53,15 +53,16 @@ struct KeyState {
     existed: bool,
     fetched: Option<Detail>,
     needed: Option<Detail>,
-    /// The number of writes in the workspace at the last write to this key.
+    /// The sequence number of the last write that changed the value, or else of the first write.
     written_at: usize,
 }
 
 /// The effect of a script.
 #[derive(Default)]
 pub(crate) struct CommitPlan {
-    /// The final state of each changed key, ordered by the last write to the key.
-    pub(crate) writes: Vec<Write>,
+    /// The final state of each changed key, in groups that must be committed in order. The writes in
+    /// a group may run concurrently.
+    pub(crate) writes: Vec<Vec<Write>>,
     /// The keys that the script accessed but did not change.
     pub(crate) reads: Vec<Bytes>,
 }
@@ -69,6 +70,11 @@ pub(crate) struct CommitPlan {
 impl KeyState {
     fn new(slot: Slot, fetched: Option<Detail>) -> Self {
         Self { existed: slot.exists(), slot, fetched, needed: None, written_at: 0 }
+    }
+
+    /// Returns whether the script may have read a stored value from this key.
+    fn is_source(&self) -> bool {
+        self.existed && self.needed == Some(Detail::Value)
     }
 }
 
@@ -103,7 +109,8 @@ impl Workspace {
         let needs_value = operation.needs_value(&linearizable) && !operation.is_blind();
         let detail = if needs_value { Detail::Value } else { Detail::Metadata };
         let result = self.access(key, detail, |slot| operation.apply(slot))?;
-        if !operation.is_read_only() {
+        let is_first_write = !operation.is_read_only() && self.keys[key].written_at == 0;
+        if is_first_write || !operation.keeps_value(self.now_ms) {
             self.record_write(key);
         }
         Ok(Reply::from_result(result, &mut self.rejection))
@@ -144,22 +151,30 @@ impl Workspace {
     }
 
     /// Returns the writes to commit at `now_ms`, and the reads to validate.
+    ///
+    /// A value that the script has read may have been copied to another key, which must be written
+    /// before the original is lost. Such a key therefore waits for all earlier writes, and its
+    /// deletion waits for all other writes.
     pub(crate) fn into_plan(self, now_ms: u64) -> CommitPlan {
         let mut keys = Vec::from_iter(self.keys.into_iter().filter(|it| it.1.needed.is_some()));
-        keys.sort_by_key(|(_, state)| state.written_at);
-        let mut plan = CommitPlan::default();
-        for (key, KeyState { mut slot, existed, .. }) in keys {
-            if slot.change() != Change::None && (existed || slot.exists()) {
-                slot.advance_to(now_ms);
-                let write = slot.to_write(&key);
-                // The remainder of a TTL is unused, and would make the writes of two runs differ.
-                plan.writes.push(if write.keeps_ttl {
-                    Write { ttl_ms: 0, ..write }
-                } else {
-                    write
-                });
-            } else {
+        keys.sort_by_key(|(_, it)| (it.is_source() && !it.slot.exists(), it.written_at));
+        let (mut plan, mut previous_kind) = (CommitPlan::default(), None);
+        for (key, mut state) in keys {
+            let (is_source, is_put) = (state.is_source(), state.slot.exists());
+            if state.slot.change() == Change::None || !(state.existed || is_put) {
                 plan.reads.push(key);
+                continue;
+            }
+            state.slot.advance_to(now_ms);
+            let mut write = state.slot.to_write(&key);
+            if write.keeps_ttl {
+                write.ttl_ms = 0; // the remainder would make the writes of two runs differ
+            }
+            let is_same_kind =
+                previous_kind.replace((is_source, is_put)) == Some((is_source, is_put));
+            match plan.writes.last_mut() {
+                Some(group) if is_same_kind && !(is_source && is_put) => group.push(write),
+                _ => plan.writes.push(vec![write]),
             }
         }
         plan
@@ -201,4 +216,49 @@ pub(crate) fn check_limits(keys: usize, value_bytes: usize) -> Result<(), Error>
         "it exceeded the limit of {KEYS_MAX} keys or {} MiB of values",
         VALUE_BYTES_MAX >> 20
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Command;
+
+    /// Runs commands on the existing keys a, b and c, and formats the groups of the plan.
+    fn plan(commands: &str) -> String {
+        let fetch = |key: &'static str| {
+            let entry = Entry { value: Some("1".into()), ..Entry::default() };
+            (key.into(), Fetched { entry, detail: Detail::Value })
+        };
+        let database = Database { value_bytes_max: 9, ..Database::default() };
+        let mut workspace = Workspace::new(&["a", "b", "c"].map(fetch).into(), &database, 0);
+        for command in commands.split("; ") {
+            match Command::parse(command.split(' ').map(|it| it.to_owned().into()).collect()) {
+                Command::Key { key, operation, .. } => {
+                    _ = workspace.apply(&key, &operation).unwrap()
+                }
+                Command::Other { arguments, .. } => {
+                    workspace.rename(&arguments[0], &arguments[1]).unwrap()
+                }
+                command => panic!("{command:?}"),
+            }
+        }
+        let format =
+            |group: Vec<Write>| String::from_iter(group.iter().map(|it| it.key[0] as char));
+        Vec::from_iter(workspace.into_plan(0).writes.into_iter().map(format)).join(" ")
+    }
+
+    #[test]
+    fn moved_value_is_written_before_its_source_is_changed() {
+        for (commands, expected) in [
+            ("rename a b; expire b 9", "b a"),
+            ("get a; del a; set b 1", "b a"),
+            ("incr a; rename a b; incr b", "b a"),
+            ("set c 1; rename a b; set a 0; expire b 9", "c b a"),
+            // Other writes are concurrent, and an index is updated after the keys that it lists.
+            ("set a 1; set b 1; del c", "ab c"),
+            ("del a; incr c; del b; incr c", "ab c"),
+        ] {
+            assert_eq!(plan(commands), expected, "{commands}");
+        }
+    }
 }

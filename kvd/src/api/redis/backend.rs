@@ -11,6 +11,7 @@ use crate::health::check_keyspace_ready;
 use bytes::Bytes;
 use kvd_coordinator::batch::KEYS_MAX;
 use kvd_coordinator::register::ScriptLease;
+use kvd_coordinator::ttl::resolve_ttl_ms;
 use kvd_core::key::{Key, compute_token, extract_group_prefix};
 use kvd_core::membership::feature::Feature;
 use kvd_net::access::token::PresentedToken;
@@ -319,6 +320,20 @@ impl Backend for NodeBackend {
         let keyspace =
             self.daemon.node.cluster().and_then(|it| Ok(it.keyspace(&database.keyspace)?.id()));
         !keyspace.is_ok_and(|id| Key::new(id, key.clone()).is_err())
+    }
+
+    fn check_write(&self, database: &Database, write: &Write) -> Result<(), Error> {
+        self.check_permission(database, true)?;
+        let check = || {
+            let cluster = self.daemon.node.cluster()?;
+            let keyspace = cluster.keyspace(&database.keyspace)?;
+            Key::new(keyspace.id(), write.key.clone()).map_err(|it| errors::invalid_key(&it))?;
+            if write.value.is_some() && !write.keeps_ttl {
+                resolve_ttl_ms(keyspace, Some(write.ttl_ms))?;
+            }
+            Ok(())
+        };
+        check().map_err(read_error)
     }
 
     async fn run_program(

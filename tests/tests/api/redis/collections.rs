@@ -100,6 +100,7 @@ fn advice_of_edit_and_touch_keeps_a_hash() {
     let file = file.display().to_string();
     for command in [&["edit", "h"][..], &["touch", "h", "--ttl", "1h"]] {
         client.check("HSET h old v", "1");
+        client.check("EXPIRE h 5000", "1");
         let output = run(cluster.kvctl(&[&["-k", "db0"], command].concat()));
         let advice = to_string_lossy(&output.stderr);
         let put = advice.lines().find_map(|line| line.rsplit_once(" put ")).expect(&advice).1;
@@ -108,5 +109,6 @@ fn advice_of_edit_and_touch_keeps_a_hash() {
         let put = format!("-k db0 put {}", put.replace("FILE", &file));
         run_ok(cluster.kvctl(&Vec::from_iter(put.split(' '))));
         client.check("HGETALL h", "[f, v]");
+        assert!(client.run("TTL h").parse::<i64>().unwrap() > 0);
     }
 }

@@ -87,6 +87,7 @@ fn scripts_are_bounded_and_write_nothing_beyond_a_limit() {
         ("for i = 1, 99 do redis.call('setrange', i, 999999, 'x') end", "32 MiB of values"),
         ("redis.call('get', table.concat(redis.call('spop', 's', 9)))", "pass its keys in KEYS"),
         ("redis.call('set', ('k'):rep(5000), 1)", "invalid key"),
+        ("redis.call('set', 'other', 1, 'ex', 99999999999)", "invalid TTL"),
     ] {
         client.run(&format!("SADD s{}", String::from_iter((0..50).map(|it| format!(" {it}")))));
         let script = format!("redis.call('set', KEYS[1], 1) {script}");
@@ -111,4 +112,16 @@ fn scripts_are_bounded_and_write_nothing_beyond_a_limit() {
     for command in ["EVAL return 2 a b", "EVAL redis.call('get','b') 1 a"] {
         client.check_error(command, "kvctl redis map 1 db1 --scripts --multi-key-scripts");
     }
+}
+
+#[test]
+fn concurrent_transaction_keeps_its_order_around_an_undeclared_key() {
+    let cluster = start_cluster(&[(LINEARIZABLE, &format!("{FLAGS} --concurrent-keys"))]);
+    let mut client = RedisClient::select(&cluster.nodes[0], 0);
+    for command in
+        ["MULTI", "SET a 1", "SET b 2", "EVAL return(redis.call('get','b')) 1 a", "DEL b"]
+    {
+        client.run(command);
+    }
+    client.check("EXEC", "[OK, OK, 2, 1]");
 }

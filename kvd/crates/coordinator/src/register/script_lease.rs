@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// The number of a script's keys that are locked. Each further proposer costs a round trip.
+/// The maximum number of keys that are locked per script. Each additional proposer costs a round trip.
 const LOCKED_KEYS_MAX: usize = 64;
 
 /// The maximum wait for the locks. It outlasts the lease of a holder that has failed.

@@ -55,6 +55,12 @@ fn add_full_keyspace_warning(mut verdict: Verdict, node: &Node, cluster: &Cluste
 /// Reports rejected requests. The severity stays the same, so that a client cannot fail a health check.
 fn add_traffic_notices(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     let stats = || nodes.iter().filter(|it| it.state() == NodeState::Up).flat_map(|it| &it.stats);
+    if let Some(remedy) = stats().map(|it| &it.slow_transaction_remedy).find(|it| !it.is_empty()) {
+        verdict.impact += "; some Redis transactions are slow without --concurrent-keys";
+        if verdict.next.is_empty() {
+            verdict.next.clone_from(remedy);
+        }
+    }
     let notices = [
         stats().any(|it| it.throttling).then_some("; some clients are being throttled"),
         stats()
@@ -65,12 +71,6 @@ fn add_traffic_notices(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
         verdict.impact += notice;
         if verdict.next.is_empty() {
             verdict.next = "kvctl clients".into();
-        }
-    }
-    if let Some(remedy) = stats().map(|it| &it.slow_transaction_remedy).find(|it| !it.is_empty()) {
-        verdict.impact += "; some Redis transactions are slow without --concurrent-keys";
-        if verdict.next.is_empty() {
-            verdict.next.clone_from(remedy);
         }
     }
     verdict

@@ -26,7 +26,7 @@ const RECENT_MAX: usize = 16;
 /// The time for which they are kept.
 const RETENTION: Duration = Duration::from_secs(600);
 
-/// The time after a rejected Redis command or a slow transaction for which the health summary mentions it.
+/// How long the health summary reports a rejected Redis command or a slow transaction.
 const REJECTION_NOTICE: Duration = Duration::from_secs(60);
 
 /// The number of bytes that count as much as one request when clients are ranked.
@@ -251,9 +251,12 @@ impl TrafficTracker {
 /// omitted, so that one frequent reason cannot displace all others.
 pub fn classify_rejection(rejection: &RedisRejection) -> (u32, String) {
     let RedisRejection { database, message, .. } = rejection;
-    let code =
-        ["TRYAGAIN", "OUTCOMEUNKNOWN", "PARTIAL"].into_iter().find(|it| message.starts_with(it));
-    (*database, code.unwrap_or(message).replace(|it: char| it.is_ascii_digit(), ""))
+    let reason = match message.split_once(' ') {
+        Some((code @ ("TRYAGAIN" | "OUTCOMEUNKNOWN"), _)) => code,
+        Some(("PARTIAL", cause)) => cause.split(':').next().unwrap_or(cause),
+        _ => message,
+    };
+    (*database, reason.replace(|it: char| it.is_ascii_digit(), ""))
 }
 
 impl Summaries {
