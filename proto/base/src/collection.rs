@@ -8,7 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{MapAccess, Visitor};
+use serde::de::{Error as _, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -113,7 +113,7 @@ impl Collection {
 
     /// Parses and validates the stored form. The order of the elements does not matter.
     pub fn decode(value_type: ValueType, bytes: &[u8]) -> Result<Self, String> {
-        let collection = Self::decode_matching(value_type, bytes, |_| true)?;
+        let collection = Self::decode_matching(value_type, bytes, usize::MAX, |_| true)?;
         if collection.elements.is_empty() {
             return Err("a collection cannot be empty".into());
         }
@@ -123,15 +123,17 @@ impl Collection {
     /// Decodes only the elements in `names`, which is much faster than [`Self::decode`].
     pub fn select(value_type: ValueType, bytes: &[u8], names: &[Bytes]) -> Result<Self, String> {
         if let [wanted] = names {
-            return Self::decode_matching(value_type, bytes, |name| name == wanted);
+            return Self::decode_matching(value_type, bytes, 1, |name| name == wanted);
         }
         let names = BTreeSet::from_iter(names.iter().map(|name| &name[..]));
-        Self::decode_matching(value_type, bytes, |name| names.contains(name))
+        Self::decode_matching(value_type, bytes, names.len(), |name| names.contains(name))
     }
 
+    /// Decodes the first `limit` wanted elements.
     fn decode_matching(
         value_type: ValueType,
         bytes: &[u8],
+        limit: usize,
         is_wanted: impl Fn(&[u8]) -> bool,
     ) -> Result<Self, String> {
         if bytes.len() > COLLECTION_BYTES_MAX {
@@ -141,24 +143,12 @@ impl Collection {
             ));
         }
         let text = str::from_utf8(bytes).map_err(|error| error.to_string())?;
-        let pairs: Result<Vec<[Item<'_>; 2]>, _> = match value_type {
-            ValueType::Set => serde_json::from_str(text).map(|members: Vec<_>| {
-                members.into_iter().map(|it| [it, Item::Text("".into())]).collect()
-            }),
-            _ => serde_json::from_str(text),
-        };
-        let mut edits = Edits::new();
-        for (number, [name, value]) in (1..).zip(&pairs.map_err(|error| error.to_string())?) {
-            let name = name.to_bytes()?;
-            if !is_wanted(&name) {
-                continue;
-            }
-            let value = Bytes::from(value.to_bytes()?.into_owned());
-            if value_type == ValueType::SortedSet && parse_score(&value).is_none() {
-                return Err(format!("the score of element {number} is not a number"));
-            } else if edits.insert(name.into_owned().into(), Some(value)).is_some() {
-                return Err(format!("element {number} is a duplicate"));
-            }
+        let (mut parser, mut edits) = (serde_json::Deserializer::from_str(text), Edits::new());
+        let visitor = ElementsVisitor { value_type, is_wanted, limit, edits: &mut edits };
+        let parsed = parser.deserialize_seq(visitor).and_then(|()| parser.end());
+        // At the limit, the parser reports the unread elements as an error.
+        if edits.len() < limit {
+            parsed.map_err(|error| error.to_string())?;
         }
         let mut collection = Self::new(value_type);
         collection.apply(edits, COLLECTION_BYTES_MAX).map(|()| collection)
@@ -189,6 +179,47 @@ impl<'a> Item<'a> {
                 .map(Cow::Owned)
                 .map_err(|error| format!("invalid base64: {error}")),
         }
+    }
+}
+
+/// Collects the wanted elements of the stored form, without buffering the others.
+struct ElementsVisitor<'a, F> {
+    value_type: ValueType,
+    is_wanted: F,
+    limit: usize,
+    edits: &'a mut Edits,
+}
+
+impl<'de, F: Fn(&[u8]) -> bool> Visitor<'de> for ElementsVisitor<'_, F> {
+    type Value = ();
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an array")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<(), A::Error> {
+        for number in 1_usize.. {
+            let element = match self.value_type {
+                ValueType::Set => elements.next_element()?.map(|it| (it, Item::Text("".into()))),
+                _ => elements.next_element::<(Item<'_>, Item<'_>)>()?,
+            };
+            let Some((name, value)) = &element else { break };
+            let name = name.to_bytes().map_err(A::Error::custom)?;
+            if !(self.is_wanted)(&name) {
+                continue;
+            }
+            let value = Bytes::from(value.to_bytes().map_err(A::Error::custom)?.into_owned());
+            if self.value_type == ValueType::SortedSet && parse_score(&value).is_none() {
+                return Err(A::Error::custom(format!(
+                    "the score of element {number} is not a number"
+                )));
+            } else if self.edits.insert(name.into_owned().into(), Some(value)).is_some() {
+                return Err(A::Error::custom(format!("element {number} is a duplicate")));
+            } else if self.edits.len() == self.limit {
+                break;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -289,6 +320,8 @@ mod tests {
             r#"[["a","nan"]]"#,
             r#"[["a","1"],["a","2"]]"#,
             r#"[[{"b64":"!"},"1"]]"#,
+            r#"[["a","1","2"]]"#,
+            r#"[["a","1"]] x"#,
         ] {
             assert!(Collection::decode(ValueType::SortedSet, text.as_bytes()).is_err(), "{text}");
         }

@@ -2,7 +2,7 @@
 //! `HGET` in small and large hashes.
 
 use crate::measure::{
-    ROUND_DURATION, ResourceUsage, VALUE_BYTES, print_header, round_count, settle,
+    Build, ROUND_DURATION, ResourceUsage, VALUE_BYTES, print_header, round_count, settle,
 };
 use futures_util::future::join_all;
 use std::process::{Command, Stdio};
@@ -22,32 +22,41 @@ pub(crate) fn run() {
 }
 
 pub(crate) fn run_hashes() {
-    print_header("Fields | Stored size | CPU time per `HGET`");
-    let cluster = start_cluster("--mode linearizable");
-    let mut client = RedisClient::select(&cluster.nodes[0], 0);
-    let cpu_us = || ResourceUsage::from_cluster(&cluster).cpu_us;
-    for (fields, value_bytes) in [(10, 10), (16_000, 10), (16_000, 40)] {
-        let (key, value) = (format!("hash{fields}.{value_bytes}"), "x".repeat(value_bytes));
-        let pairs = String::from_iter((0..fields).map(|it| format!(" {} {value}", format_key(it))));
-        client.check(&format!("HSET {key}{pairs}"), &fields.to_string());
-        let mut row = Row::default();
-        while row.elapsed < ROUND_DURATION * round_count() as u32 {
-            row.measure(cpu_us, || {
-                let get =
-                    |number: usize| format!("HGET {key} {}", format_key(number * 16 % fields));
-                (0..1000).for_each(|number| client.check(&get(number), &value));
-                1000
-            });
+    print_header("Build | Fields | Stored size | CPU time per `HGET` | If the field is missing");
+    for build in Build::list() {
+        let cluster = start_cluster(Some(&build), "--mode linearizable");
+        let mut client = RedisClient::select(&cluster.nodes[0], 0);
+        let cpu_us = || ResourceUsage::from_cluster(&cluster).cpu_us;
+        for (fields, value_bytes) in [(10, 10), (16_000, 10), (16_000, 40)] {
+            let (key, value) = (format!("hash{fields}.{value_bytes}"), "x".repeat(value_bytes));
+            let pairs = (0..fields).map(|number| format!(" {} {value}", format_key(number)));
+            client.check(&format!("HSET {key}{}", String::from_iter(pairs)), &fields.to_string());
+            let [found, missing] =
+                [(0, &value[..]), (fields, "(nil)")].map(|(offset, expected)| {
+                    let mut row = Row::default();
+                    while row.elapsed < ROUND_DURATION * round_count() as u32 {
+                        row.measure(cpu_us, || {
+                            for field in
+                                (0..100).map(|step| format_key(offset + step * fields / 100))
+                            {
+                                client.check(&format!("HGET {key} {field}"), expected);
+                            }
+                            100
+                        });
+                    }
+                    row.cpu_us_per_request()
+                });
+            let kib = fields * (format_key(0).len() + value_bytes + r#"["",""],"#.len()) / 1024;
+            println!("| {} | {fields} | {kib} KiB | {found:.0} µs | {missing:.0} µs |", build.name);
         }
-        let kib = fields * (format_key(0).len() + value_bytes + r#"["",""],"#.len()) / 1024;
-        println!("| {fields} | {kib} KiB | {:.0} µs |", row.cpu_us_per_request());
     }
 }
 
-fn start_cluster(keyspace_flags: &str) -> Cluster {
+fn start_cluster(build: Option<&Build>, keyspace_flags: &str) -> Cluster {
     let cluster = Cluster::start_with(3, |node| {
         assign_own_address(node);
         enable_redis(node);
+        node.program = build.map(|build| build.program.clone());
     });
     create_database(&cluster, 0, keyspace_flags, "");
     settle(&cluster);
@@ -108,7 +117,7 @@ impl Row {
 }
 
 fn compare_with_http(kind: &str, keyspace_flags: &str) {
-    let cluster = start_cluster(keyspace_flags);
+    let cluster = start_cluster(None, keyspace_flags);
     fill(&cluster, &"x".repeat(VALUE_BYTES));
     let cpu_us = || ResourceUsage::from_cluster(&cluster).cpu_us;
     for (command, method) in [("set", "PUT"), ("get", "GET")] {
