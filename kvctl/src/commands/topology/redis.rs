@@ -27,7 +27,7 @@ const CONCURRENT_KEYS_LEVEL: u32 = 10;
 const MULTI_KEY_SCRIPTS_LEVEL: u32 = 11;
 
 const ONE_KEY: &str = "note: scripts will be limited to one key, because the cluster is not fully upgraded. \
-    After the upgrade, add --multi-key-scripts with kvctl redis map.";
+    After the upgrade, map the database again with --multi-key-scripts.";
 
 const ONE_REGION: &str = "note: all replicas will be in one region. To choose the regions, first create the \
     keyspace with --mode linearizable and --regions.";
