@@ -340,12 +340,12 @@ fn open_full_pipe(path: &Path) -> File {
     writer
 }
 
-/// Reads from `reader` until the output contains `expected`.
-fn wait_for_output(reader: &mut File, expected: &str) {
+/// Reads from `reader` until the output contains one of `expected`.
+fn wait_for_output(reader: &mut File, expected: &[&str]) {
     let mut output = Vec::new();
-    poll_until(expected, || {
+    poll_until(&expected.join(" or "), || {
         let _ = reader.read_to_end(&mut output); // no data may be available yet
-        String::from_utf8_lossy(&output).contains(expected).then_some(())
+        expected.iter().any(|it| String::from_utf8_lossy(&output).contains(it)).then_some(())
     });
 }
 
@@ -366,7 +366,7 @@ fn node_logs_its_platform_implementation() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let mut node = RunningDaemon::start_node(log.reopen().unwrap());
     let name = if is_linux { "linux" } else { "portable" };
-    wait_for_output(&mut log.reopen().unwrap(), &format!("platform=\"{name}\""));
+    wait_for_output(&mut log.reopen().unwrap(), &[&format!("platform=\"{name}\"")]);
     node.wait_for_view("the node to serve", |_| true);
     assert_eq!(node.stop(Signal::TERM), Some(0));
 }
@@ -387,7 +387,7 @@ fn node_keeps_running_when_its_log_is_unwritable() {
     let mut reader = open_pipe_reader(&pipe);
     let mut node = RunningDaemon::start_node(open_full_pipe(&pipe));
     node.wait_for_view("a node whose log pipe is full", |_| true);
-    wait_for_output(&mut reader, "listening");
+    wait_for_output(&mut reader, &["listening"]);
     // The log reader disconnects and later reconnects.
     drop(reader);
     node.send_signal(Signal::HUP);
@@ -396,7 +396,9 @@ fn node_keeps_running_when_its_log_is_unwritable() {
             .iter()
             .any(|event| event.text.contains("log lines are being dropped: Broken pipe"))
     });
-    wait_for_output(&mut open_pipe_reader(&pipe), "lines were dropped: Broken pipe");
+    // The event's own log line is dropped only if it is written before the reader returns.
+    let warnings = ["line was dropped: Broken pipe", "lines were dropped: Broken pipe"];
+    wait_for_output(&mut open_pipe_reader(&pipe), &warnings);
     assert_eq!(node.stop(Signal::TERM), Some(0));
 }
 
