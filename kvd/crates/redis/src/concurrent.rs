@@ -4,12 +4,13 @@
 use crate::backend::Backend;
 use crate::batch::CONCURRENT_KEYS_MAX;
 use crate::error::Error;
-use crate::executor::Executor;
+use crate::executor::{Executor, LaterKeys};
 use crate::program::Step;
 use crate::reply::Reply;
 use crate::transaction::{Transaction, Watches};
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The maximum number of jobs for one key. They delay the replies for all other keys.
 const JOBS_PER_KEY_MAX: usize = 8;
@@ -25,7 +26,7 @@ pub(crate) enum Pending {
     Done(Result<Reply, Error>),
     /// The job lacked memory, needed an undeclared key, or follows such a job for its key. It must
     /// run on its own.
-    Deferred(Option<Bytes>, Job),
+    Deferred(Option<Bytes>, Job, Option<LaterKeys>),
 }
 
 /// Consecutive commands of a pipeline. Each one is stored with its position.
@@ -86,10 +87,26 @@ impl ConcurrentBatch {
     }
 
     pub(crate) async fn run(mut self, executor: &Executor<'_, impl Backend>) -> Vec<Pending> {
+        let owners = Vec::from_iter(self.jobs.keys().cloned());
         let running = Vec::from_iter(
             self.jobs.into_iter().map(|(key, jobs)| Box::pin(run_in_order(executor, key, jobs))),
         );
-        self.results.extend(executor.run_concurrently(running).await.into_iter().flatten());
+        let mut last_done = BTreeMap::new();
+        for (owner, results) in owners.into_iter().zip(executor.run_concurrently(running).await) {
+            let done = results.iter().rfind(|(_, it)| matches!(it, Pending::Done(_)));
+            last_done.extend(owner.zip(done.map(|(position, _)| *position)));
+            self.results.extend(results);
+        }
+        let last_use =
+            self.owners.into_iter().filter_map(|(key, owner)| Some((key, *last_done.get(&owner)?)));
+        let last_use = Arc::new(BTreeMap::from_iter(last_use));
+        let end = last_done.into_values().max().unwrap_or(0);
+        for (position, pending) in self.results.iter_mut().filter(|it| it.0 < end) {
+            if let Pending::Deferred(_, _, later_keys) = pending {
+                *later_keys =
+                    Some(LaterKeys { last_use: Arc::clone(&last_use), position: *position });
+            }
+        }
         self.results.sort_by_key(|(position, _)| *position);
         self.results.into_iter().map(|(_, result)| result).collect()
     }
@@ -112,7 +129,7 @@ async fn run_in_order(
                 continue;
             }
         }
-        results.push((position, Pending::Deferred(key.clone(), job)));
+        results.push((position, Pending::Deferred(key.clone(), job, None)));
     }
     results
 }

@@ -16,6 +16,8 @@ use crate::server::Server;
 use crate::slot::{Change, Slot};
 use bytes::Bytes;
 use kvd_runtime::clock;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The number of times that a command is attempted if its key changes between a read and a write.
 pub(crate) const ATTEMPTS_MAX: usize = 16;
@@ -32,6 +34,21 @@ pub(crate) struct Executor<'a, B> {
     /// Whether other commands of the connection may be running. A script may then access only
     /// its declared keys, because only those determine its order in the pipeline.
     pub(crate) is_overlapping: bool,
+    /// Set if later commands of the pipeline have already run. A script must not access their keys.
+    pub(crate) later_keys: Option<LaterKeys>,
+}
+
+/// The keys that a concurrent batch has used after one of its commands.
+pub(crate) struct LaterKeys {
+    /// The position of the last command that may have used each key.
+    pub(crate) last_use: Arc<BTreeMap<Bytes, usize>>,
+    pub(crate) position: usize,
+}
+
+impl LaterKeys {
+    pub(crate) fn contains(&self, key: &Bytes) -> bool {
+        self.last_use.get(key).is_some_and(|last| *last > self.position)
+    }
 }
 
 impl<B: Backend> Executor<'_, B> {

@@ -87,6 +87,10 @@ impl<B: Backend> Executor<'_, B> {
                 reply => return reply,
             }
         }
+        // A batch would apply one connection's restriction to the scripts of others.
+        if self.later_keys.is_some() {
+            return Box::pin(self.run_alone(script)).await;
+        }
         Box::pin(self.run_in_batch(script)).await
     }
 
@@ -124,6 +128,10 @@ impl<B: Backend> Executor<'_, B> {
                 }
             }
         }
+        self.run_alone(script).await
+    }
+
+    async fn run_alone(&self, script: &Arc<Invocation>) -> Result<Reply, Error> {
         let steps = [(None, Step::Script(Arc::clone(script)))];
         let replies = self.run_across_keys(&steps, &BTreeMap::new()).await?;
         Ok(replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Null))
@@ -266,6 +274,13 @@ impl<B: Backend> Executor<'_, B> {
                 && missing.iter().any(|(key, _)| !read_set.contains_key(key))
             {
                 return Err(Error::undeclared_key());
+            } else if let Some(later_keys) = &self.later_keys
+                && missing.iter().any(|(key, _)| later_keys.contains(key))
+            {
+                return Err(Error::script_stopped(
+                    "it accessed an undeclared key that a later command in the pipeline has \
+                     already used (pass its keys in KEYS, or wait for its reply)",
+                ));
             }
         }
         Err(Error::script_stopped(&format!(

@@ -223,6 +223,7 @@ impl<B: Backend> Session<B> {
             memory: &self.memory,
             database,
             is_overlapping: false,
+            later_keys: None,
         })
     }
 

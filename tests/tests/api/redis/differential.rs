@@ -345,7 +345,7 @@ impl Generator {
                     pipeline.push(self.expand(template));
                 }
                 5 if self.is_linearizable => {
-                    // A later command can overtake the script at an undeclared key, unless it waits.
+                    // MGET waits for the script, which fails if a later command uses its undeclared key.
                     pipeline.push(self.expand("EVAL MULTI_KEY_SCRIPT 1 KEY VALUE KEY"));
                     pipeline.push(self.expand("MGET KEY KEY"));
                 }

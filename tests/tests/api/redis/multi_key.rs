@@ -125,3 +125,25 @@ fn concurrent_transaction_keeps_its_order_around_an_undeclared_key() {
     }
     client.check("EXEC", "[OK, OK, 2, 1]");
 }
+
+#[test]
+fn pipelined_command_never_overtakes_a_script_at_an_undeclared_key() {
+    let cluster = start_cluster(&[(LINEARIZABLE, &format!("{FLAGS} --concurrent-keys"))]);
+    let mut client = RedisClient::select(&cluster.nodes[0], 0);
+    let mut run = |commands: &str| {
+        let commands = commands.replace("SCRIPT", "EVAL return(redis.call('set','z',1)) 1 a");
+        let commands = commands.split("; ").map(|it| Vec::from_iter(it.split(' ')));
+        Vec::from_iter(client.pipeline(&Vec::from_iter(commands)).iter().map(Reply::text))
+    };
+    for commands in ["SCRIPT; SET z 2; MGET z z", "MULTI; SCRIPT; EXEC; SET z 2; MGET z z"] {
+        let replies = run(commands);
+        assert_eq!(replies.last().unwrap(), "[2, 2]", "{replies:?}");
+        let script = &replies[replies.len() - 3];
+        assert!(script.contains("OK") || script.contains("a later command"), "{script}");
+    }
+    // Earlier commands on that key, and later ones on other keys, do not stop the script.
+    assert_eq!(
+        run("SET z 3; SCRIPT; SET b 1; INCR a; MGET z z"),
+        ["OK", "OK", "OK", "1", "[1, 1]"]
+    );
+}

@@ -23,9 +23,9 @@ impl<B: Backend> Session<B> {
         while let Some(pending) = self.pending.pop_front() {
             let result = match pending {
                 Pending::Done(result) => result,
-                Pending::Deferred(key, job) if output.is_empty() => {
+                Pending::Deferred(key, job, later_keys) if output.is_empty() => {
                     Box::pin(async {
-                        let executor = self.executor()?;
+                        let executor = Executor { later_keys, ..self.executor()? };
                         self.memory.run(|| job.run(&executor, key.as_ref())).await
                     })
                     .await
@@ -65,7 +65,7 @@ impl<B: Backend> Session<B> {
                 (Command::Key { key, operation, .. }, Err(error))
                     if error.lacks_memory() && !operation.is_blind() =>
                 {
-                    Pending::Deferred(Some(key), Job::Step(Step::Operation(operation)))
+                    Pending::Deferred(Some(key), Job::Step(Step::Operation(operation)), None)
                 }
                 (_, result) => Pending::Done(result),
             });
@@ -110,7 +110,8 @@ impl<B: Backend> Session<B> {
             }
         }
         let (backend, server, memory) = (&self.backend, &*self.server, &self.memory);
-        let executor = Executor { backend, server, memory, database, is_overlapping: true };
+        let executor =
+            Executor { backend, server, memory, database, is_overlapping: true, later_keys: None };
         self.pending = batch.run(&executor).await.into();
     }
 
