@@ -201,7 +201,15 @@ impl<B: Backend> Executor<'_, B> {
                 *progress = Progress { now_ms: clock::now_ms(), ..Progress::default() };
             }
             let Draft { mut plan, replies, rejection } =
-                self.draft(steps, watched, progress, deadline).await?;
+                match self.draft(steps, watched, progress, deadline).await {
+                    // The error of a stopped script says that it wrote no data.
+                    Err(Error { kind: ErrorKind::Unsupported, .. })
+                        if !progress.committed.is_empty() =>
+                    {
+                        return Err(conflict_error());
+                    }
+                    result => result?,
+                };
             let read_set = &progress.read_set;
             if watched.iter().any(|(key, it)| *it != Watched::new(&read_set[key].entry)) {
                 return Ok(None);
