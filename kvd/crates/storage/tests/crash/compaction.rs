@@ -6,6 +6,7 @@ use crate::simdisk::{EDQUOT, EIO, ENOSPC, SimDisk};
 use kvd_storage::disk::Disk;
 use kvd_storage::identity::DataDirectory;
 use kvd_storage::{CompactionProgress, Store};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use test_support::rng::Rng;
@@ -119,11 +120,19 @@ fn rename_of_a_compacted_file_is_durable_before_the_file_is_used() {
     }
 }
 
+/// Returns the allocated bytes of each file, except the log segments. A background thread recycles and
+/// truncates those after a checkpoint has completed.
+fn measure_files_outside_the_log(disk: &SimDisk) -> BTreeMap<String, u64> {
+    let mut names = disk.list().unwrap();
+    names.retain(|name| !name.starts_with("log-") && !name.starts_with("spare-"));
+    names.into_iter().map(|name| (name.clone(), disk.allocated_bytes(&name).unwrap())).collect()
+}
+
 #[test]
 fn compaction_on_a_full_disk_aborts_without_stopping_the_store() {
     let (mut node, _directory, store) = start_node_with_free_pages();
-    let before = node.disk.used_bytes();
-    node.disk.set_capacity(before + 8192);
+    let before = measure_files_outside_the_log(&node.disk);
+    node.disk.set_capacity(node.disk.used_bytes() + 8192);
     store.compact();
     let compaction = wait_for_compaction(&store).unwrap();
     assert!(
@@ -139,7 +148,8 @@ fn compaction_on_a_full_disk_aborts_without_stopping_the_store() {
         assert!(compaction.error.contains("no space left"), "{compaction:?}");
     }
     node.disk.clear_faults();
-    assert_eq!(node.disk.used_bytes(), before, "the aborted copy must be removed");
+    let after = measure_files_outside_the_log(&node.disk);
+    assert_eq!(after, before, "the aborted copy must be removed");
     node.put_keys(&store, 5);
     node.assert_has_acked_writes(&store);
     store.compact();
