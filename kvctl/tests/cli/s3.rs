@@ -208,6 +208,18 @@ fn five_seconds_of_throttling_are_retried() {
 }
 
 #[test]
+fn transient_errors_with_a_client_error_status_are_retried() {
+    for (status, code) in
+        [("400", "ThrottlingException"), ("403", "RequestThrottled"), ("409", "OperationAborted")]
+    {
+        let mut replies = [rejection(status, code)].into_iter();
+        let s3 = Mock::start(move |_| replies.next().unwrap_or_else(|| listing("")));
+        assert_list(&s3, &s3, &KEYS, 0, "");
+        assert_eq!(s3.count(""), 2, "{code}");
+    }
+}
+
+#[test]
 fn server_that_never_responds_fails_after_five_attempts() {
     let s3 = Mock::start(|_| ("not HTTP", String::new()));
     assert_list(&s3, &s3, &KEYS, 6, "check the network");

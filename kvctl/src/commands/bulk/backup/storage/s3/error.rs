@@ -10,6 +10,22 @@ use std::error::Error;
 use std::{fmt, io};
 use tokio_rustls::rustls::{self, CertificateError};
 
+/// Error codes that can arrive with a 4xx status, although a retry may succeed. The throttling codes
+/// are matched separately, because they have many spellings.
+const TRANSIENT_CODES: [&str; 11] = [
+    "BadDigest",
+    "BandwidthLimitExceeded",
+    "ConditionalRequestConflict",
+    "IDPCommunicationError",
+    "OperationAborted",
+    "PriorRequestNotComplete",
+    "RequestLimitExceeded",
+    "RequestTimeout",
+    "RequestTimeoutException",
+    "SlowDown",
+    "TooManyRequestsException",
+];
+
 /// The cause of a failed request. It passes through `object_store`, whose own errors do not expose
 /// the S3 error code and can quote tokens.
 #[derive(Clone, Debug)]
@@ -68,8 +84,8 @@ impl RequestError {
             Self::Rejected { status, code, .. } => {
                 status.is_server_error()
                     || [200, 408, 429].contains(&status.as_u16())
-                    || ["RequestTimeout", "BadDigest", "Throttling", "IDPCommunicationError"]
-                        .contains(&code.as_str())
+                    || code.contains("Throttl")
+                    || TRANSIENT_CODES.contains(&code.as_str())
             }
             _ => false,
         }
