@@ -16,6 +16,7 @@ mod help_groups;
 mod http;
 mod key;
 mod keyspace;
+mod name_guard;
 mod output;
 mod plan_file;
 mod poller;

@@ -10,6 +10,7 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::name_guard::NameGuard;
 use crate::output::progress::{Progress, ProgressTotals};
 use crate::{context, key, output, value};
 use bytes::Bytes;
@@ -42,6 +43,7 @@ struct Dumper<'a> {
     expiring_files: u64,
     /// Number of collections that were exported as files, which a load reads as strings.
     collection_files: u64,
+    names: NameGuard,
 }
 
 pub(crate) async fn run(
@@ -58,6 +60,7 @@ pub(crate) async fn run(
         tally: ProgressTotals::default(),
         expiring_files: 0,
         collection_files: 0,
+        names: NameGuard::default(),
     };
     let pages = FullScan::new(connection);
     let filter = dumper.build_scan_filter();
@@ -158,7 +161,7 @@ impl Dumper<'_> {
                 .state("no file was written for this key"));
             };
             let relative_path = item.key.strip_prefix(self.prefix.as_ref()).unwrap_or(&item.key);
-            tree::write_file(folder, relative_path, &only.value)?;
+            tree::write_file(folder, relative_path, &only.value, &mut self.names)?;
             self.expiring_files += u64::from(only.expires_at_ms > 0);
             self.collection_files += u64::from(only.stored_type().is_collection());
         }

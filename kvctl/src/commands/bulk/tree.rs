@@ -1,6 +1,7 @@
 //! Maps a directory tree to keys (relative paths) and values (file contents).
 
 use crate::error::Failure;
+use crate::name_guard::NameGuard;
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
@@ -44,12 +45,20 @@ pub(crate) fn list_files(folder: &Path) -> Result<Vec<TreeFile>, Failure> {
 }
 
 /// Writes a file at the given relative path under `folder`, creating parent directories as needed.
-pub(crate) fn write_file(folder: &Path, relative_path: &[u8], bytes: &[u8]) -> Result<(), Failure> {
+pub(crate) fn write_file(
+    folder: &Path,
+    relative_path: &[u8],
+    bytes: &[u8],
+    names: &mut NameGuard,
+) -> Result<(), Failure> {
     let relative = to_safe_relative_path(relative_path)?;
     let path = folder.join(relative);
-    create_parent_dirs(folder, relative)?;
-    if fs::symlink_metadata(&path).is_ok_and(|found| !found.is_file()) {
-        return Err(Failure::file(&path, &io::Error::other("exists and is not a file")));
+    create_parent_dirs(folder, relative, names)?;
+    if let Ok(found) = fs::symlink_metadata(&path) {
+        names.check(&path)?;
+        if !found.is_file() {
+            return Err(Failure::file(&path, &io::Error::other("exists and is not a file")));
+        }
     }
     crate::value::write_file(&path, bytes)
 }
@@ -83,18 +92,25 @@ fn to_safe_relative_path(relative_path: &[u8]) -> Result<&Path, Failure> {
 
 /// Creates the parent directories of a file, one level at a time. Symbolic links are rejected
 /// because they could point outside the tree.
-fn create_parent_dirs(folder: &Path, relative: &Path) -> Result<(), Failure> {
+fn create_parent_dirs(
+    folder: &Path,
+    relative: &Path,
+    names: &mut NameGuard,
+) -> Result<(), Failure> {
     let mut path = folder.to_owned();
     fs::create_dir_all(&path).map_err(|error| Failure::file(&path, &error))?;
     for component in relative.parent().into_iter().flat_map(Path::components) {
         path.push(component);
         match fs::symlink_metadata(&path) {
-            Ok(found) if found.is_dir() => {}
+            Ok(found) if found.is_dir() => names.check(&path)?,
             Ok(_) => {
                 let error = io::Error::other("exists and is not a directory");
                 return Err(Failure::file(&path, &error));
             }
-            Err(_) => fs::create_dir(&path).map_err(|error| Failure::file(&path, &error))?,
+            Err(_) => {
+                fs::create_dir(&path).map_err(|error| Failure::file(&path, &error))?;
+                names.record(&path);
+            }
         }
     }
     Ok(())
@@ -103,6 +119,10 @@ fn create_parent_dirs(folder: &Path, relative: &Path) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn write_file(folder: &Path, relative_path: &[u8], bytes: &[u8]) -> Result<(), Failure> {
+        super::write_file(folder, relative_path, bytes, &mut NameGuard::default())
+    }
 
     #[test]
     fn written_files_are_listed() {

@@ -8,6 +8,7 @@ use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::name_guard::NameGuard;
 use crate::replica::ReplicaResponse;
 use crate::time::{format_rfc3339, format_time_of_day};
 use crate::{context, key, output, value};
@@ -301,11 +302,18 @@ fn write_files(args: &GetArgs, key: &[u8], chosen: &[Sibling]) -> Result<(), Fai
         return Ok(());
     };
     let name = key::to_file_name(key);
+    let write = |name: &str, sibling: &Sibling| {
+        let path = folder.join(name);
+        if path.symlink_metadata().is_ok() {
+            NameGuard::default().check(&path)?;
+        }
+        value::write_file(&path, &sibling.value)
+    };
     if args.sibling != Some(SiblingChoice::All) {
-        return value::write_file(&folder.join(name), &chosen[0].value);
+        return write(&name, &chosen[0]);
     }
     for (number, sibling) in chosen.iter().enumerate() {
-        value::write_file(&folder.join(format!("{name}~{number}")), &sibling.value)?;
+        write(&format!("{name}~{number}"), sibling)?;
     }
     Ok(())
 }
