@@ -6,6 +6,7 @@ import logging
 import math
 import os
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -49,8 +50,9 @@ _log = logging.getLogger("kvd")
 
 
 def _now() -> float:
-    """Reads a monotonic clock that, on Linux, also advances while the machine is suspended."""
-    clock = getattr(time, "CLOCK_BOOTTIME", None)
+    """Reads a monotonic clock that also advances while the machine is suspended."""
+    # On macOS, CLOCK_MONOTONIC advances during sleep, but time.monotonic() uses another clock.
+    clock = getattr(time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None)
     return time.monotonic() if clock is None else time.clock_gettime(clock)
 
 

@@ -128,3 +128,10 @@ class LockTest(FakeClusterTest):
             self.assertRaises(kvd.LockLost, lock.check)
             self.assertTrue(notified.wait(60) and lock.lost.is_set())
             self.assertRaises(kvd.LockLost, lock.release)
+
+    def test_lease_clock_advances_during_sleep(self):
+        for platform, name in [("linux", "CLOCK_BOOTTIME"), ("darwin", "CLOCK_MONOTONIC")]:
+            clocks = mock.Mock(spec=["monotonic", "clock_gettime", name])
+            with mock.patch("kvd._lock.time", clocks), mock.patch("sys.platform", platform):
+                kvd._lock._now()
+            clocks.clock_gettime.assert_called_once_with(getattr(clocks, name))
