@@ -6,7 +6,7 @@ use std::time::Duration;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Exits 0 if there are no findings, and 11 otherwise. The rules are those of `kvctl check`.
+Exits 11 if a rule fails, and 0 otherwise, even with warnings. The rules are those of `kvctl check`.
 
 Examples:
   kvctl doctor

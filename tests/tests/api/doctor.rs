@@ -37,6 +37,12 @@ fn findings_clear_when_they_are_fixed_and_only_complete_backups_count() {
         assert_exit_code(&kvctl(&cluster, line), 0);
     }
     wait_for_findings(&cluster, 2, &[]);
+    let report = to_string_lossy(&kvctl(&cluster, "doctor").stdout);
+    assert!(
+        report.contains("WARN  certs\n  why  n1 does not use TLS or access control"),
+        "{report}"
+    );
+    assert_exit_code(&kvctl(&cluster, "check --require certs>14d"), 0);
     assert_exit_code(&kvctl(&cluster, "check --require backup<1ms"), 11);
 
     run_ok(cluster.kvctl(&["keyspaces", "create", "new"]));

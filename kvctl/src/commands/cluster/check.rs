@@ -34,6 +34,8 @@ pub(super) struct RuleResult {
     pub(super) reason: String,
     /// How to satisfy the rule, or null if it holds.
     pub(super) fix: Option<String>,
+    /// How to resolve a problem in `reason` that does not fail the rule, or null if there is none.
+    pub(super) advice: Option<String>,
 }
 
 #[derive(Debug, JsonSchema, Serialize)]
@@ -42,10 +44,12 @@ pub(crate) struct Report {
     rules: Vec<RuleResult>,
 }
 
-/// The reason why a production rule does not hold.
+/// A problem that a production rule has found.
 struct Finding {
     problem: String,
     fix: String,
+    /// Whether the rule holds despite the problem.
+    is_warning: bool,
 }
 
 impl Finding {
@@ -56,7 +60,11 @@ impl Finding {
         listed.extend(
             Some(problems.count()).filter(|more| *more > 0).map(|more| format!("and {more} more")),
         );
-        (!listed.is_empty()).then(|| Self { problem: listed.join("; "), fix: fix.into() })
+        (!listed.is_empty()).then(|| Self {
+            problem: listed.join("; "),
+            fix: fix.into(),
+            is_warning: false,
+        })
     }
 }
 
@@ -64,7 +72,7 @@ impl Finding {
 /// fetched.
 pub(super) struct CheckInputs {
     pub(super) view: ClusterView,
-    /// The finding of each production rule that does not hold, keyed by rule.
+    /// The findings of the production rules, keyed by rule.
     findings: BTreeMap<String, Finding>,
     safety: Vec<NodeSafety>,
     margins: Vec<Margin>,
@@ -249,11 +257,13 @@ pub(super) fn evaluate_rules(
 ) -> Result<Vec<RuleResult>, Failure> {
     let finding = |rule: &Rule| {
         let (ok, reason) = evaluate(inputs, rule)?;
+        let warning = inputs.findings.get(&rule.to_string()).filter(|finding| finding.is_warning);
         Ok(RuleResult {
             rule: rule.to_string(),
             ok,
             reason,
             fix: (!ok).then(|| suggest_fix(inputs, rule)),
+            advice: warning.map(|warning| warning.fix.clone()),
         })
     };
     rules.iter().map(finding).collect()
@@ -302,7 +312,7 @@ fn evaluate(inputs: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure
     }
     Ok(match rule {
         Rule::Production(it) => match inputs.findings.get(&rule.to_string()) {
-            Some(finding) => (false, finding.problem.clone()),
+            Some(finding) => (finding.is_warning, finding.problem.clone()),
             None => (true, production::describe_success(*it, view)),
         },
         Rule::Healthy => check_health(view),

@@ -31,14 +31,15 @@ pub(crate) async fn run(
         return check::print_results(settings, "kvctl.doctor/v1", &inputs.view, results);
     }
     // Findings come last, so that they stay on the screen.
-    proto::sort::by_key(&mut results, |it| !it.ok);
+    proto::sort::by_key(&mut results, |it| (!it.ok, it.advice.is_some()));
     let mut text = String::new();
     for result in &results {
         let (name, reason) = (rule_name(&result.rule), escape_control_chars(&result.reason));
-        text += &match &result.fix {
+        let label = if result.ok { "WARN" } else { "FAIL" };
+        text += &match result.fix.as_ref().or(result.advice.as_ref()) {
             None => format!("ok    {name:<14}  {reason}\n"),
             Some(fix) => format!(
-                "\nFAIL  {name}\n  why  {reason}\n  fix  {}\n",
+                "\n{label}  {name}\n  why  {reason}\n  fix  {}\n",
                 escape_control_chars(&add_current_flags(fix))
             ),
         };

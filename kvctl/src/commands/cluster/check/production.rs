@@ -11,7 +11,7 @@ use proto::v1::{CertsRequest, CertsView, ClusterView, GcRequest, GcView, NodeSta
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Fetches the data for `rule`, and returns a finding unless the rule holds.
+/// Fetches the data for `rule`, and returns its finding, if any.
 pub(super) async fn review(
     connection: &Connection,
     view: &ClusterView,
@@ -31,7 +31,10 @@ pub(super) async fn review(
             placement::review_disks(view, &fetch_layout(connection).await?)
         }
         ProductionRule::ClocksAgreed => review_clocks(view),
-        ProductionRule::Certs(limit) => review_expiry(view, &certs().await?.nodes, limit),
+        ProductionRule::Certs(limit) => {
+            let certs = certs().await?.nodes;
+            review_expiry(view, &certs, limit).or_else(|| review_security(&certs))
+        }
         ProductionRule::TrustAgreed => review_trust(&certs().await?.nodes),
         ProductionRule::SameVersion => review_versions(view),
         ProductionRule::GcUnblocked => review_collection(view, &gc().await?.nodes),
@@ -131,6 +134,22 @@ fn review_expiry(view: &ClusterView, certs: &[CertsView], limit: Duration) -> Op
         (left <= limit.as_secs()).then(|| format!("{subject} of {} {state}", it.node))
     });
     Finding::from_problems(problems, "install new certificates, and load them: kvctl certs reload")
+}
+
+/// Reports nodes without TLS or access control. This is only a warning, because a cluster without
+/// them passed the rule in earlier releases.
+fn review_security(certs: &[CertsView]) -> Option<Finding> {
+    let problems = certs.iter().filter(|node| node.error.is_empty()).filter_map(|node| {
+        let missing = match (node.tls, node.access) {
+            (true, true) => return None,
+            (true, false) => "access control",
+            (false, true) => "TLS",
+            (false, false) => "TLS or access control",
+        };
+        Some(format!("{} does not use {missing}", node.node))
+    });
+    let fix = "set tls_ca, tls_cert, tls_key and access in each node's configuration file";
+    Finding::from_problems(problems, fix).map(|finding| Finding { is_warning: true, ..finding })
 }
 
 fn review_trust(certs: &[CertsView]) -> Option<Finding> {
