@@ -17,7 +17,7 @@ use kvd_core::health::summary::{format_duration, format_names};
 use kvd_core::id::Uid;
 use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::{
-    Change, Keyspace, Layout, MEMBERS_UNGATED_MAX, RegionId, TableKey,
+    Change, Keyspace, Layout, MEMBERS_UNGATED_MAX, Member, RegionId, TableKey,
 };
 use kvd_core::placement::planner::max_imbalance_ppm;
 use kvd_net::errors::{self, Failure};
@@ -112,6 +112,7 @@ pub(super) fn build_plan(
         warnings.extend(build_availability_warnings(&planner.node, cluster, intent, child));
     }
     warnings.extend(build_fallback_warning(layout, child));
+    warnings.extend(build_default_zone_warning(layout, child));
     let peak = nodes.iter().map(|it| it.disk_ratio_after).fold(0.0, f64::max);
     if cluster.is_sparse {
         let unchecked = moved
@@ -361,6 +362,22 @@ fn estimate_plan_data_loss(
     }
     warnings.extend(build_lost_region_warnings(cluster, intent));
     (losses, warnings)
+}
+
+/// Returns a warning if nodes without a zone join a cluster that uses zones. They form a zone of
+/// their own, so a replica on one of them can share its real zone with another replica.
+fn build_default_zone_warning(layout: &Layout, child: &Layout) -> Option<String> {
+    let has_no_zone = |member: &&Member| member.zone == "default";
+    if layout.members().iter().all(|member| has_no_zone(&member)) {
+        return None;
+    }
+    let added = child.members().iter().filter(|member| layout.member(member.uid).is_none());
+    let names = Vec::from_iter(added.filter(has_no_zone).map(|member| member.name.clone()));
+    let names = format_names(&names, "", "")?;
+    Some(format!(
+        "{names} would be placed in a separate zone named default, because no zone was given; \
+         to use one of the cluster's zones, pass --zone"
+    ))
 }
 
 /// Returns a warning for each region whose nodes are all removed as dead, with the period from
