@@ -1,6 +1,8 @@
 //! The entry point of the `kvd` command, which either runs a subcommand or starts a node.
 
-use crate::config::{CertsCommand, Cli, Command, Config, ConfigError, TokenCommand, inspect};
+use crate::config::{
+    CertsCommand, Cli, Command, Config, ConfigError, Flags, TokenCommand, inspect, service,
+};
 use crate::{certs, dev, exit, fork, server, token};
 use kvd_runtime::threads::worker_count;
 use kvd_runtime::{logging, preemption, stderr};
@@ -25,16 +27,25 @@ pub fn run() -> ExitCode {
             Err(error) if error.is::<ConfigError>() => report_error(&error, exit::CONFIGURATION),
             outcome => report_outcome(outcome),
         },
-        None => match Config::resolve(cli.flags) {
-            Ok(config) => run_node(config),
-            Err(error) => report_error(&error, exit::CONFIGURATION),
-        },
+        None => run_node(cli.flags),
     }
 }
 
-fn run_node(config: Config) -> ExitCode {
+fn run_node(flags: Flags) -> ExitCode {
+    let file = flags.config.clone();
+    let config = match Config::resolve(flags) {
+        Ok(config) => config,
+        Err(error) => return report_error(&error, exit::CONFIGURATION),
+    };
     if let Err(error) = logging::start(config.log_format.unwrap_or_default(), &config.log) {
         return report_error(&error, exit::CONFIGURATION);
+    }
+    // The systemd unit and the container image set this variable, which is easy to overlook.
+    if std::env::var_os("KVD_DATA_DIR").is_some_and(|dir| dir == config.data_dir)
+        && let Some(file) = file
+        && let Some(warning) = service::describe_ignored_data_dir(&file, &config.data_dir)
+    {
+        tracing::warn!("{warning}");
     }
     match block_on(server::run(config)) {
         Ok(()) => ExitCode::SUCCESS,

@@ -9,6 +9,7 @@ mod flags;
 pub mod inspect;
 mod memory;
 pub mod redis;
+pub(crate) mod service;
 mod settings;
 mod values;
 

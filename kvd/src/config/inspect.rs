@@ -1,11 +1,11 @@
 //! The `config` subcommands, which validate the effective configuration or print it with the
 //! source of each setting.
 
-use super::{Bounded, Cli, Config, ConfigCommand, Flags};
+use super::{Bounded, Cli, Config, ConfigCommand, Flags, service};
 use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command};
-use kvd_runtime::platform;
+use kvd_runtime::{platform, stderr};
 use std::fmt::Write;
 use std::path::Path;
 
@@ -16,7 +16,7 @@ use std::path::Path;
 /// If the configuration is invalid, returns the same error that the node would report at startup.
 pub fn run(subcommand: ConfigCommand) -> anyhow::Result<()> {
     match subcommand {
-        ConfigCommand::Check(flags) => check_referenced_files(&Config::resolve(*flags)?),
+        ConfigCommand::Check(flags) => check(*flags),
         ConfigCommand::Show(flags) => {
             let path = flags.config.clone();
             let config = Config::resolve(*flags)?;
@@ -29,10 +29,18 @@ pub fn run(subcommand: ConfigCommand) -> anyhow::Result<()> {
     }
 }
 
-/// Checks that the TLS files and the access control file named in the configuration can be loaded.
-fn check_referenced_files(config: &Config) -> anyhow::Result<()> {
+/// Checks the configuration and the files that it names. Problems that affect only the systemd
+/// service are warnings, because the file may be intended for another use.
+fn check(flags: Flags) -> anyhow::Result<()> {
+    let file = flags.config.clone();
+    let config = Config::resolve(flags)?;
     config.load_security_files()?;
-    println!("configuration is valid");
+    let warnings = file.map(|file| service::find_warnings(&config, &file)).unwrap_or_default();
+    for warning in &warnings {
+        stderr::print_line(&format!("warning: {warning}"));
+    }
+    let caveat = if warnings.is_empty() { "" } else { ", but has warnings for kvd.service" };
+    println!("configuration is valid{caveat}");
     Ok(())
 }
 

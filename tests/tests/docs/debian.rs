@@ -36,13 +36,25 @@ unit=/usr/lib/systemd/system/kvd.service
 start() {
     install -d -o kvd -g kvd -m 0700 /var/lib/kvd
     setpriv --reuid=kvd --regid=kvd --init-groups env KVD_DISK_FULL_PERCENT=101 \
-        $(sed -n 's/^Environment=//p' $unit) $(sed -n 's/^ExecStart=//p' $unit) &
+        $(sed -n 's/^Environment=//p' $unit) $(sed -n 's/^ExecStart=//p' $unit) 2> >(tee /kvd.log >&2) &
     until kvctl "$@"; do kill -0 $!; sleep 0.1; done
 }
 stop() { kill $!; wait $!; }
 
+dpkg-deb -f /mnt/kvd_*.deb Depends | grep kvctl
 dpkg -i /mnt/kvd_*.deb /mnt/kvctl_*.deb
-kvd config check --config /etc/kvd/kvd.toml
+kvd config check --config /etc/kvd/kvd.toml | grep -x 'configuration is valid'
+kvd certs dev --out /opt/certs
+check() {
+    kvd config check --config /etc/kvd/kvd.toml \
+        --tls-ca /opt/certs/ca.pem --tls-cert /opt/certs/n1.pem --tls-key /opt/certs/n1-key.pem
+}
+check 2>&1 | grep 'warning: kvd.service cannot read /opt/certs/n1-key.pem as user kvd'
+check
+chown -R kvd /opt/certs
+check | grep -x 'configuration is valid'
+echo 'data_dir = "/srv/kvd"' >>/etc/kvd/kvd.toml
+check 2>&1 | grep 'warning: data_dir in /etc/kvd/kvd.toml is ignored'
 if command -v systemd-analyze; then systemd-analyze verify $unit; fi
 dpkg -L kvd kvctl | grep -E '/man8/kvd\.8|/man1/kvctl-nodes-add\.1|/man1/kvtop\.1' | wc -l | grep -x 3
 bash -c '. /usr/share/bash-completion/completions/kvctl; complete -p kvctl'
@@ -53,6 +65,7 @@ rm -f /bin/kill /usr/bin/kill   # procps is not a dependency
 MAINPID=$! sh -c "$(sed -n 's/^ExecReload=//p' $unit)"
 until grep -q 'reload certs by SIGHUP' /var/lib/kvd/audit.jsonl; do test $SECONDS -lt 300; sleep 0.1; done
 stop
+grep 'WARN.*the data is stored in /var/lib/kvd, not in /srv/kvd' /kvd.log
 echo 'log = "warn"' >>/etc/kvd/kvd.toml
 
 dpkg -i /mnt/kvd_*.deb /mnt/kvctl_*.deb

@@ -1,0 +1,124 @@
+//! Finds the settings that would not work as written under the installed systemd service.
+//!
+//! The unit files are read directly, so that the checks also work while systemd is not running, for
+//! example during the build of a machine image.
+
+use super::{Config, read_config_file};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+/// The directories that can contain the unit, from highest to lowest precedence.
+const UNIT_DIRS: [&str; 3] =
+    ["/etc/systemd/system", "/usr/local/lib/systemd/system", "/usr/lib/systemd/system"];
+
+/// The unit settings that hide directories from the service.
+const HIDDEN_DIRS: [(&str, &[&str]); 2] =
+    [("ProtectHome", &["/home", "/root", "/run/user"]), ("PrivateTmp", &["/tmp", "/var/tmp"])];
+
+/// The last value of each setting and environment variable of `kvd.service`.
+struct Unit(BTreeMap<String, String>);
+
+/// Returns the warnings for `config`, which was read from `file`. There are none unless the service
+/// is installed.
+pub(super) fn find_warnings(config: &Config, file: &Path) -> Vec<String> {
+    let Some(unit) = Unit::read_installed() else { return Vec::new() };
+    let own_file = unit.get("KVD_CONFIG").map(Path::new).filter(|path| *path == file);
+    let named =
+        [&config.tls_ca, &config.tls_cert, &config.tls_key, &config.tls_client_ca, &config.access];
+    let files = named.into_iter().flatten().map(PathBuf::as_path).chain(own_file);
+    let data_dir =
+        unit.get("KVD_DATA_DIR").and_then(|dir| describe_ignored_data_dir(file, dir.as_ref()));
+    files.filter_map(|path| unit.describe_unreadable(path)).chain(data_dir).collect()
+}
+
+/// Returns a warning if `file` sets a data directory other than `effective`, the value of
+/// `KVD_DATA_DIR`.
+pub(crate) fn describe_ignored_data_dir(file: &Path, effective: &Path) -> Option<String> {
+    let ignored = read_config_file(file).ok()?.data_dir.filter(|dir| dir != effective)?;
+    let (file, ignored, effective) = (file.display(), ignored.display(), effective.display());
+    Some(format!(
+        "data_dir in {file} is ignored, because KVD_DATA_DIR overrides it: the data is stored in \
+         {effective}, not in {ignored}. To move it, stop the node, move the directory, and set \
+         KVD_DATA_DIR and ReadWritePaths with: systemctl edit kvd"
+    ))
+}
+
+impl Unit {
+    fn read_installed() -> Option<Self> {
+        let read = |dir| fs::read_to_string(Path::new(dir).join("kvd.service")).ok();
+        let mut texts = vec![UNIT_DIRS.into_iter().find_map(read)?];
+        let entries = fs::read_dir(Path::new(UNIT_DIRS[0]).join("kvd.service.d"));
+        let paths = entries.into_iter().flatten().flatten().map(|entry| entry.path());
+        let mut drop_ins =
+            Vec::from_iter(paths.filter(|path| path.extension() == Some("conf".as_ref())));
+        drop_ins.sort();
+        texts.extend(drop_ins.iter().flat_map(fs::read_to_string));
+        Some(Self::parse(&texts.join("\n")))
+    }
+
+    fn parse(text: &str) -> Self {
+        let mut settings = BTreeMap::new();
+        for line in text.lines().map(str::trim) {
+            let assignments = match line.strip_prefix("Environment=") {
+                Some(variables) => proto::shell::split(variables).unwrap_or_default(),
+                None => vec![line.to_owned()],
+            };
+            let pairs = assignments.iter().filter_map(|assignment| assignment.split_once('='));
+            settings.extend(pairs.map(|(key, value)| (key.trim().into(), value.trim().into())));
+        }
+        Self(settings)
+    }
+
+    fn get(&self, key: &str) -> Option<&str> {
+        self.0.get(key).map(String::as_str)
+    }
+
+    fn describe_unreadable(&self, path: &Path) -> Option<String> {
+        let problem = format!("kvd.service cannot read {}", path.display());
+        if path.is_relative() {
+            return Some(format!("{problem}, because it runs in /. Use an absolute path"));
+        }
+        for (setting, dirs) in HIDDEN_DIRS {
+            if self.get(setting) == Some("yes") && dirs.iter().any(|dir| path.starts_with(dir)) {
+                return Some(format!(
+                    "{problem}, because it sets {setting}. Move the file to /etc/kvd"
+                ));
+            }
+        }
+        // Only root can switch to the service's user.
+        let user = self.get("User").filter(|_| rustix::process::geteuid().is_root())?;
+        let mut test = Command::new("/sbin/runuser");
+        test.args(["-u", user, "--", "/usr/bin/test", "-r"]).arg(path).stderr(Stdio::null());
+        (!test.status().ok()?.success()).then(|| {
+            format!(
+                "{problem} as user {user}. Give that user access to the file and its directories"
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drop_ins_override_the_packaged_unit() {
+        let packaged = include_str!("../../packaging/systemd/kvd.service");
+        let hidden = |unit: &Unit| {
+            let warning = unit.describe_unreadable("/home/me/key.pem".as_ref());
+            warning.is_some_and(|warning| warning.contains("ProtectHome"))
+        };
+        let unit = Unit::parse(packaged);
+        assert_eq!(
+            (unit.get("User"), unit.get("KVD_DATA_DIR")),
+            (Some("kvd"), Some("/var/lib/kvd"))
+        );
+        assert!(hidden(&unit));
+        let drop_in = "[Service]\nEnvironment=\"KVD_DATA_DIR=/a b\"\n#User=other\nProtectHome=no";
+        let unit = Unit::parse(&format!("{packaged}{drop_in}"));
+        assert_eq!((unit.get("User"), unit.get("KVD_DATA_DIR")), (Some("kvd"), Some("/a b")));
+        assert!(!hidden(&unit));
+    }
+}
