@@ -14,4 +14,7 @@ fn container_examples_use_the_image_of_this_release() {
         let is_current = |it: &&str| it.ends_with(image) || *it == "*image";
         assert!(images.len() == 2 && images.iter().all(is_current), "{name}: {images:?}");
     }
+    let chart = read_workspace_file("kvd/packaging/helm/kvd/Chart.yaml");
+    let version = env!("CARGO_PKG_VERSION");
+    assert!(chart.ends_with(&format!("version: {version}\nappVersion: {version}\n")), "{chart}");
 }

@@ -1,0 +1,5 @@
+apiVersion: v2
+name: kvd
+description: A leaderless, replicated key-value store
+version: 0.10.0
+appVersion: 0.10.0

@@ -1,0 +1,52 @@
+# docs/operations/kubernetes.md describes how to use this chart. The object names are fixed, so install
+# each cluster in its own namespace.
+
+# The image that you built and pushed. By default, kvd:VERSION without a registry.
+image: ""
+imagePullSecrets: []
+
+# The name that the cluster is created with.
+clusterName: prod
+# The number of pods. Changing it does not add or remove cluster members: use kvctl for that.
+replicas: 3
+
+# A secret with tls.crt, tls.key and ca.crt. It is required unless insecure is true.
+tlsSecret: ""
+# Run without TLS, so that any client that can reach a pod has full access.
+insecure: false
+# A secret with access.toml and admin.token, and with backup.token if backups are enabled.
+accessSecret: ""
+
+# Spread the pods evenly across zones. You then create the cluster with kvctl, because a pod's zone is
+# not known until it has been scheduled.
+zones: false
+# Two replicas on one machine would fail together. Disable this to try kvd on one machine.
+onePodPerMachine: true
+nodeSelector: {}
+tolerations: []
+
+# The volume of each pod. Kubernetes does not allow changing these values after the installation.
+storage:
+  size: 20Gi
+  className: ""
+resources:
+  limits: { memory: 1Gi }
+  requests: { memory: 1Gi, cpu: 500m }
+# Further node settings, such as KVD_CACHE_MIB: 512.
+env: {}
+
+backup:
+  # A secret that sets BACKUP_LOCATION, such as s3://BUCKET/kvd, and the AWS variables. Setting it
+  # enables backups.
+  secret: ""
+  schedule: "0 3 * * *"
+  keepDaily: 7
+  # A service account with an IAM role, as an alternative to access keys in the secret.
+  serviceAccountName: ""
+
+monitoring:
+  # Serve metrics on port 7401, without TLS or access control, and create a PodMonitor and a
+  # PrometheusRule. This requires the Prometheus Operator.
+  enabled: false
+  # The labels by which Prometheus selects those objects.
+  labels: {}
