@@ -23,3 +23,12 @@ fn bench_works_on_a_tls_cluster_over_grpc_and_http() {
         assert_ne!(all["answered"], "0", "{found:#}");
     }
 }
+
+#[test]
+fn concurrent_puts_to_one_linearizable_key_all_succeed() {
+    let cluster = Cluster::start(3);
+    run_ok(cluster.kvctl(&["keyspaces", "create", "locks", "--mode", "linearizable"]));
+    let bench = "bench put -k locks --keys 1 --clients 16 --for 1s --warm-up none -o json";
+    let report = parse_json_output(&run_ok(cluster.kvctl(&Vec::from_iter(bench.split(' ')))));
+    assert_eq!(report["data"]["errors"], parse_json_output(b"[]"));
+}

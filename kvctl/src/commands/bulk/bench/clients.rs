@@ -164,7 +164,7 @@ impl Client {
                 _ => (None, ReadObservation::default()),
             };
             let put = run.ledger.begin_put(key);
-            self.transport.put(&run.options, key, put, context).await?;
+            self.transport.put(&run.options, self.number, key, put, context).await?;
             run.ledger.acknowledge(key, put);
             Ok(seen)
         };
@@ -239,7 +239,7 @@ impl Client {
         match task {
             KeyTask::Load => {
                 let put = run.ledger.begin_put(key);
-                self.transport.put(&run.default_options, key, put, None).await?;
+                self.transport.put(&run.default_options, self.number, key, put, None).await?;
                 run.ledger.acknowledge(key, put);
                 Ok(())
             }

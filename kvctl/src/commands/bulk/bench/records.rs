@@ -30,9 +30,10 @@ impl RecordGenerator {
         format!("{PREFIX}{:08x}/", self.run)
     }
 
-    /// Returns the 16-byte request ID of a put.
-    pub(super) fn request_id(&self, key: u64, put: u32) -> Bytes {
-        [&self.run.to_be_bytes()[..], &key.to_be_bytes(), &put.to_be_bytes()].concat().into()
+    /// Returns the 16-byte request ID of a put. Each client has its own prefix, because a linearizable
+    /// key rejects a put that arrives after a later one with the same prefix.
+    pub(super) fn request_id(&self, client: usize, key: u64, put: u32) -> Bytes {
+        [self.run, client as u32, key as u32, put].map(u32::to_be_bytes).concat().into()
     }
 
     /// Generates a deterministic, incompressible value from a key index and a put sequence number.

@@ -89,6 +89,7 @@ impl Transport {
     pub(super) async fn put(
         &mut self,
         options: &RequestOptions,
+        client: usize,
         number: u64,
         put: u32,
         context: Option<Bytes>,
@@ -106,7 +107,7 @@ impl Transport {
                 timeout_ms: server_timeout_ms(budget),
                 replace: context.is_none(),
                 context: context.clone().unwrap_or_default(),
-                request_id: options.records.request_id(number, put),
+                request_id: options.records.request_id(client, number, put),
                 retry: was_sent.swap(true, Relaxed),
                 ..Default::default()
             };
