@@ -6,7 +6,8 @@ use std::time::Duration;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Exits 11 if a rule fails, and 0 otherwise, even with warnings. The rules are those of `kvctl check`.
+Exits 11 if a rule fails, and 0 otherwise. Warnings do not affect the exit code.
+The rules are those of `kvctl check`.
 
 Examples:
   kvctl doctor

@@ -36,6 +36,9 @@ spec:
               command: ["sh", "-c"]
               args:
                 - >-
+                  case "$(realpath -m "$BACKUP_LOCATION")/" in /tmp/* | /data/*)
+                  echo "cannot back up to $BACKUP_LOCATION, which is deleted with the pod; use s3://BUCKET/PREFIX" >&2;
+                  exit 2;; esac;
                   kvctl backup create "$BACKUP_LOCATION" &&
                   kvctl backup prune "$BACKUP_LOCATION" --keep-daily 7 --yes
               volumeMounts:

@@ -28,7 +28,7 @@ spec:
   ports: [{ name: kvd, port: 7400 }, { name: redis, port: 6379 }]
 ---
 # Creates the cluster on the first run, and exits without changes if it already exists. This is a Pod
-# because the image of a Job cannot be changed. Its name changes with its other, immutable fields.
+# because the image of a Job cannot be changed. Its name includes a hash, because its other fields are immutable.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -72,6 +72,7 @@ spec:
   podManagementPolicy: Parallel
   # Gives a restarted node time to receive its hints before a rollout stops the next one.
   minReadySeconds: 30
+  updateStrategy: { type: RollingUpdate }
   selector: { matchLabels: { app: kvd } }
   template:
     metadata: { labels: { app: kvd } }
@@ -121,6 +122,9 @@ spec:
               memory: 1Gi
           volumeMounts:
             - { name: data, mountPath: /data }
+            - { name: tmp, mountPath: /tmp }
+      volumes:
+        - { name: tmp, emptyDir: {} }
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:

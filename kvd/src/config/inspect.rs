@@ -35,11 +35,11 @@ fn check(flags: Flags) -> anyhow::Result<()> {
     let file = flags.config.clone();
     let config = Config::resolve(flags)?;
     config.load_security_files()?;
-    let warnings = file.map(|file| service::find_warnings(&config, &file)).unwrap_or_default();
+    let warnings = service::find_warnings(&config, file.as_deref());
     for warning in &warnings {
         stderr::print_line(&format!("warning: {warning}"));
     }
-    let caveat = if warnings.is_empty() { "" } else { ", but has warnings for kvd.service" };
+    let caveat = if warnings.is_empty() { "" } else { ", but may not work with kvd.service" };
     println!("configuration is valid{caveat}");
     Ok(())
 }

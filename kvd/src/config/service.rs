@@ -6,7 +6,7 @@
 use super::{Config, read_config_file};
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// The directories that can contain the unit, from highest to lowest precedence.
@@ -22,15 +22,27 @@ struct Unit(BTreeMap<String, String>);
 
 /// Returns the warnings for `config`, which was read from `file`. There are none unless the service
 /// is installed.
-pub(super) fn find_warnings(config: &Config, file: &Path) -> Vec<String> {
+pub(super) fn find_warnings(config: &Config, file: Option<&Path>) -> Vec<String> {
     let Some(unit) = Unit::read_installed() else { return Vec::new() };
-    let own_file = unit.get("KVD_CONFIG").map(Path::new).filter(|path| *path == file);
-    let named =
-        [&config.tls_ca, &config.tls_cert, &config.tls_key, &config.tls_client_ca, &config.access];
-    let files = named.into_iter().flatten().map(PathBuf::as_path).chain(own_file);
-    let data_dir =
-        unit.get("KVD_DATA_DIR").and_then(|dir| describe_ignored_data_dir(file, dir.as_ref()));
-    files.filter_map(|path| unit.describe_unreadable(path)).chain(data_dir).collect()
+    let own_file = unit.get("KVD_CONFIG").map(Path::new);
+    let Some(file) = file else {
+        let unread = own_file.map(|path| format!("{} was not read; pass --config", path.display()));
+        return Vec::from_iter(unread);
+    };
+    let own_file = own_file.filter(|path| path.canonicalize().ok() == file.canonicalize().ok());
+    let named = [
+        ("KVD_TLS_CA", &config.tls_ca),
+        ("KVD_TLS_CERT", &config.tls_cert),
+        ("KVD_TLS_KEY", &config.tls_key),
+        ("KVD_TLS_CLIENT_CA", &config.tls_client_ca),
+        ("KVD_ACCESS", &config.access),
+    ];
+    let named = named.map(|(variable, path)| unit.get(variable).map(Path::new).or(path.as_deref()));
+    let files = named.into_iter().flatten().chain(own_file);
+    // An environment file can override the unit's own value.
+    let data_dir = unit.get("KVD_DATA_DIR").filter(|_| unit.get("EnvironmentFile").is_none());
+    let ignored = data_dir.and_then(|dir| describe_ignored_data_dir(file, dir.as_ref()));
+    files.filter_map(|path| unit.describe_unreadable(path)).chain(ignored).collect()
 }
 
 /// Returns a warning if `file` sets a data directory other than `effective`, the value of
@@ -78,12 +90,16 @@ impl Unit {
     fn describe_unreadable(&self, path: &Path) -> Option<String> {
         let problem = format!("kvd.service cannot read {}", path.display());
         if path.is_relative() {
-            return Some(format!("{problem}, because it runs in /. Use an absolute path"));
+            return Some(format!(
+                "{problem}, because the service's working directory is /. Use an absolute path"
+            ));
         }
+        let target = path.canonicalize().unwrap_or_default();
+        let is_inside = |dir: &&str| path.starts_with(dir) || target.starts_with(dir);
         for (setting, dirs) in HIDDEN_DIRS {
-            if self.get(setting) == Some("yes") && dirs.iter().any(|dir| path.starts_with(dir)) {
+            if self.get(setting) == Some("yes") && dirs.iter().any(is_inside) {
                 return Some(format!(
-                    "{problem}, because it sets {setting}. Move the file to /etc/kvd"
+                    "{problem}, because the unit sets {setting}. Move the file to /etc/kvd"
                 ));
             }
         }

@@ -39,7 +39,7 @@ fn findings_clear_when_they_are_fixed_and_only_complete_backups_count() {
     wait_for_findings(&cluster, 2, &[]);
     let report = to_string_lossy(&kvctl(&cluster, "doctor").stdout);
     assert!(
-        report.contains("WARN  certs\n  why  n1 does not use TLS or access control"),
+        report.contains("WARN  certs\n  why  n1 uses neither TLS nor access control"),
         "{report}"
     );
     assert_exit_code(&kvctl(&cluster, "check --require certs>14d"), 0);

@@ -3,16 +3,20 @@
 
 # The image that you built and pushed. By default, kvd:VERSION without a registry.
 image: ""
+# For example, [{ name: registry }].
 imagePullSecrets: []
 
-# The name that the cluster is created with.
+# The cluster name. It is used only when the chart creates the cluster.
 clusterName: prod
-# The number of pods. Changing it does not add or remove cluster members: use kvctl for that.
+# The number of pods. Start with at least 3, or the default keyspace gets fewer than three replicas.
+# Changing this value does not add or remove cluster members: use kvctl for that.
 replicas: 3
+# With OnDelete, pods are updated only when they are deleted, for example by `kvctl nodes restart`.
+updateStrategy: RollingUpdate
 
 # A secret with tls.crt, tls.key and ca.crt. It is required unless insecure is true.
 tlsSecret: ""
-# Run without TLS, so that any client that can reach a pod has full access.
+# Run without TLS. Any client that can reach a pod has full access.
 insecure: false
 # A secret with access.toml and admin.token, and with backup.token if backups are enabled.
 accessSecret: ""
@@ -20,19 +24,20 @@ accessSecret: ""
 # Spread the pods evenly across zones. You then create the cluster with kvctl, because a pod's zone is
 # not known until it has been scheduled.
 zones: false
-# Two replicas on one machine would fail together. Disable this to try kvd on one machine.
+# Schedule at most one pod on each Kubernetes node. Disable this to try kvd on a single machine.
 onePodPerMachine: true
 nodeSelector: {}
 tolerations: []
 
-# The volume of each pod. Kubernetes does not allow changing these values after the installation.
+# The volume of each pod. These values cannot be changed after installation.
 storage:
   size: 20Gi
   className: ""
 resources:
   limits: { memory: 1Gi }
   requests: { memory: 1Gi, cpu: 500m }
-# Further node settings, such as KVD_CACHE_MIB: 512.
+# Additional environment variables for the nodes, such as KVD_CACHE_MIB: 512. The chart manages the
+# addresses, the data directory, the certificates and the access file.
 env: {}
 
 backup:
@@ -48,5 +53,5 @@ monitoring:
   # Serve metrics on port 7401, without TLS or access control, and create a PodMonitor and a
   # PrometheusRule. This requires the Prometheus Operator.
   enabled: false
-  # The labels by which Prometheus selects those objects.
+  # Labels that Prometheus uses to select the PodMonitor and the PrometheusRule.
   labels: {}

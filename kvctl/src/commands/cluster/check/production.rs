@@ -140,15 +140,15 @@ fn review_expiry(view: &ClusterView, certs: &[CertsView], limit: Duration) -> Op
 /// them passed the rule in earlier releases.
 fn review_security(certs: &[CertsView]) -> Option<Finding> {
     let problems = certs.iter().filter(|node| node.error.is_empty()).filter_map(|node| {
-        let missing = match (node.tls, node.access) {
+        let problem = match (node.tls, node.access) {
             (true, true) => return None,
-            (true, false) => "access control",
-            (false, true) => "TLS",
-            (false, false) => "TLS or access control",
+            (true, false) => "does not use access control",
+            (false, true) => "does not use TLS",
+            (false, false) => "uses neither TLS nor access control",
         };
-        Some(format!("{} does not use {missing}", node.node))
+        Some(format!("{} {problem}", node.node))
     });
-    let fix = "set tls_ca, tls_cert, tls_key and access in each node's configuration file";
+    let fix = "make sure that every node sets tls_ca, tls_cert, tls_key and access";
     Finding::from_problems(problems, fix).map(|finding| Finding { is_warning: true, ..finding })
 }
 

@@ -375,8 +375,8 @@ fn build_default_zone_warning(layout: &Layout, child: &Layout) -> Option<String>
     let names = Vec::from_iter(added.filter(has_no_zone).map(|member| member.name.clone()));
     let names = format_names(&names, "", "")?;
     Some(format!(
-        "{names} would be placed in a separate zone named default, because no zone was given; \
-         to use one of the cluster's zones, pass --zone"
+        "{names} would be placed in a separate zone named default; pass --zone to choose one of \
+         the cluster's zones"
     ))
 }
 

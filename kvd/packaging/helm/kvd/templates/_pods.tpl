@@ -23,7 +23,7 @@ securityContext:
   capabilities: { drop: [ALL] }
 {{- end }}
 
-{{/* The environment of kvctl. The argument is a list of the values and the name of a token. */}}
+{{/* The environment of kvctl. The argument is a list: the chart values and a token name. */}}
 {{- define "kvd.clientEnv" -}}
 - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
 {{- if (first .).tlsSecret }}

@@ -21,9 +21,16 @@ volumes:
 {{- end }}
 {{- end }}
 
-{{- if not .Values.zones -}}
+{{- /* An upgrade must not create an empty cluster in place of one that has lost its volumes. */}}
+{{- $isNew := .Release.IsInstall }}
+{{- range (lookup "v1" "Pod" .Release.Namespace "").items }}
+{{- if and (hasPrefix "kvd-init-" .metadata.name) (ne .status.phase "Succeeded") }}
+{{- $isNew = true }}
+{{- end }}
+{{- end }}
+{{- if and $isNew (not .Values.zones) -}}
 # Creates the cluster on the first run, and exits without changes if it already exists. This is a Pod
-# because the image of a Job cannot be changed. Its name changes with its other, immutable fields.
+# because the image of a Job cannot be changed. Its name includes a hash, because its other fields are immutable.
 apiVersion: v1
 kind: Pod
 metadata:

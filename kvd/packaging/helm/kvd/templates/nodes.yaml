@@ -4,6 +4,11 @@
 {{- if and .Values.insecure .Values.accessSecret }}
 {{- fail "accessSecret requires tlsSecret, because tokens must not cross the network in plaintext" }}
 {{- end }}
+{{- range keys .Values.env }}
+{{- if regexMatch "^KVD_(ACCESS|ADVERTISE|DATA_DIR|INSECURE|(METRICS_|REDIS_)?LISTEN|TLS_(CA|CERT|KEY))$" . }}
+{{- fail (print "env cannot set " . ", because the chart manages that setting") }}
+{{- end }}
+{{- end }}
 {{- $scheme := ternary "HTTP" "HTTPS" .Values.insecure -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -22,6 +27,7 @@ spec:
   podManagementPolicy: Parallel
   # Gives a restarted node time to receive its hints before a rollout stops the next one.
   minReadySeconds: 30
+  updateStrategy: { type: {{ .Values.updateStrategy }} }
   selector: { matchLabels: { app: kvd } }
   template:
     metadata: { labels: { app: kvd } }
@@ -82,11 +88,15 @@ spec:
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - { name: data, mountPath: /data }
-      {{- if .Values.tlsSecret }}
+            - { name: tmp, mountPath: /tmp }
+            {{- if .Values.tlsSecret }}
             - { name: secrets, mountPath: /etc/kvd }
+            {{- end }}
       volumes:
+        - { name: tmp, emptyDir: {} }
+        {{- if .Values.tlsSecret }}
         {{- include "kvd.secrets" (dict "values" .Values "tls" (list "ca.crt" "tls.crt" "tls.key") "access" (list "access.toml" "admin.token")) | nindent 8 }}
-      {{- end }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:
