@@ -14,7 +14,12 @@ from sandbox import (
     wait_for,
 )
 
-EMULATOR = "qemu-aarch64 -L /usr/aarch64-linux-gnu -p 65536"
+# With 64 KiB pages, QEMU 7.2 treats the end of the loader's last page as unmapped, and glibc puts
+# the main thread's TLS there. The tunable makes the TLS too large for that page.
+EMULATOR = (
+    "qemu-aarch64 -L /usr/aarch64-linux-gnu -p 65536"
+    " -E GLIBC_TUNABLES=glibc.rtld.optional_static_tls=131072"
+)
 
 
 def compile_expected_output(text):
@@ -79,7 +84,8 @@ class ArtifactTest(SandboxTest):
 
         # The Arm node receives a copy of all data, and the x86-64 node then leaves.
         arm_node = start_node(1, f"{arm}/kvd")
-        sh("kvctl nodes replace n0 --with n1=127.0.0.1:7401 --yes")
+        both = "--endpoint 127.0.0.1:7400,127.0.0.1:7401"
+        sh(f"kvctl {both} nodes replace n0 --with n1=127.0.0.1:7401 --yes")
         x86_node.wait(60)
         self.assertEqual(
             sh(f"{arm}/kvctl --endpoint 127.0.0.1:7401 dump -q --hash | sort"), expected
