@@ -1,9 +1,9 @@
 //! Groups the subcommands by topic in the top-level help. By default, clap would print them as one
-//! long list.
+//! long list. Also omits the global options from the help of each subcommand.
 
 use crate::args::Cli;
 use crate::output::table::wrap_text;
-use clap::{Command, CommandFactory, FromArgMatches};
+use clap::{Arg, Command, CommandFactory, FromArgMatches};
 use terminal_size::{Width, terminal_size_of};
 
 /// The headings of the top-level help, each with its commands in display order.
@@ -49,12 +49,36 @@ const MAX_WIDTH: usize = 80;
 /// returned error contains the grouped command list.
 pub(crate) fn parse_process_args() -> Result<Cli, clap::Error> {
     let mut root = build_root_command();
-    let mut matches = root.try_get_matches_from_mut(std::env::args_os())?;
+    // Preparing the help takes time, so it is done only after parsing has stopped.
+    let mut matches = root
+        .try_get_matches_from_mut(std::env::args_os())
+        .or_else(|_| build_command_for_help().try_get_matches_from(std::env::args_os()))?;
     Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut root))
 }
 
+/// Returns the complete definition of the top-level command. The help of its subcommands has one line
+/// in place of the global options.
+pub(crate) fn build_command_for_help() -> Command {
+    let mut root = build_root_command();
+    root.build(); // copies the global options into the subcommands
+    root.mut_subcommands(omit_global_options)
+}
+
+fn omit_global_options(command: Command) -> Command {
+    let style = *command.get_styles().get_header();
+    let template = format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{{all-args}}\n\n\
+         {style}Global options:{style:#} see `kvctl help`{{after-help}}"
+    );
+    // Unlike `hide`, these settings keep the options in man pages and in suggestions.
+    let omit = |arg: Arg| {
+        if arg.is_global_set() { arg.hide_short_help(true).hide_long_help(true) } else { arg }
+    };
+    command.mut_args(omit).help_template(template).mut_subcommands(omit_global_options)
+}
+
 /// Returns the definition of the top-level command, with its help grouped by topic.
-pub(crate) fn build_root_command() -> Command {
+fn build_root_command() -> Command {
     let columns = terminal_size_of(std::io::stdout()).map(|(Width(it), _)| usize::from(it));
     apply_grouped_help(Cli::command(), columns.unwrap_or(MAX_WIDTH).clamp(MIN_WIDTH, MAX_WIDTH))
 }
@@ -102,6 +126,16 @@ mod tests {
         defined.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, defined);
+    }
+
+    #[test]
+    fn subcommand_help_refers_to_the_global_options_in_one_line() {
+        for line in ["kvctl status --help", "kvctl nodes add -h", "kvctl --yes nodes add --help"] {
+            let parsed = build_command_for_help().try_get_matches_from(line.split(' '));
+            let help = parsed.unwrap_err().to_string();
+            assert!(help.contains("\nGlobal options: see `kvctl help`\n"), "{help}");
+            assert!(help.contains("\nExamples:\n") && !help.contains("--tls-ca"), "{help}");
+        }
     }
 
     #[test]

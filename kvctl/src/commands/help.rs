@@ -3,7 +3,7 @@
 use crate::config::{Settings, StreamProperties};
 use crate::error::Failure;
 use crate::exit::{EXIT_CODE_MEANINGS, Exit};
-use crate::help_groups::build_root_command;
+use crate::help_groups::build_command_for_help;
 use crate::output;
 use crate::output::table::Table;
 use clap::Command;
@@ -28,8 +28,7 @@ fn format_exit_codes(stdout: StreamProperties) -> String {
 /// Returns the definition of a command such as `nodes add`, or of the top-level command if `path`
 /// is empty.
 pub(super) fn find_command(path: &[String]) -> Result<Command, Failure> {
-    let mut root = build_root_command();
-    root.build();
+    let root = build_command_for_help();
     let mut command = &root;
     for name in path {
         command = command.find_subcommand(name).ok_or_else(|| {

@@ -120,7 +120,8 @@ fn split_sections(help: &str) -> Vec<(String, String)> {
 fn render_help(command: &str) -> String {
     let sections = split_sections(&read_help(command));
     let parts = sections.iter().map(|(title, body)| match title.as_str() {
-        "Commands:" | "Global options:" => String::new(),
+        "Commands:" => String::new(),
+        _ if title.starts_with("Global options:") => String::new(),
         "Arguments:" | "Options:" => render_options(body),
         "Plan:" => {
             let flags = body.lines().filter_map(|it| it.strip_prefix("    --")?.split(' ').next());
