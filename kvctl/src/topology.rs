@@ -1,6 +1,9 @@
 //! Parses a declarative topology file (TOML) and compares it with the cluster.
 
+mod export;
 mod keyspace;
+
+pub(crate) use export::{Entries, export, list_keyspace_settings, list_node_settings};
 
 use crate::args::{parse_fallbacks_max, parse_out_after};
 use crate::error::Failure;

@@ -106,6 +106,9 @@ pub(crate) struct InitArgs {
     /// members
     #[arg(long, value_name = "WEIGHT,…", value_delimiter = ',')]
     pub weight: Vec<u32>,
+    /// Succeed if the cluster already exists with these members and settings
+    #[arg(long)]
+    pub if_not_exists: bool,
     #[command(flatten)]
     pub policy: KeyspaceOptions,
 }

@@ -39,6 +39,9 @@ pub(crate) enum KeyspacesCommand {
         /// rejected at this limit
         #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
         size_max: Option<u64>,
+        /// Succeed if the keyspace already exists with the same settings
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// Change a keyspace's default TTL, compression or limits
     #[command(

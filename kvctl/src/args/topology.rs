@@ -69,6 +69,9 @@ pub(crate) struct AddNodesArgs {
     /// all new nodes
     #[arg(long, value_name = "WEIGHT,…", value_delimiter = ',')]
     pub weight: Vec<u32>,
+    /// Skip the nodes that are already members with the same settings
+    #[arg(long)]
+    pub if_not_exists: bool,
     #[command(flatten)]
     pub propose: ProposeOptions,
 }
@@ -323,6 +326,9 @@ pub(crate) enum PlanCommand {
         #[arg(long)]
         exit_code: bool,
     },
+    /// Print the cluster's nodes, keyspaces and settings as a topology file
+    #[command(after_help = "Examples:\n  kvctl plan export > current.toml")]
+    Export,
     /// Apply a saved plan. Exits with code 4 if the cluster has changed since the plan was created
     #[command(
         after_help = "Examples:\n  kvctl plan apply p.json\n  kvctl plan apply p.json --yes --op-id deploy-812"

@@ -114,6 +114,7 @@ fn supported_formats(command: &Command) -> &'static [Format] {
         Command::Resolve(args) if args.dry_run => &[Table, Raw],
         Command::Resolve(_) => &[Table, Json, Jsonl],
         Command::Status { watch: Some(_) } => &[Table, Wide, Jsonl],
+        Command::Plan(PlanCommand::Export) => &[Table],
         Command::Debug(_) => &[Json, Jsonl],
         Command::Ring(RingCommand::Export) => &[Json, Jsonl, Svg],
         Command::Schema { name } if !name.is_empty() => &[Json, Jsonl],
@@ -327,14 +328,25 @@ fn dispatch_keyspaces_command<'a>(
         KeyspacesCommand::Show { name } => {
             async move { keyspaces::show(settings, connection, &name).await }.boxed()
         }
-        KeyspacesCommand::Create { name, policy, value_bytes_max, rate_max, size_max } => {
+        KeyspacesCommand::Create {
+            name,
+            policy,
+            value_bytes_max,
+            rate_max,
+            size_max,
+            if_not_exists,
+        } => {
             let keyspace = Keyspace {
                 value_bytes_max: value_bytes_max.unwrap_or(0),
                 rate_max: rate_max.unwrap_or(0),
                 size_max_bytes: size_max.unwrap_or(0),
                 ..keyspace_from_options(&name, &policy, keyspaces::DEFAULT_N)
             };
-            keyspaces::create(settings, connection, keyspace).boxed()
+            if if_not_exists {
+                keyspaces::create_unless_present(settings, connection, keyspace).boxed()
+            } else {
+                keyspaces::create(settings, connection, keyspace).boxed()
+            }
         }
         KeyspacesCommand::Set { name, values, propose } => {
             keyspaces::set(settings, connection, name, values, propose).boxed()

@@ -336,7 +336,7 @@ mod tests {
         let described: Vec<&str> =
             all_document_types().into_iter().flat_map(|it| it.commands).collect();
         all.retain(|command| !described.contains(&command.as_str()));
-        assert_eq!(all, ["plan discard", "completions", "man", "help"]);
+        assert_eq!(all, ["plan export", "plan discard", "completions", "man", "help"]);
     }
 
     #[test]

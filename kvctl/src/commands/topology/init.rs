@@ -1,8 +1,10 @@
 //! `cluster init`: creates a cluster from blank (uninitialized) nodes.
 
+use super::existing;
 use crate::args::{InitArgs, KeyspaceOptions};
 use crate::commands::cluster::node_json::Node;
 use crate::commands::cluster::nodes::build_node_table;
+use crate::commands::cluster::ring::fetch_layout;
 use crate::commands::cluster::status::format_cluster_header;
 use crate::config::Settings;
 use crate::confirm::{ConfirmationPrompt, confirm};
@@ -10,9 +12,9 @@ use crate::connection::{Connection, RetryPolicy, sort_view_by_name};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::keyspace_from_options;
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, print_note};
 use proto::profile::with_port;
-use proto::v1::{InitClusterRequest, NewMember};
+use proto::v1::{ClusterView, InitClusterRequest, NewMember};
 
 pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Failure> {
     let request = build_init_request(&args)?;
@@ -22,9 +24,14 @@ pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Fai
         // The first node that responds creates the cluster. All of them must be reachable anyway.
         settings.endpoints = request.members.iter().map(|m| m.address.clone()).collect();
     }
-    let mut view = Connection::without_seed_cache(&settings)
-        .call("cluster init", RetryPolicy::Once, |_| request.clone())
-        .await?;
+    let connection = Connection::without_seed_cache(&settings);
+    let created = connection.call("cluster init", RetryPolicy::Once, |_| request.clone()).await;
+    let mut view = match created {
+        Err(failure) if args.if_not_exists && failure.code() == "CLUSTER_EXISTS" => {
+            check_existing_cluster(&settings, &request).await?
+        }
+        created => created?,
+    };
     if view.regions.is_empty()
         && request.members.iter().any(|it| !["", "default"].contains(&&it.region[..]))
     {
@@ -43,6 +50,33 @@ pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Fai
     };
     answer.print(&settings)?;
     Ok(Exit::Ok)
+}
+
+/// Returns the view of the existing cluster if it has the requested name, members and keyspace settings.
+/// It may have gained other members since it was created.
+async fn check_existing_cluster(
+    settings: &Settings,
+    request: &InitClusterRequest,
+) -> Result<ClusterView, Failure> {
+    // The first connection may lead to a blank node.
+    let connection = Connection::without_seed_cache(settings);
+    let layout = fetch_layout(&connection).await?;
+    let differs = |why| existing::mismatch_error("the cluster", why);
+    if layout.cluster_name != request.name {
+        return Err(differs(format!("its name is {}, not {}", layout.cluster_name, request.name)));
+    }
+    for requested in &request.members {
+        let member = layout.members.iter().find(|member| member.name == requested.name);
+        let member =
+            member.ok_or_else(|| differs(format!("{} is not a member", requested.name)))?;
+        existing::check_member(requested, member)?;
+    }
+    let default = layout.keyspaces.iter().find(|keyspace| keyspace.name == "default");
+    if let Some((requested, default)) = request.default_keyspace.as_ref().zip(default) {
+        existing::check_keyspace(requested, default)?;
+    }
+    print_note(settings, &format!("cluster {} already exists", request.name));
+    connection.fetch_overview().await
 }
 
 fn build_init_request(args: &InitArgs) -> Result<InitClusterRequest, Failure> {

@@ -1,8 +1,9 @@
 //! `keyspaces list|show|create|set|truncate|delete`: manages keyspaces.
 
-use super::propose;
+use super::{existing, propose};
 use crate::args::format::Format;
 use crate::args::{ApplyOptions, ProposeOptions, ValueOptions};
+use crate::commands::cluster::ring::fetch_layout;
 use crate::config::Settings;
 use crate::confirm::confirm_if_protected;
 use crate::connection::{Connection, RetryPolicy};
@@ -80,14 +81,34 @@ pub(crate) async fn create(
 ) -> Result<Exit, Failure> {
     let action = format!("creating keyspace {}", keyspace.name);
     confirm_if_protected(settings, &action).await?;
-    let created = create_keyspace(connection, &keyspace).await?;
+    print_created(settings, &create_keyspace(connection, &keyspace).await?)
+}
+
+/// Creates a keyspace, or checks the settings of an existing one with the same name.
+pub(crate) async fn create_unless_present(
+    settings: &Settings,
+    connection: &Connection,
+    keyspace: Keyspace,
+) -> Result<Exit, Failure> {
+    let exists = match create(settings, connection, keyspace.clone()).await {
+        Err(failure) if failure.code() == "KEYSPACE_EXISTS" => failure,
+        outcome => return outcome,
+    };
+    let layout = fetch_layout(connection).await?;
+    let found = layout.keyspaces.iter().find(|it| it.name == keyspace.name).ok_or(exists)?;
+    existing::check_keyspace(&keyspace, found)?;
+    print_note(settings, &format!("keyspace {} already exists", found.name));
+    print_created(settings, found)
+}
+
+fn print_created(settings: &Settings, created: &Keyspace) -> Result<Exit, Failure> {
     let answer = CommandResult {
         envelope: &Envelope::without_cluster(
             "kvctl.keyspaces.create/v1",
-            KeyspaceJson::from_settings(&created),
+            KeyspaceJson::from_settings(created),
         ),
         heading: String::new(),
-        table: build_policy_table(&created),
+        table: build_policy_table(created),
         names: vec![created.name.clone()],
     };
     answer.print(settings)?;

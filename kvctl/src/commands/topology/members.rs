@@ -1,12 +1,12 @@
 //! `nodes add|remove|replace|set|drain|undrain|wait` and `rebalance`: membership changes.
 
 use super::init::build_new_members;
-use super::propose;
+use super::{existing, propose};
 use crate::args::{
     AddNodesArgs, ApplyOptions, DrainArgs, NodeAttributes, RebalanceArgs, RemoveNodesArgs,
     ReplaceNodeArgs, SetNodeArgs, WaitCondition, WaitNodeArgs,
 };
-use crate::commands::cluster::{fresh_view, lag, node_json, nodes, safety};
+use crate::commands::cluster::{fresh_view, lag, node_json, nodes, op_calls, ring, safety};
 use crate::config::Settings;
 use crate::confirm::{ConfirmationPrompt, confirm};
 use crate::connection::{Connection, RetryPolicy};
@@ -27,6 +27,7 @@ use proto::v1::{
 };
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Interval between progress messages while waiting.
@@ -79,12 +80,59 @@ pub(crate) async fn add(
     connection: &Connection,
     args: AddNodesArgs,
 ) -> Result<Exit, Failure> {
-    let members = build_new_members(&args.members, &args.region, &args.zone, &args.weight)?;
+    let mut members = build_new_members(&args.members, &args.region, &args.zone, &args.weight)?;
+    if args.if_not_exists {
+        members = omit_existing_members(connection, members).await?;
+        if members.is_empty() && args.propose.from.is_none() {
+            return wait_for_earlier_join(settings, connection, args).await;
+        }
+    }
     if !args.region.is_empty() {
         super::regions::require_region_support(connection).await?;
     }
     let changes = members.into_iter().map(ChangeKind::Add).collect();
     propose::propose(settings, connection, changes, args.propose).await
+}
+
+/// Removes the nodes that are already members from `requested`. Fails if their settings differ.
+async fn omit_existing_members(
+    connection: &Connection,
+    requested: Vec<NewMember>,
+) -> Result<Vec<NewMember>, Failure> {
+    let layout = ring::fetch_layout(connection).await?;
+    let members = BTreeMap::from_iter(layout.members.iter().map(|member| (&member.name, member)));
+    let mut new = Vec::new();
+    for node in requested {
+        match members.get(&node.name) {
+            Some(member) => existing::check_member(&node, member)?,
+            None => new.push(node),
+        }
+    }
+    Ok(new)
+}
+
+/// Waits for the operation that adds the existing members, if it is still running.
+async fn wait_for_earlier_join(
+    settings: &Settings,
+    connection: &Connection,
+    args: AddNodesArgs,
+) -> Result<Exit, Failure> {
+    let view = connection.fetch_overview().await?;
+    let adds_member = |line: &String| {
+        args.members.iter().any(|(name, _)| line.starts_with(&format!("+ {name} ")))
+    };
+    for running in &view.ops {
+        if op_calls::fetch_op(connection, &running.id).await?.lines.iter().any(adds_member) {
+            let apply =
+                ApplyOptions { op_id: Some(running.id.clone()), ..args.propose.apply.clone() };
+            let exit = propose::attach_to_existing_op(settings, connection, &view, &[], &apply);
+            if let Some(exit) = exit.await? {
+                return Ok(exit);
+            }
+        }
+    }
+    let report = "the nodes are already members";
+    print_empty_plan(settings, connection, &view, &args.propose.apply, report).await
 }
 
 pub(crate) async fn remove(

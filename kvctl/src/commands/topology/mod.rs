@@ -1,6 +1,7 @@
 //! Commands that change membership, keyspaces and quorums, and manage the resulting operations.
 
 pub(super) mod cluster_settings;
+mod existing;
 pub(super) mod explain;
 pub(super) mod init;
 pub(super) mod keyspaces;

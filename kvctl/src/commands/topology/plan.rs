@@ -1,4 +1,4 @@
-//! `plan create|show|diff|apply|discard`: manages plan files, which group several cluster changes
+//! `plan create|show|diff|export|apply|discard`: manages plan files, which group several cluster changes
 //! so that they can be applied together.
 
 use super::{plan_view, propose};
@@ -12,9 +12,9 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{ClusterName, CommandResult, Envelope, print_note};
+use crate::output::{self, ClusterName, CommandResult, Envelope, print_note};
 use crate::plan_file::{self, Plan, SCHEMA, SavedPlan};
-use crate::topology::{Difference, Topology};
+use crate::topology::{self, Difference, Topology};
 use proto::shell::quoted;
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{self, ClusterView};
@@ -41,6 +41,10 @@ pub(crate) async fn run(
         args::PlanCommand::Show { file } => run_show(settings, &file),
         args::PlanCommand::Diff { file, exit_code } => {
             run_diff(settings, connection, &file, exit_code).await
+        }
+        args::PlanCommand::Export => {
+            output::write(topology::export(&ring::fetch_layout(connection).await?).as_bytes())?;
+            Ok(Exit::Ok)
         }
         args::PlanCommand::Apply { file, apply } => {
             self::run_apply(settings, connection, &file, apply).await

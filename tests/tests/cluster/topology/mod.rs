@@ -7,5 +7,6 @@ mod node_failures;
 mod outages;
 mod placement;
 mod rejections;
+mod repeatable;
 mod requests;
 mod scripts;
