@@ -496,6 +496,8 @@ impl App {
             Action::Copy => return self.copy_command(self.equivalent_command()),
             Action::Admin => self.open_dialog(),
             Action::Command => self.open_shell(),
+            Action::Left if self.screen == Screen::Ring => self.cycle_ring_keyspace(-1),
+            Action::Right if self.screen == Screen::Ring => self.cycle_ring_keyspace(1),
             Action::Left | Action::Right => {}
             Action::ToggleMouse => {
                 self.mouse = !self.mouse;

@@ -329,14 +329,14 @@ pub const BINDINGS: [Binding; 36] = [
     Binding {
         action: Action::Left,
         keys: "←",
-        description: "switch dialog buttons, or scroll command output left",
+        description: "previous keyspace (ring) or button, or scroll output left",
         hint: "",
         codes: &[KeyCode::Left, KeyCode::BackTab],
     },
     Binding {
         action: Action::Right,
         keys: "→ Tab",
-        description: "switch dialog buttons, or scroll command output right",
+        description: "next keyspace (ring) or button, or scroll output right",
         hint: "",
         codes: &[KeyCode::Right, KeyCode::Tab],
     },

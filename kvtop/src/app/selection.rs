@@ -1,7 +1,7 @@
 //! Selection and keyboard navigation.
 
 use super::{App, HELP_SCROLL_MAX, Screen};
-use crate::state::Uid;
+use crate::state::{Node, Ring, Uid};
 
 impl App {
     pub(super) fn move_cursor(&mut self, by: isize) {
@@ -83,6 +83,24 @@ impl App {
     /// Returns the name of the selected keyspace, or `None` if there are no keyspaces.
     pub fn selected_keyspace(&self) -> Option<&str> {
         self.keyspace_names().get(self.selected_keyspace_row()).copied()
+    }
+
+    /// Returns the keyspace that the ring view shows for `node`, and its placement table. Until the user
+    /// chooses a keyspace, this is the first one with replicas in the node's region.
+    pub fn displayed_ring(&self, node: Option<&Node>) -> Option<(&str, &Ring)> {
+        let cluster = self.cluster()?;
+        let chosen = self.keyspace.as_deref();
+        let chosen = chosen.and_then(|name| Some((name, cluster.ring_of_keyspace(name)?)));
+        chosen.or_else(|| cluster.ring_of(node).map(|ring| (ring.keyspace.as_str(), ring)))
+    }
+
+    /// Shows the next or the previous keyspace in the ring view.
+    pub(super) fn cycle_ring_keyspace(&mut self, step: isize) {
+        let names = self.keyspace_names();
+        let shown = self.displayed_ring(self.selected_node()).map(|(name, _)| name);
+        let row = names.iter().position(|name| Some(*name) == shown).unwrap_or(0) as isize;
+        let next = (row + step).checked_rem_euclid(names.len() as isize);
+        self.keyspace = next.map(|row| names[row as usize].to_owned());
     }
 
     /// Opens the node detail view and saves the current screen so that the user can return to it.

@@ -26,8 +26,10 @@ pub struct Ring {
     /// The layout ID.
     pub id: Vec<u8>,
     pub depth: u64,
-    /// The name of a keyspace that uses the table.
+    /// The name of a keyspace that uses the table, which is "default" if possible.
     pub keyspace: String,
+    /// The names of all keyspaces that use the table.
+    pub keyspaces: Vec<String>,
     pub members: Vec<Member>,
     /// The replication factor.
     pub n: usize,
@@ -71,6 +73,12 @@ impl Ring {
             id: layout.id.to_vec(),
             depth: layout.depth,
             keyspace: keyspace.name.clone(),
+            keyspaces: Vec::from_iter(
+                view.keyspaces
+                    .iter()
+                    .filter(|other| other.n == table.n && other.regions == table.regions)
+                    .map(|other| other.name.clone()),
+            ),
             members: view.members.iter().map(member).collect(),
             n,
             required_zones: 0,
@@ -94,6 +102,20 @@ impl Ring {
     /// Returns the number of replicas that each partition has in a region.
     pub fn count_replicas_in(&self, region: &str) -> usize {
         self.replica_slots(0).iter().filter(|slot| self.members[**slot].region == region).count()
+    }
+
+    /// Returns the part of the table in one region: `preferred` if it has replicas, and otherwise the
+    /// region of the first replica. The second element is the name of that region.
+    pub fn restrict_to_region(&self, preferred: &str) -> (Self, &str) {
+        let regions =
+            || self.replica_slots(0).iter().map(|slot| self.members[*slot].region.as_str());
+        let region = regions().find(|region| *region == preferred).or(regions().next());
+        let region = region.unwrap_or_default();
+        let mut part = Self { n: self.count_replicas_in(region), ..self.clone() };
+        part.slots.retain(|slot| self.members[*slot].region == region);
+        // The partitions of a valid table all have the same number of replicas in a region.
+        let is_valid = part.slots.len() == part.n << part.bits;
+        (if is_valid { part } else { self.clone() }, region)
     }
 
     pub fn find_slot(&self, uid: &[u8]) -> Option<usize> {
@@ -157,17 +179,9 @@ impl Cluster {
     /// to request the layout again.
     pub fn set_layout(&mut self, view: &LayoutView) {
         let Some(default) = Ring::from_layout(view) else { return };
-        let keyspaces = view.tables.iter().filter_map(|table| {
-            view.keyspaces.iter().find(|it| it.n == table.n && it.regions == table.regions)
-        });
-        // Further tables are needed only for the regions that the earlier ones do not cover.
         let mut rings = vec![default];
-        for keyspace in keyspaces {
-            if keyspace
-                .regions
-                .iter()
-                .any(|it| !rings.iter().any(|ring| ring.count_replicas_in(&it.region) > 0))
-            {
+        for keyspace in &view.keyspaces {
+            if !rings.iter().any(|ring| ring.keyspaces.contains(&keyspace.name)) {
                 rings.extend(Ring::for_keyspace(view, keyspace));
             }
         }
@@ -181,6 +195,11 @@ impl Cluster {
             .iter()
             .find(|ring| node.is_some_and(|it| ring.count_replicas_in(&it.view.region) > 0))
             .or(self.ring())
+    }
+
+    /// Returns the placement table that a keyspace uses.
+    pub fn ring_of_keyspace(&self, name: &str) -> Option<&Ring> {
+        self.details.rings.iter().find(|ring| ring.keyspaces.iter().any(|user| user == name))
     }
 
     /// Returns the most recently fetched partition table, which may be outdated.

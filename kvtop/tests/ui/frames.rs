@@ -628,3 +628,38 @@ fn samples_of_a_thousand_nodes_are_processed_quickly() {
     // in debug builds on a busy machine.
     assert!(begun.elapsed() < std::time::Duration::from_secs(10), "{:?}", begun.elapsed());
 }
+
+#[test]
+fn ring_of_the_chosen_keyspace_is_drawn_in_a_cluster_with_regions() {
+    use proto::v1::{Keyspace, KeyspaceView, Table};
+    let (scene, mut app) = (Scene::new(9, &[]), connecting());
+    let (mut view, mut layout) = (scene.view(0), scene.layout());
+    for (index, (node, member)) in view.nodes.iter_mut().zip(&mut layout.members).enumerate() {
+        member.region = ["ap", "eu", "us"][index / 3].into();
+        node.region.clone_from(&member.region);
+    }
+    // `default` is on all nine nodes, and `local` only on those in `us`.
+    let partitions = 0..1_u32 << layout.partition_bits;
+    let table = |first: u32| {
+        let row = |partition| (first..9).map(move |slot| slot / 3 * 3 + (slot + partition) % 3);
+        Table { n: 9 - first, slots: partitions.clone().flat_map(row).collect(), regions: vec![] }
+    };
+    layout.tables = vec![table(0), table(6)];
+    let keyspace = |name: &str, n| Keyspace { name: name.into(), n, ..Default::default() };
+    layout.keyspaces = vec![keyspace("default", 9), keyspace("local", 3)];
+    let to_view = |it: &Keyspace| KeyspaceView { keyspace: Some(it.clone()), ..Default::default() };
+    view.keyspaces = layout.keyspaces.iter().map(to_view).collect();
+    let now = view.observed_at_ms;
+    sample(&mut app, view, now);
+    app.update(Event::Feed(kvtop::event::FeedEvent::Layout(Box::new(layout))), now);
+    press_keys(&mut app, &[Action::Ring]);
+
+    let theme = Theme { palette: Palette::Rgb, ..Theme::MONO };
+    for title in ["placement of default in ", "placement of local: ", "placement of default in "] {
+        for (width, height) in [(120, 36), (160, 45), (200, 60)] {
+            let screen = text(&draw(&app, &theme, width, height));
+            assert!(screen.contains(title) && screen.matches('▀').count() > 400, "{screen}");
+        }
+        press_keys(&mut app, &[Action::Right]);
+    }
+}

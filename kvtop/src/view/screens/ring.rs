@@ -15,7 +15,7 @@ use crate::view::widgets::chrome::{
     self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines, draw_panes,
 };
 use crate::view::widgets::frame::PaneRow;
-use crate::view::widgets::ring_diagram::RingDiagram;
+use crate::view::widgets::ring_diagram::{REPLICAS_MAX, RingDiagram};
 use crate::view::widgets::ring_health;
 use crate::view::widgets::table::{self, RenderContext};
 use ratatui_core::layout::Rect;
@@ -62,7 +62,7 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
                 return;
             };
             let context = RenderContext::new(app, cluster);
-            let (text, level) = format_placement_summary(&context, usize::from(body.width));
+            let (text, level) = format_placement_summary(app, &context, usize::from(body.width));
             draw_text(buf, body, body.x, body.y, &text, theme.severity_style(level));
             let rest = area_below(body, 1);
             match cluster.nodes.len() {
@@ -91,12 +91,21 @@ fn draw_standard(
     body: Rect,
     buf: &mut Canvas<'_>,
 ) {
+    let subject = focused_node(app);
+    let displayed = app.displayed_ring(subject);
     if theme.can_color_nodes()
         && body.width >= WIDE
         && body.height >= TALL
-        && context.cluster.ring().is_some()
+        && let Some(((keyspace, ring), node)) = displayed.zip(subject)
     {
-        return draw_with_diagram(app, context, theme, body, buf);
+        // The replicas of all regions together would need too many circles.
+        let (circles, region) = ring.restrict_to_region(&node.view.region);
+        if circles.n <= REPLICAS_MAX {
+            let place = if circles.n < ring.n { format!(" in {region}") } else { String::new() };
+            let title = format!("Replica placement of {keyspace}{place}: 1st replica innermost");
+            let content = DiagramContent { title, node, ring, circles: &circles };
+            return draw_with_diagram(app, content, context, theme, body, buf);
+        }
     }
     let right = match (body.width, is_rebalancing(context)) {
         (WIDE.., _) => 48,
@@ -105,7 +114,7 @@ fn draw_standard(
     };
     let left = body.width.saturating_sub(3 + right);
     let free = body.height.saturating_sub(3);
-    let circle = context.cluster.ring().and_then(|ring| {
+    let circle = displayed.and_then(|(_, ring)| {
         CellRing::fit(
             ring.partition_count(),
             left.saturating_sub(2),
@@ -115,14 +124,13 @@ fn draw_standard(
     let lines = circle.as_ref().map_or(RING_LINES.0, |circle| circle.height) + LEGEND_HEIGHT;
     let table_height = table::preferred_height(app).min(free.saturating_sub(8));
     let upper = lines.max(table_height).min(free);
-    let subject = focused_node(app);
     let name = subject.map_or("", |node| node.view.name.as_str());
     let shares = if is_rebalancing(context) { "Share in %" } else { "Replica share" };
     let bands = [
         PaneRow::pair(
             format!(
                 "{}: replicas on {name}, clockwise from 00",
-                context.cluster.ring_of(subject).map_or("default", |it| &it.keyspace)
+                displayed.map_or("default", |(keyspace, _)| keyspace)
             ),
             shares,
             upper,
@@ -132,16 +140,25 @@ fn draw_standard(
     ];
     let inside = draw_panes(app, &bands, true, body, theme, buf);
     draw_share_table(app, context, theme, inside[1], buf);
-    let (Some(ring), Some(node)) = (context.cluster.ring_of(subject), subject) else {
+    let (Some((_, ring)), Some(node)) = (displayed, subject) else {
         return draw_layout_pending(theme, inside[0], buf);
     };
     draw_replica_ring(node, ring, circle, context, theme, inside[0], buf);
     draw_partitions(node, ring, context, theme, inside[2], buf);
 }
 
+struct DiagramContent<'a> {
+    title: String,
+    node: &'a Node,
+    ring: &'a Ring,
+    /// The part of `ring` that is drawn as circles.
+    circles: &'a Ring,
+}
+
 /// Draws the ring diagram, with the node table and one node's partitions next to it.
 fn draw_with_diagram(
     app: &App,
+    DiagramContent { title, node, ring, circles }: DiagramContent<'_>,
     context: &RenderContext<'_>,
     theme: &Theme,
     body: Rect,
@@ -150,18 +167,12 @@ fn draw_with_diagram(
     let height = body.height - 2;
     // The diagram is square (a cell is twice as tall as it is wide), with a legend line below it.
     let left = (2 * (height - LEGEND_HEIGHT)).min(body.width / 2 + 6) + 2;
-    let keyspace = context.cluster.ring_of(focused_node(app)).map_or("default", |it| &it.keyspace);
-    let title = format!("Replica placement of {keyspace}: 1st replica innermost");
     let shares = chrome::format_list_title(app, "Nodes", "most unbalanced first");
     let band = PaneRow::pair(title, shares, height).with_left_width(left);
     let inside = draw_panes(app, &[band], true, body, theme, buf);
     let (left, right) = (inside[0], inside[1]);
     let table = Rect { height: table::preferred_height(app).min(height / 2 + 2), ..right };
     draw_share_table_with_colors(app, context, theme, table, buf);
-    let (Some(ring), Some(node)) = (context.cluster.ring_of(focused_node(app)), focused_node(app))
-    else {
-        return;
-    };
     let rest = area_below(right, table.height + 1);
     let title = format!("Partitions on {}, fewest live replicas first", node.view.name);
     let available = usize::from(rest.width).saturating_sub(2);
@@ -169,7 +180,7 @@ fn draw_with_diagram(
     draw_partitions(node, ring, context, theme, area_below(rest, 1), buf);
     let available = Rect { height: left.height - LEGEND_HEIGHT, ..left };
     let diagram =
-        RingDiagram::fit(ring, context.cluster, &node.uid, context.local_now, theme, available);
+        RingDiagram::fit(circles, context.cluster, &node.uid, context.local_now, theme, available);
     let Some(diagram) = diagram else {
         let positions =
             ring.find_slot(&node.uid).map(|slot| ring.replica_positions(slot)).unwrap_or_default();
@@ -229,11 +240,17 @@ pub(crate) fn draw_layout_pending(theme: &Theme, area: Rect, buf: &mut Canvas<'_
 }
 
 /// Formats a one-line summary of the replica placement. Parts that do not fit are omitted.
-fn format_placement_summary(context: &RenderContext<'_>, available: usize) -> (String, Severity) {
+fn format_placement_summary(
+    app: &App,
+    context: &RenderContext<'_>,
+    available: usize,
+) -> (String, Severity) {
     let mut parts = Vec::new();
     let mut level = Severity::Ok;
-    if let Some(ring) = context.cluster.ring() {
-        parts.push(format!("{} partitions x {} replicas", ring.partition_count(), ring.n));
+    if let Some((keyspace, ring)) = app.displayed_ring(focused_node(app)) {
+        let has_choice = context.cluster.view.keyspaces.len() > 1;
+        let choice = if has_choice { format!("← {keyspace} →   ") } else { String::new() };
+        parts.push(format!("{choice}{} partitions x {} replicas", ring.partition_count(), ring.n));
         let narrow = match ring.under_spread {
             0 => "yes".into(),
             narrow => format!("no, {narrow} do not {}", severity_symbol(Severity::Warn)),

@@ -56,7 +56,9 @@ pub(crate) fn render(
         if tall { HISTOGRAM_HEIGHT + 2 } else { HISTOGRAM_HEIGHT }.min(free.saturating_sub(rows));
     let subject = focused_node(app);
     let name = subject.map_or("", |node| node.view.name.as_str());
-    let held = format!("Partitions on {name}, fewest live replicas first");
+    let keyspace = app.displayed_ring(subject).filter(|_| context.cluster.view.keyspaces.len() > 1);
+    let keyspace = keyspace.map_or_else(String::new, |(keyspace, _)| format!(" of {keyspace}"));
+    let held = format!("Partitions{keyspace} on {name}, fewest live replicas first");
     let mut bands = vec![
         PaneRow::single(grid.format_title(usize::from(inner).saturating_sub(4)), rows),
         PaneRow::pair("Nodes by deviation from fair", "Down and most unbalanced nodes", list),
@@ -73,7 +75,7 @@ pub(crate) fn render(
     if strip > 0 {
         ring_health::draw_strip(context.cluster, theme, inside[3], buf);
     }
-    let (Some(ring), Some(node)) = (context.cluster.ring_of(subject), subject) else {
+    let (Some((_, ring)), Some(node)) = (app.displayed_ring(subject), subject) else {
         return draw_layout_pending(theme, last, buf);
     };
     let positions =

@@ -17,7 +17,7 @@ const COLUMNS_MIN: u16 = 40;
 
 /// The highest replication factor for which the ring diagram is drawn. With more replicas, each
 /// concentric circle would be only one pixel thick.
-const REPLICAS_MAX: usize = 5;
+pub(crate) const REPLICAS_MAX: usize = 5;
 
 /// The radius of the diagram's central hole, as a fraction of the outer radius.
 const HOLE: f64 = 0.47;
@@ -81,7 +81,7 @@ impl<'a> RingDiagram<'a> {
             Some(
                 pair.moving
                     .iter()
-                    .filter(|moving| moving.keyspace == "default")
+                    .filter(|moving| ring.keyspaces.contains(&moving.keyspace))
                     .map(move |moving| (slot, moving.partition as usize)),
             )
         });
