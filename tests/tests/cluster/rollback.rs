@@ -126,8 +126,7 @@ fn status_reports_nodes_that_wait_for_an_intact_replica() {
     }
     eventually("the status to report the failing requests", || {
         let status = to_string_lossy(&run(cluster.kvctl_via(0, &["status", "-o", "json"])).stdout);
-        let expected =
-            ["n2 and n3 reject client requests", "writes fail in 256/256 partitions of locks"];
+        let expected = ["n2 and n3 reject client requests", "writes of locks fail"];
         expected.iter().all(|text| status.contains(text)).then_some(())
     });
     cluster.nodes[3].start();

@@ -206,14 +206,13 @@ fn health_summary_names_the_regions_and_keyspaces_in_which_requests_fail() {
         }
         let verdict = view.verdict.as_ref().unwrap();
         assert_eq!(verdict.level() == Level::Critical, !failing.is_empty());
-        let named = verdict
-            .impact
-            .split_once("; failures affect clients in ")
-            .and_then(|(_, rest)| rest.split(';').next());
-        let named = ["ap", "eu", "us"]
-            .into_iter()
-            .filter(|region| named.is_some_and(|it| it.contains(region)));
-        assert_eq!(BTreeSet::from_iter(named), failing);
+        let sentences = || verdict.impact.split(['.', ';']);
+        let is_in = |sentence: &str, region| sentence.split([' ', ',']).any(|word| word == region);
+        for region in ["ap", "eu", "us"] {
+            let is_named = |word| sentences().any(|it| it.contains(word) && is_in(it, region));
+            assert!(!(is_named(" unaffected") && failing.contains(region)), "{}", verdict.impact);
+            assert_eq!(is_named(" fail in "), failing.contains(region), "{}", verdict.impact);
+        }
     }
 }
 

@@ -66,7 +66,10 @@ fn hung_disk_is_marked_out_unless_most_disks_stall() {
         keys.iter().for_each(|key| simulation.put(via, "default", key, None).unwrap());
     }
     process_of(&simulation, 4).set_disk_hung(true);
-    eventually("failing writes", || impact().starts_with("reads ok, writes FAIL").then_some(()));
+    eventually("failing writes", || {
+        let impact = impact();
+        (impact.contains(" writes of ") && impact.contains("; reads ok")).then_some(())
+    });
 
     for index in [1, 3, 4] {
         process_of(&simulation, index).set_disk_hung(false);

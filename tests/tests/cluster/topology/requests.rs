@@ -67,7 +67,7 @@ fn drained_node_rejects_requests_but_remains_a_replica() {
         run_ok(cluster.kvctl(&["nodes", "drain", name, "--yes"]));
     }
     assert_exit_code(&run(cluster.kvctl(&["get", &format_test_key(0)])), 6);
-    wait_for_health("critical", "reads FAIL, writes FAIL;");
+    wait_for_health("critical", "All reads and writes of default fail");
     for name in ["n1", "n2", "n3", "n4", "n5"] {
         run_ok(cluster.kvctl(&["nodes", "undrain", name, "--yes"]));
     }

@@ -3,6 +3,8 @@
 
 use crate::health::availability::PartitionAvailability;
 use crate::placement::layout::{ConflictPolicy, Keyspace, Mode};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The severity of the cluster's condition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -40,6 +42,17 @@ pub struct MemberHealth {
     pub full: Vec<String>,
     /// The members that are drained and reject client requests.
     pub drained: Vec<String>,
+    /// The regions that have a live member. Empty unless the cluster has several regions.
+    pub regions: Vec<RegionHealth>,
+}
+
+/// The availability of the keyspaces to the clients in one region.
+#[derive(Clone, Debug)]
+pub struct RegionHealth {
+    /// The region's name.
+    pub name: String,
+    /// The keyspaces in which some of those clients' requests fail.
+    pub failing_keyspaces: Vec<String>,
 }
 
 /// The current availability of a keyspace, expressed as the number of partitions in each state.
@@ -134,7 +147,7 @@ pub fn summarize_health(
     HealthSummary {
         severity: level,
         headline: format_headline(members),
-        impact: format_impact(keyspaces),
+        impact: format_impact(keyspaces, &members.regions),
         next: suggest_next_command(members),
     }
 }
@@ -188,26 +201,87 @@ const NAMED_KEYSPACES_MAX: usize = 3;
 /// The length above which the impact is abbreviated, so that it fits on a small terminal.
 const IMPACT_CHARS_MAX: usize = 260;
 
-fn format_impact(keyspaces: &[(&Keyspace, QuorumMargins)]) -> String {
-    let detailed = list_conditions(keyspaces, NAMED_KEYSPACES_MAX);
-    if detailed.len() <= IMPACT_CHARS_MAX { detailed } else { list_conditions(keyspaces, 1) }
+fn format_impact(keyspaces: &[(&Keyspace, QuorumMargins)], regions: &[RegionHealth]) -> String {
+    let describe = |detailed_max| {
+        let mut parts = vec![describe_failures(keyspaces, regions, detailed_max)];
+        parts.extend(list_risks(keyspaces, detailed_max));
+        parts.join("; ")
+    };
+    let detailed = describe(NAMED_KEYSPACES_MAX);
+    if detailed.len() <= IMPACT_CHARS_MAX { detailed } else { describe(1) }
 }
 
-fn list_conditions(keyspaces: &[(&Keyspace, QuorumMargins)], detailed_max: usize) -> String {
-    let word = |failing: fn(&QuorumMargins) -> u32| {
-        let all = keyspaces.iter().all(|(_, m)| failing(m) == m.partitions);
-        match keyspaces.iter().any(|(_, m)| failing(m) > 0) {
-            true if all => "FAIL",
-            true => "FAIL for some keys",
-            false => "ok",
+/// Describes which requests fail, and where. Keyspaces that fail in the same way share a sentence.
+fn describe_failures(
+    keyspaces: &[(&Keyspace, QuorumMargins)],
+    regions: &[RegionHealth],
+    detailed_max: usize,
+) -> String {
+    let mut groups = BTreeMap::<_, Vec<String>>::new();
+    for (keyspace, margins) in keyspaces {
+        let affected = regions.iter().filter(|it| it.failing_keyspaces.contains(&keyspace.name));
+        let affected = Vec::from_iter(affected.map(|region| region.name.as_str()));
+        let counts = if margins.gets_fail == margins.puts_fail {
+            vec![("reads and writes", margins.gets_fail)]
+        } else {
+            vec![("reads", margins.gets_fail), ("writes", margins.puts_fail)]
+        };
+        for (requests, count) in counts.into_iter().filter(|(_, count)| *count > 0) {
+            let key = (Reverse(count), margins.partitions, requests, affected.clone());
+            groups.entry(key).or_default().push(keyspace.name.clone());
         }
-    };
-    let (gets, puts) = (word(|m| m.gets_fail), word(|m| m.puts_fail));
-    let mut parts = vec![format!("reads {gets}, writes {puts}")];
+    }
+    if groups.is_empty() {
+        return "reads ok, writes ok".into();
+    }
+    let mut sentences = Vec::new();
+    for ((Reverse(count), partitions, requests, affected), names) in
+        groups.iter().take(detailed_max)
+    {
+        let names = format_names(names, "", "").unwrap_or_default();
+        let place = format_place(affected);
+        // The count combines the regions, so it does not show that every partition fails in each one.
+        sentences.push(if count == partitions && affected.len() <= 1 {
+            format!("All {requests} of {names} fail{place}")
+        } else {
+            format!("In {count}/{partitions} partitions, {requests} of {names} fail{place}")
+        });
+    }
+    let serving = regions.iter().filter(|region| region.failing_keyspaces.is_empty());
+    let serving = Vec::from_iter(serving.map(|region| region.name.as_str()));
+    if groups.len() > detailed_max {
+        let places = groups.keys().skip(detailed_max).flat_map(|(.., affected)| affected);
+        let places = Vec::from_iter(BTreeSet::from_iter(places.copied()));
+        sentences.push(format!("Other requests also fail{}", format_place(&places)));
+    }
+    if !serving.is_empty() && serving.len() < regions.len() {
+        let verb = if serving.len() == 1 { "is" } else { "are" };
+        sentences.push(format!("{} {verb} unaffected", list_all(&serving)));
+    }
+    let succeed = |count: fn(&QuorumMargins) -> u32| keyspaces.iter().all(|(_, it)| count(it) == 0);
+    let mut text = sentences.join(". ");
+    text.extend(succeed(|margins| margins.gets_fail).then_some("; reads ok"));
+    text.extend(succeed(|margins| margins.puts_fail).then_some("; writes ok"));
+    text
+}
+
+fn format_place(regions: &[&str]) -> String {
+    if regions.is_empty() { String::new() } else { format!(" in {}", list_all(regions)) }
+}
+
+/// Formats a list such as "a, b and c".
+fn list_all(names: &[&str]) -> String {
+    match names {
+        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        _ => names.concat(),
+    }
+}
+
+/// Describes the partitions that serve requests with reduced guarantees or without a spare replica.
+fn list_risks(keyspaces: &[(&Keyspace, QuorumMargins)], detailed_max: usize) -> Vec<String> {
+    let mut parts = Vec::new();
     type Count = fn(&QuorumMargins) -> u32;
-    let conditions: [(Count, &str, &str); 4] = [
-        (|m| m.gets_fail, "reads fail in", ""),
-        (|m| m.puts_fail, "writes fail in", ""),
+    let conditions: [(Count, &str, &str); 2] = [
         (
             |m| m.by_fallbacks,
             "fallbacks are in use in",
@@ -230,7 +304,7 @@ fn list_conditions(keyspaces: &[(&Keyspace, QuorumMargins)], detailed_max: usize
             parts.push(format!("{condition} up to {fraction} of keyspaces {names}{consequence}"));
         }
     }
-    parts.join("; ")
+    parts
 }
 
 fn format_quorum(keyspace: &Keyspace) -> String {
@@ -247,7 +321,7 @@ fn suggest_next_command(members: &MemberHealth) -> String {
     let MemberHealth { missing, lost_data, full, drained, .. } = members;
     match (missing.as_slice(), drained.as_slice(), full.as_slice()) {
         ([one], ..) => format!("kvctl nodes show {}", one.name),
-        ([_, _, ..], ..) => "kvctl nodes list".into(),
+        ([_, _, ..], ..) => "kvctl nodes list --unhealthy".into(),
         ([], [one, ..], _) => format!("kvctl nodes undrain {one}"),
         ([], [], [one, ..]) => format!("kvctl nodes show {one}"),
         ([], [], []) if !lost_data.is_empty() => "kvctl repair status".into(),
@@ -339,8 +413,8 @@ mod tests {
         let with_margins = |it| (it, make_margins(it, &[3, 2, 2, 3], &[3, 2, 2, 3]));
         let margins: Vec<_> = keyspaces.iter().chain([&strict]).map(with_margins).collect();
         let summary = summarize_health(&make_health_with_missing_members(&[("n2", 1)]), &margins);
-        let impact = "reads ok, writes FAIL for some keys; writes fail in 2/4 partitions of billing \
-                      (N3 R2 W3 strict); no spare replica in up to 2/4 partitions of keyspaces k0, k1 and 14 more";
+        let impact = "In 2/4 partitions, writes of billing fail; reads ok; \
+                      no spare replica in up to 2/4 partitions of keyspaces k0, k1 and 14 more";
         assert_eq!(summary.impact, impact);
     }
 
@@ -369,14 +443,35 @@ mod tests {
         assert_eq!(summary.severity, Severity::Critical);
         assert_eq!(summary.headline, "n2 down 500ms and n3 down 1m01s");
         assert!(
-            summary.impact.starts_with("reads ok, writes FAIL for some keys"),
-            "{}",
-            summary.impact
+            summary.impact.starts_with("In 1/2 partitions, writes of billing fail; reads ok"),
+            "{summary:?}"
         );
-        assert!(
-            summary.impact.contains("writes fail in 1/2 partitions of billing (N3 R2 W3 strict)")
+        assert_eq!(summary.next, "kvctl nodes list --unhealthy");
+    }
+
+    #[test]
+    fn outage_in_one_region_is_described_once() {
+        let default = make_keyspace("default", 2, 2);
+        let impact = |failing: &[&str]| {
+            let region = |name: &str| RegionHealth {
+                name: name.into(),
+                failing_keyspaces: Vec::from_iter(
+                    failing.contains(&name).then(|| "default".into()),
+                ),
+            };
+            let regions = ["ap", "eu", "us"].map(region).into();
+            let members = MemberHealth { regions, ..MemberHealth::default() };
+            summarize_health(&members, &[(&default, make_margins(&default, &[1; 4], &[1; 4]))])
+                .impact
+        };
+        assert_eq!(
+            impact(&["us"]),
+            "All reads and writes of default fail in us. ap and eu are unaffected"
         );
-        assert_eq!(summary.next, "kvctl nodes list");
+        assert_eq!(
+            impact(&["ap", "us"]),
+            "In 4/4 partitions, reads and writes of default fail in ap and us. eu is unaffected"
+        );
     }
 
     #[test]
@@ -433,7 +528,7 @@ mod tests {
             all_drained.headline,
             "n1, n2 and 1 more are drained and reject client requests"
         );
-        assert!(all_drained.impact.starts_with("reads FAIL, writes FAIL; "), "{all_drained:?}");
+        assert!(all_drained.impact.starts_with("All reads and writes of "), "{all_drained:?}");
         let next = "kvctl nodes undrain n1";
         assert_eq!(all_drained.next, next);
     }

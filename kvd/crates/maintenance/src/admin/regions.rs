@@ -4,7 +4,7 @@ use super::view::Detail;
 use kvd_cluster::node::Cluster;
 use kvd_core::health::availability::NodeStates;
 use kvd_core::health::safety::find_keyspaces_needing_region;
-use kvd_core::health::summary::format_names;
+use kvd_core::health::summary::RegionHealth;
 use kvd_core::health::sweep::find_failing_keyspaces;
 use kvd_core::id::Uid;
 use kvd_core::placement::layout::RegionId;
@@ -108,30 +108,18 @@ fn min_nonzero(one: u64, other: u64) -> u64 {
     if one.min(other) == 0 { one.max(other) } else { one.min(other) }
 }
 
-/// Names the regions that are unreachable or in which requests fail in the health summary.
-pub(super) fn add_affected_regions(mut verdict: Verdict, regions: &[RegionView]) -> Verdict {
-    let reachable = || regions.iter().filter(|region| region.nodes_up > 0);
-    let keyspaces = BTreeSet::from_iter(reachable().flat_map(|region| &region.failing_keyspaces));
-    let (mut serving, mut failing) = (Vec::new(), Vec::new());
-    for region in reachable() {
-        match format_names(&region.failing_keyspaces, "", "") {
-            None => serving.push(region.name.clone()),
-            Some(_) if region.failing_keyspaces.len() == keyspaces.len() => {
-                failing.push(region.name.clone())
-            }
-            Some(names) => failing.push(format!("{} (only {names})", region.name)),
-        }
-    }
-    if regions.len() > 1 && !failing.is_empty() {
-        // Use a separate clause, because reads and writes may fail in different regions.
-        let mut scope = format!("; failures affect clients in {}", failing.join(", "));
-        if !serving.is_empty() {
-            scope += &format!("; requests succeed in {}", serving.join(", "));
-        }
-        verdict
-            .impact
-            .insert_str(verdict.impact.find("; ").unwrap_or(verdict.impact.len()), &scope);
-    }
+/// Returns the input from which the health summary names the regions in which requests fail.
+pub(super) fn collect_region_health(regions: &[RegionView]) -> Vec<RegionHealth> {
+    let reachable = regions.iter().filter(|region| regions.len() > 1 && region.nodes_up > 0);
+    let to_health = |region: &RegionView| RegionHealth {
+        name: region.name.clone(),
+        failing_keyspaces: region.failing_keyspaces.clone(),
+    };
+    reachable.map(to_health).collect()
+}
+
+/// Names the regions that are unreachable in the health summary.
+pub(super) fn add_unreachable_regions(mut verdict: Verdict, regions: &[RegionView]) -> Verdict {
     for region in regions.iter().filter(|region| region.nodes_up == 0) {
         verdict.headline = format!("region {} is unreachable; {}", region.name, verdict.headline);
         if !region.keyspaces.is_empty() {

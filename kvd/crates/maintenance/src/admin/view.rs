@@ -2,7 +2,7 @@
 
 use super::observations::{add_observations, estimate_local_lag};
 use super::page::Selection;
-use super::regions::{add_affected_regions, build_region_views};
+use super::regions::{add_unreachable_regions, build_region_views, collect_region_health};
 use super::zones::build_zone_views;
 use super::{recovery, warnings};
 use crate::change::{ops, outages};
@@ -91,13 +91,17 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
         |uid: &&Uid| presence::get_sickness(node, cluster, **uid) >= Some(Sickness::StalledDisk);
     serving.full.extend(present.up.iter().filter(has_stalled));
     let keyspaces = map_keyspaces(history, |it| compute_keyspace_margins(history, it, &serving));
-    let members = collect_member_health(&nodes, &present, cluster.is_sparse);
     let stuck = nodes.iter().filter_map(|n| n.stats.as_ref()?.stuck.as_ref());
     let ops = ops::summarize_operations(node, cluster, stuck.min_by_key(|stuck| stuck.since_ms));
     let regions = build_region_views(cluster, &nodes, &serving, detail);
+    let members = collect_member_health(&nodes, &regions, &present, cluster.is_sparse);
     let verdict = health_summary_to_wire(summary::summarize_health(&members, &keyspaces));
-    let verdict =
-        warnings::add_node_warnings(add_affected_regions(verdict, &regions), node, cluster, &nodes);
+    let verdict = warnings::add_node_warnings(
+        add_unreachable_regions(verdict, &regions),
+        node,
+        cluster,
+        &nodes,
+    );
     let verdict = warnings::add_stalled_operation_warning(verdict, &ops);
     let verdict = recovery::add_removal_advice(verdict, cluster, &nodes, &present, &ops);
     let verdict = recovery::add_removal_warning(verdict, node, cluster);
@@ -359,6 +363,7 @@ fn build_peer_view(node: &Node, cluster: &Cluster, peer: &Peer, base_view: NodeV
 /// is the input to the health summary.
 fn collect_member_health(
     nodes: &[NodeView],
+    regions: &[proto::v1::RegionView],
     present: &NodeStates,
     is_sparse: bool,
 ) -> MemberHealth {
@@ -368,6 +373,7 @@ fn collect_member_health(
         up.map(|(node, _)| node.name.clone()).collect()
     };
     MemberHealth {
+        regions: collect_region_health(regions),
         count: nodes.len(),
         missing: nodes
             .iter()
