@@ -659,6 +659,8 @@ fn ring_of_the_chosen_keyspace_is_drawn_in_a_cluster_with_regions() {
         for (width, height) in [(120, 36), (160, 45), (200, 60)] {
             let screen = text(&draw(&app, &theme, width, height));
             assert!(screen.contains(title) && screen.matches('▀').count() > 400, "{screen}");
+            assert!(screen.contains("hatched: down"), "{screen}");
+            assert!(title.contains("local") || screen.contains("replicas in order"), "{screen}");
         }
         press_keys(&mut app, &[Action::Right]);
     }

@@ -163,6 +163,8 @@ pub(crate) fn draw_partitions(
     let live_counts = Some(live_counts).filter(|live_counts| {
         live_counts.len() == ring.partition_count() && ring.keyspace == "default"
     });
+    // With many replicas, aligned names would be too wide for the column to be shown.
+    let padding = if ring.n > 5 { 0 } else { 5 };
     let holder = |slot: &usize| {
         let mark = match member(slot).map(Node::state) {
             Some(NodeState::Up) if joins(slot) => MOVING,
@@ -172,7 +174,7 @@ pub(crate) fn draw_partitions(
             _ => UNKNOWN,
         };
         format!(
-            "{:<5}",
+            "{:<padding$}",
             format!("{}{mark}", truncate_to_width(&ring.members[*slot].name, NAME_MAX))
         )
     };

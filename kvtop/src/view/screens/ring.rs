@@ -194,6 +194,8 @@ fn draw_with_diagram(
     diagram.draw(buf);
     draw_center_summary(node, ring, context, theme, diagram.center_area(), buf);
     let legend = "clockwise from 00 at the top   bright: selected   hatched: down";
+    let is_clipped = width(legend) > usize::from(left.width);
+    let legend = if is_clipped { "bright: selected   hatched: down" } else { legend };
     let x = left.x + left.width.saturating_sub(width(legend) as u16) / 2;
     draw_text(buf, left, x, left.y + available.height, legend, theme.dim());
 }
