@@ -1,11 +1,11 @@
 //! Checks for `--if-not-exists` that an existing node or keyspace has the requested settings. An
-//! omitted option stands for its default, so the result is the same as if the command had created it.
+//! omitted option stands for its default.
 
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::topology::{Entries, list_keyspace_settings, list_node_settings};
 use proto::region::quorum_n;
-use proto::v1::{Keyspace, Member, NewMember};
+use proto::v1::{Keyspace, Member, Mode, NewMember, Scope};
 use std::collections::BTreeMap;
 
 pub(super) fn check_member(requested: &NewMember, existing: &Member) -> Result<(), Failure> {
@@ -19,20 +19,29 @@ pub(super) fn check_member(requested: &NewMember, existing: &Member) -> Result<(
 }
 
 pub(super) fn check_keyspace(requested: &Keyspace, existing: &Keyspace) -> Result<(), Failure> {
-    let (mut wanted, mut existing) = (requested.clone(), existing.clone());
+    let mut wanted = requested.clone();
     // The cluster chooses the regions, the scope and the quorums that a request leaves open.
-    if wanted.regions.is_empty() {
-        existing.n = quorum_n(&existing);
-        existing.regions.clear();
-    } else if wanted.scope == 0 {
+    let has_default_scope =
+        existing.scope() != Scope::Global || existing.mode() == Mode::Linearizable;
+    match wanted.regions.as_slice() {
+        [] if has_default_scope && existing.regions.iter().all(|region| region.n == wanted.n) => {
+            wanted.regions.clone_from(&existing.regions);
+        }
+        [only] if only.region == "default" && existing.regions.is_empty() => {
+            wanted.n = only.n;
+            wanted.regions.clear();
+        }
+        _ => {}
+    }
+    if wanted.scope() == Scope::Unspecified && has_default_scope {
         wanted.scope = existing.scope;
     }
-    let majority = quorum_n(&existing) / 2 + 1;
+    let majority = quorum_n(existing) / 2 + 1;
     for quorum in [&mut wanted.r, &mut wanted.w].into_iter().filter(|quorum| **quorum == 0) {
         *quorum = majority;
     }
     let subject = format!("keyspace {}", existing.name);
-    compare(&subject, list_keyspace_settings(&wanted), list_keyspace_settings(&existing))
+    compare(&subject, list_keyspace_settings(&wanted), list_keyspace_settings(existing))
 }
 
 fn compare(subject: &str, wanted: Entries, existing: Entries) -> Result<(), Failure> {

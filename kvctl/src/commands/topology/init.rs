@@ -75,8 +75,11 @@ async fn check_existing_cluster(
     if let Some((requested, default)) = request.default_keyspace.as_ref().zip(default) {
         existing::check_keyspace(requested, default)?;
     }
-    print_note(settings, &format!("cluster {} already exists", request.name));
-    connection.fetch_overview().await
+    let view = connection.fetch_overview().await?;
+    // The headline names any member that is down, such as one that has lost its data directory.
+    let health = view.verdict.as_ref().map_or("", |verdict| &verdict.headline);
+    print_note(settings, &format!("cluster {} already exists: {health}", request.name));
+    Ok(view)
 }
 
 fn build_init_request(args: &InitArgs) -> Result<InitClusterRequest, Failure> {

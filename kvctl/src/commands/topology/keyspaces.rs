@@ -90,12 +90,18 @@ pub(crate) async fn create_unless_present(
     connection: &Connection,
     keyspace: Keyspace,
 ) -> Result<Exit, Failure> {
-    let exists = match create(settings, connection, keyspace.clone()).await {
-        Err(failure) if failure.code() == "KEYSPACE_EXISTS" => failure,
-        outcome => return outcome,
+    let find = || async {
+        let keyspaces = fetch_layout(connection).await?.keyspaces;
+        Ok::<_, Failure>(keyspaces.into_iter().find(|other| other.name == keyspace.name))
     };
-    let layout = fetch_layout(connection).await?;
-    let found = layout.keyspaces.iter().find(|it| it.name == keyspace.name).ok_or(exists)?;
+    let found = &match find().await? {
+        Some(found) => found,
+        None => match create(settings, connection, keyspace.clone()).await {
+            // Another client has created it in the meantime.
+            Err(failure) if failure.code() == "KEYSPACE_EXISTS" => find().await?.ok_or(failure)?,
+            outcome => return outcome,
+        },
+    };
     existing::check_keyspace(&keyspace, found)?;
     print_note(settings, &format!("keyspace {} already exists", found.name));
     print_created(settings, found)

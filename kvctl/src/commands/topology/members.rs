@@ -82,7 +82,15 @@ pub(crate) async fn add(
 ) -> Result<Exit, Failure> {
     let mut members = build_new_members(&args.members, &args.region, &args.zone, &args.weight)?;
     if args.if_not_exists {
-        members = omit_existing_members(connection, members).await?;
+        let missing = omit_existing_members(connection, members.clone()).await?;
+        // A repeated operation ID must be compared with the changes of its first use.
+        let is_repeat = match &args.propose.apply.op_id {
+            Some(id) => op_calls::find_op(connection, id).await?.is_some(),
+            None => false,
+        };
+        if !is_repeat || args.propose.from.is_none() {
+            members = missing;
+        }
         if members.is_empty() && args.propose.from.is_none() {
             return wait_for_earlier_join(settings, connection, args).await;
         }
@@ -119,7 +127,9 @@ async fn wait_for_earlier_join(
 ) -> Result<Exit, Failure> {
     let view = connection.fetch_overview().await?;
     let adds_member = |line: &String| {
-        args.members.iter().any(|(name, _)| line.starts_with(&format!("+ {name} ")))
+        args.members.iter().any(|(name, _)| {
+            line.starts_with(&format!("+ {name} ")) || line.contains(&format!("→ {name} "))
+        })
     };
     for running in &view.ops {
         if op_calls::fetch_op(connection, &running.id).await?.lines.iter().any(adds_member) {

@@ -50,6 +50,16 @@ fn commands_can_be_repeated_and_the_export_recreates_the_keyspaces() {
             expect(&cluster, &format!("{create} {name}"), 4, "SETTINGS_DIFFER");
         }
 
+        expect(&cluster, &format!("{create} plain"), 0, "");
+        let exit = if regions.is_empty() { 0 } else { 4 }; // `us` has only one replica
+        expect(&cluster, "keyspaces create plain --if-not-exists --n 3", exit, "already exists");
+        for _ in 0..2 {
+            expect(&cluster, "keyspaces create everywhere --if-not-exists --n 2", 0, "");
+        }
+        for name in ["everywhere", "plain"] {
+            expect(&cluster, &format!("keyspaces delete {name} --yes --force=data-loss"), 0, "");
+        }
+
         let file = cluster.dir().join("topology.toml");
         let exported = expect(&cluster, "plan export", 0, "").stdout;
         std::fs::write(&file, &exported).unwrap();
