@@ -211,7 +211,12 @@ fn health_summary_names_the_regions_and_keyspaces_in_which_requests_fail() {
         for region in ["ap", "eu", "us"] {
             let is_named = |word| sentences().any(|it| it.contains(word) && is_in(it, region));
             assert!(!(is_named(" unaffected") && failing.contains(region)), "{}", verdict.impact);
-            assert_eq!(is_named(" fail in "), failing.contains(region), "{}", verdict.impact);
+            assert_eq!(
+                is_named(" fail in ") || is_named(" affect clients in "),
+                failing.contains(region),
+                "{}",
+                verdict.impact
+            );
         }
     }
 }

@@ -240,8 +240,13 @@ fn describe_failures(
     {
         let names = format_names(names, "", "").unwrap_or_default();
         let place = format_place(affected);
-        // The count combines the regions, so it does not show that every partition fails in each one.
-        sentences.push(if count == partitions && affected.len() <= 1 {
+        // The counts combine the regions, so they do not show which requests fail in each one.
+        sentences.push(if affected.len() > 1 {
+            format!(
+                "In {count}/{partitions} partitions, {requests} of {names} fail. \
+                 The failures affect clients{place}"
+            )
+        } else if count == partitions {
             format!("All {requests} of {names} fail{place}")
         } else {
             format!("In {count}/{partitions} partitions, {requests} of {names} fail{place}")
@@ -470,7 +475,8 @@ mod tests {
         );
         assert_eq!(
             impact(&["ap", "us"]),
-            "In 4/4 partitions, reads and writes of default fail in ap and us. eu is unaffected"
+            "In 4/4 partitions, reads and writes of default fail. \
+             The failures affect clients in ap and us. eu is unaffected"
         );
     }
 
