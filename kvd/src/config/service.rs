@@ -42,7 +42,12 @@ pub(super) fn find_warnings(config: &Config, file: Option<&Path>) -> Vec<String>
     // An environment file can override the unit's own value.
     let data_dir = unit.get("KVD_DATA_DIR").filter(|_| unit.get("EnvironmentFile").is_none());
     let ignored = data_dir.and_then(|dir| describe_ignored_data_dir(file, dir.as_ref()));
-    files.filter_map(|path| unit.describe_unreadable(path)).chain(ignored).collect()
+    let unwritable = data_dir.and_then(|dir| unit.describe_unwritable(dir.as_ref()));
+    files
+        .filter_map(|path| unit.describe_unreadable(path))
+        .chain(ignored)
+        .chain(unwritable)
+        .collect()
 }
 
 /// Returns a warning if `file` sets a data directory other than `effective`, the value of
@@ -103,15 +108,36 @@ impl Unit {
                 ));
             }
         }
-        // Only root can switch to the service's user.
+        let user = self.find_denied_user("-r", path)?;
+        Some(format!(
+            "{problem} as user {user}. Give that user access to the file and its directories"
+        ))
+    }
+
+    fn describe_unwritable(&self, dir: &Path) -> Option<String> {
+        // systemd creates the state directory and corrects its owner.
+        if self
+            .get("StateDirectory")
+            .is_some_and(|name| dir.starts_with(Path::new("/var/lib").join(name)))
+        {
+            return None;
+        }
+        let problem = format!("kvd.service cannot write to {}", dir.display());
+        if self.get("ProtectSystem") == Some("strict") && self.get("ReadWritePaths").is_none() {
+            return Some(format!(
+                "{problem}, because the unit sets ProtectSystem. Add it to ReadWritePaths"
+            ));
+        }
+        let user = self.find_denied_user("-w", dir.ancestors().find(|path| path.exists())?)?;
+        Some(format!("{problem} as user {user}. Create the directory and make that user its owner"))
+    }
+
+    /// Returns the service's user if `test OPERATOR PATH` fails for it. Only root can switch to that user.
+    fn find_denied_user(&self, operator: &str, path: &Path) -> Option<&str> {
         let user = self.get("User").filter(|_| rustix::process::geteuid().is_root())?;
         let mut test = Command::new("/sbin/runuser");
-        test.args(["-u", user, "--", "/usr/bin/test", "-r"]).arg(path).stderr(Stdio::null());
-        (!test.status().ok()?.success()).then(|| {
-            format!(
-                "{problem} as user {user}. Give that user access to the file and its directories"
-            )
-        })
+        test.args(["-u", user, "--", "/usr/bin/test", operator]).arg(path).stderr(Stdio::null());
+        (!test.status().ok()?.success()).then_some(user)
     }
 }
 

@@ -53,6 +53,14 @@ check 2>&1 | grep 'warning: kvd.service cannot read /opt/certs/n1-key.pem as use
 check
 chown -R kvd /opt/certs
 check | grep -x 'configuration is valid'
+drop_in=/etc/systemd/system/kvd.service.d/override.conf
+install -D /dev/stdin $drop_in <<<'Environment=KVD_DATA_DIR=/opt/data'
+check 2>&1 | grep 'cannot write to /opt/data, because the unit sets ProtectSystem'
+echo 'ReadWritePaths=/opt/data' >>$drop_in
+check 2>&1 | grep 'cannot write to /opt/data as user kvd'
+install -d -o kvd /opt/data
+check | grep -x 'configuration is valid'
+rm -r ${drop_in%/*}
 echo 'data_dir = "/srv/kvd"' >>/etc/kvd/kvd.toml
 check 2>&1 | grep 'warning: data_dir in /etc/kvd/kvd.toml is ignored'
 if command -v systemd-analyze; then systemd-analyze verify $unit; fi
