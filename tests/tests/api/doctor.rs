@@ -56,3 +56,15 @@ fn findings_clear_when_they_are_fixed_and_only_complete_backups_count() {
     assert!(metrics.contains("kvd_keyspace_backup_missing{keyspace=\"new\"} 1"), "{metrics}");
     assert!(metrics.contains("kvd_keyspace_backup_missing{keyspace=\"all\"} 0"), "{metrics}");
 }
+
+#[test]
+fn key_that_would_prevent_a_restart_is_reported() {
+    let cluster = Cluster::start_tls_with(3, |_| {});
+    cluster.wait_until_up(0, &["n1", "n2", "n3"]);
+    let (_, key) = cluster.nodes[1].env.iter().find(|(name, _)| *name == "KVD_TLS_KEY").unwrap();
+    std::fs::write(key, "truncated").unwrap();
+    let report = to_string_lossy(&run(cluster.kvctl(&["doctor"])).stdout);
+    assert!(report.contains("WARN  certs\n  why  n2 could not restart: "), "{report}");
+    let list = to_string_lossy(&run_ok(cluster.kvctl(&["certs", "list", "-o", "tsv"])));
+    assert_eq!(list.lines().filter(|line| line.contains(key.as_str())).count(), 1, "{list}");
+}

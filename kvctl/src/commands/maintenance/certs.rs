@@ -158,7 +158,10 @@ fn build_cert_table(nodes: &[CertsView], now: i64) -> Table {
             ends,
             issuer.into(),
             access,
-            Cell::with_tone(view.error.clone(), Tone::Alarm),
+            Cell::with_tone(
+                if view.error.is_empty() { &view.files_error } else { &view.error }.clone(),
+                Tone::Alarm,
+            ),
         ]);
     }
     let expiring = nodes.iter().map(|it| it.expiring_ca.clone());

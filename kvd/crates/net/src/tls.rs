@@ -92,6 +92,14 @@ impl Tls {
         Ok(facts)
     }
 
+    /// Checks that the TLS files could be loaded, without using them.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Tls::load`].
+    pub fn check_files(&self) -> Result<(), TlsError> {
+        TlsSnapshot::read(&self.files).map(drop)
+    }
+
     /// Returns a digest of the certificate and key files if they differ from the loaded ones.
     pub fn find_change(&self) -> Option<u64> {
         Some(self.files.digest_identity()).filter(|it| *it != self.current().identity_digest)

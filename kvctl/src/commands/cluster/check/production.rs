@@ -33,7 +33,11 @@ pub(super) async fn review(
         ProductionRule::ClocksAgreed => review_clocks(view),
         ProductionRule::Certs(limit) => {
             let certs = certs().await?.nodes;
-            review_expiry(view, &certs, limit).or_else(|| review_security(&certs))
+            review_expiry(view, &certs, limit).or_else(|| {
+                let finding = review_files(&certs).or_else(|| review_security(&certs))?;
+                // These are only warnings, because such a cluster passed the rule in earlier releases.
+                Some(Finding { is_warning: true, ..finding })
+            })
         }
         ProductionRule::TrustAgreed => review_trust(&certs().await?.nodes),
         ProductionRule::SameVersion => review_versions(view),
@@ -136,8 +140,14 @@ fn review_expiry(view: &ClusterView, certs: &[CertsView], limit: Duration) -> Op
     Finding::from_problems(problems, "install new certificates, and load them: kvctl certs reload")
 }
 
-/// Reports nodes without TLS or access control. This is only a warning, because a cluster without
-/// them passed the rule in earlier releases.
+fn review_files(certs: &[CertsView]) -> Option<Finding> {
+    let invalid = certs.iter().filter(|node| !node.files_error.is_empty());
+    Finding::from_problems(
+        invalid.map(|node| format!("{} could not restart: {}", node.node, node.files_error)),
+        "correct the files or their permissions, and load them: kvctl certs reload",
+    )
+}
+
 fn review_security(certs: &[CertsView]) -> Option<Finding> {
     let problems = certs.iter().filter(|node| node.error.is_empty()).filter_map(|node| {
         let problem = match (node.tls, node.access) {
@@ -149,7 +159,7 @@ fn review_security(certs: &[CertsView]) -> Option<Finding> {
         Some(format!("{} {problem}", node.node))
     });
     let fix = "make sure that every node sets tls_ca, tls_cert, tls_key and access";
-    Finding::from_problems(problems, fix).map(|finding| Finding { is_warning: true, ..finding })
+    Finding::from_problems(problems, fix)
 }
 
 fn review_trust(certs: &[CertsView]) -> Option<Finding> {

@@ -72,6 +72,7 @@ pub fn handle_local_certs_call(node: &Node, params: CertsCall) -> CertsView {
         tokens: node.security.access.load().token_count() as u32,
         trust: Some(trust::report_local(node)),
         error,
+        files_error: check_files(node).err().unwrap_or_default(),
         ..Default::default()
     };
     if let Some(tls) = &node.security.tls {
@@ -106,14 +107,26 @@ pub fn reload(node: &Node) -> Result<(), String> {
     outcome.map(|_| ())
 }
 
+/// Checks that the node could load its files again, as it must when it restarts.
+fn check_files(node: &Node) -> Result<(), String> {
+    read_access_file(node)?;
+    node.security
+        .tls
+        .iter()
+        .try_for_each(|tls| tls.check_files())
+        .map_err(|error| error.to_string())
+}
+
+fn read_access_file(node: &Node) -> Result<Option<Access>, String> {
+    let security = &node.security;
+    let access =
+        security.access_file.as_ref().map(|file| Access::load(file, security.tls.is_some()));
+    access.transpose().map_err(|error| error.to_string())
+}
+
 fn try_reload(node: &Node) -> Result<String, String> {
     let security = &node.security;
-    let access = match &security.access_file {
-        Some(file) => {
-            Some(Access::load(file, security.tls.is_some()).map_err(|error| error.to_string())?)
-        }
-        None => None,
-    };
+    let access = read_access_file(node)?;
     let mut description = Vec::new();
     if let Some(tls) = &security.tls {
         let facts = tls.reload().map_err(|error| error.to_string())?;
