@@ -52,7 +52,9 @@ pub fn install_hook(is_handled: fn() -> bool) {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         if is_handled() {
-            return print(info);
+            // A destructor may panic again during unwinding, which aborts the process.
+            print(info);
+            return stderr::flush();
         }
         match info.location() {
             Some(location) if can_contain() => {

@@ -12,6 +12,7 @@ use kvd_storage::StoreError;
 use kvd_storage::disk::Disk;
 use std::mem::ManuallyDrop;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::process::Command;
 use test_support::rng::Rng;
 use test_support::tier::by_tier;
 
@@ -126,31 +127,45 @@ fn bit_flip_in_a_record_is_detected_on_read() {
     }
 }
 
+/// Flips one bit in a shard, and checks all reads.
+fn flip_bit_in_a_shard(seed: u64) {
+    let mut rng = Rng::new(seed);
+    let when = rng.pick(&[CorruptionTime::AtRest, CorruptionTime::Running]);
+    let node = make_stopped_node();
+    let shard = format!("shard-{}.redb", rng.below(4));
+    let bytes = node.disk.file_contents(&shard);
+    let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
+    let (at, bit) = (rng.pick(&used) as u64, rng.below(8) as u8);
+    println!("{shard} at {at}, bit {bit}");
+    let outcomes = corrupt_and_read_all(&node, when, |disk| disk.flip_bit(&shard, at, bit));
+    println!("{outcomes:?}");
+}
+
+/// Each bit flip runs in a child process. If a page in redb's own tables is corrupt, redb can panic
+/// again while it unwinds, which aborts the process. The node then serves nothing, as after any
+/// other storage failure.
 #[test]
 fn bit_flip_in_a_shard_never_returns_wrong_data() {
-    // The seed is fixed, because redb's handling of its own corrupt pages is not under test here.
-    // Set KVD_SEED to try other positions.
-    let first = read_seed_from_env().unwrap_or(20_071_014);
-    let mut rng = Rng::new(first);
-    let mut all = Vec::new();
-    for round in 0..by_tier(10, 100) {
-        let when = if round % 2 == 0 { CorruptionTime::AtRest } else { CorruptionTime::Running };
-        let node = make_stopped_node();
-        let shard = format!("shard-{}.redb", rng.below(4));
-        let bytes = node.disk.file_contents(&shard);
-        let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
-        let (at, bit) = (rng.pick(&used) as u64, rng.below(8) as u8);
-        println!("seed {first}: {shard} at {at}, bit {bit}");
-        all.push(corrupt_and_read_all(&node, when, |disk| disk.flip_bit(&shard, at, bit)));
+    const TEST: &str = "corruption::bit_flip_in_a_shard_never_returns_wrong_data";
+    const CHILD_SEED: &str = "KVD_BIT_FLIP_SEED";
+    if let Ok(seed) = std::env::var(CHILD_SEED) {
+        return flip_bit_in_a_shard(seed.parse().unwrap());
     }
-    let sum = |of: fn(&ReadOutcomes) -> u32| all.iter().map(of).sum::<u32>();
-    println!(
-        "{} bad records, {} absent, {} not opened, {} reads stopped",
-        sum(|outcomes| outcomes.bad_record),
-        sum(|outcomes| outcomes.absent),
-        sum(|outcomes| outcomes.not_opened),
-        sum(|outcomes| outcomes.stopped)
-    );
+    let first = read_seed_from_env().unwrap_or(20_071_014);
+    for seed in (first..).take(by_tier(10, 100)) {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--exact", TEST, "--nocapture"]).env(CHILD_SEED, seed.to_string());
+        let child = command.output().unwrap();
+        let stdout = String::from_utf8_lossy(&child.stdout);
+        let stderr = String::from_utf8_lossy(&child.stderr);
+        let has_passed = child.status.success() && stdout.contains("ReadOutcomes");
+        let is_aborted_by_redb = stderr.contains("panic in a destructor during cleanup")
+            && stderr
+                .lines()
+                .filter(|line| line.contains(" panicked at "))
+                .all(|line| line.contains("/redb-") || line.contains("/panicking.rs"));
+        assert!(has_passed || is_aborted_by_redb, "KVD_SEED={seed}\n{stdout}\n{stderr}");
+    }
 }
 
 #[test]
