@@ -5,6 +5,8 @@ pub mod batch;
 mod fallback_limit;
 mod forward;
 pub mod get;
+mod legacy;
+mod local;
 mod preread;
 pub mod put;
 pub mod register;

@@ -2,19 +2,18 @@
 
 use super::register::{Interpreter, WriteOrigin};
 use super::stages::write;
-use super::write::{Arrival, ClientWrite, Origin, Precedence};
-use super::{get, register, value};
+use super::write::{Arrival, ClientWrite, Origin};
+use super::{legacy, register};
 use bytes::Bytes;
 use kvd_cluster::node::call_flow::forwarded_flow;
 use kvd_cluster::node::{Node, clock_monitor};
-use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
-use kvd_net::errors::{self, Failure};
+use kvd_net::errors::Failure;
 use kvd_net::listener::window::WriteWindow;
 use kvd_runtime::task::boxed;
 use proto::v1::{
-    AddReply, AddRequest, CoordinateCall, DeleteRequest, GetRequest, Outcome, ProgramCall,
-    PutRequest, TouchRequest, WriteReply,
+    AddReply, AddRequest, CoordinateCall, DeleteRequest, Outcome, ProgramCall, PutRequest,
+    TouchRequest, WriteReply,
 };
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -97,49 +96,12 @@ pub async fn touch(
     started: Instant,
 ) -> Result<WriteReply, Failure> {
     let is_linearizable = node.cluster()?.keyspace(&request.keyspace)?.is_linearizable();
-    if !is_linearizable && !node.has_feature(Feature::ObjectMetadata) {
-        return Box::pin(touch_by_rewriting(node, request, window, started)).await;
-    }
-    let result =
-        write(node, ClientWrite::Touch(request), Arrival::from_client(window, started)).await;
-    record_result(node, result, started)
-}
-
-/// Changes a value's expiry by rewriting the value. Used when some cluster members do not support
-/// object metadata. In a last-write-wins keyspace, the rewrite is ordered immediately after the
-/// original value, so that any concurrent put wins.
-async fn touch_by_rewriting(
-    node: &Arc<Node>,
-    request: TouchRequest,
-    window: WriteWindow,
-    started: Instant,
-) -> Result<WriteReply, Failure> {
-    let TouchRequest { keyspace, key, ttl_ms, timeout_ms, consistency, region } = request;
-    let get =
-        GetRequest { keyspace, key, timeout_ms, consistency, region, ..GetRequest::default() };
-    let (records, context) = get::read_live_records(node, &get, started)
-        .await
-        .map_err(errors::read_before_write_failed)?;
-    let [record] = &records[..] else {
-        return Err(errors::touch_requires_one_value(&get.key, records.len()));
+    let result = if is_linearizable || node.has_feature(Feature::ObjectMetadata) {
+        write(node, ClientWrite::Touch(request), Arrival::from_client(window, started)).await
+    } else {
+        Box::pin(legacy::touch_by_rewriting(node, request, window, started)).await
     };
-    window.check()?;
-    let precedence = Precedence::just_above(record.rank);
-    let stored_key = node.cluster()?.keyspace(&get.keyspace)?.id();
-    let stored_key =
-        Key::new(stored_key, get.key.clone()).map_err(|error| errors::invalid_key(&error))?;
-    let value = value::decode_verified(&stored_key, record)?;
-    let GetRequest { keyspace, key, .. } = get;
-    let rest = PutRequest::default();
-    let put = PutRequest { keyspace, key, value, context, ttl_ms, timeout_ms, ..rest };
-    let result =
-        write(node, ClientWrite::Put(put), Arrival { origin: Origin::Client, precedence, started })
-            .await;
-    // A retry reads the key again, so the context of this attempt is of no use to the client.
-    record_result(node, result, started).map_err(|mut failure| {
-        failure.context.clear();
-        failure
-    })
+    record_result(node, result, started)
 }
 
 /// Coordinates a write that another node forwarded. Only the forwarding node counts the write in

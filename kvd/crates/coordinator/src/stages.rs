@@ -1,39 +1,26 @@
-//! The stages of a single-key write, in the order in which they run:
-//!
-//! 1. [`prepare`] validates the write, and reads the causal context if the client sent none.
-//! 2. [`route`] chooses the coordinator, and [forwards](forward) the write if that is another node.
-//!    Only a replica or a fallback has an actor ID with which to version the write.
-//! 3. [`coordinate_locally`] applies the write to the local store, and replicates it.
-//! 4. [`finish`] retries an LWW write that lost because of clock skew, and adds the retry details
-//!    to an error.
-//!
-//! A linearizable keyspace uses [`register`] instead.
+//! Runs a single-key write. [`run`] performs the steps that the [`WriteAttempts`] state machine
+//! chooses, and makes no retry decisions itself. A linearizable keyspace uses [`register`] instead.
 
-use super::forward::Forwarder;
+use super::forward::{ForwardResult, Forwarder};
 use super::register::WriteOrigin;
-use super::replication::{self, WritePlan};
 use super::write::{Arrival, ClientWrite, Origin, Precedence, ValidatedWrite};
-use super::{register, value};
+use super::{local, register};
 use bytes::Bytes;
 use kvd_cluster::node::Node;
-use kvd_cluster::store_errors::store_error_to_failure;
+use kvd_core::id::Uid;
 use kvd_core::placement::layout::{ConflictPolicy, Keyspace};
 use kvd_core::placement::preference::ReplicaSets;
-use kvd_core::quorum::forward::{ForwardPolicy, rank_above_attempts};
-use kvd_core::quorum::route::Coordinator;
-use kvd_core::value::Value;
-use kvd_core::version::object::{Rank, WriteAction, WriteRejection};
-use kvd_core::version::vector::Actor;
+use kvd_core::quorum::attempts::{
+    AttemptSpec, AttemptStep, Candidates, PassResult, PassStep, WriteAttempts,
+};
+use kvd_core::quorum::forward::{ForwardAttempts, ForwardPolicy, rank_above_attempts};
+use kvd_core::version::object::{Rank, WriteAction};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
-use kvd_storage::StoreError;
 use proto::v1::{ErrorCode, Outcome, WriteReply};
 use std::sync::Arc;
 
-/// The maximum number of attempts of a write that is rejected because this node's state was stale.
-const ATTEMPTS_MAX: u32 = 4;
-
-/// Runs the stages, and repeats them if the write was rejected because of stale state.
+/// Runs a write in any kind of keyspace.
 pub(crate) async fn write(
     node: &Arc<Node>,
     mut request: ClientWrite,
@@ -51,27 +38,91 @@ pub(crate) async fn write(
         return Box::pin(register::write(node, request, origin)).await;
     }
     request.ensure_request_id(clock::random_u128);
-    let is_replacing = request.replaces_current_values();
-    let mut attempts = 0;
+    let attempts = start_attempts(&request, arrival);
+    run(node, &mut request, arrival, attempts, None).await
+}
+
+/// Completes a write whose first pass ran in a batch. The batch itself retries a rejected write.
+pub(crate) async fn finish_batched(
+    node: &Arc<Node>,
+    request: &ClientWrite,
+    result: Result<WriteReply, Failure>,
+    arrival: Arrival,
+) -> Result<WriteReply, Failure> {
+    let mut attempts = start_attempts(request, arrival);
+    if let PassStep::Outrank(rank) = attempts.finish_pass(classify(&result)) {
+        return Box::pin(run(node, &mut request.clone(), arrival, attempts, Some(rank))).await;
+    }
+    result.map_err(|failure| add_retry_details(node, request, arrival.precedence, failure))
+}
+
+/// Makes passes until the state machine accepts a result. `outranked_by` is the rank to which an
+/// earlier pass lost.
+async fn run(
+    node: &Arc<Node>,
+    request: &mut ClientWrite,
+    mut arrival: Arrival,
+    mut attempts: WriteAttempts,
+    mut outranked_by: Option<Rank>,
+) -> Result<WriteReply, Failure> {
+    let reads_context = request.replaces_current_values();
     let result = loop {
-        let Some(write) = prepare(node, &mut request, arrival).await? else {
-            return Ok(WriteReply { coordinator: node.name(), ..Default::default() });
+        let write = match outranked_by {
+            None => match prepare(node, request, arrival).await? {
+                Some(write) => Ok(write),
+                None => return Ok(WriteReply { coordinator: node.name(), ..Default::default() }),
+            },
+            Some(rank) => prepare_above(node, request, &mut arrival, rank),
         };
-        attempts += 1;
-        match route(node, write, &request, arrival.origin).await {
-            result if arrival.origin == Origin::Peer || attempts == ATTEMPTS_MAX => break result,
-            // The client sent no context, so it must not receive an error about a stale one.
-            Err(failure)
-                if is_replacing && is_rejected_with(&failure, ErrorCode::ConditionFailed) => {}
-            // The store rejected the write because a layout change moved its key in the meantime.
-            Err(failure) if is_rejected_with(&failure, ErrorCode::LayoutStale) => {}
-            result => break result,
-        }
-        if is_replacing {
-            request.set_context(Bytes::new());
+        let result = match write.and_then(|write| Pass::new(node, request, write, arrival.origin)) {
+            Err(failure) => Err(failure),
+            Ok(mut pass) => loop {
+                let is_reachable = |uid| pass.write.is_reachable(uid);
+                let result = match attempts.next_step(|| pass.candidates(), is_reachable) {
+                    AttemptStep::Coordinate => {
+                        pass.corruption = pass.write.repair_before_blind_delete(node).await.err();
+                        if pass.corruption.is_some() {
+                            continue;
+                        }
+                        let Pass { write, replica_sets, origin, .. } = pass;
+                        break local::coordinate(node, write, replica_sets, origin).await;
+                    }
+                    AttemptStep::ForwardToReplicas => Box::pin(pass.forward_to_replicas()).await,
+                    AttemptStep::CoordinateAsLastResort => Box::pin(pass.take_over()).await,
+                    AttemptStep::ForwardToFallbacks { bypasses_replicas } => {
+                        pass.write.forward_attempt.bypasses_replicas = bypasses_replicas;
+                        Box::pin(pass.forward_to(&pass.write.find_fallbacks().nodes)).await
+                    }
+                    AttemptStep::Reject => {
+                        break Err(pass.corruption.unwrap_or_else(errors::layout_stale));
+                    }
+                    AttemptStep::Fail => break Err(pass.exhausted_error()),
+                };
+                if let Some(result) = result {
+                    break result;
+                }
+            },
+        };
+        match attempts.finish_pass(classify(&result)) {
+            PassStep::Start if reads_context => request.set_context(Bytes::new()),
+            PassStep::Start => {}
+            PassStep::Outrank(rank) => outranked_by = Some(rank),
+            PassStep::Respond => break result,
         }
     };
-    finish(node, &request, result, arrival).await
+    result.map_err(|mut failure| {
+        if outranked_by.is_some() {
+            failure = errors::mark_outcome_unknown(failure);
+        }
+        add_retry_details(node, request, arrival.precedence, failure)
+    })
+}
+
+fn start_attempts(request: &ClientWrite, arrival: Arrival) -> WriteAttempts {
+    WriteAttempts::new(AttemptSpec {
+        is_forwarded: arrival.origin == Origin::Peer,
+        reads_context: request.replaces_current_values(),
+    })
 }
 
 /// Validates the write and, if it replaces the current values, reads their context. Returns `None` for a
@@ -99,198 +150,133 @@ async fn prepare(
     Ok(Some(write))
 }
 
-/// Coordinates the write on this node or forwards it.
-async fn route(
-    node: &Arc<Node>,
-    write: ValidatedWrite,
+/// Validates the write with a rank above `rank`. After the write's window, the stored value may be a
+/// later write by the same client, so the write fails instead.
+fn prepare_above(
+    node: &Node,
     request: &ClientWrite,
-    origin: Origin,
-) -> Result<WriteReply, Failure> {
-    let replica_sets = write.replica_sets()?;
-    let routing = write.routing(node, &replica_sets, origin);
-    let bypasses_replicas = write.forward_attempt.bypasses_replicas;
-    let is_up = |uid| !bypasses_replicas && write.is_reachable(uid);
-    // If a fallback limit is set, older releases forward a write to a fallback without marking it.
-    let is_sent_to_fallback = || {
-        (bypasses_replicas || write.cluster.history.holders().limits_fallbacks())
-            && routing.needs_fallback_coordinator(is_up)
-    };
-    match routing.choose_coordinator(is_up) {
-        Coordinator::Local => match write.repair_before_blind_delete(node).await {
-            Ok(()) => {}
-            // Another replica may have an intact copy.
-            Err(_) if origin == Origin::Client => {
-                return Box::pin(forward(node, &write, request, &replica_sets)).await;
-            }
-            Err(corrupt) => return Err(corrupt),
+    arrival: &mut Arrival,
+    rank: Rank,
+) -> Result<ValidatedWrite, Failure> {
+    let window = arrival.precedence.window;
+    arrival.precedence = Precedence::above(rank);
+    window.check()?;
+    request.validate(node, arrival.precedence, arrival.started)
+}
+
+fn classify(result: &Result<WriteReply, Failure>) -> PassResult {
+    match result {
+        Ok(WriteReply { outranked_by: rank @ 1.., .. }) => PassResult::Outranked(Rank(*rank)),
+        Err(failure) if failure.outcome() == Outcome::NotApplied => match failure.code() {
+            ErrorCode::ConditionFailed => PassResult::StaleContext,
+            ErrorCode::LayoutStale => PassResult::StaleLayout,
+            _ => PassResult::Other,
         },
-        Coordinator::Reject if is_sent_to_fallback() && !routing.refuses_hints => {}
-        Coordinator::Reject => return Err(errors::layout_stale()),
-        Coordinator::Replica => {
-            return Box::pin(forward(node, &write, request, &replica_sets)).await;
+        _ => PassResult::Other,
+    }
+}
+
+/// Adds the details that the client needs to retry the write safely.
+fn add_retry_details(
+    node: &Node,
+    request: &ClientWrite,
+    precedence: Precedence,
+    mut failure: Failure,
+) -> Failure {
+    let fields = request.fields();
+    let is_lww = |keyspace: &Keyspace| keyspace.conflicts == ConflictPolicy::LastWriteWins;
+    if fields.attempt.is_some()
+        && node.cluster().is_ok_and(|cluster| cluster.keyspace(fields.keyspace).is_ok_and(is_lww))
+    {
+        let first = precedence.rank().max(Rank(fields.rank_range().min));
+        failure.min_rank = rank_above_attempts(first).0;
+    }
+    request.with_retry_details(failure)
+}
+
+/// A write that was validated against one layout, and its attempts under that layout.
+struct Pass<'a> {
+    node: &'a Arc<Node>,
+    request: &'a ClientWrite,
+    origin: Origin,
+    write: ValidatedWrite,
+    replica_sets: ReplicaSets,
+    /// Created when the write is first forwarded.
+    forwarder: Option<Forwarder>,
+    /// The error from repairing this node's copy before a blind delete.
+    corruption: Option<Failure>,
+}
+
+impl<'a> Pass<'a> {
+    fn new(
+        node: &'a Arc<Node>,
+        request: &'a ClientWrite,
+        write: ValidatedWrite,
+        origin: Origin,
+    ) -> Result<Self, Failure> {
+        let replica_sets = write.replica_sets()?;
+        Ok(Self { node, request, origin, write, replica_sets, forwarder: None, corruption: None })
+    }
+
+    fn candidates(&self) -> Candidates<'_> {
+        let unforwarded = ForwardAttempts::new(select_policy(&self.write));
+        Candidates {
+            routing: self.write.routing(self.node, &self.replica_sets, self.origin),
+            forwarded: self.forwarder.as_ref().map_or(unforwarded, |forwarder| forwarder.attempts),
+            bypasses_replicas: self.write.forward_attempt.bypasses_replicas,
+            limits_fallbacks: self.write.cluster.history.holders().limits_fallbacks(),
         }
     }
-    coordinate_locally(node, write, replica_sets, origin).await
+
+    /// Returns the forwarder, together with the write so that both can be borrowed.
+    fn forwarder(&mut self) -> (&mut Forwarder, &ValidatedWrite) {
+        let create = || Forwarder::new(select_policy(&self.write));
+        (self.forwarder.get_or_insert_with(create), &self.write)
+    }
+
+    async fn forward_to(&mut self, nodes: &[Uid]) -> ForwardResult {
+        let request = self.request;
+        let (forwarder, write) = self.forwarder();
+        forwarder.send(&write.cluster, nodes, request, write.precedence(), write.deadline).await
+    }
+
+    async fn forward_to_replicas(&mut self) -> ForwardResult {
+        let replicas = self.write.rank_coordinators(self.node, &self.replica_sets);
+        self.forward_to(&replicas).await.or_else(|| {
+            // The client widens its window only in response to this error.
+            let (forwarder, write) = self.forwarder();
+            let expired = write.window.check().err()?;
+            Some(Err(forwarder.mark_unknown_if_in_doubt(expired)))
+        })
+    }
+
+    /// Coordinates the write on this node after forwarding has failed.
+    async fn take_over(&mut self) -> ForwardResult {
+        let (node, request, replica_sets) = (self.node, self.request, self.replica_sets.clone());
+        let (forwarder, write) = self.forwarder();
+        let precedence = forwarder.next_attempt(write.precedence());
+        let retry = request.validate(node, precedence, write.started);
+        let mut retry = retry.ok().filter(|retry| retry.key == write.key)?;
+        retry.adopt_layout(Arc::clone(&write.cluster)); // the layout of `replica_sets`
+        match local::coordinate(node, retry, replica_sets, Origin::Client).await {
+            Err(failure) if failure.outcome() == Outcome::NotApplied => {
+                // The replicas' errors explain an unmet quorum better.
+                let is_final = failure.code() != ErrorCode::QuorumUnmet;
+                is_final.then(|| Err(forwarder.mark_unknown_if_in_doubt(failure)))
+            }
+            result => Some(result),
+        }
+    }
+
+    fn exhausted_error(&mut self) -> Failure {
+        let (forwarder, write) = self.forwarder();
+        forwarder.exhausted_error(write)
+    }
 }
 
-fn is_rejected_with(failure: &Failure, code: ErrorCode) -> bool {
-    failure.code() == code && failure.outcome() == Outcome::NotApplied
-}
-
-/// Forwards a write to each replica in turn. If none can coordinate it, this node or another fallback
-/// does.
-async fn forward(
-    node: &Arc<Node>,
-    write: &ValidatedWrite,
-    request: &ClientWrite,
-    replica_sets: &ReplicaSets,
-) -> Result<WriteReply, Failure> {
-    let ValidatedWrite { cluster, deadline, .. } = write;
-    let mut forwarder = Forwarder::new(match write.intent.action {
+fn select_policy(write: &ValidatedWrite) -> ForwardPolicy {
+    match write.intent.action {
         WriteAction::Write => ForwardPolicy::Idempotent,
         WriteAction::Add(_) | WriteAction::Touch => ForwardPolicy::AtMostOnce,
-    });
-    let mut precedence = write.precedence();
-    let replicas = write.rank_coordinators(node, replica_sets);
-    if let Some(result) = forwarder.send(cluster, &replicas, request, precedence, *deadline).await {
-        return result;
     }
-    // The client widens its window only in response to this error.
-    write.window.check().map_err(|failure| forwarder.mark_unknown_if_in_doubt(failure))?;
-    let bypasses_replicas = forwarder.attempts.may_bypass_replicas();
-    let is_up = |uid| !bypasses_replicas && write.is_reachable(uid);
-    let routing = write.routing(node, replica_sets, Origin::Client);
-    if forwarder.attempts.may_retry() && routing.can_coordinate_as_last_resort(is_up) {
-        let retry = request.validate(node, forwarder.next_attempt(precedence), write.started);
-        if let Ok(mut retry) = retry
-            && retry.key == write.key
-        {
-            retry.adopt_layout(Arc::clone(cluster)); // the layout of `replica_sets`
-            match Box::pin(coordinate_locally(node, retry, replica_sets.clone(), Origin::Client))
-                .await
-            {
-                // The replicas' errors explain the failure better.
-                Err(failure) if is_rejected_with(&failure, ErrorCode::QuorumUnmet) => {}
-                Err(failure) if failure.outcome() == Outcome::NotApplied => {
-                    return Err(forwarder.mark_unknown_if_in_doubt(failure));
-                }
-                result => return result,
-            }
-        }
-    } else if routing.needs_fallback_coordinator(is_up) {
-        precedence.attempt.bypasses_replicas = bypasses_replicas;
-        let fallbacks = write.find_fallbacks().nodes;
-        if let Some(result) =
-            forwarder.send(cluster, &fallbacks, request, precedence, *deadline).await
-        {
-            return result;
-        }
-    }
-    Err(forwarder.exhausted_error(write))
-}
-
-/// Applies the write to the local store, which assigns its version, and then waits for a write quorum.
-async fn coordinate_locally(
-    node: &Arc<Node>,
-    mut write: ValidatedWrite,
-    mut replica_sets: ReplicaSets,
-    origin: Origin,
-) -> Result<WriteReply, Failure> {
-    if write.is_put() && node.admission.is_disk_full() {
-        return Err(errors::disk_full(&write.cluster.name_of(node.uid)));
-    }
-    let initial = replication::start_replication(node, &mut write, &mut replica_sets).await?;
-    // A fallback never coordinates a touch, because a read of all replicas must find every touch. See
-    // `ReadCoverage`.
-    let may_coordinate =
-        write.intent.action != WriteAction::Touch || replica_sets.primaries.contains(&node.uid);
-    let Some((state, steps)) = initial.filter(|_| may_coordinate) else {
-        return Err(write.too_few_replicas_error(&replica_sets));
-    };
-    if let Some(Value::Plain(sent)) = &write.intent.record.value {
-        let stored =
-            value::encode_for_storage(write.compression, sent.clone(), write.deadline).await?;
-        write.intent.record.value = Some(stored);
-    }
-    // The write holds the object that it reads until it is replicated.
-    let lease = node.admission.reads.lease();
-    write.reserve_siblings(node, &lease).await?;
-    if write.intent.needs_replica_read() {
-        Box::pin(write.read_from_quorum(node, &lease)).await?;
-        if write.intent.needs_wider_read(clock::now_ms()) {
-            Box::pin(write.read_from_reachable_replicas(node, &lease, &replica_sets)).await?;
-        }
-    }
-    let (prepared, synced) = loop {
-        if origin == Origin::Peer && write.is_too_late_to_apply() {
-            return Err(errors::forwarded_write_expired());
-        }
-        write.window.check()?;
-        let (key, intent) = (write.key.clone(), write.intent.clone());
-        let fresh_actor = Actor(clock::random_u64());
-        let (mut prepared, synced) =
-            node.store.coordinate(key, intent, state.fallback_for(), clock::now_ms(), fresh_actor);
-        let Ok(response) = tokio::time::timeout_at(write.deadline, &mut prepared).await else {
-            let applied = Box::pin(async { Vec::from_iter(prepared.await) });
-            let plans = vec![WritePlan { write, replica_sets, state, steps }];
-            return Err(replication::abandon_writes(node, plans, applied).remove(0));
-        };
-        match response.map_err(|_| errors::storage_writer_exited())? {
-            Ok(prepared) => break (prepared, synced),
-            // Each of these reads prevents its rejection from recurring, so the loop is bounded.
-            Err(StoreError::Refused(WriteRejection::NeedsRead)) => {
-                Box::pin(write.read_from_reachable_replicas(node, &lease, &replica_sets)).await?;
-            }
-            Err(StoreError::Refused(WriteRejection::NeedsQuorumRead)) => {
-                Box::pin(write.read_overlapping_quorum(node, &lease, &replica_sets)).await?;
-            }
-            Err(StoreError::Refused(WriteRejection::NotOneValue(values))) => {
-                return Err(errors::touch_requires_one_value(write.key.bytes(), values));
-            }
-            Err(StoreError::Refused(WriteRejection::NotANumber)) => {
-                return Err(errors::value_not_a_number(write.key.bytes()));
-            }
-            Err(error) => return Err(store_error_to_failure(&error)),
-        }
-    };
-    let plan = WritePlan { write, replica_sets, state, steps };
-    replication::replicate(node, plan, prepared, replication::share_local_sync(synced)).await
-}
-
-/// Returns the final result of a write, retrying the write once if it lost to a stored value under
-/// last-write-wins (LWW).
-///
-/// A new write can lose to an older value if that value was written by a node whose clock is ahead.
-/// The retry uses an LWW rank above that of the stored value. Only the node that received the
-/// client's request performs the retry. After the write's window, the stored value may be a later
-/// write by the same client, so the write fails instead.
-pub(crate) async fn finish(
-    node: &Arc<Node>,
-    request: &ClientWrite,
-    mut result: Result<WriteReply, Failure>,
-    arrival: Arrival,
-) -> Result<WriteReply, Failure> {
-    let Arrival { origin, mut precedence, started } = arrival;
-    if origin == Origin::Client
-        && let Ok(WriteReply { outranked_by: rank @ 1.., .. }) = result
-    {
-        let window = precedence.window;
-        precedence = Precedence::above(Rank(rank));
-        result = match window.check().and_then(|()| request.validate(node, precedence, started)) {
-            Ok(write) => Box::pin(route(node, write, request, origin)).await,
-            Err(failure) => Err(failure),
-        };
-        result = result.map_err(errors::mark_outcome_unknown); // The first round stored the write.
-    }
-    result.map_err(|mut failure| {
-        let fields = request.fields();
-        let is_lww = |it: &Keyspace| it.conflicts == ConflictPolicy::LastWriteWins;
-        if fields.attempt.is_some()
-            && node.cluster().is_ok_and(|it| it.keyspace(fields.keyspace).is_ok_and(is_lww))
-        {
-            let first = precedence.rank().max(Rank(fields.rank_range().min));
-            failure.min_rank = rank_above_attempts(first).0;
-        }
-        request.with_retry_details(failure)
-    })
 }

@@ -412,7 +412,7 @@ impl BatchItem {
                 RemainingWork::Replication(BatchedWriteResult::Acknowledged(reply)) => Ok(reply),
                 RemainingWork::Done(result) => result,
             };
-            stages::finish(
+            stages::finish_batched(
                 node,
                 request,
                 result,

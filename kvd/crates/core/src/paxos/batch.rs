@@ -8,7 +8,7 @@ use super::change::{Attempt, Change, Operation, Outcome, RecordedReply, read_int
 use super::entry::{Entry, RecordedResult};
 use super::history::History;
 use super::sessions::{RETRY_WINDOW_MS, Session, SessionLookup};
-use super::{Ballot, Lease, Register, SUPERSEDED, clients};
+use super::{Ballot, Lease, Register, SUPERSEDED, legacy};
 use crate::id::RequestId;
 use crate::membership::clock_vote::is_in_future;
 use crate::version::hlc::Counter;
@@ -295,7 +295,7 @@ impl Batch {
             return Some(self.to_outcome(change, entry, Bytes::new()));
         }
         let (current, history, table) = (&self.register, &self.history, self.register.clients());
-        if clients::is_last_request_of_client(table, change.request) {
+        if legacy::is_last_request_of_client(table, change.request) {
             // The client table does not store sums. The current value is this increment's sum only
             // until the next write.
             let verdict = match change.operation {
@@ -309,13 +309,13 @@ impl Batch {
                 verdict.map_or(Outcome::Evicted, |it| change.verdict_to_outcome(it, current)),
             );
         }
-        if clients::is_fenced(table, change.request) || history.is_fenced(change.request) {
+        if legacy::is_fenced(table, change.request) || history.is_fenced(change.request) {
             return Some(Outcome::Fenced);
         }
         let has_evicted = history.may_have_evicted(change.request);
         let is_recorded = |write| {
             history.contains_write(write)
-                || (clients::is_last_request_of_client(table, write) && !has_evicted)
+                || (legacy::is_last_request_of_client(table, write) && !has_evicted)
         };
         let needs_complete_history = match sent {
             Some(PriorProposal { after }) if change.session.is_none() => {
@@ -323,7 +323,7 @@ impl Batch {
             }
             _ => is_opaque_retry(change),
         };
-        (needs_complete_history && (has_evicted || clients::is_full(table)))
+        (needs_complete_history && (has_evicted || legacy::is_full(table)))
             .then_some(Outcome::Evicted)
     }
 

@@ -13,7 +13,7 @@
 //! | `change` | Client requests and their results |
 //! | `batch` | Application and deduplication of the requests in one round |
 //! | `history`, `sessions`, `entry` | Recent requests and their results |
-//! | `clients` | The older format of the request history |
+//! | `legacy` | The older format of the request history |
 //! | `deadlines` | The lease deadlines that a replica tracks |
 //! | `round` | One Paxos round, from the proposer's side |
 //!
@@ -25,11 +25,11 @@
 
 pub mod batch;
 pub mod change;
-mod clients;
 pub mod deadlines;
 mod entry;
 mod history;
 pub mod layouts;
+mod legacy;
 pub mod round;
 mod sessions;
 #[cfg(test)]
@@ -40,8 +40,8 @@ use crate::version::hlc::Counter;
 use crate::version::object::{LocalActor, Object, Rank, Record};
 use crate::version::vector::{Actor, Clock, Dot};
 use bytes::Bytes;
-use clients::ClientTable;
 use history::History;
+use legacy::ClientTable;
 
 /// The version of a key that has never been written or whose tombstone has been garbage-collected.
 pub const UNWRITTEN: Dot = Dot { actor: Actor(0), counter: Counter(0) };
@@ -354,7 +354,7 @@ impl Register {
         now_ms: u64,
     ) -> Self {
         let (clients, history) = match history {
-            None => (clients::record_request(self.clients(), record.request), Bytes::new()),
+            None => (legacy::record_request(self.clients(), record.request), Bytes::new()),
             Some(history) if history.has_evicted_writes() => {
                 (ClientTable::new(), history.encode_header().into())
             }

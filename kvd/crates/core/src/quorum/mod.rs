@@ -6,6 +6,7 @@
 //! | [`sizes`] | N, R and W of a request |
 //! | [`route`] | Coordinator and replica selection |
 //! | [`mod@write`] | Puts and deletes |
+//! | [`attempts`] | The next attempt of a write |
 //! | [`forward`] | Retry policies for forwarded writes |
 //! | [`read`] | Single gets |
 //! | [`coverage`] | The completeness of a read-before-write |
@@ -15,6 +16,7 @@
 //! | [`pages`] | Selection of the replica that sends the values for a scan page |
 //! | [`prefetch`] | The number of partitions that a scan reads concurrently |
 
+pub mod attempts;
 pub mod coverage;
 pub mod forward;
 pub mod pages;

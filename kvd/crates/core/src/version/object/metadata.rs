@@ -7,8 +7,8 @@ pub(crate) use encoding::{decode_position, encode_position};
 
 use super::counter::PnCounter;
 use super::holes::Hole;
+use super::legacy::{Retry, add_retries};
 use super::receipts::Receipts;
-use super::retries::{Retry, add_retries};
 use crate::version::vector::{Clock, Dot};
 use siphasher::sip::SipHasher13;
 use std::collections::{BTreeMap, BTreeSet};

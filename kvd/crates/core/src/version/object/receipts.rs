@@ -13,12 +13,13 @@
 //! no attempt can replace the write that supersedes it.
 
 use super::encoding::{DecodeError, decode_count};
-use super::{ForwardingId, Metadata, Object, Record, WriteIntent, WriteRejection};
+use super::{Metadata, Object, Record, WriteIntent, WriteRejection};
 use crate::version::hlc::Counter;
 use crate::version::vector::{Actor, Dot};
 use bytes::{Buf, BufMut, Bytes};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
 
 /// The number of receipts for retried puts at which a key rejects further retries. These receipts are
 /// removed only by retirement, because an unreachable node may hold another attempt.
@@ -30,6 +31,10 @@ const RECENT_MAX: usize = 16;
 
 /// The age, relative to the key's newest receipt, at which such a receipt is evicted.
 const RECENT_AGE_MAX_MS: u64 = 600_000;
+
+/// A random ID that a node assigns to all of its attempts to forward one client request. The request
+/// ID is not sufficient to identify these attempts, because a client may reuse it for a later write.
+pub type ForwardingId = NonZeroU32;
 
 const WRITE_BYTES: usize = 18;
 const RECEIPT_BYTES: usize = WRITE_BYTES + 9;

@@ -33,8 +33,8 @@ use crate::version::object::encoding::{
     encode_clock, encode_dot,
 };
 use crate::version::object::holes::{decode_holes, encode_holes};
+use crate::version::object::legacy::Retry;
 use crate::version::object::receipts::Receipts;
-use crate::version::object::retries::Retry;
 use crate::version::vector::Actor;
 use bytes::{Buf, BufMut, Bytes};
 use std::collections::BTreeSet;

@@ -5,18 +5,13 @@
 //! abandoned attempt in place. The coordinator of a retry therefore records the retry in the object's
 //! metadata. Once the retry has been superseded, every replica drops the other attempts.
 
-use super::{AttemptTag, Metadata, Object, Record, WriteIntent};
+use super::{AttemptTag, ForwardingId, Metadata, Object, Record, WriteIntent};
 use crate::id::RequestId;
 use crate::version::vector::Dot;
 use std::collections::BTreeSet;
-use std::num::NonZeroU32;
 
 /// The maximum number of retry records in an object. The newest records are kept.
 const RETRIES_MAX: usize = 8;
-
-/// A random ID that a node assigns to all of its attempts to forward one client request. The request
-/// ID is not sufficient to identify these attempts, because a client may reuse it for a later write.
-pub type ForwardingId = NonZeroU32;
 
 /// A record of one write that had an earlier attempt with an unknown outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
