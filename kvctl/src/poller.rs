@@ -4,12 +4,11 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::print_note;
+use proto_base::backoff::Backoff;
 use std::time::{Duration, Instant};
 
-/// The initial delay between polls. The delay is short because many operations finish almost
-/// immediately.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The delay between polls. It starts short because many operations finish almost immediately.
+const PAUSE: Backoff = Backoff::from_millis(100, 1_000);
 
 /// Maximum number of consecutive failed polls to tolerate after the cluster has been reached at
 /// least once. A poll fails only after every known node has been tried.
@@ -18,7 +17,7 @@ const FAILURES_MAX: u32 = 5;
 /// The deadline, backoff and failure count of a polling loop.
 pub(crate) struct Poller {
     deadline: Option<Instant>,
-    pause: Duration,
+    polls: u32,
     failures: u32,
     /// Whether the poller is waiting for a cluster to start. If so, polling continues until the
     /// deadline even while the cluster is unavailable.
@@ -31,13 +30,7 @@ impl Poller {
     /// Creates a poller that stops after `limit`, or never if `limit` is `None`.
     pub(crate) fn new(limit: Option<Duration>) -> Self {
         let deadline = limit.and_then(|limit| Instant::now().checked_add(limit));
-        Self {
-            deadline,
-            pause: PAUSE_MIN,
-            failures: 0,
-            awaits_startup: false,
-            last_error: String::new(),
-        }
+        Self { deadline, polls: 0, failures: 0, awaits_startup: false, last_error: String::new() }
     }
 
     /// Creates a poller that waits for a cluster to start. Errors from unreachable or uninitialized
@@ -57,8 +50,8 @@ impl Poller {
         if left == Some(Duration::ZERO) {
             return false;
         }
-        tokio::time::sleep(self.pause.min(left.unwrap_or(PAUSE_MAX))).await;
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
+        tokio::time::sleep(PAUSE.delay(self.polls).min(left.unwrap_or(PAUSE.max))).await;
+        self.polls = self.polls.saturating_add(1);
         true
     }
 

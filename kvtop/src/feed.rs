@@ -20,6 +20,7 @@ use proto::client::{Client, race_connections};
 use proto::dial::Dial;
 use proto::tls::{ClientFiles, ClientTls};
 use proto::v1::{ClusterView, GetClusterRequest, NodeState, WatchClusterRequest};
+use proto_base::backoff::{Backoff, jitter};
 use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -34,8 +35,7 @@ const EVENTS_MAX: usize = 16;
 /// Timeout for connecting to a node and, separately, for receiving its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-const BACKOFF_MIN: Duration = Duration::from_millis(250);
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
+const RECONNECT: Backoff = Backoff::from_millis(250, 5_000);
 
 /// Minimum idle timeout of the sample stream. The effective timeout is this value or three sampling
 /// intervals, whichever is longer.
@@ -147,7 +147,7 @@ struct NodeConnection {
 
 impl ClusterWatcher {
     async fn run(mut self) {
-        let mut backoff = BACKOFF_MIN;
+        let mut retries = 0;
         let mut lost = None;
         while !self.events.is_closed() {
             let found = tokio::select! {
@@ -171,11 +171,11 @@ impl ClusterWatcher {
                 }
             };
             if lasted {
-                backoff = BACKOFF_MIN;
+                retries = 0;
                 continue;
             }
-            sleep(apply_jitter(backoff)).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            sleep(jitter(RECONNECT.delay(retries), getrandom::u32().unwrap_or_default())).await;
+            retries = retries.saturating_add(1);
         }
     }
 
@@ -371,13 +371,6 @@ async fn fetch_first_sample(client: &Client, page: &PageQuery) -> Result<Cluster
         }
         response => response,
     }
-}
-
-/// Returns a random duration between 50% and 100% of `backoff`, so that multiple dashboards do not
-/// reconnect in lockstep.
-fn apply_jitter(backoff: Duration) -> Duration {
-    let random = getrandom::u64().unwrap_or(0) as f64 / u64::MAX as f64;
-    backoff.mul_f64(0.5 + random / 2.0)
 }
 
 #[cfg(test)]

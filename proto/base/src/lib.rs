@@ -3,6 +3,7 @@
 //! Keeping them in a separate crate lets the daemon's core and storage engine compile without
 //! tonic.
 
+pub mod backoff;
 pub mod buckets;
 pub mod collection;
 pub mod context;

@@ -5,10 +5,11 @@
 
 use crate::error::{Error, ErrorKind, Outcome};
 use crate::keyspace::Keyspace;
-use crate::retry::{backoff, jitter};
+use crate::retry::backoff;
 use crate::write::Write;
 use bytes::Bytes;
 use futures_util::StreamExt;
+use proto_base::backoff::jitter;
 use rustix::time::{ClockId, clock_gettime};
 use std::ops::RangeInclusive;
 use std::time::Duration;

@@ -2,15 +2,13 @@
 
 use proto::dial::DialError;
 use proto::v1::{ErrorCode, ErrorDetail, Outcome};
+use proto_base::backoff::{Backoff, jitter};
 use std::error::Error;
 use std::time::Duration;
 use tonic::{Code, Status, TimeoutExpired};
 
-/// The upper bound of the first backoff. The bound doubles with each further failure.
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-
-/// The maximum backoff between two attempts of a call.
-const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// The backoff between the attempts of a call.
+const BACKOFF: Backoff = Backoff::from_millis(10, 500);
 
 /// The upper bound of the random part of the pause after a rejection by a rate limit.
 const THROTTLED_PAUSE: Duration = Duration::from_millis(100);
@@ -182,7 +180,7 @@ pub(crate) fn retry_after(detail: &ErrorDetail) -> Option<Duration> {
 /// the node's share of the limit may grow in the meantime. It does not grow with each
 /// attempt, because newer calls would then starve older ones.
 pub(crate) fn throttled_backoff(retry_after: Duration, random: u32) -> Duration {
-    retry_after.min(BACKOFF_MAX) + jitter(THROTTLED_PAUSE, random)
+    retry_after.min(BACKOFF.max) + jitter(THROTTLED_PAUSE, random)
 }
 
 /// Returns whether an item of a batch that failed with `detail` may succeed on another node.
@@ -195,18 +193,8 @@ pub fn may_succeed_elsewhere(detail: &ErrorDetail) -> bool {
 pub(crate) fn backoff(failures: u32, random: u32) -> Duration {
     match failures {
         0 | 1 => Duration::ZERO,
-        _ => jitter(double(BACKOFF_MIN, failures - 2).min(BACKOFF_MAX), random),
+        _ => jitter(BACKOFF.delay(failures - 2), random),
     }
-}
-
-/// Doubles `duration` the given number of times.
-pub(crate) fn double(duration: Duration, times: u32) -> Duration {
-    duration.saturating_mul(1 << times.min(20))
-}
-
-/// Returns between 50% and 100% of `duration`, so that clients do not retry simultaneously.
-pub(crate) fn jitter(duration: Duration, random: u32) -> Duration {
-    duration.mul_f64(0.5 + f64::from(random) / f64::from(u32::MAX) / 2.0)
 }
 
 /// Returns the timeout to send to the server, in milliseconds. It is slightly shorter than the
@@ -308,7 +296,7 @@ mod tests {
     #[test]
     fn backoff_grows_to_its_maximum_and_has_jitter() {
         let longest = [1, 2, 3, u32::MAX].map(|failures| backoff(failures, u32::MAX));
-        assert_eq!(longest, [Duration::ZERO, BACKOFF_MIN, BACKOFF_MIN * 2, BACKOFF_MAX]);
-        assert_eq!(backoff(100, 0), BACKOFF_MAX / 2);
+        assert_eq!(longest, [Duration::ZERO, BACKOFF.first, BACKOFF.first * 2, BACKOFF.max]);
+        assert_eq!(backoff(100, 0), BACKOFF.max / 2);
     }
 }

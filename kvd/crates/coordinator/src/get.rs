@@ -30,17 +30,13 @@ use kvd_core::small_map::SmallMap;
 use kvd_core::version::object::{ContextScope, Object, Record, ReplicaRead};
 use kvd_net::errors::{self, Failure, UnmetQuorum};
 use kvd_net::listener::read_memory::{self, ReadLease};
-use kvd_runtime::clock;
+use kvd_runtime::{backoff, clock};
 use kvd_storage::record;
 use proto::v1::{self, GetReply, GetRequest, ReplicaAnswer, Sibling, replica_answer};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// Delay between retries of a get that is waiting for a layout exchange or for a new member to
-/// connect.
-const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Returns all live values of a key. `started` is the time at which the request arrived.
 pub async fn get(
@@ -227,7 +223,7 @@ async fn read_replicas_with_durability(
             AttemptOutcome::Met => return Ok((get, true)),
             // A newly added member will be connected shortly.
             AttemptOutcome::Unmet if get.should_wait_for_new_member() => {
-                tokio::time::sleep(LAYOUT_RETRY_DELAY).await
+                tokio::time::sleep(backoff::STALE_LAYOUT).await
             }
             AttemptOutcome::Unmet => return Ok((get, false)),
             AttemptOutcome::Stale(_) if clock::now() >= until => return Ok((get, false)),
@@ -235,7 +231,7 @@ async fn read_replicas_with_durability(
             AttemptOutcome::Stale(with) => {
                 Box::pin(catch_up_layouts(node, &get.cluster, Some(with))).await;
                 if node.cluster()?.digest == get.cluster.digest {
-                    tokio::time::sleep(LAYOUT_RETRY_DELAY).await; // another request is exchanging layouts with that replica
+                    tokio::time::sleep(backoff::STALE_LAYOUT).await; // another request is exchanging layouts with that replica
                 }
             }
         }

@@ -27,7 +27,7 @@ use kvd_core::quorum::write::{Write, WriteStep};
 use kvd_core::small_map::SmallMap;
 use kvd_core::version::object::{Object, Rank};
 use kvd_net::errors::{self, Failure, UnmetQuorum};
-use kvd_runtime::clock;
+use kvd_runtime::{backoff, clock};
 use kvd_storage::{Completion, PrepareResult, PreparedWrite};
 use proto::v1::relay_call;
 use proto::v1::{self, MergeCall, Outcome, ReplicaAnswer, WriteReply, replica_answer};
@@ -39,9 +39,6 @@ use tokio::time::Instant;
 
 /// The polling interval while waiting for a new member to connect.
 const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// Delay before retrying replication after a layout exchange that left the local layout unchanged.
-const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The maximum number of hints that are stored concurrently for one group of puts.
 const CONCURRENT_HINTS_MAX: usize = 64;
@@ -459,7 +456,7 @@ impl Replication {
         self.write.adopt_layout(self.node.cluster()?);
         if self.write.cluster.digest == before {
             // Another request is exchanging layouts with that replica.
-            tokio::time::sleep(LAYOUT_RETRY_DELAY).await;
+            tokio::time::sleep(backoff::STALE_LAYOUT).await;
             self.write.adopt_layout(self.node.cluster()?);
         }
         let mut replica_sets = self.write.replica_sets()?;

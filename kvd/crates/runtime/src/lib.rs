@@ -3,6 +3,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`clock`] | The only source of time and randomness |
+//! | [`backoff`] | The delays before retries |
 //! | [`logging`] | Log setup and filters |
 //! | [`stderr`] | Non-blocking standard error |
 //! | [`metrics`] | Counters and latency histograms |
@@ -19,6 +20,7 @@
 //! | [`systemd`] | Readiness notification |
 //! | [`simulation`] | Simulated processes for tests |
 
+pub mod backoff;
 pub mod blocking;
 pub mod clock;
 pub mod logging;

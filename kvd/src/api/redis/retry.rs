@@ -5,13 +5,10 @@ use super::failures::is_transient;
 use kvd_cluster::node::Node;
 use kvd_net::errors::Failure;
 use kvd_redis::Database;
+use kvd_runtime::backoff;
 use proto::v1::{ErrorCode, ErrorDetail, Outcome};
-use std::time::Duration;
 
 const ATTEMPTS_MAX: u32 = 8;
-
-/// The delay before a retry grows by this much with each attempt, while the new layout spreads.
-const BACKOFF_STEP: Duration = Duration::from_millis(10);
 
 /// The retry state of one request.
 pub(super) struct Retry<'a> {
@@ -47,7 +44,7 @@ impl<'a> Retry<'a> {
                 }
                 result => return result,
             }
-            tokio::time::sleep(BACKOFF_STEP * attempts).await;
+            tokio::time::sleep(backoff::STALE_LAYOUT * attempts).await;
             (attempts, self.generation) = (attempts + 1, self.current_generation());
         }
     }

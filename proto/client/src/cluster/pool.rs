@@ -4,11 +4,11 @@
 //! does not wait for a node that has failed before, so an unreachable address causes no delay.
 
 use super::link::Link;
-use crate::retry::{double, jitter};
 use crate::ring::Node;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use proto::client::Client;
+use proto_base::backoff::{Backoff, jitter};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -26,9 +26,8 @@ pub(super) const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// The time after which an unused connection to a sick node is verified, which also updates its health.
 const SICK_IDLE_AFTER: Duration = Duration::from_secs(2);
 
-/// The pause before the first reconnection to a failed node. It doubles with each failure.
-const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(250);
-const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(10);
+/// The backoff before reconnecting to a failed node.
+const RECONNECT: Backoff = Backoff::from_millis(250, 10_000);
 
 /// Opens a verified connection to an address, or verifies an existing connection again.
 pub(super) type Open<'a> =
@@ -132,7 +131,7 @@ impl Pool {
                 State::Ready(link) if link.is_failed() => {
                     // A draining node accepts connections, so the backoff is reset only after a
                     // long-lived connection.
-                    if link.age() > RECONNECT_DELAY_MAX {
+                    if link.age() > RECONNECT.max {
                         slot.failures = 0;
                     }
                     slot.record_failure();
@@ -205,7 +204,7 @@ impl Pool {
 
 impl Slot {
     fn record_failure(&mut self) {
-        let delay = double(RECONNECT_DELAY_MIN, self.failures).min(RECONNECT_DELAY_MAX);
+        let delay = RECONNECT.delay(self.failures);
         self.state = State::Down(Instant::now() + jitter(delay, crate::random::number()));
         self.failures = self.failures.saturating_add(1);
     }
@@ -255,7 +254,7 @@ mod tests {
             }
             assert!(pool.is_avoided(&node, &open));
             assert_eq!(opened.load(Relaxed), expected);
-            tokio::time::sleep(RECONNECT_DELAY_MIN).await;
+            tokio::time::sleep(RECONNECT.first).await;
         }
     }
 }

@@ -17,8 +17,8 @@ use kvd_core::membership::peer_clock::PeerClock;
 use kvd_core::membership::sickness;
 use kvd_core::membership::start::StartCheck;
 use kvd_net::errors::CLUSTER_SPLIT;
-use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
+use kvd_runtime::{backoff, clock};
 use prost::Message;
 use proto::PEER_MESSAGE_BYTES_MAX;
 use proto::client::root_cause;
@@ -78,10 +78,6 @@ const BULK_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The reason given for closing an idle bulk link.
 pub(super) const IDLE: &str = "idle";
-
-/// Delay between attempts to open a replacement connection. The old connection stays in use in the
-/// meantime.
-const REPLACEMENT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum time to wait for responses to the outstanding calls on a replaced connection.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -229,7 +225,7 @@ impl Link {
                     );
                 }
             }
-            tokio::time::sleep(REPLACEMENT_RETRY_DELAY).await;
+            tokio::time::sleep(backoff::REPLACEMENT_LINK).await;
         }
     }
 

@@ -15,21 +15,15 @@ use crate::node::lane::{CallReceiver, Lane};
 use crate::node::links::LaneReceivers;
 use crate::node::peer::Peer;
 use connection::{Connection, Link, LinkOutcome};
-use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
+use kvd_runtime::{backoff, clock};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
-
 /// Minimum time that a node in a large cluster waits before it invites a new member, so that the node
 /// that added the member can do so first. Every invitation carries the whole layout history.
 const INVITE_DELAY: Duration = Duration::from_secs(3);
-
-/// Delay before reconnecting a failed bulk link (the peer connection for background work).
-const BULK_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// Runs each requested link in its own task until the node stops.
 #[boxed]
@@ -53,7 +47,7 @@ pub async fn run(node: Arc<Node>) {
 
 /// Keeps the request link to `peer` open, reconnecting with backoff whenever it fails.
 async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queue: CallReceiver) {
-    let (mut backoff, mut may_defer) = (BACKOFF_MIN, true);
+    let (mut backoff, mut may_defer) = (backoff::REQUEST_LINK.first, true);
     loop {
         // Rarely used futures are boxed to keep idle links small.
         match Box::pin(connection::connect(node, peer)).await {
@@ -61,7 +55,7 @@ async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queu
                 let (reason, ever_responded) =
                     run_link(node, peer, Lane::Requests, connection, &mut call_queue).await;
                 if ever_responded {
-                    backoff = BACKOFF_MIN;
+                    backoff = backoff::REQUEST_LINK.first;
                 }
                 record_link_failure(node, peer, &reason);
                 witness::persist_wal_position(node, peer).await;
@@ -94,7 +88,7 @@ async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queu
             }
         }
         // A peer that restarts connects to this node, which cancels the backoff.
-        backoff = (backoff * 2).min(BACKOFF_MAX.max(node.heartbeat_interval() / 2));
+        backoff = (backoff * 2).min(backoff::REQUEST_LINK.max.max(node.heartbeat_interval() / 2));
     }
 }
 
@@ -136,7 +130,7 @@ async fn maintain_bulk_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queue: 
             }
         };
         let (reason, pause) = tokio::select! {
-            reason = Box::pin(run) => (reason, BULK_RECONNECT_DELAY),
+            reason = Box::pin(run) => (reason, backoff::BULK_LINK),
             () = gone => (peer.unavailable_reason(), Duration::ZERO),
         };
         if reason == connection::IDLE {

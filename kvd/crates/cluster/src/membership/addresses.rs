@@ -10,9 +10,9 @@ use crate::node::{Cluster, Node};
 use futures_util::future::join_all;
 use kvd_core::id::Uid;
 use kvd_net::listener::MemberLookup;
-use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
 use kvd_runtime::task::boxed;
+use kvd_runtime::{backoff, clock};
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -21,7 +21,6 @@ use std::time::Duration;
 /// Interval between DNS lookups of a host name. Failed lookups are retried sooner, and new names
 /// are resolved within [`CHECK_INTERVAL`].
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
-const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum time for which lookups delay the node's startup or the next check.
@@ -131,7 +130,7 @@ impl MemberAddresses {
 }
 
 fn is_due(host: &Host) -> bool {
-    let interval = if host.error.is_none() { LOOKUP_INTERVAL } else { LOOKUP_RETRY_DELAY };
+    let interval = if host.error.is_none() { LOOKUP_INTERVAL } else { backoff::ADDRESS };
     host.looked_up_at.is_none_or(|at| at.elapsed() >= interval)
 }
 

@@ -10,8 +10,8 @@ use kvd_core::paxos::Ballot;
 use kvd_core::placement::history::{ACTIVE_LAYOUTS_MAX, History, HistoryError};
 use kvd_core::placement::layout::{Change, Layout};
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
+use kvd_runtime::{backoff, clock};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,8 +22,6 @@ const LAYOUT_SLOT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The time after which a proposer starts no further round.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(6);
-/// The lowest upper bound of the random delay between two rounds.
-const BACKOFF_MIN: Duration = Duration::from_millis(40);
 /// The average interval between attempts to start the chain in an upgraded cluster.
 const CHAIN_START_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -142,7 +140,8 @@ async fn decide(
             }
             RoundOutcome::Void | RoundOutcome::Preempted | RoundOutcome::Superseded(_) => {}
         }
-        let backoff = (started.elapsed() * 3).clamp(BACKOFF_MIN, DECISION_TIMEOUT / 4);
+        let backoff =
+            (started.elapsed() * 3).clamp(backoff::PREEMPTED_LAYOUT, DECISION_TIMEOUT / 4);
         tokio::time::sleep(clock::jitter(backoff)).await;
     }
 }

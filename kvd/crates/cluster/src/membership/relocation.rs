@@ -13,8 +13,8 @@ use kvd_core::membership::feature::Feature;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Layout};
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
+use kvd_runtime::{backoff, clock};
 use prost::Message;
 use proto::v1::{Change as WireChange, Level, Note, SetNode, change};
 use std::sync::Arc;
@@ -22,9 +22,6 @@ use std::time::Duration;
 
 /// Interval between comparisons of this node's address with the one in the layout.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Delay before retrying a failed address update.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The maximum number of addresses that an operation describes, which keeps its note within the limit.
 const DESCRIBED_MAX: usize = 50;
@@ -54,7 +51,7 @@ pub async fn run(node: Arc<Node>) {
                 address = node.address,
                 "failed to record this node's new address"
             );
-            tokio::time::sleep(RETRY_DELAY).await;
+            tokio::time::sleep(backoff::ADDRESS).await;
         }
     }
 }

@@ -11,13 +11,10 @@ use kvd_core::membership::feature::Feature;
 use kvd_core::paxos::Ballot;
 use kvd_core::paxos::change::Attempt;
 use kvd_net::listener::trace::Trace;
+use kvd_runtime::backoff::{self, Backoff};
 use kvd_runtime::clock;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The bounds of the backoff after a round that another proposer preempted.
-const BACKOFF_MIN: Duration = Duration::from_millis(1);
-const BACKOFF_MAX: Duration = Duration::from_millis(200);
 
 struct Driver {
     node: Arc<Node>,
@@ -134,10 +131,11 @@ impl Driver {
         self.failures += 1;
         // Proposers that back off for less than a round keep preempting each other.
         let round_trip = attempt.longest_round_trip();
-        let backoff = round_trip.max(BACKOFF_MIN) * (1 << (self.failures - 1).min(8));
+        let Backoff { first, max } = backoff::PREEMPTED_ROUND;
+        let backoff = round_trip.max(first) * (1 << (self.failures - 1).min(8));
         // A busy proposer lets its competitor finish a round, because it would otherwise starve it.
         let yield_time = self.commit_time.filter(|_| self.failures == 1).unwrap_or_default();
-        let backoff = backoff.max(4 * yield_time).min(BACKOFF_MAX.max(4 * round_trip));
+        let backoff = backoff.max(4 * yield_time).min(max.max(4 * round_trip));
         // A cached promise was probably broken long ago, so there is no competitor to wait for.
         let is_immediate = attempt.has_skipped_prepare && self.commit_time.is_none();
         let resumes_at = clock::now() + if is_immediate { Duration::ZERO } else { backoff / 2 };

@@ -33,16 +33,12 @@ use kvd_core::quorum::prefetch::PrefetchWindow;
 use kvd_core::quorum::route;
 use kvd_core::quorum::scan::{EmptyRange, Order, Page, ScanPosition, merge_pages};
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
+use kvd_runtime::{backoff, clock};
 use proto::token::Token;
 use proto::v1::GetRequest;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// Delay before retrying a scan round after a layout exchange that left the local layout unchanged.
-const LAYOUT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The number of rounds after which a scan yields to other tasks. A round in a range that is known
 /// to be empty never waits, and a ring can have a million partitions.
@@ -190,7 +186,7 @@ impl Scanner {
         let now = self.scans.node.cluster()?;
         if now.digest == self.cluster.digest {
             // Another request is exchanging layouts with that node.
-            tokio::time::sleep(LAYOUT_RETRY_DELAY).await;
+            tokio::time::sleep(backoff::STALE_LAYOUT).await;
         }
         self.cluster = now;
         self.prefetched.clear();

@@ -6,8 +6,8 @@ use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::Uid;
 use kvd_core::watch::Target;
 use kvd_core::watch::subscriptions::SubscriptionTable;
-use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, MutexGuard};
+use kvd_runtime::{backoff, clock};
 use prost::Message;
 use proto::v1::{
     NotifyCall, SubscribeAnswer, SubscribeCall, Subscription, SubscriptionState, answer, call,
@@ -22,9 +22,6 @@ pub(super) const LEASE: Duration = Duration::from_secs(60);
 
 /// The timeout of a subscription or notification call, in addition to two network round trips.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The delay before a failed notification is sent again.
-const NOTIFY_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The subscriptions on this node.
 pub(super) struct Publisher {
@@ -124,7 +121,7 @@ impl Publisher {
             let bytes = request.encoded_len();
             if self.call(subscriber, bytes, call::Body::Notify(request)).await.is_none() {
                 self.lock().table.restore_pending(subscriber, targets);
-                tokio::time::sleep(NOTIFY_RETRY_DELAY).await;
+                tokio::time::sleep(backoff::PEER_CALL).await;
             }
         }
     }

@@ -12,15 +12,12 @@ use kvd_core::watch::cursor::Progress;
 use kvd_core::watch::group::{Delivery, Plan, ReadOrder};
 use kvd_core::watch::{KeyState, StateHash, Target};
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
+use kvd_runtime::{backoff, clock};
 use proto::v1::{WatchReply, WatchRequest};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, watch};
-
-/// The delay before the first retry of a failed read. It doubles with each retry.
-const RETRY_DELAY: Duration = Duration::from_millis(25);
 
 /// The maximum number of retries, and the time after which no retry starts. Retries hide the failure
 /// of a replica or a layout change during a read.
@@ -111,7 +108,7 @@ impl Watcher {
                     if retries == RETRIES_MAX || failing_for >= RETRY_PERIOD {
                         return Err(failure);
                     }
-                    tokio::time::sleep(RETRY_DELAY * (1 << retries)).await;
+                    tokio::time::sleep(backoff::WATCH_READ.delay(retries)).await;
                     self.topic.refresh(false);
                     retries += 1;
                 }

@@ -13,7 +13,7 @@ use kvd_core::id::Uid;
 use kvd_core::membership::round_trip::pipeline_depth;
 use kvd_core::placement::history::SyncTask;
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
+use kvd_runtime::{backoff, clock};
 use proto::token::Token;
 use proto::v1::{ScanCall, answer, call};
 use std::sync::Arc;
@@ -26,9 +26,6 @@ const CONCURRENT_FETCHES_MAX: usize = 2;
 
 /// Interval at which a throttled fetch checks whether the rate limit has changed.
 const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Delay before retrying after a page request fails.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Spawns a background task that fetches the given partitions with bounded concurrency. Does
 /// nothing if a fetch task is already running. In that case, a later iteration of the rebalancing
@@ -45,7 +42,7 @@ pub(super) fn spawn_fetch_task(rebalancer: &Arc<Rebalancer>, tasks: Vec<(Transfe
     });
     let concurrency = CONCURRENT_FETCHES_MAX * pipeline_depth(round_trip.unwrap_or_default());
     rebalancer.node.spawn(async move {
-        let retry_at = clock::now() + RETRY_DELAY;
+        let retry_at = clock::now() + backoff::PEER_CALL;
         let ids = Vec::from_iter(tasks.iter().map(|(id, _)| *id));
         let fetches = futures_util::stream::iter(tasks).map(|(id, task)| {
             let rebalancer = Arc::clone(&this);
@@ -133,7 +130,7 @@ async fn fetch_partition(
             Ok(answer::Body::Scan(page)) => store_page(node, task.keyspace, page).await,
             Ok(_) => Err("sent an unexpected response type".into()),
             Err(error) if is_overload_error(&error) => {
-                tokio::time::sleep(RETRY_DELAY).await;
+                tokio::time::sleep(backoff::PEER_CALL).await;
                 continue;
             }
             Err(error) => Err(error.describe()),
@@ -162,7 +159,7 @@ async fn fetch_partition(
                     }
                     copy.why = reason;
                 });
-                tokio::time::sleep(RETRY_DELAY).await;
+                tokio::time::sleep(backoff::PEER_CALL).await;
                 return; // the next attempt may choose another source
             }
         }

@@ -33,7 +33,7 @@ use kvd_core::placement::history::{Exemptions, History, SyncTask};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::sync::Mutex;
 use kvd_runtime::task::boxed;
-use kvd_runtime::{blocking, clock};
+use kvd_runtime::{backoff, blocking, clock};
 use progress::StallTracker;
 use proto::token::Token;
 use rates::RateMeter;
@@ -66,9 +66,6 @@ const SWEEP_PAUSE: Duration = Duration::from_secs(1);
 
 /// Maximum number of transfer pages that this node serves concurrently.
 const OUTBOUND_PAGES_MAX: usize = 2;
-
-/// Delay before retrying a failed rebalancing step.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Minimum interval between checkpoints of the transfer progress.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
@@ -217,7 +214,7 @@ pub async fn run_rebalancer(rebalancer: Arc<Rebalancer>) {
         has_work = !matches!(advanced, Ok(false));
         if let Err(failure) = advanced {
             tracing::warn!(why = failure.why, "{}", failure.what);
-            tokio::time::sleep(RETRY_DELAY).await;
+            tokio::time::sleep(backoff::PEER_CALL).await;
         }
         if !cluster.is_small() {
             // Many nodes report progress at once, so process several of their updates together.

@@ -17,7 +17,7 @@ use kvd_core::membership::read_eligibility::Recovery;
 use kvd_net::errors::Failure;
 use kvd_runtime::sync::Mutex;
 use kvd_runtime::task::boxed;
-use kvd_runtime::{blocking, clock};
+use kvd_runtime::{backoff, blocking, clock};
 use kvd_storage::identity::DirectoryError;
 use proto::format::counted;
 use proto::v1::{
@@ -31,12 +31,6 @@ use tokio::time::Instant;
 
 /// Interval at which the scheduler checks whether an anti-entropy round is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Delay before retrying an anti-entropy round that was aborted or that failed to repair some keys.
-const RETRY_DELAY: Duration = Duration::from_secs(30);
-
-/// The same delay during recovery from data loss, when the peer may still be screening its records.
-const RECOVERY_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// The maximum age of a checkpoint that an automatic round reuses in a large cluster. Otherwise each
 /// of a node's many rounds would force a checkpoint. The age is also
@@ -313,15 +307,15 @@ impl RepairScheduler {
         let (rebuilt, left, name) =
             (round.rebuilt, round.unrepaired + round.unsent, cluster.name_of(peer.uid));
         let delay = match self.interval {
-            _ if is_recovery_aborted => RECOVERY_RETRY_DELAY,
-            Some(interval) if !error.is_empty() => interval.min(RETRY_DELAY),
+            _ if is_recovery_aborted => backoff::RECOVERY_ROUND,
+            Some(interval) if !error.is_empty() => interval.min(backoff::EXPENSIVE_WORK),
             // Add jitter so that the rounds are spread out, while staying within the target
             // interval.
             Some(interval) => {
                 interval * 3 / 4
                     + interval.mul_f64(clock::random_u64() as f64 / u64::MAX as f64 / 5.0)
             }
-            None => RETRY_DELAY,
+            None => backoff::EXPENSIVE_WORK,
         };
         let repaired = self.with_peer_state(peer.uid, |pair| {
             pair.due = Some(began + delay);

@@ -15,6 +15,7 @@ use kvd_core::repair::merkle::Digest;
 use kvd_core::repair::screening::{Reference, ReplicaState, choose_reference};
 use kvd_core::version::object::Object;
 use kvd_core::version::vector::Actor;
+use kvd_runtime::backoff;
 use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::{Completion, Store, StoreError, record};
@@ -31,7 +32,6 @@ use tokio::time::Instant;
 const PAGE_RECORDS: usize = 256;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Interval between checks for the removal of the quarantine files.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -163,9 +163,9 @@ impl Pass<'_> {
     async fn run(&mut self) -> Result<(), String> {
         let node = &self.screener.node;
         // Let the links reopen. Requests that are in flight can still copy a record into a hint.
-        tokio::time::sleep(RETRY_DELAY).await;
+        tokio::time::sleep(backoff::PEER_CALL).await;
         while node.admission.in_flight() > 0 {
-            tokio::time::sleep(RETRY_DELAY).await;
+            tokio::time::sleep(backoff::PEER_CALL).await;
         }
         complete(node.store.merge_all(Vec::new())).await?;
         // Hints are screened twice, because they can be merged into local records, and vice versa.
@@ -226,7 +226,7 @@ impl Pass<'_> {
                 screener.node.events.add(Level::Critical, message);
             }
             self.replicas.clear();
-            tokio::time::sleep(RETRY_DELAY).await;
+            tokio::time::sleep(backoff::PEER_CALL).await;
         };
         let removals =
             Vec::from_iter(stale.into_iter().map(|it| screener.remove_stale(origin, it)));

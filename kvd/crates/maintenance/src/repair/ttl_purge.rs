@@ -15,8 +15,8 @@ use kvd_core::placement::preference;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::repair::reap::{self, ExpiryReport};
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
+use kvd_runtime::{backoff, clock};
 use kvd_storage::{Store, StoreError};
 use proto::v1::{ReapAnswer, ReapCall, Tombstone, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,10 +25,6 @@ use std::time::Duration;
 
 /// The interval between TTL purge rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The delay before retrying when a purge round could not remove some expired records. The next
-/// round starts earlier if more records become eligible.
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The pause before a round is repeated with the same cutoffs, as a multiple of its duration. Such
 /// a round finds only the records that arrived late, but must skip all recently removed index
@@ -113,7 +109,7 @@ pub async fn run_ttl_purge(node: Arc<Node>, tree: Arc<MerkleTree>) {
         // A storage error stops the node.
         let began = clock::now();
         let _ = round.run().await;
-        let pause = if round.has_kept_records { RETRY_INTERVAL } else { Duration::ZERO };
+        let pause = if round.has_kept_records { backoff::PURGE_ROUND } else { Duration::ZERO };
         postponed = Some((rules, clock::now() + pause.max(began.elapsed() * REPEAT_PAUSE_FACTOR)));
     }
 }

@@ -50,7 +50,7 @@ use coalesce::CoalescingStream;
 use connect_rate::ConnectRateLimiter;
 use fair_share::FairShare;
 use kvd_runtime::sync::Mutex;
-use kvd_runtime::{clock, task};
+use kvd_runtime::{backoff, clock, task};
 use overflow::OverflowSlots;
 use proto::dial::{PREFACE, sending_away};
 use rustls::pki_types::CertificateDer;
@@ -104,10 +104,6 @@ const LINKS_PER_ADDRESS_MAX: usize = 256;
 
 /// Capacity of each queue of accepted connections that are waiting to be served.
 const ACCEPTED_MAX: usize = 64;
-
-/// Delay before retrying after `accept` fails, for example because the process is out of file
-/// descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The reason given for closing a connection whose certificate is no longer trusted.
 const NOT_TRUSTED: &str = "its certificate is no longer trusted";
@@ -353,7 +349,7 @@ impl Listener {
                 Ok(it) => it,
                 Err(error) => {
                     self.log.warn("an unknown address", &format!("could not be accepted: {error}"));
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(backoff::ACCEPT).await;
                     continue;
                 }
             };

@@ -6,7 +6,7 @@ use super::state::StoreInner;
 use crate::disk::{DiskSpace, is_disk_full_error};
 use crate::error::StoreError;
 use crate::shards::{Changes, DatabaseError, SHARDS, ShardCopy, shard_file_name};
-use kvd_runtime::clock;
+use kvd_runtime::{backoff, clock};
 use std::io;
 use std::time::Duration;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -32,9 +32,6 @@ const RECLAIMABLE_DIVISOR: u64 = 3;
 /// The interval between checks for reclaimable space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The delay before an aborted compaction is retried automatically.
-const RETRY_DELAY_MS: u64 = 10 * 60 * 1000;
-
 /// Decides when to compact without an operator's request.
 pub(super) struct CompactionTrigger {
     checked_at: Instant,
@@ -56,8 +53,8 @@ impl CompactionTrigger {
         let is_shrinking = keys < self.keys - self.keys / 100;
         *self = Self { checked_at: clock::now(), keys };
         let last = store.compaction.borrow().clone();
-        let may_retry =
-            last.error.is_empty() || clock::now_ms() > last.ended_at_ms + RETRY_DELAY_MS;
+        let may_retry = last.error.is_empty()
+            || clock::now_ms() > last.ended_at_ms + backoff::COMPACTION.as_millis() as u64;
         let usage = store.database_usage();
         let threshold = (usage.bytes / RECLAIMABLE_DIVISOR).max(2 * store.options.segment_bytes);
         !is_shrinking && may_retry && usage.reclaimable_bytes >= threshold

@@ -12,7 +12,7 @@ use crate::shards::{self, DatabaseError};
 use crate::wal::{self, Entry, Namespace};
 use crate::{record, sorted_map};
 use bytes::Bytes;
-use kvd_runtime::{clock, worker};
+use kvd_runtime::{backoff, clock, worker};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -51,9 +51,6 @@ const URGENT_BYTES_PER_SECOND: f64 = 64.0 * 1024.0 * 1024.0;
 /// The target size of a batch of records rewritten by garbage collection, in bytes. A client write
 /// may have to wait for one such batch.
 const RELOCATION_BATCH_BYTES: usize = 256 * 1024;
-
-/// The delay before garbage collection retries after finding the write queue full.
-const OVERLOAD_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The trigger for a round of value-log garbage collection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -394,7 +391,7 @@ async fn relocate_batch(
         store.submit(Job::Relocate { relocations, done }, bytes);
         match when_done.await {
             Ok(Err(StoreError::Overloaded)) => {
-                sleep_unless_stopped(store, OVERLOAD_BACKOFF).await?
+                sleep_unless_stopped(store, backoff::FULL_WRITE_QUEUE).await?
             }
             Ok(outcome) => {
                 outcome?;
