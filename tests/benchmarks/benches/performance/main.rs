@@ -12,7 +12,7 @@
 //!
 //! | Variable | Meaning | Default |
 //! |---|---|---|
-//! | `KVD_BENCH_SECONDS` | Number of one-second rounds per row in the first four sections | 5 |
+//! | `KVD_BENCH_SECONDS` | Number of one-second rounds per row in the sections that alternate workloads | 5 |
 //! | `KVD_BENCH_BESIDE` | Other kvd binaries for `comparison`, `keyspaces` and `density`, separated by colons | None |
 //! | `KVD_BENCH_FAULT` | Limits `sick-node` to the faults whose name contains this text | All |
 //! | `KVD_BENCH_ROWS` | Number of rows in `bulk` | 50000 |
@@ -33,6 +33,7 @@ mod many_clients;
 mod measure;
 mod open_loop;
 mod redis;
+mod regions;
 mod servers;
 mod sick_node;
 
@@ -41,7 +42,7 @@ use std::time::Instant;
 use tests::host::describe_machine;
 use tests::requirements::{NETWORK, PRELOAD, declare_requirements};
 
-const SECTIONS: [(&str, fn()); 11] = [
+const SECTIONS: [(&str, fn()); 13] = [
     ("comparison", comparison::compare_stores),
     ("keyspaces", comparison::compare_keyspace_kinds),
     ("redis", redis::run),
@@ -50,6 +51,8 @@ const SECTIONS: [(&str, fn()); 11] = [
     ("bulk", bulk::run),
     ("sick-node", sick_node::run),
     ("many-clients", many_clients::run),
+    ("noisy-neighbors", many_clients::run_noisy_neighbors),
+    ("regions", regions::run),
     ("data-size", data_size::run),
     ("density", density::run),
     ("churn", density::churn::run),

@@ -1,8 +1,9 @@
 //! Measures the latency of a light client while other clients open many connections to its node, or
-//! read large values from it.
+//! read or write large values through it.
 
-use crate::measure::{VALUE_BYTES, print_header};
+use crate::measure::{VALUE_BYTES, print_header, settle};
 use crate::open_loop::{Latencies, Schedule};
+use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use proto::dial::Dial;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -10,7 +11,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 use tests::host::cpu_us;
 use tests::http::{Connection, send_request};
-use tests::process::{Cluster, assign_own_address};
+use tests::process::{Cluster, assign_own_address, run_ok};
 use tests::{WAIT_TIMEOUT, random_bytes};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -19,6 +20,8 @@ const SCHEDULE: Schedule =
 const CONNECTIONS: usize = 15_000;
 const CONNECTING_MAX: usize = 4000;
 const LARGE_READERS: usize = 24;
+const HEAVY_WRITERS: usize = 128;
+const HEAVY_VALUE_BYTES: usize = 256 << 10;
 const LARGE_PATH: &str = "/v1/kv/default/large";
 
 pub(crate) fn run() {
@@ -47,6 +50,29 @@ pub(crate) fn run() {
     };
     let readers = stream::iter(0..LARGE_READERS).for_each_concurrent(None, read_large_values);
     measure(&cluster, "24 readers of 4 MiB values", readers);
+}
+
+/// Adds clients that write large values to another keyspace as fast as they can, without retries.
+pub(crate) fn run_noisy_neighbors() {
+    let cluster = Cluster::start_with(3, assign_own_address);
+    run_ok(cluster.kvctl(&["keyspaces", "create", "heavy"]));
+    settle(&cluster);
+    let (address, value) = (&cluster.nodes[0].address, random_bytes(HEAVY_VALUE_BYTES));
+    let write_large_values = async |writer| {
+        let (mut connection, started) = (Connection::open(address).await.unwrap(), Instant::now());
+        let mut statuses = Vec::new();
+        while started.elapsed() < SCHEDULE.measured {
+            let path = format!("/v1/kv/heavy/{writer}-{}", statuses.len());
+            statuses.push(connection.send("PUT", &path, &[], &value).await.unwrap().status);
+        }
+        statuses
+    };
+    print_header("Other clients | Failures | Median | p99 | CPU time of the node");
+    measure(&cluster, "None", async {});
+    let writers = join_all((0..HEAVY_WRITERS).map(write_large_values));
+    let statuses = measure(&cluster, "128 writers of 256 KiB values", writers).concat();
+    let stored = statuses.iter().filter(|status| **status == 204).count();
+    println!("\n{stored} of the writers' {} puts succeeded.", statuses.len());
 }
 
 /// Opens a connection from one of 100 addresses, and sends one request on it.

@@ -22,6 +22,13 @@ impl Latencies {
     pub(crate) fn quantile_ms(&self, quantile: f64) -> f64 {
         quantile_ms(&self.sorted_us, quantile)
     }
+
+    /// Adds the requests of another round.
+    pub(crate) fn extend(&mut self, round: Self) {
+        self.sorted_us.extend(round.sorted_us);
+        self.sorted_us.sort_unstable();
+        self.failures += round.failures;
+    }
 }
 
 /// Collects the latency of each request, and whether it succeeded.
