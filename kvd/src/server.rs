@@ -439,13 +439,17 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
         config.transfer_mib_per_second.bytes(),
     );
     let reservations = Reservations::load(node);
+    let watermarks = disk::Watermarks {
+        warn: config.disk_warn_percent.get() as u8,
+        full: config.disk_full_percent.get() as u8,
+    };
     {
         // These refer to the node, so strong references would keep a stopped node in memory.
         let (moves, repair) = (Arc::downgrade(&moves), Arc::downgrade(&repair));
         let reservations = Arc::downgrade(&reservations);
         let collect = move || {
             let (moves, repair) = (moves.upgrade()?, repair.upgrade()?);
-            Some(status::collect_node_stats(&moves, &repair, &*reservations.upgrade()?))
+            Some(status::collect_node_stats(&moves, &repair, &*reservations.upgrade()?, watermarks))
         };
         node.status.set_collector(move || collect().unwrap_or_default());
     }
@@ -476,10 +480,6 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     node.spawn(rebalance::run_cleanup_loop(Arc::clone(&moves)));
     node.spawn(partitions::count_existing_hints(Arc::clone(node)));
     node.spawn(compact::report_completions(Arc::clone(node)));
-    let watermarks = disk::Watermarks {
-        warn: config.disk_warn_percent.get() as u8,
-        full: config.disk_full_percent.get() as u8,
-    };
     node.spawn(disk::monitor_disk_usage(Arc::clone(node), watermarks));
     node.spawn(certs::reload_renewed(Arc::clone(node)));
     node.spawn(certs::watch_expiry(Arc::clone(node)));

@@ -57,11 +57,6 @@ pub type Uid = Vec<u8>;
 /// The age, in milliseconds, after which a node's statistics are considered stale.
 pub const STATS_AGE_MAX: Millis = 5_000;
 
-/// The disk usage percentage at which kvtop shows a warning for a node. The value matches kvd's
-/// default warning threshold. kvtop does not use this threshold to decide whether a node is
-/// rejecting writes, because each node reports that directly.
-pub const DISK_WARN_PERCENT: u64 = 85;
-
 /// The warning and critical thresholds for data imbalance, as a relative deviation from a node's
 /// fair share.
 pub const SHARE_THRESHOLDS: Thresholds<f64> = Thresholds { warn: 0.10, critical: 0.25 };
@@ -83,6 +78,16 @@ pub enum Severity {
 }
 
 impl Severity {
+    /// Returns the severity of a partition for which the connected node reports none. It makes no
+    /// assumption about quorums.
+    pub fn of_replicas(live: usize, n: usize) -> Self {
+        match live {
+            0 => Self::Critical,
+            _ if live < n => Self::Warn,
+            _ => Self::Ok,
+        }
+    }
+
     /// Converts a protobuf `Level` to a severity.
     pub fn from_proto(level: proto::v1::Level) -> Self {
         match level {
@@ -392,7 +397,9 @@ impl Node {
     }
 
     pub fn disk_severity(&self) -> Severity {
-        let fills_up = self.disk_percent().is_some_and(|used| used >= DISK_WARN_PERCENT);
+        let threshold = self.view.stats.as_ref().map(|stats| stats.disk_threshold_percent());
+        let usage = self.disk_percent().zip(threshold);
+        let fills_up = usage.is_some_and(|(used, threshold)| used >= threshold.into());
         if fills_up || self.is_disk_full() { Severity::Warn } else { Severity::Ok }
     }
 
@@ -413,11 +420,11 @@ impl Node {
 pub struct LiveReplicas {
     /// The replication factor.
     pub n: usize,
-    /// The minimum number of live replicas that a partition needs to serve both reads and writes.
-    pub default_quorum_size: usize,
     /// The histogram buckets: `count[i]` is the number of partitions with `i` live replicas, for
     /// `i` from 0 to `n`.
     pub count: Vec<usize>,
+    /// The worst severity of the partitions in each bucket.
+    pub severity: Vec<Severity>,
 }
 
 impl LiveReplicas {
@@ -425,33 +432,25 @@ impl LiveReplicas {
         let most = view.live_copies.iter().copied().max()?;
         let settings = find_default_keyspace(view).and_then(|view| view.keyspace.as_ref());
         let n = settings.map_or(usize::from(most), |keyspace| keyspace.n as usize).clamp(1, 255);
-        let mut count = vec![0; n + 1];
-        for live in &view.live_copies {
-            count[usize::from(*live).min(n)] += 1;
+        let (mut count, mut severity) = (vec![0; n + 1], vec![Severity::Ok; n + 1]);
+        for (partition, live) in view.live_copies.iter().enumerate() {
+            let live = usize::from(*live).min(n);
+            let reported = reported_severity(view, partition);
+            count[live] += 1;
+            severity[live] = severity[live].max(reported.unwrap_or(Severity::of_replicas(live, n)));
         }
-        // With fallbacks, one live replica is enough, unless requests also fail in partitions that have one.
-        let served = find_default_keyspace(view).is_some_and(|view| {
-            view.by_fallbacks > 0 && view.gets_fail.max(view.puts_fail) as usize <= count[0]
-        });
-        let quorum = settings.filter(|_| !served);
-        let quorum = quorum.map_or(1, |keyspace| keyspace.r.max(keyspace.w) as usize);
-        Some(Self { n, default_quorum_size: quorum, count })
+        Some(Self { n, count, severity })
     }
 
     pub fn partition_count(&self) -> usize {
         self.count.iter().sum()
     }
+}
 
-    /// Returns the health severity for a partition, given its number of live replicas (`live`).
-    pub fn severity(&self, live: usize) -> Severity {
-        if live >= self.n {
-            Severity::Ok
-        } else if live >= self.default_quorum_size.max(1) {
-            Severity::Warn
-        } else {
-            Severity::Critical
-        }
-    }
+/// Returns the severity that the connected node reports for a partition of the `default` keyspace.
+pub fn reported_severity(view: &ClusterView, partition: usize) -> Option<Severity> {
+    let level = proto::v1::Level::try_from(i32::from(*view.partition_levels.get(partition)?));
+    Some(Severity::from_proto(level.unwrap_or_default()))
 }
 
 /// Computes the cluster-wide gauges.
@@ -488,26 +487,22 @@ fn node_uid(node: &NodeView) -> Uid {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::v1::{Keyspace, NodeStats};
+    use proto::v1::{Level, NodeStats};
 
     #[test]
-    fn partition_below_quorum_is_critical_unless_fallbacks_are_used() {
-        let level = |by_fallbacks, puts_fail, live| {
-            let keyspace =
-                Keyspace { name: "default".into(), n: 3, r: 2, w: 2, ..Default::default() };
-            let seen = KeyspaceView {
-                keyspace: Some(keyspace),
-                by_fallbacks,
-                puts_fail,
+    fn reported_severity_takes_priority_over_the_replica_count() {
+        use Severity::{Critical, Ok, Warn};
+        let severities = |levels: &[Level]| {
+            let view = ClusterView {
+                live_copies: vec![3, 1, 1].into(),
+                partition_levels: levels.iter().map(|level| *level as u8).collect(),
                 ..Default::default()
             };
-            let live_copies = vec![3, live].into();
-            let view = ClusterView { keyspaces: vec![seen], live_copies, ..Default::default() };
-            LiveReplicas::from_view(&view).unwrap().severity(live.into())
+            LiveReplicas::from_view(&view).unwrap().severity
         };
-        assert_eq!([1, 0].map(|live| level(0, 1, live)), [Severity::Critical; 2]);
-        assert_eq!([1, 0].map(|live| level(1, 0, live)), [Severity::Warn, Severity::Critical]);
-        assert_eq!(level(1, 1, 1), Severity::Critical, "the fallbacks serve only gets");
+        assert_eq!(severities(&[]), [Ok, Warn, Ok, Ok]);
+        let reported = [Level::Critical, Level::Critical, Level::Degraded];
+        assert_eq!(severities(&reported), [Ok, Critical, Ok, Critical]);
     }
 
     #[test]
@@ -517,6 +512,7 @@ mod tests {
                 disk_total_bytes: 1000,
                 disk_free_bytes,
                 disk_full,
+                disk_warn_percent: 70,
                 ..Default::default()
             };
             let state = NodeState::Up.into();
@@ -524,8 +520,8 @@ mod tests {
             let node = Node::new(seen, None, &ClusterView::default());
             (node.disk_percent(), node.disk_severity(), node.severity())
         };
-        assert_eq!(of(160, false), (Some(84), Severity::Ok, Severity::Ok));
-        assert_eq!(of(159, false), (Some(85), Severity::Warn, Severity::Warn));
+        assert_eq!(of(310, false), (Some(69), Severity::Ok, Severity::Ok));
+        assert_eq!(of(309, false), (Some(70), Severity::Warn, Severity::Warn));
         assert_eq!(
             of(500, true),
             (Some(50), Severity::Warn, Severity::Warn),

@@ -76,6 +76,14 @@ pub fn disk_used_percent(total_bytes: u64, free_bytes: u64) -> Option<u64> {
     (total_bytes > 0).then(|| (used * 100).div_ceil(total_bytes.into()) as u64)
 }
 
+impl v1::NodeStats {
+    /// Returns the disk usage, in percent, that is too high for this node. Releases that do not report
+    /// the threshold are assumed to use their default.
+    pub fn disk_threshold_percent(&self) -> u32 {
+        if self.disk_warn_percent == 0 { 85 } else { self.disk_warn_percent }
+    }
+}
+
 impl v1::Sibling {
     /// Returns the type of the value. A type from a later release is treated as opaque bytes.
     pub fn stored_type(&self) -> value_type::ValueType {

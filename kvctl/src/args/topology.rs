@@ -440,7 +440,7 @@ Exits 0 if every rule holds, and 11 otherwise. Rules:
   safe-to-stop:NODE    stopping NODE would not cause requests to fail
   fault-tolerant       every keyspace's R and W tolerate the loss of a replica
   zone-spread          every such keyspace also tolerates the loss of a zone
-  disk-headroom        no disk would be over 85% full after the loss of a node
+  disk-headroom        no disk would exceed --disk-warn-percent after the loss of a node
   clocks-agreed        no node's clock differs from those of its peers
   certs>TIME           no node certificate or CA expires within TIME
   trust-agreed         all nodes have the same CAs and access rules

@@ -98,7 +98,8 @@ settings! {
     /// --hint-mib.
     #[arg(env = "KVD_HINT_TOTAL_MIB", value_name = "MIB")]
     hint_total_mib: Bounded<1, 268_435_456>;
-    /// Disk usage, in percent, at which the node logs a low disk space warning.
+    /// Disk usage, in percent, at which the node warns of low disk space. Plans and checks warn if
+    /// usage would exceed it, and automatic re-replication stops.
     #[arg(env = "KVD_DISK_WARN_PERCENT", value_name = "PERCENT")]
     disk_warn_percent: Bounded<1, 100> = "85";
     /// Disk usage, in percent, at which the node starts to reject client puts. A value of 101

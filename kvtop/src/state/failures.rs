@@ -14,11 +14,10 @@ impl Cluster {
         self.view.failing_partitions.iter().map(|byte| byte.count_ones() as usize).sum()
     }
 
-    /// Returns whether a keyspace other than `default` has failing partitions that the connected
-    /// node does not identify. An older kvd reports only their number.
+    /// Returns whether a keyspace has failing partitions that the connected node does not
+    /// identify. An older kvd reports only their number.
     pub fn has_unlocated_failures(&self) -> bool {
-        let failing = self.view.keyspaces.iter().filter(|it| it.gets_fail > 0 || it.puts_fail > 0);
         self.view.failing_partitions.is_empty()
-            && failing.filter_map(|it| it.keyspace.as_ref()).any(|it| it.name != "default")
+            && self.view.keyspaces.iter().any(|it| it.gets_fail > 0 || it.puts_fail > 0)
     }
 }

@@ -5,8 +5,8 @@ use ratatui_core::layout::Rect;
 use ratatui_core::style::{Modifier, Style};
 use unicode_width::UnicodeWidthStr;
 
-/// Draws `text` at (`x`, `y`), clipped to `area`. Returns the x position just past the end of the
-/// text.
+/// Draws `text` at (`x`, `y`), clipped to `area`. A figure that does not fit is replaced with `…`.
+/// Returns the x position just past the end of the text.
 pub(super) fn draw_text(
     buf: &mut Canvas<'_>,
     area: Rect,
@@ -19,7 +19,31 @@ pub(super) fn draw_text(
     if x < area.x || x >= area.right() || y < area.y || y >= area.bottom() {
         return x;
     }
-    buf.set_stringn(x, y, text, usize::from(area.right() - x), style).0
+    let max_width = usize::from(area.right() - x);
+    let fitting = take_columns(text, max_width);
+    let splits_word = text[fitting.len()..].starts_with(|next| next != ' ');
+    match splits_word.then(|| find_last_figure(fitting)).flatten() {
+        Some(start) => buf.set_stringn(x, y, format!("{}…", &text[..start]), max_width, style).0,
+        None => buf.set_stringn(x, y, text, max_width, style).0,
+    }
+}
+
+/// Returns the longest prefix of `text` that fits in `max_width` columns.
+fn take_columns(text: &str, max_width: usize) -> &str {
+    if width(text) <= max_width {
+        return text;
+    }
+    // The widths of single characters do not add up for emoji sequences and control characters.
+    let prefixes = text.char_indices().map(|(end, _)| &text[..end]);
+    prefixes.take_while(|prefix| width(prefix) <= max_width).last().unwrap_or_default()
+}
+
+/// Returns the offset of the last word if it is a figure. Part of a figure would be misleading, because
+/// `11/128` would become `11/12`.
+fn find_last_figure(text: &str) -> Option<usize> {
+    let start = text.rfind(' ').map_or(0, |space| space + 1);
+    let word = text[start..].trim_start_matches(['+', '-', '(']);
+    word.starts_with(|first: char| first.is_ascii_digit()).then_some(start)
 }
 
 /// Returns the display width of `text` in columns.
@@ -27,21 +51,16 @@ pub(super) fn width(text: &str) -> usize {
     text.width()
 }
 
-/// Truncates `text` to `max_width` columns, ending it with `…` if anything was removed. Do not use
-/// this function for numbers, because a truncated number would be misleading.
+/// Truncates `text` to `max_width` columns, ending it with `…` if anything was removed. Only the
+/// first word can end within a figure, because it may be a name or an address.
 pub(super) fn truncate_to_width(text: &str, max_width: usize) -> String {
     if width(text) <= max_width {
         return text.to_owned();
     }
-    let mut cut = String::new();
-    for c in text.chars() {
-        let longer = format!("{cut}{c}…");
-        if width(&longer) > max_width {
-            break;
-        }
-        cut.push(c);
-    }
-    if max_width > 0 { cut + "…" } else { cut }
+    let Some(kept) = max_width.checked_sub(1) else { return String::new() };
+    let fitting = take_columns(text, kept);
+    let end = find_last_figure(fitting).filter(|start| *start > 0).unwrap_or(fitting.len());
+    format!("{}…", &text[..end])
 }
 
 /// Wraps `text` at word boundaries into at most `lines` lines of at most `max_width` columns each.

@@ -62,7 +62,7 @@ fn make_view_apps() -> Vec<(String, App)> {
     views
 }
 
-fn make_traffic_app(mut app: App) -> App {
+pub(crate) fn make_traffic_app(mut app: App) -> App {
     use proto::v1::{ClientTraffic, HotKey, RedisRejection, TrafficReply};
     let client = |rank: u32| ClientTraffic {
         client: format!("token:app{rank}"),
@@ -124,7 +124,7 @@ fn enter_leads_from_a_region_to_a_zone_to_its_nodes_and_escape_leads_back() {
 }
 
 /// Builds a dashboard for three regions, of which `ap` has been cut off for 90 seconds.
-fn make_cut_region_app() -> App {
+pub(crate) fn make_cut_region_app() -> App {
     const NAMES: [&str; 3] = ["ap", "eu", "us"];
     let (scene, mut app) = (Scene::new(9, &[7, 8, 9]), connecting());
     for second in 0..10 {
@@ -206,7 +206,7 @@ fn open_node_details(mut app: App, name: &str) -> App {
     app
 }
 
-fn press_keys(app: &mut App, actions: &[Action]) {
+pub(crate) fn press_keys(app: &mut App, actions: &[Action]) {
     for action in actions {
         app.update(Event::Key(*action), app.now);
     }
@@ -629,11 +629,11 @@ fn samples_of_a_thousand_nodes_are_processed_quickly() {
     assert!(begun.elapsed() < std::time::Duration::from_secs(10), "{:?}", begun.elapsed());
 }
 
-#[test]
-fn ring_of_the_chosen_keyspace_is_drawn_in_a_cluster_with_regions() {
+/// Builds a dashboard for nine nodes in three regions.
+pub(crate) fn make_regional_app() -> App {
     use proto::v1::{Keyspace, KeyspaceView, Table};
-    let (scene, mut app) = (Scene::new(9, &[]), connecting());
-    let (mut view, mut layout) = (scene.view(0), scene.layout());
+    let (scene, mut app) = (Scene::new(9, &[]), app_with_details(&Scene::new(9, &[]), 10));
+    let (mut view, mut layout) = (scene.view(11), scene.layout());
     for (index, (node, member)) in view.nodes.iter_mut().zip(&mut layout.members).enumerate() {
         member.region = ["ap", "eu", "us"][index / 3].into();
         node.region.clone_from(&member.region);
@@ -652,6 +652,12 @@ fn ring_of_the_chosen_keyspace_is_drawn_in_a_cluster_with_regions() {
     let now = view.observed_at_ms;
     sample(&mut app, view, now);
     app.update(Event::Feed(kvtop::event::FeedEvent::Layout(Box::new(layout))), now);
+    app
+}
+
+#[test]
+fn ring_of_the_chosen_keyspace_is_drawn_in_a_cluster_with_regions() {
+    let mut app = make_regional_app();
     press_keys(&mut app, &[Action::Ring]);
 
     let theme = Theme { palette: Palette::Rgb, ..Theme::MONO };

@@ -6,6 +6,7 @@ mod commands;
 mod fixture;
 mod frames;
 mod fuzz;
+mod grid;
 mod input;
 mod live;
 mod recording;

@@ -107,6 +107,10 @@ fn operation_can_be_paused_and_cancelled() {
     wait_until_op_done(&scenario.cluster, &client, "back");
     let cancelled = fetch_op_status(&scenario.cluster, &client, &added.id).unwrap();
     assert_eq!(cancelled.state(), OpState::Cancelled);
+    assert!((1..added.bytes_total).contains(&cancelled.bytes_done), "{cancelled:#?}");
+    // Only the copies that the new node had received may need to move back.
+    let back = fetch_op_status(&scenario.cluster, &client, "back").unwrap();
+    assert!(back.copies_done <= cancelled.copies_done, "{back:#?}\n{cancelled:#?}");
     let mut gone = scenario.cluster.take_node("n4");
     assert_eq!(gone.wait_for_exit().code(), Some(0), "{}", gone.log());
     scenario.run_operations(100);

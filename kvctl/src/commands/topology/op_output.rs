@@ -67,7 +67,7 @@ pub(crate) fn build_op_table(settings: &Settings, ops: &[Op]) -> Table {
         let rate = if over { "-".to_owned() } else { format!("{}/s", size(op.bytes_per_second)) };
         let is_aborted = op.state() == OpState::Cancelled || has_failed(op);
         let amount = |text: String| {
-            if is_aborted || op.copies_total == 0 {
+            if (is_aborted && op.bytes_done == 0) || op.copies_total == 0 {
                 Cell::from("-").with_tsv_text(&text)
             } else {
                 text.into()

@@ -31,7 +31,8 @@ pub(crate) fn draw_brief(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<
         Style::new(),
     );
     let copies = ring_health::format_summary_line(cluster);
-    if width(&copies) <= max_width {
+    if width(&copies) <= max_width || cluster.failing_partition_count() > 0 {
+        let copies = truncate_to_width(&copies, max_width);
         draw_text(buf, rest, rest.x, rest.y + 1, &copies, Style::new());
         rest = area_below(rest, 1);
     }

@@ -3,8 +3,7 @@
 use crate::app::App;
 use crate::keymap::{BINDINGS, PAGE_BINDINGS};
 use crate::state::{
-    CHECKED_WARN_AGE, DISK_WARN_PERCENT, LAG_THRESHOLDS, SHARE_THRESHOLDS, STATS_AGE_MAX, Severity,
-    Thresholds,
+    CHECKED_WARN_AGE, LAG_THRESHOLDS, SHARE_THRESHOLDS, STATS_AGE_MAX, Severity, Thresholds,
 };
 use crate::view::canvas::Canvas;
 use crate::view::number::format_percentage;
@@ -66,7 +65,7 @@ fn build_help_lines(app: &App) -> Vec<String> {
         "  stop?    safe to stop; \"no: 7\" means that 7 partitions would lose quorum".into(),
     );
     lines.push(format!(
-        "  disk     disk usage; {} from {DISK_WARN_PERCENT}%, or when the node rejects writes",
+        "  disk     disk usage; {} from the node's threshold, or when it rejects writes",
         severity_symbol(Severity::Warn)
     ));
     lines.push(format!(

@@ -1,10 +1,10 @@
 //! The table of the partitions that one node replicates. Each row lists a partition's replicas and
 //! how many of them are live.
 
-use crate::state::{Node, Ring, Severity};
+use crate::state::{Node, Ring, Severity, reported_severity};
 use crate::view::canvas::Canvas;
 use crate::view::number::{self, UNKNOWN, format_deviation};
-use crate::view::text::truncate_to_width;
+use crate::view::text::{draw_text, truncate_to_width};
 use crate::view::theme::{MOVING, Theme, severity_symbol};
 use crate::view::widgets::cells::format_state_cell;
 use crate::view::widgets::chrome::TextLines;
@@ -147,7 +147,11 @@ pub(crate) fn draw_partitions(
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let Some(slot) = ring.find_slot(&node.uid) else { return };
+    let holds_any = |slot: &usize| ring.replica_positions(*slot).iter().any(Option::is_some);
+    let Some(slot) = ring.find_slot(&node.uid).filter(holds_any) else {
+        draw_text(buf, area, area.x + 1, area.y, "no replicas of this keyspace", theme.dim());
+        return;
+    };
     let by_uid: BTreeMap<&[u8], &Node> =
         context.cluster.nodes.iter().map(|node| (&node.uid[..], node)).collect();
     let member = |slot: &usize| by_uid.get(&ring.members[*slot].uid[..]).copied();
@@ -184,15 +188,18 @@ pub(crate) fn draw_partitions(
         .map(|(partition, _)| {
             let row = ring.replica_slots(partition);
             let (first, last) = ring.token_range(partition);
+            let live = live_counts.map_or_else(
+                || row.iter().filter(is_up).count(),
+                |live_counts| usize::from(live_counts[partition]).min(ring.n),
+            );
+            let reported = live_counts.and(reported_severity(&context.cluster.view, partition));
             PartitionRow {
                 partition,
                 range: format!("{first}… – {last}…"),
                 holders: row.iter().map(holder).collect::<Vec<_>>().join(" "),
-                live: live_counts.map_or_else(
-                    || row.iter().filter(is_up).count(),
-                    |live_counts| usize::from(live_counts[partition]).min(ring.n),
-                ),
+                live,
                 replicas: ring.n,
+                severity: reported.unwrap_or(Severity::of_replicas(live, ring.n)),
             }
         })
         .collect();
@@ -208,6 +215,7 @@ struct PartitionRow {
     holders: String,
     live: usize,
     replicas: usize,
+    severity: Severity,
 }
 
 impl PartitionRow {
@@ -216,12 +224,7 @@ impl PartitionRow {
     }
 
     fn format_live_replicas_cell(&self) -> (String, Severity) {
-        // Quorums differ between keyspaces, so only zero live replicas is critical for all of them.
-        let level = match self.live {
-            0 => Severity::Critical,
-            live if live < self.replicas => Severity::Warn,
-            _ => Severity::Ok,
-        };
+        let level = self.severity;
         let mark = if level == Severity::Ok { "" } else { severity_symbol(level) };
         (format!("{}/{} {mark}", self.live, self.replicas), level)
     }

@@ -141,7 +141,8 @@ fn draw_standard(
     let inside = draw_panes(app, &bands, true, body, theme, buf);
     draw_share_table(app, context, theme, inside[1], buf);
     let (Some((_, ring)), Some(node)) = (displayed, subject) else {
-        return draw_layout_pending(theme, inside[0], buf);
+        draw_layout_pending(theme, inside[0], buf);
+        return draw_layout_pending(theme, inside[2], buf);
     };
     draw_replica_ring(node, ring, circle, context, theme, inside[0], buf);
     draw_partitions(node, ring, context, theme, inside[2], buf);

@@ -69,6 +69,9 @@ impl Chart {
         if area.is_empty() {
             return;
         }
+        if self.max_value().is_none() {
+            draw_text(buf, area, area.x + 1, area.bottom() - 1, "no data", theme.dim());
+        }
         let steps = usize::from(area.height) * LEVELS_PER_CELL;
         let top = self.y_max.or(self.max_value().map(|maximum| maximum * HEADROOM));
         let top = top.filter(|top| *top > 0.0).unwrap_or(1.0);

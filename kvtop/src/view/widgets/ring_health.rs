@@ -53,7 +53,7 @@ pub(crate) fn format_summary_line(cluster: &Cluster) -> String {
         .rev()
         .filter(|live| replicas.count[*live] > 0)
         .map(|live| {
-            let level = replicas.severity(live);
+            let level = replicas.severity[live];
             let mark = if level == Severity::Ok { "" } else { severity_symbol(level) };
             format!("{live}/{}{mark} {}", replicas.n, replicas.count[live])
         })
@@ -85,7 +85,7 @@ pub(crate) fn format_strip_title(
         0 => description,
         _ => format!("{description}   F failing"),
     };
-    let full = format!("{description}   {}", format_legend(&replicas));
+    let full = format!("{description}   {}", format_legend(replicas.n));
     if width(&full) <= max_width { full } else { description }
 }
 
@@ -116,10 +116,12 @@ pub(crate) fn draw_strip(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut
     draw_cells(live.len(), theme, area, buf, |part| {
         let is_failing = part.clone().any(|at| cluster.is_partition_failing(at));
         let worst = usize::from(live[part].iter().copied().min().unwrap_or(0)).min(replicas.n);
-        let (glyph, severity) = match replicas.severity(worst) {
-            _ if is_failing && worst > 0 => ("F", Severity::Critical),
-            Severity::Ok if is_uncertain => ("?", Severity::Unknown),
-            severity => (select_glyph(&replicas, worst), severity),
+        let (glyph, severity) = match worst {
+            0 => ("X", Severity::Critical),
+            _ if is_failing => ("F", Severity::Critical),
+            _ if is_uncertain => ("?", Severity::Unknown),
+            _ if worst < replicas.n => ("o", Severity::Warn),
+            _ => ("·", Severity::Ok),
         };
         (glyph, theme.severity_style(severity))
     });
@@ -186,11 +188,8 @@ fn draw_replica_bar(
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let level = match group.count {
-        0 => Severity::Ok,
-        _ => replicas
-            .severity((group.from..=group.to).find(|live| replicas.count[*live] > 0).unwrap_or(0)),
-    };
+    let level =
+        replicas.severity[group.from..=group.to].iter().copied().fold(Severity::Ok, Ord::max);
     let mark = if level == Severity::Ok { " " } else { severity_symbol(level) };
     let label = if group.from == group.to {
         group.to.to_string()
@@ -223,55 +222,31 @@ fn cell_count(partitions: usize, width: u16, rows: u16) -> usize {
     partitions.min(cells_per_row(width) * usize::from(rows))
 }
 
-fn select_glyph(replicas: &LiveReplicas, live: usize) -> &'static str {
-    match replicas.severity(live) {
-        Severity::Ok => "·",
-        Severity::Warn => "o",
-        _ if live > 0 => "!",
-        _ => "X",
-    }
-}
-
-fn format_legend(replicas: &LiveReplicas) -> String {
-    let n = replicas.n;
-    let span = |from: usize, to: usize| {
-        if from == to { format!("{to}/{n}") } else { format!("{from}-{to}/{n}") }
+fn format_legend(n: usize) -> String {
+    let partial = match n {
+        0 | 1 => String::new(),
+        2 => "o 1/2  ".into(),
+        _ => format!("o 1-{}/{n}  ", n - 1),
     };
-    let quorum = replicas.default_quorum_size.clamp(1, n);
-    let mut parts = vec![format!("· {n}/{n}")];
-    if quorum < n {
-        parts.push(format!("o {}", span(quorum, n - 1)));
-    }
-    if quorum > 1 {
-        parts.push(format!("! {}", span(1, quorum - 1)));
-    }
-    parts.push(format!("X 0/{n}"));
-    parts.join("  ")
+    format!("· {n}/{n}  {partial}X 0/{n}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn make_live_replicas(n: usize, quorum: usize) -> LiveReplicas {
-        LiveReplicas { n, default_quorum_size: quorum, count: vec![1; n + 1] }
-    }
-
     #[test]
     fn legend_lists_each_replica_count_once() {
-        assert_eq!(format_legend(&make_live_replicas(3, 2)), "· 3/3  o 2/3  ! 1/3  X 0/3");
-        assert_eq!(format_legend(&make_live_replicas(1, 1)), "· 1/1  X 0/1");
-        assert_eq!(format_legend(&make_live_replicas(2, 2)), "· 2/2  ! 1/2  X 0/2");
-        assert_eq!(format_legend(&make_live_replicas(5, 3)), "· 5/5  o 3-4/5  ! 1-2/5  X 0/5");
+        let expected = ["· 1/1  X 0/1", "· 2/2  o 1/2  X 0/2", "· 5/5  o 1-4/5  X 0/5"];
+        assert_eq!([1, 2, 5].map(format_legend), expected);
     }
 
     #[test]
     fn histogram_counts_every_partition_at_any_pane_height() {
+        let replicas = LiveReplicas { n: 5, count: vec![1; 6], severity: vec![Severity::Ok; 6] };
         for lines in 1..8 {
-            let counted: usize = group_replica_counts(&make_live_replicas(5, 3), lines)
-                .iter()
-                .map(|group| group.count)
-                .sum();
+            let counted: usize =
+                group_replica_counts(&replicas, lines).iter().map(|group| group.count).sum();
             assert_eq!(counted, 6, "{lines} lines");
         }
     }

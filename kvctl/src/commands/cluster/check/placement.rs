@@ -4,9 +4,6 @@ use super::Finding;
 use proto::v1::{ClusterView, Keyspace, LayoutView, Member, Mode, NodeView, Scope};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The disk usage above which a node warns and automatic re-replication stops.
-const DISK_HIGH_RATIO: f64 = 0.85;
-
 /// Returns the number of replicas in `region` that can fail while R and W are still met.
 fn count_spare_replicas(keyspace: &Keyspace, region: &str) -> u32 {
     let local = keyspace
@@ -116,7 +113,7 @@ fn find_full_disk(group: &[&NodeView]) -> Option<String> {
             data_bytes(it) as f64 * f64::from(node.weight) / (weight - f64::from(it.weight))
         });
         let ratio = 1.0 - (stats.disk_free_bytes as f64 - added) / stats.disk_total_bytes as f64;
-        (ratio > DISK_HIGH_RATIO).then(|| match lost {
+        (ratio * 100.0 > stats.disk_threshold_percent().into()).then(|| match lost {
             Some(lost) => format!(
                 "the disk of {} would be {:.0}% full without {}",
                 node.name,

@@ -6,6 +6,7 @@ use crate::health::availability::{
     NodeStates, NodeStatesView, Partition, PartitionView, iter_view_regions,
 };
 use crate::health::lag::{DataGap, Evidence};
+use crate::health::summary::Severity;
 use crate::health::sweep::{map_keyspaces, map_partitions, to_mask};
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::history::{History, ReplicaConfig};
@@ -197,6 +198,24 @@ pub fn compute_quorum_availability(
 pub fn count_live_copies(history: &History, keyspace: &Keyspace, up: &BTreeSet<Uid>) -> Vec<u8> {
     let states = NodeStates { up: up.clone(), ..NodeStates::default() };
     map_partitions(history, keyspace, &states, |partition, _| partition.count_live_copies(up))
+}
+
+/// Returns the severity of each partition of a keyspace. A partition is critical if some requests
+/// fail, and degraded if it has fewer than N live replicas.
+pub fn classify_partitions(
+    history: &History,
+    keyspace: &Keyspace,
+    states: &NodeStates,
+) -> Vec<Severity> {
+    map_partitions(history, keyspace, states, |partition, nodes| {
+        if partition.availability(nodes).has_failures() {
+            Severity::Critical
+        } else if partition.count_live_copies(&states.up) < keyspace.n {
+            Severity::Degraded
+        } else {
+            Severity::Ok
+        }
+    })
 }
 
 /// Returns the minimum number of live replicas across all partitions and keyspaces. A replica is
@@ -485,6 +504,22 @@ mod tests {
         );
         let two = min_live_copies(&history, &all.up, &[old]);
         assert_eq!((two, min_live_copies(&history, &all.up, &[fourth.uid])), (2, 3));
+    }
+
+    #[test]
+    fn partition_is_critical_only_if_requests_fail() {
+        let history = make_history_with_quorum(3, 2, 2, 3);
+        let strict = Keyspace { mode: Mode::Strict, ..get_default_keyspace(&history) };
+        let classify = |states: &NodeStates| {
+            BTreeSet::from_iter(classify_partitions(&history, &strict, states))
+        };
+        let mut states = make_all_nodes_up(&history);
+        let all_full = NodeStates { full: states.up.clone(), ..states.clone() };
+        assert_eq!(classify(&all_full), [Severity::Critical].into());
+        for expected in [Severity::Ok, Severity::Degraded, Severity::Critical] {
+            assert_eq!(classify(&states), [expected].into());
+            states.up.pop_first();
+        }
     }
 
     #[test]

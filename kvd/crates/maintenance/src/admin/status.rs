@@ -17,6 +17,7 @@ pub fn collect_node_stats(
     rebalancer: &Rebalancer,
     repair: &RepairScheduler,
     reservations: &Reservations,
+    watermarks: super::disk::Watermarks,
 ) -> NodeStats {
     let node = &rebalancer.node;
     let facts = node.store.stats();
@@ -64,6 +65,7 @@ pub fn collect_node_stats(
             .collect(),
         opinions: node.liveness.to_wire(&linked),
         disk_full: node.admission.is_disk_full(),
+        disk_warn_percent: watermarks.warn.min(watermarks.full).into(),
         incarnation: node.store.incarnation().to_bytes().to_vec().into(),
         log_position: node.store.log_position(),
         draining: node.admission.is_closed(),

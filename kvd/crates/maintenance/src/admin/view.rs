@@ -14,7 +14,7 @@ use kvd_cluster::node::wire::{
 };
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::availability::NodeStates;
-use kvd_core::health::safety::count_live_copies;
+use kvd_core::health::safety::{classify_partitions, count_live_copies};
 use kvd_core::health::summary::{self, MemberHealth, MissingMember, QuorumMargins, Severity};
 use kvd_core::health::sweep::{compute_keyspace_margins, find_failing_partitions, map_keyspaces};
 use kvd_core::id::Uid;
@@ -119,6 +119,10 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
         },
         failing_partitions: match detail {
             Detail::Status => find_failing_partitions(history, &keyspaces, &serving).into(),
+            Detail::Metrics => Default::default(),
+        },
+        partition_levels: match detail {
+            Detail::Status => encode_levels(&classify_partitions(history, reference, &serving)),
             Detail::Metrics => Default::default(),
         },
         keyspaces: build_keyspace_views(&keyspaces, cluster),
@@ -428,14 +432,25 @@ fn build_keyspace_views(
     views
 }
 
-fn health_summary_to_wire(verdict: summary::HealthSummary) -> Verdict {
-    let level = match verdict.severity {
+fn severity_to_wire(severity: Severity) -> v1::Level {
+    match severity {
         Severity::Ok => v1::Level::Ok,
         Severity::Degraded => v1::Level::Degraded,
         Severity::Critical => v1::Level::Critical,
-    };
+    }
+}
+
+/// Encodes one byte per partition, or nothing for a healthy ring, which can have a million partitions.
+fn encode_levels(severities: &[Severity]) -> bytes::Bytes {
+    if severities.iter().all(|severity| *severity == Severity::Ok) {
+        return Default::default();
+    }
+    severities.iter().map(|severity| severity_to_wire(*severity) as u8).collect()
+}
+
+fn health_summary_to_wire(verdict: summary::HealthSummary) -> Verdict {
     Verdict {
-        level: level.into(),
+        level: severity_to_wire(verdict.severity).into(),
         headline: verdict.headline,
         impact: verdict.impact,
         next: verdict.next,

@@ -3,7 +3,7 @@
 
 use super::Planner;
 use super::draft::Draft;
-use super::effects::DISK_HIGH_RATIO;
+use super::effects::describe_full_disks;
 use super::ops::format_operation_id;
 use super::outages::{Countdown, list_countdowns, observe};
 use super::resolved::ResolvedChanges;
@@ -14,8 +14,8 @@ use kvd_core::health::rereplication::{self, Observation};
 use kvd_core::id::Uid;
 use kvd_core::placement::layout::{Change, OutageChange};
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
+use kvd_runtime::{backoff, clock};
 use proto::v1::{ErrorCode, Level, Note, ObserveAnswer, ObserveCall, answer, call};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +24,6 @@ use std::time::Duration;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The random delay before a proposal, for each neighbor. It keeps the neighbors from competing.
 const STAGGER: Duration = Duration::from_millis(500);
-/// The delay after a plan was refused. Planning queries many nodes.
-const REFUSAL_DELAY: Duration = Duration::from_secs(30);
 /// The maximum number of members that one operation covers.
 const BATCH_MAX: usize = 16;
 
@@ -64,7 +62,7 @@ pub async fn run(planner: Planner) {
         }
         node.layouts.automatic_refusals.store(Arc::new(refusals));
         if refusal.is_some() {
-            tokio::time::sleep(REFUSAL_DELAY).await;
+            tokio::time::sleep(backoff::EXPENSIVE_WORK).await;
         }
     }
 }
@@ -149,14 +147,10 @@ async fn propose(
     let draft =
         Draft::new(planner, Arc::new(cluster.without_provisional()), intent, Vec::new()).await?;
     let marks_out = claims.values().any(|it| matches!(it, Observation::Down { .. }));
-    if let Some(full) = draft
-        .plan
-        .nodes
-        .iter()
-        .find(|it| marks_out && it.copies_in > 0 && it.disk_ratio_after > DISK_HIGH_RATIO)
+    if marks_out
+        && let Some(reason) =
+            describe_full_disks(node, cluster, &draft.plan.nodes).into_iter().next()
     {
-        let reason =
-            format!("{}'s disk would be {:.0}% full", full.node, full.disk_ratio_after * 100.0);
         return Err(errors::plan_rejected(reason, "add nodes or free disk space"));
     }
     let id = draft.commit(node, &note, CommitOptions::default()).await?;

@@ -26,10 +26,6 @@ use proto::v1::{self, Plan, PlanLoss, PlanNode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// The fraction of disk capacity above which a node's projected disk usage triggers a warning in
-/// the plan.
-pub(super) const DISK_HIGH_RATIO: f64 = 0.85;
-
 /// The minimum time that a layout transition takes, in seconds.
 pub(super) const TRANSITION_SECONDS: u64 = 5;
 
@@ -57,7 +53,7 @@ pub(super) fn build_plan(
         planner.node.require_feature(Feature::LargeClusters)?;
     }
     let sizes = sizes.with_joining_disks(&intent.disks);
-    let moved = DataMovement::between(layout, child, &sizes);
+    let moved = DataMovement::between(&cluster.history, child, &sizes);
     let nodes = build_plan_nodes(cluster, child, &moved, &sizes);
     let mut lines = intent.lines.clone();
     let copies_moved = moved.arriving.values().map(|copies| u64::from(*copies)).sum();
@@ -125,11 +121,7 @@ pub(super) fn build_plan(
             " would receive data, but their free disk space was not checked",
         ));
     }
-    let gets_full = |it: &&PlanNode| it.copies_in > 0 && it.disk_ratio_after > DISK_HIGH_RATIO;
-    for node in nodes.iter().filter(gets_full) {
-        let percent = node.disk_ratio_after * 100.0;
-        warnings.push(format!("{}'s disk would be {percent:.0}% full", node.node));
-    }
+    warnings.extend(describe_full_disks(&planner.node, cluster, &nodes));
     let counts = child.keyspaces().values().flat_map(Keyspace::region_counts);
     let counts: BTreeSet<(&RegionId, u8)> = counts.collect();
     let max_n = counts.iter().map(|(_, n)| *n).max().unwrap_or(1);
@@ -223,6 +215,29 @@ pub(super) fn build_plan(
             },
         )),
     })
+}
+
+/// Describes each node that receives data and would exceed its disk threshold. A node that has sent no
+/// statistics, such as a joining one, is assumed to have this node's threshold.
+pub(super) fn describe_full_disks(
+    node: &Node,
+    cluster: &Cluster,
+    nodes: &[PlanNode],
+) -> Vec<String> {
+    let own = node.status.collect().disk_threshold_percent();
+    let reported = cluster
+        .peers
+        .values()
+        .filter_map(|peer| Some((peer.stats()?.0.disk_threshold_percent(), peer.uid)));
+    let thresholds =
+        BTreeMap::from_iter(reported.map(|(percent, uid)| (cluster.name_of(uid), percent)));
+    let describe = |planned: &PlanNode| {
+        let percent = planned.disk_ratio_after * 100.0;
+        let threshold = thresholds.get(&planned.node).copied().unwrap_or(own);
+        (planned.copies_in > 0 && percent > threshold.into())
+            .then(|| format!("{}'s disk would be {percent:.0}% full", planned.node))
+    };
+    nodes.iter().filter_map(describe).collect()
 }
 
 fn build_plan_nodes(

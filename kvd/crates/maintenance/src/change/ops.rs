@@ -268,14 +268,16 @@ async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply
         ops.insert(0, op);
     }
     ops.dedup_by(|a, b| a.id == b.id);
-    for failed in collect_operation_notes(&cluster.history)
-        .into_iter()
-        .flat_map(|(_, note)| note.failed_joins)
-    {
-        if let Some(op) = ops.iter_mut().find(|op| op.id == failed.op) {
-            op.failure = failed.reason;
-            if op.state() == OpState::Done {
-                (op.copies_done, op.bytes_done) = (0, 0);
+    for (_, note) in collect_operation_notes(&cluster.history) {
+        if let Some(op) = ops.iter_mut().find(|op| op.id == note.cancels) {
+            (op.copies_done, op.bytes_done) = (note.cancelled_copies, note.cancelled_bytes);
+        }
+        for failed in note.failed_joins {
+            if let Some(op) = ops.iter_mut().find(|op| op.id == failed.op) {
+                op.failure = failed.reason;
+                if op.state() == OpState::Done {
+                    (op.copies_done, op.bytes_done) = (0, 0);
+                }
             }
         }
     }

@@ -141,6 +141,10 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
     if !is_forced {
         legacy::require_majority_on_current_layout(node, cluster).await?;
     }
+    let cancelled = match intent.cancels.as_str() {
+        "" => Op::default(),
+        name => ops::find_operation(&planner.rebalancer, name).await?.unwrap_or_default(),
+    };
     let note = Note {
         changes_digest: compute_changes_digest(&plan.changes).into(),
         op_id: request.op_id,
@@ -149,6 +153,8 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
         lines: intent.lines.clone(),
         undo: intent.undo.clone(),
         cancels: intent.cancels.clone(),
+        cancelled_copies: cancelled.copies_done,
+        cancelled_bytes: cancelled.bytes_done,
         ..Note::default()
     };
     let options = CommitOptions {

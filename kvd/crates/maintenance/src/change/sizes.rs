@@ -4,6 +4,7 @@
 use kvd_cluster::membership::forming::DiskUsage;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{KeyspaceId, Uid};
+use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Layout, RegionId, TableKey};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::blocking;
@@ -188,21 +189,23 @@ pub async fn collect_local_sizes(node: &Node) -> NodeSizes {
 /// The amount of data that must be transferred to change from one layout to another.
 #[derive(Debug, Default)]
 pub(super) struct DataMovement {
-    /// The number of partition replicas that each node receives.
+    /// The number of partition replicas that each node gains, including any that it still holds.
     pub arriving: BTreeMap<Uid, u32>,
     /// The estimated number of bytes that each node receives.
     pub bytes: BTreeMap<Uid, u64>,
     /// The number of (keyspace, partition) pairs whose replicas or quorums change.
     pub transitions: u64,
-    /// The number of partition replicas that move, counted once for each keyspace.
+    /// The number of partition replicas that are transferred, counted once for each keyspace.
     pub keyspace_copies: u64,
     /// The estimated number of bytes that are copied from one region to another.
     pub between_regions: BTreeMap<(RegionId, RegionId), u64>,
 }
 
 impl DataMovement {
-    /// Computes the data movement from `before` to `after`.
-    pub(super) fn between(before: &Layout, after: &Layout, sizes: &SizeEstimates) -> Self {
+    /// Computes the data movement from the newest layout of `history` to `after`.
+    pub(super) fn between(history: &History, after: &Layout, sizes: &SizeEstimates) -> Self {
+        let before = &**history.head();
+        let retained = history.transitions().count_retained_copies(after);
         let mut moved = Self::default();
         let bits = before.partition_bits().max(after.partition_bits());
         let survivors = before.members().iter().filter(|it| !after.is_lost(it.uid));
@@ -219,8 +222,9 @@ impl DataMovement {
             moved.transitions += if tuned { 1_u64 << bits } else { difference.partitions };
             let total_bytes = sizes.keyspace_bytes.get(id).copied().unwrap_or(0);
             for (&uid, &copies) in &difference.arriving {
-                let bytes = estimate_partition_bytes(total_bytes, copies, bits);
-                moved.keyspace_copies += u64::from(copies);
+                let fetched = copies.saturating_sub(*retained.get(&(*id, uid)).unwrap_or(&0));
+                let bytes = estimate_partition_bytes(total_bytes, fetched, bits);
+                moved.keyspace_copies += u64::from(fetched);
                 *moved.bytes.entry(uid).or_default() += bytes;
                 // A new replica fetches from its own region if it can, and otherwise from the first
                 // region that has nodes left.
@@ -332,7 +336,7 @@ mod tests {
         };
         let held = sizes.estimate_stored_bytes(&before)[0];
         assert_eq!(held, 4 * MIB);
-        let moved = DataMovement::between(&before, &after, &sizes);
+        let moved = DataMovement::between(&History::new(before.clone()), &after, &sizes);
         assert_eq!(moved.bytes.keys().collect::<Vec<_>>(), [&fourth.uid]);
         let slot = usize::from(after.slot(fourth.uid).unwrap());
         assert_eq!(moved.bytes[&fourth.uid], sizes.estimate_stored_bytes(&after)[slot]);

@@ -2,7 +2,9 @@
 
 use super::{History, KeyspacePartition, ReplicaConfig};
 use crate::id::{KeyspaceId, Uid};
+use crate::placement::layout::{Keyspace, Layout};
 use proto_base::token::Token;
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 /// Lists the partitions in transition, their sync tasks and their progress.
@@ -78,6 +80,30 @@ impl<'a> Transitions<'a> {
                 visit(keyspace, partition, &configs);
             }
         }
+    }
+
+    /// Counts, for each keyspace and node, the partitions that `child` would return to a former replica
+    /// that still serves them. These copies need no transfer.
+    pub fn count_retained_copies(self, child: &Layout) -> BTreeMap<(KeyspaceId, Uid), u32> {
+        let mut retained = BTreeMap::new();
+        if child.partition_bits() != self.history.partition_bits() {
+            return retained;
+        }
+        self.for_each_in_transition(|keyspace, partition, configs| {
+            let Some(table) = child.keyspace_by_id(keyspace).map(Keyspace::table) else { return };
+            let Some((newest, earlier)) = configs.split_last() else { return };
+            for uid in child.replicas(&table, partition).map(|member| member.uid) {
+                let serves = |config: &ReplicaConfig| {
+                    !config.is_retired
+                        && config.has_complete_copy(uid)
+                        && config.members.contains(&uid)
+                };
+                if !newest.members.contains(&uid) && earlier.iter().any(serves) {
+                    *retained.entry((keyspace, uid)).or_default() += 1;
+                }
+            }
+        });
+        retained
     }
 
     /// Returns whether any partition of `keyspace` has more than one active replica configuration.
