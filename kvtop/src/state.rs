@@ -397,7 +397,11 @@ impl Node {
     }
 
     pub fn disk_severity(&self) -> Severity {
-        let threshold = self.view.stats.as_ref().map(|stats| stats.disk_threshold_percent());
+        let threshold = self
+            .view
+            .stats
+            .as_ref()
+            .map(|stats| proto::disk_threshold_percent(stats.disk_warn_percent));
         let usage = self.disk_percent().zip(threshold);
         let fills_up = usage.is_some_and(|(used, threshold)| used >= threshold.into());
         if fills_up || self.is_disk_full() { Severity::Warn } else { Severity::Ok }

@@ -76,12 +76,10 @@ pub fn disk_used_percent(total_bytes: u64, free_bytes: u64) -> Option<u64> {
     (total_bytes > 0).then(|| (used * 100).div_ceil(total_bytes.into()) as u64)
 }
 
-impl v1::NodeStats {
-    /// Returns the disk usage, in percent, that is too high for this node. Releases that do not report
-    /// the threshold are assumed to use their default.
-    pub fn disk_threshold_percent(&self) -> u32 {
-        if self.disk_warn_percent == 0 { 85 } else { self.disk_warn_percent }
-    }
+/// Returns the disk usage, in percent, that is too high for a node, given its `disk_warn_percent`
+/// field. Releases that do not report the field are assumed to use their default.
+pub fn disk_threshold_percent(reported: u32) -> u32 {
+    if reported == 0 { 85 } else { reported }
 }
 
 impl v1::Sibling {

@@ -65,6 +65,7 @@ impl Replica for ReplicaService {
             version: kvd_version(),
             disk_total_bytes: disk.usable_bytes(),
             disk_free_bytes: disk.free_bytes,
+            disk_warn_percent: node.status.collect().disk_warn_percent,
             protocol_level: node.features.supported.0,
             process_id: node.process.id,
             is_copy: claims::build_claim(node).is_copy,

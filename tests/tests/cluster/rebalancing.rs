@@ -117,6 +117,19 @@ fn operation_can_be_paused_and_cancelled() {
     assert_no_failed_requests(&scenario.finish());
 }
 
+#[test]
+fn plan_warns_at_the_disk_threshold_of_the_joining_node() {
+    let mut cluster = Cluster::start(3);
+    let new = cluster.start_spare_node();
+    cluster.nodes[new].stop();
+    cluster.nodes[new].env.push(("KVD_DISK_WARN_PERCENT", "1".into())); // any disk exceeds this
+    cluster.nodes[new].start();
+    let node = format!("n4={}", cluster.nodes[new].address);
+    let plan = run_ok(cluster.kvctl_via(0, &["nodes", "add", &node, "--dry-run", "-o", "json"]));
+    let plan = String::from_utf8(plan).unwrap();
+    assert!(plan.contains("full (threshold 1%)"), "{plan}");
+}
+
 /// A node that restarts with a new address rejoins without operator action. It connects to its
 /// peers at their unchanged addresses, and the peers learn the new address from those connections.
 #[test(long)]

@@ -347,6 +347,8 @@ pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> Strin
     if op.state() != OpState::Cancelled && !has_failed(op) {
         let done = format!("  {}%  {}", progress_percent(op), format_progress_details(op));
         lines.push(done.trim_end().to_owned());
+    } else if op.bytes_done > 0 {
+        lines.push(format!("  moved  {}", format_progress_details(op)));
     }
     let (warning, arrow) = if settings.ascii { ("!", "->") } else { ("▲", "→") };
     let change = |node: &MoveNode| (node.share_after - node.share_before).abs();

@@ -24,8 +24,9 @@ pub(super) fn check_keyspace(requested: &Keyspace, existing: &Keyspace) -> Resul
     let has_default_scope =
         existing.scope() != Scope::Global || existing.mode() == Mode::Linearizable;
     match wanted.regions.as_slice() {
-        [] if has_default_scope && existing.regions.iter().all(|region| region.n == wanted.n) => {
+        [] if has_default_scope => {
             wanted.regions.clone_from(&existing.regions);
+            wanted.regions.iter_mut().for_each(|region| region.n = requested.n);
         }
         [only] if only.region == "default" && existing.regions.is_empty() => {
             wanted.n = only.n;

@@ -154,6 +154,7 @@ fn format_comparison(
 /// Describes whether a get is guaranteed to see the last acknowledged put.
 fn describe_read_guarantee(guarantees: &QuorumMeaning) -> &'static str {
     match guarantees.mode() {
+        _ if guarantees.overlaps && guarantees.per_region => "see the last write in their region",
         _ if guarantees.overlaps => "see the last write",
         Mode::Strict => "may miss the last write (R+W is at most N)",
         Mode::Linearizable => "see the last write",

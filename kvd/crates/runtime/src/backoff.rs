@@ -1,21 +1,22 @@
-//! The delays before the daemon retries failed work. Each delay reflects how long the cause of the
+//! The daemon's retry delays. Each delay reflects how long the cause of the
 //! failure usually lasts, and how expensive a retry is.
 
 pub use proto_base::backoff::Backoff;
 use std::time::Duration;
 
-// Client requests. These delays are a small part of a request's timeout.
+// Client requests. These delays are a small fraction of a request's timeout.
 
-/// The delay while a new layout spreads, or a new member connects.
+/// The delay while a new layout propagates or a new member connects.
 pub const STALE_LAYOUT: Duration = Duration::from_millis(10);
 
-/// The backoff after a Paxos round that another proposer preempted. A long round trip raises both bounds.
+/// The backoff after a Paxos round that another proposer preempted. Both bounds increase with
+/// the round-trip time.
 pub const PREEMPTED_ROUND: Backoff = Backoff::from_millis(1, 200);
 
 /// The backoff after a watch fails to read its key.
 pub const WATCH_READ: Backoff = Backoff::from_millis(25, 3_000);
 
-/// The minimum window for the random delay after a competing layout change.
+/// The minimum jitter window after a competing layout change.
 pub const PREEMPTED_LAYOUT: Duration = Duration::from_millis(40);
 
 // Connections.
@@ -27,10 +28,10 @@ pub const ACCEPT: Duration = Duration::from_millis(50);
 /// maximum.
 pub const REQUEST_LINK: Backoff = Backoff::from_millis(50, 1_000);
 
-/// The delay before reconnecting the link for background work.
+/// The delay before reconnecting the bulk link to a peer.
 pub const BULK_LINK: Duration = Duration::from_millis(500);
 
-/// The delay before another attempt to replace a connection. The old one stays in use meanwhile.
+/// The delay before another attempt to replace a connection. The old one remains in use until then.
 pub const REPLACEMENT_LINK: Duration = Duration::from_secs(1);
 
 /// The delay after a failure to resolve a host name or to record a new address.
@@ -48,7 +49,7 @@ pub const FULL_WRITE_QUEUE: Duration = Duration::from_secs(1);
 /// still be screening its records.
 pub const RECOVERY_ROUND: Duration = Duration::from_secs(3);
 
-/// The delay after a purge round keeps some expired records. The next round starts earlier if more
+/// The delay after a purge round leaves some expired records. The next round starts earlier if more
 /// records become eligible.
 pub const PURGE_ROUND: Duration = Duration::from_secs(10);
 

@@ -106,7 +106,8 @@ fn describe_replica_positions(ring: &Ring, region: &str, positions: &[Option<usi
     let by_order = (0..ring.count_replicas_in(region))
         .map(|order| format!("{} {}", ordinal(order), count(order)));
     let by_order: Vec<String> = by_order.collect();
-    format!("{held} of {}: {}", ring.partition_count(), by_order.join("  "))
+    let separator = if by_order.is_empty() { "" } else { ": " };
+    format!("{held} of {}{separator}{}", ring.partition_count(), by_order.join("  "))
 }
 
 /// Describes how an operation changes a node's share of the data. The text shows the initial,
@@ -167,6 +168,11 @@ pub(crate) fn draw_partitions(
     let live_counts = Some(live_counts).filter(|live_counts| {
         live_counts.len() == ring.partition_count() && ring.keyspace == "default"
     });
+    let has_failures = context.cluster.view.keyspaces.iter().any(|view| {
+        let is_displayed =
+            view.keyspace.as_ref().is_some_and(|keyspace| keyspace.name == ring.keyspace);
+        is_displayed && (view.gets_fail > 0 || view.puts_fail > 0)
+    });
     // With many replicas, aligned names would be too wide for the column to be shown.
     let padding = if ring.n > 5 { 0 } else { 5 };
     let holder = |slot: &usize| {
@@ -192,7 +198,11 @@ pub(crate) fn draw_partitions(
                 || row.iter().filter(is_up).count(),
                 |live_counts| usize::from(live_counts[partition]).min(ring.n),
             );
+            // The node reports severities only for `default`, but reports failures for all keyspaces.
+            let fails =
+                has_failures && live < ring.n && context.cluster.is_partition_failing(partition);
             let reported = live_counts.and(reported_severity(&context.cluster.view, partition));
+            let reported = reported.or(fails.then_some(Severity::Critical));
             PartitionRow {
                 partition,
                 range: format!("{first}… – {last}…"),

@@ -331,5 +331,6 @@ fn format_fault_tolerance_cell(it: &QuorumMeaning, _: &RenderContext<'_>) -> (St
 }
 
 fn format_quorum_overlap_cell(it: &QuorumMeaning, _: &RenderContext<'_>) -> (String, Severity) {
-    (if it.overlaps { "always" } else { "not always" }.into(), Severity::Ok)
+    let guarantee = if it.per_region { "in the same region" } else { "always" };
+    (if it.overlaps { guarantee } else { "not always" }.into(), Severity::Ok)
 }

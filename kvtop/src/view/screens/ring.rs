@@ -217,13 +217,16 @@ fn draw_center_summary(
         .unwrap_or_default();
     let most: Vec<&str> = shared.iter().take(3).map(|(name, _)| *name).collect();
     let share = format_share(node.ownership().share_ratio, context);
+    let scope = if context.cluster.view.keyspaces.len() > 1 { "all keyspaces" } else { "" };
     let text_lines = [
         (node.view.name.clone(), theme.severity_style(level).patch(theme.bold())),
         (state, theme.severity_style(level)),
+        (scope.to_owned(), theme.dim()),
         (format!("{} replicas, {share}", node.ownership().copies), Style::new()),
-        ("top peers".to_owned(), theme.dim()),
+        (if most.is_empty() { "" } else { "top peers" }.to_owned(), theme.dim()),
         (most.join(" "), Style::new()),
     ];
+    let text_lines = Vec::from_iter(text_lines.into_iter().filter(|(text, _)| !text.is_empty()));
     let top = area.y + area.height.saturating_sub(text_lines.len() as u16) / 2;
     for (y, (text, style)) in (top..area.bottom()).zip(text_lines) {
         let text = truncate_to_width(&text, usize::from(area.width));

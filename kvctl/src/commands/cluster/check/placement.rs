@@ -113,14 +113,19 @@ fn find_full_disk(group: &[&NodeView]) -> Option<String> {
             data_bytes(it) as f64 * f64::from(node.weight) / (weight - f64::from(it.weight))
         });
         let ratio = 1.0 - (stats.disk_free_bytes as f64 - added) / stats.disk_total_bytes as f64;
-        (ratio * 100.0 > stats.disk_threshold_percent().into()).then(|| match lost {
+        let threshold = proto::disk_threshold_percent(stats.disk_warn_percent);
+        (ratio * 100.0 > threshold.into()).then(|| match lost {
             Some(lost) => format!(
-                "the disk of {} would be {:.0}% full without {}",
+                "the disk of {} would be {:.0}% full without {} (threshold {threshold}%)",
                 node.name,
                 ratio * 100.0,
                 lost.name
             ),
-            None => format!("the disk of {} is {:.0}% full", node.name, ratio * 100.0),
+            None => format!(
+                "the disk of {} is {:.0}% full (threshold {threshold}%)",
+                node.name,
+                ratio * 100.0
+            ),
         })
     })
 }

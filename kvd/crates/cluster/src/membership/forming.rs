@@ -146,8 +146,23 @@ async fn wait_for_links(cluster: &Cluster) -> Result<(), Failure> {
     }
 }
 
-/// The total and used bytes of a node's disk. A total of zero means that the usage is unknown.
-pub type DiskUsage = (u64, u64);
+/// The state of a node's disk, as the node reports it.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskUsage {
+    /// The size of the disk, or 0 if it is unknown.
+    pub total_bytes: u64,
+    pub free_bytes: u64,
+    /// See [`proto::disk_threshold_percent`].
+    pub warn_percent: u32,
+}
+
+impl DiskUsage {
+    /// Returns the fraction of the disk in use after `added_bytes` have been stored, or 0 if it is unknown.
+    pub fn ratio_with(self, added_bytes: u64) -> f64 {
+        let used = self.total_bytes.saturating_sub(self.free_bytes) + added_bytes;
+        if self.total_bytes == 0 { 0.0 } else { used as f64 / self.total_bytes as f64 }
+    }
+}
 
 /// An uninitialized node that is about to be added to the cluster.
 pub struct Candidate {
@@ -178,13 +193,17 @@ pub async fn identify_candidates(
         }
         let uid = Uid::from_slice(&identity.uid)
             .ok_or_else(|| errors::internal_error("invalid node UID: expected 16 bytes"))?;
-        let (total, free) = (identity.disk_total_bytes, identity.disk_free_bytes);
+        let disk = DiskUsage {
+            total_bytes: identity.disk_total_bytes,
+            free_bytes: identity.disk_free_bytes,
+            warn_percent: identity.disk_warn_percent,
+        };
         let zone = if member.zone.is_empty() { "default".into() } else { member.zone.clone() };
         let (name, address) = (member.name.clone(), member.address.clone());
         let region = RegionId::new(&member.region);
         let member = Member { uid, name, address, region, zone, weight: member.weight.max(1) };
         let level = feature::Level::from_wire(identity.protocol_level);
-        Ok(Candidate { member, disk: (total, total.saturating_sub(free)), level })
+        Ok(Candidate { member, disk, level })
     });
     stream::iter(Vec::from_iter(requests)).buffered(IDENTIFY_CALLS_MAX).try_collect().await
 }

@@ -1,19 +1,19 @@
-//! The state machine for the attempts of one write in a keyspace that is not linearizable. It decides
+//! The retry state machine for a single write to a non-linearizable keyspace. It decides
 //! which node coordinates the write next, and whether a result is final. It has no clock and performs
 //! no I/O.
 //!
 //! A write makes one or more **passes**. Each pass validates the write against the current layout, and
 //! tries these coordinators until one returns a result:
 //!
-//! 1. This node, if it is a suitable replica, or if it is a fallback and no replica is reachable.
+//! 1. This node, if [`WriteRouting::choose_coordinator`] selects it.
 //! 2. The other replicas. [`ForwardAttempts`] decides when to stop trying them.
-//! 3. This node as a last resort, or else the fallbacks.
+//! 3. This node as a last resort, or the fallbacks if this node cannot coordinate.
 //!
 //! Another pass follows if stale state caused the write to be rejected, or if a stored value outranked
-//! it under last-write-wins (LWW). The machine terminates after at most [`PASSES_MAX`] + 1 passes.
+//! it under last-write-wins (LWW). A write makes at most [`PASSES_MAX`] + 1 passes.
 //!
 //! Only the node that received the client's request retries. A forwarded write gets a single attempt,
-//! because two nodes that disagree about the key's replicas would otherwise form a loop.
+//! because two nodes that disagree about the key's replicas could otherwise forward it in a loop.
 
 use crate::id::Uid;
 use crate::quorum::forward::ForwardAttempts;
@@ -40,7 +40,7 @@ pub struct Candidates<'a> {
     pub forwarded: ForwardAttempts,
     /// Whether the node that forwarded the write has reported that every replica failed.
     pub bypasses_replicas: bool,
-    /// Whether the cluster limits each key's fallbacks. Older releases then forward a write to a
+    /// Whether the cluster limits each key's fallbacks. If so, older releases forward a write to a
     /// fallback without setting `bypasses_replicas`.
     pub limits_fallbacks: bool,
 }
@@ -80,7 +80,7 @@ pub enum PassResult {
 pub enum PassStep {
     /// Start a pass with the current layout. If this node reads the causal context, read it again.
     Start,
-    /// Start a pass with a rank above this one. The previous pass stored the write, so any failure
+    /// Start a pass with a higher rank than the given one. The previous pass stored the write, so any failure
     /// has the outcome `unknown`.
     Outrank(Rank),
     /// Return the result to the sender.
@@ -130,12 +130,12 @@ impl WriteAttempts {
         let may_restart = self.passes < PASSES_MAX;
         match result {
             // A node whose clock is ahead wrote the stored value. One more pass is enough, because any
-            // value that outranks it was written concurrently.
+            // value that outranks the retry was written concurrently.
             PassResult::Outranked(rank) => {
                 self.is_outranking = true;
                 PassStep::Outrank(rank)
             }
-            // The client sent no context, so it must not receive an error about a stale one.
+            // The client sent no context, so it must not receive a stale-context error.
             PassResult::StaleContext if may_restart && self.spec.reads_context => PassStep::Start,
             PassResult::StaleLayout if may_restart => PassStep::Start,
             _ => PassStep::Respond,

@@ -181,5 +181,6 @@ fn evaluate_quorum_settings(
         gets_survive: meaning.get_fault_tolerance.into(),
         puts_survive: meaning.put_fault_tolerance.into(),
         overlaps: keyspace.has_overlapping_quorums(),
+        per_region: keyspace.is_regional(),
     })
 }

@@ -3,7 +3,6 @@
 
 use super::Planner;
 use super::draft::Draft;
-use super::effects::describe_full_disks;
 use super::ops::format_operation_id;
 use super::outages::{Countdown, list_countdowns, observe};
 use super::resolved::ResolvedChanges;
@@ -147,10 +146,7 @@ async fn propose(
     let draft =
         Draft::new(planner, Arc::new(cluster.without_provisional()), intent, Vec::new()).await?;
     let marks_out = claims.values().any(|it| matches!(it, Observation::Down { .. }));
-    if marks_out
-        && let Some(reason) =
-            describe_full_disks(node, cluster, &draft.plan.nodes).into_iter().next()
-    {
+    if marks_out && let Some(reason) = draft.full_disks.first().cloned() {
         return Err(errors::plan_rejected(reason, "add nodes or free disk space"));
     }
     let id = draft.commit(node, &note, CommitOptions::default()).await?;

@@ -21,6 +21,8 @@ pub(super) struct Draft {
     pub(super) cluster: Arc<Cluster>,
     pub(super) intent: ResolvedChanges,
     pub(super) plan: Plan,
+    /// The warnings of the plan that concern disk usage.
+    pub(super) full_disks: Vec<String>,
     moving_sizes: Vec<KeyspaceSize>,
     keeps_data: bool,
 }
@@ -43,13 +45,14 @@ impl Draft {
             intent.down = presence::list_unreachable_members(node, &cluster);
         }
         let child = node.offload(|| build_child_layout(&cluster.history, &intent, Vec::new()))?;
-        let sizes = SizeEstimates::collect(node, &cluster).await;
+        let sizes = SizeEstimates::collect(node, &cluster).await.with_joining_disks(&intent.disks);
         let moving_sizes = node.offload(|| sizes.list_moving(&cluster.layout, &child));
         let plan = node.offload(|| {
-            effects::build_plan(planner, &cluster, sizes, &intent, requested, &child)
+            effects::build_plan(planner, &cluster, &sizes, &intent, requested, &child)
         })?;
         let keeps_data = node.offload(|| child.keeps_data_of(&cluster.layout));
-        Ok(Self { cluster, intent, plan, moving_sizes, keeps_data })
+        let full_disks = node.offload(|| effects::describe_full_disks(&child, &sizes, &plan.nodes));
+        Ok(Self { cluster, intent, plan, full_disks, moving_sizes, keeps_data })
     }
 
     /// Fails if the plan does not pass a safety check that `force` leaves in place.

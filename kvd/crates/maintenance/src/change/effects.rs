@@ -43,7 +43,7 @@ const FORCE_SECOND_MAJORITY: &str = "second-majority";
 pub(super) fn build_plan(
     planner: &Planner,
     cluster: &Cluster,
-    sizes: SizeEstimates,
+    sizes: &SizeEstimates,
     intent: &ResolvedChanges,
     changes: Vec<v1::Change>,
     child: &Layout,
@@ -52,9 +52,8 @@ pub(super) fn build_plan(
     if child.members().len() > MEMBERS_UNGATED_MAX {
         planner.node.require_feature(Feature::LargeClusters)?;
     }
-    let sizes = sizes.with_joining_disks(&intent.disks);
-    let moved = DataMovement::between(&cluster.history, child, &sizes);
-    let nodes = build_plan_nodes(cluster, child, &moved, &sizes);
+    let moved = DataMovement::between(&cluster.history, child, sizes);
+    let nodes = build_plan_nodes(cluster, child, &moved, sizes);
     let mut lines = intent.lines.clone();
     let copies_moved = moved.arriving.values().map(|copies| u64::from(*copies)).sum();
     if lines.is_empty() && copies_moved > 0 {
@@ -82,7 +81,7 @@ pub(super) fn build_plan(
     let out = cluster.names_of(intent.dead.iter().filter(|uid| layout.outage(**uid).is_out));
     warnings.extend(format_names(&out, " is out and may not have handed off its data; any writes stored only on that node will be lost", " are out and may not have handed off their data; any writes stored only on those nodes will be lost"));
     let mut reductions = intent.reductions.clone();
-    match check_disk_space(cluster, child, &moved, &sizes) {
+    match check_disk_space(cluster, child, &moved, sizes) {
         // Dead nodes must be removable even if the survivors cannot hold their share.
         Err(failure) if !intent.dead.is_empty() => reductions.push(format!(
             "{}, so some partitions will lack a replica until you add nodes or disk space",
@@ -121,7 +120,7 @@ pub(super) fn build_plan(
             " would receive data, but their free disk space was not checked",
         ));
     }
-    warnings.extend(describe_full_disks(&planner.node, cluster, &nodes));
+    warnings.extend(describe_full_disks(child, sizes, &nodes));
     let counts = child.keyspaces().values().flat_map(Keyspace::region_counts);
     let counts: BTreeSet<(&RegionId, u8)> = counts.collect();
     let max_n = counts.iter().map(|(_, n)| *n).max().unwrap_or(1);
@@ -217,25 +216,23 @@ pub(super) fn build_plan(
     })
 }
 
-/// Describes each node that receives data and would exceed its disk threshold. A node that has sent no
-/// statistics, such as a joining one, is assumed to have this node's threshold.
+/// Describes each node that receives data and would exceed its disk threshold.
 pub(super) fn describe_full_disks(
-    node: &Node,
-    cluster: &Cluster,
+    child: &Layout,
+    sizes: &SizeEstimates,
     nodes: &[PlanNode],
 ) -> Vec<String> {
-    let own = node.status.collect().disk_threshold_percent();
-    let reported = cluster
-        .peers
-        .values()
-        .filter_map(|peer| Some((peer.stats()?.0.disk_threshold_percent(), peer.uid)));
-    let thresholds =
-        BTreeMap::from_iter(reported.map(|(percent, uid)| (cluster.name_of(uid), percent)));
-    let describe = |planned: &PlanNode| {
-        let percent = planned.disk_ratio_after * 100.0;
-        let threshold = thresholds.get(&planned.node).copied().unwrap_or(own);
-        (planned.copies_in > 0 && percent > threshold.into())
-            .then(|| format!("{}'s disk would be {percent:.0}% full", planned.node))
+    let disks = child
+        .members()
+        .iter()
+        .filter_map(|member| Some((&member.name, sizes.disks.get(&member.uid)?)));
+    let disks = BTreeMap::from_iter(disks);
+    let describe = |node: &PlanNode| {
+        let threshold = proto::disk_threshold_percent(disks.get(&node.node)?.warn_percent);
+        let percent = node.disk_ratio_after * 100.0;
+        (node.copies_in > 0 && percent > threshold.into()).then(|| {
+            format!("{}'s disk would be {percent:.0}% full (threshold {threshold}%)", node.node)
+        })
     };
     nodes.iter().filter_map(describe).collect()
 }
@@ -265,7 +262,7 @@ fn build_plan_nodes(
         // Scale to the new layout's partition count.
         let (before, held) = slot.map_or((0, 0), |at| (copies[at] * finer, bytes[at]));
         let (after, holds) = slot_after.map_or((0, 0), |at| (copies_after[at], bytes_after[at]));
-        let disk = sizes.disks.get(&uid).filter(|(total, _)| *total > 0);
+        let disk = sizes.disks.get(&uid);
         let grows = sizes.estimate_disk_bytes(holds.saturating_sub(held));
         let fair = slot_after.map_or(0.0, |at| fair_copies[at] / total(child));
         nodes.push(PlanNode {
@@ -281,9 +278,8 @@ fn build_plan_nodes(
             copies_after: after,
             copies_in: moved.arriving.get(&uid).copied().unwrap_or(0),
             bytes_after: holds,
-            disk_ratio: disk.map_or(0.0, |(total, used)| *used as f64 / *total as f64),
-            disk_ratio_after: disk
-                .map_or(0.0, |(total, used)| (*used + grows) as f64 / *total as f64),
+            disk_ratio: disk.map_or(0.0, |disk| disk.ratio_with(0)),
+            disk_ratio_after: disk.map_or(0.0, |disk| disk.ratio_with(grows)),
             address: member.address.clone(),
             region: region_to_wire(&member.region, child),
         });

@@ -29,7 +29,6 @@ const RECORDED_SIZES_MAX: usize = 256;
 pub(super) struct SizeEstimates {
     /// The estimated size of one full copy of each keyspace, in bytes.
     keyspace_bytes: BTreeMap<KeyspaceId, u64>,
-    /// The total and used bytes of each node's disk.
     pub disks: BTreeMap<Uid, DiskUsage>,
     /// The measured ratio of disk usage to the logical size of the records, or 0 if it is unknown.
     space_amplification: f64,
@@ -56,8 +55,12 @@ impl SizeEstimates {
         let stats: BTreeMap<Uid, NodeStats> =
             others.chain([(node.uid, node.status.collect())]).collect();
         let disks = stats.iter().map(|(uid, stats)| {
-            let used = stats.disk_total_bytes.saturating_sub(stats.disk_free_bytes);
-            (*uid, (stats.disk_total_bytes, used))
+            let disk = DiskUsage {
+                total_bytes: stats.disk_total_bytes,
+                free_bytes: stats.disk_free_bytes,
+                warn_percent: stats.disk_warn_percent,
+            };
+            (*uid, disk)
         });
         let of_both = reports.iter().filter_map(|(uid, sizes)| Some((sizes, stats.get(uid)?)));
         let (records, files) = of_both.fold((0, 0), |(records, files), (sizes, stats)| {
@@ -284,9 +287,9 @@ pub(super) fn check_disk_space(
     sizes: &SizeEstimates,
 ) -> Result<(), Failure> {
     for (uid, bytes) in &moved.bytes {
-        let Some((total, used)) = sizes.disks.get(uid) else { continue };
-        let (free, incoming) = (total - used, sizes.estimate_disk_bytes(*bytes));
-        if *total > 0 && incoming > free / 10 * 9 {
+        let Some(disk) = sizes.disks.get(uid) else { continue };
+        let (free, incoming) = (disk.free_bytes, sizes.estimate_disk_bytes(*bytes));
+        if disk.total_bytes > 0 && incoming > free / 10 * 9 {
             let name = child.member(*uid).map(|member| member.name.clone());
             let name = name.unwrap_or_else(|| cluster.name_of(*uid));
             let (free, incoming) = (free >> 20, incoming >> 20);
