@@ -78,6 +78,8 @@ pub struct ReplicaSets {
     /// The members of all of the key's replica sets. The members of the set used for reads come
     /// first.
     pub primaries: Vec<Uid>,
+    /// The sets in `write` that span all regions, repeated for each member that was removed as dead.
+    pub vacancies: Vec<WriteSet>,
     /// The number of active replica configurations.
     pub configs: usize,
     /// The read quorum of each region, if a read needs several. `r` is then their sum.
@@ -102,6 +104,7 @@ impl ReplicaSets {
             write,
             origins,
             primaries,
+            vacancies: Vec::new(),
             configs: 0,
             read_by_region,
             remote,
@@ -235,7 +238,11 @@ impl ReplicaSets {
         for group in select_groups(config, home) {
             let members: Vec<Uid> = group.surviving_members().collect();
             members.iter().for_each(|uid| push_new(&mut self.primaries, *uid));
-            self.write.push(WriteSet { members, needed: group.cap_quorum(w.unwrap_or(config.w)) });
+            let set = WriteSet { members, needed: group.cap_quorum(w.unwrap_or(config.w)) };
+            if group.region.is_none() {
+                self.vacancies.extend(config.lost.iter().map(|_| set.clone()));
+            }
+            self.write.push(set);
         }
         if config.regions.is_empty() {
             return;

@@ -204,7 +204,18 @@ pub(crate) fn build_write_spec_with(
     let remote: Vec<Uid> = replica_sets.remote.iter().copied().filter(|uid| *uid != me).collect();
     down.extend(remote.iter().copied().filter(|uid| !accepts(*uid)));
     let (sets, primaries) = (replica_sets.write.clone(), primaries.clone());
-    WriteSpec { sets, mode, coordinator: me, primaries, down, fallbacks, remote, regions }
+    let vacancies = replica_sets.vacancies.clone();
+    WriteSpec {
+        sets,
+        vacancies,
+        mode,
+        coordinator: me,
+        primaries,
+        down,
+        fallbacks,
+        remote,
+        regions,
+    }
 }
 
 /// Returns those of a key's `fallbacks` that can accept a write.
