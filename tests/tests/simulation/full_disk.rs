@@ -95,6 +95,17 @@ fn hints_and_repairs_deliver_only_deletes() {
 }
 
 #[test]
+fn reads_prefer_replicas_with_free_space() {
+    let simulation = start(3);
+    fill_disk(&simulation);
+    let keys = put_new_keys(&simulation, "default");
+    assert_eq!(count_values(&simulation, FULL, "default", &keys), 0);
+    for via in 0..3 {
+        assert!(keys.iter().all(|key| simulation.exists(via, "default", key, Some(1)).unwrap()));
+    }
+}
+
+#[test]
 fn requests_store_no_values_in_the_reserve() {
     let simulation = start(3);
     let modes = [("strict", Mode::Strict), ("linearizable", Mode::Linearizable)];

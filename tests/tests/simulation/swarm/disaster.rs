@@ -291,22 +291,6 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Returns whether a replica has the key, but a get may read only replicas that cannot be repaired
-    /// because their disks are full. Such stale reads are inherent in R + W ≤ N.
-    fn may_read_stale_replica(&self, key: &Key) -> bool {
-        let cluster = self.simulation.node(SURVIVOR).cluster().unwrap();
-        let keyspace = cluster.layout.keyspace_by_id(key.keyspace()).unwrap();
-        let mut replicas = self.simulation.running_nodes();
-        replicas
-            .retain(|node| !cluster.history.is_foreign_key(node.uid, key.keyspace(), key.token()));
-        let (holders, stale): (Vec<_>, Vec<_>) =
-            replicas.iter().partition(|node| node.store.read(key).unwrap().is_some());
-        let full = stale.iter().filter(|node| node.admission.is_disk_full()).count();
-        keyspace.r + keyspace.w <= keyspace.quorum_n()
-            && !holders.is_empty()
-            && full >= keyspace.r.into()
-    }
-
     /// Checks that a key is missing only if a plan announced the loss of its only copies.
     fn check_keys(&mut self) -> Result<(), String> {
         let layout = Arc::clone(&self.simulation.node(SURVIVOR).cluster().unwrap().layout);
@@ -317,7 +301,6 @@ impl Run<'_> {
                 Ok(false) if *has_no_copy => {
                     _ = lost.entry(keyspace).or_default().insert(layout.partition_of(key.token()))
                 }
-                Ok(false) if self.may_read_stale_replica(key) => {}
                 outcome => {
                     return Err(format!("the get of {keyspace} {name} returned {outcome:?}"));
                 }

@@ -20,10 +20,13 @@ pub fn rank_node(
 ) -> NodeRank {
     match cluster.peers.get(&uid) {
         None if node.vitals.should_avoid_disk() => NodeRank::Sick,
+        None if node.admission.is_disk_full() => NodeRank::Deprioritized,
         None if node.read_eligibility.is_eligible() => NodeRank::Local,
         None => NodeRank::Deprioritized,
         Some(peer) if !peer.is_reachable() => NodeRank::Unreachable,
         Some(peer) if peer.vitals.should_avoid() => NodeRank::Sick,
+        // A replica with a full disk misses puts, and cannot be repaired until space is freed.
+        Some(peer) if peer.is_disk_full() => NodeRank::Deprioritized,
         Some(peer) if peer.has_lost_data() || peer.is_draining() || peer.is_late() => {
             NodeRank::Deprioritized
         }

@@ -22,8 +22,8 @@ pub enum NodeRank {
     Local,
     /// A responsive node, with its latency class.
     Up(u32),
-    /// A node that has lost data, is drained, or has an overdue response. The node can serve
-    /// requests, but other nodes are preferred.
+    /// A node that has lost data, has a full disk, is drained, or has an overdue response. The node
+    /// can serve requests, but other nodes are preferred.
     Deprioritized,
     /// A [sick](crate::membership::sickness) node, which is used only if a quorum needs it.
     Sick,
