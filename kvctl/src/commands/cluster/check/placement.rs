@@ -112,20 +112,16 @@ fn find_full_disk(group: &[&NodeView]) -> Option<String> {
         let added = lost.map_or(0.0, |it| {
             data_bytes(it) as f64 * f64::from(node.weight) / (weight - f64::from(it.weight))
         });
-        let ratio = 1.0 - (stats.disk_free_bytes as f64 - added) / stats.disk_total_bytes as f64;
+        let total = stats.disk_total_bytes as f64;
+        let percent = ((total - stats.disk_free_bytes as f64 + added) * 100.0 / total).ceil();
         let threshold = proto::disk_threshold_percent(stats.disk_warn_percent);
-        (ratio * 100.0 > threshold.into()).then(|| match lost {
+        let name = &node.name;
+        (percent > threshold.into()).then(|| match lost {
             Some(lost) => format!(
-                "the disk of {} would be {:.0}% full without {} (threshold {threshold}%)",
-                node.name,
-                ratio * 100.0,
+                "the disk of {name} would be {percent}% full without {} (threshold {threshold}%)",
                 lost.name
             ),
-            None => format!(
-                "the disk of {} is {:.0}% full (threshold {threshold}%)",
-                node.name,
-                ratio * 100.0
-            ),
+            None => format!("the disk of {name} is {percent}% full (threshold {threshold}%)"),
         })
     })
 }

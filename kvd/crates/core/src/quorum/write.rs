@@ -613,94 +613,94 @@ mod tests {
     }
 
     proptest! {
-           #![proptest_config(ProptestConfig::with_cases(by_tier(200, 4_000)))]
+        #![proptest_config(ProptestConfig::with_cases(by_tier(200, 4_000)))]
 
-           #[test]
-           fn started_write_succeeds_if_every_recipient_acknowledges_it(
-               sets in prop::collection::vec((prop::collection::btree_set(0u128..6, 3), 1u8..=3), 1..3),
-               coordinator in 0u128..8, down in any::<u8>(), has_regions in any::<bool>(),
-               fallbacks in prop::collection::btree_set(10u128..14, 0..4),
-           ) {
-               let to_set = |(ids, needed): (BTreeSet<u128>, u8)| WriteSet { members: ids.into_iter().map(Uid).collect(), needed };
-               let sets = Vec::from_iter(sets.into_iter().map(to_set));
-               let primaries = Vec::from_iter(BTreeSet::from_iter(sets.iter().flat_map(|set| set.members.clone())));
-               let coordinator = Uid(coordinator);
-               let is_down = |uid: &Uid| !primaries.contains(&coordinator) || (*uid != coordinator && down >> uid.0 & 1 == 1);
-               let spec = WriteSpec {
-                   down: primaries.iter().copied().filter(is_down).collect(),
-                   fallbacks: fallbacks.into_iter().map(Uid).collect(),
-                   regions: if has_regions { alternate_regions() } else { SmallMap::new() },
-                   sets, mode: Mode::Sloppy, coordinator, primaries, remote: Vec::new(), vacancies: Vec::new(),
-               };
-               if let Ok((mut write, _)) = Write::start(spec) {
-                   let steps = Vec::from_iter((0..14).flat_map(|id| write.record_ack(Uid(id))));
-                   prop_assert_eq!(steps, [WriteStep::Respond]);
-               }
-           }
+        #[test]
+        fn started_write_succeeds_if_every_recipient_acknowledges_it(
+            sets in prop::collection::vec((prop::collection::btree_set(0u128..6, 3), 1u8..=3), 1..3),
+            coordinator in 0u128..8, down in any::<u8>(), has_regions in any::<bool>(),
+            fallbacks in prop::collection::btree_set(10u128..14, 0..4),
+        ) {
+            let to_set = |(ids, needed): (BTreeSet<u128>, u8)| WriteSet { members: ids.into_iter().map(Uid).collect(), needed };
+            let sets = Vec::from_iter(sets.into_iter().map(to_set));
+            let primaries = Vec::from_iter(BTreeSet::from_iter(sets.iter().flat_map(|set| set.members.clone())));
+            let coordinator = Uid(coordinator);
+            let is_down = |uid: &Uid| !primaries.contains(&coordinator) || (*uid != coordinator && down >> uid.0 & 1 == 1);
+            let spec = WriteSpec {
+                down: primaries.iter().copied().filter(is_down).collect(),
+                fallbacks: fallbacks.into_iter().map(Uid).collect(),
+                regions: if has_regions { alternate_regions() } else { SmallMap::new() },
+                sets, mode: Mode::Sloppy, coordinator, primaries, remote: Vec::new(), vacancies: Vec::new(),
+            };
+            if let Ok((mut write, _)) = Write::start(spec) {
+                let steps = Vec::from_iter((0..14).flat_map(|id| write.record_ack(Uid(id))));
+                prop_assert_eq!(steps, [WriteStep::Respond]);
+            }
+        }
 
-           #[test]
-           fn write_responds_at_most_once_for_any_event_order(
-               n in 1u8..=5, w in 1u8..=5, strict in any::<bool>(),
-               down in any::<u8>(), fallbacks in 0u128..4,
-               events in prop::collection::vec((0u128..14, 0u8..4), 0..40)
-           ) {
-               let w = w.min(n);
-               let primaries: Vec<Uid> = (0..u128::from(n)).map(Uid).collect();
-               let down = primaries.iter().skip(1).filter(|uid| down >> uid.0 & 1 == 1).copied().collect();
-               let mode = if strict { Mode::Strict } else { Mode::Sloppy };
-               let spec = WriteSpec {
-                   sets: vec![WriteSet { members: primaries.clone(), needed: w }],
-    vacancies: Vec::new(),
-                   mode, coordinator: primaries[0], primaries: primaries.clone(),
-                   down, fallbacks: (10..10 + fallbacks).map(Uid).collect(), regions: Default::default(), remote: Default::default()
-               };
-               let Ok((mut write, mut steps)) = Write::start(spec.clone()) else {
-                   let up = primaries.len() - spec.down.len() + if strict { 0 } else { fallbacks as usize };
-                   prop_assert!(up < usize::from(w));
-                   return Ok(());
-               };
-               let mut sent = BTreeSet::from([primaries[0]]);
-               let mut acked = BTreeSet::new();
-               let (mut ends, mut answers, mut returned) = (0, 0, 0);
-               for (node, what) in events.into_iter().map(Some).chain([None]).map(|m| m.unwrap_or((99, 0))) {
-                   for step in std::mem::take(&mut steps) {
-                       match step {
-                           WriteStep::Send(to) => prop_assert!(sent.insert(to) && primaries.contains(&to)),
-                           WriteStep::SendHinted { to, .. } => {
-                               prop_assert!(!strict && to.0 >= 10 && sent.insert(to));
-                           }
-                           WriteStep::StoreHint(primary) => {
-                               prop_assert!(primaries.contains(&primary) && primary != primaries[0]);
-                           }
-                           WriteStep::Respond => {
-                               (ends, answers) = (ends + 1, answers + 1);
-                               prop_assert!(acked.len() >= usize::from(w));
-                           }
-                           WriteStep::Fail => ends += 1,
-                       }
-                   }
-                   if node == 99 {
-                       break;
-                   }
-                   let node = Uid(node);
-                   steps = match what {
-                       0 => write.record_failure(node),
-                       1 => {
-                           if write.waiting.contains_key(&node) {
-                               acked.insert(node);
-                           }
-                           write.record_ack(node)
-                       }
-                       2 => write.mark_up(node),
-                       _ => write.fall_back(Fallbacks { nodes: (10..14).map(Uid).collect(), ..Fallbacks::default() }),
-                   };
-                   returned += usize::from(what >= 2 && !steps.is_empty());
-               }
-               steps.extend(write.expire());
-               let of = |end| steps.iter().filter(|step| **step == end).count();
-               (ends, answers) = (ends + of(WriteStep::Respond) + of(WriteStep::Fail), answers + of(WriteStep::Respond));
-               prop_assert!((1..=1 + returned).contains(&ends), "the write ended {} times after resuming {} times", ends, returned);
-               prop_assert!(answers <= 1, "the client should get at most one success response");
-           }
-       }
+        #[test]
+        fn write_responds_at_most_once_for_any_event_order(
+            n in 1u8..=5, w in 1u8..=5, strict in any::<bool>(),
+            down in any::<u8>(), fallbacks in 0u128..4,
+            events in prop::collection::vec((0u128..14, 0u8..4), 0..40)
+        ) {
+            let w = w.min(n);
+            let primaries: Vec<Uid> = (0..u128::from(n)).map(Uid).collect();
+            let down = primaries.iter().skip(1).filter(|uid| down >> uid.0 & 1 == 1).copied().collect();
+            let mode = if strict { Mode::Strict } else { Mode::Sloppy };
+            let spec = WriteSpec {
+                sets: vec![WriteSet { members: primaries.clone(), needed: w }],
+                vacancies: Vec::new(),
+                mode, coordinator: primaries[0], primaries: primaries.clone(),
+                down, fallbacks: (10..10 + fallbacks).map(Uid).collect(), regions: Default::default(), remote: Default::default()
+            };
+            let Ok((mut write, mut steps)) = Write::start(spec.clone()) else {
+                let up = primaries.len() - spec.down.len() + if strict { 0 } else { fallbacks as usize };
+                prop_assert!(up < usize::from(w));
+                return Ok(());
+            };
+            let mut sent = BTreeSet::from([primaries[0]]);
+            let mut acked = BTreeSet::new();
+            let (mut ends, mut answers, mut returned) = (0, 0, 0);
+            for (node, what) in events.into_iter().map(Some).chain([None]).map(|m| m.unwrap_or((99, 0))) {
+                for step in std::mem::take(&mut steps) {
+                    match step {
+                        WriteStep::Send(to) => prop_assert!(sent.insert(to) && primaries.contains(&to)),
+                        WriteStep::SendHinted { to, .. } => {
+                            prop_assert!(!strict && to.0 >= 10 && sent.insert(to));
+                        }
+                        WriteStep::StoreHint(primary) => {
+                            prop_assert!(primaries.contains(&primary) && primary != primaries[0]);
+                        }
+                        WriteStep::Respond => {
+                            (ends, answers) = (ends + 1, answers + 1);
+                            prop_assert!(acked.len() >= usize::from(w));
+                        }
+                        WriteStep::Fail => ends += 1,
+                    }
+                }
+                if node == 99 {
+                    break;
+                }
+                let node = Uid(node);
+                steps = match what {
+                    0 => write.record_failure(node),
+                    1 => {
+                        if write.waiting.contains_key(&node) {
+                            acked.insert(node);
+                        }
+                        write.record_ack(node)
+                    }
+                    2 => write.mark_up(node),
+                    _ => write.fall_back(Fallbacks { nodes: (10..14).map(Uid).collect(), ..Fallbacks::default() }),
+                };
+                returned += usize::from(what >= 2 && !steps.is_empty());
+            }
+            steps.extend(write.expire());
+            let of = |end| steps.iter().filter(|step| **step == end).count();
+            (ends, answers) = (ends + of(WriteStep::Respond) + of(WriteStep::Fail), answers + of(WriteStep::Respond));
+            prop_assert!((1..=1 + returned).contains(&ends), "the write ended {} times after resuming {} times", ends, returned);
+            prop_assert!(answers <= 1, "the client should get at most one success response");
+        }
+    }
 }

@@ -124,6 +124,9 @@ fn build_child_layout(
             LayoutError::NAboveRegion { keyspace, region, .. } => format!(
                 "add nodes to region {region}, or give keyspace {keyspace} fewer replicas there with --regions\nkvctl regions list"
             ),
+            LayoutError::NoDefaultKeyspace => {
+                "delete its data instead\nkvctl keyspaces truncate default".to_owned()
+            }
             _ => "revise the plan".to_owned(),
         };
         errors::plan_rejected(error.to_string(), &advice)

@@ -229,9 +229,9 @@ pub(super) fn describe_full_disks(
     let disks = BTreeMap::from_iter(disks);
     let describe = |node: &PlanNode| {
         let threshold = proto::disk_threshold_percent(disks.get(&node.node)?.warn_percent);
-        let percent = node.disk_ratio_after * 100.0;
+        let percent = (node.disk_ratio_after * 100.0).ceil();
         (node.copies_in > 0 && percent > threshold.into()).then(|| {
-            format!("{}'s disk would be {percent:.0}% full (threshold {threshold}%)", node.node)
+            format!("{}'s disk would be {percent}% full (threshold {threshold}%)", node.node)
         })
     };
     nodes.iter().filter_map(describe).collect()

@@ -55,7 +55,7 @@ pub enum LayoutError {
     #[error("too many keyspaces: {found} exceeds the limit of {allowed}")]
     TooManyKeyspaces { found: usize, allowed: usize },
     /// The required keyspace `default` is missing.
-    #[error("invalid layout: the required keyspace `{DEFAULT_KEYSPACE}` is missing")]
+    #[error("every cluster must have a keyspace named `{DEFAULT_KEYSPACE}`")]
     NoDefaultKeyspace,
     /// A cluster, node, zone or keyspace name is invalid. `what` identifies which kind of name it
     /// is.

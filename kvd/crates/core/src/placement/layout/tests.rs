@@ -96,7 +96,7 @@ fn validation_errors_state_the_allowed_range() {
     assert_eq!(validation_error_for_keyspace_change(|k| k.value_bytes_max = 0), limit);
     assert_eq!(
         validation_error_for_keyspace_change(|k| k.name = "x".into()),
-        "invalid layout: the required keyspace `default` is missing"
+        "every cluster must have a keyspace named `default`"
     );
     let name = "invalid keyspace name `a b`: must be 1 to 64 characters from A-Z a-z 0-9 . _ -";
     assert_eq!(validation_error_for_keyspace_change(|k| k.name = "a b".into()), name);
