@@ -6,8 +6,21 @@ use super::Cluster;
 impl Cluster {
     /// Returns whether the connected node reports that some requests fail in `partition`.
     pub fn is_partition_failing(&self, partition: usize) -> bool {
-        let byte = self.view.failing_partitions.get(partition / 8);
-        byte.is_some_and(|byte| (byte >> (partition % 8)) & 1 == 1)
+        is_set(&self.view.failing_partitions, partition)
+    }
+
+    /// Returns a test for the partitions in which requests to `keyspace` fail. If the connected node
+    /// does not identify them, it matches those in which any keyspace fails.
+    pub fn failures_of(&self, keyspace: &str) -> impl Fn(usize) -> bool {
+        let mut failing =
+            self.view.keyspaces.iter().filter(|it| it.gets_fail > 0 || it.puts_fail > 0);
+        let view =
+            failing.find(|view| view.keyspace.as_ref().is_some_and(|it| it.name == keyspace));
+        let bitmap = match view.map(|view| &view.failing_partitions[..]) {
+            Some([]) => &self.view.failing_partitions,
+            own => own.unwrap_or_default(),
+        };
+        move |partition| is_set(bitmap, partition)
     }
 
     pub fn failing_partition_count(&self) -> usize {
@@ -20,4 +33,8 @@ impl Cluster {
         self.view.failing_partitions.is_empty()
             && self.view.keyspaces.iter().any(|it| it.gets_fail > 0 || it.puts_fail > 0)
     }
+}
+
+fn is_set(bitmap: &[u8], partition: usize) -> bool {
+    bitmap.get(partition / 8).is_some_and(|byte| (byte >> (partition % 8)) & 1 == 1)
 }

@@ -656,6 +656,36 @@ pub(crate) fn make_regional_app() -> App {
 }
 
 #[test]
+fn keyspaces_that_share_a_placement_show_their_own_failing_partitions() {
+    let scene = Scene::new(3, &[]);
+    let mut app = app_with_details(&scene, 10);
+    let (mut view, mut layout) = (scene.view(11), scene.layout());
+    for (name, bitmap) in [("orders", 0b01), ("users", 0b10)] {
+        let keyspace = proto::v1::Keyspace { name: name.into(), ..layout.keyspaces[0].clone() };
+        layout.keyspaces.push(keyspace.clone());
+        view.keyspaces.push(proto::v1::KeyspaceView {
+            keyspace: Some(keyspace),
+            puts_fail: 1,
+            failing_partitions: vec![bitmap].into(),
+            ..Default::default()
+        });
+    }
+    view.failing_partitions = vec![0b11].into();
+    let now = view.observed_at_ms;
+    sample(&mut app, view, now);
+    app.update(Event::Feed(kvtop::event::FeedEvent::Layout(Box::new(layout))), now);
+    press_keys(&mut app, &[Action::Ring]);
+
+    for expected in [&[][..], &["0"], &["1"]] {
+        let screen = text(&draw(&app, &Theme::MONO, 120, 40));
+        let failing = screen.lines().filter(|line| line.contains("3/3 ✖"));
+        let failing = failing.filter_map(|line| line.split([' ', '│']).find(|it| !it.is_empty()));
+        assert_eq!(Vec::from_iter(failing), expected, "{screen}");
+        press_keys(&mut app, &[Action::Right]);
+    }
+}
+
+#[test]
 fn ring_of_the_chosen_keyspace_is_drawn_in_a_cluster_with_regions() {
     let mut app = make_regional_app();
     press_keys(&mut app, &[Action::Ring]);

@@ -142,6 +142,7 @@ pub(crate) fn format_node_share(node: &Node, context: &RenderContext<'_>) -> Str
 /// Draws the table of a node's partitions, with their replicas and live replica counts.
 pub(crate) fn draw_partitions(
     node: &Node,
+    keyspace: &str,
     ring: &Ring,
     context: &RenderContext<'_>,
     theme: &Theme,
@@ -168,11 +169,7 @@ pub(crate) fn draw_partitions(
     let live_counts = Some(live_counts).filter(|live_counts| {
         live_counts.len() == ring.partition_count() && ring.keyspace == "default"
     });
-    let has_failures = context.cluster.view.keyspaces.iter().any(|view| {
-        let is_displayed =
-            view.keyspace.as_ref().is_some_and(|keyspace| keyspace.name == ring.keyspace);
-        is_displayed && (view.gets_fail > 0 || view.puts_fail > 0)
-    });
+    let is_failing = context.cluster.failures_of(keyspace);
     // With many replicas, aligned names would be too wide for the column to be shown.
     let padding = if ring.n > 5 { 0 } else { 5 };
     let holder = |slot: &usize| {
@@ -199,10 +196,9 @@ pub(crate) fn draw_partitions(
                 |live_counts| usize::from(live_counts[partition]).min(ring.n),
             );
             // The node reports severities only for `default`, but reports failures for all keyspaces.
-            let fails =
-                has_failures && live < ring.n && context.cluster.is_partition_failing(partition);
-            let reported = live_counts.and(reported_severity(&context.cluster.view, partition));
-            let reported = reported.or(fails.then_some(Severity::Critical));
+            let reported = reported_severity(&context.cluster.view, partition);
+            let reported = live_counts.and(reported).filter(|_| keyspace == "default");
+            let reported = reported.or(is_failing(partition).then_some(Severity::Critical));
             PartitionRow {
                 partition,
                 range: format!("{first}… – {last}…"),

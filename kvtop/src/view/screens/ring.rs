@@ -103,7 +103,7 @@ fn draw_standard(
         if circles.n <= REPLICAS_MAX {
             let place = if circles.n < ring.n { format!(" in {region}") } else { String::new() };
             let title = format!("Replica placement of {keyspace}{place}: 1st replica innermost");
-            let content = DiagramContent { title, node, ring, circles: &circles };
+            let content = DiagramContent { title, node, keyspace, ring, circles: &circles };
             return draw_with_diagram(app, content, context, theme, body, buf);
         }
     }
@@ -140,17 +140,18 @@ fn draw_standard(
     ];
     let inside = draw_panes(app, &bands, true, body, theme, buf);
     draw_share_table(app, context, theme, inside[1], buf);
-    let (Some((_, ring)), Some(node)) = (displayed, subject) else {
+    let (Some((keyspace, ring)), Some(node)) = (displayed, subject) else {
         draw_layout_pending(theme, inside[0], buf);
         return draw_layout_pending(theme, inside[2], buf);
     };
     draw_replica_ring(node, ring, circle, context, theme, inside[0], buf);
-    draw_partitions(node, ring, context, theme, inside[2], buf);
+    draw_partitions(node, keyspace, ring, context, theme, inside[2], buf);
 }
 
 struct DiagramContent<'a> {
     title: String,
     node: &'a Node,
+    keyspace: &'a str,
     ring: &'a Ring,
     /// The part of `ring` that is drawn as circles.
     circles: &'a Ring,
@@ -159,7 +160,7 @@ struct DiagramContent<'a> {
 /// Draws the ring diagram, with the node table and one node's partitions next to it.
 fn draw_with_diagram(
     app: &App,
-    DiagramContent { title, node, ring, circles }: DiagramContent<'_>,
+    DiagramContent { title, node, keyspace, ring, circles }: DiagramContent<'_>,
     context: &RenderContext<'_>,
     theme: &Theme,
     body: Rect,
@@ -178,7 +179,7 @@ fn draw_with_diagram(
     let title = format!("Partitions on {}, fewest live replicas first", node.view.name);
     let available = usize::from(rest.width).saturating_sub(2);
     draw_text(buf, rest, rest.x + 1, rest.y, &truncate_to_width(&title, available), theme.bold());
-    draw_partitions(node, ring, context, theme, area_below(rest, 1), buf);
+    draw_partitions(node, keyspace, ring, context, theme, area_below(rest, 1), buf);
     let available = Rect { height: left.height - LEGEND_HEIGHT, ..left };
     let diagram =
         RingDiagram::fit(circles, context.cluster, &node.uid, context.local_now, theme, available);

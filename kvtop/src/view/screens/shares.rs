@@ -75,7 +75,7 @@ pub(crate) fn render(
     if strip > 0 {
         ring_health::draw_strip(context.cluster, theme, inside[3], buf);
     }
-    let (Some((_, ring)), Some(node)) = (app.displayed_ring(subject), subject) else {
+    let (Some((keyspace, ring)), Some(node)) = (app.displayed_ring(subject), subject) else {
         return draw_layout_pending(theme, last, buf);
     };
     let positions =
@@ -84,7 +84,15 @@ pub(crate) fn render(
     // Space is tight here, so the partition list has priority over the node summary.
     let summary_lines = usize::from(last.height.saturating_sub(4)).clamp(1, facts.len());
     draw_lines(&facts[..summary_lines], theme, last, buf);
-    draw_partitions(node, ring, context, theme, area_below(last, summary_lines as u16), buf);
+    draw_partitions(
+        node,
+        keyspace,
+        ring,
+        context,
+        theme,
+        area_below(last, summary_lines as u16),
+        buf,
+    );
 }
 
 /// A grid with one symbol per node or group of nodes. Each zone starts on a new line.

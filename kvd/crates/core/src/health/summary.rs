@@ -257,7 +257,9 @@ fn describe_failures(
     if groups.len() > detailed_max {
         let places = groups.keys().skip(detailed_max).flat_map(|(.., affected)| affected);
         let places = Vec::from_iter(BTreeSet::from_iter(places.copied()));
-        sentences.push(format!("Other requests also fail{}", format_place(&places)));
+        let names = BTreeSet::from_iter(groups.values().skip(detailed_max).flatten().cloned());
+        let names = format_names(&Vec::from_iter(names), "", "").unwrap_or_default();
+        sentences.push(format!("Some requests to {names} also fail{}", format_place(&places)));
     }
     if !serving.is_empty() && serving.len() < regions.len() {
         let verb = if serving.len() == 1 { "is" } else { "are" };
@@ -421,6 +423,17 @@ mod tests {
         let impact = "In 2/4 partitions, writes of billing fail; reads ok; \
                       no spare replica in up to 2/4 partitions of keyspaces k0, k1 and 14 more";
         assert_eq!(summary.impact, impact);
+    }
+
+    #[test]
+    fn abbreviated_impact_names_the_other_failing_keyspaces() {
+        let keyspaces = ["orders", "locks"].map(|name| make_keyspace(name, 2, 2));
+        let margins = [(&keyspaces[0], [1, 1]), (&keyspaces[1], [1, 3])];
+        let margins = margins.map(|(it, live)| (it, make_margins(it, &live, &live)));
+        assert_eq!(
+            describe_failures(&margins, &[], 1),
+            "All reads and writes of orders fail. Some requests to locks also fail"
+        );
     }
 
     #[test]

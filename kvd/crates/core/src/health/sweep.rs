@@ -6,10 +6,11 @@
 
 use super::availability::{NodeStates, NodeStatesView, Partition, iter_view_regions};
 use super::summary::{QuorumMargins, compute_margins};
+use crate::id::KeyspaceId;
 use crate::placement::history::History;
 use crate::placement::layout::{Keyspace, Member, Mode, REPLICAS_MAX, RegionId};
+use bytes::Bytes;
 use proto_base::token::Token;
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of bits that one replica occupies in a pattern.
@@ -98,30 +99,25 @@ pub fn compute_keyspace_margins(
     compute_margins(keyspace, all)
 }
 
-/// Returns a bitmap, least significant bit first, of the partitions in which some requests of any
-/// keyspace fail. It is empty if `margins` count no failures, so a healthy ring needs no sweep.
+/// Returns a bitmap, least significant bit first, of the partitions in which some requests fail, for
+/// each keyspace whose `margins` count failures. A healthy ring therefore needs no sweep.
 pub fn find_failing_partitions(
     history: &History,
     margins: &[(&Keyspace, QuorumMargins)],
     states: &NodeStates,
-) -> Vec<u8> {
+) -> BTreeMap<KeyspaceId, Bytes> {
     let failing = margins.iter().filter(|(_, it)| it.gets_fail + it.puts_fail > 0);
     let failing = BTreeSet::from_iter(failing.map(|(keyspace, _)| keyspace.id()));
-    let bitmap = RefCell::new(Vec::<u8>::new());
-    map_keyspaces(history, |keyspace| {
-        if !failing.contains(&keyspace.id()) {
-            return;
-        }
-        let flags = map_partitions(history, keyspace, states, |partition, nodes| {
-            partition.availability(nodes).has_failures()
-        });
-        let mut bitmap = bitmap.borrow_mut();
-        bitmap.resize(flags.len().div_ceil(8), 0);
-        for (at, fails) in flags.into_iter().enumerate() {
-            bitmap[at / 8] |= u8::from(fails) << (at % 8);
-        }
+    let pack = |bits: &[bool]| bits.iter().rfold(0, |byte, bit| byte << 1 | u8::from(*bit));
+    let bitmaps = map_keyspaces(history, |keyspace| {
+        failing.contains(&keyspace.id()).then(|| {
+            let flags = map_partitions(history, keyspace, states, |partition, nodes| {
+                partition.availability(nodes).has_failures()
+            });
+            Bytes::from_iter(flags.chunks(8).map(pack))
+        })
     });
-    bitmap.into_inner()
+    bitmaps.into_iter().filter_map(|(keyspace, bitmap)| Some((keyspace.id(), bitmap?))).collect()
 }
 
 /// Returns the pairs of a keyspace and a region in which some of that keyspace's requests fail.
@@ -219,6 +215,7 @@ mod tests {
             let states = NodeStates { read_eligible: up.clone(), up, ..NodeStates::default() };
             let margins = [(keyspace, compute_keyspace_margins(&history, keyspace, &states))];
             let bitmap = find_failing_partitions(&history, &margins, &states);
+            let bitmap = bitmap.get(&keyspace.id()).cloned().unwrap_or_default();
             assert_eq!(bitmap.is_empty(), down == 0);
             // The failed node is in the region that needs both of its replicas.
             for (at, partition) in iter_partitions(&history, keyspace).enumerate() {

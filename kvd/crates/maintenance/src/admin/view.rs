@@ -6,6 +6,7 @@ use super::regions::{add_unreachable_regions, build_region_views, collect_region
 use super::zones::build_zone_views;
 use super::{recovery, warnings};
 use crate::change::{ops, outages};
+use bytes::Bytes;
 use kvd_cluster::membership::levels;
 use kvd_cluster::node::liveness::state_to_wire;
 use kvd_cluster::node::peer::Peer;
@@ -17,7 +18,7 @@ use kvd_core::health::availability::NodeStates;
 use kvd_core::health::safety::{classify_partitions, count_live_copies};
 use kvd_core::health::summary::{self, MemberHealth, MissingMember, QuorumMargins, Severity};
 use kvd_core::health::sweep::{compute_keyspace_margins, find_failing_partitions, map_keyspaces};
-use kvd_core::id::Uid;
+use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::membership::liveness::State;
 use kvd_core::membership::sickness::Sickness;
 use kvd_core::placement::layout::{Keyspace, Layout, Member, TableKey};
@@ -26,7 +27,7 @@ use proto::v1::{
     self, ClusterView, KeyspaceView, LayoutView, Membership, NodeState, NodeView, Ownership,
     Verdict,
 };
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The keyspace whose replica placement is used for the cluster-wide ring statistics.
 const REFERENCE_KEYSPACE: &str = "default";
@@ -105,6 +106,10 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     let verdict = warnings::add_stalled_operation_warning(verdict, &ops);
     let verdict = recovery::add_removal_advice(verdict, cluster, &nodes, &present, &ops);
     let verdict = recovery::add_removal_warning(verdict, node, cluster);
+    let failing = match detail {
+        Detail::Status => find_failing_partitions(history, &keyspaces, &serving),
+        Detail::Metrics => BTreeMap::new(),
+    };
     ClusterView {
         name: layout.cluster_name().to_owned(),
         id: cluster.id.to_bytes().to_vec().into(),
@@ -117,15 +122,12 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
             Detail::Status => count_live_copies(history, reference, &present.up).into(),
             Detail::Metrics => Default::default(),
         },
-        failing_partitions: match detail {
-            Detail::Status => find_failing_partitions(history, &keyspaces, &serving).into(),
-            Detail::Metrics => Default::default(),
-        },
+        failing_partitions: merge_bitmaps(failing.values()),
         partition_levels: match detail {
             Detail::Status => encode_levels(&classify_partitions(history, reference, &serving)),
             Detail::Metrics => Default::default(),
         },
-        keyspaces: build_keyspace_views(&keyspaces, cluster),
+        keyspaces: build_keyspace_views(&keyspaces, &failing, cluster),
         regions,
         zones: build_zone_views(&nodes, &present),
         nodes,
@@ -407,10 +409,15 @@ fn to_missing_member(view: &NodeView, is_sparse: bool) -> MissingMember {
     }
 }
 
+/// Maximum total size of the keyspaces' bitmaps, which keeps a view below the gRPC message limit.
+const KEYSPACE_BITMAP_BYTES_MAX: usize = 1 << 20;
+
 fn build_keyspace_views(
     keyspaces: &[(&Keyspace, QuorumMargins)],
+    failing: &BTreeMap<KeyspaceId, Bytes>,
     cluster: &Cluster,
 ) -> Vec<KeyspaceView> {
+    let fits = failing.values().map(Bytes::len).sum::<usize>() <= KEYSPACE_BITMAP_BYTES_MAX;
     let now_ms = clock::now_ms();
     let backup = |keyspace: &Keyspace| cluster.history.last_backup(&keyspace.name, now_ms);
     let view = |(keyspace, margins): &(&Keyspace, QuorumMargins)| KeyspaceView {
@@ -424,6 +431,11 @@ fn build_keyspace_views(
         by_fallbacks: margins.by_fallbacks,
         margin: Some(margins.worst_partition.1),
         margin_partition: margins.worst_partition.0,
+        failing_partitions: failing
+            .get(&keyspace.id())
+            .filter(|_| fits)
+            .cloned()
+            .unwrap_or_default(),
     };
     let mut views: Vec<KeyspaceView> = keyspaces.iter().map(view).collect();
     views.sort_by(|a, b| {
@@ -440,8 +452,17 @@ fn severity_to_wire(severity: Severity) -> v1::Level {
     }
 }
 
+fn merge_bitmaps<'a>(bitmaps: impl Iterator<Item = &'a Bytes>) -> Bytes {
+    let mut union = Vec::new();
+    for bitmap in bitmaps {
+        union.resize(bitmap.len(), 0);
+        union.iter_mut().zip(bitmap).for_each(|(all, byte)| *all |= byte);
+    }
+    union.into()
+}
+
 /// Encodes one byte per partition, or nothing for a healthy ring, which can have a million partitions.
-fn encode_levels(severities: &[Severity]) -> bytes::Bytes {
+fn encode_levels(severities: &[Severity]) -> Bytes {
     if severities.iter().all(|severity| *severity == Severity::Ok) {
         return Default::default();
     }
