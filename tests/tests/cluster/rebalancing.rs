@@ -175,10 +175,12 @@ fn plans_applied_on_both_sides_of_a_partition_both_take_effect() {
         cluster.wait_until_up(4, &["n4", "n5"]);
         cluster.wait_until_up(0, &["n1", "n2", "n3"]);
         let ours = request_plan(cluster, &here, vec![make_weight_change("n1", 3)]);
+        // The new quorums apply immediately on the minority side, so they must overlap those of the
+        // majority (R=2, W=2) for the strict history to be consistent.
         let theirs = request_plan(
             cluster,
             &there,
-            vec![make_weight_change("n5", 2), make_quorum_change("strict", 3, 3, 1)],
+            vec![make_weight_change("n5", 2), make_quorum_change("strict", 3, 3, 2)],
         );
         try_apply_plan(cluster, &here, &ours, &[]).unwrap();
         let refused = try_apply_plan(cluster, &there, &theirs, &[]).unwrap_err();
