@@ -7,8 +7,10 @@ use rustix::process::Signal;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
+use std::thread;
 use std::time::{Duration, Instant};
 use tests::process::{Cluster, Node, reserve_address, run, run_ok, spawn_kvctl, to_string_lossy};
 use tests::topology::assert_exit_code;
@@ -461,7 +463,7 @@ fn foreign_node_at_a_member_address_is_rejected_with_a_reason() {
 fn concurrently_created_keyspaces_reach_every_node() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[2].kill();
-    std::thread::scope(|scope| {
+    thread::scope(|scope| {
         for (position, name) in [(0, "left"), (1, "right")] {
             let cluster = &cluster;
             let create = ["keyspaces", "create", name, "--w", "3", "--mode", "strict"];
@@ -504,6 +506,28 @@ fn uninitialized_node_rejects_requests_and_members_reject_reinit() {
     assert_eq!(refused.status.code(), Some(4), "{}", to_string_lossy(&refused.stderr));
     // The failed command changed nothing, so the node is still blank.
     assert_eq!(run(cluster.kvctl(&["get", "k"])).status.code(), Some(8));
+}
+
+#[test(long)]
+fn init_reports_the_new_cluster_if_a_member_becomes_unreachable() {
+    let cluster = Cluster::start_blank(2);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let members = [
+        format!("n1={}", cluster.nodes[0].address),
+        format!("n2={}", listener.local_addr().unwrap()),
+    ];
+    // Relays only the first connection, on which n1 requests n2's identity.
+    let mut server = TcpStream::connect(&cluster.nodes[1].address).unwrap();
+    thread::spawn(move || {
+        let (mut client, _) = listener.accept().unwrap();
+        drop(listener);
+        let (mut from, mut to) = (client.try_clone().unwrap(), server.try_clone().unwrap());
+        thread::spawn(move || io::copy(&mut from, &mut to));
+        io::copy(&mut server, &mut client)
+    });
+    let init = cluster.kvctl(&["cluster", "init", "--name", "x", "--yes"]).with_args(&members);
+    let error = to_string_lossy(&run(init).stderr);
+    assert!(error.contains("the cluster was created; n2 will join"), "{error}");
 }
 
 #[test]

@@ -15,11 +15,17 @@ use crate::keyspace::keyspace_from_options;
 use crate::output::{CommandResult, Envelope, print_note};
 use proto::profile::with_port;
 use proto::v1::{ClusterView, InitClusterRequest, NewMember};
+use std::time::Duration;
+
+/// Minimum timeout unless `--timeout` is given. It exceeds the node's own timeout, so that kvctl
+/// receives the node's error, which reports whether the cluster was created.
+const INIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Failure> {
     let request = build_init_request(&args)?;
     confirm(settings, build_confirmation_prompt(&args, &request)).await?;
-    let mut settings = settings.clone();
+    let timeout = settings.wait_timeout.unwrap_or(settings.timeout.max(INIT_TIMEOUT));
+    let mut settings = Settings { timeout, ..settings.clone() };
     if !settings.has_endpoint_flag {
         // The first node that responds creates the cluster. All of them must be reachable anyway.
         settings.endpoints = request.members.iter().map(|m| m.address.clone()).collect();

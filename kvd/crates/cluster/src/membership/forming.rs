@@ -35,9 +35,9 @@ const INVITE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of nodes whose identity is requested concurrently.
 const IDENTIFY_CALLS_MAX: usize = 256;
 
-/// Maximum time that cluster creation waits for links, per [`IDENTIFY_CALLS_MAX`] members. The
-/// remaining nodes join when they connect.
-const CONNECT_ALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time that cluster creation waits for the next link, per [`IDENTIFY_CALLS_MAX`] members.
+/// The remaining nodes join when they connect.
+const NEXT_LINK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates a cluster from the uninitialized nodes listed in `request`. The list must include this
 /// node.
@@ -126,10 +126,14 @@ fn suggest_replacement(node: &Node, mut failure: Failure) -> Failure {
 
 async fn wait_for_links(cluster: &Cluster) -> Result<(), Failure> {
     let invited = cluster.linked_peers();
-    let until =
-        clock::now() + CONNECT_ALL_TIMEOUT * (1 + invited.len() / IDENTIFY_CALLS_MAX) as u32;
+    let timeout = NEXT_LINK_TIMEOUT * (1 + invited.len() / IDENTIFY_CALLS_MAX) as u32;
+    let (mut fewest_absent, mut until) = (invited.len(), clock::now() + timeout);
     loop {
         let is_absent = |peer: &&Arc<Peer>| !peer.is_usable() || !peer.has_ever_responded();
+        let absent_count = invited.iter().filter(is_absent).count();
+        if absent_count < fewest_absent {
+            (fewest_absent, until) = (absent_count, clock::now() + timeout);
+        }
         let Some(absent) = invited.iter().find(is_absent) else {
             return Ok(());
         };
