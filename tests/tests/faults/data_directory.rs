@@ -290,6 +290,9 @@ fn full_disk_rejects_puts_but_allows_gets_and_deletes() {
     let status = to_string_lossy(&run_ok(cluster.kvctl_via(0, &["status"])));
     assert!(status.contains("DEGRADED  n2 rejects puts because its disk is full"), "{status}");
     assert!(status.contains("up, disk full"), "{status}");
+    let plan = run_ok(cluster.kvctl_via(0, &["quorum", "set", "--r", "1", "--dry-run"]));
+    let plan = to_string_lossy(&plan);
+    assert!(plan.contains("n2 has a full disk, so this operation may stall"), "{plan}");
     let shown =
         to_string_lossy(&run_ok(cluster.kvctl_via(0, &["nodes", "show", "n1", "-o", "tsv"])));
     let shown = shown.lines().find_map(|line| line.strip_prefix("disk\t")?.split_once('%'));
@@ -349,6 +352,8 @@ fn full_disks_reject_linearizable_puts_but_locks_can_be_released() {
         }
     }
     assert_eq!(run(kvctl(&cluster, 0, &["get", "new"])).status.code(), Some(3));
+    let status = to_string_lossy(&run(cluster.kvctl_via(0, &["status"])).stdout);
+    assert!(status.contains("as a last resort, reduce the replication factor"), "{status}");
 
     fill(&mut cluster, 0);
     for (index, lock) in locks.iter().enumerate() {

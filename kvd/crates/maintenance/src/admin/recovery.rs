@@ -6,9 +6,10 @@ use kvd_cluster::node::{Cluster, Node, SplitPeer};
 use kvd_core::health::availability::NodeStates;
 use kvd_core::health::summary::format_names;
 use kvd_core::id::Uid;
+use kvd_core::placement::layout::{Layout, TableKey};
 use proto::shell::quoted;
 use proto::v1::{Level, NodeState, NodeView, OpSummary, Verdict};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of nodes that a suggested command lists.
 const NODES_LISTED_MAX: usize = 16;
@@ -57,8 +58,12 @@ pub(super) fn add_removal_advice(
         if let Some(subject) = format_names(&full, "", "")
             && (is_stalled || verdict.level() == Level::Critical || recovering.next().is_some())
         {
+            let removal = match can_keep_replica_counts(&cluster.layout, &states.full) {
+                true => "move the data to other nodes",
+                false => "add nodes; as a last resort, reduce the replication factor",
+            };
             verdict.next = format!(
-                "free disk space on {subject}, or move the data to other nodes: kvctl nodes remove {} --dry-run",
+                "free disk space on {subject}, or {removal}: kvctl nodes remove {} --dry-run",
                 full.join(" ")
             );
         }
@@ -73,6 +78,14 @@ pub(super) fn add_removal_advice(
     };
     verdict.next = format!("restart {subject}, or if permanently lost: {command} --dead --dry-run");
     verdict
+}
+
+/// Returns whether each keyspace would have at least N nodes left if `removed` were removed.
+fn can_keep_replica_counts(layout: &Layout, removed: &BTreeSet<Uid>) -> bool {
+    layout.tables().keys().flat_map(TableKey::columns).all(|(region, replicas)| {
+        let kept = layout.members().iter().filter(|it| !removed.contains(&it.uid));
+        kept.filter(|it| it.region == *region).count() >= replicas.len()
+    })
 }
 
 /// Warns if members have removed this node, but too few of them for the node to shut down.

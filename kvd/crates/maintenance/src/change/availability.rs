@@ -59,6 +59,9 @@ pub(super) fn build_availability_warnings(
         warnings.push("this change will be applied after the pending provisional changes, whose effects on nodes and replica counts this plan does not show".into());
     }
     warnings.extend(build_truncation_warnings(cluster, child, &down));
+    if !states.full.is_empty() {
+        warnings.extend(build_full_disk_warning(cluster, child, &states.full));
+    }
     for joining in child.members().iter().filter(|it| cluster.layout.member(it.uid).is_none()) {
         states.up.insert(joining.uid);
         states.read_eligible.insert(joining.uid);
@@ -131,6 +134,25 @@ format!("an earlier operation is waiting for {names}. Until it completes, it can
         " are down, so some moves are deferred; they run automatically when those nodes return",
     ));
     warnings
+}
+
+/// Returns a warning about the nodes in `full` that may need data before the operation can complete.
+fn build_full_disk_warning(
+    cluster: &Cluster,
+    child: &Layout,
+    full: &BTreeSet<Uid>,
+) -> Option<String> {
+    let next =
+        History::new(Layout::clone(&cluster.layout)).with_decided_child(child.clone()).ok()?;
+    let awaited = full.iter().filter(|uid| {
+        let moving = next.transitions().partitions_in_transition_of(**uid);
+        moving.iter().any(|&(keyspace, partition)| {
+            let configs = next.partition_configs(keyspace, partition);
+            configs.last().is_some_and(|newest| newest.members.contains(uid))
+        })
+    });
+    let subject = format_names(&cluster.names_of(awaited), " has a full disk", " have full disks")?;
+    Some(format!("{subject}, so this operation may stall until disk space is freed"))
 }
 
 /// Warns about each region that is cut off and can still write to a keyspace that is being truncated.
