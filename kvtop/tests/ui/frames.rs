@@ -9,7 +9,9 @@ use kvtop::keymap::{Action, BINDINGS};
 use kvtop::view::theme::{Palette, Theme};
 use proto::v1::{RegionLink, RegionTraffic, RegionView};
 use ratatui_core::style::{Color, Modifier};
+use rustix::time::{ClockId, clock_gettime};
 use std::sync::LazyLock;
+use std::time::Duration;
 
 const SIZES: [(u16, u16); 6] = [(120, 40), (80, 24), (60, 15), (40, 10), (20, 5), (10, 1)];
 
@@ -507,15 +509,15 @@ fn views_render_a_thousand_nodes_quickly() {
         let mut app = app.clone();
         press_keys(&mut app, &[action]);
         for (width, height) in SIZES {
-            let drawn_within = |limit: std::time::Duration| {
-                let begun = std::time::Instant::now();
+            // CPU time, unlike elapsed time, does not depend on the other processes.
+            let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
+            let drawn_within = |limit: Duration| {
+                let begun = cpu_time();
                 draw(&app, &Theme::MONO, width, height);
-                begun.elapsed() < limit
+                cpu_time() - begun < limit
             };
-            // The limit is for debug builds, since release builds take a few milliseconds. Retry in
-            // case the machine stalls.
-            let limit = std::time::Duration::from_millis(250);
-            assert!((0..5).any(|_| drawn_within(limit)), "{action:?}");
+            // The limit is for debug builds, since release builds take a few milliseconds.
+            assert!((0..5).any(|_| drawn_within(Duration::from_millis(250))), "{action:?}");
         }
     }
     let mut app = app;
@@ -626,7 +628,7 @@ fn samples_of_a_thousand_nodes_are_processed_quickly() {
     assert!(frame.contains(&format!(">{last} ")), "{frame}");
     // Release builds take a few milliseconds. This generous limit still detects superlinear growth
     // in debug builds on a busy machine.
-    assert!(begun.elapsed() < std::time::Duration::from_secs(10), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
 }
 
 /// Builds a dashboard for nine nodes in three regions.
