@@ -49,6 +49,8 @@ pub(crate) struct Settings {
     pub format_flag: Option<Format>,
     pub locality: Locality,
     pub timeout: Duration,
+    /// Whether the timeout was set by a flag, the environment or the config file.
+    pub has_explicit_timeout: bool,
     /// The value of `--timeout`, if given. For commands that wait for a condition, this is the
     /// limit on the total wait time.
     pub wait_timeout: Option<Duration>,
@@ -225,6 +227,7 @@ impl Settings {
                 region: flags.local_region.clone().unwrap_or_default(),
             },
             timeout: flags.timeout.or(timeout).unwrap_or(DEFAULT_TIMEOUT),
+            has_explicit_timeout: flags.timeout.or(timeout).is_some(),
             wait_timeout: flags.timeout,
             connect_timeout: flags
                 .connect_timeout

@@ -12,7 +12,9 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
-use tests::process::{Cluster, Node, reserve_address, run, run_ok, spawn_kvctl, to_string_lossy};
+use tests::process::{
+    Cluster, Kvctl, Node, reserve_address, run, run_ok, spawn_kvctl, to_string_lossy,
+};
 use tests::topology::assert_exit_code;
 use tests::{WAIT_TIMEOUT, eventually, random_bytes, try_three_times};
 use tonic::{Code, Status};
@@ -508,9 +510,8 @@ fn uninitialized_node_rejects_requests_and_members_reject_reinit() {
     assert_eq!(run(cluster.kvctl(&["get", "k"])).status.code(), Some(8));
 }
 
-#[test(long)]
-fn init_reports_the_new_cluster_if_a_member_becomes_unreachable() {
-    let cluster = Cluster::start_blank(2);
+/// Returns a `cluster init` command during which the second of two nodes becomes unreachable.
+fn prepare_stalled_init(cluster: &Cluster) -> Kvctl {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let members = [
         format!("n1={}", cluster.nodes[0].address),
@@ -525,9 +526,24 @@ fn init_reports_the_new_cluster_if_a_member_becomes_unreachable() {
         thread::spawn(move || io::copy(&mut from, &mut to));
         io::copy(&mut server, &mut client)
     });
-    let init = cluster.kvctl(&["cluster", "init", "--name", "x", "--yes"]).with_args(&members);
-    let error = to_string_lossy(&run(init).stderr);
+    cluster.kvctl(&["cluster", "init", "--name", "x", "--yes"]).with_args(&members)
+}
+
+#[test(long)]
+fn init_reports_the_new_cluster_if_a_member_becomes_unreachable() {
+    let cluster = Cluster::start_blank(2);
+    let error = to_string_lossy(&run(prepare_stalled_init(&cluster)).stderr);
     assert!(error.contains("the cluster was created; n2 will join"), "{error}");
+}
+
+#[test]
+fn init_honors_the_configured_timeout() {
+    let cluster = Cluster::start_blank(2);
+    let init = prepare_stalled_init(&cluster).with_env("KVCTL_TIMEOUT", "3s");
+    let error = to_string_lossy(&run(init).stderr);
+    for expected in ["timed out", "the cluster may have been created", "--if-not-exists"] {
+        assert!(error.contains(expected), "{error}");
+    }
 }
 
 #[test]

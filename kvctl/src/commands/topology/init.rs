@@ -17,14 +17,14 @@ use proto::profile::with_port;
 use proto::v1::{ClusterView, InitClusterRequest, NewMember};
 use std::time::Duration;
 
-/// Minimum timeout unless `--timeout` is given. It exceeds the node's own timeout, so that kvctl
-/// receives the node's error, which reports whether the cluster was created.
+/// Default timeout of this command. It is longer than that of other requests because the node
+/// responds only after all members have connected or it has stopped waiting for them.
 const INIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Failure> {
     let request = build_init_request(&args)?;
     confirm(settings, build_confirmation_prompt(&args, &request)).await?;
-    let timeout = settings.wait_timeout.unwrap_or(settings.timeout.max(INIT_TIMEOUT));
+    let timeout = if settings.has_explicit_timeout { settings.timeout } else { INIT_TIMEOUT };
     let mut settings = Settings { timeout, ..settings.clone() };
     if !settings.has_endpoint_flag {
         // The first node that responds creates the cluster. All of them must be reachable anyway.
@@ -35,6 +35,11 @@ pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Fai
     let mut view = match created {
         Err(failure) if args.if_not_exists && failure.code() == "CLUSTER_EXISTS" => {
             check_existing_cluster(&settings, &request).await?
+        }
+        Err(failure) if failure.is_outcome_unknown() => {
+            return Err(failure
+                .state("the cluster may have been created (outcome: unknown)")
+                .advice("repeat the command with --if-not-exists"));
         }
         created => created?,
     };
