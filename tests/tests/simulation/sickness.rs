@@ -1,9 +1,10 @@
 //! Tests the diagnosis of sick nodes and links.
 
 use super::network::CLIENT;
-use super::{Simulation, ip_of};
-use kvd::simulation::Process;
-use proto::v1::{ClusterSettings, GetSafetyRequest, NodeState, Sickness};
+use super::{Simulation, ip_of, make_keyspace};
+use kvd::simulation::{Process, now_ms};
+use kvd_core::paxos::{AcceptorRequest, Ballot};
+use proto::v1::{ClusterSettings, GetSafetyRequest, Mode, NodeState, Sickness};
 use std::time::Duration;
 use tests::rng::choose_test_seed;
 use tests::{eventually, time};
@@ -49,6 +50,20 @@ fn stalling_process_and_flapping_network_are_told_apart() {
         simulation.network.heal();
         sleep(3500);
     });
+}
+
+#[test]
+fn rejected_ballot_is_retried_while_another_replica_has_a_hung_disk() {
+    let simulation = Simulation::start(3, choose_test_seed(), &[]);
+    simulation.create_keyspaces([make_keyspace("locks", Mode::Linearizable)]);
+    let replicas = simulation.preference_list("locks", "k");
+    let competing =
+        AcceptorRequest::Promise(Ballot::new_above(Ballot::default(), now_ms() + 60_000, 1));
+    let key = simulation.stored_key("locks", "k");
+    let (_, synced) = simulation.node(replicas[1]).store.apply_paxos_request(key, competing);
+    simulation.block_on(synced).unwrap().unwrap();
+    process_of(&simulation, replicas[2]).set_disk_hung(true);
+    simulation.put(replicas[0], "locks", "k", None).unwrap();
 }
 
 #[test(long)]

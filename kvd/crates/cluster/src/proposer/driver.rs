@@ -90,10 +90,13 @@ impl Driver {
             && proposals().all(|it| it.change.attempt != Attempt::Retry);
         let last = self.last.take();
         self.above = self.above.max(last.as_ref().map_or(self.above, |last| last.next));
-        let mut attempt = match RoundAttempt::new(&self.node, &self.key, latest, self.above) {
-            Ok(attempt) => attempt,
-            Err(failure) => return self.requests.drain(..).for_each(|it| it.fail(failure.clone())),
-        };
+        let mut attempt =
+            match RoundAttempt::new(&self.node, &self.key, latest, self.above, self.failures) {
+                Ok(attempt) => attempt,
+                Err(failure) => {
+                    return self.requests.drain(..).for_each(|it| it.fail(failure.clone()));
+                }
+            };
         if let Some(last) = last.filter(|_| may_skip_prepare) {
             attempt.continue_from(last);
         }
@@ -103,7 +106,7 @@ impl Driver {
                 return;
             }
             let commit_started = clock::now();
-            if let Some(decided) = attempt.commit(batch.finish(), self.failures).await {
+            if let Some(decided) = attempt.commit(batch.finish()).await {
                 self.node.paxos.proposals.rounds.increment();
                 self.node.paxos.proposals.requests.increment_by(evaluated.len() as u64);
                 self.node.paxos.proposals.record_progress(&self.key, clock::now());

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The minimum time for which the accept phase waits for a replica that is slower than another one.
+/// The minimum time for which a phase waits for a replica that is slower than another one.
 const STRAGGLER_WAIT_MIN: Duration = Duration::from_millis(250);
 
 /// The additional wait for such a replica per byte of the proposal.
@@ -45,6 +45,8 @@ pub(super) struct RoundAttempt {
     replica_sets: ReplicaSets,
     required: QuorumRequirement,
     ballot: Ballot,
+    /// The number of preceding rounds that failed.
+    failures: u32,
     /// See [`Proposer::collected`].
     collected: u64,
     round: Round,
@@ -75,6 +77,7 @@ impl RoundAttempt {
         key: &Key,
         proposal: &Proposal,
         above: Ballot,
+        failures: u32,
     ) -> Result<Self, Failure> {
         let (cluster, &Proposal { required, until, .. }) = (node.cluster()?, proposal);
         let replica_sets = preference::compute_replica_sets(
@@ -98,6 +101,7 @@ impl RoundAttempt {
             replica_sets,
             required,
             ballot: Ballot::new_above(above, clock::now_ms(), clock::random_u64()),
+            failures,
             collected: 0,
             current: Register::default(),
             is_decided: false,
@@ -127,7 +131,7 @@ impl RoundAttempt {
             let mut primaries = self.replica_sets.primaries.clone();
             primaries
                 .sort_by_cached_key(|uid| rank_node(node, cluster, *uid, Peer::write_latency_us));
-            if !self.run_phase(primaries, AcceptorRequest::Promise(self.ballot), None).await {
+            if !self.run_phase(primaries, AcceptorRequest::Promise(self.ballot)).await {
                 return None;
             }
             (self.current, self.is_decided) = self.round.newest_accepted();
@@ -146,13 +150,8 @@ impl RoundAttempt {
         Some(Batch::new(proposer, &self.current))
     }
 
-    /// Decides the result of the batch. If that fails, another proposer may still commit it. `failures`
-    /// is the number of preceding rounds that failed.
-    pub(super) async fn commit(
-        &mut self,
-        result: BatchResult,
-        failures: u32,
-    ) -> Option<DecidedRound> {
+    /// Decides the result of the batch. If that fails, another proposer may still commit it.
+    pub(super) async fn commit(&mut self, result: BatchResult) -> Option<DecidedRound> {
         let current = std::mem::take(&mut self.current);
         // Without a prepare phase, only the accept phase shows whether the state is still current.
         let is_confirmed = self.is_decided && self.required != QuorumRequirement::All;
@@ -176,12 +175,7 @@ impl RoundAttempt {
         let next = Ballot::new_above(newest, clock::now_ms(), clock::random_u64());
         let accept =
             AcceptorRequest::Accept { ballot: self.ballot, register: register.clone(), next };
-        // Only a new round can replace a replica that hangs after it has promised.
-        let straggler_wait = behind.iter().any(|uid| self.is_up(*uid)).then(|| {
-            let transfer = STRAGGLER_WAIT_PER_BYTE * register.object().encoded_len() as u32;
-            (STRAGGLER_WAIT_MIN + transfer + 2 * self.longest_round_trip()) * (1 << failures.min(8))
-        });
-        let is_decided = self.run_phase(promisers, accept, straggler_wait).await;
+        let is_decided = self.run_phase(promisers, accept).await;
         let holders: Arc<[Uid]> = self.round.acceptors().iter().copied().collect();
         self.promises.retain(|uid, _| holders.contains(uid));
         if !is_decided {
@@ -255,14 +249,22 @@ impl RoundAttempt {
         }
     }
 
-    /// Sends a Paxos prepare or accept request to `targets` and returns whether a quorum was
-    /// reached. The phase fails if that takes `straggler_wait` longer than the first response suggests.
-    async fn run_phase(
-        &mut self,
-        mut targets: Vec<Uid>,
-        request: AcceptorRequest,
-        mut straggler_wait: Option<Duration>,
-    ) -> bool {
+    /// Returns how long a phase waits for a slow replica that a new round could do without.
+    fn compute_straggler_wait(&self, request: &AcceptorRequest) -> Duration {
+        let bytes = match request {
+            AcceptorRequest::Promise(_) => 0,
+            AcceptorRequest::Accept { register, .. } => register.object().encoded_len() as u32,
+        };
+        let wait =
+            STRAGGLER_WAIT_MIN + STRAGGLER_WAIT_PER_BYTE * bytes + 2 * self.longest_round_trip();
+        wait * (1 << self.failures.min(8))
+    }
+
+    /// Sends a Paxos prepare or accept request to `targets` and returns whether a quorum was reached.
+    ///
+    /// A live replica that is not a target, or that rejects the ballot or the layout, can vote only in
+    /// a new round. If there is such a replica, the phase fails early instead of waiting for a hung one.
+    async fn run_phase(&mut self, mut targets: Vec<Uid>, request: AcceptorRequest) -> bool {
         let is_accept = matches!(request, AcceptorRequest::Accept { .. });
         let (all, scope) = (self.required == QuorumRequirement::All, Arc::clone(&self.scope));
         let shared =
@@ -278,8 +280,14 @@ impl RoundAttempt {
         };
         let first =
             if all || is_accept { targets.len() } else { self.initial_prepare_count(&targets) };
-        let mut later = targets.split_off(first);
-        let mut responses: FuturesUnordered<_> = targets.iter().copied().map(send_call).collect();
+        let has_spare = self
+            .replica_sets
+            .primaries
+            .iter()
+            .any(|uid| !targets.contains(uid) && self.is_up(*uid));
+        let mut later = targets[first..].to_vec();
+        let mut responses: FuturesUnordered<_> =
+            targets[..first].iter().copied().map(send_call).collect();
         let started = clock::now();
         let hedge_at = started
             + compute_hedge_delay(
@@ -298,10 +306,14 @@ impl RoundAttempt {
                     if !matches!(response, Ok(Ok(_))) || self.is_disk_full(from) {
                         responses.extend(later.drain(..).map(send_call));
                     }
-                    if let Some(wait) = straggler_wait.take() {
+                    targets.retain(|uid| *uid != from);
+                    let is_rejected =
+                        response.as_ref().map_or_else(is_layout_error, Result::is_err);
+                    progress = self.on_response(from, &shared.0, response);
+                    if has_spare || is_rejected {
+                        let wait = self.compute_straggler_wait(&shared.0);
                         until = until.min(started + 2 * started.elapsed() + wait);
                     }
-                    progress = self.on_response(from, &shared.0, response);
                     if !all && !is_accept && progress == RoundStatus::QuorumReached {
                         // A full replica may reject the value, and only the replicas that have
                         // promised can accept it. Spend up to half of the time left on the others.
@@ -312,10 +324,7 @@ impl RoundAttempt {
                 Err(_) if !all && progress == RoundStatus::QuorumReached => break,
                 Err(_) if !later.is_empty() => responses.extend(later.drain(..).map(send_call)),
                 Err(_) if until < scope.until => {
-                    mark_late(
-                        &scope.cluster,
-                        targets.iter().filter(|it| !self.round.acceptors().contains(it)),
-                    );
+                    mark_late(&scope.cluster, &targets);
                     break;
                 }
                 Ok(None) | Err(_) => break,
