@@ -455,6 +455,13 @@ fn foreign_node_at_a_member_address_is_rejected_with_a_reason() {
         let shown = run_ok(ours.kvctl_via(0, &["nodes", "show", "n2"]));
         to_string_lossy(&shown).contains("another cluster").then_some(())
     });
+    ours.wait_until_up(0, &["n1", "n3"]);
+    let members = Vec::from_iter(ours.nodes.iter().map(|it| format!("{}={}", it.name, it.address)));
+    let init = ours.kvctl(&["cluster", "init", "--name", "test", "--if-not-exists", "--yes"]);
+    let output = run(init.with_args(&members));
+    assert_eq!(output.status.code(), Some(4));
+    let error = to_string_lossy(&output.stderr);
+    assert!(error.contains("belongs to another cluster"), "{error}");
     run_ok(ours.kvctl_via(0, &["put", "k", "v"]));
     theirs.nodes[0].kill();
     ours.nodes[1].start();

@@ -16,6 +16,7 @@ mod disk;
 mod failed_join;
 mod fairness;
 mod fallbacks;
+mod forming;
 mod forwarding;
 mod full_disk;
 mod holders;

@@ -13,12 +13,13 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::keyspace_from_options;
 use crate::output::{CommandResult, Envelope, print_note};
+use futures_util::future::try_join_all;
 use proto::profile::with_port;
-use proto::v1::{ClusterView, InitClusterRequest, NewMember};
+use proto::v1::{ClusterView, InitClusterRequest, NewMember, NodeState, NodeView};
 use std::time::Duration;
 
-/// Default timeout of this command. It is longer than that of other requests because the node
-/// responds only after all members have connected or it has stopped waiting for them.
+/// Default timeout for `cluster init`. It exceeds the usual request timeout because the node waits
+/// for all members to connect before responding.
 const INIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Failure> {
@@ -87,10 +88,35 @@ async fn check_existing_cluster(
         existing::check_keyspace(requested, default)?;
     }
     let view = connection.fetch_overview().await?;
+    let absent = view.nodes.iter().filter(|node| node.state() != NodeState::Up);
+    try_join_all(absent.map(|node| check_not_foreign(settings, &view, node))).await?;
     // The headline names any member that is down, such as one that has lost its data directory.
     let health = view.verdict.as_ref().map_or("", |verdict| &verdict.headline);
     print_note(settings, &format!("cluster {} already exists: {health}", request.name));
     Ok(view)
+}
+
+/// Fails if the node at the address of `member` has joined another cluster. Concurrent commands with
+/// overlapping member lists can cause this.
+async fn check_not_foreign(
+    settings: &Settings,
+    view: &ClusterView,
+    member: &NodeView,
+) -> Result<(), Failure> {
+    let NodeView { name, address, .. } = member;
+    let timeout = settings.timeout.min(settings.connect_timeout);
+    let settings =
+        Settings { endpoints: vec![address.clone()], seeds: None, timeout, ..settings.clone() };
+    match Connection::without_seed_cache(&settings).fetch_metadata().await {
+        Ok(found) if !found.id.is_empty() && found.id != view.id => {
+            let why =
+                format!("the node at {address}, the address of {name}, belongs to another cluster");
+            let advice =
+                format!("inspect both clusters\nkvctl status\nkvctl status --endpoint {address}");
+            Err(existing::mismatch_error("the cluster", why).advice(advice))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn build_init_request(args: &InitArgs) -> Result<InitClusterRequest, Failure> {

@@ -98,13 +98,45 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
     let id = ClusterId(clock::random_u128());
     let secret = clock::random_u128().to_be_bytes();
     levels::initialize_active_level(node, level).await?;
-    node.layouts.set_authored(&layout);
-    persist_and_install(node, id, secret, History::new(layout)).await?;
+    let history = History::new(layout);
+    // A node joins only one cluster, so the first member arbitrates between concurrent requests to
+    // different nodes. Otherwise, each of those nodes would create its own cluster.
+    let first = history.head().members().iter().min_by_key(|member| &member.name);
+    if let Some(first) = first.filter(|first| first.uid != node.uid) {
+        let invitation = build_invitation(node, id, secret, &history, first.uid);
+        invite_first_member(node, first, invitation).await?;
+    }
+    node.layouts.set_authored(history.head());
+    persist_and_install(node, id, secret, history).await.map_err(mark_creation_unknown)?;
     let cluster = node.cluster()?;
     node.events.add(Level::Ok, format!("created cluster {}, id {id}", request.name));
     drop(changing);
     // Each link will find that its peer is blank and invite it.
     wait_for_links(&cluster).await
+}
+
+/// Creates the cluster on `member`, which then invites the other members even if this node fails.
+async fn invite_first_member(
+    node: &Node,
+    member: &Member,
+    invitation: AdoptRequest,
+) -> Result<(), Failure> {
+    let unreachable = |reason: &str| errors::node_unreachable(&member.name, reason);
+    let client = connect_replica_client(node, &member.address).await;
+    let adopted = client.map_err(|reason| unreachable(&reason))?.adopt(invitation).await;
+    adopted.map(drop).map_err(|status| match proto::error::detail(&status) {
+        Some(detail) if detail.code() == ErrorCode::ClusterExists => {
+            let what = format!("{} already belongs to a cluster", member.name);
+            suggest_replacement(node, errors::node_already_in_cluster(what))
+        }
+        _ => mark_creation_unknown(unreachable(status.message())),
+    })
+}
+
+fn mark_creation_unknown(mut failure: Failure) -> Failure {
+    failure.outcome = Outcome::Unknown.into();
+    failure.state = "the cluster may have been created (outcome: unknown)".into();
+    failure
 }
 
 /// Changes the advice for an attempt to create a cluster from nodes that already belong to one. The
@@ -142,8 +174,10 @@ async fn wait_for_links(cluster: &Cluster) -> Result<(), Failure> {
             let name = cluster.name_of(absent.uid);
             let mut failure = errors::node_unreachable(&name, &absent.health().unavailable_reason);
             failure.outcome = Outcome::Applied.into();
-            failure.state =
-                format!("the cluster was created; {name} will join as soon as it is reachable");
+            failure.state = format!(
+                "the cluster was created; {name} will join as soon as it is reachable, unless it \
+                 has joined another cluster"
+            );
             return Err(failure);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -282,20 +316,30 @@ pub(crate) fn spawn_introduction(node: &Arc<Node>, uid: Uid, address: String) {
     });
 }
 
+fn build_invitation(
+    node: &Node,
+    id: ClusterId,
+    secret: [u8; 16],
+    history: &History,
+    invitee: Uid,
+) -> AdoptRequest {
+    AdoptRequest {
+        cluster_id: id.to_bytes().to_vec().into(),
+        cluster_name: history.head().cluster_name().to_owned(),
+        secret: secret.to_vec().into(),
+        history: Some(node.offload(|| {
+            documents::to_wire(history, &BTreeSet::new(), MarkEncoding::for_node(node))
+        })),
+        expected_uid: invitee.to_bytes().to_vec().into(),
+        active_level: node.features.active_level().0,
+        sender_uid: node.uid.to_bytes().to_vec().into(),
+    }
+}
+
 async fn send_snapshot(node: &Arc<Node>, uid: Uid, address: &str) -> Result<(), String> {
     let _permit = node.invitations.acquire().await;
     let cluster = node.cluster().map_err(|blank| blank.what)?;
-    let request = AdoptRequest {
-        cluster_id: cluster.id.to_bytes().to_vec().into(),
-        cluster_name: cluster.layout.cluster_name().to_owned(),
-        secret: cluster.secret.to_vec().into(),
-        history: Some(node.offload(|| {
-            documents::to_wire(&cluster.decided, &BTreeSet::new(), MarkEncoding::for_node(node))
-        })),
-        expected_uid: uid.to_bytes().to_vec().into(),
-        active_level: node.features.active_level().0,
-        sender_uid: node.uid.to_bytes().to_vec().into(),
-    };
+    let request = build_invitation(node, cluster.id, cluster.secret, &cluster.decided, uid);
     let mut client = connect_replica_client(node, address).await?;
     let adopted = client.adopt(request).await;
     adopted.map_err(|status| match proto::error::detail(&status) {
