@@ -128,10 +128,9 @@ impl InterruptNotice {
 /// The parsed config file. Unknown keys are ignored because the file is shared with kvtop.
 #[derive(Debug, Default, Deserialize)]
 struct ConfigFile {
-    output: Option<String>,
-    timeout: Option<String>,
-    connect_timeout: Option<String>,
-    color: Option<String>,
+    /// Parsed separately, because errors in flattened fields have no line number.
+    #[serde(skip)]
+    options: FileOptions,
     #[serde(flatten)]
     profiles: Profiles,
     /// Parsed separately, because it overlaps with `profiles`.
@@ -139,15 +138,37 @@ struct ConfigFile {
     tokens: TokenSettings,
 }
 
-/// The `protected` flag of each profile in the config file.
+/// The options that kvtop does not read, at the top level of the config file or in a profile.
 #[derive(Debug, Default, Deserialize)]
-struct ProfileProtections {
+struct FileOptions {
+    output: Option<String>,
+    timeout: Option<String>,
+    connect_timeout: Option<String>,
+    color: Option<String>,
+}
+
+impl FileOptions {
+    fn or(self, defaults: Self) -> Self {
+        Self {
+            output: self.output.or(defaults.output),
+            timeout: self.timeout.or(defaults.timeout),
+            connect_timeout: self.connect_timeout.or(defaults.connect_timeout),
+            color: self.color.or(defaults.color),
+        }
+    }
+}
+
+/// The settings of each profile that [`Profiles`] does not contain.
+#[derive(Debug, Default, Deserialize)]
+struct ProfileExtensions {
     #[serde(default)]
-    profiles: BTreeMap<String, ProfileProtection>,
+    profiles: BTreeMap<String, ProfileExtension>,
 }
 
 #[derive(Debug, Default, Deserialize)]
-struct ProfileProtection {
+struct ProfileExtension {
+    #[serde(flatten)]
+    options: FileOptions,
     #[serde(default)]
     protected: bool,
 }
@@ -159,11 +180,13 @@ impl Settings {
         env: &dyn Fn(&str) -> Option<String>,
     ) -> Result<Self, Failure> {
         let env = filled(env);
-        let (file, guards, folder) = read_config_file(&env)?;
+        let (file, mut extensions, folder) = read_config_file(&env)?;
         let requested = flags.profile.clone().or_else(|| env("KVCTL_PROFILE"));
         let named = requested.clone().or_else(|| file.profiles.profile.clone());
-        let guard = |name: &String| guards.profiles.get(name).is_some_and(|guard| guard.protected);
-        let protected = named.clone().filter(guard);
+        let extension =
+            named.as_ref().and_then(|name| extensions.profiles.remove(name)).unwrap_or_default();
+        let protected = named.clone().filter(|_| extension.protected);
+        let options = extension.options.or(file.options);
         let profile = file.profiles.get(requested.as_deref());
         let profile = profile.map_err(|reason| Failure::new(Exit::Usage, "CONFIG", reason))?;
         let defaults = file.profiles.defaults;
@@ -196,10 +219,10 @@ impl Settings {
             .or(profile.endpoints)
             .or(defaults.endpoints)
             .unwrap_or_else(|| vec!["127.0.0.1".to_owned()]);
-        let timeout = parse_duration_setting("timeout", env("KVCTL_TIMEOUT").or(file.timeout))?;
-        let connect_timeout = parse_duration_setting("connect_timeout", file.connect_timeout)?;
-        let color = resolve_color(flags, &env, file.color)?;
-        let format = parse_enum_setting("output", env("KVCTL_OUTPUT").or(file.output))?;
+        let timeout = parse_duration_setting("timeout", env("KVCTL_TIMEOUT").or(options.timeout))?;
+        let connect_timeout = parse_duration_setting("connect_timeout", options.connect_timeout)?;
+        let color = resolve_color(flags, &env, options.color)?;
+        let format = parse_enum_setting("output", env("KVCTL_OUTPUT").or(options.output))?;
         let stream = |columns: Option<(Width, Height)>, is_terminal: bool| StreamProperties {
             columns: columns.map(|(Width(columns), _)| columns.into()),
             color: match color {
@@ -258,20 +281,21 @@ impl Settings {
     }
 }
 
-/// Reads the config file. Returns the parsed settings, the `protected` flag of each profile and the
+/// Reads the config file. Returns the parsed settings, the extension of each profile and the
 /// directory that contains the file.
 fn read_config_file(
     env: &impl Fn(&str) -> Option<String>,
-) -> Result<(ConfigFile, ProfileProtections, Option<PathBuf>), Failure> {
+) -> Result<(ConfigFile, ProfileExtensions, Option<PathBuf>), Failure> {
     let Some((path, must_exist)) = config_path(env) else {
         return Ok(Default::default());
     };
     let text = read_config(&path, must_exist).map_err(|reason| config_error(&path, &reason))?;
     let unusable = |error: toml::de::Error| config_error(&path, &redact(&error.to_string()));
     let tokens = toml::from_str(&text).map_err(unusable)?;
-    let file = ConfigFile { tokens, ..toml::from_str(&text).map_err(unusable)? };
-    let guards = toml::from_str(&text).map_err(unusable)?;
-    Ok((file, guards, path.parent().map(Path::to_owned)))
+    let options = toml::from_str(&text).map_err(unusable)?;
+    let file = ConfigFile { options, tokens, ..toml::from_str(&text).map_err(unusable)? };
+    let extensions = toml::from_str(&text).map_err(unusable)?;
+    Ok((file, extensions, path.parent().map(Path::to_owned)))
 }
 
 /// Returns whether the action was confirmed by a command-line flag. For a protected profile,
@@ -369,6 +393,10 @@ mod tests {
         [profiles.prod]
         endpoints = ["prod:1", "prod2"]
         cluster_id = "5d0c91e2"
+        timeout = "7s"
+        connect_timeout = "1s"
+        output = "wide"
+        color = "always"
         [profiles.live]
         protected = true
     "#;
@@ -396,6 +424,8 @@ mod tests {
         let settings = resolve_with_env(&flags, &[prod]).unwrap();
         assert_eq!(settings.endpoints, ["prod:1", "prod2:7400"]);
         assert_eq!(settings.cluster_id.as_deref(), Some("5d0c91e2"));
+        assert_eq!([settings.timeout, settings.connect_timeout], [7, 1].map(Duration::from_secs));
+        assert_eq!((settings.format, settings.stdout.color), (Format::Wide, true));
         assert_eq!(settings.keyspace, "of-file");
 
         let vars = [
