@@ -129,3 +129,14 @@ fn removal_of_an_out_node_requires_accepting_data_loss() {
     assert!(refused.message().contains("will be lost"), "{refused}");
     simulation.complete(removal);
 }
+
+#[test]
+fn reason_for_holding_several_nodes_is_reported_once() {
+    let mut simulation = Simulation::start(7, choose_test_seed(), &[]);
+    simulation.configure(ClusterSettings { out_after_ms: Some(10_000), ..Default::default() });
+    (4..7).for_each(|index| simulation.crash(index));
+    time::sleep(Duration::from_secs(30));
+    let impact = simulation.view(0).verdict.unwrap().impact;
+    assert_eq!(impact.matches("will not be marked out").count(), 1, "{impact}");
+    assert!(impact.contains("the same applies to"), "{impact}");
+}

@@ -257,16 +257,20 @@ fn add_reservation_notice(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
 
 /// Adds the state of automatic re-replication, or suggests enabling it after a long outage.
 fn add_outage_notices(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]) -> Verdict {
-    let described =
-        nodes.iter().filter_map(|it| Some(format!("{} {}", it.name, it.outage.as_ref()?.summary)));
+    let outages =
+        nodes.iter().filter_map(|node| Some((&node.name, &node.outage.as_ref()?.summary)));
+    let is_uniform = BTreeSet::from_iter(outages.clone().map(|(_, summary)| summary)).len() == 1;
+    let shown = if is_uniform { 1 } else { OUTAGES_SHOWN_MAX };
+    let described = outages.clone().take(shown).map(|(name, summary)| format!("{name} {summary}"));
     let mut notices = Vec::from_iter(described);
-    if notices.len() > OUTAGES_SHOWN_MAX {
-        notices.truncate(OUTAGES_SHOWN_MAX);
-        let others = nodes.iter().filter(|it| it.outage.is_some()).skip(OUTAGES_SHOWN_MAX);
-        let others =
-            summary::format_names(&Vec::from_iter(others.map(|it| it.name.clone())), "", "");
-        notices.extend(others.map(|names| format!("details for {names} are omitted")));
-    }
+    let others = Vec::from_iter(outages.skip(shown).map(|(name, _)| name.clone()));
+    notices.extend(summary::format_names(&others, "", "").map(|names| {
+        if is_uniform {
+            format!("the same applies to {names}")
+        } else {
+            format!("details for {names} are omitted")
+        }
+    }));
     let is_long = |it: &NodeView| {
         it.state() == NodeState::Down
             && clock::now_ms().saturating_sub(it.since_ms) >= LONG_OUTAGE_MS
