@@ -517,6 +517,23 @@ fn uninitialized_node_rejects_requests_and_members_reject_reinit() {
     assert_eq!(run(cluster.kvctl(&["get", "k"])).status.code(), Some(8));
 }
 
+#[test]
+fn concurrent_init_commands_succeed_with_if_not_exists() {
+    let cluster = Cluster::start_blank(3);
+    let members =
+        Vec::from_iter(cluster.nodes.iter().map(|it| format!("{}={}", it.name, it.address)));
+    thread::scope(|scope| {
+        for node in &cluster.nodes {
+            let init =
+                cluster.kvctl(&["cluster", "init", "--name", "x", "--if-not-exists", "--yes"]);
+            let init =
+                init.with_args(&members).with_args(&[format!("--endpoint={}", node.address)]);
+            scope.spawn(|| run_ok(init));
+        }
+    });
+    cluster.wait_until_up(0, &["n1", "n2", "n3"]);
+}
+
 /// Returns a `cluster init` command during which the second of two nodes becomes unreachable.
 fn prepare_stalled_init(cluster: &Cluster) -> Kvctl {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

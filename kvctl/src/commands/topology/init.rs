@@ -13,6 +13,7 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::keyspace_from_options;
 use crate::output::{CommandResult, Envelope, print_note};
+use crate::poller::Poller;
 use futures_util::future::try_join_all;
 use proto::profile::with_port;
 use proto::v1::{ClusterView, InitClusterRequest, NewMember, NodeState, NodeView};
@@ -21,6 +22,9 @@ use std::time::Duration;
 /// Default timeout for `cluster init`. It exceeds the usual request timeout because the node waits
 /// for all members to connect before responding.
 const INIT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Maximum time that `--if-not-exists` waits for a cluster that another command is creating.
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Failure> {
     let request = build_init_request(&args)?;
@@ -70,7 +74,7 @@ async fn check_existing_cluster(
     settings: &Settings,
     request: &InitClusterRequest,
 ) -> Result<ClusterView, Failure> {
-    // The first connection may lead to a blank node.
+    let view = wait_until_formed(settings).await?;
     let connection = Connection::without_seed_cache(settings);
     let layout = fetch_layout(&connection).await?;
     let differs = |why| existing::mismatch_error("the cluster", why);
@@ -87,13 +91,32 @@ async fn check_existing_cluster(
     if let Some((requested, default)) = request.default_keyspace.as_ref().zip(default) {
         existing::check_keyspace(requested, default)?;
     }
-    let view = connection.fetch_overview().await?;
     let absent = view.nodes.iter().filter(|node| node.state() != NodeState::Up);
     try_join_all(absent.map(|node| check_not_foreign(settings, &view, node))).await?;
     // The headline names any member that is down, such as one that has lost its data directory.
     let health = view.verdict.as_ref().map_or("", |verdict| &verdict.headline);
     print_note(settings, &format!("cluster {} already exists: {health}", request.name));
     Ok(view)
+}
+
+/// Returns the cluster view once the endpoint has joined and knows the state of each member, or once
+/// the timeout has expired.
+async fn wait_until_formed(settings: &Settings) -> Result<ClusterView, Failure> {
+    let mut poller = Poller::new(Some(settings.timeout.min(FORMATION_TIMEOUT)));
+    loop {
+        // An earlier connection may lead to a blank node.
+        let view = Connection::without_seed_cache(settings).fetch_overview().await;
+        let is_forming = match &view {
+            Ok(view) => {
+                view.id.is_empty()
+                    || view.nodes.iter().any(|node| node.state() == NodeState::Unknown)
+            }
+            Err(failure) => failure.code() == "BLANK",
+        };
+        if !is_forming || !poller.sleep_until_next_poll().await {
+            return view;
+        }
+    }
 }
 
 /// Fails if the node at the address of `member` has joined another cluster. Concurrent commands with
@@ -110,7 +133,7 @@ async fn check_not_foreign(
     match Connection::without_seed_cache(&settings).fetch_metadata().await {
         Ok(found) if !found.id.is_empty() && found.id != view.id => {
             let why =
-                format!("the node at {address}, the address of {name}, belongs to another cluster");
+                format!("the node at {name}'s address ({address}) belongs to another cluster");
             let advice =
                 format!("inspect both clusters\nkvctl status\nkvctl status --endpoint {address}");
             Err(existing::mismatch_error("the cluster", why).advice(advice))
