@@ -125,52 +125,41 @@ impl InterruptNotice {
     }
 }
 
-/// The parsed config file. Unknown keys are ignored because the file is shared with kvtop.
-#[derive(Debug, Default, Deserialize)]
+/// The parsed config file. Unknown keys are ignored because the file is shared with kvtop. Each field
+/// is parsed from the whole file, because their keys overlap.
+#[derive(Debug, Default)]
 struct ConfigFile {
-    /// Parsed separately, because errors in flattened fields have no line number.
-    #[serde(skip)]
     options: FileOptions,
-    #[serde(flatten)]
     profiles: Profiles,
-    /// Parsed separately, because it overlaps with `profiles`.
-    #[serde(skip)]
     tokens: TokenSettings,
 }
 
-/// The options that kvtop does not read, at the top level of the config file or in a profile.
+/// The kvctl-specific settings of a profile, or of the top level of the config file.
 #[derive(Debug, Default, Deserialize)]
+#[serde(default)]
 struct FileOptions {
     output: Option<String>,
     timeout: Option<String>,
     connect_timeout: Option<String>,
     color: Option<String>,
+    /// Applies only in a profile.
+    protected: bool,
+    /// Applies only at the top level.
+    profiles: BTreeMap<String, FileOptions>,
 }
 
 impl FileOptions {
-    fn or(self, defaults: Self) -> Self {
+    /// Returns the settings of the named profile, with these top-level settings as defaults.
+    fn select_profile(mut self, name: Option<&str>) -> Self {
+        let profile = name.and_then(|name| self.profiles.remove(name)).unwrap_or_default();
         Self {
-            output: self.output.or(defaults.output),
-            timeout: self.timeout.or(defaults.timeout),
-            connect_timeout: self.connect_timeout.or(defaults.connect_timeout),
-            color: self.color.or(defaults.color),
+            output: profile.output.or(self.output),
+            timeout: profile.timeout.or(self.timeout),
+            connect_timeout: profile.connect_timeout.or(self.connect_timeout),
+            color: profile.color.or(self.color),
+            ..profile
         }
     }
-}
-
-/// The settings of each profile that [`Profiles`] does not contain.
-#[derive(Debug, Default, Deserialize)]
-struct ProfileExtensions {
-    #[serde(default)]
-    profiles: BTreeMap<String, ProfileExtension>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-struct ProfileExtension {
-    #[serde(flatten)]
-    options: FileOptions,
-    #[serde(default)]
-    protected: bool,
 }
 
 impl Settings {
@@ -180,13 +169,11 @@ impl Settings {
         env: &dyn Fn(&str) -> Option<String>,
     ) -> Result<Self, Failure> {
         let env = filled(env);
-        let (file, mut extensions, folder) = read_config_file(&env)?;
+        let (file, folder) = read_config_file(&env)?;
         let requested = flags.profile.clone().or_else(|| env("KVCTL_PROFILE"));
         let named = requested.clone().or_else(|| file.profiles.profile.clone());
-        let extension =
-            named.as_ref().and_then(|name| extensions.profiles.remove(name)).unwrap_or_default();
-        let protected = named.clone().filter(|_| extension.protected);
-        let options = extension.options.or(file.options);
+        let options = file.options.select_profile(named.as_deref());
+        let protected = named.clone().filter(|_| options.protected);
         let profile = file.profiles.get(requested.as_deref());
         let profile = profile.map_err(|reason| Failure::new(Exit::Usage, "CONFIG", reason))?;
         let defaults = file.profiles.defaults;
@@ -281,21 +268,21 @@ impl Settings {
     }
 }
 
-/// Reads the config file. Returns the parsed settings, the extension of each profile and the
-/// directory that contains the file.
+/// Reads the config file. Returns the parsed settings and the directory that contains the file.
 fn read_config_file(
     env: &impl Fn(&str) -> Option<String>,
-) -> Result<(ConfigFile, ProfileExtensions, Option<PathBuf>), Failure> {
+) -> Result<(ConfigFile, Option<PathBuf>), Failure> {
     let Some((path, must_exist)) = config_path(env) else {
         return Ok(Default::default());
     };
     let text = read_config(&path, must_exist).map_err(|reason| config_error(&path, &reason))?;
     let unusable = |error: toml::de::Error| config_error(&path, &redact(&error.to_string()));
-    let tokens = toml::from_str(&text).map_err(unusable)?;
-    let options = toml::from_str(&text).map_err(unusable)?;
-    let file = ConfigFile { options, tokens, ..toml::from_str(&text).map_err(unusable)? };
-    let extensions = toml::from_str(&text).map_err(unusable)?;
-    Ok((file, extensions, path.parent().map(Path::to_owned)))
+    let file = ConfigFile {
+        tokens: toml::from_str(&text).map_err(unusable)?,
+        options: toml::from_str(&text).map_err(unusable)?,
+        profiles: toml::from_str(&text).map_err(unusable)?,
+    };
+    Ok((file, path.parent().map(Path::to_owned)))
 }
 
 /// Returns whether the action was confirmed by a command-line flag. For a protected profile,
