@@ -1,4 +1,4 @@
-//! Output formats and colour modes.
+//! Output formats and color modes.
 
 use clap::ValueEnum;
 
@@ -32,10 +32,10 @@ impl Format {
     }
 }
 
-/// The values of `--color`, which controls when output is coloured.
+/// The values of `--color`, which controls when output is colored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Color {
-    /// Use colour on a terminal unless NO_COLOR is set
+    /// Use color on a terminal unless NO_COLOR is set
     #[default]
     Auto,
     Always,

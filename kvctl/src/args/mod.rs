@@ -112,7 +112,7 @@ pub(crate) struct GlobalArgs {
     /// Timeout for establishing a connection [default: 2s]
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     pub connect_timeout: Option<Duration>,
-    /// Control when output is coloured
+    /// Control when output is colored
     #[arg(long, global = true, value_enum, value_name = "WHEN")]
     pub color: Option<Color>,
     /// Use only ASCII characters in output

@@ -31,7 +31,7 @@ Examples:
   kvctl keyspaces create sets --group-by /
   kvctl -k sets sadd tags red green
   kvctl -k sets sadd online ann --ttl 5m
-  kvctl -k sets smembers tags -o raw | kvctl -k sets sadd colours --file -")]
+  kvctl -k sets smembers tags -o raw | kvctl -k sets sadd colors --file -")]
 pub(crate) struct SaddArgs {
     #[command(flatten)]
     pub members: SetMemberArgs,

@@ -131,7 +131,7 @@ fn removal_of_an_out_node_requires_accepting_data_loss() {
 }
 
 #[test]
-fn reason_for_holding_several_nodes_is_reported_once() {
+fn reason_for_not_marking_nodes_out_is_reported_once() {
     let mut simulation = Simulation::start(7, choose_test_seed(), &[]);
     simulation.configure(ClusterSettings { out_after_ms: Some(10_000), ..Default::default() });
     (4..7).for_each(|index| simulation.crash(index));

@@ -99,8 +99,8 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
     let secret = clock::random_u128().to_be_bytes();
     levels::initialize_active_level(node, level).await?;
     let history = History::new(layout);
-    // A node joins only one cluster, so the first member arbitrates between concurrent requests to
-    // different nodes. Otherwise, each of those nodes would create its own cluster.
+    // A node joins only one cluster, so the member whose name sorts first arbitrates between
+    // concurrent requests. Otherwise, each node that received one would create its own cluster.
     let first = history.head().members().iter().min_by_key(|member| &member.name);
     if let Some(first) = first.filter(|first| first.uid != node.uid) {
         let invitation = build_invitation(node, id, secret, &history, first.uid);

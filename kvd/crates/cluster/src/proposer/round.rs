@@ -249,7 +249,7 @@ impl RoundAttempt {
         }
     }
 
-    /// Returns how long a phase waits for a slow replica that a new round could do without.
+    /// Returns how long a phase waits for a slow replica before retrying with other replicas.
     fn compute_straggler_wait(&self, request: &AcceptorRequest) -> Duration {
         let bytes = match request {
             AcceptorRequest::Promise(_) => 0,
@@ -262,8 +262,8 @@ impl RoundAttempt {
 
     /// Sends a Paxos prepare or accept request to `targets` and returns whether a quorum was reached.
     ///
-    /// A live replica that is not a target, or that rejects the ballot or the layout, can vote only in
-    /// a new round. If there is such a replica, the phase fails early instead of waiting for a hung one.
+    /// A live replica that is not a target, or that rejects the ballot or the layout, can participate only
+    /// in a new round. If there is one, the phase fails early instead of waiting for a hung replica.
     async fn run_phase(&mut self, mut targets: Vec<Uid>, request: AcceptorRequest) -> bool {
         let is_accept = matches!(request, AcceptorRequest::Accept { .. });
         let (all, scope) = (self.required == QuorumRequirement::All, Arc::clone(&self.scope));
