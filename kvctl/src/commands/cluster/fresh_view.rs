@@ -6,6 +6,7 @@
 use crate::connection::views::{Freshness, append_page, recount_layout_agreement, select_nodes};
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
+use crate::poller::Poller;
 use proto::v1::{ClusterView, GetLayoutRequest, LayoutView, NodeState, NodeView};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -75,6 +76,15 @@ async fn ensure_fresh(
     connection: &Connection,
     mut view: ClusterView,
 ) -> Result<ClusterView, Failure> {
+    // A node that has just started or joined does not know yet which of its peers are up. Callers
+    // would treat those peers as down, and thus as safe to stop.
+    let mut poller = Poller::new(Some(STATUS_TIMEOUT));
+    while !view.sparse
+        && view.nodes.iter().any(|node| node.state() == NodeState::Unknown)
+        && poller.sleep_until_next_poll().await
+    {
+        view = connection.fetch_all_nodes(Freshness::Probed).await?;
+    }
     if view.asked || view.sparse {
         return Ok(view);
     }
