@@ -21,7 +21,8 @@ const NAMES_PER_PAGE: usize = 100;
 /// Fetches a cluster view after probing every node. The `silent` field is set for each node that
 /// did not respond.
 pub(crate) async fn fetch(connection: &Connection) -> Result<ClusterView, Failure> {
-    ensure_fresh(connection, connection.fetch_all_nodes(Freshness::Probed).await?).await
+    let view = wait_for_liveness(|| connection.fetch_all_nodes(Freshness::Probed)).await?;
+    ensure_fresh(connection, view).await
 }
 
 /// Like [`fetch`], but returns only the named nodes if the cluster is sparse.
@@ -29,7 +30,9 @@ pub(crate) async fn fetch_nodes(
     connection: &Connection,
     names: &[&str],
 ) -> Result<ClusterView, Failure> {
-    let view = connection.fetch_page_or_mesh(Freshness::Probed, &select_nodes(names)).await?;
+    let page = select_nodes(names);
+    let view =
+        wait_for_liveness(|| connection.fetch_page_or_mesh(Freshness::Probed, &page)).await?;
     connection.learn_seeds().await;
     ensure_fresh(connection, view).await
 }
@@ -48,7 +51,9 @@ pub(crate) async fn add_co_replicas(
     if view.ops.is_empty() && layout.layout == view.layout {
         let co_replicas = list_co_replicas(&layout, &known);
         for names in co_replicas.chunks(NAMES_PER_PAGE) {
-            let page = connection.fetch_page(Freshness::Probed, &select_nodes(names)).await?;
+            let selection = select_nodes(names);
+            let page =
+                wait_for_liveness(|| connection.fetch_page(Freshness::Probed, &selection)).await?;
             view = append_page(view, page);
         }
     } else {
@@ -72,19 +77,25 @@ fn list_co_replicas<'a>(layout: &'a LayoutView, names: &BTreeSet<String>) -> Vec
     members.map(|member| member.name.as_str()).collect()
 }
 
+/// Repeats `fetch` until every liveness state is known or the timeout expires. A node that has just
+/// started reports its peers as unknown, which callers would treat as down and thus safe to stop.
+async fn wait_for_liveness<F: Future<Output = Result<ClusterView, Failure>>>(
+    fetch: impl Fn() -> F,
+) -> Result<ClusterView, Failure> {
+    let mut poller = Poller::new(Some(STATUS_TIMEOUT));
+    loop {
+        let view = fetch().await?;
+        let is_known = view.nodes.iter().all(|node| node.state() != NodeState::Unknown);
+        if is_known || !poller.sleep_until_next_poll().await {
+            return Ok(view);
+        }
+    }
+}
+
 async fn ensure_fresh(
     connection: &Connection,
     mut view: ClusterView,
 ) -> Result<ClusterView, Failure> {
-    // A node that has just started or joined does not know yet which of its peers are up. Callers
-    // would treat those peers as down, and thus as safe to stop.
-    let mut poller = Poller::new(Some(STATUS_TIMEOUT));
-    while !view.sparse
-        && view.nodes.iter().any(|node| node.state() == NodeState::Unknown)
-        && poller.sleep_until_next_poll().await
-    {
-        view = connection.fetch_all_nodes(Freshness::Probed).await?;
-    }
     if view.asked || view.sparse {
         return Ok(view);
     }
