@@ -172,6 +172,7 @@ impl Settings {
         let (file, folder) = read_config_file(&env)?;
         let requested = flags.profile.clone().or_else(|| env("KVCTL_PROFILE"));
         let named = requested.clone().or_else(|| file.profiles.profile.clone());
+        let is_protection_misplaced = file.options.protected;
         let options = file.options.select_profile(named.as_deref());
         let protected = named.clone().filter(|_| options.protected);
         let profile = file.profiles.get(requested.as_deref());
@@ -218,7 +219,7 @@ impl Settings {
                 Color::Auto => is_terminal,
             },
         };
-        Ok(Self {
+        let settings = Self {
             endpoints: endpoints.iter().map(|endpoint| with_port(endpoint)).collect(),
             has_endpoint_flag: !flags.endpoint.is_empty(),
             cluster_id: profile.cluster_id.or(defaults.cluster_id),
@@ -259,7 +260,16 @@ impl Settings {
             tls_files: files,
             token,
             interrupt_notice: InterruptNotice::default(),
-        })
+        };
+        // Warn instead of failing, because earlier releases accepted such files.
+        if is_protection_misplaced && !settings.quiet && !settings.format.is_json() {
+            let _ = writeln!(
+                io::stderr(),
+                "warning: `protected` has no effect at the top level of the config file; move it \
+                 to a [profiles.NAME] section"
+            );
+        }
+        Ok(settings)
     }
 
     /// Returns the format for printing errors.

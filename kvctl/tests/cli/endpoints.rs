@@ -231,4 +231,6 @@ fn protected_profile_requires_confirming_changes_by_name() {
     }
     assert_exit(&run(&["keyspaces", "create", "b", "--profile", "test"]), 0);
     assert_exit(&run(&["put", "k", "v"]), 0);
+    std::fs::write(&config, "protected = true").unwrap();
+    assert!(as_utf8(&run(&["status"]).stderr).contains("`protected` has no effect"));
 }
