@@ -156,7 +156,8 @@ pub(crate) async fn attach_to_existing_op(
     }
     let is_confirmed = !changes.is_empty() && op.stuck.iter().any(|stall| stall.step == "confirm");
     let outcome = if is_confirmed { "it is now confirmed" } else { "no new operation was started" };
-    print_note(settings, &format!("{name} already exists as {}; {outcome}", op.id));
+    let alias = if op.id == name { String::new() } else { format!(" as {}", op.id) };
+    print_note(settings, &format!("{name} already exists{alias}; {outcome}"));
     wait_and_print_op(settings, connection, view, op, apply).await.map(Some)
 }
 
