@@ -1,5 +1,6 @@
 //! Tests `kvctl nodes restart` on real processes.
 
+use rustix::process::Signal;
 use std::process::Output;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -218,6 +219,35 @@ fn drained_node_does_not_count_as_available() {
     assert_eq!(["n1", "n2", "n3"].map(check), [Some(0), Some(11), Some(11)]);
     assert_exit_code(&run(restart_via(&cluster, 2, &["n1", "--dry-run"], "false")), 0);
     assert_exit_code(&run(restart_via(&cluster, 2, &["n2", "--dry-run"], "false")), 11);
+}
+
+/// Asserts the exit code of both safety checks for n2, with kvctl connected to n1.
+fn assert_checks_of_n2_exit_with(cluster: &Cluster, code: i32) {
+    assert_exit_code(&run(cluster.kvctl_via(0, &["check", "--require", "safe-to-stop:n2"])), code);
+    assert_exit_code(&run(restart_via(cluster, 0, &["n2", "--dry-run"], "false")), code);
+}
+
+#[test(long)]
+fn restarted_node_does_not_treat_its_peers_as_stopped() {
+    let mut cluster = Cluster::start_blank(11).init_with(&["--mode", "strict", "--w", "3"]);
+    wait_until_protocol_level_active(&cluster);
+    for full_mesh_max in ["11", "9"] {
+        run_ok(cluster.kvctl(&["cluster", "set", "--full-mesh-max", full_mesh_max, "--yes"]));
+        run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait", "--timeout", "60s"]));
+        cluster.nodes[0].kill();
+        cluster.nodes[0].start();
+        assert_checks_of_n2_exit_with(&cluster, 11);
+    }
+}
+
+#[test(long)]
+fn unreachable_majority_counts_as_stopped_only_if_it_refuses_connections() {
+    let mut cluster = Cluster::start(3);
+    cluster.nodes[1..].iter().for_each(|node| node.signal(Signal::STOP));
+    cluster.wait_until_up(0, &["n1"]);
+    assert_checks_of_n2_exit_with(&cluster, 11);
+    cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
+    assert_checks_of_n2_exit_with(&cluster, 0);
 }
 
 #[test(long, needs(OLD_RELEASE))]

@@ -35,6 +35,7 @@ mod regions;
 mod repeated_puts;
 mod reports;
 mod rereplication;
+mod safety;
 mod scale;
 mod scans;
 mod shutdown;

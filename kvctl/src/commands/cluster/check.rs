@@ -17,7 +17,7 @@ use crate::output::{CommandResult, Envelope};
 use crate::poller::Poller;
 use proto::duration;
 use proto::format::counted;
-use proto::v1::{ClusterView, Keyspace, Level, NodeSafety, NodeState, NodeView};
+use proto::v1::{ClusterView, Keyspace, Level, NodeSafety, NodeState, NodeView, Scope};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -281,6 +281,11 @@ fn suggest_fix(inputs: &CheckInputs, rule: &Rule) -> String {
             "start the nodes that are down, and run anti-entropy: kvctl repair start"
         }
         Rule::NoOps => "wait for the operations: kvctl ops list",
+        Rule::SafeToStop(name)
+            if safety::describe_unreachable_nodes(&inputs.view, &[name]).is_some() =>
+        {
+            "repeat the check with --endpoint set to the address of the unreachable node: kvctl nodes list"
+        }
         Rule::SafeToStop(_) if inputs.view.nodes.iter().any(|node| node.draining) => {
             "restart or undrain the drained nodes, and start those that are down: kvctl status"
         }
@@ -320,7 +325,10 @@ fn evaluate(inputs: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure
             let (agreed, up) = (count_agreeing_nodes(view), count_live_nodes(view));
             (agreed >= up, format!("agreed by {agreed} of {up} live nodes"))
         }
-        Rule::Margin(required) => check_margin(&inputs.margins, *required),
+        Rule::Margin(required) => match find_region_without_margin(view) {
+            Some(region) => (false, format!("region {region} is unreachable")),
+            None => check_margin(&inputs.margins, *required),
+        },
         Rule::Lag(_) => check_each_node(inputs, rule, "every node's lag is within the limit"),
         Rule::Checked(_) => {
             check_each_node(inputs, rule, "every node was verified in sync within the limit")
@@ -338,7 +346,7 @@ fn evaluate(inputs: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure
         },
         Rule::SafeToLose(region) => match &super::regions::find_region(view, region)?.needed_by[..]
         {
-            [] => (true, "the other regions keep their quorums".into()),
+            [] => (true, "the other reachable regions keep their quorums".into()),
             keyspaces => (false, format!("needed by {}", keyspaces.join(", "))),
         },
         Rule::SafeToStop(node) => check_safe_to_stop(inputs, node)?,
@@ -361,6 +369,16 @@ fn check_health(view: &ClusterView) -> (bool, String) {
         impact => format!("{}: {impact}", verdict.headline),
     };
     (verdict.level() == Level::Ok, reason)
+}
+
+/// Returns an unreachable region that has its own quorums. The reported margins omit such regions.
+fn find_region_without_margin(view: &ClusterView) -> Option<&str> {
+    let keyspaces = view.keyspaces.iter().flat_map(|it| &it.keyspace);
+    let regional = keyspaces.filter(|it| it.scope() != Scope::Global);
+    let mut unreachable = view.regions.iter().filter(|region| region.nodes_up == 0);
+    let found =
+        unreachable.find(|region| regional.clone().any(|it| region.keyspaces.contains(&it.name)));
+    found.map(|region| region.name.as_str())
 }
 
 fn check_margin(margins: &[Margin], required: u32) -> (bool, String) {
@@ -453,7 +471,7 @@ fn check_safe_to_stop(inputs: &CheckInputs, name: &str) -> Result<(bool, String)
         NodeSafety { partitions, keyspaces, .. } => {
             let count = counted(u64::from(*partitions), "partition");
             let reason = format!("{count} would be below R or W in {}", keyspaces.join(", "));
-            (false, reason)
+            (false, safety::describe_unreachable_nodes(&inputs.view, &[name]).unwrap_or(reason))
         }
     })
 }
@@ -558,6 +576,23 @@ mod tests {
         assert!(parse_and_evaluate(&lag(0, false), "checked<61s").0);
         let (ok, reason) = parse_and_evaluate(&lag(0, false), "checked<1m");
         assert!(!ok && reason.contains("n1 was last verified in sync 1m00s ago"), "{reason}");
+    }
+
+    #[test]
+    fn margin_fails_while_a_region_with_its_own_quorums_is_unreachable() {
+        use proto::v1::{KeyspaceView, RegionView};
+        let passes = |scope: Scope, nodes_up| {
+            let keyspace = Keyspace { name: "a".into(), scope: scope.into(), ..Default::default() };
+            let mut inputs = make_inputs(NodeView::default());
+            inputs.margins.extend(compute_margin(&keyspace, &[1]));
+            inputs.view.keyspaces =
+                vec![KeyspaceView { keyspace: Some(keyspace), ..Default::default() }];
+            inputs.view.regions =
+                vec![RegionView { nodes_up, keyspaces: vec!["a".into()], ..Default::default() }];
+            parse_and_evaluate(&inputs, "margin>=1").0
+        };
+        assert!(!passes(Scope::Unspecified, 0));
+        assert!(passes(Scope::Unspecified, 3) && passes(Scope::Global, 0));
     }
 
     #[test]

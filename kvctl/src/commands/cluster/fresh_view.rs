@@ -78,7 +78,7 @@ fn list_co_replicas<'a>(layout: &'a LayoutView, names: &BTreeSet<String>) -> Vec
 }
 
 /// Repeats `fetch` until every liveness state is known or the timeout expires. A node that has just
-/// started reports its peers as unknown, which callers would treat as down and thus safe to stop.
+/// started reports its peers as unknown, which would fail the safety checks.
 async fn wait_for_liveness<F: Future<Output = Result<ClusterView, Failure>>>(
     fetch: impl Fn() -> F,
 ) -> Result<ClusterView, Failure> {
@@ -121,13 +121,16 @@ fn has_stale_status(view: &ClusterView, node: &NodeView, since_ms: u64) -> bool 
     node.state() == NodeState::Up && node.name != view.viewpoint && node.stats_at_ms <= since_ms
 }
 
-/// Describes the nodes that are marked as up but are unresponsive or shutting down. Returns `None`
-/// if there are no such nodes. Safety checks must not count these nodes as available.
+/// Describes the nodes that are marked as up but are unresponsive or shutting down, and the first node
+/// whose state is unknown. Safety checks must not count these nodes as either available or stopped.
 pub(crate) fn describe_unreliable_nodes(view: &ClusterView) -> Option<String> {
     let up = view.nodes.iter().filter(|node| node.state() == NodeState::Up);
     let reasons =
         up.filter_map(|node| Some(format!("{} {}", node.name, describe_unreliability(node)?)));
-    let reasons: Vec<String> = reasons.collect();
+    let unknown = view.nodes.iter().find(|node| node.state() == NodeState::Unknown);
+    let unknown =
+        unknown.map(|node| format!("{} does not know whether {} is up", view.viewpoint, node.name));
+    let reasons: Vec<String> = reasons.chain(unknown).collect();
     (!reasons.is_empty()).then(|| reasons.join(", "))
 }
 
@@ -181,14 +184,15 @@ mod tests {
     }
 
     #[test]
-    fn only_live_nodes_that_are_unresponsive_or_stopping_are_unreliable() {
+    fn unresponsive_stopping_and_unknown_nodes_are_unreliable_unless_marked_down() {
         let node = |state: NodeState, silent: &str| NodeView {
             name: "n2".into(),
             state: state.into(),
             silent: silent.into(),
             ..Default::default()
         };
-        let view = |node| ClusterView { nodes: vec![node], ..Default::default() };
+        let view =
+            |node| ClusterView { nodes: vec![node], viewpoint: "n1".into(), ..Default::default() };
         assert_eq!(describe_unreliable_nodes(&view(node(NodeState::Up, ""))), None);
         assert_eq!(
             describe_unreliable_nodes(&view(node(NodeState::Down, "connection refused"))),
@@ -199,5 +203,7 @@ mod tests {
         let stats = Some(NodeStats { stopping: true, ..Default::default() });
         let stopping = NodeView { stats, ..node(NodeState::Up, "") };
         assert_eq!(describe_unreliable_nodes(&view(stopping)).unwrap(), "n2 is stopping");
+        let unknown = describe_unreliable_nodes(&view(node(NodeState::Unknown, "")));
+        assert_eq!(unknown.unwrap(), "n1 does not know whether n2 is up");
     }
 }

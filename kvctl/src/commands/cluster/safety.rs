@@ -7,7 +7,9 @@ use crate::error::Failure;
 use crate::keyspace::mode_name;
 use crate::output::table::{Cell, Tone};
 use proto::format::counted;
-use proto::v1::{ClusterView, GetSafetyRequest, Mode, NodeSafety, QuorumMeaning, SafetyReply};
+use proto::v1::{
+    ClusterView, GetSafetyRequest, Mode, NodeSafety, NodeState, QuorumMeaning, SafetyReply,
+};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -69,21 +71,38 @@ pub(crate) async fn fetch_node_safety(connection: &Connection) -> Result<SafetyR
     fetch_safety_report(connection, GetSafetyRequest::default()).await
 }
 
-/// Like [`fetch_node_safety`], but verifies the result for the selected nodes. In a sparse cluster, the
-/// connected node may not know the link faults of a node's co-replicas unless the request names that node.
+/// Like [`fetch_node_safety`], but verifies the result for the selected nodes. Only a request that names
+/// a node confirms that it is down and, in a sparse cluster, polls its co-replicas for link faults.
 pub(crate) async fn fetch_verified_safety(
     connection: &Connection,
     view: &ClusterView,
     is_selected: impl Fn(&str) -> bool,
 ) -> Result<Vec<NodeSafety>, Failure> {
     let mut nodes = fetch_node_safety(connection).await?.nodes;
-    for node in nodes.iter_mut().filter(|it| view.sparse && it.safe && is_selected(&it.node)) {
+    for node in nodes.iter_mut().filter(|it| is_selected(&it.node)) {
+        let is_down = node.down || is_marked_down(view, &node.node);
+        if !(is_down || (view.sparse && node.safe)) {
+            continue;
+        }
         let request = GetSafetyRequest { stop: vec![node.node.clone()], ..Default::default() };
         if let Some(verified) = fetch_safety_report(connection, request).await?.together {
-            *node = NodeSafety { node: node.node.clone(), ..verified };
+            *node =
+                NodeSafety { node: node.node.clone(), down: is_down && verified.safe, ..verified };
         }
     }
     Ok(nodes)
+}
+
+fn is_marked_down(view: &ClusterView, name: &str) -> bool {
+    view.nodes.iter().any(|node| node.name == name && node.state() == NodeState::Down)
+}
+
+/// Returns why the named nodes are not considered stopped, if all of them are marked down.
+pub(crate) fn describe_unreachable_nodes(view: &ClusterView, names: &[&str]) -> Option<String> {
+    names.iter().all(|name| is_marked_down(view, name)).then(|| {
+        let (subject, via) = (if let [name] = names { name } else { "the zone" }, &view.viewpoint);
+        format!("{via} cannot reach {subject}, which may still be running; try another --endpoint")
+    })
 }
 
 /// Fetches the availability and consistency guarantees of a keyspace under both its current and its
@@ -139,10 +158,11 @@ pub(crate) fn describe_stop_safety(safety: &NodeSafety) -> String {
 }
 
 /// Formats whether a node is safe to stop as a table cell, or `?` if that is unknown.
-pub(crate) fn format_stop_safety_cell(safety: Option<&NodeSafety>) -> Cell {
+pub(crate) fn format_stop_safety_cell(state: NodeState, safety: Option<&NodeSafety>) -> Cell {
     match safety {
         None => "?".into(),
         Some(safety) if safety.safe || safety.down => describe_stop_safety(safety).into(),
+        Some(_) if state != NodeState::Up => Cell::with_tone("no: may be running", Tone::Warning),
         Some(safety) => Cell::with_tone(describe_stop_safety(safety), Tone::Warning),
     }
 }
@@ -162,6 +182,6 @@ mod tests {
         let no = "no: 7 partitions below R or W";
         assert_eq!(of(false, false, 7), (no.into(), false.into()));
         assert_eq!(of(true, false, 0), ("-".into(), serde_json::Value::Null));
-        assert_eq!(format_stop_safety_cell(None), "?".into());
+        assert_eq!(format_stop_safety_cell(NodeState::Up, None), "?".into());
     }
 }

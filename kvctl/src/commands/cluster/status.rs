@@ -177,8 +177,10 @@ fn build_status_table(settings: &Settings, view: &ClusterView, safety: &SafetyBy
         Some(keyspace) => format!("SAFE TO STOP (R{}/W{})", keyspace.r, keyspace.w),
         None => "SAFE TO STOP".to_owned(),
     };
-    let cells =
-        view.nodes.iter().map(|node| safety::format_stop_safety_cell(safety.get(&node.name)));
+    let cells = view
+        .nodes
+        .iter()
+        .map(|node| safety::format_stop_safety_cell(node.state(), safety.get(&node.name)));
     table.insert_column("ADDRESS", title, cells.collect());
     table
 }

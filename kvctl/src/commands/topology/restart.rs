@@ -119,7 +119,7 @@ fn select_nodes<'a>(
         match journal.entries.get(&node.name).map(|it: &Entry| it.stage) {
             None => {}
             Some(Stage::Done) => results.push(describe(node, "restarted", None)),
-            Some(Stage::Pending) if node.state() != NodeState::Up && !is_named => {
+            Some(Stage::Pending) if node.state() == NodeState::Down && !is_named => {
                 results.push(describe(node, "skipped", Some("node is down".into())))
             }
             Some(_) => selected.push(node),

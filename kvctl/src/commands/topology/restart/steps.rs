@@ -343,14 +343,18 @@ pub(super) async fn find_risk(
         )
         .why("the connected node runs an older release, which requires omitting --by-zone")
     })?;
-    Ok((!safety.safe && !safety.down).then(|| {
+    if safety.safe || safety.down {
+        return Ok(None);
+    }
+    let names = Vec::from_iter(nodes.iter().map(|node| node.name.as_str()));
+    Ok(Some(safety::describe_unreachable_nodes(&view, &names).unwrap_or_else(|| {
         format!(
             "{} would be below R or W in {} ({})",
             counted(safety.partitions.into(), "partition"),
             safety.keyspaces.join(", "),
             view.verdict.unwrap_or_default().headline
         )
-    }))
+    })))
 }
 
 /// Polls the nodes and their co-replicas.

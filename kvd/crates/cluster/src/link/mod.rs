@@ -25,6 +25,20 @@ use std::time::Duration;
 /// that added the member can do so first. Every invitation carries the whole layout history.
 const INVITE_DELAY: Duration = Duration::from_secs(3);
 
+/// The reason for a link failure if no process is listening at the peer's address.
+const REFUSED: &str = "connection refused";
+
+/// Returns whether the last attempt to open a link to `peer` was refused.
+pub fn was_connection_refused(peer: &Peer) -> bool {
+    peer.unavailable_reason() == REFUSED
+}
+
+/// Tries to connect to `peer`, and returns whether the attempt was refused.
+#[boxed]
+pub async fn is_connection_refused(node: &Node, peer: &Peer) -> bool {
+    connection::connect(node, peer).await.is_err_and(|error| error.why == REFUSED)
+}
+
 /// Runs each requested link in its own task until the node stops.
 #[boxed]
 pub async fn run(node: Arc<Node>) {

@@ -49,6 +49,21 @@ impl Fitness {
         Self { states, faulty_links }
     }
 
+    /// Adds the members that are neither up nor known to have stopped. They may be serving requests on
+    /// the other side of a network partition, so they are evaluated like unreliable nodes.
+    pub fn add_unreachable_members(
+        &mut self,
+        history: &History,
+        has_stopped: impl Fn(Uid) -> bool,
+    ) {
+        for uid in history.iter_members().map(|member| member.uid) {
+            if !self.states.up.contains(&uid) && !has_stopped(uid) {
+                self.states.up.insert(uid);
+                self.states.drained.insert(uid);
+            }
+        }
+    }
+
     /// Computes the impact of stopping each live node, one node at a time.
     pub fn evaluate_each_stop(&self, history: &History) -> BTreeMap<Uid, StopImpact> {
         let mut impacts = compute_stop_impact_by_node(history, &self.while_stopping(&[].into()));

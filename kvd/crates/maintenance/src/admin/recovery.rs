@@ -76,7 +76,8 @@ pub(super) fn add_removal_advice(
         _ if is_region => format!("kvctl regions remove {region}"),
         _ => return verdict,
     };
-    verdict.next = format!("restart {subject}, or if permanently lost: {command} --dead --dry-run");
+    verdict.next =
+        format!("start or reconnect {subject}, or if permanently lost: {command} --dead --dry-run");
     verdict
 }
 

@@ -5,6 +5,7 @@
 use super::page::{Selection, select_nodes};
 use super::view;
 use futures_util::stream::{self, StreamExt};
+use kvd_cluster::link;
 use kvd_cluster::node::lane::CallError;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node};
@@ -93,6 +94,23 @@ pub(super) async fn poll_link_faults(cluster: &Cluster, uids: &BTreeSet<Uid>) ->
     let polls: Vec<_> =
         uids.iter().filter_map(|uid| cluster.peers.get(uid).cloned()).map(poll).collect();
     stream::iter(polls).buffer_unordered(POLLS_MAX).collect().await
+}
+
+/// Returns the peers in `uids` that refuse a new connection.
+pub(super) async fn find_refusing_peers(
+    node: &Node,
+    cluster: &Cluster,
+    uids: &BTreeSet<Uid>,
+) -> BTreeSet<Uid> {
+    let probe = |peer: Arc<Peer>| async move {
+        link::is_connection_refused(node, &peer).await.then_some(peer.uid)
+    };
+    let probes: Vec<_> =
+        uids.iter().filter_map(|uid| cluster.peers.get(uid).cloned()).map(probe).collect();
+    let results = stream::iter(probes).buffer_unordered(POLLS_MAX);
+    let results: Vec<_> =
+        results.take_until(tokio::time::sleep(SPARSE_POLL_TIMEOUT)).collect().await;
+    results.into_iter().flatten().collect()
 }
 
 /// Returns the nodes to list and the peers to poll, starting with the listed ones.

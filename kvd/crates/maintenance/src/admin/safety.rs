@@ -2,6 +2,7 @@
 
 use super::rollcall::{self, PolledFaults};
 use crate::change::regions::apply_replica_counts;
+use kvd_cluster::link;
 use kvd_cluster::membership::monitor::list_link_faults;
 use kvd_cluster::node::wire::{
     layout_to_ref, mode_from_wire, mode_to_wire, replica_count_from_wire,
@@ -31,7 +32,7 @@ pub async fn build_safety_report(
     request: &GetSafetyRequest,
 ) -> Result<SafetyReply, Failure> {
     let cluster = node.cluster()?;
-    let mut stopped = BTreeSet::new();
+    let (mut stopped, mut absent) = (BTreeSet::new(), BTreeSet::new());
     let to_poll = if request.stop.is_empty() {
         let flagged =
             cluster.peers.values().filter(|peer| peer.is_usable() && peer.has_link_faults());
@@ -39,10 +40,13 @@ pub async fn build_safety_report(
     } else {
         stopped = resolve_names(&cluster.history, &request.stop)?;
         let affected = node.offload(|| find_grantors(&cluster.history, &stopped));
-        &affected & &presence::list_up_members(node, &cluster)
+        let up = presence::list_up_members(node, &cluster);
+        absent = &stopped - &up;
+        &affected & &up
     };
     let polled = rollcall::poll_link_faults(&cluster, &to_poll).await;
-    node.offload(|| evaluate(node, &cluster, request, &stopped, polled))
+    let refusing = rollcall::find_refusing_peers(node, &cluster, &absent).await;
+    node.offload(|| evaluate(node, &cluster, request, &stopped, &refusing, polled))
 }
 
 fn evaluate(
@@ -50,14 +54,22 @@ fn evaluate(
     cluster: &Cluster,
     request: &GetSafetyRequest,
     stopped: &BTreeSet<Uid>,
+    refusing: &BTreeSet<Uid>,
     mut polled: PolledFaults,
 ) -> Result<SafetyReply, Failure> {
     let history = &cluster.history;
     let present =
         presence::classify_members(node, cluster, presence::list_up_members(node, cluster));
-    let fitness = Fitness::new(&present, |uid| observe(node, cluster, &mut polled, uid));
+    let mut fitness = Fitness::new(&present, |uid| observe(node, cluster, &mut polled, uid));
+    fitness.add_unreachable_members(history, |uid| match cluster.peers.get(&uid) {
+        Some(peer) if peer.is_reachable() && peer.vitals.is_hung() => true,
+        // Dashboards poll the report on all nodes, so it must not wait for connection attempts.
+        Some(peer) if stopped.is_empty() => link::was_connection_refused(peer),
+        _ => refusing.contains(&uid),
+    });
     let together = (!stopped.is_empty()).then(|| evaluate_joint_stop(history, &fitness, stopped));
-    let nodes = if together.is_some() { Vec::new() } else { evaluate_each_node(history, &fitness) };
+    let nodes =
+        if together.is_some() { Vec::new() } else { evaluate_each_node(node, cluster, &fitness) };
     let (mut now, mut then) = (None, None);
     if !request.keyspace.is_empty() {
         let keyspace = cluster.keyspace(&request.keyspace)?;
@@ -95,9 +107,12 @@ fn observe(node: &Node, cluster: &Cluster, polled: &mut PolledFaults, uid: Uid) 
     }
 }
 
-fn evaluate_each_node(history: &History, fitness: &Fitness) -> Vec<NodeSafety> {
-    let without = fitness.evaluate_each_stop(history);
-    let members = history.members();
+fn evaluate_each_node(node: &Node, cluster: &Cluster, fitness: &Fitness) -> Vec<NodeSafety> {
+    let mut without = fitness.evaluate_each_stop(&cluster.history);
+    // Clients treat `down` as permission to stop a node, so it is false if that could break a quorum.
+    let down = presence::list_down_members(node, cluster);
+    without.retain(|uid, impact| !(down.contains(uid) && impact.is_safe()));
+    let members = cluster.history.members();
     let nodes = members.iter().map(|member| match without.get(&member.uid) {
         Some(safety) => NodeSafety {
             node: member.name.clone(),
