@@ -221,6 +221,17 @@ fn drained_node_does_not_count_as_available() {
     assert_exit_code(&run(restart_via(&cluster, 2, &["n2", "--dry-run"], "false")), 11);
 }
 
+#[test(long)]
+fn restart_resumes_after_a_named_node_has_left() {
+    let cluster = Cluster::start(4);
+    wait_until_protocol_level_active(&cluster);
+    assert_exit_code(&run(restart_via(&cluster, 0, &["n4"], "false")), 12);
+    run_ok(cluster.kvctl(&["nodes", "remove", "n4", "--yes"]));
+    run_ok(cluster.kvctl(&["nodes", "wait", "n4", "--for", "left", "--timeout", "60s"]));
+    assert_exit_code(&run(restart_via(&cluster, 0, &["n4", "--resume"], "false")), 0);
+    assert_exit_code(&run(restart_via(&cluster, 0, &["n4"], "false")), 3);
+}
+
 /// Asserts the exit code of both safety checks for n2, with kvctl connected to n1.
 fn assert_checks_of_n2_exit_with(cluster: &Cluster, code: i32) {
     assert_exit_code(&run(cluster.kvctl_via(0, &["check", "--require", "safe-to-stop:n2"])), code);

@@ -109,7 +109,9 @@ fn select_nodes<'a>(
     journal: &mut Journal,
     results: &mut Vec<RestartJson>,
 ) -> Result<Vec<&'a NodeView>, Failure> {
-    args.nodes.iter().try_for_each(|name| nodes::find_node(view, name).map(drop))?;
+    // A node in the journal may have left the cluster before the restart was resumed.
+    let mut new_names = args.nodes.iter().filter(|name| !journal.entries.contains_key(*name));
+    new_names.try_for_each(|name| nodes::find_node(view, name).map(drop))?;
     let mut selected = Vec::new();
     for node in &view.nodes {
         let is_named = args.nodes.contains(&node.name);
