@@ -254,6 +254,7 @@ fn restarted_node_does_not_treat_its_peers_as_stopped() {
 #[test(long)]
 fn unreachable_majority_counts_as_stopped_only_if_it_refuses_connections() {
     let mut cluster = Cluster::start(3);
+    cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     cluster.nodes[1..].iter().for_each(|node| node.signal(Signal::STOP));
     cluster.wait_until_up(0, &["n1"]);
     assert_checks_of_n2_exit_with(&cluster, 11);
