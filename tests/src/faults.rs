@@ -242,6 +242,11 @@ impl Shim {
         self.env_with("KVD_SHIM_LYING_SYNC", "1".into())
     }
 
+    /// Returns environment variables that resolve every host name to 127.0.0.1 and `ip`, in that order.
+    pub fn extra_ip_env(&self, ip: &str) -> Environment {
+        self.env_with("KVD_SHIM_EXTRA_IP", ip.into())
+    }
+
     /// Restarts all nodes with their wall clocks shifted by `days`. They stop together, because a
     /// running node would correct the others. The skew persists unless a majority has the same offset.
     pub fn restart_with_clock_offsets(&self, nodes: &mut [crate::process::Node], days: &[i64]) {

@@ -9,6 +9,7 @@
 // KVD_SHIM_SUSPEND=1     shifts the monotonic clock back instead, so that it misses a pause as in a suspend
 // KVD_SHIM_DELAY_FILE=F  delays syncs, reads from disk and DNS lookups by the three 64-bit numbers of
 //                        milliseconds in file F, which may change at any time. Lookups fail if theirs is -1
+// KVD_SHIM_EXTRA_IP=IP   resolves every host name to 127.0.0.1 and IP, in that order
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
@@ -62,7 +63,12 @@ ssize_t pread64(int fd, void *data, size_t length, off_t offset) {
 int getaddrinfo(const char *host, const char *service, const struct addrinfo *hints, struct addrinfo **found) {
     delay(LOOKUP);
     __typeof__(&getaddrinfo) real = dlsym(RTLD_NEXT, "getaddrinfo");
-    return delays_ms[LOOKUP] < 0 ? EAI_AGAIN : real(host, service, hints, found);
+    if (delays_ms[LOOKUP] < 0) return EAI_AGAIN;
+    const char *extra = getenv("KVD_SHIM_EXTRA_IP");
+    int error = real(extra ? "127.0.0.1" : host, service, hints, found);
+    if (error || !extra) return error;
+    while (*found) found = &(*found)->ai_next;
+    return real(extra, service, hints, found);
 }
 
 static int should_tear(int fd) {

@@ -3,14 +3,16 @@
 
 use super::sick_nodes::wait_for_status;
 use proto::dial::Dial;
+use rustix::process::Signal;
 use std::io::Read;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
-use tests::faults::{Delays, Shim, SyscallFault};
+use tests::faults::{Delays, Environment, Shim, SyscallFault};
 use tests::http::{connect, send_request};
 use tests::pki::{Ca, CertSpec};
 use tests::process::{Cluster, Node, assign_own_address, run, run_ok, to_string_lossy};
 use tests::redis::{RedisClient, enable_redis, redis_address};
+use tests::topology::assert_exit_code;
 use tests::{WAIT_TIMEOUT, eventually};
 
 /// Returns a storage file of `node` whose name starts with `prefix`, and that contains `text`.
@@ -23,13 +25,14 @@ fn find_file(node: &Node, prefix: &str, text: &str) -> Option<PathBuf> {
     })
 }
 
-#[test(long, needs(PRELOAD, LOCALHOST))]
-fn nodes_reconnect_while_dns_is_slow_or_failing() {
-    let dir = tempfile::tempdir().unwrap();
-    let shim = Shim::build(dir.path());
-    let to_name = |address: &str| address.replace("127.0.0.1", "localhost");
-    let mut cluster = Cluster::start_blank_with(3, |node| {
-        node.env = shim.adjustable_delays_env();
+fn to_name(address: &str) -> String {
+    address.replace("127.0.0.1", "localhost")
+}
+
+/// Starts three nodes that address each other by host name.
+fn start_cluster_with_host_names(env: &Environment) -> Cluster {
+    let cluster = Cluster::start_blank_with(3, |node| {
+        node.env = env.clone();
         node.env.push(("KVD_ADVERTISE", to_name(&node.address)));
     });
     let members = cluster.nodes.iter().map(|it| format!("{}={}", it.name, to_name(&it.address)));
@@ -38,6 +41,29 @@ fn nodes_reconnect_while_dns_is_slow_or_failing() {
             .kvctl(&["cluster", "init", "--name", "test", "--yes"])
             .with_args(&Vec::from_iter(members)),
     );
+    cluster
+}
+
+#[test(long, needs(PRELOAD, LOCALHOST))]
+fn node_counts_as_stopped_only_if_all_of_its_addresses_refuse_connections() {
+    let dir = tempfile::tempdir().unwrap();
+    let env = Shim::build(dir.path()).extra_ip_env("127.0.0.2");
+    let mut cluster = start_cluster_with_host_names(&env);
+    let check =
+        |cluster: &Cluster| run(cluster.kvctl_via(0, &["check", "--require", "safe-to-stop:n2"]));
+    cluster.wait_until_up(0, &["n1", "n2", "n3"]);
+    cluster.nodes[1..].iter().for_each(|node| node.signal(Signal::STOP));
+    cluster.wait_until_up(0, &["n1"]);
+    assert_exit_code(&check(&cluster), 11);
+    cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
+    assert_exit_code(&check(&cluster), 0);
+}
+
+#[test(long, needs(PRELOAD, LOCALHOST))]
+fn nodes_reconnect_while_dns_is_slow_or_failing() {
+    let dir = tempfile::tempdir().unwrap();
+    let shim = Shim::build(dir.path());
+    let mut cluster = start_cluster_with_host_names(&shim.adjustable_delays_env());
     for lookup_ms in [1500, -1] {
         shim.set_delays(Delays { lookup_ms, ..Delays::default() });
         assert!(cluster.nodes[1].stop().success());

@@ -25,6 +25,7 @@ use proto::client::root_cause;
 use proto::dial::Dial;
 use proto::v1::replica_client::ReplicaClient;
 use proto::v1::{Answer, Call, ErrorCode, LinkReply, LinkRequest, Stamp, answer, call};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
@@ -629,13 +630,15 @@ impl From<String> for ConnectError {
 
 /// Connects to the first of a peer's addresses that responds.
 pub(super) async fn connect(node: &Node, peer: &Peer) -> Result<Connection, ConnectError> {
-    let mut failure = ConnectError::from("has no address".to_owned());
+    let mut reasons = BTreeSet::new();
     for address in node.resolver.resolve(&peer.address).await? {
         match connect_to(node, peer, &address.to_string()).await {
-            Err(error) if !error.blank => failure = error,
+            Err(error) if !error.blank => reasons.insert(error.why),
             outcome => return outcome,
-        }
+        };
     }
+    // Keep every reason, because a running peer may refuse connections on all but one address.
+    let mut failure = ConnectError::from(Vec::from_iter(reasons).join("; "));
     if let Some(error) = node.resolver.get(&peer.address).error {
         failure.why += &format!(" (at its last known address, because DNS failed: {error})");
     }

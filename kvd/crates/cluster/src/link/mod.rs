@@ -25,7 +25,7 @@ use std::time::Duration;
 /// that added the member can do so first. Every invitation carries the whole layout history.
 const INVITE_DELAY: Duration = Duration::from_secs(3);
 
-/// The reason for a link failure if no process is listening at the peer's address.
+/// The reason for a link failure if no process is listening at any of the peer's addresses.
 const REFUSED: &str = "connection refused";
 
 /// Returns whether the last attempt to open a link to `peer` was refused.
