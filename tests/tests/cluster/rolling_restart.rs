@@ -262,6 +262,18 @@ fn unreachable_majority_counts_as_stopped_only_if_it_refuses_connections() {
     assert_checks_of_n2_exit_with(&cluster, 0);
 }
 
+#[test(long)]
+fn unreachable_node_is_not_safe_to_stop_if_the_other_side_may_need_it() {
+    let cluster = Cluster::start_blank(3).init_with(&["--r", "1", "--w", "1"]);
+    cluster.wait_until_up(0, &["n1", "n2", "n3"]);
+    cluster.nodes[1].signal(Signal::STOP);
+    cluster.wait_until_up(0, &["n1", "n3"]);
+    assert_checks_of_n2_exit_with(&cluster, 0);
+    cluster.nodes[2].signal(Signal::STOP);
+    cluster.wait_until_up(0, &["n1"]);
+    assert_checks_of_n2_exit_with(&cluster, 11);
+}
+
 #[test(long, needs(OLD_RELEASE))]
 fn rolling_upgrade_warns_that_it_has_no_reservation() {
     let mut cluster = Cluster::start_with(3, |node| node.program = Some(old_release_path()));

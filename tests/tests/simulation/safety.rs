@@ -5,6 +5,7 @@ use proto::v1::{GetSafetyRequest, NodeState, SafetyReply};
 use std::time::Duration;
 use tests::eventually;
 use tests::rng::choose_test_seed;
+use tests::topology::make_quorum_change;
 
 fn fetch_report(simulation: &Simulation, via: usize, stop: Vec<String>) -> SafetyReply {
     let request = GetSafetyRequest { stop, ..Default::default() };
@@ -68,6 +69,20 @@ fn majority_permits_stopping_an_unreachable_node_only_if_no_quorum_needs_it() {
     simulation.isolate(&[2]);
     wait_until_down(&simulation, 0, &["n3"]);
     assert!(!may_stop_n2(&simulation, 0));
+}
+
+#[test]
+fn unreachable_node_is_not_safe_to_stop_if_both_sides_can_have_quorums() {
+    let simulation = Simulation::start(5, choose_test_seed(), &[]);
+    simulation.apply(vec![make_quorum_change("default", 5, 2, 2)], &[]).unwrap();
+    simulation.wait_until_settled();
+    simulation.isolate(&[1]);
+    wait_until_down(&simulation, 0, &["n2"]);
+    assert!(may_stop_n2(&simulation, 0));
+    simulation.isolate(&[1, 2]);
+    wait_until_down(&simulation, 0, &["n3"]);
+    assert!(!may_stop_n2(&simulation, 0));
+    assert!(fetch_report(&simulation, 0, vec!["n4".into()]).together.unwrap().safe);
 }
 
 #[test(long)]

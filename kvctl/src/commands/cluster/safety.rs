@@ -101,7 +101,7 @@ fn is_marked_down(view: &ClusterView, name: &str) -> bool {
 pub(crate) fn describe_unreachable_nodes(view: &ClusterView, names: &[&str]) -> Option<String> {
     names.iter().all(|name| is_marked_down(view, name)).then(|| {
         let (subject, via) = (if let [name] = names { name } else { "the zone" }, &view.viewpoint);
-        format!("{via} cannot reach {subject}, which may still be running; try another --endpoint")
+        format!("{via} cannot reach {subject}, which may still be running; try another --endpoint, or restart it manually")
     })
 }
 

@@ -1,7 +1,10 @@
 //! Determines which nodes can be relied on to form quorums while other nodes are stopped.
 
 use super::availability::NodeStates;
-use super::safety::{StopImpact, compute_joint_stop_impact, compute_stop_impact_by_node};
+use super::safety::{
+    StopImpact, compute_joint_stop_impact, compute_stop_impact_by_node,
+    compute_stop_impact_on_other_side,
+};
 use crate::id::Uid;
 use crate::placement::history::History;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +34,8 @@ pub enum Condition {
 pub struct Fitness {
     states: NodeStates,
     faulty_links: BTreeSet<[Uid; 2]>,
+    /// The members that may be running on the other side of a network partition.
+    unreachable: BTreeSet<Uid>,
 }
 
 impl Fitness {
@@ -46,7 +51,7 @@ impl Fitness {
                 _ => _ = states.drained.insert(uid),
             }
         }
-        Self { states, faulty_links }
+        Self { states, faulty_links, unreachable: BTreeSet::new() }
     }
 
     /// Adds the members that are neither up nor known to have stopped. They may be serving requests on
@@ -60,6 +65,7 @@ impl Fitness {
             if !self.states.up.contains(&uid) && !has_stopped(uid) {
                 self.states.up.insert(uid);
                 self.states.drained.insert(uid);
+                self.unreachable.insert(uid);
             }
         }
     }
@@ -73,12 +79,25 @@ impl Fitness {
             let states = self.while_stopping(&[uid].into());
             impacts.extend(compute_stop_impact_by_node(history, &states).remove_entry(&uid));
         }
+        if self.unreachable.len() > 1 {
+            let mut other_side = compute_stop_impact_on_other_side(history, &self.unreachable);
+            other_side.retain(|uid, _| impacts.get(uid).is_some_and(StopImpact::is_safe));
+            impacts.extend(other_side);
+        }
         impacts
     }
 
     /// Computes the impact of stopping several nodes at the same time.
     pub fn evaluate_joint_stop(&self, history: &History, stopped: &BTreeSet<Uid>) -> StopImpact {
-        compute_joint_stop_impact(history, &self.while_stopping(stopped), stopped)
+        let impact = compute_joint_stop_impact(history, &self.while_stopping(stopped), stopped);
+        // The other side is affected only if some of its nodes stop and others remain.
+        let affects_other_side =
+            !self.unreachable.is_disjoint(stopped) && !self.unreachable.is_subset(stopped);
+        if !impact.is_safe() || !affects_other_side {
+            return impact;
+        }
+        let mut other_side = compute_stop_impact_on_other_side(history, &self.unreachable);
+        stopped.iter().find_map(|uid| other_side.remove(uid)).unwrap_or(impact)
     }
 
     /// Returns the states in which one end of each faulty link counts as stopped, so that the

@@ -129,6 +129,37 @@ pub fn compute_joint_stop_impact(
     StopImpact { partitions: below.0.len() as u32, keyspaces: below.1 }
 }
 
+/// Computes the worst impact of stopping each unreachable node on the other unreachable nodes. If
+/// R + W ≤ N, both sides of a network partition can have quorums. It is unknown which unreachable nodes
+/// are running, so any replica of a partition whose quorums they could meet may be needed.
+pub fn compute_stop_impact_on_other_side(
+    history: &History,
+    unreachable: &BTreeSet<Uid>,
+) -> BTreeMap<Uid, StopImpact> {
+    let up = unreachable.clone();
+    let states = NodeStates { read_eligible: up.clone(), up, ..NodeStates::default() };
+    let mut by_node = BTreeMap::<Uid, PartitionsBelowQuorum>::new();
+    let keyspaces = history.serving().keyspaces().values();
+    for keyspace in keyspaces.filter(|keyspace| keyspace.r < keyspace.overlapping_r()) {
+        let masks = map_partitions(history, keyspace, &states, |partition, nodes| {
+            to_mask(partition.views().iter().map(|view| !view.is_below_quorum(nodes)))
+        });
+        for (at, mask) in (0..).zip(masks).filter(|(_, mask)| *mask != 0) {
+            let partition = Partition::new(history, keyspace, at);
+            let views = partition.views().iter().enumerate();
+            let served = views.filter(|(index, _)| (mask >> index) & 1 == 1);
+            let replicas = served.flat_map(|(_, view)| view.primaries());
+            for uid in replicas.filter(|uid| unreachable.contains(uid)) {
+                record_below_quorum(by_node.entry(*uid).or_default(), at, keyspace);
+            }
+        }
+    }
+    let impacts = by_node.into_iter().map(|(uid, (partitions, keyspaces))| {
+        (uid, StopImpact { partitions: partitions.len() as u32, keyspaces })
+    });
+    impacts.collect()
+}
+
 /// Returns the replicas without which a partition would lose the quorum that it has now.
 fn find_critical_replicas(view: &PartitionView<'_>, nodes: &NodeStatesView<'_>) -> Vec<Uid> {
     if view.is_below_quorum(nodes) {
