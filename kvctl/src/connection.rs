@@ -26,7 +26,7 @@ use proto::format::hex;
 use proto::natural;
 use proto::rpc::Rpc;
 use proto::shell;
-use proto::v1::{AddReply, AddRequest, ClusterView, ErrorCode, ErrorDetail, Mode};
+use proto::v1::{AddReply, AddRequest, ClusterView, ErrorCode, ErrorDetail, Mode, NodeView};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -270,6 +270,13 @@ impl Connection {
         *self.endpoints.cached.lock() = Some(seeds);
     }
 
+    /// Returns whether `node` responds to a request at its advertised address.
+    pub(crate) async fn can_reach(&self, view: &ClusterView, node: &NodeView) -> bool {
+        matches!(self.may_expose_token().await, Ok(false))
+            && find_member_at(self.settings(), view, &node.address).await.as_ref()
+                == Some(&node.name)
+    }
+
     /// Switches to another node for later calls, if one is reachable.
     pub(crate) async fn switch_node(&self) {
         self.cluster.switch_seed().await;
@@ -367,17 +374,16 @@ impl SeedSource for Endpoints {
 
 /// Returns the configured endpoints that lead to the cluster of `view`.
 pub(crate) async fn find_member_endpoints(settings: &Settings, view: &ClusterView) -> Vec<String> {
-    let mut checks = Vec::new();
-    for endpoint in settings.endpoints.clone() {
-        let settings =
-            Settings { endpoints: vec![endpoint.clone()], seeds: None, ..settings.clone() };
-        checks.push(async move {
-            let connection = Connection::without_seed_cache(&settings);
-            let found = connection.fetch_metadata().await;
-            found.is_ok_and(|found| found.id == view.id).then_some(endpoint)
-        });
-    }
-    join_all(checks).await.into_iter().flatten().collect()
+    let check =
+        async |endpoint: String| find_member_at(settings, view, &endpoint).await.map(|_| endpoint);
+    join_all(settings.endpoints.iter().cloned().map(check)).await.into_iter().flatten().collect()
+}
+
+/// Returns the name of the node that responds at `endpoint`, if it belongs to the cluster of `view`.
+async fn find_member_at(settings: &Settings, view: &ClusterView, endpoint: &str) -> Option<String> {
+    let settings = Settings { endpoints: vec![endpoint.into()], seeds: None, ..settings.clone() };
+    let found = Connection::without_seed_cache(&settings).fetch_metadata().await.ok()?;
+    (found.id == view.id).then_some(found.viewpoint)
 }
 
 /// Returns whether a call had no effect because of its keyspace's rate limit.

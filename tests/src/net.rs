@@ -104,6 +104,15 @@ impl Net {
         self.add_rules(pairs.flat_map(|(a, b)| [format_drop_rule(a, b), format_drop_rule(b, a)]));
     }
 
+    /// Resets every connection between the two groups of nodes, like a firewall that rejects packets.
+    pub fn reject_between(&self, one: &[usize], other: &[usize]) {
+        let pairs = one.iter().flat_map(|a| other.iter().flat_map(move |b| [(*a, *b), (*b, *a)]));
+        self.add_rules(pairs.map(|(from, to)| {
+            let between = format!("ip saddr {} ip daddr {}", node_ip(from), node_ip(to));
+            format!("{between} tcp dport {PORT} reject with tcp reset")
+        }));
+    }
+
     /// Randomly drops the given percentage of packets between nodes.
     pub fn set_packet_loss(&self, percent: u8) {
         let nodes = format!("{}-{}", node_ip(0), node_ip(NODES_MAX - 1));

@@ -4,7 +4,7 @@
 use crate::fixture::{START, Scene, app_with_details, app_with_samples, draw, sample, text};
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use kvtop::app::{App, Effect, Screen};
-use kvtop::event::{ClickTarget, Event};
+use kvtop::event::{ClickTarget, Event, FeedEvent};
 use kvtop::keymap::Action;
 use kvtop::state::SortColumn;
 use kvtop::view::{self, theme::Theme};
@@ -43,6 +43,21 @@ fn click_text(app: &mut App, label: &str) {
         line[..line.find(label).expect("the line contains the text")].chars().count() as u16;
     let target = spots.target_at(column, row).expect("the text is clickable").clone();
     app.update(Event::Click(target), app.now);
+}
+
+#[test]
+fn unreachable_node_that_may_be_running_is_not_safe_to_stop() {
+    let scene = Scene::new(12, &[7]);
+    let (mut app, mut safety) = (app_with_samples(&scene, 5), scene.safety());
+    safety.nodes[6] = proto::v1::NodeSafety { node: "n7".into(), ..Default::default() };
+    app.update(Event::Feed(FeedEvent::Safety(Box::new(safety))), app.now);
+    app.show_screen(Screen::Nodes);
+    type_keys(&mut app, "/n7\nj");
+    let table = render_frame(&app);
+    assert!(table.contains(" no ") && !table.contains("no: 0"), "{table}");
+    type_keys(&mut app, "\n");
+    let details = render_frame(&app);
+    assert!(details.contains("no, the node may still be running"), "{details}");
 }
 
 #[test]

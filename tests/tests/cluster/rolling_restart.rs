@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 use tests::eventually;
+use tests::net::with_private_network;
 use tests::process::{Cluster, Kvctl, run, run_ok, to_string_lossy};
 use tests::requirements::old_release_path;
 use tests::topology::{assert_exit_code, parse_json_output, wait_until_protocol_level_active};
@@ -272,6 +273,19 @@ fn unreachable_node_is_not_safe_to_stop_if_the_other_side_may_need_it() {
     cluster.nodes[2].signal(Signal::STOP);
     cluster.wait_until_up(0, &["n1"]);
     assert_checks_of_n2_exit_with(&cluster, 11);
+}
+
+#[test(long, needs(NETWORK))]
+fn node_behind_a_rejecting_firewall_is_down_only_once_it_has_stopped() {
+    with_private_network(|net| {
+        let mut cluster = net.start_cluster(3);
+        cluster.wait_until_up(0, &["n1", "n2", "n3"]);
+        net.reject_between(&[0], &[1, 2]);
+        cluster.wait_until_up(0, &["n1"]);
+        assert_checks_of_n2_exit_with(&cluster, 11);
+        cluster.nodes[1].kill();
+        assert_checks_of_n2_exit_with(&cluster, 0);
+    });
 }
 
 #[test(long, needs(OLD_RELEASE))]

@@ -72,17 +72,34 @@ fn majority_permits_stopping_an_unreachable_node_only_if_no_quorum_needs_it() {
 }
 
 #[test]
-fn unreachable_node_is_not_safe_to_stop_if_both_sides_can_have_quorums() {
-    let simulation = Simulation::start(5, choose_test_seed(), &[]);
-    simulation.apply(vec![make_quorum_change("default", 5, 2, 2)], &[]).unwrap();
-    simulation.wait_until_settled();
-    simulation.isolate(&[1]);
-    wait_until_down(&simulation, 0, &["n2"]);
-    assert!(may_stop_n2(&simulation, 0));
-    simulation.isolate(&[1, 2]);
-    wait_until_down(&simulation, 0, &["n3"]);
-    assert!(!may_stop_n2(&simulation, 0));
-    assert!(fetch_report(&simulation, 0, vec!["n4".into()]).together.unwrap().safe);
+fn unreachable_node_is_not_safe_to_stop_if_another_unreachable_node_may_need_it() {
+    // Two replicas can meet both quorums, only R, or only the quorum of a request that overrides R.
+    for (r, w) in [(2, 2), (2, 3), (3, 3)] {
+        let mut simulation = Simulation::start(5, choose_test_seed(), &[]);
+        simulation.apply(vec![make_quorum_change("default", 5, r, w)], &[]).unwrap();
+        simulation.wait_until_settled();
+        simulation.isolate(&[1]);
+        wait_until_down(&simulation, 0, &["n2"]);
+        assert!(may_stop_n2(&simulation, 0), "R={r} W={w}");
+        simulation.isolate(&[1, 2]);
+        wait_until_down(&simulation, 0, &["n3"]);
+        assert!(!may_stop_n2(&simulation, 0), "R={r} W={w}");
+        let is_safe = |stop: &[&str]| {
+            let stop = stop.iter().map(|name| name.to_string()).collect();
+            fetch_report(&simulation, 0, stop).together.unwrap().safe
+        };
+        assert_eq!((is_safe(&["n4"]), is_safe(&["n2", "n3"])), (w == 2, true), "R={r} W={w}");
+
+        simulation.crash(2);
+        simulation.network.heal();
+        simulation.isolate(&[1]);
+        eventually("the crashed node to refuse connections", || {
+            wait_until_down(&simulation, 0, &["n2", "n3"]);
+            let is_listed_down = fetch_report(&simulation, 0, Vec::new()).nodes[1].down;
+            let is_safe = fetch_report(&simulation, 0, vec!["n2".into()]).together.unwrap().safe;
+            (is_listed_down && is_safe).then_some(())
+        });
+    }
 }
 
 #[test(long)]

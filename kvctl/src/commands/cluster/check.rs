@@ -282,7 +282,7 @@ fn suggest_fix(inputs: &CheckInputs, rule: &Rule) -> String {
         }
         Rule::NoOps => "wait for the operations: kvctl ops list",
         Rule::SafeToStop(name)
-            if safety::describe_unreachable_nodes(&inputs.view, &[name]).is_some() =>
+            if safety::is_marked_down(&inputs.view, name) =>
         {
             "repeat the check with --endpoint set to the address of the unreachable node: kvctl nodes list"
         }
@@ -468,10 +468,12 @@ fn check_safe_to_stop(inputs: &CheckInputs, name: &str) -> Result<(bool, String)
         NodeSafety { safe: true, .. } => {
             (true, "every partition would still meet R and W".to_owned())
         }
+        _ if safety.partitions == 0 || safety::is_marked_down(&inputs.view, name) => {
+            (false, safety::describe_unreachable_node(&inputs.view, name))
+        }
         NodeSafety { partitions, keyspaces, .. } => {
             let count = counted(u64::from(*partitions), "partition");
-            let reason = format!("{count} would be below R or W in {}", keyspaces.join(", "));
-            (false, safety::describe_unreachable_nodes(&inputs.view, &[name]).unwrap_or(reason))
+            (false, format!("{count} would be below R or W in {}", keyspaces.join(", ")))
         }
     })
 }

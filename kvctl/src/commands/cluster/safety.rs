@@ -6,12 +6,19 @@ use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::keyspace::mode_name;
 use crate::output::table::{Cell, Tone};
+use futures_util::future::join_all;
 use proto::format::counted;
 use proto::v1::{
-    ClusterView, GetSafetyRequest, Mode, NodeSafety, NodeState, QuorumMeaning, SafetyReply,
+    ClusterView, GetSafetyRequest, Mode, NodeSafety, NodeState, NodeView, QuorumMeaning,
+    SafetyReply, Sickness,
 };
 use schemars::JsonSchema;
 use serde::Serialize;
+
+/// The maximum number of nodes that kvctl probes concurrently.
+const PROBES_MAX: usize = 128;
+
+const MAY_BE_RUNNING: &str = "no: may be running";
 
 /// The JSON output that reports whether a node can be stopped safely. `ok` is null if the node is
 /// already down or if safety could not be determined.
@@ -89,20 +96,45 @@ pub(crate) async fn fetch_verified_safety(
             *node =
                 NodeSafety { node: node.node.clone(), down: is_down && verified.safe, ..verified };
         }
+        if node.down && find_running_node(connection, view, &[&node.node]).await.is_some() {
+            *node = NodeSafety { node: node.node.clone(), ..Default::default() };
+        }
     }
     Ok(nodes)
 }
 
-fn is_marked_down(view: &ClusterView, name: &str) -> bool {
+/// Returns one of the named nodes that is marked down but responds to kvctl. The connected node cannot
+/// distinguish a stopped node from one behind a firewall that rejects connections.
+pub(crate) async fn find_running_node<'a>(
+    connection: &Connection,
+    view: &'a ClusterView,
+    names: &[&str],
+) -> Option<&'a str> {
+    let is_candidate = |node: &&NodeView| {
+        node.state() == NodeState::Down
+            && node.sickness() != Sickness::HungDisk
+            && names.contains(&node.name.as_str())
+    };
+    let nodes = Vec::from_iter(view.nodes.iter().filter(is_candidate));
+    for nodes in nodes.chunks(PROBES_MAX) {
+        let replies = join_all(nodes.iter().map(|node| connection.can_reach(view, node))).await;
+        if let Some(at) = replies.iter().position(|responded| *responded) {
+            return Some(&nodes[at].name);
+        }
+    }
+    None
+}
+
+pub(crate) fn is_marked_down(view: &ClusterView, name: &str) -> bool {
     view.nodes.iter().any(|node| node.name == name && node.state() == NodeState::Down)
 }
 
-/// Returns why the named nodes are not considered stopped, if all of them are marked down.
-pub(crate) fn describe_unreachable_nodes(view: &ClusterView, names: &[&str]) -> Option<String> {
-    names.iter().all(|name| is_marked_down(view, name)).then(|| {
-        let (subject, via) = (if let [name] = names { name } else { "the zone" }, &view.viewpoint);
-        format!("{via} cannot reach {subject}, which may still be running; try another --endpoint, or restart it manually")
-    })
+/// Returns why a node that is marked down does not count as stopped.
+pub(crate) fn describe_unreachable_node(view: &ClusterView, name: &str) -> String {
+    let via = &view.viewpoint;
+    format!(
+        "{via} cannot reach {name}, which may still be running; try another --endpoint, or restart it manually"
+    )
 }
 
 /// Fetches the availability and consistency guarantees of a keyspace under both its current and its
@@ -151,6 +183,7 @@ pub(crate) fn describe_stop_safety(safety: &NodeSafety) -> String {
     match safety {
         NodeSafety { down: true, .. } => "-".to_owned(),
         NodeSafety { safe: true, .. } => "yes".to_owned(),
+        NodeSafety { partitions: 0, .. } => MAY_BE_RUNNING.to_owned(),
         NodeSafety { partitions, .. } => {
             format!("no: {} below R or W", counted(u64::from(*partitions), "partition"))
         }
@@ -162,7 +195,7 @@ pub(crate) fn format_stop_safety_cell(state: NodeState, safety: Option<&NodeSafe
     match safety {
         None => "?".into(),
         Some(safety) if safety.safe || safety.down => describe_stop_safety(safety).into(),
-        Some(_) if state != NodeState::Up => Cell::with_tone("no: may be running", Tone::Warning),
+        Some(_) if state != NodeState::Up => Cell::with_tone(MAY_BE_RUNNING, Tone::Warning),
         Some(safety) => Cell::with_tone(describe_stop_safety(safety), Tone::Warning),
     }
 }
@@ -181,6 +214,7 @@ mod tests {
         assert_eq!(of(false, true, 0), ("yes".into(), true.into()));
         let no = "no: 7 partitions below R or W";
         assert_eq!(of(false, false, 7), (no.into(), false.into()));
+        assert_eq!(of(false, false, 0), (MAY_BE_RUNNING.into(), false.into()));
         assert_eq!(of(true, false, 0), ("-".into(), serde_json::Value::Null));
         assert_eq!(format_stop_safety_cell(NodeState::Up, None), "?".into());
     }

@@ -126,7 +126,7 @@ fn build_body_lines(app: &App, dialog: &Dialog) -> TextLines {
 
 /// Describes how requests would be affected if the node being drained were stopped. The dialog
 /// shows this impact because a drain usually precedes a shutdown. Returns `None` if `action` is not
-/// a drain.
+/// a drain, or if the impact is unknown.
 fn describe_stop_impact(app: &App, action: &AdminAction) -> Option<(String, Severity)> {
     let AdminAction::SetServing { node, on: false } = action else { return None };
     let safety = app.cluster()?.stop_safety(node, app.displayed_time())?;
@@ -134,6 +134,7 @@ fn describe_stop_impact(app: &App, action: &AdminAction) -> Option<(String, Seve
         true => {
             ("stopping the node afterward will not cause requests to fail".into(), Severity::Ok)
         }
+        false if safety.partitions == 0 => return None,
         false => {
             let text = format!(
                 "{} stopping the node afterward will make requests fail in {} partitions",

@@ -203,6 +203,11 @@ fn build_stop_impact_lines(node: &Node, at: &RenderContext<'_>, max_width: u16) 
         let text = "safe to stop?  yes, quorums are kept";
         return vec![(truncate_to_width(text, max_width), Severity::Ok)];
     }
+    if node.view.state() != NodeState::Up {
+        let symbol = severity_symbol(Severity::Warn);
+        let text = format!("safe to stop?  {symbol} no, the node may still be running");
+        return vec![(truncate_to_width(&text, max_width), Severity::Warn)];
+    }
     let count = match safety.partitions {
         1 => "1 partition".to_owned(),
         many => format!("{many} partitions"),

@@ -80,8 +80,8 @@ pub(crate) fn format_lag_cell(lag: Lag, now: Millis) -> (String, Severity) {
     (text, lag.severity(now))
 }
 
-/// Formats the table cell that shows whether the node is safe to stop. If it is not, the cell shows
-/// how many partitions would lose quorum.
+/// Formats the table cell that shows whether the node is safe to stop. If it is not, and the node is
+/// reachable, the cell shows how many partitions would lose quorum.
 pub(crate) fn format_safe_to_stop_cell(
     node: &Node,
     context: &RenderContext<'_>,
@@ -90,6 +90,7 @@ pub(crate) fn format_safe_to_stop_cell(
         None => (UNKNOWN.into(), Severity::Unknown),
         Some(safety) if safety.down => ("-".into(), Severity::Ok),
         Some(safety) if safety.safe => ("yes".into(), Severity::Ok),
+        Some(_) if node.view.state() != NodeState::Up => ("no".into(), Severity::Warn),
         Some(safety) => (format!("no: {}", count(u64::from(safety.partitions))), Severity::Warn),
     }
 }

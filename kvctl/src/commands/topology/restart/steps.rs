@@ -343,18 +343,23 @@ pub(super) async fn find_risk(
         )
         .why("the connected node runs an older release, which requires omitting --by-zone")
     })?;
-    if safety.safe || safety.down {
-        return Ok(None);
-    }
     let names = Vec::from_iter(nodes.iter().map(|node| node.name.as_str()));
-    Ok(Some(safety::describe_unreachable_nodes(&view, &names).unwrap_or_else(|| {
-        format!(
+    let down = Vec::from_iter(names.iter().filter(|name| safety::is_marked_down(&view, name)));
+    if safety.safe || safety.down {
+        let running = safety::find_running_node(connection, &view, &names).await;
+        return Ok(running.map(|name| safety::describe_unreachable_node(&view, name)));
+    }
+    Ok(Some(match down.first() {
+        Some(name) if safety.partitions == 0 || down.len() == names.len() => {
+            safety::describe_unreachable_node(&view, name)
+        }
+        _ => format!(
             "{} would be below R or W in {} ({})",
             counted(safety.partitions.into(), "partition"),
             safety.keyspaces.join(", "),
             view.verdict.unwrap_or_default().headline
-        )
-    })))
+        ),
+    }))
 }
 
 /// Polls the nodes and their co-replicas.

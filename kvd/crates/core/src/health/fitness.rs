@@ -1,10 +1,7 @@
 //! Determines which nodes can be relied on to form quorums while other nodes are stopped.
 
 use super::availability::NodeStates;
-use super::safety::{
-    StopImpact, compute_joint_stop_impact, compute_stop_impact_by_node,
-    compute_stop_impact_on_other_side,
-};
+use super::safety::{StopImpact, compute_joint_stop_impact, compute_stop_impact_by_node};
 use crate::id::Uid;
 use crate::placement::history::History;
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,10 +76,8 @@ impl Fitness {
             let states = self.while_stopping(&[uid].into());
             impacts.extend(compute_stop_impact_by_node(history, &states).remove_entry(&uid));
         }
-        if self.unreachable.len() > 1 {
-            let mut other_side = compute_stop_impact_on_other_side(history, &self.unreachable);
-            other_side.retain(|uid, _| impacts.get(uid).is_some_and(StopImpact::is_safe));
-            impacts.extend(other_side);
+        for (uid, impact) in &mut impacts {
+            impact.may_affect_other_side = self.may_affect_other_side(&[*uid].into());
         }
         impacts
     }
@@ -90,14 +85,13 @@ impl Fitness {
     /// Computes the impact of stopping several nodes at the same time.
     pub fn evaluate_joint_stop(&self, history: &History, stopped: &BTreeSet<Uid>) -> StopImpact {
         let impact = compute_joint_stop_impact(history, &self.while_stopping(stopped), stopped);
-        // The other side is affected only if some of its nodes stop and others remain.
-        let affects_other_side =
-            !self.unreachable.is_disjoint(stopped) && !self.unreachable.is_subset(stopped);
-        if !impact.is_safe() || !affects_other_side {
-            return impact;
-        }
-        let mut other_side = compute_stop_impact_on_other_side(history, &self.unreachable);
-        stopped.iter().find_map(|uid| other_side.remove(uid)).unwrap_or(impact)
+        StopImpact { may_affect_other_side: self.may_affect_other_side(stopped), ..impact }
+    }
+
+    /// Returns whether some unreachable nodes would stop while others remain. Quorum settings cannot
+    /// rule out that the remaining nodes need them, because requests can lower R and W or use fallbacks.
+    fn may_affect_other_side(&self, stopped: &BTreeSet<Uid>) -> bool {
+        !self.unreachable.is_disjoint(stopped) && !self.unreachable.is_subset(stopped)
     }
 
     /// Returns the states in which one end of each faulty link counts as stopped, so that the

@@ -22,13 +22,15 @@ pub struct StopImpact {
     pub partitions: u32,
     /// The names of the affected keyspaces.
     pub keyspaces: BTreeSet<String>,
+    /// Whether nodes on the other side of a network partition may depend on the node.
+    pub may_affect_other_side: bool,
 }
 
 impl StopImpact {
-    /// Returns whether every partition would keep its read and write quorums if the node were
+    /// Returns whether every partition is known to keep its read and write quorums if the node is
     /// stopped.
     pub fn is_safe(&self) -> bool {
-        self.partitions == 0
+        self.partitions == 0 && !self.may_affect_other_side
     }
 }
 
@@ -92,7 +94,7 @@ pub fn compute_stop_impact_by_node(
         let shared = already_below.get(&history.region_of(*uid)).unwrap_or(&global);
         let partitions = shared.0.len() + own.difference(&shared.0).count();
         keyspaces.extend(shared.1.iter().cloned());
-        (*uid, StopImpact { partitions: partitions as u32, keyspaces })
+        (*uid, StopImpact { partitions: partitions as u32, keyspaces, ..StopImpact::default() })
     };
     node_states.up.iter().map(safety).collect()
 }
@@ -126,38 +128,7 @@ pub fn compute_joint_stop_impact(
             }
         }
     }
-    StopImpact { partitions: below.0.len() as u32, keyspaces: below.1 }
-}
-
-/// Computes the worst impact of stopping each unreachable node on the other unreachable nodes. If
-/// R + W ≤ N, both sides of a network partition can have quorums. It is unknown which unreachable nodes
-/// are running, so any replica of a partition whose quorums they could meet may be needed.
-pub fn compute_stop_impact_on_other_side(
-    history: &History,
-    unreachable: &BTreeSet<Uid>,
-) -> BTreeMap<Uid, StopImpact> {
-    let up = unreachable.clone();
-    let states = NodeStates { read_eligible: up.clone(), up, ..NodeStates::default() };
-    let mut by_node = BTreeMap::<Uid, PartitionsBelowQuorum>::new();
-    let keyspaces = history.serving().keyspaces().values();
-    for keyspace in keyspaces.filter(|keyspace| keyspace.r < keyspace.overlapping_r()) {
-        let masks = map_partitions(history, keyspace, &states, |partition, nodes| {
-            to_mask(partition.views().iter().map(|view| !view.is_below_quorum(nodes)))
-        });
-        for (at, mask) in (0..).zip(masks).filter(|(_, mask)| *mask != 0) {
-            let partition = Partition::new(history, keyspace, at);
-            let views = partition.views().iter().enumerate();
-            let served = views.filter(|(index, _)| (mask >> index) & 1 == 1);
-            let replicas = served.flat_map(|(_, view)| view.primaries());
-            for uid in replicas.filter(|uid| unreachable.contains(uid)) {
-                record_below_quorum(by_node.entry(*uid).or_default(), at, keyspace);
-            }
-        }
-    }
-    let impacts = by_node.into_iter().map(|(uid, (partitions, keyspaces))| {
-        (uid, StopImpact { partitions: partitions.len() as u32, keyspaces })
-    });
-    impacts.collect()
+    StopImpact { partitions: below.0.len() as u32, keyspaces: below.1, ..StopImpact::default() }
 }
 
 /// Returns the replicas without which a partition would lose the quorum that it has now.

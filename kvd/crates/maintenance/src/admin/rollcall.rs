@@ -96,11 +96,12 @@ pub(super) async fn poll_link_faults(cluster: &Cluster, uids: &BTreeSet<Uid>) ->
     stream::iter(polls).buffer_unordered(POLLS_MAX).collect().await
 }
 
-/// Returns the peers in `uids` that refuse a new connection.
+/// Returns the peers in `uids` that refuse a new connection. They are probed in order until the
+/// timeout expires.
 pub(super) async fn find_refusing_peers(
     node: &Node,
     cluster: &Cluster,
-    uids: &BTreeSet<Uid>,
+    uids: &[Uid],
 ) -> BTreeSet<Uid> {
     let probe = |peer: Arc<Peer>| async move {
         link::is_connection_refused(node, &peer).await.then_some(peer.uid)

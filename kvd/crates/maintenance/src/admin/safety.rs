@@ -32,7 +32,7 @@ pub async fn build_safety_report(
     request: &GetSafetyRequest,
 ) -> Result<SafetyReply, Failure> {
     let cluster = node.cluster()?;
-    let (mut stopped, mut absent) = (BTreeSet::new(), BTreeSet::new());
+    let (mut stopped, mut absent) = (BTreeSet::new(), Vec::new());
     let to_poll = if request.stop.is_empty() {
         let flagged =
             cluster.peers.values().filter(|peer| peer.is_usable() && peer.has_link_faults());
@@ -41,7 +41,13 @@ pub async fn build_safety_report(
         stopped = resolve_names(&cluster.history, &request.stop)?;
         let affected = node.offload(|| find_grantors(&cluster.history, &stopped));
         let up = presence::list_up_members(node, &cluster);
-        absent = &stopped - &up;
+        absent.extend(stopped.difference(&up));
+        if !absent.is_empty() {
+            // Any other member that is absent but has not stopped may depend on the named ones.
+            let others =
+                cluster.peers.keys().filter(|uid| !up.contains(uid) && !stopped.contains(uid));
+            absent.extend(others);
+        }
         &affected & &up
     };
     let polled = rollcall::poll_link_faults(&cluster, &to_poll).await;
