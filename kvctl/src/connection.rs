@@ -270,11 +270,20 @@ impl Connection {
         *self.endpoints.cached.lock() = Some(seeds);
     }
 
-    /// Returns whether `node` responds to a request at its advertised address.
+    /// Returns whether `node` responds at its advertised address. An error counts as a response,
+    /// because a running node may reject kvctl's credentials or present the wrong certificate.
     pub(crate) async fn can_reach(&self, view: &ClusterView, node: &NodeView) -> bool {
-        matches!(self.may_expose_token().await, Ok(false))
-            && find_member_at(self.settings(), view, &node.address).await.as_ref()
-                == Some(&node.name)
+        let mut settings = self.settings().clone();
+        if self.may_expose_token().await.unwrap_or(true) {
+            settings.token = None;
+        }
+        match fetch_metadata_at(&settings, &node.address).await {
+            Ok(found) => found.id == view.id && found.viewpoint == node.name,
+            Err(failure) => {
+                !matches!(failure.exit, Exit::Unreachable | Exit::TimedOut)
+                    && failure.code() != "BLANK"
+            }
+        }
     }
 
     /// Switches to another node for later calls, if one is reachable.
@@ -374,16 +383,17 @@ impl SeedSource for Endpoints {
 
 /// Returns the configured endpoints that lead to the cluster of `view`.
 pub(crate) async fn find_member_endpoints(settings: &Settings, view: &ClusterView) -> Vec<String> {
-    let check =
-        async |endpoint: String| find_member_at(settings, view, &endpoint).await.map(|_| endpoint);
-    join_all(settings.endpoints.iter().cloned().map(check)).await.into_iter().flatten().collect()
+    let check = async |endpoint: &String| {
+        let found = fetch_metadata_at(settings, endpoint).await;
+        found.is_ok_and(|found| found.id == view.id).then(|| endpoint.clone())
+    };
+    join_all(settings.endpoints.iter().map(check)).await.into_iter().flatten().collect()
 }
 
-/// Returns the name of the node that responds at `endpoint`, if it belongs to the cluster of `view`.
-async fn find_member_at(settings: &Settings, view: &ClusterView, endpoint: &str) -> Option<String> {
+/// Fetches the cluster metadata from `endpoint`, without failing over to another node.
+async fn fetch_metadata_at(settings: &Settings, endpoint: &str) -> Result<ClusterView, Failure> {
     let settings = Settings { endpoints: vec![endpoint.into()], seeds: None, ..settings.clone() };
-    let found = Connection::without_seed_cache(&settings).fetch_metadata().await.ok()?;
-    (found.id == view.id).then_some(found.viewpoint)
+    Connection::without_seed_cache(&settings).fetch_metadata().await
 }
 
 /// Returns whether a call had no effect because of its keyspace's rate limit.

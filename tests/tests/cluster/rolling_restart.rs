@@ -1,13 +1,13 @@
 //! Tests `kvctl nodes restart` on real processes.
 
 use rustix::process::Signal;
-use std::process::Output;
+use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 use tests::eventually;
 use tests::net::with_private_network;
-use tests::process::{Cluster, Kvctl, run, run_ok, to_string_lossy};
+use tests::process::{Cluster, Kvctl, binary_path, run, run_ok, to_string_lossy};
 use tests::requirements::old_release_path;
 use tests::topology::{assert_exit_code, parse_json_output, wait_until_protocol_level_active};
 
@@ -283,6 +283,18 @@ fn node_behind_a_rejecting_firewall_is_down_only_once_it_has_stopped() {
         net.reject_between(&[0], &[1, 2]);
         cluster.wait_until_up(0, &["n1"]);
         assert_checks_of_n2_exit_with(&cluster, 11);
+
+        // A node that rejects kvctl's requests is still running.
+        let (token, access) = (cluster.dir().join("token"), cluster.dir().join("access.toml"));
+        let mut create = Command::new(binary_path("kvd"));
+        create.args(["token", "create", "ops", "--grant", "*=admin", "--out"]).arg(token);
+        fs::write(&access, create.output().unwrap().stdout).unwrap();
+        cluster.nodes[1].kill();
+        cluster.nodes[1].env.push(("KVD_ACCESS", access.display().to_string()));
+        cluster.nodes[1].start();
+        assert_exit_code(&run(cluster.kvctl_via(1, &["status"])), 10);
+        assert_checks_of_n2_exit_with(&cluster, 11);
+
         cluster.nodes[1].kill();
         assert_checks_of_n2_exit_with(&cluster, 0);
     });

@@ -44,7 +44,7 @@ pub(crate) struct Report {
     rules: Vec<RuleResult>,
 }
 
-/// A problem that a production rule has found.
+/// A problem that a rule has found.
 struct Finding {
     problem: String,
     fix: String,
@@ -72,7 +72,7 @@ impl Finding {
 /// fetched.
 pub(super) struct CheckInputs {
     pub(super) view: ClusterView,
-    /// The findings of the production rules, keyed by rule.
+    /// The findings of the production rules and of the probes for `safe-to-stop`, keyed by rule.
     findings: BTreeMap<String, Finding>,
     safety: Vec<NodeSafety>,
     margins: Vec<Margin>,
@@ -163,6 +163,10 @@ pub(super) async fn fetch_inputs(
                     .await?
                     .map(|it| (rule.to_string(), it)),
             );
+        } else if let Rule::SafeToStop(name) = rule {
+            let problem = safety::describe_running_node(connection, &view, &[name]).await;
+            let fix = "restore the connection between the nodes: kvctl status";
+            findings.extend(Finding::from_problems(problem, fix).map(|it| (rule.to_string(), it)));
         }
     }
     Ok(CheckInputs { view, findings, safety, margins, violations })
@@ -272,7 +276,8 @@ pub(super) fn evaluate_rules(
 fn suggest_fix(inputs: &CheckInputs, rule: &Rule) -> String {
     let next = inputs.view.verdict.as_ref().map_or("", |it| &it.next);
     match rule {
-        Rule::Production(_) => inputs.findings.get(&rule.to_string()).map_or("", |it| &it.fix),
+        _ if let Some(finding) = inputs.findings.get(&rule.to_string()) => &finding.fix,
+        Rule::Production(_) => "",
         Rule::Healthy if !next.is_empty() && next != "kvctl doctor" => next,
         Rule::Healthy => "resolve the conditions that the health summary lists: kvctl status",
         Rule::RingAgreed => "find the nodes that use another layout: kvctl ring views",
@@ -281,10 +286,8 @@ fn suggest_fix(inputs: &CheckInputs, rule: &Rule) -> String {
             "start the nodes that are down, and run anti-entropy: kvctl repair start"
         }
         Rule::NoOps => "wait for the operations: kvctl ops list",
-        Rule::SafeToStop(name)
-            if safety::is_marked_down(&inputs.view, name) =>
-        {
-            "repeat the check with --endpoint set to the address of the unreachable node: kvctl nodes list"
+        Rule::SafeToStop(name) if safety::is_marked_down(&inputs.view, name) => {
+            "restore the connection to the nodes that are down, or start them: kvctl status"
         }
         Rule::SafeToStop(_) if inputs.view.nodes.iter().any(|node| node.draining) => {
             "restart or undrain the drained nodes, and start those that are down: kvctl status"
@@ -315,11 +318,11 @@ fn evaluate(inputs: &CheckInputs, rule: &Rule) -> Result<(bool, String), Failure
     {
         return Ok((false, doubt));
     }
+    if let Some(finding) = inputs.findings.get(&rule.to_string()) {
+        return Ok((finding.is_warning, finding.problem.clone()));
+    }
     Ok(match rule {
-        Rule::Production(it) => match inputs.findings.get(&rule.to_string()) {
-            Some(finding) => (finding.is_warning, finding.problem.clone()),
-            None => (true, production::describe_success(*it, view)),
-        },
+        Rule::Production(it) => (true, production::describe_success(*it, view)),
         Rule::Healthy => check_health(view),
         Rule::RingAgreed => {
             let (agreed, up) = (count_agreeing_nodes(view), count_live_nodes(view));

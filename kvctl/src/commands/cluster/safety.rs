@@ -96,20 +96,17 @@ pub(crate) async fn fetch_verified_safety(
             *node =
                 NodeSafety { node: node.node.clone(), down: is_down && verified.safe, ..verified };
         }
-        if node.down && find_running_node(connection, view, &[&node.node]).await.is_some() {
-            *node = NodeSafety { node: node.node.clone(), ..Default::default() };
-        }
     }
     Ok(nodes)
 }
 
-/// Returns one of the named nodes that is marked down but responds to kvctl. The connected node cannot
-/// distinguish a stopped node from one behind a firewall that rejects connections.
-pub(crate) async fn find_running_node<'a>(
+/// Describes the first of the named nodes that is marked down but responds to kvctl. The connected node
+/// cannot distinguish a stopped node from one behind a firewall that rejects connections.
+pub(crate) async fn describe_running_node(
     connection: &Connection,
-    view: &'a ClusterView,
+    view: &ClusterView,
     names: &[&str],
-) -> Option<&'a str> {
+) -> Option<String> {
     let is_candidate = |node: &&NodeView| {
         node.state() == NodeState::Down
             && node.sickness() != Sickness::HungDisk
@@ -119,7 +116,8 @@ pub(crate) async fn find_running_node<'a>(
     for nodes in nodes.chunks(PROBES_MAX) {
         let replies = join_all(nodes.iter().map(|node| connection.can_reach(view, node))).await;
         if let Some(at) = replies.iter().position(|responded| *responded) {
-            return Some(&nodes[at].name);
+            let (via, NodeView { name, address, .. }) = (&view.viewpoint, nodes[at]);
+            return Some(format!("{name} responds at {address}, but {via} cannot reach it"));
         }
     }
     None
@@ -133,7 +131,7 @@ pub(crate) fn is_marked_down(view: &ClusterView, name: &str) -> bool {
 pub(crate) fn describe_unreachable_node(view: &ClusterView, name: &str) -> String {
     let via = &view.viewpoint;
     format!(
-        "{via} cannot reach {name}, which may still be running; try another --endpoint, or restart it manually"
+        "{via} cannot reach {name}, which may be running and needed for a quorum; restart it manually if it is not serving requests"
     )
 }
 

@@ -322,6 +322,10 @@ pub(super) async fn find_risk(
     if let Some(doubt) = fresh_view::describe_unreliable_nodes(&view) {
         return Ok(Some(doubt));
     }
+    let names = Vec::from_iter(nodes.iter().map(|node| node.name.as_str()));
+    if let Some(running) = safety::describe_running_node(connection, &view, &names).await {
+        return Ok(Some(running));
+    }
     // Older releases count drained nodes as available, so they are named too.
     let is_other = |other: &&NodeView| nodes.iter().all(|node| node.name != other.name);
     let drained = view.nodes.iter().filter(|it| it.draining && it.state() == NodeState::Up);
@@ -343,12 +347,10 @@ pub(super) async fn find_risk(
         )
         .why("the connected node runs an older release, which requires omitting --by-zone")
     })?;
-    let names = Vec::from_iter(nodes.iter().map(|node| node.name.as_str()));
-    let down = Vec::from_iter(names.iter().filter(|name| safety::is_marked_down(&view, name)));
     if safety.safe || safety.down {
-        let running = safety::find_running_node(connection, &view, &names).await;
-        return Ok(running.map(|name| safety::describe_unreachable_node(&view, name)));
+        return Ok(None);
     }
+    let down = Vec::from_iter(names.iter().filter(|name| safety::is_marked_down(&view, name)));
     Ok(Some(match down.first() {
         Some(name) if safety.partitions == 0 || down.len() == names.len() => {
             safety::describe_unreachable_node(&view, name)

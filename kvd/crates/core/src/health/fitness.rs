@@ -88,8 +88,8 @@ impl Fitness {
         StopImpact { may_affect_other_side: self.may_affect_other_side(stopped), ..impact }
     }
 
-    /// Returns whether some unreachable nodes would stop while others remain. Quorum settings cannot
-    /// rule out that the remaining nodes need them, because requests can lower R and W or use fallbacks.
+    /// Returns whether some unreachable nodes would stop while others remain. The remaining nodes may
+    /// need them regardless of the quorum settings, because requests can lower R and W or use fallbacks.
     fn may_affect_other_side(&self, stopped: &BTreeSet<Uid>) -> bool {
         !self.unreachable.is_disjoint(stopped) && !self.unreachable.is_subset(stopped)
     }

@@ -96,8 +96,8 @@ pub(super) async fn poll_link_faults(cluster: &Cluster, uids: &BTreeSet<Uid>) ->
     stream::iter(polls).buffer_unordered(POLLS_MAX).collect().await
 }
 
-/// Returns the peers in `uids` that refuse a new connection. They are probed in order until the
-/// timeout expires.
+/// Returns the peers in `uids` that refuse a new connection. Probes are sent in the order of `uids`
+/// until the timeout expires.
 pub(super) async fn find_refusing_peers(
     node: &Node,
     cluster: &Cluster,

@@ -43,7 +43,7 @@ pub async fn build_safety_report(
         let up = presence::list_up_members(node, &cluster);
         absent.extend(stopped.difference(&up));
         if !absent.is_empty() {
-            // Any other member that is absent but has not stopped may depend on the named ones.
+            // The other unreachable members may depend on the named nodes, unless they have stopped.
             let others =
                 cluster.peers.keys().filter(|uid| !up.contains(uid) && !stopped.contains(uid));
             absent.extend(others);
