@@ -85,7 +85,7 @@ fn node_with_a_hung_disk_is_down_but_serves_reads_and_can_be_stopped() {
         assert!(wait_for_status(&cluster, via, "n3 down").contains("n3 has a hung disk"));
     }
     assert_eq!(["/readyz", "/healthz"].map(|path| probe(&cluster, 2, path)), [503, 200]);
-    assert!(!is_safe_to_stop(&cluster, 1, "n2"));
+    assert!(!is_safe_to_stop(&cluster, 1, "n2") && is_safe_to_stop(&cluster, 1, "n3"));
     assert_eq!(run_ok(cluster.kvctl_via(0, &["get", "k", "--r", "3"])).trim_ascii(), b"v");
     run_ok(cluster.kvctl_via(2, &["put", "k", "w"]));
 
