@@ -97,6 +97,22 @@ fn node_with_a_hung_disk_is_down_but_serves_reads_and_can_be_stopped() {
     wait_for_status(&cluster, 0, "OK");
 }
 
+#[test(long, needs(PRELOAD))]
+fn node_with_a_hung_disk_is_not_safe_to_stop_if_reads_need_it() {
+    let (mut cluster, shim, _dir) = start_with_shim(3);
+    run_ok(cluster.kvctl(&["put", "k", "v", "--w", "3"]));
+    shim.set_delays(Delays::HUNG_DISK);
+    wait_for_status(&cluster, 0, "n3 has a hung disk");
+    cluster.nodes[1].kill();
+    cluster.wait_until_up(0, &["n1"]);
+    assert_eq!(run_ok(cluster.kvctl_via(0, &["get", "k"])).trim_ascii(), b"v");
+    let check = run(cluster.kvctl_via(0, &["check", "--require", "safe-to-stop:n3"]));
+    assert_exit_code(&check, 11);
+    assert!(to_string_lossy(&check.stdout).contains("256 partitions would be below R or W"));
+    assert_exit_code(&run(cluster.kvctl_via(0, &["nodes", "restart", "n3", "--dry-run"])), 11);
+    shim.set_delays(Delays::default());
+}
+
 #[test]
 fn nodes_stay_ready_for_a_keyspace_that_none_of_them_can_write() {
     let mut cluster = Cluster::start(3);

@@ -286,7 +286,7 @@ fn suggest_fix(inputs: &CheckInputs, rule: &Rule) -> String {
             "start the nodes that are down, and run anti-entropy: kvctl repair start"
         }
         Rule::NoOps => "wait for the operations: kvctl ops list",
-        Rule::SafeToStop(name) if safety::is_marked_down(&inputs.view, name) => {
+        Rule::SafeToStop(name) if safety::is_unreachable(&inputs.view, name) => {
             "restore the connection to the nodes that are down, or start them: kvctl status"
         }
         Rule::SafeToStop(_) if inputs.view.nodes.iter().any(|node| node.draining) => {
@@ -471,7 +471,7 @@ fn check_safe_to_stop(inputs: &CheckInputs, name: &str) -> Result<(bool, String)
         NodeSafety { safe: true, .. } => {
             (true, "every partition would still meet R and W".to_owned())
         }
-        _ if safety.partitions == 0 || safety::is_marked_down(&inputs.view, name) => {
+        _ if safety.partitions == 0 || safety::is_unreachable(&inputs.view, name) => {
             (false, safety::describe_unreachable_node(&inputs.view, name))
         }
         NodeSafety { partitions, keyspaces, .. } => {

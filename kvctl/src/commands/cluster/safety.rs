@@ -87,7 +87,7 @@ pub(crate) async fn fetch_verified_safety(
 ) -> Result<Vec<NodeSafety>, Failure> {
     let mut nodes = fetch_node_safety(connection).await?.nodes;
     for node in nodes.iter_mut().filter(|it| is_selected(&it.node)) {
-        let is_down = node.down || is_marked_down(view, &node.node);
+        let is_down = node.down || is_unreachable(view, &node.node);
         if !(is_down || (view.sparse && node.safe)) {
             continue;
         }
@@ -107,11 +107,8 @@ pub(crate) async fn describe_running_node(
     view: &ClusterView,
     names: &[&str],
 ) -> Option<String> {
-    let is_candidate = |node: &&NodeView| {
-        node.state() == NodeState::Down
-            && node.sickness() != Sickness::HungDisk
-            && names.contains(&node.name.as_str())
-    };
+    let is_candidate =
+        |node: &&NodeView| is_disconnected(node) && names.contains(&node.name.as_str());
     let nodes = Vec::from_iter(view.nodes.iter().filter(is_candidate));
     for nodes in nodes.chunks(PROBES_MAX) {
         let replies = join_all(nodes.iter().map(|node| connection.can_reach(view, node))).await;
@@ -123,11 +120,17 @@ pub(crate) async fn describe_running_node(
     None
 }
 
-pub(crate) fn is_marked_down(view: &ClusterView, name: &str) -> bool {
-    view.nodes.iter().any(|node| node.name == name && node.state() == NodeState::Down)
+/// Returns whether the connected node cannot reach the named node.
+pub(crate) fn is_unreachable(view: &ClusterView, name: &str) -> bool {
+    view.nodes.iter().any(|node| node.name == name && is_disconnected(node))
 }
 
-/// Returns why a node that is marked down does not count as stopped.
+/// A node with a hung disk is also marked down, but it is reachable.
+fn is_disconnected(node: &NodeView) -> bool {
+    node.state() == NodeState::Down && node.sickness() != Sickness::HungDisk
+}
+
+/// Returns why an unreachable node does not count as stopped.
 pub(crate) fn describe_unreachable_node(view: &ClusterView, name: &str) -> String {
     let via = &view.viewpoint;
     format!(

@@ -350,7 +350,7 @@ pub(super) async fn find_risk(
     if safety.safe || safety.down {
         return Ok(None);
     }
-    let down = Vec::from_iter(names.iter().filter(|name| safety::is_marked_down(&view, name)));
+    let down = Vec::from_iter(names.iter().filter(|name| safety::is_unreachable(&view, name)));
     Ok(Some(match down.first() {
         Some(name) if safety.partitions == 0 || down.len() == names.len() => {
             safety::describe_unreachable_node(&view, name)

@@ -66,9 +66,14 @@ fn evaluate(
     let history = &cluster.history;
     let present =
         presence::classify_members(node, cluster, presence::list_up_members(node, cluster));
-    let mut fitness = Fitness::new(&present, |uid| observe(node, cluster, &mut polled, uid));
+    // A node with a hung disk is marked down, but it still serves the reads that need it.
+    let mut running = present.clone();
+    for peer in cluster.peers.values().filter(|peer| peer.is_reachable() && peer.vitals.is_hung()) {
+        running.up.insert(peer.uid);
+        running.drained.insert(peer.uid);
+    }
+    let mut fitness = Fitness::new(&running, |uid| observe(node, cluster, &mut polled, uid));
     fitness.add_unreachable_members(history, |uid| match cluster.peers.get(&uid) {
-        Some(peer) if peer.is_reachable() && peer.vitals.is_hung() => true,
         // Dashboards poll the report on all nodes, so it must not wait for connection attempts.
         Some(peer) if stopped.is_empty() => link::was_connection_refused(peer),
         _ => refusing.contains(&uid),
