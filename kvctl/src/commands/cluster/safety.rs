@@ -125,7 +125,7 @@ pub(crate) fn is_unreachable(view: &ClusterView, name: &str) -> bool {
     view.nodes.iter().any(|node| node.name == name && is_disconnected(node))
 }
 
-/// A node with a hung disk is also marked down, but it is reachable.
+/// Returns whether `node` is marked down for a reason other than a hung disk, which leaves it reachable.
 fn is_disconnected(node: &NodeView) -> bool {
     node.state() == NodeState::Down && node.sickness() != Sickness::HungDisk
 }
