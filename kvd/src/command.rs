@@ -3,19 +3,24 @@
 use crate::config::{
     CertsCommand, Cli, Command, Config, ConfigError, Flags, TokenCommand, inspect, service,
 };
-use crate::{certs, dev, exit, fork, server, token};
+use crate::{certs, dev, exit, fork, salvage, server, token};
 use kvd_runtime::threads::worker_count;
 use kvd_runtime::{logging, preemption, stderr};
+use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
 /// Parses the command line and runs the selected command. Returns exit code 0 on success or clean
-/// shutdown, 2 for invalid flags or configuration, and 1 for any other failure.
+/// shutdown, 2 for an error that needs an operator, and 1 for any other failure.
 pub fn run() -> ExitCode {
     let cli = Cli::parse_or_exit();
     let _end = stderr::start();
     match cli.command {
         Some(Command::Dev(flags)) => report_outcome(block_on(dev::run(flags, &cli.flags))),
         Some(Command::Fork(flags)) => report_outcome(block_on(fork::run(flags))),
+        Some(Command::Salvage(flags)) => match salvage::run(flags) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => report_error(&format!("{error:#}"), exit::classify(&error)),
+        },
         Some(Command::Certs { what: CertsCommand::Dev(flags) }) => {
             report_outcome(certs::run(&flags))
         }
@@ -49,8 +54,25 @@ fn run_node(flags: Flags) -> ExitCode {
     }
     match block_on(server::run(config)) {
         Ok(()) => ExitCode::SUCCESS,
+        Err(error) if error.is::<exit::DamageFound>() => restart(&error),
         Err(error) => report_error(&format!("{error:#}"), exit::classify(&error)),
     }
+}
+
+/// Replaces this process with a new run of the same command, so that recovery needs no supervisor. The
+/// store limits the number of rebuilds, and therefore of restarts.
+fn restart(cause: &anyhow::Error) -> ExitCode {
+    tracing::warn!("restarting to rebuild a damaged database file");
+    drop(stderr::FlushGuard);
+    let mut arguments = std::env::args_os();
+    let error = match std::env::current_exe() {
+        Ok(program) => {
+            let name = arguments.next().unwrap_or_default();
+            std::process::Command::new(program).arg0(name).args(arguments).exec()
+        }
+        Err(error) => error,
+    };
+    report_error(&format!("{cause}; failed to restart automatically: {error}"), exit::FAILURE)
 }
 
 fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {

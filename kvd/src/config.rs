@@ -15,8 +15,8 @@ mod values;
 
 pub use error::ConfigError;
 pub use flags::{
-    CertsCommand, CertsFlags, Cli, Command, ConfigCommand, DevFlags, ForkFlags, TokenCommand,
-    TokenFlags,
+    CertsCommand, CertsFlags, Cli, Command, ConfigCommand, DevFlags, ForkFlags, SalvageFlags,
+    TokenCommand, TokenFlags,
 };
 pub use settings::{Config, Flags};
 pub use values::{AdvertisedAddress, Bounded, Interval, ListenAddress};

@@ -4,6 +4,7 @@
 use crate::config::ConfigError;
 use kvd_net::access::AccessError;
 use kvd_net::errors::Failure;
+use kvd_storage::OpenError;
 use kvd_storage::identity::DirectoryError;
 use proto::tls::TlsError;
 use std::io::{self, ErrorKind};
@@ -11,13 +12,19 @@ use std::io::{self, ErrorKind};
 /// The exit code for an error that a restart may resolve.
 pub(crate) const FAILURE: u8 = 1;
 
-/// The exit code for invalid flags, an invalid configuration, or an unusable file that it names.
+/// The exit code for invalid flags, an invalid configuration, an unusable file that it names, or a data
+/// directory that needs an operator.
 pub(crate) const CONFIGURATION: u8 = 2;
 
 /// The rejection of a process that runs on a copy of another node's data directory.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {}; {}; {}", .0.what, .0.why, .0.state, .0.advice)]
 pub(crate) struct DuplicateNode(pub(crate) Failure);
+
+/// Damage that a running node has found. The next start rebuilds the damaged file.
+#[derive(Debug, thiserror::Error)]
+#[error("storage stopped: {0}; the node rebuilds the file when it restarts")]
+pub(crate) struct DamageFound(pub(crate) String);
 
 /// Returns the exit code for an error that prevented a node from starting or that stopped it.
 pub(crate) fn classify(error: &anyhow::Error) -> u8 {
@@ -26,10 +33,23 @@ pub(crate) fn classify(error: &anyhow::Error) -> u8 {
             || cause.is::<DuplicateNode>()
             || cause.is::<TlsError>()
             || cause.is::<AccessError>()
-            || matches!(cause.downcast_ref(), Some(DirectoryError::NotDataDirectory(..)))
+            || cause.downcast_ref().is_some_and(is_unusable_directory)
+            || cause.downcast_ref().is_some_and(is_unusable_store)
             || cause.downcast_ref().is_some_and(is_unusable_path_or_port)
     };
     if error.chain().any(is_configuration) { CONFIGURATION } else { FAILURE }
+}
+
+fn is_unusable_directory(error: &DirectoryError) -> bool {
+    !matches!(error, DirectoryError::Locked(_) | DirectoryError::Io { .. })
+}
+
+fn is_unusable_store(error: &OpenError) -> bool {
+    match error {
+        OpenError::Directory(error) => is_unusable_directory(error),
+        OpenError::Files(..) | OpenError::Damaged(_) => true,
+        OpenError::Io(..) => false,
+    }
 }
 
 /// Returns whether an I/O error shows that the node may not use its data directory or its port. An

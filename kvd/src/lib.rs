@@ -14,6 +14,7 @@ mod exit;
 mod fork;
 pub mod health;
 mod quarantine;
+mod salvage;
 mod server;
 pub mod simulation;
 mod token;

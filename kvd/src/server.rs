@@ -5,7 +5,7 @@ use crate::api::{
     ReplicaService, UsageService, WatchService,
 };
 use crate::config::{Config, ConfigError};
-use crate::exit::DuplicateNode;
+use crate::exit::{DamageFound, DuplicateNode};
 use crate::health::HealthPublisher;
 use crate::quarantine::QuarantineFiles;
 use anyhow::{Context, anyhow};
@@ -20,6 +20,7 @@ use kvd_cluster::node::{Node, Security, clock_monitor, rejoin};
 use kvd_coordinator::batch::BatchExecutor;
 use kvd_coordinator::scan::ScanExecutor;
 use kvd_coordinator::watch::WatchHub;
+use kvd_core::membership::read_eligibility::is_sole_replica;
 use kvd_maintenance::admin::reservation::Reservations;
 use kvd_maintenance::admin::usage::UsageTracker;
 use kvd_maintenance::admin::{certs, compact, disk, status};
@@ -48,7 +49,7 @@ use kvd_runtime::{blocking, panics, platform, stderr, systemd, task};
 use kvd_storage::disk::{Disk, RealDisk};
 use kvd_storage::identity::{DataDirectory, STORE_DIR};
 use kvd_storage::wal::SEGMENT_BYTES;
-use kvd_storage::{Store, StoreOptions, shards};
+use kvd_storage::{OpenError, Store, StoreOptions, shards};
 use proto::PEER_MESSAGE_BYTES_MAX;
 use proto::v1::Level;
 use proto::v1::admin_server::AdminServer;
@@ -287,6 +288,7 @@ pub(crate) fn restore_node(
     log_security_status(config, node.security.tls.as_deref());
     warn_if_over_memory_limit(config);
     exchange::restore_cluster_state(&node).map_err(|why| anyhow!(why))?;
+    confirm_loss_is_recoverable(&node, config)?;
     if node.cluster().is_ok() {
         position::pin(&node);
     }
@@ -310,6 +312,25 @@ pub(crate) fn restore_node(
         }
     }
     Ok(node)
+}
+
+/// Fails if a rebuild has lost keys that may have no other replica. They would appear to be absent.
+fn confirm_loss_is_recoverable(node: &Node, config: &Config) -> anyhow::Result<()> {
+    let Some(reason) = node.store.damage().unconfirmed_loss() else { return Ok(()) };
+    let obstacle = match node.cluster() {
+        Ok(cluster) if is_sole_replica(&cluster.history, node.uid) => {
+            "this node is the only replica of some keys"
+        }
+        Ok(_) => return Ok(node.store.damage().confirm_loss()?),
+        Err(_) => "this node no longer knows whether its keys have other replicas",
+    };
+    let path = config.data_dir.display();
+    Err(OpenError::Damaged(format!(
+        "records in {path}/{STORE_DIR} are unreadable ({reason}), and {obstacle}; the damaged files are \
+         kept as {STORE_DIR}/damaged-*; restore the data directory from a snapshot, or to continue with \
+         the readable records, run: kvd salvage --data-dir {path}"
+    ))
+    .into())
 }
 
 /// The parts of a running node that the other ports and the shutdown sequence need.
@@ -347,6 +368,7 @@ impl Services {
     ) -> anyhow::Result<()> {
         let Self { daemon, health, serving, .. } = self;
         let node = &daemon.node;
+        let mut has_storage_failed = false;
         let mut outcome = tokio::select! {
             why = shutdown => {
                 tracing::info!(why, "draining");
@@ -356,10 +378,15 @@ impl Services {
             rejection = node.duplicates.own_rejection.wait() => Err(DuplicateNode(rejection.clone()).into()),
             why = wait_for_storage_failure(&node.store) => {
                 tracing::error!(why, "storage stopped after an error; shutting down the node");
+                has_storage_failed = true;
                 Err(anyhow!("storage stopped: {why}"))
             }
         };
-        systemd::notify_stopping();
+        // To the service manager, a restart in the same process is not a stop.
+        match node.store.damage().next_recorded().filter(|_| has_storage_failed) {
+            Some(reason) => outcome = Err(DamageFound(reason).into()),
+            None => systemd::notify_stopping(),
+        }
         // Skip the drain after an error, because the node can no longer serve requests.
         if outcome.is_ok() {
             node.admission.stop();

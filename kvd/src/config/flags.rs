@@ -46,6 +46,12 @@ pub enum Command {
     /// Run this command on a copy of each member, with the same name and addresses, before you start
     /// the copies. Never run it on an original data directory, because it cannot be undone.
     Fork(ForkFlags),
+    /// Let a damaged data directory start with the records that are still readable.
+    ///
+    /// A node repairs most damage automatically. Run this command when a node exits and names it. The
+    /// command recreates an unreadable identity.toml, rebuilds damaged database files, and accepts the
+    /// loss of their unreadable records. The node must be stopped.
+    Salvage(SalvageFlags),
     /// Generate TLS certificates.
     Certs {
         /// The certificate subcommand to run.
@@ -64,6 +70,14 @@ pub enum Command {
         #[command(subcommand)]
         what: ConfigCommand,
     },
+}
+
+/// Flags of `kvd salvage`.
+#[derive(Clone, Debug, Args)]
+pub struct SalvageFlags {
+    /// Path of the damaged data directory.
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: PathBuf,
 }
 
 /// Flags of `kvd fork`.

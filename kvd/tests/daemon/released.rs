@@ -14,6 +14,7 @@
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, RequestId};
 use kvd_core::key::Key;
+use kvd_core::repair::merkle::Span;
 use kvd_core::value::Value;
 use kvd_core::version::object::{Record, WriteIntent};
 use kvd_core::version::vector::Actor;
@@ -99,6 +100,9 @@ fn assert_store_contains(store: &Store, expected: &[ExpectedEntry]) {
         let mut live: Vec<String> = live.collect();
         live.sort();
         assert_eq!(&live, values, "{name}");
+        // A scrub must not mistake the tables of an earlier release for damage.
+        let verified = store.verify_span(Span::leaf_of(make_key(name).token())).unwrap();
+        assert_eq!(verified.corrected_leaves, 0, "{name}");
     }
 }
 

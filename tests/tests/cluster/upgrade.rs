@@ -659,6 +659,13 @@ fn check_sample_data_dir(name: &str) -> Cluster {
         let response = send_request(&cluster.nodes[0].address, "POST", &path, &retry, b"");
         assert_eq!(to_string_lossy(&response.body), "5");
     }
+    // A scrub must not mistake the tables of an earlier release for damage.
+    run_ok(cluster.kvctl(&["scrub", "start"]));
+    let scrub = eventually("the scrub to finish", || {
+        Some(run_kvctl_json(&cluster, 0, &["scrub", "status"]))
+            .filter(|nodes| nodes[0]["state"] != "running")
+    });
+    assert!(scrub[0]["state"] == "done" && scrub[0]["bad"] == "0", "{scrub}");
     cluster
 }
 

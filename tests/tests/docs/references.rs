@@ -28,7 +28,9 @@ fn kvctl_reference_is_current() {
 
 #[test(quick)]
 fn configuration_reference_is_current() {
-    for command in ["kvd", "kvd dev", "kvd certs dev", "kvd token create", "kvd fork"] {
+    for command in
+        ["kvd", "kvd dev", "kvd certs dev", "kvd token create", "kvd fork", "kvd salvage"]
+    {
         check_region("configuration.md", &format!("{command} --help"), &render_help(command));
     }
 }

@@ -12,9 +12,9 @@ use tests::faults::SyscallFault;
 use tests::process::{Cluster, run, run_ok, to_string_lossy};
 use tests::topology::{apply_changes, make_quorum_change, make_remove_change, wait_until_op_done};
 
-/// Returns a distinctive value that can be located in a data file.
+/// Returns a distinctive value that can be located in a data file. It is large enough to stay in the log.
 pub(super) fn make_marker_value(i: usize) -> String {
-    format!("needle-{i:04}-{}", "hay".repeat(50))
+    format!("needle-{i:04}-{}", "hay".repeat(150))
 }
 
 /// Returns whether `path` is a WAL segment or a database file. Other files in the store directory
@@ -24,7 +24,8 @@ fn has_records(path: &Path) -> bool {
     name.starts_with("log-") || name.ends_with(".redb")
 }
 
-/// Flips one bit in every copy of value `i` in `dir`, and returns the number of files changed.
+/// Flips two bits, which cannot be corrected, in every copy of value `i` in `dir`. Returns the number of
+/// files changed.
 pub(super) fn corrupt_value(dir: &Path, i: usize) -> usize {
     let needle = make_marker_value(i).into_bytes();
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
@@ -38,7 +39,7 @@ pub(super) fn corrupt_value(dir: &Path, i: usize) -> usize {
         file.read_to_end(&mut bytes).unwrap();
         // After several checkpoints, a database file also has obsolete copies in freed pages.
         let copies = memchr::memmem::find_iter(&bytes, &needle);
-        let corrupt = |at: usize| file.write_all_at(&[bytes[at + 20] ^ 4], at as u64 + 20).unwrap();
+        let corrupt = |at: usize| file.write_all_at(&[bytes[at + 20] ^ 6], at as u64 + 20).unwrap();
         copies.inspect(|at| corrupt(*at)).count() > 0
     };
     files.filter(|path| damage_in(path)).count()
@@ -244,7 +245,7 @@ fn empty_or_foreign_database_file_prevents_startup() {
             .output()
             .unwrap();
         let error = to_string_lossy(&kvd.stderr);
-        assert_eq!(kvd.status.code(), Some(1), "{error}");
+        assert_eq!(kvd.status.code(), Some(2), "{error}");
         assert!(error.contains(expected_error), "{error}");
         assert_eq!(run(cluster.kvctl_via(0, &["get", "k"])).stdout, b"v");
     }

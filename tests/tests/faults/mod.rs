@@ -2,6 +2,7 @@
 
 mod alerts;
 mod checkers;
+mod damage;
 mod data_directory;
 mod failure_detector;
 mod full_disk;

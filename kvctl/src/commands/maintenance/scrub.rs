@@ -52,7 +52,7 @@ impl JobStatus for ScrubView {
     }
 
     fn is_healthy(&self) -> bool {
-        self.bad <= self.healed
+        self.bad <= self.healed && scrub_state_name(self) != "failed"
     }
 
     fn to_json(&self) -> ScrubJson {

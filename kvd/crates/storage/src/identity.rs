@@ -25,6 +25,7 @@
 //! for the node than it has on disk. In all of these cases, a data-loss flag is persisted until the
 //! node is back in sync with the other replicas ([`kvd_core::membership::read_eligibility`]).
 
+use crate::shards::is_shard_file;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::membership::feature::Level;
 use kvd_core::membership::start::StartAnnouncement;
@@ -82,8 +83,8 @@ pub enum DirectoryError {
     /// The directory contains files from two different nodes.
     #[error(
         "data directory {path} contains files from two nodes: {IDENTITY_FILE} belongs to node \
-         {outside}, but the database belongs to node {inside}; restore the files of a single \
-         node, or start with an empty --data-dir"
+         {outside}, but the database belongs to node {inside}; nothing was discarded; restore the \
+         files of a single node, or {advice}"
     )]
     NodeMismatch {
         /// The path of the data directory.
@@ -92,18 +93,21 @@ pub enum DirectoryError {
         outside: Uid,
         /// The node UID in the database.
         inside: Uid,
+        /// The procedure that applies if the right files are not available.
+        advice: String,
     },
     /// A database file is missing or empty.
     #[error(
         "data directory {0} contains {IDENTITY_FILE}, but {STORE_DIR}/{1} is missing or empty; \
-         restore that file, or delete the contents of {STORE_DIR}/ to start without data (the \
+         restore that file, or move {STORE_DIR}/ elsewhere to start without data (the \
          node then recovers its data from other replicas before it counts toward read quorums)"
     )]
     DatabaseMissing(PathBuf, String),
     /// The directory was written by a newer release of kvd.
     #[error(
         "data directory {path} has format version {found}, but this release supports only \
-         versions 1 to {FORMAT}; use the kvd release that wrote it"
+         versions 1 to {FORMAT}; use the kvd release that wrote it, or if no newer release has run \
+         here, delete {IDENTITY_FILE} and run: kvd salvage --data-dir {path}"
     )]
     Format {
         /// The path of the data directory.
@@ -111,9 +115,21 @@ pub enum DirectoryError {
         /// The format version found in the identity file.
         found: u32,
     },
-    /// The identity file is corrupt.
-    #[error("failed to parse {0}: {1}; restore the file from a backup")]
+    /// The identity file is corrupt, or is missing although a store exists.
+    #[error(
+        "cannot read {dir}/{IDENTITY_FILE}: {1}; the store is unchanged; to recreate the file from the \
+         store, run: kvd salvage --data-dir {dir}",
+        dir = .0.display()
+    )]
     Corrupt(PathBuf, String),
+    /// The identity file cannot be recreated.
+    #[error(
+        "cannot recreate {dir}/{IDENTITY_FILE}: {STORE_DIR}/ has no readable database files of a single \
+         node; nothing was changed; start with an empty --data-dir, and replace the node with kvctl \
+         nodes replace --dead",
+        dir = .0.display()
+    )]
+    NoOwner(PathBuf),
     /// An I/O operation on the directory or one of its files failed.
     #[error("failed to {action} {path}")]
     Io {
@@ -194,11 +210,48 @@ impl DataDirectory {
             Some(identity) => identity,
             None => new_identity(path)?,
         };
-        let uid = parse_hex(path, &identity.uid).map(Uid)?;
-        let incarnation = parse_hex(path, &identity.incarnation).map(Incarnation)?;
+        let directory = Self::with_identity(path, lock, identity)?;
         // Change permissions only now that the directory is known to belong to a node.
         restrict_to_owner(path, is_node_file);
-        let directory = Self {
+        if directory.is_new() {
+            directory.write_identity()?; // must be durable before a database refers to this node
+        }
+        Ok(directory)
+    }
+
+    /// Recreates the identity file in `path` if it is corrupt or missing, and returns whether it did.
+    /// `read_owner` returns the node's UID and protocol level according to its store.
+    ///
+    /// The old file may have recorded a data loss, and the store may be an older copy, so the node
+    /// starts as one that has lost data.
+    pub fn recreate_identity(
+        path: &Path,
+        read_owner: impl FnOnce() -> Option<(Uid, Level)>,
+    ) -> Result<bool, DirectoryError> {
+        match Self::open(path) {
+            Err(DirectoryError::Corrupt(..)) => {}
+            opened => return opened.map(|_| false),
+        }
+        let lock = lock_directory(path)?;
+        let (uid, level) = read_owner().ok_or_else(|| DirectoryError::NoOwner(path.to_owned()))?;
+        let identity = IdentityFile {
+            format: format_for_level(level),
+            uid: uid.to_string(),
+            born: true,
+            lost_data: true,
+            ..IdentityFile::generate()
+        };
+        Self::with_identity(path, lock, identity)?.write_identity().map(|()| true)
+    }
+
+    fn with_identity(
+        path: &Path,
+        lock: File,
+        identity: IdentityFile,
+    ) -> Result<Self, DirectoryError> {
+        let uid = parse_hex(path, &identity.uid).map(Uid)?;
+        let incarnation = parse_hex(path, &identity.incarnation).map(Incarnation)?;
+        Ok(Self {
             path: path.to_owned(),
             recovered_position: 0,
             knows_loss: identity.lost_data,
@@ -208,11 +261,7 @@ impl DataDirectory {
             new_incarnation: incarnation,
             resumable: None,
             lock,
-        };
-        if directory.is_new() {
-            directory.write_identity()?; // must be durable before a database refers to this node
-        }
-        Ok(directory)
+        })
     }
 
     /// Generates a new boot ID at startup, after checking the clean-shutdown marker and the
@@ -277,6 +326,12 @@ impl DataDirectory {
         self.record_data_loss(
             "the store directory is empty, but this node previously had a database",
         )
+    }
+
+    /// Records a data loss before the database is opened. The previous incarnation cannot be resumed.
+    pub fn record_damage(&mut self, reason: &str) -> Result<(), DirectoryError> {
+        self.identity.stop_mark = None;
+        self.record_data_loss(reason)
     }
 
     /// Persists the data-loss flag and logs the cause. The flag stays set until
@@ -463,10 +518,13 @@ fn read_identity(path: &Path) -> Result<Option<IdentityFile>, DirectoryError> {
     let text = match fs::read_to_string(&file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            return Err(DirectoryError::Corrupt(path.to_owned(), error.to_string()));
+        }
         Err(error) => return Err(io_error_mapper(&file, "read")(error)),
     };
     let identity: IdentityFile = toml::from_str(&text)
-        .map_err(|error| DirectoryError::Corrupt(file, error.message().to_owned()))?;
+        .map_err(|error| DirectoryError::Corrupt(path.to_owned(), error.message().to_owned()))?;
     match identity.format {
         1..=FORMAT => {
             Ok(Some(IdentityFile { format: identity.format.max(BASE_FORMAT), ..identity }))
@@ -476,6 +534,10 @@ fn read_identity(path: &Path) -> Result<Option<IdentityFile>, DirectoryError> {
 }
 
 fn new_identity(path: &Path) -> Result<IdentityFile, DirectoryError> {
+    let mut store_files = fs::read_dir(path.join(STORE_DIR)).into_iter().flatten().flatten();
+    if store_files.any(|file| is_shard_file(&file.file_name().to_string_lossy())) {
+        return Err(DirectoryError::Corrupt(path.to_owned(), "the file is missing".into()));
+    }
     for entry in fs::read_dir(path).map_err(io_error_mapper(path, "list the data directory"))? {
         let name = entry.map_err(io_error_mapper(path, "list the data directory"))?.file_name();
         let name = name.to_string_lossy().into_owned();
@@ -483,22 +545,29 @@ fn new_identity(path: &Path) -> Result<IdentityFile, DirectoryError> {
             return Err(DirectoryError::NotDataDirectory(path.to_owned(), name));
         }
     }
-    Ok(IdentityFile {
-        format: BASE_FORMAT,
-        uid: Uid(clock::random_u128()).to_string(),
-        incarnation: Incarnation(clock::random_u128()).to_string(),
-        starts: 0,
-        stop_mark: None,
-        born: false,
-        lives: Vec::new(),
-        lost_data: false,
-    })
+    Ok(IdentityFile::generate())
+}
+
+impl IdentityFile {
+    /// Returns the identity of a new node.
+    fn generate() -> Self {
+        Self {
+            format: BASE_FORMAT,
+            uid: Uid(clock::random_u128()).to_string(),
+            incarnation: Incarnation(clock::random_u128()).to_string(),
+            starts: 0,
+            stop_mark: None,
+            born: false,
+            lives: Vec::new(),
+            lost_data: false,
+        }
+    }
 }
 
 fn parse_hex(path: &Path, digits: &str) -> Result<u128, DirectoryError> {
     u128::from_str_radix(digits, 16).map_err(|_| {
         let reason = format!("invalid ID {digits:?}: expected a 32-digit hexadecimal number");
-        DirectoryError::Corrupt(path.join(IDENTITY_FILE), reason)
+        DirectoryError::Corrupt(path.to_owned(), reason)
     })
 }
 

@@ -13,20 +13,27 @@
 //! | [`scan_chunk`] | One bounded step of a range scan |
 //! | [`run`] | The format of a sorted run and the merge policy (pure) |
 //! | [`shards`] | The database: one redb file for each token range |
+//! | `page` | The format of redb's pages (pure) |
+//! | `bit_flip` | The correction of a single flipped bit (pure) |
+//! | [`damage`] | The durable record of damage to the store |
 //! | [`reserve`] | Disk space reserved for when the disk is full |
 //! | [`deadline_file`] | A temporary file of lease deadlines, which is separate from the store |
 //! | [`activity`] | The latency and the age of disk operations, and concurrent reads |
 //! | [`disk`] | The file interface, which tests replace with a simulated disk |
 //!
-//! Two invariants hold throughout:
+//! Three invariants hold throughout:
 //!
 //! - A write is acknowledged only after it has been synced.
+//! - Every page, block and record is verified before it is used. Damage that cannot be attributed to
+//!   one key stops the store, and the next start rebuilds the affected shard.
 //! - An I/O error in a log write or a database operation stops the store permanently. The write in
 //!   progress may or may not be on disk, and a database handle cannot be trusted after a failure.
 //!   The process logs the error and exits, and its next start begins a new incarnation. A limited
 //!   number of unreadable values in the log are treated as corrupt instead.
 
 pub mod activity;
+mod bit_flip;
+pub mod damage;
 pub mod deadline_file;
 pub mod disk;
 mod engine;
@@ -35,6 +42,7 @@ pub mod identity;
 pub mod memtable;
 #[cfg(test)]
 mod mutation;
+mod page;
 pub mod record;
 pub mod reserve;
 pub mod run;
@@ -48,5 +56,6 @@ pub use engine::{
     Bounded, ChangeQueue, CompactionProgress, Completion, CopyPriority, DigestPage, EncodedCopy,
     HintTotals, KeyFilter, KeyspaceSample, OpenError, PaxosResult, PrepareResult, PreparedWrite,
     RecordState, Store, StoreMetrics, StoreOptions, StoreStats, VerifiedPage, WriteObserver,
+    read_owner,
 };
 pub use error::StoreError;

@@ -109,6 +109,17 @@ pub fn parse_key(mut stored: &[u8]) -> Option<(Token, KeyspaceId, &[u8])> {
     Some((token, keyspace, stored))
 }
 
+/// Returns the key that a stored key represents, unless its token shows that the key is damaged.
+pub fn parse_consistent_key(stored: &[u8]) -> Option<Key> {
+    let (token, keyspace, key) = parse_key(stored)?;
+    Key::new(keyspace, Bytes::copy_from_slice(key)).ok().filter(|key| key.token() == token)
+}
+
+/// Returns whether a record or a pointer record is intact and belongs to `stored_key`.
+pub fn has_valid_checksum(stored_key: &[u8], stored: &Bytes) -> bool {
+    parse_value_pointer(stored_key, stored).is_some() || verify(stored_key, stored.clone()).is_ok()
+}
+
 /// Encodes `object` as the record to store under `stored_key`.
 pub fn encode(stored_key: &[u8], object: &Object) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEADER_BYTES + LOCAL_ACTOR_BYTES + object.encoded_len());

@@ -18,22 +18,30 @@ mod entries;
 mod file;
 mod key_filter;
 mod merges;
+mod opening;
+mod page_checksums;
+pub mod rebuild;
 mod runs;
+mod salvage;
 mod tables;
 #[cfg(test)]
 mod tests;
 mod upgrade;
+mod verify;
 mod view;
+mod walk;
 
 pub use changes::Changes;
 pub use copy::ShardCopy;
-use file::{Shard, open_shard};
+use file::Shard;
 pub use merges::{MergeStep, Merges};
+pub use opening::ShardFiles;
+pub use verify::{FilePosition, VerifiedSpan};
 
-use super::disk::Disk;
+use super::damage::DamageLog;
+use super::disk::{Disk, is_disk_full_error};
 use super::memtable::Memtable;
 use super::record::{self, ValuePointer};
-use super::reserve::Reserve;
 use super::scan_chunk::{EXAMINED_RECORDS_MAX, ScanChunk, ScanFilter, ScanLimits};
 use super::segments::LiveBytes;
 use super::wal::Namespace;
@@ -48,7 +56,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use tables::Column;
 
 /// The number of shard files. It must be a power of two, because the top bits of a token select the
@@ -67,27 +75,18 @@ const META_STOP_MARK: &str = "stop_mark";
 const META_BOOT_ID: &str = "life";
 const META_APPLIED: &str = "log_applied";
 const META_MANIFEST: &str = "run_files";
+/// The value of [`META_APPLIED`] in a shard that has lost its metadata.
+const APPLIED_UNKNOWN: u64 = u64::MAX;
 
 /// An error returned by the database.
 pub type DatabaseError = redb::Error;
-
-/// Returns the underlying operating system error of a database error, if there is one. An operating
-/// system error, such as a full disk, does not imply that the file is corrupt.
-pub fn as_os_error(error: &DatabaseError) -> Option<&io::Error> {
-    match error {
-        DatabaseError::Io(error) if error.raw_os_error().is_some() => Some(error),
-        _ => None,
-    }
-}
 
 /// The database, which consists of all open shard files.
 pub struct Shards {
     /// The open shards. Compaction replaces a shard's handle atomically. Each lock is held only
     /// long enough to clone the handle, never during a read.
     databases: Vec<RwLock<Arc<Shard>>>,
-    /// The page cache size of each shard, in bytes.
-    cache_bytes: usize,
-    first_error: Arc<OnceLock<String>>,
+    files: ShardFiles,
     /// The cache lookups of the files that compaction has replaced.
     replaced_lookups: Mutex<CacheLookups>,
 }
@@ -140,9 +139,9 @@ pub struct ShardHeaders {
     /// The marker written by the last clean shutdown, or `None` unless all database shards contain
     /// the same marker.
     pub stop_mark: Option<u128>,
-    /// For each database shard, the number of the last WAL segment that has been fully flushed to
-    /// it.
-    pub applied: Vec<u64>,
+    /// The number of the last WAL segment that has been fully flushed to every shard. Some shards may
+    /// be further ahead, and replaying the rest of the log restores their newer states.
+    pub applied: u64,
     /// The boot ID stored in each database shard.
     pub boot_ids: Vec<Option<u128>>,
 }
@@ -150,42 +149,93 @@ pub struct ShardHeaders {
 /// An error that prevents a shard file from being opened.
 #[derive(Debug)]
 pub enum ShardError {
-    /// The shard file is missing or empty, although the node is not new.
+    /// A shard file or a sorted run is missing or empty, although the node is not new.
     Missing(String),
     /// The shard file cannot be opened by redb.
     Unusable(String, String),
-    /// The operating system returned an I/O error.
+    /// The operating system returned an I/O error, which does not imply that the file is corrupt.
     Io(String),
+    /// The disk is full.
+    DiskFull(String),
     /// The shard file holds a different token range than expected.
     WrongTokenRange(String),
 }
 
+impl From<io::Error> for ShardError {
+    fn from(error: io::Error) -> Self {
+        Self::from_io(&error)
+    }
+}
+
+impl ShardError {
+    fn from_io(error: &io::Error) -> Self {
+        if is_disk_full_error(error) {
+            Self::DiskFull(error.to_string())
+        } else {
+            Self::Io(error.to_string())
+        }
+    }
+
+    /// Classifies an error of the database file `name`.
+    pub fn from_database(name: &str, error: &DatabaseError) -> Self {
+        match error {
+            DatabaseError::Io(error) if error.kind() != io::ErrorKind::InvalidData => {
+                Self::from_io(error)
+            }
+            DatabaseError::PreviousIo => Self::Io(error.to_string()),
+            _ => Self::Unusable(name.to_owned(), error.to_string()),
+        }
+    }
+}
+
+/// Fails if a file is missing or empty. That is usually an operator's mistake, which can be undone.
+fn require_file(disk: &dyn Disk, name: &str) -> Result<(), ShardError> {
+    match disk.len(name) {
+        Ok(1..) => Ok(()),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
+        _ => Err(ShardError::Missing(name.to_owned())),
+    }
+}
+
 impl Shards {
-    /// Opens or creates all database shard files.
-    pub fn open(
-        disk: &Arc<dyn Disk>,
-        reserve: &Arc<Reserve>,
-        mode: OpenMode,
-        cache_bytes: usize,
-    ) -> Result<Self, ShardError> {
-        let first_error = Arc::new(OnceLock::new());
-        let cache_bytes = cache_bytes / SHARDS;
-        let io_error = |error: io::Error| ShardError::Io(error.to_string());
-        copy::remove_unfinished_copies(&**disk).map_err(io_error)?;
+    /// Opens or creates all database shard files. A file that redb cannot use is reported as damaged.
+    pub fn open(files: ShardFiles, mode: OpenMode) -> Result<Self, ShardError> {
+        copy::remove_unfinished_copies(&*files.disk)?;
         let open = |index| {
-            let name = shard_file_name(index);
-            let shard = open_shard(disk, reserve, index, &name, mode, cache_bytes, &first_error)?;
-            Ok(RwLock::new(Arc::new(shard)))
+            let shard = files.open(index, &shard_file_name(index), mode);
+            if let Err(ShardError::Unusable(name, reason)) = &shard {
+                files.reporter(index).report(format!("{name} cannot be opened: {reason}"));
+            }
+            shard.map(|shard| RwLock::new(Arc::new(shard)))
         };
         let databases = (0..SHARDS).map(open).collect::<Result<_, _>>()?;
         if mode == OpenMode::Create {
-            disk.sync_directory().map_err(io_error)?;
+            files.disk.sync_directory()?;
         }
-        Ok(Self { databases, cache_bytes, first_error, replaced_lookups: Mutex::default() })
+        Ok(Self { databases, files, replaced_lookups: Mutex::default() })
+    }
+
+    /// Returns the damage that has been found in the database.
+    pub fn damage(&self) -> &Arc<DamageLog> {
+        &self.files.damage
+    }
+
+    /// Reports that a record's key is damaged, so that its shard is rebuilt without it.
+    pub fn report_damaged_key(&self, stored_key: &[u8]) -> DatabaseError {
+        // If the token is the damaged part, the rest of the key shows which shard has the record.
+        if let Some((_, keyspace, key)) = record::parse_key(stored_key) {
+            let token = kvd_core::key::compute_token(keyspace, key).to_bytes();
+            self.shard(shard_index(Namespace::Records, &token))
+                .report("may have a record with a corrupt key");
+        }
+        self.shard(shard_index(Namespace::Records, stored_key))
+            .report("may have a record with a corrupt key")
     }
 
     /// Deletes the run files that no shard lists. Call this only after the shards have been
     /// verified, because a misplaced shard file does not list the runs that the right one needs.
+    ///
+    /// While damaged files are retained, the runs are retained too, because they may belong to them.
     pub fn remove_unlisted_runs(&self, disk: &dyn Disk) -> Result<(), DatabaseError> {
         let mut names =
             BTreeSet::from_iter(disk.list()?.into_iter().filter(|it| runs::is_run_file(it)));
@@ -193,6 +243,9 @@ impl Shards {
             for run in shard.view()?.manifest.all_runs() {
                 names.remove(&runs::run_file_name(run.id));
             }
+        }
+        if self.damage().has_retained_files()? {
+            return Ok(names.iter().try_for_each(|name| self.damage().retain(name))?);
         }
         Ok(names.iter().try_for_each(|name| disk.remove(name))?)
     }
@@ -234,7 +287,7 @@ impl Shards {
 
     /// Returns the message of the first I/O error on any shard file.
     pub fn first_error(&self) -> Option<&str> {
-        self.first_error.get().map(String::as_str)
+        self.files.first_error.get().map(String::as_str)
     }
 
     /// Reads the identity and recovery metadata of all shards.
@@ -250,6 +303,12 @@ impl Shards {
                 boot_ids.push(read_fixed_bytes(&meta, META_BOOT_ID)?.map(u128::from_be_bytes));
             }
             let stop_mark = marks[0].filter(|mark| marks.iter().all(|other| *other == Some(*mark)));
+            // Replaying earlier segments for a rebuilt shard would revert records in the others.
+            let applied = applied
+                .into_iter()
+                .filter(|applied| *applied != APPLIED_UNKNOWN)
+                .min()
+                .unwrap_or(0);
             Ok(ShardHeaders { uids, stop_mark, applied, boot_ids })
         })
     }
@@ -279,6 +338,7 @@ impl Shards {
     ) -> Result<(), DatabaseError> {
         catch_redb_panic(|| {
             for database in self.all_shards() {
+                let _writer = database.lock();
                 let mut transaction = database.begin_write()?;
                 transaction.set_quick_repair(true);
                 write(&mut transaction.open_table(META)?)?;

@@ -177,6 +177,10 @@ pub fn connect_to_witnesses(node: &Node) {
 /// Raises the fence at startup. One neighbor's confirmation does not open it, because that neighbor
 /// may have been restored from a snapshot too.
 pub fn fence_until_checked_in(node: &Arc<Node>) {
+    // A node that has lost its metadata may still have records, and learns its layout from a peer.
+    if node.cluster().is_err() && !node.read_eligibility.is_eligible() && node.store.has_data() {
+        return node.fence().require_screening();
+    }
     let Some(cluster) = node.layouts.cluster().filter(|it| !it.peers.is_empty()) else { return };
     if !node.read_eligibility.is_eligible() {
         return node.fence().require_screening();

@@ -7,7 +7,7 @@
 //! partition recovers separately, so a node that is down delays only the partitions that it stores.
 
 use crate::id::{KeyspaceId, Uid};
-use crate::placement::history::{History, PartitionSet};
+use crate::placement::history::{History, PartitionSet, ReplicaConfig};
 use proto_base::token::Token;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +18,32 @@ pub struct Recovery {
     pub recovered: BTreeMap<KeyspaceId, PartitionSet>,
     /// The replicas that the other partitions have yet to be synchronized with.
     pub awaited: BTreeSet<Uid>,
+}
+
+/// Returns whether `node` is the only replica of any partition, which it then cannot recover.
+pub fn is_sole_replica(history: &History, node: Uid) -> bool {
+    !has_intact_sources(history, node, &BTreeSet::new())
+}
+
+/// Returns whether the other replicas of `node` can restore all the writes that it has lost. `also_lost`
+/// contains the other nodes that have lost data.
+pub fn has_intact_sources(history: &History, node: Uid, also_lost: &BTreeSet<Uid>) -> bool {
+    let has_sources = |config: &ReplicaConfig| {
+        let others = config.members.iter().filter(|uid| **uid != node);
+        let intact = others.clone().filter(|uid| !also_lost.contains(uid)).count();
+        // Any N - W + 1 other replicas include one that has each write.
+        intact > 0
+            && (intact == others.count() || intact + usize::from(config.w) > config.members.len())
+    };
+    history.head().keyspaces().keys().all(|&keyspace| {
+        history.partitions_of(node, keyspace).into_iter().all(|partition| {
+            let configs = history.partition_configs(keyspace, partition);
+            configs
+                .iter()
+                .filter(|config| config.is_readable && config.members.contains(&node))
+                .all(has_sources)
+        })
+    })
 }
 
 impl Recovery {

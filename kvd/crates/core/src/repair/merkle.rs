@@ -116,6 +116,36 @@ impl Leaf {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
+
+    /// Compares this stored leaf with the one `computed` from its records. `has_corrupt_records` states
+    /// whether any of them is corrupt, and so has lost its original digest.
+    pub fn check(self, computed: Self, has_corrupt_records: bool) -> LeafCheck {
+        if self == computed {
+            return LeafCheck::Matches;
+        }
+        // Any change to the records alters about half of the bits in the sum.
+        let distance = self.sum.wrapping_sub(computed.sum);
+        let has_flipped_bit =
+            distance.is_power_of_two() || distance.wrapping_neg().is_power_of_two();
+        let has_all_keys = self.records == computed.records;
+        if distance == 0 || (has_all_keys && (has_flipped_bit || has_corrupt_records)) {
+            LeafCheck::Outdated
+        } else {
+            LeafCheck::RecordsDiffer
+        }
+    }
+}
+
+/// The result of comparing a stored Merkle leaf with its records.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LeafCheck {
+    /// The leaf describes its records.
+    Matches,
+    /// The leaf is wrong, but no record has been lost unnoticed. It can be rewritten.
+    Outdated,
+    /// A record is missing or has reverted to an older version. The leaf is the only evidence of this,
+    /// so it must not be rewritten until the loss has been recorded.
+    RecordsDiffer,
 }
 
 /// A contiguous range of Merkle tree leaves.

@@ -24,6 +24,7 @@ pub(super) fn add_node_warnings(
     nodes: &[NodeView],
 ) -> Verdict {
     let verdict = add_screening_notices(add_duplicate_warning(verdict, nodes), nodes);
+    let verdict = add_damage_warning(verdict, nodes);
     let verdict = add_sickness_warning(verdict, nodes);
     let verdict = add_clock_warning(verdict, cluster, nodes);
     let verdict = add_backlog_notice(add_outage_notices(verdict, cluster, nodes), nodes);
@@ -122,6 +123,23 @@ fn add_duplicate_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
         verdict.headline += &format!("; {text}");
         verdict.set_level(verdict.level().max(v1::Level::Degraded));
         verdict.next = "kvctl events".into();
+    }
+    verdict
+}
+
+/// Names the nodes that have lost unknown keys, which their peers may not have had either.
+fn add_damage_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
+    let damaged =
+        nodes.iter().filter(|node| node.stats.iter().any(|stats| stats.has_unrecovered_damage));
+    let names = Vec::from_iter(damaged.map(|node| node.name.clone()));
+    let Some(names) = summary::format_names(&names, "", "") else { return verdict };
+    verdict.headline += &format!("; keys may be missing after damage to the files of {names}");
+    verdict.impact += "; those keys appear absent or outdated if no other replica had them intact";
+    verdict.set_level(verdict.level().max(v1::Level::Degraded));
+    if verdict.next.is_empty() {
+        verdict.next = format!(
+            "run kvctl backup restore LOCATION --on-conflict skip, then delete DATA_DIR/store/damaged-* on {names}"
+        );
     }
     verdict
 }

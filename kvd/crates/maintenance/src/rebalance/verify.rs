@@ -186,6 +186,7 @@ impl Rebalancer {
                 "the request has too many spans, or a span extends beyond the ring",
             )
         })?;
+        self.scrub.check_files_exist().await?;
         let until = clock::now() + RESPONSE_INTERVAL;
         let mut left = spans.into_iter();
         let mut begun = None;

@@ -750,14 +750,14 @@ impl AntiEntropyRound<'_> {
     /// match.
     ///
     /// The local hash is usually correct: either a write arrived during the comparison, or the
-    /// peer's hash is wrong. A leaf is rebuilt only if its local hash does not match its records.
+    /// peer's hash is wrong. The local leaf is compared with its records, which may reveal damage.
     async fn recheck_suspect_leaves(&mut self) -> Result<(), String> {
         // A compaction replaces the files, so leave the rebuild to the next round.
         if self.node.store.subscribe_to_compaction().borrow().running {
             return Ok(());
         }
         for (keyspace, leaf_index) in std::mem::take(&mut self.suspects) {
-            let rebuilt = self.tree.rebuild_leaves(keyspace, vec![leaf_index]).await;
+            let rebuilt = self.tree.verify_leaves(keyspace, vec![leaf_index]).await;
             self.rebuilt += rebuilt.map_err(format_failure)?;
         }
         Ok(())

@@ -117,14 +117,14 @@ impl MerkleTree {
         .await
     }
 
-    /// Recomputes the hashes of the given Merkle leaves from their records. Returns the number of
-    /// leaves whose stored hash was incorrect.
-    pub async fn rebuild_leaves(
+    /// Compares the given Merkle leaves with their records. Returns the number of leaves that were
+    /// corrected.
+    pub async fn verify_leaves(
         &self,
         keyspace: KeyspaceId,
         leaf_indexes: Vec<u32>,
     ) -> Result<u64, Failure> {
-        self.run_blocking_read(move |store| store.rebuild_leaves(keyspace, &leaf_indexes)).await
+        self.run_blocking_read(move |store| store.verify_leaves(keyspace, &leaf_indexes)).await
     }
 
     /// Runs `work` against the store on a blocking thread, subject to the limit on concurrent

@@ -13,12 +13,11 @@ use kvd_cluster::membership::consensus;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{LayoutId, Uid};
-use kvd_core::membership::read_eligibility::Recovery;
+use kvd_core::membership::read_eligibility::{Recovery, has_intact_sources};
 use kvd_net::errors::Failure;
 use kvd_runtime::sync::Mutex;
 use kvd_runtime::task::boxed;
 use kvd_runtime::{backoff, blocking, clock};
-use kvd_storage::identity::DirectoryError;
 use proto::format::counted;
 use proto::v1::{
     Level, PairCheck, PairView, RepairCall, RepairReply, RepairRequest, RepairView, answer, call,
@@ -256,7 +255,9 @@ impl RepairScheduler {
             return;
         }
         if recovery.awaited.is_empty() {
-            restore_read_eligibility(node, cluster, revoked_at, matched).await;
+            let had_intact_sources =
+                node.offload(|| has_intact_sources(&cluster.history, node.uid, also_lost));
+            restore_read_eligibility(node, cluster, revoked_at, matched, had_intact_sources).await;
         } else {
             node.read_eligibility.record_progress(revoked_at, recovery);
         }
@@ -454,6 +455,7 @@ async fn restore_read_eligibility(
     cluster: &Cluster,
     revoked_at: Instant,
     matched: &BTreeSet<Uid>,
+    had_intact_sources: bool,
 ) {
     let this = Arc::clone(node);
     let persisted = blocking::spawn(move || {
@@ -462,11 +464,20 @@ async fn restore_read_eligibility(
         if this.read_eligibility.revoked_at() != revoked_at {
             return Ok(false);
         }
-        directory.clear_data_loss()?;
+        this.store
+            .damage()
+            .finish_recovery(had_intact_sources)
+            .map_err(|error| error.to_string())?;
+        directory.clear_data_loss().map_err(|error| error.to_string())?;
         this.read_eligibility.restore();
-        Ok::<_, DirectoryError>(true)
+        Ok::<_, String>(true)
     });
     match persisted.await {
+        Ok(Ok(true)) if node.store.damage().is_unrecovered() => {
+            let text = "this node counts toward read quorums again, but keys may be missing, because not all \
+                        of its other replicas were intact";
+            node.events.add(Level::Degraded, text.into());
+        }
         Ok(Ok(true)) => {
             let with = cluster.names_of(matched).join(", ");
             let text = format!(

@@ -156,7 +156,7 @@ impl Compactor {
                 ))
             },
         )?;
-        Ok(Self::Copy(ShardCopy::begin(&*store.disk, index)?, clock::now()))
+        Ok(Self::Copy(ShardCopy::begin(&store.shards, index)?, clock::now()))
     }
 
     fn copy_next_chunk(mut copy: ShardCopy, store: &StoreInner) -> Result<Self, CompactionError> {

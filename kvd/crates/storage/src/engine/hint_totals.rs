@@ -2,11 +2,14 @@
 
 use crate::memtable::Memtable;
 use crate::record;
+use crate::scan_chunk::{ScanFilter, ScanLimits};
 use crate::shards::{DatabaseError, Shards, UID_BYTES};
+use crate::wal::Namespace;
 use bytes::{Buf, BufMut, Bytes};
 use kvd_core::id::Uid;
 use proto_base::token::Token;
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 /// The name prefix of the node metadata entries that store the hint totals of each target node.
 const ENTRY_PREFIX: &str = "hints/";
@@ -68,6 +71,38 @@ pub(super) fn load_totals(
     let newer = newer.node_metadata.iter().filter(|(name, _)| name.starts_with(ENTRY_PREFIX));
     entries.extend(newer.map(|(name, value)| (name.clone(), value.clone())));
     Ok(entries.iter().filter_map(|(name, value)| parse_entry(name, value)).collect())
+}
+
+/// Corrects the totals after hints may have been lost, by adding entries to the replayed memtable
+/// `newer`. A target that has lost hints is flagged for anti-entropy.
+pub(super) fn recount(shards: &Shards, newer: &mut Memtable) -> Result<(), DatabaseError> {
+    const LIMITS: ScanLimits = ScanLimits { records: 4096, bytes: usize::MAX };
+    for (target, stored) in load_totals(shards, newer)? {
+        let start = target.to_bytes();
+        let end = target.0.checked_add(1).map(u128::to_be_bytes);
+        let end = end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(&end[..]));
+        let mut totals = HintTotals { keys: 0, bytes: 0, ..stored };
+        let mut count = |key: &[u8], hint: &[u8]| {
+            totals.keys += 1;
+            totals.bytes += (key.len() + record::full_record_length(key, hint)) as u64;
+        };
+
+        let recent = newer.hints.range(&start, end).filter(|(_, hint)| !hint.is_empty());
+        recent.for_each(|(key, hint)| count(key, hint));
+        let mut next = Some(start.to_vec());
+        while let Some(from) = next {
+            let chunk = shards.scan_chunk(Namespace::Hints, &from, end, ScanFilter::All, LIMITS)?;
+            let current = chunk.records.iter().filter(|(key, _)| !newer.hints.contains_key(key));
+            current.for_each(|(key, hint)| count(key, hint));
+            next = chunk.next_start();
+        }
+
+        if totals != stored {
+            let (name, value) = encode_entry(target, HintTotals { overflowed: true, ..totals });
+            newer.node_metadata.insert(name, value);
+        }
+    }
+    Ok(())
 }
 
 /// Returns the key under which the hint for `target` and `stored_key` is stored.

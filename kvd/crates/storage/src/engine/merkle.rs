@@ -111,27 +111,17 @@ impl Store {
                     page.has_more = true;
                     return Ok(page);
                 }
-                let key = Bytes::copy_from_slice(key);
-                page.records.push((key, record::summarize(&stored_key, &value).digest));
+                let summary = record::summarize(&stored_key, &value);
+                if summary.is_corrupt {
+                    self.inner.check_key(&stored_key)?;
+                }
+                page.records.push((Bytes::copy_from_slice(key), summary.digest));
             }
             match next {
                 Some(next) => start = next,
                 None => return Ok(page),
             }
         }
-    }
-
-    /// Rebuilds the given leaves of a keyspace's Merkle tree from the stored records. Returns the
-    /// number of leaves whose hash was corrected.
-    pub fn rebuild_leaves(
-        &self,
-        keyspace: KeyspaceId,
-        leaf_indexes: &[u32],
-    ) -> Result<u64, StoreError> {
-        let _fail_stop = enter_fail_stop();
-        self.inner.check_running()?;
-        let done = self.inner.shards.rebuild_leaves(keyspace.0, leaf_indexes);
-        done.map_err(|error| self.inner.stop(&error))
     }
 
     /// Returns up to `limit` keys that were tombstones at the last checkpoint, starting after the

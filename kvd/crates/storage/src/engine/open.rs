@@ -4,17 +4,19 @@
 use super::ballots::{BALLOTS_ENTRY, BallotBounds};
 use super::hint_arcs::ArcCounts;
 use super::job::{QUEUE_KIB_MAX, QUEUE_WRITES_MAX};
+use super::recovery::{self, RebuildError};
 use super::state::{CheckpointState, StoreInner, StoreMetrics, StoreOptions};
 use super::store::Store;
 use super::writer::{CLOCK_CEILING_ENTRY, LOG_BYTES_PER_MEMTABLE_BYTE, Writer};
 use super::{checkpoint, hint_totals, value_log_gc};
+use crate::damage::DamageLog;
 use crate::disk::Disk;
 use crate::identity::{DataDirectory, DirectoryError};
 use crate::memtable::{Memtable, Memtables};
 use crate::record;
 use crate::reserve::{self, Reserve};
 use crate::segments::{LiveBytes, Segments};
-use crate::shards::{self, DatabaseError, OpenMode, ShardError, Shards};
+use crate::shards::{self, DatabaseError, OpenMode, ShardError, ShardFiles, Shards};
 use crate::wal::{self, Entry, Log, LogState, SparePool};
 use bytes::Bytes;
 use kvd_core::id::Uid;
@@ -46,10 +48,14 @@ pub enum OpenError {
     Directory(#[from] DirectoryError),
     /// The store's files are corrupt or otherwise invalid.
     #[error(
-        "failed to open the store files in {0}: {1}; restore them from a backup, or remove the \
-         data directory and rejoin the cluster as a new node"
+        "failed to open the store files in {0}: {1}; no data was discarded; put the right files back, \
+         or move store/ elsewhere to start without data (the node then recovers its \
+         data from other replicas)"
     )]
     Files(String, String),
+    /// A database file is damaged, and an operator must intervene before it can be rebuilt.
+    #[error("{0}")]
+    Damaged(String),
     /// An I/O error occurred while reading or writing the store's files. The files are not
     /// necessarily corrupt.
     #[error(
@@ -67,7 +73,9 @@ impl OpenError {
             ShardError::Unusable(name, reason) => {
                 Self::Files(format!("{}/{name}", path.display()), reason)
             }
-            ShardError::Io(reason) => Self::Io(path.display().to_string(), reason),
+            ShardError::Io(reason) | ShardError::DiskFull(reason) => {
+                Self::Io(path.display().to_string(), reason)
+            }
             ShardError::WrongTokenRange(name) => {
                 let reason = format!("{name} belongs to a different token range");
                 Self::Files(path.display().to_string(), reason)
@@ -76,16 +84,33 @@ impl OpenError {
     }
 
     fn from_database_error(location: &str, error: &DatabaseError) -> Self {
-        match shards::as_os_error(error) {
-            Some(os_error) => Self::Io(location.to_owned(), os_error.to_string()),
-            None => Self::Files(location.to_owned(), error.to_string()),
+        match ShardError::from_database(location, error) {
+            ShardError::Io(reason) | ShardError::DiskFull(reason) => {
+                Self::Io(location.to_owned(), reason)
+            }
+            _ => Self::Files(location.to_owned(), error.to_string()),
         }
     }
 
-    fn node_mismatch(directory: &DataDirectory, database_uid: [u8; 16]) -> Self {
-        let (path, identity_uid) = (directory.path().to_owned(), directory.uid());
-        let database_uid = Uid::from_bytes(database_uid);
-        DirectoryError::NodeMismatch { path, outside: identity_uid, inside: database_uid }.into()
+    fn from_rebuild_error(directory: &DataDirectory, error: RebuildError) -> Self {
+        match error {
+            RebuildError::Refused(message) => Self::Damaged(message),
+            RebuildError::Shard(error) => Self::from_shard_error(directory, error),
+            RebuildError::Directory(error) => error.into(),
+        }
+    }
+
+    /// Returns an error if any shard belongs to another node than `directory` does.
+    fn check_owner(directory: &DataDirectory, uids: &[Option<[u8; 16]>]) -> Result<(), Self> {
+        let (path, outside) = (directory.path().to_owned(), directory.uid());
+        let owners = BTreeSet::from_iter(uids.iter().flatten().copied().map(Uid::from_bytes));
+        let Some(&inside) = owners.iter().find(|owner| **owner != outside) else { return Ok(()) };
+        let advice = if owners.len() == 1 {
+            format!("delete identity.toml and run: kvd salvage --data-dir {}", path.display())
+        } else {
+            "move store/ elsewhere to start without data".to_owned()
+        };
+        Err(DirectoryError::NodeMismatch { path, outside, inside, advice }.into())
     }
 }
 
@@ -103,18 +128,19 @@ struct RecoveredStore {
 impl Store {
     /// Opens the store on `disk`, creating its files if the store is new.
     ///
-    /// Verifies that the files belong to the node that owns `directory`, writes a new boot ID, and
-    /// replays the WAL.
+    /// Rebuilds damaged shards, verifies that the files belong to the node that owns `directory`,
+    /// writes a new boot ID, and replays the WAL.
     pub fn open(
         directory: &mut DataDirectory,
         disk: Arc<dyn Disk>,
         options: &StoreOptions,
     ) -> Result<Self, OpenError> {
-        let location = disk.location();
-        let database_error = |error| OpenError::from_database_error(&location, &error);
-        let io_error = |error: io::Error| OpenError::Io(location.clone(), error.to_string());
+        let io_error = |error: io::Error| OpenError::Io(disk.location(), error.to_string());
+        shards::rebuild::recover_interrupted_installs(&*disk).map_err(io_error)?;
+        let damage = DamageLog::open(Arc::clone(&disk)).map_err(io_error)?;
         let is_ours = |name: &String| shards::is_shard_file(name) || wal::is_segment_file(name);
         if !directory.is_new() && !disk.list().map_err(io_error)?.iter().any(is_ours) {
+            damage.report_missing_keys("the store directory was empty").map_err(io_error)?;
             directory.mark_wiped()?;
         }
         let reserve = Reserve::open(Arc::clone(&disk), options.write_buffer_bytes);
@@ -123,6 +149,36 @@ impl Store {
         if !reserve.is_allocated() && !reserve.has_headroom(0) {
             wal::remove_spares(&*disk).map_err(io_error)?;
         }
+
+        // The loop ends because the number of rebuilds is limited.
+        let files = || ShardFiles::new(&disk, &reserve, &damage, options.cache_bytes);
+        loop {
+            recovery::rebuild_damaged_shards(directory, &files(), &damage)
+                .map_err(|error| OpenError::from_rebuild_error(directory, error))?;
+            let was_new = directory.is_new();
+            let opened = Self::open_files(
+                directory,
+                Arc::clone(&disk),
+                Arc::clone(&reserve),
+                files(),
+                options,
+            );
+            if opened.is_ok() || was_new || damage.next_pending().is_none() {
+                return opened;
+            }
+        }
+    }
+
+    fn open_files(
+        directory: &mut DataDirectory,
+        disk: Arc<dyn Disk>,
+        reserve: Arc<Reserve>,
+        files: ShardFiles,
+        options: &StoreOptions,
+    ) -> Result<Self, OpenError> {
+        let location = disk.location();
+        let database_error = |error| OpenError::from_database_error(&location, &error);
+        let io_error = |error: io::Error| OpenError::Io(location.clone(), error.to_string());
         let mode = if directory.is_new() {
             OpenMode::Create
         } else if directory.has_stop_mark() {
@@ -130,24 +186,18 @@ impl Store {
         } else {
             OpenMode::Recover
         };
-        let shards = Shards::open(&disk, &reserve, mode, options.cache_bytes)
+        let shards = Shards::open(files, mode)
             .map_err(|error| OpenError::from_shard_error(directory, error))?;
         let headers = shards.read_headers().map_err(database_error)?;
         let uid = directory.uid().to_bytes();
-        if let Some(database_uid) =
-            headers.uids.iter().flatten().find(|database_uid| **database_uid != uid)
-        {
-            return Err(OpenError::node_mismatch(directory, *database_uid));
-        }
+        OpenError::check_owner(directory, &headers.uids)?;
         let log_state = if directory.has_booted() { LogState::Existing } else { LogState::New };
         let boot_id = directory.begin_boot(headers.stop_mark, &headers.boot_ids)?;
         shards.write_boot_id(uid, boot_id).map_err(database_error)?;
         shards.remove_unlisted_runs(&*disk).map_err(database_error)?;
 
         let mut memtable = Memtable::default();
-        // Every shard has applied the log up to the minimum. Some shards may be further ahead, and
-        // replaying the rest of the log restores their newer states.
-        let applied = headers.applied.iter().copied().min().unwrap_or(0);
+        let applied = headers.applied;
         let apply = |location, entry: Entry| {
             memtable.insert(entry.into_database_entry(location).into_detached());
         };
@@ -162,8 +212,14 @@ impl Store {
         let (mut log, replayed) = log.map_err(io_error)?;
         directory.finish_boot(boot_id)?; // the log now exists
         directory.set_recovered_position(log.recovered_position());
-        if !replayed.corruptions.is_empty() {
+        shards.damage().count_corrected_bits(replayed.corrected_bits);
+        if let Some(corruption) = replayed.corruptions.first() {
             directory.record_data_loss("the WAL is corrupt")?; // before the segment is recycled
+            let reason = format!("{} is corrupt or missing", corruption.segment);
+            shards.damage().report_missing_keys(&reason).map_err(io_error)?;
+        }
+        if shards.damage().has_retained_files().map_err(io_error)? {
+            hint_totals::recount(&shards, &mut memtable).map_err(database_error)?;
         }
         let segments = Segments::new(Arc::clone(&disk));
         let missing =

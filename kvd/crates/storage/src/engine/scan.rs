@@ -1,10 +1,10 @@
-//! Paged scans over this node's records, for reading a keyspace and for verifying checksums.
+//! Paged scans over this node's records.
 
 use super::state::{PAGE_BYTES_MAX, StoreInner};
 use super::store::Store;
 use crate::error::StoreError;
 use crate::record;
-use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanChunk, ScanDetail, ScanFilter};
+use crate::scan_chunk::{ScanChunk, ScanDetail, ScanFilter};
 use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::id::KeyspaceId;
@@ -16,19 +16,6 @@ use kvd_runtime::panics::enter_fail_stop;
 use proto_base::token::Token;
 use std::cmp;
 use std::ops::Bound;
-
-/// The result of verifying the checksums of one page of records.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct VerifiedPage {
-    /// The number of records verified.
-    pub records: u64,
-    /// The total size of the verified records, in bytes.
-    pub bytes: u64,
-    /// The stored keys of the records that are corrupt or partial.
-    pub corrupt_keys: Vec<Bytes>,
-    /// The stored key at which the next page starts, or `None` if this is the last page.
-    pub next: Option<Vec<u8>>,
-}
 
 impl Store {
     /// Returns a page of this node's objects in `keyspace` whose keys start with `prefix`. The scan
@@ -45,7 +32,7 @@ impl Store {
         let _fail_stop = enter_fail_stop();
         let found = self.scan_records(keyspace, from, to, prefix, limit, ScanDetail::Full)?;
         let object = |key: &Bytes, value| self.inner.decode_or_empty_partial(key, value);
-        Ok(build_page(found, keyspace, to, limit, object))
+        self.unless_stopped(build_page(found, keyspace, to, limit, object))
     }
 
     /// Scans like [`Store::scan`], but returns only the metadata (outline) of large objects, which
@@ -60,9 +47,14 @@ impl Store {
     ) -> Result<Page<PageEntry>, StoreError> {
         let _fail_stop = enter_fail_stop();
         let found = self.scan_records(keyspace, from, to, prefix, limit, ScanDetail::Outlines)?;
-        Ok(build_page(found, keyspace, to, limit, |key, value| {
+        self.unless_stopped(build_page(found, keyspace, to, limit, |key, value| {
             self.inner.decode_page_entry(key, value, ScanDetail::Outlines)
         }))
+    }
+
+    /// Withholds a page whose decoding has stopped the store, because it contains a damaged key.
+    fn unless_stopped<T>(&self, page: Page<T>) -> Result<Page<T>, StoreError> {
+        self.inner.check_running().map(|()| page)
     }
 
     fn scan_records(
@@ -105,7 +97,7 @@ impl Store {
         let found = self.inner.scan_key_group(&low, &high, range.order, detail, limit.max(1));
         let found = found.map_err(|error| self.inner.stop(&error))?;
         let copied = |key: &Bytes, value| self.inner.decode_page_entry(key, value, detail);
-        Ok(build_page(found, keyspace, token, limit, copied))
+        self.unless_stopped(build_page(found, keyspace, token, limit, copied))
     }
 
     /// Finds how far a scan of the keyspace can skip ahead from `from` without missing any records.
@@ -135,37 +127,6 @@ impl Store {
         Ok(first_token.map_or(Token(u128::MAX), |first_token| {
             Token(first_token.0.saturating_sub(1)).max(from)
         }))
-    }
-
-    /// Verifies the checksums of one page of records, from the stored key `from` up to and
-    /// including the token `through`.
-    pub fn verify_checksums(
-        &self,
-        from: &[u8],
-        through: Token,
-    ) -> Result<VerifiedPage, StoreError> {
-        let _fail_stop = enter_fail_stop();
-        self.inner.check_running()?;
-        let find = || self.inner.scan_stored(from, through, ScanFilter::All, EXAMINED_RECORDS_MAX);
-        let found = self.inner.resolve_scan(find, ScanDetail::Full);
-        let found = found.map_err(|error| self.inner.stop(&error))?;
-        let mut verified = VerifiedPage { next: found.next_start(), ..VerifiedPage::default() };
-        for (stored_key, bytes) in found.records {
-            if bytes.is_empty() {
-                continue; // the key was removed
-            }
-            verified.records += 1;
-            verified.bytes += bytes.len() as u64;
-            match record::verify(&stored_key, bytes) {
-                Ok(opened) if !opened.is_partial => {}
-                Ok(_) => verified.corrupt_keys.push(stored_key.clone()),
-                Err(why) => {
-                    self.inner.report_corrupt_record(&stored_key, &why);
-                    verified.corrupt_keys.push(stored_key.clone());
-                }
-            }
-        }
-        Ok(verified)
     }
 }
 

@@ -16,7 +16,7 @@ use crate::record::{self, ValuePointer};
 use crate::reserve::{self, Reserve};
 use crate::scan_chunk::{ScanChunk, ScanDetail, ScanFilter, ScanLimits};
 use crate::segments::Segments;
-use crate::shards::{DatabaseError, SHARDS, ShardUsage, Shards};
+use crate::shards::{DatabaseError, SHARDS, ShardUsage, Shards, UID_BYTES};
 use crate::wal::{Namespace, SparePool};
 use bytes::Bytes;
 use kvd_core::admission::has_queue_space;
@@ -375,7 +375,20 @@ impl StoreInner {
     pub(super) fn report_corrupt_record(&self, stored_key: &[u8], reason: &record::BadRecord) {
         self.bad_records.fetch_add(1, Ordering::Relaxed);
         let key = record::parse_key(stored_key).map(|(_, _, key)| key.escape_ascii().to_string());
-        tracing::error!(key = key.as_deref().unwrap_or("?"), why = %reason, "found a corrupt record; treating it as absent");
+        tracing::error!(key = key.as_deref().unwrap_or("?"), why = %reason, "found a corrupt record; it must be repaired from another replica");
+        let is_hint = stored_key.get(UID_BYTES..).and_then(record::parse_consistent_key).is_some();
+        if !is_hint {
+            let _ = self.check_key(stored_key); // the caller's next operation fails
+        }
+    }
+
+    /// Stops the store if the key of a corrupt record is damaged. The original key would otherwise
+    /// appear to be absent, and the damaged one would be replicated.
+    pub(super) fn check_key(&self, stored_key: &[u8]) -> Result<(), StoreError> {
+        match record::parse_consistent_key(stored_key) {
+            Some(_) => Ok(()),
+            None => Err(self.stop(&self.shards.report_damaged_key(stored_key))),
+        }
     }
 
     /// Returns whether the queued and unflushed writes fit without coming close to the reserve.

@@ -65,8 +65,8 @@ pub struct StoreStats {
     /// The disk usage of the store in bytes, including the WAL but excluding the emergency disk
     /// reserve.
     pub data_bytes: u64,
-    /// The number of corrupt records detected since startup, plus the corrupt commit groups found
-    /// during log replay.
+    /// The number of corrupt records, corrupt commit groups, corrected bits and rebuilt shards since
+    /// startup.
     pub bad_records: u64,
     /// The number of sorted runs.
     pub runs: usize,
@@ -329,7 +329,9 @@ impl Store {
             // The directory is not listed, because it holds tens of thousands of segments per
             // terabyte.
             data_bytes: store.segments.bytes() + store.spares.bytes() + database.bytes,
-            bad_records: store.bad_records.load(Ordering::Relaxed),
+            bad_records: store.bad_records.load(Ordering::Relaxed)
+                + self.damage().corrected_bits()
+                + self.damage().rebuilt_shards(),
             runs: database.runs,
             reclaimable_bytes: database.reclaimable_bytes
                 + store.dead_log_bytes.load(Ordering::Relaxed),
@@ -337,6 +339,20 @@ impl Store {
             recommended_cache_bytes: (needed_cache > store.options.cache_bytes as u64)
                 .then(|| needed_cache.next_power_of_two()),
         }
+    }
+
+    /// Returns whether the store may have any record or hint.
+    pub fn has_data(&self) -> bool {
+        let has_replayed = self
+            .inner
+            .memtables
+            .read()
+            .frozen
+            .as_ref()
+            .is_some_and(|frozen| !frozen.records.is_empty());
+        has_replayed
+            || self.stats().keys > 0
+            || !self.hint_targets().is_ok_and(|targets| targets.is_empty())
     }
 
     /// Returns the position up to which the log is durable. The position never decreases, even

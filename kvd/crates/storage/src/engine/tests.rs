@@ -8,6 +8,7 @@ mod run_merger;
 mod scans;
 mod stats;
 mod value_log;
+mod verify;
 
 use super::{OpenError, Store, StoreOptions};
 use crate::disk::RealDisk;

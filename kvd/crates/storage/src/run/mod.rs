@@ -23,7 +23,7 @@ use filter::Filter;
 use std::ops::Range;
 
 /// The maximum size of a block, in bytes. Only a block that holds a single entry may be larger.
-const BLOCK_BYTES_MAX: usize = 4096;
+pub(crate) const BLOCK_BYTES_MAX: usize = 4096;
 
 const BLOCK_HEADER_BYTES: usize = 4 + 4;
 const OFFSETS_BYTES: usize = 4 + 4;
@@ -65,7 +65,7 @@ impl BlockBuilder {
     }
 }
 
-/// A parsed block whose offsets and keys have been verified.
+/// A parsed block whose offsets are in bounds.
 pub struct Block<'a> {
     ends: &'a [u8],
     keys: &'a [u8],
@@ -75,15 +75,30 @@ pub struct Block<'a> {
 impl<'a> Block<'a> {
     /// Parses and verifies a block. Returns `None` if it is corrupt.
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let (mut header, rest) = bytes.split_at_checked(BLOCK_HEADER_BYTES)?;
-        let (expected, records) = (header.get_u32(), header.get_u32());
-        let (ends, rest) = rest.split_at_checked(records as usize * OFFSETS_BYTES)?;
+        let block = Self::parse_unverified(bytes)?;
+        let checksummed = &bytes[4..bytes.len() - block.values.len()];
+        (crc32fast::hash(checksummed) as usize == read_u32_at(bytes, 0)).then_some(block)
+    }
+
+    /// Parses a block whose keys may be corrupt.
+    pub(crate) fn parse_unverified(bytes: &'a [u8]) -> Option<Self> {
+        let (ends, rest) = Self::split_ends(bytes)?;
         let keys_end = ends.last_chunk::<OFFSETS_BYTES>().map_or(0, |last| read_u32_at(last, 0));
         let (keys, values) = rest.split_at_checked(keys_end)?;
-        let checksummed_len = BLOCK_HEADER_BYTES + ends.len() + keys.len();
-        let block = Self { ends, keys, values };
-        (crc32fast::hash(&bytes[4..checksummed_len]) == expected && block.has_valid_offsets())
-            .then_some(block)
+        Some(Self { ends, keys, values }).filter(Self::has_valid_offsets)
+    }
+
+    /// Returns the length that the block at the start of `bytes` claims to have.
+    pub(crate) fn measure(bytes: &[u8]) -> Option<u64> {
+        let (ends, _) = Self::split_ends(bytes)?;
+        let last = ends.last_chunk::<OFFSETS_BYTES>()?;
+        Some((BLOCK_HEADER_BYTES + ends.len() + read_u32_at(last, 0) + read_u32_at(last, 4)) as u64)
+    }
+
+    /// Returns the offsets of a block's entries, and the bytes that follow them.
+    fn split_ends(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+        let (header, rest) = bytes.split_at_checked(BLOCK_HEADER_BYTES)?;
+        rest.split_at_checked(read_u32_at(header, 4) * OFFSETS_BYTES)
     }
 
     /// Returns whether the block's record offsets are valid, which guarantees that every record is

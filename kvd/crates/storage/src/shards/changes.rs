@@ -11,7 +11,7 @@ use super::view::ShardView;
 use crate::record;
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;
-use kvd_core::repair::merkle::{Leaf, Span};
+use kvd_core::repair::merkle::{Leaf, LeafCheck, Span};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
@@ -70,7 +70,7 @@ impl Changes {
         // A record that was only relocated in the log does not change its leaf.
         deltas.retain(|id, delta| !delta.is_empty() || unknown.contains(id));
         changes.update_leaves(view, deltas.keys().copied(), &mut |id, stored| {
-            let before = if unknown.contains(&id) { compute_leaf(view, id)? } else { stored };
+            let before = if unknown.contains(&id) { compute_leaf(view, id)?.0 } else { stored };
             Ok(Leaf {
                 sum: before.sum.wrapping_add(deltas[&id].sum),
                 records: before.records.wrapping_add(deltas[&id].records),
@@ -83,13 +83,19 @@ impl Changes {
     }
 
     /// Computes the changes that correct those of the given leaves that do not match their records.
-    pub(super) fn rebuild_leaves(
+    /// Returns `None` if a leaf shows that the records are wrong instead.
+    pub(super) fn correct_leaves(
         view: &ShardView,
         ids: BTreeSet<LeafId>,
-    ) -> Result<Self, DatabaseError> {
-        let mut changes = Self::default();
-        changes.update_leaves(view, ids.into_iter(), &mut |id, _| compute_leaf(view, id))?;
-        Ok(changes)
+    ) -> Result<Option<Self>, DatabaseError> {
+        let (mut changes, mut has_lost_records) = (Self::default(), false);
+        changes.update_leaves(view, ids.into_iter(), &mut |id, stored| {
+            let (computed, has_corrupt_records) = compute_leaf(view, id)?;
+            has_lost_records |=
+                stored.check(computed, has_corrupt_records) == LeafCheck::RecordsDiffer;
+            Ok(computed)
+        })?;
+        Ok((!has_lost_records).then_some(changes))
     }
 
     /// Counts the keys and live bytes that `entries` add or remove, and returns the replaced
@@ -140,8 +146,9 @@ impl Changes {
     }
 }
 
-/// Computes a Merkle leaf from its records.
-fn compute_leaf(view: &ShardView, id: LeafId) -> Result<Leaf, DatabaseError> {
+/// Computes a Merkle leaf from its records, and returns whether any of them is corrupt.
+fn compute_leaf(view: &ShardView, id: LeafId) -> Result<(Leaf, bool), DatabaseError> {
+    let mut has_corrupt_records = false;
     let (first, last) = Span { first: id.index, leaves: 1 }.token_range();
     let (start, mut leaf) = (first.to_bytes(), Leaf::default());
     let range = (Bound::Included(&start[..]), Bound::Unbounded);
@@ -151,8 +158,10 @@ fn compute_leaf(view: &ShardView, id: LeafId) -> Result<Leaf, DatabaseError> {
             break;
         }
         if LeafId::for_record(&key) == Some(id) && !value.is_empty() {
-            leaf.add(record::summarize(&key, &value).digest);
+            let summary = record::summarize(&key, &value);
+            leaf.add(summary.digest);
+            has_corrupt_records |= summary.is_corrupt;
         }
     }
-    Ok(leaf)
+    Ok((leaf, has_corrupt_records))
 }

@@ -12,11 +12,12 @@
 use super::backend::RedbBackend;
 use super::changes::Changes;
 use super::entries::{Chunk, Entry, range_after};
+use super::page_checksums::PageChecksums;
 use super::runs::{Manifest, run_file_name};
 use super::tables::{self, Column};
 use super::{
     DatabaseError, META, META_MANIFEST, META_STOP_MARK, OpenMode, SHARDS, Shard, Shards, bulk,
-    catch_redb_panic, open_shard, shard_file_name,
+    catch_redb_panic, shard_file_name,
 };
 use crate::disk::Disk;
 use kvd_core::quorum::scan::Order;
@@ -49,16 +50,19 @@ pub struct ShardCopy {
 
 impl ShardCopy {
     /// Starts compacting database shard `index` by creating the output file.
-    pub fn begin(disk: &dyn Disk, index: usize) -> Result<Self, DatabaseError> {
+    pub fn begin(shards: &Shards, index: usize) -> Result<Self, DatabaseError> {
+        let disk = &*shards.files.disk;
         let begun = catch_redb_panic(|| {
             let file = disk.open(&copy_file_name(index))?;
             file.set_len(0)?;
             // Track its errors separately, because abandoning the copy is not a database failure.
             let backend = RedbBackend {
-                file,
+                file: file.into(),
                 name: copy_file_name(index),
                 first_error: Arc::new(OnceLock::new()),
                 reserve: None,
+                checksums: Some(PageChecksums::default()),
+                damage: shards.files.reporter(index),
             };
             let mut builder = redb::Builder::new();
             builder.set_cache_size(CACHE_BYTES);
@@ -175,9 +179,7 @@ impl ShardCopy {
         let disk = Arc::clone(&old.disk);
         self.seal(&old)?;
         let as_corrupt = |error: super::ShardError| DatabaseError::Corrupted(format!("{error:?}"));
-        let (cache, errors) = (shards.cache_bytes, &shards.first_error);
-        let new = open_shard(&disk, &old.reserve, index, &name, OpenMode::Clean, cache, errors)
-            .map_err(as_corrupt)?;
+        let new = shards.files.open(index, &name, OpenMode::Clean).map_err(as_corrupt)?;
         disk.rename(&name, &shard_file_name(index))?;
         // The rename must be durable before the runs are deleted, and before a checkpoint writes to
         // the file and recycles log segments.
@@ -238,6 +240,6 @@ pub(super) fn remove_unfinished_copies(disk: &dyn Disk) -> io::Result<()> {
     leftovers.into_iter().try_for_each(|name| disk.remove(&name))
 }
 
-fn copy_file_name(index: usize) -> String {
+pub(super) fn copy_file_name(index: usize) -> String {
     shard_file_name(index) + COPY_SUFFIX
 }

@@ -15,7 +15,7 @@ use kvd_core::repair::merkle::{Leaf, Span};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-fn shard_of_leaf(first: u32) -> usize {
+pub(super) fn shard_of_leaf(first: u32) -> usize {
     shard_index(Namespace::Records, &Span { first, leaves: 1 }.first_token().to_bytes())
 }
 
@@ -75,28 +75,36 @@ impl Shards {
         })
     }
 
-    /// Rebuilds the given Merkle leaves of a keyspace from their records. Returns the number of
-    /// leaves that were corrected.
-    pub fn rebuild_leaves(
+    /// Compares the given Merkle leaves of a keyspace with their records. Returns the number of leaves
+    /// that were corrected.
+    pub fn verify_leaves(&self, keyspace: u64, leaf_indexes: &[u32]) -> Result<u64, DatabaseError> {
+        let verify = |shard| {
+            let indexes = leaf_indexes.iter().filter(|index| shard_of_leaf(**index) == shard);
+            self.correct_leaves(shard, indexes.map(|&index| LeafId { keyspace, index }).collect())
+        };
+        (0..super::SHARDS).map(verify).sum()
+    }
+
+    /// Rewrites those of the given leaves that are outdated, and returns their number. A leaf whose
+    /// records are wrong is left unchanged, and the shard is reported as damaged.
+    pub(super) fn correct_leaves(
         &self,
-        keyspace: u64,
-        leaf_indexes: &[u32],
+        index: usize,
+        ids: BTreeSet<LeafId>,
     ) -> Result<u64, DatabaseError> {
+        if ids.is_empty() {
+            return Ok(0);
+        }
         catch_redb_panic(|| {
-            let mut corrected = 0;
-            for (at, shard) in self.all_shards().enumerate() {
-                let indexes = leaf_indexes.iter().filter(|index| shard_of_leaf(**index) == at);
-                let ids = BTreeSet::from_iter(indexes.map(|&index| LeafId { keyspace, index }));
-                if ids.is_empty() {
-                    continue;
-                }
-                let writer = shard.lock();
-                let changes = Changes::rebuild_leaves(&*shard.view()?, ids)?;
-                if !changes.entries[Column::Leaves].is_empty() {
-                    corrected += changes.entries[Column::Leaves].len() as u64;
-                    let (transaction, manifest) = writer.stage(&changes, Placement::Cheapest)?;
-                    writer.commit(transaction, manifest)?;
-                }
+            let shard = self.shard(index);
+            let writer = shard.lock();
+            let changes = Changes::correct_leaves(&*shard.view()?, ids)?;
+            let changes = changes
+                .ok_or_else(|| shard.report("has records that do not match their Merkle leaf"))?;
+            let corrected = changes.entries[Column::Leaves].len() as u64;
+            if corrected > 0 {
+                let (transaction, manifest) = writer.stage(&changes, Placement::Cheapest)?;
+                writer.commit(transaction, manifest)?;
             }
             Ok(corrected)
         })

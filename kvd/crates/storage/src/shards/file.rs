@@ -1,27 +1,25 @@
-//! Operations on a single shard file: opening it, and writing changes to its tables and runs.
+//! An open shard file, and the writing of changes to its tables and runs.
 
-use super::backend::RedbBackend;
 use super::changes::Changes;
 use super::entries::Entry;
-use super::key_filter::{self, KeyFilter};
+use super::key_filter::KeyFilter;
 use super::runs::{Manifest, RunWriter};
-use super::tables::{self, Column};
+use super::tables::Column;
 use super::view::ShardView;
 use super::{
-    DatabaseError, META, META_APPLIED, META_MANIFEST, META_SHARD, OpenMode, ShardError,
-    as_os_error, bulk, catch_redb_panic, iter_shard_entries, node_metadata_key, read_fixed_bytes,
-    upgrade,
+    DatabaseError, META, META_APPLIED, META_MANIFEST, bulk, catch_redb_panic, iter_shard_entries,
+    node_metadata_key, shard_file_name,
 };
 use crate::activity::DiskActivity;
-use crate::disk::Disk;
+use crate::damage::DamageReporter;
+use crate::disk::{Disk, DiskFile};
 use crate::memtable::Memtable;
 use crate::reserve::Reserve;
 use crate::wal::Namespace;
 use kvd_runtime::sync::{Mutex, MutexGuard, RwLock};
 use redb::{Database, ReadableDatabase, Table, WriteTransaction};
-use std::io;
 use std::ops::Deref;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 /// The maximum number of records or hints that a flush inserts into a table in one transaction.
 /// Each of them may modify a different page.
@@ -30,14 +28,17 @@ const RECORDS_PER_TRANSACTION: usize = 2048;
 /// An open database shard file. The `Drop` implementation catches redb panics, because redb writes
 /// to the file on close and may panic again after an earlier panic.
 pub(super) struct Shard {
-    database: Option<Database>,
+    pub(super) database: Option<Database>,
+    /// The file that `database` uses, for reads that must bypass its cache.
+    pub(super) file: Arc<dyn DiskFile>,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) reserve: Arc<Reserve>,
-    activity: Arc<DiskActivity>,
+    pub(super) damage: DamageReporter,
+    pub(super) activity: Arc<DiskActivity>,
     pub(super) key_filter: KeyFilter,
     /// A snapshot as of the last commit. It is `None` after an error.
-    view: RwLock<Option<Arc<ShardView>>>,
-    write_lock: Mutex<()>,
+    pub(super) view: RwLock<Option<Arc<ShardView>>>,
+    pub(super) write_lock: Mutex<()>,
 }
 
 /// Exclusive write access to a shard. While it is held, the shard's view is current.
@@ -65,7 +66,12 @@ impl Shard {
         ShardWriter { shard: self, _guard: self.write_lock.lock() }
     }
 
-    fn refresh_view(&self, manifest: Manifest) -> Result<(), DatabaseError> {
+    /// Reports damage, which is described by a `predicate` such as "has a corrupt header".
+    pub(super) fn report(&self, predicate: &str) -> DatabaseError {
+        self.damage.report(format!("{} {predicate}", shard_file_name(self.damage.shard))).into()
+    }
+
+    pub(super) fn refresh_view(&self, manifest: Manifest) -> Result<(), DatabaseError> {
         let open = || {
             let (transaction, activity) = (self.begin_read()?, Arc::clone(&self.activity));
             ShardView::new(&transaction, manifest, self.key_filter.filter(), activity)
@@ -159,7 +165,7 @@ impl ShardWriter<'_> {
             }
             let mut run = RunWriter::create(disk, &self.shard.reserve, 0, entries.len() as u64)?;
             run.append(entries)?;
-            manifest.runs[column].insert(0, run.finish()?);
+            manifest.runs[column].insert(0, run.finish(&self.shard.damage)?);
             has_new_runs = true;
         }
         if has_new_runs {
@@ -219,94 +225,4 @@ fn put_node_metadata(
         };
     }
     Ok(())
-}
-
-pub(super) fn open_shard(
-    disk: &Arc<dyn Disk>,
-    reserve: &Arc<Reserve>,
-    index: usize,
-    name: &str,
-    mode: OpenMode,
-    cache_bytes: usize,
-    first_error: &Arc<OnceLock<String>>,
-) -> Result<Shard, ShardError> {
-    let io_error = |error: io::Error| ShardError::Io(error.to_string());
-    let unusable = |error: DatabaseError| match as_os_error(&error) {
-        Some(error) => ShardError::Io(error.to_string()),
-        None => ShardError::Unusable(name.to_owned(), error.to_string()),
-    };
-    let is_new = mode == OpenMode::Create;
-    let file = disk.open(name).map_err(io_error)?;
-    if is_new {
-        // An interrupted first start may have left a partially written file.
-        file.set_len(0).map_err(io_error)?;
-    } else if file.len().map_err(io_error)? == 0 {
-        return Err(ShardError::Missing(name.to_owned()));
-    }
-    // A killed process may have left unsynced writes in the page cache. redb would consider them
-    // durable and overwrite pages that the last durable state still needs. A power failure before
-    // the next sync would then destroy both states.
-    file.sync().map_err(io_error)?;
-    if mode != OpenMode::Clean {
-        // Pages from a failed sync are marked clean, so the sync above did not write them. Evict
-        // them.
-        file.evict_cached().map_err(io_error)?;
-    }
-    let open = || -> Result<Shard, DatabaseError> {
-        let mut builder = redb::Builder::new();
-        let filter_bytes = cache_bytes / key_filter::CACHE_DIVISOR;
-        builder.set_cache_size(cache_bytes - 2 * filter_bytes);
-        let path = format!("{}/{name}", disk.location());
-        builder.set_repair_callback(move |repair| {
-            if repair.progress() == 0.0 {
-                tracing::warn!(
-                    "{path} was not closed cleanly; checking the entire file before opening it"
-                );
-            }
-        });
-        let backend = RedbBackend {
-            file,
-            name: name.into(),
-            first_error: Arc::clone(first_error),
-            reserve: Some(Arc::clone(reserve)),
-        };
-        let database = Shard {
-            database: Some(builder.create_with_backend(backend)?),
-            disk: Arc::clone(disk),
-            reserve: Arc::clone(reserve),
-            activity: disk.activity().unwrap_or_default(),
-            key_filter: KeyFilter::new(filter_bytes),
-            view: RwLock::default(),
-            write_lock: Mutex::default(),
-        };
-        let is_old = !is_new && !upgrade::has_table(&database, tables::TREE)?;
-        let mut transaction = database.begin_write()?;
-        // Compaction also opens files, and the next commit may be a long time away.
-        transaction.set_quick_repair(true);
-        tables::create_tables(&transaction)?;
-        if is_old {
-            upgrade::derive_tables(&transaction)?;
-        }
-        {
-            let mut meta = transaction.open_table(META)?;
-            if is_new {
-                meta.insert(META_SHARD, &[index as u8][..])?;
-            }
-        }
-        transaction.commit()?;
-        let manifest = database.begin_read()?.open_table(META)?.get(META_MANIFEST)?;
-        let manifest =
-            manifest.map(|stored| Manifest::load(&**disk, stored.value())).transpose()?;
-        database.refresh_view(manifest.unwrap_or_default())?;
-        upgrade::merge_embedded_runs(&database)?;
-        Ok(database)
-    };
-    let database = catch_redb_panic(open).map_err(unusable)?;
-    let stored_index = || -> Result<Option<[u8; 1]>, DatabaseError> {
-        Ok(read_fixed_bytes(&database.begin_read()?.open_table(META)?, META_SHARD)?)
-    };
-    match catch_redb_panic(stored_index).map_err(unusable)? {
-        Some([stored_index]) if usize::from(stored_index) == index => Ok(database),
-        _ => Err(ShardError::WrongTokenRange(name.to_owned())),
-    }
 }

@@ -207,7 +207,7 @@ impl Merge {
                     self.writer = Some(output);
                     return Ok(chunk);
                 }
-                let output = output.finish()?;
+                let output = output.finish(&shard.damage)?;
                 shard.disk.sync_directory()?;
                 (shard.begin_write()?, Some(output))
             }

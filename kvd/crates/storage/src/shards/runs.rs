@@ -14,12 +14,14 @@
 //!           per column: key count u64 · run count u32 · per run, newest first: ID u64, header offset u64
 //! ```
 
-use super::DatabaseError;
+use super::backend::{describe_corruption, read_or_report};
 use super::entries::{Entries, Entry, KeyRange};
 use super::tables::{Column, PerColumn};
-use crate::disk::{Disk, DiskFile, describe_read_error};
+use super::{DatabaseError, ShardError};
+use crate::damage::{DamageReporter, FilePlace};
+use crate::disk::{Disk, DiskFile};
 use crate::reserve::Reserve;
-use crate::run::{Block, RunBuilder, RunHeader};
+use crate::run::{Block, RunBuilder, RunHeader, hash_key};
 use bytes::{Buf, BufMut, Bytes};
 use kvd_core::quorum::scan::Order;
 use kvd_runtime::clock;
@@ -41,7 +43,9 @@ const READ_BLOCKS_MAX: u64 = 64;
 pub(super) struct Run {
     pub(super) id: u64,
     pub(super) header: RunHeader,
+    name: String,
     file: Box<dyn DiskFile>,
+    damage: DamageReporter,
 }
 
 pub(super) fn run_file_name(id: u64) -> String {
@@ -52,49 +56,82 @@ pub(super) fn is_run_file(name: &str) -> bool {
     name.starts_with(FILE_PREFIX)
 }
 
-fn corrupt_run_error(id: u64) -> DatabaseError {
-    DatabaseError::Corrupted(format!("{} is missing, truncated or corrupt", run_file_name(id)))
+/// Returns whether a block has been corrected. A CRC-32 can match by chance after one of thousands of
+/// bits has been inverted, so the keys must also be in the run's Bloom filter.
+pub(super) fn is_corrected_block(bytes: &[u8], header: &RunHeader) -> bool {
+    Block::parse(bytes)
+        .is_some_and(|block| block.records().all(|(key, _)| header.may_contain(hash_key(key))))
+}
+
+fn read_header(place: FilePlace<'_>, damage: &DamageReporter) -> io::Result<RunHeader> {
+    let mut bytes = vec![0; place.file.len()?.saturating_sub(place.offset) as usize];
+    read_or_report(place, &mut bytes, damage)?;
+    let header = RunHeader::decode(&bytes).filter(|header| header.data_bytes() == place.offset);
+    header.ok_or_else(|| damage.report(describe_corruption(place)))
 }
 
 impl Run {
-    fn open(disk: &dyn Disk, id: u64, header_offset: u64) -> Result<Self, DatabaseError> {
-        let name = run_file_name(id);
-        let length = match disk.len(&name) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            length => length?.checked_sub(header_offset),
-        };
-        let mut header = vec![0; length.ok_or_else(|| corrupt_run_error(id))? as usize];
+    fn open(disk: &dyn Disk, listed: ListedRun, damage: &DamageReporter) -> io::Result<Self> {
+        let name = run_file_name(listed.id);
         let file = disk.open(&name)?;
-        file.read_at(header_offset, &mut header)?;
-        let header = RunHeader::decode(&header).filter(|it| it.data_bytes() == header_offset);
-        Ok(Self { id, header: header.ok_or_else(|| corrupt_run_error(id))?, file })
+        let place = FilePlace { file: &*file, name: &name, offset: listed.header_offset };
+        let header = read_header(place, damage)?;
+        Ok(Self { id: listed.id, header, name, file, damage: damage.clone() })
+    }
+
+    fn place(&self, offset: u64) -> FilePlace<'_> {
+        FilePlace { file: &*self.file, name: &self.name, offset }
+    }
+
+    /// Verifies the header in the file, which is otherwise read only at startup.
+    pub(super) fn verify_header(&self) -> Result<(), DatabaseError> {
+        Ok(read_header(self.place(self.header.data_bytes()), &self.damage).map(drop)?)
     }
 
     fn read_blocks(&self, blocks: Range<usize>) -> io::Result<Vec<u8>> {
         let at = self.header.locate(blocks);
         let mut bytes = vec![0; (at.end - at.start) as usize];
-        self.file.read_at(at.start, &mut bytes).map_err(|error| {
-            let reason = describe_read_error(&run_file_name(self.id), at.start, &error);
-            io::Error::new(error.kind(), reason)
-        })?;
+        read_or_report(self.place(at.start), &mut bytes, &self.damage)?;
         Ok(bytes)
+    }
+
+    /// Verifies the block with the given index, and passes it and its bytes to `read`.
+    fn open_block<T>(
+        &self,
+        index: usize,
+        bytes: Bytes,
+        read: impl FnOnce(&Bytes, Block<'_>) -> T,
+    ) -> io::Result<T> {
+        if let Some(block) = Block::parse(&bytes) {
+            return Ok(read(&bytes, block));
+        }
+        let place = self.place(self.header.locate(index..index + 1).start);
+        let mut corrected = bytes.to_vec();
+        let is_corrected = self
+            .damage
+            .correct_bit(place, &mut corrected, |bytes| is_corrected_block(bytes, &self.header));
+        let bytes = Bytes::from(corrected);
+        let block = Block::parse(&bytes).filter(|_| is_corrected);
+        block
+            .map(|block| read(&bytes, block))
+            .ok_or_else(|| self.damage.report(describe_corruption(place)))
     }
 
     /// Looks up a key. An empty value marks a removal.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
-        let Some(block) = self.header.find_block(key) else { return Ok(None) };
-        let bytes = self.read_blocks(block..block + 1)?;
-        let block = Block::parse(&bytes).ok_or_else(|| corrupt_run_error(self.id))?;
-        Ok(block.get(key).map(Bytes::copy_from_slice))
+        let Some(index) = self.header.find_block(key) else { return Ok(None) };
+        let bytes = self.read_blocks(index..index + 1)?.into();
+        Ok(self.open_block(index, bytes, |_, block| block.get(key).map(Bytes::copy_from_slice))?)
     }
 
     fn read_entries(&self, blocks: Range<usize>) -> Result<Vec<Entry>, DatabaseError> {
         let (mut rest, mut entries) = (Bytes::from(self.read_blocks(blocks.clone())?), Vec::new());
-        for at in blocks.map(|block| self.header.locate(block..block + 1)) {
-            let bytes = rest.split_to((at.end - at.start) as usize);
-            let block = Block::parse(&bytes).ok_or_else(|| corrupt_run_error(self.id))?;
-            let share = |(key, value)| (bytes.slice_ref(key), bytes.slice_ref(value));
-            entries.extend(block.records().map(share));
+        for index in blocks {
+            let at = self.header.locate(index..index + 1);
+            self.open_block(index, rest.split_to((at.end - at.start) as usize), |bytes, block| {
+                let share = |(key, value)| (bytes.slice_ref(key), bytes.slice_ref(value));
+                entries.extend(block.records().map(share));
+            })?;
         }
         Ok(entries)
     }
@@ -174,12 +211,12 @@ impl RunWriter {
 
     /// Completes and syncs the file. The caller must sync the directory before it adds the run to
     /// the manifest.
-    pub(super) fn finish(self) -> io::Result<Arc<Run>> {
+    pub(super) fn finish(self, damage: &DamageReporter) -> io::Result<Arc<Run>> {
         let Self { id, file, reserve, builder, mut buffer, written } = self;
         let header = builder.finish(&mut buffer);
         reserve.retry_if_full(|| file.write_at(written, &buffer))?;
         file.sync()?;
-        Ok(Arc::new(Run { id, header, file }))
+        Ok(Arc::new(Run { id, header, name: run_file_name(id), file, damage: damage.clone() }))
     }
 }
 
@@ -220,20 +257,61 @@ impl Manifest {
         [&crc32fast::hash(&out).to_be_bytes()[..], &out].concat()
     }
 
-    /// Decodes a manifest and opens its runs.
-    pub(super) fn load(disk: &dyn Disk, mut bytes: &[u8]) -> Result<Self, DatabaseError> {
-        let corrupt = || DatabaseError::Corrupted("the list of sorted runs is corrupt".into());
-        if bytes.try_get_u32().ok() != Some(crc32fast::hash(bytes)) {
-            return Err(corrupt());
-        }
-        let mut read = |length| bytes.try_get_uint(length).map_err(|_| corrupt());
-        let mut manifest = Self { is_enabled: true, peak_count: read(8)?, ..Self::default() };
+    /// Opens the runs of a stored manifest.
+    pub(super) fn open(
+        disk: &dyn Disk,
+        listing: Listing,
+        damage: &DamageReporter,
+    ) -> io::Result<Self> {
+        let Listing { runs, counts, peak_count } = listing;
+        let mut manifest = Self { is_enabled: true, counts, peak_count, ..Self::default() };
         for column in Column::ALL {
-            manifest.counts[column] = read(8)?;
-            for _ in 0..read(4)? {
-                manifest.runs[column].push(Arc::new(Run::open(disk, read(8)?, read(8)?)?));
+            for run in &runs[column] {
+                manifest.runs[column].push(Arc::new(Run::open(disk, *run, damage)?));
             }
         }
         Ok(manifest)
+    }
+}
+
+/// A manifest as it is stored.
+#[derive(Default)]
+pub(super) struct Listing {
+    pub(super) runs: PerColumn<Vec<ListedRun>>,
+    counts: PerColumn<u64>,
+    peak_count: u64,
+}
+
+/// A run's entry in a stored manifest.
+#[derive(Clone, Copy)]
+pub(super) struct ListedRun {
+    pub(super) id: u64,
+    pub(super) header_offset: u64,
+}
+
+impl Listing {
+    /// Decodes the output of [`Manifest::encode`]. Returns `None` if it is corrupt.
+    pub(super) fn decode(mut bytes: &[u8]) -> Option<Self> {
+        if bytes.try_get_u32().ok()? != crc32fast::hash(bytes) {
+            return None;
+        }
+        let mut read = |length| bytes.try_get_uint(length).ok();
+        let mut listing = Self { peak_count: read(8)?, ..Self::default() };
+        for column in Column::ALL {
+            listing.counts[column] = read(8)?;
+            for _ in 0..read(4)? {
+                listing.runs[column].push(ListedRun { id: read(8)?, header_offset: read(8)? });
+            }
+        }
+        Some(listing)
+    }
+
+    /// Fails if the file of any run is missing or empty.
+    pub(super) fn require_files(&self, disk: &dyn Disk) -> Result<(), ShardError> {
+        self.runs
+            .0
+            .iter()
+            .flatten()
+            .try_for_each(|run| super::require_file(disk, &run_file_name(run.id)))
     }
 }

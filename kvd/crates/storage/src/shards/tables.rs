@@ -10,7 +10,7 @@ use kvd_core::quorum::scan::Order;
 use kvd_core::repair::merkle::{LEAF_BITS, Leaf, Span};
 use redb::{
     ReadOnlyTable, ReadTransaction, ReadableTable, ReadableTableMetadata, TableDefinition,
-    WriteTransaction,
+    TableHandle, WriteTransaction,
 };
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
@@ -65,6 +65,14 @@ impl Column {
             Self::Leaves => Definition::Values(TREE),
             Self::Tombstones => Definition::Index(TOMBSTONES),
             Self::Expiries => Definition::Index(EXPIRIES),
+        }
+    }
+
+    /// Returns the name of the column's table.
+    pub(super) fn table_name(self) -> String {
+        match self.definition() {
+            Definition::Values(table) => table.name().into(),
+            Definition::Index(table) => table.name().into(),
         }
     }
 

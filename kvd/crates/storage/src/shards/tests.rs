@@ -98,8 +98,9 @@ struct Model {
 fn open_shards(dir: &TempDir, mode: OpenMode) -> Shards {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new(dir.path()).unwrap());
     let reserve = Arc::new(Reserve::open(Arc::clone(&disk), 0).unwrap());
-    let shards =
-        Shards::open(&disk, &reserve, mode, 1 << 20).unwrap_or_else(|error| panic!("{error:?}"));
+    let damage = crate::damage::DamageLog::open(Arc::clone(&disk)).unwrap();
+    let files = super::ShardFiles::new(&disk, &reserve, &damage, 1 << 20);
+    let shards = Shards::open(files, mode).unwrap_or_else(|error| panic!("{error:?}"));
     shards.remove_unlisted_runs(&*disk).unwrap();
     shards
 }

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 /// The table in which versions 0.8.0 and 0.9.0 store sorted runs. Its key is the run number times
 /// 2^32 plus the block number. Block 0 is the header, which only a complete run has.
-const EMBEDDED_RUNS: TableDefinition<'static, u64, &[u8]> = TableDefinition::new("runs");
+pub(super) const EMBEDDED_RUNS: TableDefinition<'static, u64, &[u8]> = TableDefinition::new("runs");
 
 /// The entry of the `meta` table in which those versions count the records while they have runs.
 const META_KEYS: &str = "keys";

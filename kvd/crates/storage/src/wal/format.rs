@@ -13,6 +13,7 @@
 //! the entries. The salt prevents replay from accepting leftovers in a recycled segment, or a
 //! client's value that imitates a group.
 
+use crate::bit_flip;
 use crate::record::{self, LogLocation};
 use bytes::{Buf, BufMut, Bytes};
 
@@ -23,6 +24,11 @@ pub(super) const BLOCK: usize = 4096;
 /// The length of a log segment in bytes. Tests use smaller segments. A commit group that exceeds
 /// this length is written to a dedicated, longer segment.
 pub const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
+
+/// The unit in which a write can be torn.
+const SECTOR_BYTES: usize = 512;
+/// The size up to which a group's checksum alone is enough evidence to correct a bit.
+const SMALL_GROUP_BYTES: usize = 16 * 1024;
 
 const FORMAT: u8 = 1;
 const SEGMENT_HEADER_BYTES: usize = 4 + 1 + 8 + 4 + 8 + 4;
@@ -286,6 +292,52 @@ pub(super) fn parse_group(bytes: &Bytes, salt: u64, number: u64) -> Option<(u32,
         entries.push((end - body.len() - length, entry));
     }
     Some((index, entries, end.next_multiple_of(BLOCK)))
+}
+
+/// Corrects a single flipped bit in the header of segment `number`, and returns the offset of its byte.
+pub(super) fn correct_segment_header(segment: &mut [u8], number: u64) -> Option<usize> {
+    let is_valid = |bytes: &[u8]| parse_segment_header(bytes, number).is_some();
+    let header = segment.get_mut(..SEGMENT_HEADER_BYTES).filter(|header| !is_valid(header))?;
+    bit_flip::correct(header, 0..SEGMENT_HEADER_BYTES, is_valid)
+}
+
+/// Locates a single flipped bit in the unreadable commit group at the start of `bytes`. Returns the
+/// offset of the byte and its original value.
+///
+/// A torn write lacks whole sectors, so a group that is one bit away from its checksum was complete,
+/// and may have been acknowledged.
+pub(super) fn find_flipped_bit(bytes: &[u8], salt: u64, number: u64) -> Option<(usize, u8)> {
+    let mut header = *bytes.first_chunk::<GROUP_HEADER_BYTES>()?;
+    let expected_start = GROUP_MAGIC.iter().copied().chain(number.to_be_bytes());
+    if expected_start.zip(header).map(|(a, b)| (a ^ b).count_ones()).sum::<u32>() > 1 {
+        return None; // unused space
+    }
+    let compute_syndrome = |header: &[u8]| {
+        let GroupHeader { index, length, checksum } = parse_group_header(header, number)?;
+        let body = bytes.get(GROUP_HEADER_BYTES..length)?;
+        Some((compute_group_checksum(salt, number, index, body) ^ checksum, length))
+    };
+    let is_valid = |header: &[u8]| matches!(compute_syndrome(header), Some((0, _)));
+    if let Some(offset) = bit_flip::correct(&mut header, 0..GROUP_HEADER_BYTES, is_valid) {
+        return Some((offset, header[offset]));
+    }
+
+    let (syndrome, length) = compute_syndrome(&header)?;
+    let (in_body, mask) = bit_flip::locate_in_crc(syndrome, length - GROUP_HEADER_BYTES)?;
+    let (offset, mut group) = (GROUP_HEADER_BYTES + in_body, bytes[..length].to_vec());
+    group[offset] ^= mask;
+    let original = group[offset];
+    let (_, entries, _) = parse_group(&group.into(), salt, number)?;
+    // The larger a torn group is, the more likely it is to match some bit by chance.
+    let is_intact = |(_, entry): &(usize, Entry)| match entry {
+        Entry::Record { key, value, .. } => {
+            value.is_empty() || record::has_valid_checksum(key, value)
+        }
+        Entry::NodeMetadata { value, .. } => {
+            value.len() < SECTOR_BYTES || length <= SMALL_GROUP_BYTES
+        }
+    };
+    entries.iter().all(is_intact).then_some((offset, original))
 }
 
 /// Parses the entry at the start of `body`. Returns the length of its value and the entry.

@@ -2,7 +2,7 @@
 //!
 //! Each commit group is synced before the next one is written, so a crash can tear only the last
 //! group. An unreadable group at the end of the log is therefore treated as a torn write that was
-//! never acknowledged.
+//! never acknowledged. A group that differs from its checksum by a single bit is corrected first.
 //!
 //! If any group follows an unreadable one, the unreadable group must have been synced, so
 //! acknowledged data is corrupt. This holds even if only the header of the later group is readable.
@@ -10,9 +10,10 @@
 //! records for it. Replay reports all of these cases as corruption.
 
 use super::format::{
-    BLOCK, Entry, GROUP_HEADER_BYTES, parse_group, parse_group_header, parse_segment_header,
-    segment_file_name,
+    BLOCK, Entry, GROUP_HEADER_BYTES, correct_segment_header, find_flipped_bit, parse_group,
+    parse_group_header, parse_segment_header, segment_file_name,
 };
+use crate::damage::FilePlace;
 use crate::disk::{Disk, DiskFile};
 use crate::record::LogLocation;
 use bytes::Bytes;
@@ -45,6 +46,8 @@ pub struct ReplayReport {
     pub groups: u64,
     /// The corrupt regions of the WAL in which acknowledged commit groups could not be read.
     pub corruptions: Vec<Corruption>,
+    /// The number of flipped bits that were corrected.
+    pub corrected_bits: u64,
 }
 
 /// Replays the WAL segments listed in `live`. `applied` is the number of the last segment that has
@@ -70,7 +73,7 @@ pub(super) fn replay_segments(
                 .push(Corruption { segment: segment_file_name(next), offset: None });
         }
         next = number + 1;
-        let segment = Segment::read(disk, number)?;
+        let segment = Segment::read(disk, number, &mut replayed)?;
         if let Some((previous, groups)) = before
             && previous + 1 == number
             && segment.header().is_some_and(|(before, _)| before > groups)
@@ -105,13 +108,44 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    fn read(disk: &dyn Disk, number: u64) -> io::Result<Self> {
-        let file = disk.open(&segment_file_name(number))?;
+    fn read(disk: &dyn Disk, number: u64, replayed: &mut ReplayReport) -> io::Result<Self> {
+        let name = segment_file_name(number);
+        let file = disk.open(&name)?;
         // Every replayed group must be durable. The next segment's header records this segment's
         // group count, so a group that was only in the page cache could later be reported as lost.
         file.sync()?;
         file.evict_cached()?;
+        let segment = Self::load(number, &*file)?;
+        let flips = segment.find_flipped_bits();
+        if flips.is_empty() {
+            return Ok(segment);
+        }
+        for (offset, original) in flips {
+            FilePlace { file: &*file, name: &name, offset: 0 }
+                .write_corrected_byte(offset, original)?;
+            replayed.corrected_bits += 1;
+        }
         Self::load(number, &*file)
+    }
+
+    /// Returns the offset and the original value of each byte in which a bit can be corrected.
+    fn find_flipped_bits(&self) -> Vec<(usize, u8)> {
+        let mut header = self.bytes[..BLOCK.min(self.bytes.len())].to_vec();
+        let in_header = correct_segment_header(&mut header, self.number);
+        let mut flips = Vec::from_iter(in_header.map(|offset| (offset, header[offset])));
+        let Some((_, salt)) = parse_segment_header(&header, self.number) else { return flips };
+        let mut at = BLOCK;
+        while at < self.bytes.len() {
+            let rest = self.bytes.slice(at..);
+            if let Some((.., length)) = parse_group(&rest, salt, self.number) {
+                at += length;
+                continue;
+            }
+            let flip = find_flipped_bit(&rest, salt, self.number);
+            flips.extend(flip.map(|(offset, original)| (at + offset, original)));
+            at += BLOCK;
+        }
+        flips
     }
 
     fn load(number: u64, file: &dyn DiskFile) -> io::Result<Self> {

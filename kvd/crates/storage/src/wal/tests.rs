@@ -45,12 +45,17 @@ fn append_group(log: &mut Log, entries: &[(&str, &[u8])]) {
     log.append(&mut group).unwrap();
 }
 
-fn flip_bit(path: &std::path::Path, offset: u64) {
+/// Flips two bits, which cannot be corrected.
+fn corrupt_byte(path: &std::path::Path, offset: u64) {
+    flip_bits(path, offset, 3);
+}
+
+fn flip_bits(path: &std::path::Path, offset: u64, mask: u8) {
     use std::os::unix::fs::FileExt;
     let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, offset).unwrap();
-    file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
+    file.write_all_at(&[byte[0] ^ mask], offset).unwrap();
 }
 
 #[test]
@@ -170,15 +175,32 @@ fn torn_tail_is_ignored_and_earlier_corruption_is_reported() {
     let number = log.active_segment();
     drop(log);
     let path = dir.path().join(segment_file_name(number));
-    flip_bit(&path, 3 * BLOCK as u64 + 30);
+    corrupt_byte(&path, 3 * BLOCK as u64 + 30);
     let (_, replayed, entries) = open_log(dir.path(), 0);
     assert_eq!((replayed.groups, replayed.corruptions.len(), entries.len()), (2, 0, 2));
 
-    flip_bit(&path, BLOCK as u64 + 30);
+    corrupt_byte(&path, BLOCK as u64 + 30);
     let (_, replayed, entries) = open_log(dir.path(), 0);
     let at = Corruption { segment: segment_file_name(number), offset: Some(BLOCK as u64) };
     assert_eq!((replayed.groups, replayed.corruptions), (1, vec![at]));
     assert_eq!(entries, [make_record_entry("k", b"2")]);
+}
+
+#[test]
+fn flipped_bit_in_the_header_or_the_last_group_is_corrected() {
+    for offset in (0..29).chain(BLOCK..BLOCK + GROUP_HEADER_BYTES + 8) {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut log, _, _) = open_log(dir.path(), 0);
+        append_group(&mut log, &[("k", b"")]);
+        let path = dir.path().join(segment_file_name(log.active_segment()));
+        drop(log);
+        let original = std::fs::read(&path).unwrap();
+        flip_bits(&path, offset as u64, 1 << (offset % 8));
+        let (_, replayed, entries) = open_log(dir.path(), 0);
+        assert_eq!(replayed, ReplayReport { groups: 1, corruptions: vec![], corrected_bits: 1 });
+        assert_eq!(entries, [make_record_entry("k", b"")]);
+        assert!(std::fs::read(&path).unwrap() == original, "offset {offset}");
+    }
 }
 
 #[test]
@@ -192,8 +214,8 @@ fn several_corrupt_groups_at_the_end_of_the_log_are_reported() {
         }
         let segment = segment_file_name(log.active_segment());
         drop(log);
-        flip_bit(&dir.path().join(&segment), 2 * BLOCK as u64 + offset);
-        flip_bit(&dir.path().join(&segment), 3 * BLOCK as u64 + 30);
+        corrupt_byte(&dir.path().join(&segment), 2 * BLOCK as u64 + offset);
+        corrupt_byte(&dir.path().join(&segment), 3 * BLOCK as u64 + 30);
         let (_, replayed, entries) = open_log(dir.path(), 0);
         let corruption = Corruption { segment, offset: Some(2 * BLOCK as u64) };
         assert_eq!(replayed.corruptions, [corruption], "offset {offset}");
@@ -210,7 +232,7 @@ fn torn_group_whose_value_imitates_a_group_is_not_reported() {
     value.extend(CommitGroup::default().seal(0, number, 1));
     append_group(&mut log, &[("k", &value)]);
     drop(log);
-    flip_bit(&dir.path().join(segment_file_name(number)), BLOCK as u64 + 100);
+    corrupt_byte(&dir.path().join(segment_file_name(number)), BLOCK as u64 + 100);
     assert_eq!(open_log(dir.path(), 0).1, ReplayReport::default());
 }
 
@@ -221,7 +243,7 @@ fn corrupt_segment_header_is_reported() {
     append_group(&mut log, &[("k", b"1")]);
     let segment = segment_file_name(log.active_segment());
     drop(log);
-    flip_bit(&dir.path().join(&segment), 9);
+    corrupt_byte(&dir.path().join(&segment), 9);
     let (_, replayed, entries) = open_log(dir.path(), 0);
     assert_eq!(
         (entries.len(), replayed.corruptions),
@@ -238,7 +260,7 @@ fn missing_groups_at_the_end_of_a_closed_segment_are_reported() {
     let ended = log.rotate().unwrap()[0];
     append_group(&mut log, &[("k", b"3")]);
     drop(log);
-    flip_bit(&dir.path().join(segment_file_name(ended)), 2 * BLOCK as u64 + 30);
+    corrupt_byte(&dir.path().join(segment_file_name(ended)), 2 * BLOCK as u64 + 30);
     let (_, replayed, _) = open_log(dir.path(), 0);
     assert_eq!(
         replayed.corruptions,

@@ -12,7 +12,6 @@ use kvd_storage::StoreError;
 use kvd_storage::disk::Disk;
 use std::mem::ManuallyDrop;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::process::Command;
 use test_support::rng::Rng;
 use test_support::tier::by_tier;
 
@@ -127,44 +126,19 @@ fn bit_flip_in_a_record_is_detected_on_read() {
     }
 }
 
-/// Flips one bit in a shard, and checks all reads.
-fn flip_bit_in_a_shard(seed: u64) {
-    let mut rng = Rng::new(seed);
-    let when = rng.pick(&[CorruptionTime::AtRest, CorruptionTime::Running]);
-    let node = make_stopped_node();
-    let shard = format!("shard-{}.redb", rng.below(4));
-    let bytes = node.disk.file_contents(&shard);
-    let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
-    let (at, bit) = (rng.pick(&used) as u64, rng.below(8) as u8);
-    println!("{shard} at {at}, bit {bit}");
-    let outcomes = corrupt_and_read_all(&node, when, |disk| disk.flip_bit(&shard, at, bit));
-    println!("{outcomes:?}");
-}
-
-/// Each bit flip runs in a child process. If a page in redb's own tables is corrupt, redb can panic
-/// again while it unwinds, which aborts the process. The node then serves nothing, as after any
-/// other storage failure.
 #[test]
-fn bit_flip_in_a_shard_never_returns_wrong_data() {
-    const TEST: &str = "corruption::bit_flip_in_a_shard_never_returns_wrong_data";
-    const CHILD_SEED: &str = "KVD_BIT_FLIP_SEED";
-    if let Ok(seed) = std::env::var(CHILD_SEED) {
-        return flip_bit_in_a_shard(seed.parse().unwrap());
-    }
+fn bit_flip_in_a_shard_is_corrected() {
     let first = read_seed_from_env().unwrap_or(20_071_014);
     for seed in (first..).take(by_tier(10, 100)) {
-        let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", TEST, "--nocapture"]).env(CHILD_SEED, seed.to_string());
-        let child = command.output().unwrap();
-        let stdout = String::from_utf8_lossy(&child.stdout);
-        let stderr = String::from_utf8_lossy(&child.stderr);
-        let has_passed = child.status.success() && stdout.contains("ReadOutcomes");
-        let is_aborted_by_redb = stderr.contains("panic in a destructor during cleanup")
-            && stderr
-                .lines()
-                .filter(|line| line.contains(" panicked at "))
-                .all(|line| line.contains("/redb-") || line.contains("/panicking.rs"));
-        assert!(has_passed || is_aborted_by_redb, "KVD_SEED={seed}\n{stdout}\n{stderr}");
+        let mut rng = Rng::new(seed);
+        let when = rng.pick(&[CorruptionTime::AtRest, CorruptionTime::Running]);
+        let node = make_stopped_node();
+        let shard = format!("shard-{}.redb", rng.below(4));
+        let bytes = node.disk.file_contents(&shard);
+        let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
+        let (at, bit) = (rng.pick(&used) as u64, rng.below(8) as u8);
+        let outcomes = corrupt_and_read_all(&node, when, |disk| disk.flip_bit(&shard, at, bit));
+        assert_eq!(outcomes.intact, 100, "KVD_SEED={seed}: {outcomes:?}");
     }
 }
 
@@ -182,7 +156,7 @@ fn a_panic_in_a_checkpoint_stops_the_store() {
 }
 
 #[test]
-fn bit_flip_in_the_log_never_returns_wrong_data() {
+fn bit_flip_in_the_log_is_corrected() {
     let first = read_seed_from_env().unwrap_or_else(clock::random_u64);
     let mut rng = Rng::new(first);
     for _ in 0..by_tier(2, 20) {
@@ -194,7 +168,6 @@ fn bit_flip_in_the_log_never_returns_wrong_data() {
         }
         drop((store, directory));
         node.disk = node.disk.restart();
-        // Corrupt any group except the last, where corruption looks like a torn write.
         let (key, value) = node.acked.iter().nth(rng.below(20)).unwrap();
         let logs: Vec<String> = node.disk.list().unwrap();
         let logs = logs.into_iter().filter(|name| name.starts_with("log-"));
@@ -210,7 +183,6 @@ fn bit_flip_in_the_log_never_returns_wrong_data() {
         let outcomes = corrupt_and_read_all(&node, CorruptionTime::AtRest, |disk| {
             disk.flip_bit(name, *at + 5, 3)
         });
-        assert!(outcomes.intact == 19 || outcomes.not_opened == 1, "{outcomes:?}");
-        assert_eq!(outcomes.bad_record + outcomes.absent + outcomes.not_opened, 1, "{outcomes:?}");
+        assert_eq!(outcomes.intact, 20, "{outcomes:?}");
     }
 }

@@ -15,6 +15,7 @@ mod merges;
 mod migration;
 mod model;
 mod node;
+mod rebuild;
 mod reserve;
 mod run;
 mod simdisk;

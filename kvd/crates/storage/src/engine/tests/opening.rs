@@ -60,14 +60,17 @@ fn restoring_an_older_database_starts_a_new_incarnation() {
 }
 
 #[test]
-fn invalid_shard_file_is_reported_as_an_error() {
+fn invalid_shard_file_is_retained_and_counts_as_lost_data() {
     let dir = tempfile::tempdir().unwrap();
     let (directory, store) = open_store(dir.path());
     store.close();
     drop_and_wait(directory, store);
     std::fs::write(dir.path().join(SHARD), vec![7; 4096]).unwrap();
-    let error = try_open_store(dir.path()).1.err().unwrap();
-    assert!(matches!(error, OpenError::Files(..)), "{error}");
+    let (directory, store) = open_store(dir.path());
+    assert!(directory.has_lost_data() && store.damage().unconfirmed_loss().is_some());
+    let files =
+        std::fs::read_dir(dir.path().join(STORE_DIR)).unwrap().map(|file| file.unwrap().path());
+    assert!(files.map(|path| std::fs::read(path).unwrap()).any(|bytes| bytes == [7; 4096]));
 }
 
 #[test]

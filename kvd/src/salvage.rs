@@ -1,0 +1,40 @@
+//! The `kvd salvage` command, which lets a damaged data directory start when that is not provably safe.
+
+use crate::config::{Config, Flags, SalvageFlags};
+use crate::server;
+use anyhow::{Context, ensure};
+use kvd_storage::damage::DamageLog;
+use kvd_storage::disk::{Disk, Preallocation, RealDisk};
+use kvd_storage::identity::{DataDirectory, STORE_DIR};
+use kvd_storage::wal::SEGMENT_BYTES;
+use std::io::{self, Write};
+use std::sync::Arc;
+
+/// Runs the command. It opens no network connections.
+pub(crate) fn run(SalvageFlags { data_dir }: SalvageFlags) -> anyhow::Result<()> {
+    let (path, store_dir) = (data_dir.display().to_string(), data_dir.join(STORE_DIR));
+    ensure!(store_dir.is_dir(), "cannot salvage {path}: it is not a kvd data directory");
+    let disk: Arc<dyn Disk> =
+        Arc::new(RealDisk::new(&store_dir)?.with_preallocation(Preallocation::Minimal));
+    let mut out = io::stdout();
+
+    if DataDirectory::recreate_identity(&data_dir, || kvd_storage::read_owner(Arc::clone(&disk)))? {
+        writeln!(out, "recreated {path}/identity.toml")?;
+    }
+    DamageLog::open(Arc::clone(&disk))?.forget_rebuilds()?;
+
+    let config = Config::resolve(Flags { data_dir: Some(data_dir), ..Flags::default() })?;
+    let (directory, store) = server::open_store(&config, || Ok(disk), SEGMENT_BYTES)?;
+    if let Some(reason) = store.damage().unconfirmed_loss() {
+        store.damage().confirm_loss()?;
+        writeln!(out, "accepted the loss of unreadable records: {reason}")?;
+    }
+    store.close().context("failed to close the store; check the disk and run the command again")?;
+
+    let next = if directory.has_lost_data() {
+        "; it then recovers from its other replicas, and kvctl status reports whether keys may be missing"
+    } else {
+        ""
+    };
+    Ok(writeln!(out, "start the node{next}")?)
+}

@@ -1,0 +1,119 @@
+//! Specific kinds of damage, whose exact outcome is known.
+
+use super::injury::list_files;
+use super::{Fixture, operator};
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use tests::eventually;
+use tests::process::{Cluster, Node, run, run_ok, to_string_lossy};
+
+/// Inverts the bits in `mask` in the last byte of `needle`, once in each page of the files that start
+/// with `prefix`.
+fn corrupt_copies(node: &Node, prefix: &str, needle: &str, mask: u8) {
+    let mut copies = 0;
+    for path in list_files(&node.data_dir, prefix).iter().map(|file| node.data_dir.join(file)) {
+        let (bytes, file) =
+            (fs::read(&path).unwrap(), File::options().write(true).open(&path).unwrap());
+        let mut offsets = Vec::from_iter(
+            memchr::memmem::find_iter(&bytes, needle).map(|at| at + needle.len() - 1),
+        );
+        offsets.dedup_by_key(|at| *at / 4096);
+        for at in offsets {
+            file.write_all_at(&[bytes[at] ^ mask], at as u64).unwrap();
+            copies += 1;
+        }
+    }
+    assert!(copies > 0, "{needle} is in no {prefix}* file of {}", node.name);
+}
+
+fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
+    File::options().write(true).open(path).unwrap().write_all_at(bytes, offset).unwrap();
+}
+
+/// Starts a node that must refuse to run, and returns its error.
+fn expect_refusal(node: &mut Node) -> String {
+    assert_eq!(node.run_until_exit().code(), Some(2), "{}", node.log());
+    node.log().lines().rfind(|line| line.starts_with("kvd: ")).unwrap().to_owned()
+}
+
+#[test(long)]
+fn damaged_keys_runs_and_headers_heal_without_a_wrong_answer() {
+    let mut fixture = Fixture::new(1);
+    let dir = fixture.cluster.nodes[2].data_dir.clone();
+    // One bit is corrected in place, whereas two bits require a rebuild and the peers.
+    for (prefix, mask) in [("shard-", 1), ("shard-", 3), ("run-", 1), ("run-", 3)] {
+        fixture.reset();
+        corrupt_copies(&fixture.cluster.nodes[2], prefix, "g3/key-00", mask);
+        fixture.assert_right_answers_without_n2();
+        operator::start(&mut fixture.cluster.nodes[1]);
+        fixture.assert_recovers_fully();
+        assert_eq!(list_files(&dir, "damaged-"), [Path::new(""); 0]);
+    }
+    assert!(!fixture.cluster.nodes[2].log().contains("\nkvd: "), "n3 needed an operator");
+
+    // Shard 0 holds the node's layout, votes and ballot bounds.
+    fixture.reset();
+    overwrite(&dir.join("store/shard-0.redb"), 0, &[0; 512]);
+    let error = expect_refusal(&mut fixture.cluster.nodes[2]);
+    assert!(error.contains("shard-0.redb") && error.contains("kvd salvage"), "{error}");
+    fixture.assert_right_answers_without_n2();
+    operator::start(&mut fixture.cluster.nodes[1]);
+    fixture.assert_recovers_fully();
+}
+
+#[test(quick)]
+fn only_replica_stops_until_the_loss_is_accepted() {
+    let mut cluster = Cluster::start(1);
+    let node = |cluster: &Cluster| cluster.nodes[0].data_dir.clone();
+    for key in ["precious", "other"] {
+        run_ok(cluster.kvctl(&["put", key, "value"]));
+    }
+    assert!(cluster.nodes[0].stop().success());
+    corrupt_copies(&cluster.nodes[0], "shard-", "precious", 1);
+    cluster.nodes[0].start();
+    assert_eq!(run_ok(cluster.kvctl(&["get", "precious"])), b"value");
+
+    assert!(cluster.nodes[0].stop().success());
+    corrupt_copies(&cluster.nodes[0], "shard-", "precious", 3);
+    cluster.nodes[0].may_fail = true;
+    if cluster.nodes[0].try_start() {
+        assert!(
+            ![Some(0), Some(1)].contains(&run(cluster.kvctl(&["get", "precious"])).status.code())
+        );
+    }
+    assert_eq!(cluster.nodes[0].wait_for_exit().code(), Some(2));
+    let error = expect_refusal(&mut cluster.nodes[0]);
+    assert!(error.contains(".redb is corrupt") && error.contains("only replica"), "{error}");
+
+    operator::salvage(&cluster.nodes[0]);
+    cluster.nodes[0].start();
+    let status = eventually("the recovery to end", || operator::fetch_settled_status(&cluster));
+    assert!(!operator::is_ok(&status) && status.next.contains("damaged-*"), "{status:?}");
+    assert_eq!(run_ok(cluster.kvctl(&["get", "other"])), b"value");
+    let retained = list_files(&node(&cluster), "damaged-");
+    assert!(retained.iter().any(|file| file.extension().is_some()), "{retained:?}");
+    retained.iter().for_each(|file| fs::remove_file(node(&cluster).join(file)).unwrap());
+    eventually("the status to be OK", || {
+        operator::fetch_settled_status(&cluster).filter(operator::is_ok)
+    });
+}
+
+#[test]
+fn empty_identity_file_is_recreated_from_the_store() {
+    let mut cluster = Cluster::start(3);
+    run_ok(cluster.kvctl(&["put", "k", "v", "--w", "3"]));
+    assert!(cluster.nodes[1].stop().success());
+    fs::write(cluster.nodes[1].data_dir.join("identity.toml"), "").unwrap();
+    let error = expect_refusal(&mut cluster.nodes[1]);
+    assert!(error.contains("kvd salvage --data-dir") && !error.contains("backup"), "{error}");
+
+    operator::salvage(&cluster.nodes[1]);
+    cluster.nodes[1].start();
+    cluster.wait_until_up(0, &["n1", "n2", "n3"]);
+    eventually("the status to be OK", || {
+        operator::fetch_settled_status(&cluster).filter(operator::is_ok)
+    });
+    assert!(cluster.read_copy(0, "n2", b"k").present);
+    assert_eq!(to_string_lossy(&run_ok(cluster.kvctl_via(1, &["get", "k", "--r", "3"]))), "v");
+}
