@@ -6,7 +6,7 @@
 
 use crate::eventually;
 use crate::requirements::{
-    LOOP_DEVICE, PRELOAD, STRACE, TMPFS, UnmetRequirement, require_linux, require_root,
+    BTRFS, LOOP_DEVICE, PRELOAD, STRACE, TMPFS, UnmetRequirement, require_linux, require_root,
     require_tools,
 };
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
@@ -129,18 +129,32 @@ impl Mount {
     }
 
     pub(crate) fn try_disk(mib: u32) -> Result<Self, UnmetRequirement> {
+        Self::try_image("mkfs.ext4", mib)
+    }
+
+    fn try_image(mkfs: &str, mib: u32) -> Result<Self, UnmetRequirement> {
         require_linux()?;
         require_root()?;
-        require_tools(&["mount", "mkfs.ext4", "cc"])?;
+        require_tools(&["mount", mkfs, "cc"])?;
         let image_dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let cut = PowerCutTool::build(image_dir.path());
         let image = image_dir.path().join("image");
         let file = File::create(&image).expect("failed to create the disk image");
         file.set_len(u64::from(mib) << 20).expect("failed to resize the disk image");
-        run_checked(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&image));
+        run_checked(Command::new(mkfs).arg("-q").arg(&image));
         let at = tempfile::tempdir().expect("failed to create a temporary directory");
         run_privileged(Command::new("mount").args(["-o", "loop"]).args([&image, at.path()]))?;
         Ok(Self { mount_point: at, image: Some((image_dir, cut)) })
+    }
+
+    /// Mounts a btrfs file system on a loop device backed by a sparse file.
+    pub fn btrfs(mib: u32) -> Self {
+        BTRFS.assert_declared();
+        Self::try_btrfs(mib).expect("failed to mount a btrfs file system")
+    }
+
+    pub(crate) fn try_btrfs(mib: u32) -> Result<Self, UnmetRequirement> {
+        Self::try_image("mkfs.btrfs", mib)
     }
 
     /// Returns the mount point.

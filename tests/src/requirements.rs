@@ -52,6 +52,10 @@ pub const TMPFS: Requirement =
 pub const LOOP_DEVICE: Requirement =
     Requirement { name: "a loop device", probe: || Mount::try_disk(16).map(drop) };
 
+/// Requires `mkfs.btrfs` and a kernel that can mount btrfs. See [`Mount::btrfs`].
+pub const BTRFS: Requirement =
+    Requirement { name: "a btrfs mount", probe: || Mount::try_btrfs(128).map(drop) };
+
 /// Requires strace, for injecting system call faults. See [`SyscallFault`].
 pub const STRACE: Requirement =
     Requirement { name: "system call injection", probe: SyscallFault::probe };

@@ -1,11 +1,13 @@
-//! Tests a disk that fills up while its node receives partitions.
+//! Tests nodes whose disk is filled by another program.
 
 use proto::v1::DeleteRequest;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use std::fs::{self, File};
 use std::path::Path;
+use std::process::Command;
 use tests::eventually;
 use tests::faults::Mount;
-use tests::process::{Cluster, run_ok, to_string_lossy};
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
 use tests::topology::{format_test_key, get, put, set_transfer_rate_limit};
 
 /// With N=2, each of the three nodes stores 200 MiB, and receives 100 MiB more when one is lost.
@@ -83,4 +85,52 @@ fn rereplication_pauses_on_a_full_disk_and_resumes_after_deletes() {
     }
     kvctl(&cluster, "check --require no-ops --wait --timeout 2m");
     assert_readable();
+}
+
+/// Allocates space until the file system refuses, because btrfs reports its free space with a delay.
+fn exhaust(path: &Path) {
+    let (ballast, _) = tempfile::NamedTempFile::new_in(path).unwrap().keep().unwrap();
+    let mut taken = 0;
+    for bytes in [16 << 20, 1 << 20, 4096] {
+        while fallocate(&ballast, FallocateFlags::empty(), taken, bytes).is_ok() {
+            taken += bytes;
+        }
+    }
+    assert!(Command::new("sync").arg("--file-system").arg(path).status().unwrap().success());
+}
+
+#[test(long, needs(BTRFS))]
+fn reserve_frees_space_on_btrfs() {
+    for is_single_file in [false, true] {
+        let disk = Mount::btrfs(512);
+        let mut cluster = Cluster::start_with(1, |node| node.data_dir = disk.path().join("data"));
+        let mut keys = (0..10).map(format_test_key);
+        keys.clone().for_each(|key| drop(run_ok(cluster.kvctl(&["put", &key, "v"]))));
+        if is_single_file {
+            // Earlier releases allocate the whole reserve as one file.
+            assert!(cluster.nodes[0].stop().success());
+            let store = cluster.nodes[0].data_dir.join("store");
+            let _ = fs::remove_file(store.join("reserve-start"));
+            let reserve = File::create(store.join("reserve")).unwrap();
+            fallocate(&reserve, FallocateFlags::empty(), 0, 32 << 20).unwrap();
+            exhaust(disk.path());
+            cluster.nodes[0].start();
+        } else {
+            exhaust(disk.path());
+        }
+        let mut delete_next = |cluster: &Cluster| {
+            let key = keys.next().unwrap();
+            run_ok(cluster.kvctl(&["delete", &key]));
+            assert_eq!(run(cluster.kvctl(&["get", &key])).status.code(), Some(3));
+        };
+        delete_next(&cluster);
+        assert!(cluster.nodes[0].stop().success(), "{}", cluster.nodes[0].log());
+
+        // The other program takes the released space too, which leaves only the part for the start.
+        exhaust(disk.path());
+        cluster.nodes[0].start();
+        delete_next(&cluster);
+        keys.for_each(|key| assert_eq!(run_ok(cluster.kvctl(&["get", &key])), b"v"));
+        assert!(cluster.nodes[0].stop().success(), "{}", cluster.nodes[0].log());
+    }
 }

@@ -5,7 +5,7 @@
 
 use crate::activity::{DiskActivity, Operation};
 use kvd_runtime::permissions::{create_private_dir, private_file_options, restrict_to_owner};
-use kvd_runtime::{blocking, platform};
+use kvd_runtime::{blocking, clock, platform};
 use rustix::io::Errno;
 use std::fmt;
 use std::fs::{self, File};
@@ -45,6 +45,9 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn disk_space(&self) -> DiskSpace {
         DiskSpace::default()
     }
+    /// Makes [`Disk::disk_space`] reflect all preceding allocations and truncations. This can be
+    /// slow.
+    fn update_free_space(&self) {}
     /// Returns how much space the store allocates in advance.
     fn preallocation(&self) -> Preallocation {
         Preallocation::Full
@@ -151,6 +154,24 @@ pub fn write_zeros(file: &dyn DiskFile, len: u64) -> io::Result<()> {
     Ok(())
 }
 
+/// Overwrites the first `len` bytes of a file with data that a file system can neither compress nor
+/// deduplicate.
+pub fn write_random_bytes(file: &dyn DiskFile, len: u64) -> io::Result<()> {
+    let mut state = clock::random_u64() | 1;
+    let mut chunk = vec![0; 256 * 1024];
+    for at in (0..len).step_by(chunk.len()) {
+        for word in chunk.chunks_exact_mut(8) {
+            // Marsaglia's xorshift64
+            state ^= state << 13;
+            state ^= state >> 7;
+            state ^= state << 17;
+            word.copy_from_slice(&state.to_be_bytes());
+        }
+        file.write_at(at, &chunk[..chunk.len().min((len - at) as usize)])?;
+    }
+    Ok(())
+}
+
 /// Implements [`DiskFile::zero_fill`] with buffered writes, for systems without direct I/O.
 ///
 /// The file is written one page at a time. Larger writes would make the kernel cache the file in
@@ -242,6 +263,12 @@ impl Disk for RealDisk {
                 root_reserved_bytes: fs.f_bfree.saturating_sub(fs.f_bavail) * fs.f_frsize,
             },
             Err(_) => DiskSpace::default(), // reported as unknown
+        }
+    }
+
+    fn update_free_space(&self) {
+        if let Ok(directory) = File::open(&self.path) {
+            platform::update_free_space(&directory);
         }
     }
 

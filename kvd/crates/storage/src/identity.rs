@@ -506,7 +506,13 @@ fn lock_directory(path: &Path) -> Result<File, DirectoryError> {
         Ok(()) => {
             let process_id = format!("{}\n", std::process::id());
             let written = lock.set_len(0).and_then(|()| (&lock).write_all(process_id.as_bytes()));
-            written.map(|()| lock).map_err(io_error_mapper(&file, "write the lock file"))
+            match written {
+                // The process ID is informational, and the reserve has not been released yet.
+                Err(error) if crate::disk::is_disk_full_error(&error) => Ok(lock),
+                written => {
+                    written.map(|()| lock).map_err(io_error_mapper(&file, "write the lock file"))
+                }
+            }
         }
         Err(TryLockError::WouldBlock) => Err(DirectoryError::Locked(path.to_owned())),
         Err(TryLockError::Error(source)) => Err(io_error_mapper(&file, "lock")(source)),

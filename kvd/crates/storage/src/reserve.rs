@@ -1,11 +1,16 @@
-//! The disk reserve, a preallocated file that keeps disk space available for this node.
+//! The disk reserve, two preallocated files that keep disk space available for this node.
 //!
 //! If another process fills the disk, releasing the reserve provides enough space for a checkpoint,
 //! for logging deletes and repairs, and for a clean shutdown. The reserve is released just before a
 //! write that would not fit, because some file systems report a full disk only on fsync, and a
 //! failed sync stops the store. After the release, the node rejects client puts until the
 //! reserve can be reallocated. The last `START_RESERVE_BYTES` are released only at startup, so that
-//! the node can start even if another process has taken the rest.
+//! the node can start even if another process has taken the rest. They have their own file, because
+//! btrfs frees an extent only when no part of it is in use.
+//!
+//! On ZFS and on file systems that compress zeros, preallocation does not occupy any space, so the
+//! files are filled with random bytes. Whether a file occupies space is determined from its block
+//! count, which other processes cannot affect, and not from the free space.
 //!
 //! The free space that a file system reports does not account for quotas, so the node checks for an
 //! exhausted quota by making a trial allocation. This allocation briefly consumes space and could
@@ -13,14 +18,17 @@
 //! written. The check is too slow to run for every commit group, and the disk can fill up just
 //! after it. A write that fails for lack of space therefore releases the reserve and is retried.
 
-use super::disk::{Disk, DiskSpace, Preallocation, is_disk_full_error};
+use super::disk::{Disk, DiskSpace, Preallocation, is_disk_full_error, write_random_bytes};
 use kvd_runtime::sync::{Mutex, MutexGuard};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The name of the reserve file.
+/// The name of the file that is released when the disk is full.
 pub const FILE_NAME: &str = "reserve";
+
+/// The name of the file that is released only at startup.
+pub const START_FILE_NAME: &str = "reserve-start";
 
 /// The portion of the disk reserve that is set aside for WAL segments and small writes, in bytes.
 const LOG_BYTES: u64 = 64 * 1024 * 1024;
@@ -36,6 +44,13 @@ pub const MARGIN_BYTES: u64 = 32 * 1024 * 1024;
 /// The part of the reserve that is kept for the next start, in bytes. It covers the writes at
 /// startup, and enough deletes for reclamation to begin.
 const START_RESERVE_BYTES: u64 = 4 * 1024 * 1024;
+
+/// The number of consecutive calls to [`Reserve::restore`], which runs once per second, that must
+/// find a problem before it is reported. ZFS updates its space accounting only every five seconds.
+pub const FAILED_CHECKS_MIN: u64 = 10;
+
+/// The largest change in free space, in bytes, that counts as no change.
+const UNCHANGED_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The estimated worst-case growth of the database, in bytes, for each byte that a checkpoint
 /// flushes. The factor is greater than 1 because even a small record causes a whole page to be
@@ -60,32 +75,52 @@ pub struct Reserve {
     database: Mutex<()>,
     /// The lock that is held during log writes, which are always short.
     log: Mutex<()>,
-    /// The length of the reserve file: `size`, [`START_RESERVE_BYTES`] or 0.
+    /// The total length of the reserve files: `size`, [`START_RESERVE_BYTES`] or 0.
     allocated: Mutex<u64>,
     /// The free disk space at the last check, in bytes.
     free_bytes: AtomicU64,
+    /// The number of consecutive checks in which the allocated files did not occupy their space.
+    sparse_checks: AtomicU64,
+    /// The last release, for as long as it appears to have freed no space.
+    failed_release: Mutex<Option<FailedRelease>>,
+}
+
+#[derive(Debug)]
+struct FailedRelease {
+    /// The free disk space after the release.
+    free_bytes: u64,
+    /// The number of checks since then.
+    checks: u64,
 }
 
 impl Reserve {
-    /// Opens the disk reserve. An existing reserve file is kept if it is fully allocated. Otherwise it
-    /// is truncated, which releases the part that was kept for this start. This function allocates no space; call
-    /// [`Reserve::restore`] to do that.
+    /// Opens the disk reserve. An existing reserve is kept if it is fully allocated. Otherwise its
+    /// files are emptied, which releases the part that was kept for this start. This function
+    /// allocates no space; call [`Reserve::restore`] to do that.
     pub fn open(disk: Arc<dyn Disk>, write_buffer_bytes: usize) -> io::Result<Self> {
         let size = compute_reserve_size(disk.disk_space(), write_buffer_bytes as u64);
         let size = match disk.preallocation() {
             Preallocation::Full => size,
             Preallocation::Minimal => size.min(MARGIN_BYTES),
         };
-        let exists = disk.list()?.iter().any(|name| name == FILE_NAME);
-        let allocated =
-            exists && disk.len(FILE_NAME)? == size && disk.allocated_bytes(FILE_NAME)? >= size;
-        if exists && !allocated {
-            disk.open(FILE_NAME)?.set_len(0)?;
+        let is_allocated = size > 0 && occupies_space(&*disk, size)?;
+        if !is_allocated {
+            let names = disk.list()?;
+            for name in names.iter().filter(|name| is_reserve_file(name)) {
+                disk.open(name)?.set_len(0)?;
+                disk.update_free_space();
+            }
         }
-        let (database, log) = (Mutex::default(), Mutex::default());
-        let allocated = Mutex::new(if allocated { size } else { 0 });
-        let free_bytes = AtomicU64::new(disk.disk_space().free_bytes);
-        Ok(Self { disk, size, database, log, allocated, free_bytes })
+        Ok(Self {
+            size,
+            database: Mutex::default(),
+            log: Mutex::default(),
+            allocated: Mutex::new(if is_allocated { size } else { 0 }),
+            free_bytes: AtomicU64::new(disk.disk_space().free_bytes),
+            sparse_checks: AtomicU64::default(),
+            failed_release: Mutex::default(),
+            disk,
+        })
     }
 
     /// Returns the full size of the reserve in bytes, or 0 if the disk capacity is unknown.
@@ -99,6 +134,16 @@ impl Reserve {
         *self.allocated.lock() == self.size
     }
 
+    /// Returns whether the reserve is known not to provide any space.
+    pub fn is_ineffective(&self) -> bool {
+        self.sparse_checks.load(Ordering::Relaxed) >= FAILED_CHECKS_MIN
+            || self
+                .failed_release
+                .lock()
+                .as_ref()
+                .is_some_and(|release| release.checks >= FAILED_CHECKS_MIN)
+    }
+
     /// Returns whether `bytes` more bytes can be written without coming close to the free space at
     /// which a checkpoint releases the reserve. Uses the result of the last check.
     pub fn has_headroom(&self, bytes: u64) -> bool {
@@ -106,16 +151,52 @@ impl Reserve {
             || self.free_bytes.load(Ordering::Relaxed) >= self.size + MARGIN_BYTES + bytes
     }
 
+    /// Measures the number of bytes for which [`Reserve::has_headroom`] holds. Returns 0 while the
+    /// reserve is released.
+    pub fn measure_headroom(&self) -> u64 {
+        if self.size == 0 {
+            return u64::MAX;
+        }
+        if !self.is_allocated() {
+            return 0;
+        }
+        self.measure_space().free_bytes.saturating_sub(self.size + MARGIN_BYTES)
+    }
+
+    /// Returns whether a trial allocation of `bytes` bytes succeeds. Waits for writes in progress,
+    /// and never releases the reserve.
+    pub fn can_allocate(&self, bytes: u64) -> io::Result<bool> {
+        if self.size == 0 {
+            return Ok(true);
+        }
+        let _locks = (self.database.lock(), self.log.lock(), self.allocated.lock());
+        self.try_allocation(bytes)
+    }
+
+    /// Makes a trial allocation. The caller must hold all locks. The trial restores the file's
+    /// length, so it must not overlap with a release.
+    fn try_allocation(&self, bytes: u64) -> io::Result<bool> {
+        match self.disk.open(FILE_NAME) {
+            Err(error) if is_disk_full_error(&error) => Ok(false),
+            file => file?.can_grow(bytes),
+        }
+    }
+
     /// Allocates the reserve if it is not allocated and the disk has enough free space. Waits for
     /// writes in progress to finish first. Returns whether the reserve is now allocated.
     pub fn restore(&self) -> io::Result<bool> {
+        if self.sparse_checks.load(Ordering::Relaxed) > 0 && self.is_allocated() {
+            self.check_sparseness()?;
+        }
         if self.size > 0 && !self.grow_to(self.size)? {
             self.grow_to(START_RESERVE_BYTES)?;
+            self.check_release();
         }
         Ok(self.is_allocated())
     }
 
-    /// Returns whether the reserve file has, or could be given, at least `bytes` bytes.
+    /// Returns whether the reserve has, or could be given, at least `bytes` bytes, which must be
+    /// [`START_RESERVE_BYTES`] or the full size.
     fn grow_to(&self, bytes: u64) -> io::Result<bool> {
         let space = self.measure_space();
         if *self.allocated.lock() >= bytes {
@@ -126,23 +207,70 @@ impl Reserve {
         }
         let (_database, _log) = (self.database.lock(), self.log.lock());
         let mut allocated = self.allocated.lock();
-        let file = self.disk.open(FILE_NAME)?;
-        if *allocated >= bytes || !file.can_grow(2 * bytes)? {
+        if *allocated >= bytes || !self.try_allocation(2 * bytes)? {
             return Ok(*allocated >= bytes);
         }
-        *allocated = match file.allocate(bytes).and_then(|()| file.sync()) {
-            Ok(()) => bytes,
-            // Another process used the space first.
-            Err(error) if is_disk_full_error(&error) => file.set_len(0).map(|()| 0)?,
-            Err(error) => return Err(error),
-        };
+
+        if *allocated == 0 && self.allocate_file(START_FILE_NAME, START_RESERVE_BYTES)? {
+            *allocated = START_RESERVE_BYTES;
+        }
+        if (START_RESERVE_BYTES..bytes).contains(&*allocated)
+            && self.allocate_file(FILE_NAME, bytes - START_RESERVE_BYTES)?
+        {
+            *allocated = bytes;
+            *self.failed_release.lock() = None;
+            self.check_sparseness()?;
+        }
         self.disk.sync_directory()?;
         self.measure_space();
         Ok(*allocated >= bytes)
     }
 
+    /// Makes a file occupy `bytes` bytes. Returns `false` if another process used the space first.
+    fn allocate_file(&self, name: &str, bytes: u64) -> io::Result<bool> {
+        let file = match self.disk.open(name) {
+            Err(error) if is_disk_full_error(&error) => return Ok(false),
+            file => file?,
+        };
+        let allocate = || {
+            file.allocate(bytes)?;
+            file.sync()?;
+            if self.disk.allocated_bytes(name)? >= bytes {
+                return Ok(());
+            }
+            tracing::info!(file = name, "preallocation reserves no space; writing random bytes");
+            write_random_bytes(&*file, bytes)?;
+            file.sync()
+        };
+        match allocate() {
+            Err(error) if is_disk_full_error(&error) => file.set_len(0).map(|()| false),
+            outcome => outcome.map(|()| true),
+        }
+    }
+
+    /// Checks whether the allocated reserve occupies its space.
+    fn check_sparseness(&self) -> io::Result<()> {
+        if occupies_space(&*self.disk, self.size)? {
+            self.sparse_checks.store(0, Ordering::Relaxed);
+        } else if self.sparse_checks.fetch_add(1, Ordering::Relaxed) + 1 == FAILED_CHECKS_MIN {
+            tracing::warn!(
+                directory = self.disk.location(),
+                "the disk reserve does not work, because its files occupy no space on this file \
+                 system; the node will reject puts earlier, but may exit and fail to start if \
+                 another program fills the disk; move the data directory to a local file system \
+                 such as ext4 or XFS"
+            );
+        }
+        Ok(())
+    }
+
+    /// Measures the disk space. If the reserve occupies no space, the same amount of free space
+    /// is set aside in its place, which at least protects it from this node's own writes.
     fn measure_space(&self) -> DiskSpace {
-        let space = self.disk.disk_space();
+        let mut space = self.disk.disk_space();
+        if self.sparse_checks.load(Ordering::Relaxed) > 0 {
+            space.free_bytes = space.free_bytes.saturating_sub(self.size);
+        }
         self.free_bytes.store(space.free_bytes, Ordering::Relaxed);
         space
     }
@@ -176,9 +304,8 @@ impl Reserve {
         let Some(_database) = database() else { return Ok(()) };
         let _log = self.log.lock();
         let needed = required_free_bytes(self.size, bytes);
-        // The trial restores the file's length, so it must not overlap with a release.
         let allocated = self.allocated.lock();
-        if *allocated < self.size || self.disk.open(FILE_NAME)?.can_grow(needed)? {
+        if *allocated < self.size || self.try_allocation(needed)? {
             return Ok(());
         }
         drop(allocated);
@@ -202,11 +329,41 @@ impl Reserve {
             return Ok(());
         }
         *allocated = START_RESERVE_BYTES;
-        let file = self.disk.open(FILE_NAME)?;
-        file.set_len(START_RESERVE_BYTES)?;
+        let measure_free_bytes = || {
+            self.disk.update_free_space();
+            self.disk.disk_space().free_bytes
+        };
+        let (file, free_before) = (self.disk.open(FILE_NAME)?, measure_free_bytes());
+        file.set_len(0)?;
         file.sync()?; // a file system may not free the blocks until the sync
-        tracing::error!(bytes = self.size, why = reason, "disk full; released the reserved space");
+        let free_after = measure_free_bytes();
+        *self.failed_release.lock() = has_freed_nothing(free_before, free_after)
+            .then_some(FailedRelease { free_bytes: free_after, checks: 0 });
+        tracing::error!(
+            bytes = self.size,
+            free_before,
+            free_after,
+            why = reason,
+            "disk full; released the reserved space"
+        );
         Ok(())
+    }
+
+    /// Checks whether the space of a release that freed nothing has appeared in the meantime.
+    fn check_release(&self) {
+        let free_bytes = self.disk.disk_space().free_bytes;
+        let mut failed = self.failed_release.lock();
+        failed.take_if(|release| free_bytes > release.free_bytes + UNCHANGED_BYTES_MAX);
+        let Some(release) = &mut *failed else { return };
+        release.checks += 1;
+        if release.checks == FAILED_CHECKS_MIN {
+            tracing::error!(
+                directory = self.disk.location(),
+                "releasing the disk reserve freed no space, probably because a file system \
+                 snapshot contains it; the node will exit if the disk fills up completely; delete \
+                 snapshots or enlarge the volume"
+            );
+        }
     }
 
     /// Returns the guard that must be held while writing the database.
@@ -218,6 +375,30 @@ impl Reserve {
     pub fn lock_log(&self) -> MutexGuard<'_, ()> {
         self.log.lock()
     }
+}
+
+/// Returns whether `name` is the name of a reserve file.
+fn is_reserve_file(name: &str) -> bool {
+    [FILE_NAME, START_FILE_NAME].contains(&name)
+}
+
+/// Returns whether the files of a reserve of `size` bytes are complete and have no holes.
+fn occupies_space(disk: &dyn Disk, size: u64) -> io::Result<bool> {
+    let is_allocated = |name, bytes| match disk.len(name) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        length => io::Result::Ok(length? == bytes && disk.allocated_bytes(name)? >= bytes),
+    };
+    Ok(is_allocated(START_FILE_NAME, START_RESERVE_BYTES)?
+        && is_allocated(FILE_NAME, size - START_RESERVE_BYTES)?)
+}
+
+/// Returns whether the free space before and after a release shows that the release had no effect.
+///
+/// Another process can write at the same time, so an increase that is too small proves nothing.
+/// That process is unlikely to take exactly the released amount, unless it takes all free space.
+fn has_freed_nothing(free_before: u64, free_after: u64) -> bool {
+    free_before.min(free_after) > UNCHANGED_BYTES_MAX
+        && free_before.abs_diff(free_after) <= UNCHANGED_BYTES_MAX
 }
 
 /// Returns the disk space that flushing a memtable of the given size may need, in bytes.
@@ -287,6 +468,14 @@ mod tests {
         );
         assert!(must_release(make_disk_space(1 << 20, 127), size, 1000 * MIB));
         assert!(!must_release(DiskSpace::default(), size, MIB), "the capacity is unknown");
+    }
+
+    #[test]
+    fn writes_of_other_processes_are_not_mistaken_for_a_failed_release() {
+        assert!(has_freed_nothing(20 * MIB, 20 * MIB - 4096));
+        for (before, after) in [(20, 48), (20, 25), (20, 10), (20, 0), (0, 0)] {
+            assert!(!has_freed_nothing(before * MIB, after * MIB), "{before} to {after} MiB");
+        }
     }
 
     #[test]

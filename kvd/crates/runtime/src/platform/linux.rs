@@ -1,7 +1,9 @@
 //! The Linux implementation of the platform interface.
 #![cfg_attr(feature = "portable", allow(unreachable_pub, reason = "only tests use it then"))]
 
-use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate, fcntl_getfl, fcntl_setfl};
+use rustix::fs::{
+    Advice, FallocateFlags, OFlags, fadvise, fallocate, fcntl_getfl, fcntl_setfl, fstatfs, syncfs,
+};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use rustix::process::{getpriority_process, setpriority_process};
 use rustix::time::{ClockId, clock_gettime};
@@ -82,6 +84,16 @@ pub fn allocate(file: &File, offset: u64, length: u64) -> io::Result<bool> {
         Ok(()) => Ok(true),
         Err(Errno::OPNOTSUPP) => Ok(false),
         Err(error) => Err(error.into()),
+    }
+}
+
+/// Brings the reported free space of the file system that contains `file` up to date, if possible.
+/// btrfs accounts for allocated and freed extents only when it commits a transaction, which `fsync`
+/// does not force. This can be slow, because it also writes the dirty pages of other programs.
+pub fn update_free_space(file: &File) {
+    const BTRFS_SUPER_MAGIC: u32 = 0x9123_683e;
+    if fstatfs(file).is_ok_and(|stats| stats.f_type as u32 == BTRFS_SUPER_MAGIC) {
+        let _ = syncfs(file); // an error may concern another program's file
     }
 }
 

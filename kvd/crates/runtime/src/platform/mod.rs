@@ -22,7 +22,7 @@ use portable as selected;
 pub use selected::{
     NAME, allocate, busy_time, disable_readahead, evict_cached, host_uptime, memory_limit_bytes,
     open_files, prefetch, read_cached, resident_bytes, send_to_abstract_socket,
-    set_batch_scheduling, set_thread_niceness, write_zeros_direct,
+    set_batch_scheduling, set_thread_niceness, update_free_space, write_zeros_direct,
 };
 
 use rustix::time::{ClockId, clock_gettime};

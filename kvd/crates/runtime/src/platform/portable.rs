@@ -45,6 +45,9 @@ pub fn allocate(_file: &File, _offset: u64, _length: u64) -> io::Result<bool> {
     Ok(false)
 }
 
+/// Does nothing, because POSIX cannot sync a single file system.
+pub fn update_free_space(_file: &File) {}
+
 /// Does nothing, because POSIX `setpriority` would lower the priority of the whole process.
 pub fn set_thread_niceness(_niceness: i32) {}
 

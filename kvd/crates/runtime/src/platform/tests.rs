@@ -61,6 +61,7 @@ macro_rules! contract_tests {
             fn allocation_reserves_space_or_changes_nothing() {
                 let (file, mut expected) = (file_with(b"data"), b"data".to_vec());
                 if allocate(&file, 4, 1 << 20).unwrap() {
+                    update_free_space(&file);
                     assert!(file.metadata().unwrap().blocks() * 512 >= 1 << 20);
                     expected.resize(4 + (1 << 20), 0);
                 }

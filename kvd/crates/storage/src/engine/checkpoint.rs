@@ -8,6 +8,7 @@ use super::value_log_gc::GcReason;
 use crate::error::StoreError;
 use crate::memtable::Memtable;
 use crate::reserve;
+use crate::run::policy::MergeSpace;
 use crate::shards::Merges;
 use crate::wal::SparePool;
 use kvd_runtime::{clock, platform, simulation, worker};
@@ -125,7 +126,13 @@ struct Merger {
 
 impl Merger {
     fn step(&mut self, store: &StoreInner) -> Result<(), StoreError> {
-        store.ensure_space(self.merges.next_step_bytes())?;
+        let Some(demand) = self.merges.next_demand() else { return Ok(()) };
+        let has_space = store.reserve.can_allocate(demand.trial_bytes(store.reserve.size()));
+        if !has_space.map_err(|error| store.stop(&error))? {
+            self.merges.postpone();
+            return Ok(());
+        }
+
         let (_writing, began) = (store.reserve.lock_database(), clock::now());
         let step = self.merges.step(&store.shards).map_err(|error| store.stop(&error))?;
         store.metrics.merged_bytes.increment_by(step.bytes);
@@ -137,8 +144,11 @@ impl Merger {
     /// Plans further merges, and publishes how long they will delay a pending flush, so that the
     /// writer thread can throttle writes.
     fn update(&mut self, store: &StoreInner) -> Result<(), StoreError> {
-        let updated = self.merges.update(&store.shards, store.free_bytes());
-        updated.map_err(|error| store.stop(&error))?;
+        let space = MergeSpace {
+            free_bytes: store.free_bytes(),
+            headroom_bytes: store.reserve.measure_headroom(),
+        };
+        self.merges.update(&store.shards, space).map_err(|error| store.stop(&error))?;
         let debt = store.memtables.read().frozen.as_ref().map_or(0, |_| self.merges.debt());
         let ms = self.elapsed.as_millis() as u64 * debt / self.entries.max(1);
         store.merge_backlog_ms.store(ms, Ordering::Relaxed);

@@ -405,6 +405,12 @@ impl Store {
         self.inner.reserve.restore().map_err(|error| self.inner.stop(&error))
     }
 
+    /// Returns a phrase that follows the node's name if the disk reserve is known not to work. The
+    /// log has the cause and the remedy.
+    pub fn reserve_problem(&self) -> Option<String> {
+        self.inner.reserve.is_ineffective().then(|| "has no working disk reserve".into())
+    }
+
     /// Returns how much disk space the store allocates in advance.
     pub fn preallocation(&self) -> crate::disk::Preallocation {
         self.inner.disk.preallocation()

@@ -54,6 +54,54 @@ pub struct MergePlan {
     pub output: MergeOutput,
 }
 
+/// The disk space that determines which merges start and which can continue.
+#[derive(Clone, Copy, Debug)]
+pub struct MergeSpace {
+    /// The free space, which includes the disk reserve once that has been released.
+    pub free_bytes: u64,
+    /// The part of the free space that can be used without coming close to the disk reserve.
+    pub headroom_bytes: u64,
+}
+
+/// The disk space that a merge in progress still needs.
+#[derive(Clone, Copy, Debug)]
+pub struct MergeDemand {
+    /// The destination of the entries.
+    pub output: MergeOutput,
+    /// The size of the entries that have not been merged.
+    pub remaining_bytes: u64,
+    /// The most that the next step can write.
+    pub step_bytes: u64,
+}
+
+impl MergeDemand {
+    /// Returns whether the merge can continue.
+    ///
+    /// A table can grow by several times the size of the runs and never shrinks, so it may use only
+    /// the headroom. A merge into a run returns its space when it ends, and small ones continue on
+    /// a full disk, where checkpoints would otherwise create an unbounded number of files.
+    pub fn fits(self, space: MergeSpace) -> bool {
+        match self.output {
+            MergeOutput::Table => self.remaining_bytes + self.step_bytes <= space.headroom_bytes,
+            MergeOutput::Run(_) => {
+                self.remaining_bytes
+                    <= space.headroom_bytes.max(space.free_bytes / FREE_SPACE_DIVISOR)
+            }
+        }
+    }
+
+    /// Returns the size of the trial allocation that must succeed before the next step, because the
+    /// free space does not reflect quotas. A checkpoint releases the disk reserve only if less than
+    /// `reserve_bytes` can be allocated.
+    pub fn trial_bytes(self, reserve_bytes: u64) -> u64 {
+        let margin = match self.output {
+            MergeOutput::Table => reserve_bytes,
+            MergeOutput::Run(_) => reserve_bytes.min(self.remaining_bytes * FREE_SPACE_DIVISOR),
+        };
+        self.step_bytes + margin
+    }
+}
+
 /// Returns whether `entries` entries are enough to be written to a table of the given size.
 pub fn is_dense(entries: u64, table_entries: u64) -> bool {
     entries * TABLE_DIVISOR >= table_entries
@@ -125,6 +173,18 @@ mod tests {
         assert_eq!(plan_merge(&[RUN], 400, u64::MAX), None);
         assert_eq!(plan_merge(&[RunStatus { removals: 100, ..RUN }], 400, u64::MAX), into_table);
         assert_eq!(plan_merge(&[RUN], 400, 7000), into_table);
+    }
+
+    #[test]
+    fn only_small_merges_into_runs_continue_without_headroom() {
+        let fits = |output, remaining_bytes, headroom_bytes| {
+            let demand = MergeDemand { output, remaining_bytes, step_bytes: 10 };
+            demand.fits(MergeSpace { free_bytes: 800, headroom_bytes })
+        };
+        assert!(fits(MergeOutput::Table, 490, 500) && !fits(MergeOutput::Table, 491, 500));
+        assert!(!fits(MergeOutput::Table, 1, 0));
+        assert!(fits(MergeOutput::Run(1), 500, 500) && !fits(MergeOutput::Run(1), 501, 500));
+        assert!(fits(MergeOutput::Run(1), 100, 0) && !fits(MergeOutput::Run(1), 101, 0));
     }
 
     #[test]

@@ -7,10 +7,12 @@ use super::entries::{self, Chunk, range_after};
 use super::runs::{Run, RunWriter, run_file_name};
 use super::tables::Column;
 use super::{DatabaseError, Shard, Shards, catch_redb_panic};
-use crate::run::policy::{self, MergeOutput, RunStatus};
+use crate::run::policy::{self, MergeDemand, MergeOutput, MergeSpace, RunStatus};
 use kvd_core::quorum::scan::Order;
-use kvd_runtime::simulation;
+use kvd_runtime::{clock, simulation};
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The minimum number of entries in a step. Unit tests use a small value so that their merges also
 /// need several steps.
@@ -22,6 +24,15 @@ const STEPS_PER_TABLE: u64 = 4096;
 
 /// The maximum size of the entries in a step.
 const STEP_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+/// The space that an entry may need in a table. It can cause a page to be copied and split.
+const TABLE_BYTES_PER_ENTRY: u64 = 2 * 4096;
+
+/// The space that is allowed for the commit of a step, in addition to its entries.
+const COMMIT_BYTES: u64 = 1024 * 1024;
+
+/// The time for which a merge pauses after its trial allocation has failed.
+const POSTPONEMENT: Duration = Duration::from_secs(2);
 
 /// The number of entries that a merge must process for each entry that is flushed to its column.
 /// Any value above 1 bounds the number of runs. A higher value frees the input sooner, but makes
@@ -43,14 +54,18 @@ struct Merge {
     writer: Option<RunWriter>,
     /// The last key that has been merged.
     through: Option<Vec<u8>>,
-    merged_entries: u64,
+    /// The maximum number of entries in a step.
+    step_entries: u64,
     remaining_bytes: u64,
-    /// The number of entries in newer runs when the merge began.
+    /// The number of entries merged since the merge began or resumed.
+    merged_entries: u64,
+    /// The number of entries in newer runs when the merge began or resumed.
     newer_entries: u64,
     /// The number of entries by which the merge has fallen behind the flushes.
     debt: u64,
     /// Whether the merge is waiting for disk space.
     is_paused: bool,
+    postponed_at: Option<Instant>,
 }
 
 /// The work that one step performed.
@@ -71,38 +86,36 @@ fn count_entries(runs: &[Arc<Run>]) -> u64 {
 }
 
 impl Merges {
-    /// Starts the merges that are due, and pauses those that do not fit into `free_bytes`. Call
-    /// this before each step.
-    pub fn update(&mut self, shards: &Shards, free_bytes: u64) -> Result<(), DatabaseError> {
-        let fits = |merge: &Merge| merge.remaining_bytes <= free_bytes.max(STEP_BYTES_MAX);
+    /// Starts the merges that are due, and pauses those that do not fit into `space`. Call this
+    /// before each step.
+    pub fn update(&mut self, shards: &Shards, space: MergeSpace) -> Result<(), DatabaseError> {
         for mut merge in std::mem::take(&mut self.0) {
             let shard = shards.shard(merge.shard);
             let view = shard.view()?;
             let runs = &view.manifest.runs[merge.column];
             // A compaction replaces all runs of its shard.
             let position = runs.iter().position(|run| run.id == merge.inputs[0].id);
-            match position.filter(|_| fits(&merge) || merge.writer.is_none()) {
+            match position.filter(|_| merge.demand().fits(space) || merge.writer.is_none()) {
                 Some(position) => {
-                    let flushed =
-                        count_entries(&runs[..position]).saturating_sub(merge.newer_entries);
-                    merge.debt =
-                        (flushed * ENTRIES_PER_FLUSHED_ENTRY).saturating_sub(merge.merged_entries);
+                    merge.update_debt(count_entries(&runs[..position]));
                     self.0.push(merge);
                 }
                 None => merge
                     .writer
                     .iter()
-                    .try_for_each(|it| shard.disk.remove(&run_file_name(it.id)))?,
+                    .try_for_each(|writer| shard.disk.remove(&run_file_name(writer.id)))?,
             }
         }
         let tier_runs =
             if simulation::is_active() { SIMULATED_TIER_RUNS } else { policy::TIER_RUNS };
+        let entries_min =
+            if simulation::is_active() { SIMULATED_STEP_ENTRIES } else { STEP_ENTRIES_MIN };
         for (index, shard) in shards.all_shards().enumerate() {
             let view = shard.view()?;
             for column in Column::ALL {
                 let (runs, table) = (&view.manifest.runs[column], view.table_counts[column]);
                 while let Some(plan) =
-                    policy::plan_merge(&self.describe(runs), tier_runs, table, free_bytes)
+                    policy::plan_merge(&self.describe(runs), tier_runs, table, space.free_bytes)
                 {
                     let inputs = runs[plan.inputs.clone()].to_vec();
                     self.0.push(Merge {
@@ -111,17 +124,22 @@ impl Merges {
                         output: plan.output,
                         writer: None,
                         through: None,
+                        step_entries: entries_min.max(table / STEPS_PER_TABLE),
                         merged_entries: 0,
                         remaining_bytes: inputs.iter().map(|run| run.header.data_bytes()).sum(),
                         newer_entries: count_entries(&runs[..plan.inputs.start]),
                         debt: 0,
                         is_paused: false,
+                        postponed_at: None,
                         inputs,
                     });
                 }
             }
         }
-        self.0.iter_mut().for_each(|merge| merge.is_paused = !fits(merge));
+        for merge in &mut self.0 {
+            let is_postponed = merge.postponed_at.is_some_and(|at| at.elapsed() < POSTPONEMENT);
+            merge.is_paused = is_postponed || !merge.demand().fits(space);
+        }
         Ok(())
     }
 
@@ -154,11 +172,16 @@ impl Merges {
         active.min_by_key(|(_, merge)| (merge.debt == 0, merge.remaining_bytes)).map(|(at, _)| at)
     }
 
-    /// Returns an estimate of the disk space that the next step needs. An entry can cause a whole
-    /// page to be copied.
-    pub fn next_step_bytes(&self) -> u64 {
-        let entries = self.select().map_or(0, |at| count_entries(&self.0[at].inputs));
-        entries.min(STEP_ENTRIES_MIN) * 2 * 4096
+    /// Returns the disk space that the most urgent merge needs.
+    pub fn next_demand(&self) -> Option<MergeDemand> {
+        self.select().map(|at| self.0[at].demand())
+    }
+
+    /// Pauses the most urgent merge for a while.
+    pub fn postpone(&mut self) {
+        if let Some(at) = self.select() {
+            self.0[at].postponed_at = Some(clock::now());
+        }
     }
 
     /// Performs one step of the most urgent merge.
@@ -177,16 +200,38 @@ impl Merges {
 }
 
 impl Merge {
+    fn demand(&self) -> MergeDemand {
+        let entry_bytes = self.remaining_bytes.min(STEP_BYTES_MAX);
+        let page_bytes = match self.output {
+            MergeOutput::Table => {
+                count_entries(&self.inputs).min(self.step_entries) * TABLE_BYTES_PER_ENTRY
+            }
+            MergeOutput::Run(_) => 0,
+        };
+        MergeDemand {
+            output: self.output,
+            remaining_bytes: self.remaining_bytes,
+            step_bytes: entry_bytes.max(page_bytes) + COMMIT_BYTES,
+        }
+    }
+
+    /// Updates the debt from the current number of entries in newer runs. A paused merge incurs no
+    /// debt, because paying it would stall writes as soon as the merge resumes.
+    fn update_debt(&mut self, newer_entries: u64) {
+        if self.is_paused {
+            (self.newer_entries, self.merged_entries) = (newer_entries, 0);
+        }
+        let flushed = newer_entries.saturating_sub(self.newer_entries);
+        self.debt = (flushed * ENTRIES_PER_FLUSHED_ENTRY).saturating_sub(self.merged_entries);
+    }
+
     fn step(&mut self, shard: &Shard) -> Result<Chunk, DatabaseError> {
         let (writer, view, column) = (shard.lock(), shard.view()?, self.column);
-        let entries_min =
-            if simulation::is_active() { SIMULATED_STEP_ENTRIES } else { STEP_ENTRIES_MIN };
-        let entries_max = entries_min.max(view.table_counts[column] / STEPS_PER_TABLE);
         let (total, range) = (count_entries(&self.inputs), range_after(self.through.as_deref()));
-        let share = (entries_max as f64 / total as f64).min(1.0);
+        let share = (self.step_entries as f64 / total as f64).min(1.0);
         let inputs = self.inputs.iter().map(|run| run.entries(range, Order::Ascending, share));
         let mut inputs = entries::merge(inputs.collect(), Order::Ascending);
-        let chunk = Chunk::read(&mut inputs, entries_max as usize, STEP_BYTES_MAX)?;
+        let chunk = Chunk::read(&mut inputs, self.step_entries as usize, STEP_BYTES_MAX)?;
         drop(inputs);
         self.through = chunk.last_key();
         self.merged_entries += chunk.entries.len() as u64;

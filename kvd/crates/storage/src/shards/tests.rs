@@ -4,6 +4,7 @@ use super::{Merges, OpenMode, SHARDS, ShardCopy, Shards, shard_index};
 use crate::disk::{Disk, RealDisk};
 use crate::memtable::Memtable;
 use crate::reserve::Reserve;
+use crate::run::policy::MergeSpace;
 use crate::run::policy::TIER_RUNS;
 use crate::scan_chunk::{ScanFilter, ScanLimits};
 use crate::segments::LiveBytes;
@@ -203,7 +204,9 @@ impl Model {
     /// Performs up to `steps` merge steps. Without free space, all runs are merged into the tables.
     fn merge(&mut self, steps: usize, free_bytes: u64) {
         for _ in 0..steps {
-            self.merges.update(&self.shards, free_bytes).unwrap();
+            self.merges
+                .update(&self.shards, MergeSpace { free_bytes, headroom_bytes: u64::MAX })
+                .unwrap();
             if !self.merges.has_work() {
                 return;
             }

@@ -2,9 +2,11 @@
 
 use crate::completions::wait_for_result;
 use crate::node::Node;
-use crate::simdisk::{Operation, SimDisk};
+use crate::simdisk::{Allocation, Operation, SimDisk};
 use kvd_runtime::clock;
 use kvd_storage::disk::{Disk, Preallocation};
+use kvd_storage::reserve::{FAILED_CHECKS_MIN, FILE_NAME, START_FILE_NAME};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::thread;
 use std::time::Duration;
@@ -13,6 +15,10 @@ use test_support::rng::Rng;
 /// The capacity of the simulated disk, in bytes.
 const SMALL_DISK: u64 = 400 << 20;
 const RESERVE: u64 = 32 << 20;
+
+fn read_reserve(node: &Node) -> Vec<u8> {
+    [FILE_NAME, START_FILE_NAME].map(|name| node.disk.file_contents(name)).concat()
+}
 
 #[test]
 fn reserve_allows_writes_and_a_clean_shutdown_on_a_full_disk() {
@@ -32,7 +38,7 @@ fn assert_store_keeps_running_on_a_full_disk(
     node.disk.set_capacity(SMALL_DISK);
     let (mut directory, store) = node.open().unwrap();
     assert!(store.restore_reserve().unwrap());
-    assert_eq!(node.disk.file_contents("reserve").len() as u64, RESERVE);
+    assert_eq!(read_reserve(&node).len() as u64, RESERVE);
     node.put_keys(&store, 20);
     // Another process uses all the free space.
     limit(&node.disk, node.disk.used_bytes());
@@ -42,6 +48,7 @@ fn assert_store_keeps_running_on_a_full_disk(
         assert!(node.wait_for_puts(puts), "{:?}", store.subscribe_to_stop().borrow());
     }
     assert!(!store.restore_reserve().unwrap(), "the released reserve must not be recreated yet");
+    assert_eq!(store.reserve_problem(), None);
     node.assert_has_acked_writes(&store);
     let incarnation = directory.incarnation();
     directory.record_clean_shutdown(store.close().expect("the shutdown should be clean")).unwrap();
@@ -53,7 +60,7 @@ fn assert_store_keeps_running_on_a_full_disk(
     assert!(!store.restore_reserve().unwrap());
     limit(&node.disk, SMALL_DISK);
     assert!(store.restore_reserve().unwrap(), "space is available again");
-    assert_eq!(node.disk.file_contents("reserve").len() as u64, RESERVE);
+    assert_eq!(read_reserve(&node).len() as u64, RESERVE);
     node.assert_has_acked_writes(&store);
 }
 
@@ -222,4 +229,62 @@ fn reserve_is_recreated_during_concurrent_writes() {
         assert!(node.wait_for_puts(vec![put]));
         node.assert_has_acked_writes(&store);
     }
+}
+
+#[test]
+fn reserve_works_where_preallocation_reserves_nothing() {
+    let mut node = Node::new();
+    node.disk.set_allocation(Allocation::Sparse);
+    node.disk.set_capacity(SMALL_DISK);
+    let (_directory, store) = node.open().unwrap();
+    (0..FAILED_CHECKS_MIN).for_each(|_| assert!(store.restore_reserve().unwrap()));
+    let reserve = read_reserve(&node);
+    let distinct_pages = BTreeSet::from_iter(reserve.chunks(4096));
+    assert_eq!(distinct_pages.len() as u64, RESERVE / 4096);
+
+    node.disk.set_capacity(node.disk.used_bytes());
+    node.put_keys(&store, 64);
+    assert!(store.close().is_some(), "{:?}", store.subscribe_to_stop().borrow());
+    assert_eq!(store.reserve_problem(), None);
+}
+
+#[test]
+fn reserve_that_occupies_no_space_is_reported_and_replaced_by_free_space() {
+    let mut node = Node::new();
+    node.disk.set_allocation(Allocation::Unaccounted);
+    node.disk.set_capacity(SMALL_DISK);
+    let (_directory, store) = node.open().unwrap();
+    assert_eq!(store.reserve_problem(), None, "the block count may be delayed");
+    (0..FAILED_CHECKS_MIN).for_each(|_| assert!(store.restore_reserve().unwrap()));
+    assert_eq!(store.reserve_problem().unwrap(), "has no working disk reserve");
+
+    // A working reserve would be kept with this much free space.
+    node.put_keys(&store, 1);
+    node.disk.set_capacity(node.disk.used_bytes() + RESERVE * 7 / 4);
+    node.put_keys(&store, 1);
+    assert!(!store.restore_reserve().unwrap());
+
+    node.disk.set_allocation(Allocation::Real);
+    node.disk.set_capacity(SMALL_DISK);
+    assert!(store.restore_reserve().unwrap());
+    assert_eq!(store.reserve_problem(), None);
+}
+
+#[test]
+fn release_that_frees_nothing_is_reported_until_the_space_appears() {
+    let mut node = Node::new();
+    node.disk.set_preallocation(Preallocation::Minimal); // no spare segment is being written
+    node.disk.set_capacity(SMALL_DISK);
+    let (_directory, store) = node.open().unwrap();
+    node.disk.set_snapshot(true);
+    node.disk.set_capacity(node.disk.used_bytes() + RESERVE / 2);
+    node.put_keys(&store, 1);
+    assert!(!store.restore_reserve().unwrap());
+    assert_eq!(store.reserve_problem(), None, "the file system may free the space later");
+    (0..FAILED_CHECKS_MIN).for_each(|_| assert!(!store.restore_reserve().unwrap()));
+    assert_eq!(store.reserve_problem().unwrap(), "has no working disk reserve");
+
+    node.disk.set_snapshot(false);
+    assert!(!store.restore_reserve().unwrap());
+    assert_eq!(store.reserve_problem(), None);
 }

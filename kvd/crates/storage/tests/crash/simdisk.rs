@@ -76,6 +76,21 @@ struct DiskState {
     /// The disk quota in bytes. Unlike `capacity`, the quota does not affect the reported free
     /// space.
     quota: Option<u64>,
+    allocation: Allocation,
+    /// The space that only a snapshot uses, or `None` if there is no snapshot.
+    snapshot_bytes: Option<u64>,
+}
+
+/// How the file system preallocates a file.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum Allocation {
+    /// The file occupies its space.
+    #[default]
+    Real,
+    /// The file is sparse until it is written, as on ZFS.
+    Sparse,
+    /// The file is sparse, and the file system never reports any blocks for a file.
+    Unaccounted,
 }
 
 enum DirectoryChange {
@@ -288,6 +303,16 @@ impl SimDisk {
         self.lock_state().quota = Some(bytes);
     }
 
+    /// Sets how files are preallocated.
+    pub(crate) fn set_allocation(&self, allocation: Allocation) {
+        self.lock_state().allocation = allocation;
+    }
+
+    /// Sets whether a snapshot exists. While it does, truncating a file does not free its space.
+    pub(crate) fn set_snapshot(&self, exists: bool) {
+        self.lock_state().snapshot_bytes = exists.then_some(0);
+    }
+
     /// Returns the space used by all files in bytes, excluding holes.
     pub(crate) fn used_bytes(&self) -> u64 {
         self.lock_state().used_bytes()
@@ -352,6 +377,8 @@ impl DiskState {
             preallocation: self.preallocation,
             capacity: self.capacity,
             quota: self.quota,
+            allocation: self.allocation,
+            snapshot_bytes: self.snapshot_bytes,
             ..DiskState::default()
         })))
     }
@@ -405,8 +432,8 @@ impl DiskState {
     }
 
     fn used_bytes(&self) -> u64 {
-        let pages = |id| self.files[id].cached.pages.iter().flatten().count();
-        self.names.values().map(|id| (pages(id) * PAGE) as u64).sum()
+        let files = self.names.values().map(|id| self.files[id].used_bytes());
+        files.chain(self.snapshot_bytes).sum()
     }
 
     /// Returns the number of bytes that can be written before the disk runs out of space, up to
@@ -461,6 +488,10 @@ impl DirectoryChange {
 }
 
 impl File {
+    fn used_bytes(&self) -> u64 {
+        (self.cached.pages.iter().flatten().count() * PAGE) as u64
+    }
+
     fn write(&mut self, offset: u64, data: &[u8]) {
         let (old, new) = (self.cached.len, offset + data.len() as u64);
         if new > old {
@@ -676,6 +707,17 @@ impl Disk for SimDisk {
         Ok(state.files[id].cached.len)
     }
 
+    fn allocated_bytes(&self, name: &str) -> io::Result<u64> {
+        let (len, state) = (self.len(name)?, self.lock_state());
+        Ok(match state.allocation {
+            Allocation::Real => len,
+            Allocation::Sparse => {
+                state.names.get(name).map_or(0, |id| state.files[id].used_bytes())
+            }
+            Allocation::Unaccounted => 0,
+        })
+    }
+
     fn disk_space(&self) -> DiskSpace {
         let state = self.lock_state();
         let known = |total_bytes: u64| DiskSpace {
@@ -752,7 +794,11 @@ impl DiskFile for SimFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut state = self.disk.lock_state();
         state.begin_atomic_operation()?;
-        state.file(self.id).set_len(len);
+        let file = state.file(self.id);
+        let used_before = file.used_bytes();
+        file.set_len(len);
+        let freed = used_before - file.used_bytes();
+        state.snapshot_bytes = state.snapshot_bytes.map(|bytes| bytes + freed);
         Ok(())
     }
 
@@ -783,7 +829,10 @@ impl DiskFile for SimFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        write_zeros(self, len)
+        if self.disk.lock_state().allocation == Allocation::Real {
+            return write_zeros(self, len);
+        }
+        self.set_len(0).and_then(|()| self.set_len(len))
     }
 
     fn can_grow(&self, more: u64) -> io::Result<bool> {
