@@ -127,7 +127,7 @@ struct Merger {
 impl Merger {
     fn step(&mut self, store: &StoreInner) -> Result<(), StoreError> {
         let Some(demand) = self.merges.next_demand() else { return Ok(()) };
-        let has_space = store.reserve.can_allocate(demand.trial_bytes(store.reserve.size()));
+        let has_space = store.reserve.can_allocate(demand.trial_bytes());
         if !has_space.map_err(|error| store.stop(&error))? {
             self.merges.postpone();
             return Ok(());

@@ -3,6 +3,7 @@
 //! Runs are merged with each other in tiers, and into the table only once they are large relative
 //! to it. Write amplification therefore grows with the logarithm of the table size.
 
+use crate::reserve::MARGIN_BYTES;
 use std::ops::Range;
 
 /// The number of runs in one tier that are merged into a run of the next tier. A higher value would
@@ -91,12 +92,12 @@ impl MergeDemand {
     }
 
     /// Returns the size of the trial allocation that must succeed before the next step, because the
-    /// free space does not reflect quotas. A checkpoint releases the disk reserve only if less than
-    /// `reserve_bytes` can be allocated.
-    pub fn trial_bytes(self, reserve_bytes: u64) -> u64 {
+    /// free space does not reflect quotas. The trial delays log writes, so it covers only the step
+    /// and the margin below which the disk reserve is released.
+    pub fn trial_bytes(self) -> u64 {
         let margin = match self.output {
-            MergeOutput::Table => reserve_bytes,
-            MergeOutput::Run(_) => reserve_bytes.min(self.remaining_bytes * FREE_SPACE_DIVISOR),
+            MergeOutput::Table => MARGIN_BYTES,
+            MergeOutput::Run(_) => MARGIN_BYTES.min(self.remaining_bytes * FREE_SPACE_DIVISOR),
         };
         self.step_bytes + margin
     }
