@@ -86,7 +86,13 @@ pub fn collect_node_stats(
         restart_reservation: reservations.holder(),
         fetched: rebalancer.fetch_progress(),
         region_traffic: cluster.as_deref().map(super::regions::collect_traffic).unwrap_or_default(),
-        shortages: stats.connection_shortage.get().into_iter().chain(dns_failure).collect(),
+        shortages: stats
+            .connection_shortage
+            .get()
+            .into_iter()
+            .chain(dns_failure)
+            .chain(node.store.reserve_problem())
+            .collect(),
         overload: stats.overload.get().unwrap_or_default(),
         certificate_expires_at_ms: certs::find_overdue_expiry(node).unwrap_or(0),
         stuck: rebalancer.prolonged_stall(),

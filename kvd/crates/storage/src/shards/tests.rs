@@ -163,7 +163,7 @@ impl Model {
             Step::Compact(writes) => {
                 let disk = RealDisk::new(self.dir.path()).unwrap();
                 for index in 0..SHARDS {
-                    let mut copy = ShardCopy::begin(&disk, index).unwrap();
+                    let mut copy = ShardCopy::begin(&shards, index).unwrap();
                     copy.copy_next_chunk(&self.shards, 4096).unwrap();
                     self.flush(writes.iter().copied(), Some(&mut copy));
                     while !copy.is_complete() {

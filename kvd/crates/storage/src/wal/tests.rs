@@ -69,7 +69,7 @@ fn appended_entries_are_replayed_in_order() {
     append_group(&mut log, &[("a", &[7; 10_000])]);
     drop(log);
     let (_, replayed, entries) = open_log(dir.path(), 0);
-    assert_eq!(replayed, ReplayReport { groups: 3, corruptions: vec![] });
+    assert_eq!(replayed, ReplayReport { groups: 3, corruptions: vec![], corrected_bits: 0 });
     let colour = Entry::NodeMetadata { name: "colour".into(), value: "blue".into() };
     let long = make_record_entry("a", &[7; 10_000]);
     assert_eq!(entries, [make_record_entry("a", b"1"), make_record_entry("b", b"2"), colour, long]);
@@ -160,7 +160,7 @@ fn format_1_segment_matches_the_sample_file() {
     segment.resize(SEGMENT_BYTES as usize, 0);
     std::fs::write(dir.path().join(segment_file_name(number)), segment).unwrap();
     let (_, replayed, entries) = open_log(dir.path(), number - 1);
-    assert_eq!(replayed, ReplayReport { groups: 1, corruptions: vec![] });
+    assert_eq!(replayed, ReplayReport { groups: 1, corruptions: vec![], corrected_bits: 0 });
     let colour = Entry::NodeMetadata { name: "colour".into(), value: "blue".into() };
     assert_eq!(entries, [make_record_entry("key", b"value"), colour]);
 }

@@ -138,7 +138,7 @@ fn merkle_tree_matches_the_stored_records() {
     assert_eq!(store.merkle_hashes(keyspace, &whole).unwrap(), computed(&store));
     let leaf_indexes: Vec<u32> =
         (0..40).map(|i| Span::leaf_of(make_key(&format!("k{i}")).token()).first).collect();
-    assert_eq!(store.rebuild_leaves(keyspace, &leaf_indexes).unwrap(), 0);
+    assert_eq!(store.verify_leaves(keyspace, &leaf_indexes).unwrap(), 0);
 }
 
 #[test]
