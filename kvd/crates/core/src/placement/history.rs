@@ -56,7 +56,7 @@ mod truncation;
 mod undecided;
 
 pub use blockers::WaitReason;
-pub use branch::RejoinObstacle;
+pub use branch::{KeyspaceFate, RejoinObstacle, decide_keyspace_fate};
 pub use config::{KeyspacePartition, ReplicaConfig};
 pub use delta::ProgressDelta;
 pub use fencing::ConfigCoverage;

@@ -6,6 +6,7 @@
 
 use super::History;
 use crate::id::Uid;
+use crate::placement::layout::{Keyspace, Layout, Mode};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The reason why a node cannot leave its branch for another one.
@@ -19,6 +20,40 @@ pub enum RejoinObstacle {
     MemberRemains(Uid),
     /// A layout of the node's branch may have moved or deleted data.
     DataMoved,
+}
+
+/// What becomes of a keyspace that was created on the branch that a node wants to leave.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum KeyspaceFate {
+    /// The keyspace is added to the other branch.
+    Keep,
+    /// The definition is discarded. Any keys join the other branch's keyspace of the same ID.
+    Yield,
+    /// The node must stay on its branch.
+    PreventRejoin,
+}
+
+/// Decides the fate of the keyspace `own` if the node adopts the layout `theirs`. `is_empty` is
+/// whether the node stores none of its keys.
+///
+/// Keys change their replicas without a transition, which only a sloppy keyspace tolerates. They
+/// also become part of any keyspace with the same ID, and are purged if that one has been dropped.
+pub fn decide_keyspace_fate(own: &Keyspace, theirs: &Layout, is_empty: bool) -> KeyspaceFate {
+    let is_sloppy = |keyspace: &Keyspace| keyspace.mode == Mode::Sloppy;
+    let twin = theirs.keyspace_by_id(own.id());
+    if twin.is_some() || theirs.has_dropped(own.id()) {
+        let may_merge = is_sloppy(own)
+            && twin.is_some_and(|twin| is_sloppy(twin) && twin.conflicts == own.conflicts);
+        return if is_empty || may_merge {
+            KeyspaceFate::Yield
+        } else {
+            KeyspaceFate::PreventRejoin
+        };
+    }
+    if theirs.keyspace(&own.name).is_some() || !(is_empty || is_sloppy(own)) {
+        return KeyspaceFate::PreventRejoin;
+    }
+    if own.is_linearizable() { KeyspaceFate::Yield } else { KeyspaceFate::Keep }
 }
 
 impl History {
