@@ -184,7 +184,8 @@ pub struct DataDirectory {
     /// The WAL position that was recovered at startup.
     recovered_position: u64,
     /// Whether a data loss has been detected since this process started. It remains set after the
-    /// data has been recovered.
+    /// data has been recovered. A loss from before the restart does not count, because a snapshot
+    /// that was taken during its recovery may have been restored since.
     knows_loss: bool,
     lock: File,
 }
@@ -254,7 +255,7 @@ impl DataDirectory {
         Ok(Self {
             path: path.to_owned(),
             recovered_position: 0,
-            knows_loss: identity.lost_data,
+            knows_loss: false,
             identity,
             uid,
             incarnation,
@@ -339,6 +340,11 @@ impl DataDirectory {
     pub fn record_data_loss(&mut self, reason: &str) -> Result<(), DirectoryError> {
         self.set_data_loss(reason);
         self.write_identity()
+    }
+
+    /// Treats a data loss from before the restart as if this process had detected it.
+    pub fn admit_data_loss(&mut self) {
+        self.knows_loss = true;
     }
 
     fn set_data_loss(&mut self, reason: &str) {

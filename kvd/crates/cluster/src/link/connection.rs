@@ -588,6 +588,8 @@ impl Link {
 
 fn validate_peer_stamp(node: &Node, peer: &Peer, stamp: &Stamp) -> Result<(), String> {
     let cluster = node.cluster().map_err(|blank| blank.what)?;
+    let start = start_from_wire(stamp.start.as_ref());
+    let is_accused = stamp.forgot_starts > 0 || stamp.forgot_data;
     match stamp {
         _ if stamp.cluster_id[..] != cluster.id.to_bytes() => Err(format!(
             "was not found at {}: the node at that address belongs to another cluster",
@@ -597,10 +599,14 @@ fn validate_peer_stamp(node: &Node, peer: &Peer, stamp: &Stamp) -> Result<(), St
             "was not found at {}: that address is in use by a different member of this cluster",
             peer.address
         )),
+        // Two nodes that accuse each other would otherwise ignore each other forever.
+        _ if is_accused && start.is_some_and(|start| witness::must_yield(node, peer, start)) => {
+            Ok(())
+        }
         // Ignore responses from a peer that runs on an older copy of its data and does not know it
         // yet. It is informed over its own outbound link.
-        _ => match start_from_wire(stamp.start.as_ref())
-            .map(|reported| witness::check_reported_start(&cluster, peer, reported))
+        _ => match start
+            .map(|reported| witness::check_reported_start(node, &cluster, peer, reported))
         {
             Some(StartCheck::RolledBack(_)) => {
                 Err("is running on an older copy of its data directory".into())

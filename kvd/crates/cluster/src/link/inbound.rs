@@ -16,7 +16,7 @@ use kvd_net::listener::session::InboundLink;
 use kvd_net::listener::slow::PeerCallSummary;
 use kvd_runtime::clock;
 use prost::Message;
-use proto::v1::{Answer, Call, ErrorCode, LinkReply, LinkRequest, Stamp, answer};
+use proto::v1::{Answer, Call, ErrorCode, LinkReply, LinkRequest, Stamp, answer, call};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -183,6 +183,14 @@ impl IncomingMessages {
     }
 }
 
+/// Returns the collection horizon in a message's heartbeat.
+fn find_collection_horizon_ms(message: &LinkRequest) -> Option<u64> {
+    message.calls.iter().find_map(|call| match &call.body {
+        Some(call::Body::Beat(beat)) => beat.stats.as_ref()?.collection_horizon_ms,
+        _ => None,
+    })
+}
+
 async fn reject_peer(rejection: Failure, replies: &mut LinkSender<LinkReply>) {
     tracing::warn!(why = rejection.why, "rejected peer connection: peer validation failed");
     let _ = tokio::time::timeout(SILENT_AFTER, replies.reject(&rejection)).await; // the peer may have disconnected
@@ -276,6 +284,7 @@ impl InboundConnection {
         levels::check_message_levels(&self.node, self.from, &stamp).await?;
         match self.is_bulk {
             false => {
+                *peer.announced_horizon_ms.lock() = find_collection_horizon_ms(first);
                 witness::wait_for_check_in(&self.node, self.from).await;
                 witness::check_peer_start(&self.node, &cluster, peer, reported).await
             }

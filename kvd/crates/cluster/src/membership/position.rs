@@ -20,8 +20,11 @@ pub fn pin(node: &Node) {
     let mut entry = &entry[..];
     let position = match (entry.try_get_u64(), entry.try_get_u64()) {
         // An older release, which ignores the entry, may have run in between.
-        (Ok(count), Ok(position)) if count + 1 == start.count => position,
-        _ => start.recovered,
+        (Ok(count), Ok(position)) if count + 1 == start.count => {
+            // A position from before a recorded loss would report that loss again.
+            position.max(node.latest_loss.offset_recovered(0))
+        }
+        _ => node.latest_loss.offset_recovered(start.recovered),
     };
     directory.set_recovered_position(position);
     node.identity.refresh_start(&directory);

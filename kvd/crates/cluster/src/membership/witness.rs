@@ -9,11 +9,13 @@ use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use crate::store_errors::store_error_to_failure;
 use kvd_core::id::{Incarnation, Uid};
-use kvd_core::membership::start::{RecordedStart, StartAnnouncement, StartCheck, check_start};
+use kvd_core::membership::start::{
+    RecordedStart, StartAnnouncement, StartCheck, check_start, is_ambiguous, yields_to_accuser,
+};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
-use kvd_storage::identity::DataDirectory;
+use kvd_storage::identity::{DataDirectory, DirectoryError};
 use proto::v1::Level;
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,7 +93,7 @@ pub async fn check_peer_start(
         screen_again_if_recovering(node, cluster, peer);
     }
     let mut newest = peer.start.lock().await;
-    let verdict = check_reported_start(cluster, peer, reported);
+    let verdict = check_reported_start(node, cluster, peer, reported);
     match verdict {
         StartCheck::Known => {}
         StartCheck::Newer => {
@@ -126,16 +128,34 @@ pub async fn check_peer_start(
 /// Compares the startup record that `peer` reports with the one recorded for it.
 ///
 /// The WAL position counts only for a neighbor. Any other peer may have lost data and recovered it
-/// since it last connected to this node, and would then be rejected indefinitely.
+/// since it last connected to this node, and would then be rejected indefinitely. For the
+/// same reason, a node whose own records may come from a snapshot ignores ambiguous evidence.
 pub fn check_reported_start(
+    node: &Node,
     cluster: &Cluster,
     peer: &Peer,
     reported: StartAnnouncement,
 ) -> StartCheck {
-    match check_start(peer.latest_start(), reported) {
+    let recorded = peer.latest_start();
+    if is_ambiguous(recorded, reported) && !node.read_eligibility.is_eligible() {
+        return StartCheck::Newer;
+    }
+    match check_start(recorded, reported) {
         StartCheck::LostWrites if !cluster.neighbors.contains(&peer.uid) => StartCheck::Newer,
         verdict => verdict,
     }
+}
+
+/// Returns whether this node must accept an accusation from `peer`, although that peer appears to
+/// have lost writes too.
+pub fn must_yield(node: &Node, peer: &Peer, reported: StartAnnouncement) -> bool {
+    let Some(theirs_ms) = *peer.announced_horizon_ms.lock() else { return false };
+    is_ambiguous(peer.latest_start(), reported)
+        && node
+            .status
+            .collect()
+            .collection_horizon_ms
+            .is_some_and(|own_ms| yields_to_accuser(own_ms, theirs_ms))
 }
 
 /// Returns whether the startup record `reported` matches the one already recorded for `peer`. The
@@ -307,10 +327,28 @@ pub async fn on_data_loss_detected(node: &Arc<Node>, peer_name: &str) {
 
 /// Fences this node's records and then admits the loss, after which peers accept its messages again.
 fn announce_data_loss(node: &Node, directory: &DataDirectory) {
+    node.latest_loss.record(&node.store, directory.start().count);
     node.fence().require_screening();
     node.read_eligibility.revoke();
     node.identity.refresh_start(directory);
     node.admission.changed.notify_one();
+}
+
+/// Discards the progress of this node's recovery. Must be called before screening removes a record,
+/// because the node may have synchronized with the only other replica that stores it.
+pub async fn restart_recovery(node: &Arc<Node>) -> Result<(), String> {
+    let this = Arc::clone(node);
+    let restarted = blocking::spawn(move || {
+        let mut directory = this.identity.lock_directory();
+        // The recovery can complete just as screening begins.
+        if !directory.has_lost_data() {
+            directory.record_data_loss("screening found values that may have been deleted")?;
+            this.identity.refresh_start(&directory);
+        }
+        this.read_eligibility.revoke();
+        Ok::<_, DirectoryError>(())
+    });
+    restarted.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
 /// Handles the first contact with a neighbor that was down. In its absence, this node may have

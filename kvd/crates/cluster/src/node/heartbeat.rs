@@ -59,9 +59,11 @@ impl Node {
     }
 
     fn heartbeat_with(&self, mut stats: NodeStats) -> Beat {
-        if self.identity.is_position_pinned.load(Ordering::Acquire) {
-            stats.log_position = self.identity.start().recovered;
-        }
+        stats.log_position = if self.identity.is_position_pinned.load(Ordering::Acquire) {
+            self.identity.start().recovered
+        } else {
+            self.latest_loss.offset_written(stats.log_position)
+        };
         Beat {
             stats: Some(stats),
             version: wire::kvd_version(),

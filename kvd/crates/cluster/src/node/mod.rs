@@ -18,6 +18,7 @@ mod latency;
 mod leases;
 pub mod links;
 pub mod liveness;
+mod loss;
 mod paxos;
 pub mod peer;
 mod predecessor;
@@ -38,6 +39,7 @@ pub mod wire;
 pub use cluster::{Cluster, KnownLayouts, Layouts, Locality, SplitPeer};
 pub(crate) use cluster::{Sighting, Voter};
 pub use identity::Identity;
+pub use loss::LatestLoss;
 pub use paxos::PaxosState;
 pub use process::Process;
 pub use read_eligibility::{ReadEligibility, recovered_to_wire};
@@ -102,6 +104,8 @@ pub struct Node {
     pub store: Store,
     /// Tracks whether this node's replicas count toward read quorums.
     pub read_eligibility: ReadEligibility,
+    /// The record of this node's latest data loss.
+    pub latest_loss: LatestLoss,
     /// The proposer and acceptor state for linearizable keyspaces.
     pub paxos: PaxosState,
 
@@ -151,7 +155,7 @@ impl Node {
     /// # Panics
     /// Panics if called outside a tokio runtime.
     pub fn new(
-        directory: DataDirectory,
+        mut directory: DataDirectory,
         address: String,
         store: Store,
         security: Security,
@@ -165,6 +169,7 @@ impl Node {
             address,
             redis_address: OnceLock::new(),
             read_eligibility: ReadEligibility::from_directory(&directory),
+            latest_loss: LatestLoss::open(&store, &mut directory),
             features,
             paxos: PaxosState::new(Leases::open(&store, directory.path().into(), lease_bytes_max)),
             identity: Identity::new(directory),

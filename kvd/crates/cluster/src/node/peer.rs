@@ -94,6 +94,8 @@ pub struct Peer {
     /// Whether the peer has confirmed that this node's data directory has not been rolled back to
     /// an older state.
     confirmed: AtomicBool,
+    /// The collection horizon that the peer reported when it last tried to open a link.
+    pub(crate) announced_horizon_ms: Mutex<Option<u64>>,
     /// Whether a link to the peer has failed since this node started.
     ever_failed: AtomicBool,
     pub(super) link: LinkSlot,
@@ -157,6 +159,7 @@ impl Peer {
             latest_start: Mutex::new(start),
             start: tokio::sync::Mutex::new(start),
             confirmed: AtomicBool::new(false),
+            announced_horizon_ms: Mutex::default(),
             ever_failed: AtomicBool::new(false),
             link: LinkSlot::new(pool, this),
             responsive: AtomicBool::new(false),

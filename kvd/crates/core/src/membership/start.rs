@@ -12,9 +12,19 @@
 //! node started from that copy looks like a normal restart. Each peer therefore also records the
 //! last synced WAL position that the node reported. If the node recovers to a lower position, it
 //! has lost acknowledged writes.
+//!
+//! A loss sets the WAL back, so the node [offsets](offset_position) the positions that it reports
+//! afterward. Earlier releases did not, so their records can make a node that has long since
+//! recovered look rolled back. See [`is_ambiguous`].
 
 use crate::id::Incarnation;
 use std::cmp::Ordering;
+
+/// The number of low bits in a reported position that hold the WAL position. They cover 4 PiB of log.
+const WAL_POSITION_BITS: u32 = 44;
+
+/// The highest start count that offsets a position. It leaves room for a WAL that outgrows its bits.
+const OFFSET_COUNT_MAX: u64 = (u64::MAX >> WAL_POSITION_BITS) - 1024;
 
 /// The startup information that a node announces to its peers so that they can detect a rollback of
 /// its data directory.
@@ -27,7 +37,7 @@ pub struct StartAnnouncement {
     pub incarnation: Incarnation,
     /// The WAL position that the node recovered at startup, or 0 if it was not reported.
     pub recovered: u64,
-    /// Whether the node has already detected that it lost data.
+    /// Whether the node has detected a data loss since this startup.
     pub knows_loss: bool,
 }
 
@@ -84,9 +94,50 @@ fn has_undetected_loss(position: u64, announced: StartAnnouncement) -> bool {
     announced.recovered != 0 && announced.recovered < position && !announced.knows_loss
 }
 
+/// Returns the position that a node reports for `wal_position`, if it last lost data at the start
+/// `loss_count`. Start counts survive a loss, so the result exceeds all positions from before it.
+pub fn offset_position(wal_position: u64, loss_count: u64) -> u64 {
+    wal_position.saturating_add(loss_count.min(OFFSET_COUNT_MAX) << WAL_POSITION_BITS)
+}
+
+/// Returns whether a node that announces a lower position than the recorded one may instead have
+/// admitted a loss, and recovered from it, during a start that the record has missed.
+pub fn is_ambiguous(recorded: Option<RecordedStart>, announced: StartAnnouncement) -> bool {
+    check_start(recorded, announced) == StartCheck::LostWrites
+        && recorded.is_some_and(|recorded| announced.count - recorded.count > 1)
+}
+
+/// Returns whether a node believes a peer that accuses it of a rollback, although the node has
+/// [ambiguous](is_ambiguous) evidence against that peer too.
+///
+/// Each record is then newer than the other node's disk, so one of them predates a completed
+/// recovery. A recovery advances the collection horizon, which therefore identifies the older disk.
+/// If the horizons are equal, both nodes admit a loss.
+pub fn yields_to_accuser(own_horizon_ms: u64, accuser_horizon_ms: u64) -> bool {
+    own_horizon_ms <= accuser_horizon_ms
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn positions_after_a_loss_exceed_all_earlier_ones() {
+        let large = (1 << WAL_POSITION_BITS) - 1;
+        assert_eq!(offset_position(large, 0), large);
+        assert!(offset_position(0, 1) > large);
+        assert!(offset_position(0, 8) > offset_position(large, 7));
+        assert!(offset_position(large + 2, u64::MAX) > offset_position(large + 1, u64::MAX));
+    }
+
+    #[test]
+    fn lost_writes_are_ambiguous_only_after_a_missed_start() {
+        let lower = |count| StartAnnouncement { recovered: 69, ..make_start(count, 8) };
+        let recorded = make_recorded_start(3, 7);
+        let verdicts = [2, 4, 5].map(|count| is_ambiguous(recorded, lower(count)));
+        assert_eq!(verdicts, [false, false, true]);
+        assert!(!is_ambiguous(recorded, make_start(5, 8)));
+    }
 
     fn make_start(count: u64, incarnation: u128) -> StartAnnouncement {
         let incarnation = Incarnation(incarnation);

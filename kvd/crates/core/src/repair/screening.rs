@@ -8,6 +8,10 @@
 //!
 //! The horizon is persisted with the data. If a whole cluster is restored, a replica from an older
 //! snapshot therefore cannot make the newer writes in another snapshot look stale.
+//!
+//! A node is screened again while it recovers, because it may have copied a deleted value from
+//! another restored node. By then it has acknowledged writes that the reference may have missed, so
+//! the horizon is [capped](cap_horizon_ms) by the time of the loss.
 
 use crate::id::Uid;
 
@@ -15,6 +19,15 @@ use crate::id::Uid;
 /// were at least one grace period old. Half of that period is reserved for clock skew.
 pub fn compute_horizon_ms(collected_ms: u64, grace_period_ms: u64) -> u64 {
     collected_ms.saturating_sub(grace_period_ms / 2)
+}
+
+/// Caps the horizon of a reference for a node that detected its data loss at `loss_ms`.
+///
+/// The node has confirmed no collection since then, so any later collection concerned keys that it
+/// does not hold. Writes that it has acknowledged since then are newer than the result, with the
+/// usual margin for clock skew.
+pub fn cap_horizon_ms(horizon_ms: u64, loss_ms: u64, grace_period_ms: u64) -> u64 {
+    horizon_ms.min(compute_horizon_ms(loss_ms, grace_period_ms))
 }
 
 /// The state of another replica.

@@ -23,7 +23,7 @@ use proto::v1::{
     HintAction, HintView, HintsCall, HintsReply, HintsRequest, Level, NodeHints, StatsCall, answer,
     call,
 };
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -62,6 +62,8 @@ pub struct HintedHandoff {
     paused: AtomicBool,
     /// The target nodes for which a hint delivery is in progress.
     delivering_to: Mutex<BTreeSet<Uid>>,
+    /// The recovering targets that have received their hints, with the times at which they connected.
+    awaiting_recovery: Mutex<BTreeMap<Uid, u64>>,
     wakeup: Notify,
     /// The last error from handing off hints while this node is leaving the cluster.
     handoff_error: Mutex<Option<String>>,
@@ -74,6 +76,7 @@ impl HintedHandoff {
             node: Arc::clone(node),
             paused: AtomicBool::new(false),
             delivering_to: Mutex::default(),
+            awaiting_recovery: Mutex::default(),
             wakeup: Notify::new(),
             handoff_error: Mutex::default(),
         })
@@ -93,6 +96,12 @@ impl HintedHandoff {
                 () = clock::sleep_until_tick(POLL_INTERVAL) => {}
             }
             let Ok(cluster) = node.cluster() else { continue };
+            self.awaiting_recovery.lock().retain(|target, connected_ms| {
+                let peer = cluster.peers.get(target);
+                peer.is_some_and(|peer| {
+                    peer.has_lost_data() && peer.connected_ms() == *connected_ms
+                })
+            });
             for (target, totals) in node.store.hint_totals() {
                 if totals.overflowed
                     && is_in_sync_since(&cluster, target, node.store.overflowed_at(target))
@@ -104,7 +113,8 @@ impl HintedHandoff {
                 }
                 let member = cluster.peers.contains_key(&target) && !is_vacated(&cluster, target);
                 let usable = cluster.peers.get(&target).is_some_and(|peer| peer.accepts_puts());
-                let ready = !member || (usable && !self.is_paused());
+                let is_delivered = self.awaiting_recovery.lock().contains_key(&target);
+                let ready = !member || (usable && !is_delivered && !self.is_paused());
                 if ready && self.delivering_to.lock().insert(target) {
                     let (this, cluster) = (Arc::clone(&self), Arc::clone(&cluster));
                     node.spawn(async move {
@@ -137,6 +147,9 @@ impl HintedHandoff {
                 pending.extend(page);
             }
             if pending.is_empty() {
+                let recovering = cluster.peers.get(&target).filter(|peer| peer.has_lost_data());
+                let connected = recovering.map(|peer| (target, peer.connected_ms()));
+                self.awaiting_recovery.lock().extend(connected);
                 break;
             }
             let round: Vec<_> = pending.drain(..window.min(pending.len())).collect();
@@ -205,7 +218,7 @@ impl HintedHandoff {
         *self.handoff_error.lock() = None;
         for target in node.store.hint_totals().into_keys() {
             let peer = cluster.peers.get(&target);
-            if peer.is_some_and(|peer| peer.accepts_puts()) {
+            if peer.is_some_and(|peer| peer.accepts_puts() && !peer.has_lost_data()) {
                 continue; // normal delivery handles this target
             }
             let mut after = None::<Key>;
@@ -364,7 +377,7 @@ fn record_delivery_event(node: &Node, cluster: &Cluster, target: Uid, delivered:
 }
 
 /// Delivers one hint and returns whether the delivery succeeded. A delivered hint is deleted,
-/// unless a newer write updated it during the delivery.
+/// unless a newer write updated it during the delivery or the target is recovering lost data.
 async fn deliver_hint(
     node: &Arc<Node>,
     cluster: &Cluster,
@@ -382,6 +395,11 @@ async fn deliver_hint(
         || cluster.layout.has_newer_generation(key.keyspace())
         || match merge_remote(node, cluster, ReplicaTarget::bulk(target), key, object, until).await
         {
+            // The target's screening cannot distinguish an old hint from a deleted value, and the
+            // hint may be the only copy.
+            Ok(()) if cluster.peers.get(&target).is_some_and(|peer| peer.has_lost_data()) => {
+                return true;
+            }
             Ok(()) => false,
             Err(error) if is_layout_error(&error) => true,
             Err(_) => return false,

@@ -5,14 +5,16 @@ use super::horizon::CollectionHorizon;
 use super::merkle_tree::MerkleTree;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use kvd_cluster::membership::witness;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_cluster::replica::ReplicaTarget;
 use kvd_cluster::replica::corrupt::read_with_repair;
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::key::Key;
+use kvd_core::membership::read_eligibility::Recovery;
 use kvd_core::placement::partners::DEAD_AFTER_MS;
 use kvd_core::repair::merkle::Digest;
-use kvd_core::repair::screening::{Reference, ReplicaState, choose_reference};
+use kvd_core::repair::screening::{Reference, ReplicaState, cap_horizon_ms, choose_reference};
 use kvd_core::version::object::Object;
 use kvd_core::version::vector::Actor;
 use kvd_runtime::backoff;
@@ -33,8 +35,8 @@ const PAGE_RECORDS: usize = 256;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Interval between checks for the removal of the quarantine files.
-const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks for the removal of the quarantine files, and for a corrected clock.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Durable storage for the values that screening removes. Its methods may block.
 pub trait Quarantine: Send + Sync {
@@ -54,6 +56,8 @@ pub struct StaleCopy {
     /// The whole copy.
     pub object: Object,
     stale: BTreeSet<Actor>,
+    /// The horizon by which the stale versions were written.
+    horizon_ms: u64,
 }
 
 /// The part of the store that holds a copy.
@@ -84,12 +88,20 @@ impl Screener {
             let quarantine = Arc::clone(&self.quarantine);
             let bytes = blocking::spawn(move || quarantine.size_bytes()).await.unwrap_or(0);
             node.status.set_quarantine_bytes(bytes);
+            node.latest_loss.correct_time(&node.store);
+            let needs_check = bytes > 0 || !node.read_eligibility.is_eligible();
             let since = tokio::select! {
                 since = node.fence().wait_for_screening() => since,
-                () = clock::sleep_until_tick(FILE_CHECK_INTERVAL), if bytes > 0 => continue,
+                () = clock::sleep_until_tick(CHECK_INTERVAL), if needs_check => continue,
             };
-            let mut pass =
-                Pass { screener: &self, since, replicas: BTreeMap::new(), quarantined: 0 };
+            let mut pass = Pass {
+                screener: &self,
+                since,
+                recovery: node.read_eligibility.recovery().unwrap_or_default(),
+                replicas: BTreeMap::new(),
+                clocks_ahead_ms: BTreeMap::new(),
+                quarantined: 0,
+            };
             let outcome = pass.run().await;
             if pass.quarantined > 0 {
                 let message = format!(
@@ -122,9 +134,14 @@ impl Screener {
         let (store, key) = (&self.node.store, &copy.key);
         let mut current = Some(copy.object);
         // A replicated write can change the copy, which makes its removal fail.
-        while let Some(object) = current.filter(|it| it.has_versions_of(&copy.stale)) {
+        while let Some(object) = current {
+            // That write has been acknowledged, so its actor is no longer stale.
+            let stale = &copy.stale & &object.find_old_actors(copy.horizon_ms);
+            if stale.is_empty() {
+                break;
+            }
             let digest = Digest::from_object(&record::build_stored_key(key), &object);
-            let rest = object.without_actors(&copy.stale);
+            let rest = object.without_actors(&stale);
             let (dropped, stored) = match origin {
                 Origin::Records => (
                     store.drop_copies(vec![(key.clone(), digest)]),
@@ -154,8 +171,12 @@ impl Screener {
 struct Pass<'a> {
     screener: &'a Screener,
     since: Instant,
+    /// The progress of the recovery when the pass began.
+    recovery: Arc<Recovery>,
     /// The states of the replicas that have been queried since the last failure.
     replicas: BTreeMap<Uid, ReplicaState>,
+    /// The time by which the clock of each queried replica is ahead of this node's.
+    clocks_ahead_ms: BTreeMap<Uid, u64>,
     quarantined: u64,
 }
 
@@ -184,12 +205,21 @@ impl Pass<'_> {
                 };
                 let page = self.screener.read(scan).await?;
                 let to_copy = |(key, object)| Some((Key::new(keyspace, key).ok()?, object));
-                let copies = Vec::from_iter(page.entries.into_iter().filter_map(to_copy));
+                let mut copies = Vec::from_iter(page.entries.into_iter().filter_map(to_copy));
+                copies.retain(|(key, _)| !self.is_synchronized(&cluster, key));
                 self.screen_page(Origin::Records, &copies).await?;
                 next = page.through;
             }
         }
         Ok(())
+    }
+
+    /// Returns whether this node has synchronized a key with all of its replicas, and so may have
+    /// served it in quorums. In a regional keyspace, it may have skipped the other regions.
+    fn is_synchronized(&self, cluster: &Cluster, key: &Key) -> bool {
+        let keyspace = cluster.layout.keyspace_by_id(key.keyspace());
+        self.recovery.contains(key.keyspace(), key.token())
+            && keyspace.is_some_and(|keyspace| !keyspace.is_regional())
     }
 
     async fn screen_hints(&mut self) -> Result<(), String> {
@@ -226,8 +256,12 @@ impl Pass<'_> {
                 screener.node.events.add(Level::Critical, message);
             }
             self.replicas.clear();
+            screener.node.latest_loss.correct_time(&screener.node.store);
             tokio::time::sleep(backoff::PEER_CALL).await;
         };
+        if matches!(origin, Origin::Records) && !stale.is_empty() {
+            witness::restart_recovery(&screener.node).await?;
+        }
         let removals =
             Vec::from_iter(stale.into_iter().map(|it| screener.remove_stale(origin, it)));
         stream::iter(removals).buffer_unordered(PAGE_RECORDS).try_collect().await
@@ -238,14 +272,14 @@ impl Pass<'_> {
         &mut self,
         copies: &[(Key, Object)],
     ) -> Result<Vec<StaleCopy>, String> {
-        let Screener { node, horizon, quarantine, .. } = self.screener;
+        let Screener { node, quarantine, .. } = self.screener;
         let cluster = node.cluster().map_err(|failure| failure.what)?;
         let mut comparisons = Vec::new();
         for (key, object) in copies {
             let Some((reference, under)) = self.find_reference(&cluster, key).await else {
                 continue;
             };
-            let is_old = |at_ms| !object.find_stale_actors(&Object::default(), at_ms).is_empty();
+            let is_old = |at_ms| !object.find_old_actors(at_ms).is_empty();
             match reference {
                 Reference::Replica { uid, horizon_ms } if is_old(horizon_ms) => {
                     let theirs = read_reference(node, &cluster, uid, key, under);
@@ -255,10 +289,11 @@ impl Pass<'_> {
                             key: key.clone(),
                             object: object.clone(),
                             stale,
+                            horizon_ms,
                         })
                     });
                 }
-                Reference::WaitFor(uid) if is_old(horizon.latest_possible_ms()) => {
+                Reference::WaitFor(uid) if is_old(self.find_highest_horizon_ms()) => {
                     let name = cluster.name_of(uid);
                     return Err(format!("{name} is unreachable; start it, or remove it as dead"));
                 }
@@ -305,14 +340,36 @@ impl Pass<'_> {
                 replicas.push((uid, self.replicas[&uid]));
             }
         }
-        Some((choose_reference(&replicas, self.screener.horizon.grace_period_ms), config.origin))
+        let mut reference = choose_reference(&replicas, self.screener.horizon.grace_period_ms);
+        if let Reference::Replica { uid, horizon_ms } = &mut reference {
+            *horizon_ms = self.cap_horizon_ms(*uid, *horizon_ms);
+        }
+        Some((reference, config.origin))
     }
 
-    async fn query_state(&self, cluster: &Cluster, uid: Uid) -> Option<ReplicaState> {
+    /// Caps the horizon of the replica `uid` by the time of this node's loss. A node that has just
+    /// started may have a slow clock, which would exempt deleted values, so the later clock counts.
+    fn cap_horizon_ms(&self, uid: Uid, horizon_ms: u64) -> u64 {
+        let ahead_ms = self.clocks_ahead_ms.get(&uid).copied().unwrap_or(0);
+        let loss_ms = self.screener.node.latest_loss.time_ms(clock::now_ms() + ahead_ms);
+        cap_horizon_ms(horizon_ms, loss_ms, self.screener.horizon.grace_period_ms)
+    }
+
+    /// Returns an upper bound on the capped horizon of a replica that has not responded.
+    fn find_highest_horizon_ms(&self) -> u64 {
+        let Screener { node, horizon, .. } = self.screener;
+        let loss_ms = node.latest_loss.time_ms(clock::now_ms());
+        cap_horizon_ms(horizon.latest_possible_ms(), loss_ms, horizon.grace_period_ms)
+    }
+
+    async fn query_state(&mut self, cluster: &Cluster, uid: Uid) -> Option<ReplicaState> {
         let peer = cluster.peers.get(&uid)?;
         let answer = peer.call(call::Body::Stats(StatsCall {}), 0, clock::now() + CALL_TIMEOUT);
         let stats = match answer.await {
-            Ok(answer::Body::Stats(beat)) => beat.stats?,
+            Ok(answer::Body::Stats(beat)) => {
+                self.clocks_ahead_ms.insert(uid, beat.now_ms.saturating_sub(clock::now_ms()));
+                beat.stats?
+            }
             // The first release reports its statistics only in heartbeats.
             _ => peer.stats().filter(|_| peer.is_connected())?.0,
         };

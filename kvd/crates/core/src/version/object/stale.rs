@@ -15,16 +15,17 @@ impl Object {
         merged.merge(self);
         let mut stale = BTreeSet::from_iter(merged.value_dots().map(|dot| dot.actor));
         // An actor is never reused after its key was collected or its entries were retired.
-        let recent = self.value_dots().filter(|dot| dot.counter.ms() > horizon_ms);
+        let written = self.value_dots().chain(self.siblings.keys().copied()); // includes deletes
+        let recent = written.filter(|dot| dot.counter.ms() > horizon_ms);
         for dot in reference.value_dots().chain(recent) {
             stale.remove(&dot.actor);
         }
         stale
     }
 
-    /// Returns whether this copy has a value or counter shard from one of `actors`.
-    pub fn has_versions_of(&self, actors: &BTreeSet<Actor>) -> bool {
-        self.value_dots().any(|dot| actors.contains(&dot.actor))
+    /// Returns the actors whose versions in this copy were all written by `horizon_ms`.
+    pub fn find_old_actors(&self, horizon_ms: u64) -> BTreeSet<Actor> {
+        self.find_stale_actors(&Self::default(), horizon_ms)
     }
 
     /// Returns this copy without the versions from `actors`, or `None` if no version remains. The
@@ -91,6 +92,16 @@ mod tests {
         assert_eq!(stale, [Actor(1)].into());
         assert_eq!(ours.without_actors(&stale), Some(written_at(&[2, 3, 20])));
         assert_eq!(written_at(&[1]).without_actors(&stale), None);
+    }
+
+    #[test]
+    fn actor_with_a_recent_delete_is_not_stale() {
+        let old = written_at(&[1]);
+        let (dot, record) = old.siblings.iter().next().unwrap();
+        let recent = Dot { counter: Counter::at_ms(20), ..*dot };
+        let siblings = [(*dot, record.clone()), (recent, Record { value: None, ..record.clone() })];
+        let ours = Object::from_parts(Clock::from_dots([*dot, recent]), siblings);
+        assert_eq!(ours.find_old_actors(10), [].into());
     }
 
     #[test]
