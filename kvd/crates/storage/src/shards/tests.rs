@@ -161,9 +161,8 @@ impl Model {
         match step {
             Step::Checkpoint(writes) => self.flush(writes.into_iter(), None),
             Step::Compact(writes) => {
-                let disk = RealDisk::new(self.dir.path()).unwrap();
                 for index in 0..SHARDS {
-                    let mut copy = ShardCopy::begin(&shards, index).unwrap();
+                    let mut copy = ShardCopy::begin(&self.shards, index).unwrap();
                     copy.copy_next_chunk(&self.shards, 4096).unwrap();
                     self.flush(writes.iter().copied(), Some(&mut copy));
                     while !copy.is_complete() {
