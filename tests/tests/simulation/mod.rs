@@ -10,6 +10,7 @@ mod cleanup;
 mod clients;
 mod consensus;
 mod contention;
+mod corruption;
 mod cost;
 mod data_loss;
 mod density;

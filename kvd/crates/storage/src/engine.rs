@@ -25,6 +25,7 @@ mod job;
 mod merkle;
 mod open;
 mod recovery;
+mod repair;
 mod retire;
 mod scan;
 mod sizes;
@@ -46,6 +47,7 @@ pub use job::{Completion, KeyFilter, PaxosResult, PrepareResult, PreparedWrite, 
 pub use merkle::{DigestPage, RecordState};
 pub use open::OpenError;
 pub use recovery::read_owner;
+pub use repair::{RepairStart, RepairTicket};
 pub use state::{StoreMetrics, StoreOptions};
 pub use store::{CopyPriority, EncodedCopy, Store, StoreStats};
 pub use usage::KeyspaceSample;

@@ -55,7 +55,7 @@ pub mod wal;
 pub use engine::{
     Bounded, ChangeQueue, CompactionProgress, Completion, CopyPriority, DigestPage, EncodedCopy,
     HintTotals, KeyFilter, KeyspaceSample, OpenError, PaxosResult, PrepareResult, PreparedWrite,
-    RecordState, Store, StoreMetrics, StoreOptions, StoreStats, VerifiedPage, WriteObserver,
-    read_owner,
+    RecordState, RepairStart, RepairTicket, Store, StoreMetrics, StoreOptions, StoreStats,
+    VerifiedPage, WriteObserver, read_owner,
 };
 pub use error::StoreError;

@@ -249,6 +249,11 @@ pub struct PointerRecord {
 }
 
 impl PointerRecord {
+    /// Returns the object without its values.
+    pub fn outline(&self) -> &Outline {
+        &self.outline
+    }
+
     /// Builds the object that a client write is applied to, using only the metadata in this pointer
     /// record. Returns `None` if the write requires the stored values. See
     /// [`Outline::base_for_write`].

@@ -16,7 +16,7 @@ use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
-use kvd_storage::StoreError;
+use kvd_storage::{RepairStart, RepairTicket};
 use proto::v1::ReadCall;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +25,9 @@ use tokio::time::Instant;
 /// Time to keep waiting for the remaining replicas once enough have responded. A write that used a
 /// lower W than the keyspace default may exist only on one of the slower replicas.
 const STRAGGLER_WAIT: Duration = Duration::from_millis(50);
+
+/// Pause before another attempt at a repair that raced with a write.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Maximum number of keys that are repaired concurrently. The limit bounds memory use.
 const KEYS_MAX: usize = 16;
@@ -41,9 +44,10 @@ pub fn compute_repair_deadline(deadline: Instant) -> Instant {
 
 /// Returns the local object for a key, repairing it first if it is corrupt or marked as partial
 /// (possibly missing versions). If no other node has the key, returns an empty object that is still
-/// marked as partial.
+/// marked as partial. Any other result was read from the store intact.
 ///
-/// Fails with `RECORD_BAD` if too few other replicas responded to rebuild the object.
+/// Fails with `RECORD_BAD` if too few other replicas responded to rebuild the object, or if the
+/// rebuilt record cannot be read back.
 #[boxed]
 pub async fn repair_copy(
     node: &Arc<Node>,
@@ -51,47 +55,43 @@ pub async fn repair_copy(
     lane: Lane,
     until: Instant,
 ) -> Result<Object, Failure> {
-    let left = match node.store.read(key) {
-        Ok(Some(copy)) if copy.is_partial() => copy,
-        Ok(copy) => return Ok(copy.unwrap_or_default()),
-        Err(StoreError::BadRecord) => Object::corrupt(),
-        Err(error) => return Err(store_error_to_failure(&error)),
-    };
-    let cluster = node.cluster()?;
-    let others = RebuildSources::for_key(node.uid, &cluster.history, key.keyspace(), key.token());
-    let Some(others) = others else { return Ok(Object::corrupt()) }; // the keyspace was dropped
-    let mut healing = Rebuild::new(&others, left);
-    let counted = others.replicas.iter().map(|uid| (*uid, Some(others.read_layout)));
-    let fetches = counted.chain(others.extra_nodes.iter().map(|uid| (*uid, None)));
-    let fetches = fetches.map(|(uid, read_layout)| {
-        fetch_copy(node, &cluster, ReplicaTarget { uid, lane }, key, read_layout, until)
-    });
-    let mut fetches: FuturesUnordered<_> = fetches.collect();
-    let mut until = until;
-    while let Ok(Some((from, response))) = tokio::time::timeout_at(until, fetches.next()).await {
-        if let Some((copy, counts)) = response {
-            healing.add_copy(from, &node.paxos.leases.record_copy(key, copy, 0), counts);
+    loop {
+        if let Some(copy) = try_repair(node, key, lane, until).await? {
+            return Ok(copy);
         }
-        if healing.is_done() {
-            until = until.min(clock::now() + STRAGGLER_WAIT);
+        if clock::now() + RETRY_PAUSE >= until {
+            return Err(errors::corrupt_copy(
+                "cannot repair the corrupt record: the other replicas may lack its latest write",
+            ));
         }
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
-    drop(fetches);
-    let escaped_key = key.bytes().escape_ascii();
-    match healing.into_outcome() {
-        RebuildOutcome::Complete(join) => {
-            // A corrupt copy blocks deletes and handoffs, which a full disk depends on.
-            check_disk_space(node, key, &join, Lane::Requests)?;
-            let synced = node.store.repair_copy(key.clone(), join).await;
-            let synced = synced.map_err(|_| errors::storage_writer_exited())?;
-            synced.map_err(|error| store_error_to_failure(&error))?;
-            tracing::info!(key = %escaped_key, "repaired corrupt record from other replicas");
-            let copy = node.store.read(key).map_err(|error| store_error_to_failure(&error))?;
-            Ok(copy.unwrap_or_default())
-        }
+}
+
+/// Makes one attempt at [`repair_copy`]. Returns `None` if the attempt raced with a write.
+async fn try_repair(
+    node: &Arc<Node>,
+    key: &Key,
+    lane: Lane,
+    until: Instant,
+) -> Result<Option<Object>, Failure> {
+    let start = node.store.begin_repair(key).map_err(|error| store_error_to_failure(&error))?;
+    if !start.copy.is_partial() {
+        return Ok(Some(start.copy));
+    }
+    let cluster = node.cluster()?;
+    let sources = RebuildSources::for_key(node.uid, &cluster.history, key.keyspace(), key.token());
+    let Some(sources) = sources else { return Ok(Some(Object::corrupt())) }; // the keyspace was dropped
+    let RepairStart { copy, unreadable, unreadable_for, ticket } = start;
+    let mut rebuild = Rebuild::new(&sources, copy).expecting(unreadable, unreadable_for);
+    fetch_copies(node, &cluster, key, &sources, &mut rebuild, lane, until).await;
+
+    match rebuild.into_outcome() {
+        RebuildOutcome::Complete(merged) => store_rebuilt(node, key, merged, ticket).await,
+        RebuildOutcome::AwaitingReplication => Ok(None),
         RebuildOutcome::Unrecoverable => {
-            tracing::error!(key = %escaped_key, "cannot repair corrupt record: no other node has this key");
-            Ok(Object::corrupt())
+            tracing::error!(key = %key.bytes().escape_ascii(), "cannot repair corrupt record: no other node has this key");
+            Ok(Some(Object::corrupt()))
         }
         RebuildOutcome::Pending(silent) => {
             let silent = cluster.names_of(&silent).join(", ");
@@ -100,6 +100,58 @@ pub async fn repair_copy(
             )))
         }
     }
+}
+
+/// Adds the copies on the other nodes to `rebuild`, until it has enough of them.
+async fn fetch_copies(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    key: &Key,
+    sources: &RebuildSources,
+    rebuild: &mut Rebuild,
+    lane: Lane,
+    until: Instant,
+) {
+    let counted = sources.replicas.iter().map(|uid| (*uid, Some(sources.read_layout)));
+    let fetches = counted.chain(sources.extra_nodes.iter().map(|uid| (*uid, None)));
+    let fetches = fetches.map(|(uid, read_layout)| {
+        fetch_copy(node, cluster, ReplicaTarget { uid, lane }, key, read_layout, until)
+    });
+    let mut fetches: FuturesUnordered<_> = fetches.collect();
+    let mut until = until;
+    while let Ok(Some((from, response))) = tokio::time::timeout_at(until, fetches.next()).await {
+        if let Some((copy, counts)) = response {
+            rebuild.add_copy(from, &node.paxos.leases.record_copy(key, copy, 0), counts);
+        }
+        if rebuild.is_done() {
+            until = until.min(clock::now() + STRAGGLER_WAIT);
+        }
+    }
+}
+
+/// Stores a rebuilt object and reads it back. Returns `None` if the record has lost another write.
+async fn store_rebuilt(
+    node: &Node,
+    key: &Key,
+    merged: Object,
+    ticket: RepairTicket,
+) -> Result<Option<Object>, Failure> {
+    // A corrupt copy blocks deletes and handoffs, which a full disk depends on.
+    check_disk_space(node, key, &merged, Lane::Requests)?;
+    let synced = node.store.repair_copy(key.clone(), merged, ticket).await;
+    let synced = synced.map_err(|_| errors::storage_writer_exited())?;
+    synced.map_err(|error| store_error_to_failure(&error))?;
+    if node.store.is_repair_outdated(key, ticket) {
+        return Ok(None);
+    }
+
+    let copy = node.store.read(key).map_err(|error| store_error_to_failure(&error))?;
+    let copy = copy.unwrap_or_default();
+    if copy.is_partial() {
+        return Ok(None);
+    }
+    tracing::info!(key = %key.bytes().escape_ascii(), "repaired corrupt record from other replicas");
+    Ok(Some(copy))
 }
 
 /// Reads an object from a replica with [`read_copy`], repairing it first if it is corrupt or marked

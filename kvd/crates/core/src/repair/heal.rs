@@ -15,13 +15,56 @@
 //! too. In that case, the merge of all remaining copies is accepted. A write is then lost only if
 //! every copy that contained it is corrupt. If no data remains at all, the copy stays corrupt, and
 //! a get reports the corruption instead of "not found".
+//!
+//! This replica may also have acknowledged a write that is still on its way to the others. Such a
+//! write is recent, so it is either in memory or in the value log, whose pointers name its version.
+//! A rebuild that lacks one of these [`UnreadableVersions`] waits for it to arrive.
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::history::History;
 use crate::placement::preference;
-use crate::version::object::Object;
+use crate::version::object::{Object, Outline, Rank};
+use crate::version::vector::Dot;
 use proto_base::token::Token;
 use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// The time after which a version is presumed to have failed, if every other node reports that it
+/// has not arrived.
+const REPLICATION_WAIT: Duration = Duration::from_millis(500);
+
+/// The longest timeout of a write. After it, a version can no longer be acknowledged to its client.
+const WRITE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// The maximum number of unreadable versions that are remembered for a key.
+const UNREADABLE_VERSIONS_MAX: usize = 256;
+
+/// The versions that a replica is known to have stored in records that it can no longer read.
+#[derive(Clone, Default, Debug)]
+pub struct UnreadableVersions {
+    siblings: Vec<Dot>,
+    /// The newest last-write-wins value or Paxos state.
+    ranked: Option<(Rank, Dot)>,
+}
+
+impl UnreadableVersions {
+    /// Adds the versions of an unreadable record.
+    pub fn add(&mut self, outline: &Outline) {
+        if let Some(ranked) = outline.ranked_write() {
+            self.ranked = self.ranked.max(Some(ranked));
+            return;
+        }
+        self.siblings.retain(|dot| !outline.clock().covers(*dot));
+        self.siblings.extend(outline.dots());
+        self.siblings.drain(..self.siblings.len().saturating_sub(UNREADABLE_VERSIONS_MAX));
+    }
+
+    /// Returns whether `object` contains or supersedes every version.
+    fn are_covered_by(&self, object: &Object) -> bool {
+        self.ranked <= object.ranked_write()
+            && self.siblings.iter().all(|dot| object.clock().covers(*dot))
+    }
+}
 
 /// The nodes from which a corrupt record can be rebuilt.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -82,6 +125,8 @@ pub struct Rebuild {
     complete_copies: usize,
     pending: BTreeSet<Uid>,
     merged: Object,
+    unreadable: UnreadableVersions,
+    unreadable_for: Duration,
 }
 
 /// The result of rebuilding a corrupt copy.
@@ -94,6 +139,8 @@ pub enum RebuildOutcome {
     /// The rebuild is waiting for the given nodes, which have not responded and may have the
     /// missing writes.
     Pending(BTreeSet<Uid>),
+    /// The other nodes lack a version that may still be on its way to them.
+    AwaitingReplication,
 }
 
 impl Rebuild {
@@ -105,7 +152,14 @@ impl Rebuild {
             complete_copies: 0,
             pending: silent,
             merged: remaining.with_partial(false),
+            unreadable: UnreadableVersions::default(),
+            unreadable_for: Duration::ZERO,
         }
+    }
+
+    /// Makes the rebuild wait for `versions`, which were found to be unreadable `age` ago.
+    pub fn expecting(self, versions: UnreadableVersions, age: Duration) -> Self {
+        Self { unreadable: versions, unreadable_for: age, ..self }
     }
 
     /// Merges the object received from another node into the rebuild. `copy` is empty if that
@@ -121,17 +175,26 @@ impl Rebuild {
 
     /// Returns whether no further responses are needed.
     pub fn is_done(&self) -> bool {
-        self.complete_copies >= self.needed || self.pending.is_empty()
+        self.pending.is_empty() || (self.complete_copies >= self.needed && !self.lacks_version())
     }
 
     /// Returns the result, given the responses received so far.
     pub fn into_outcome(self) -> RebuildOutcome {
-        match () {
-            () if self.complete_copies >= self.needed => RebuildOutcome::Complete(self.merged),
-            () if !self.pending.is_empty() => RebuildOutcome::Pending(self.pending),
-            () if self.merged.clock().is_empty() => RebuildOutcome::Unrecoverable,
-            () => RebuildOutcome::Complete(self.merged),
+        if !self.is_done() {
+            return RebuildOutcome::Pending(self.pending);
         }
+        let has_quorum = self.complete_copies >= self.needed;
+        if has_quorum && self.lacks_version() && self.unreadable_for < REPLICATION_WAIT {
+            return RebuildOutcome::AwaitingReplication;
+        }
+        if !has_quorum && self.merged.clock().is_empty() {
+            return RebuildOutcome::Unrecoverable;
+        }
+        RebuildOutcome::Complete(self.merged)
+    }
+
+    fn lacks_version(&self) -> bool {
+        self.unreadable_for < WRITE_TIMEOUT_MAX && !self.unreadable.are_covered_by(&self.merged)
     }
 }
 
@@ -146,7 +209,7 @@ mod tests {
     use crate::value::Value;
     use crate::version::hlc::Counter;
     use crate::version::object::Record;
-    use crate::version::vector::{Actor, Clock, Dot};
+    use crate::version::vector::{Actor, Clock};
     use proptest::prelude::*;
     use test_support::tier::by_tier;
 
@@ -212,6 +275,26 @@ mod tests {
         let mut rebuild = begin();
         [A, B].iter().for_each(|uid| rebuild.add_copy(*uid, &Object::default(), true));
         assert_eq!(rebuild.into_outcome(), RebuildOutcome::Complete(Object::default()));
+    }
+
+    #[test]
+    fn rebuild_waits_for_a_version_that_is_known_to_be_missing() {
+        let mut versions = UnreadableVersions::default();
+        versions.add(&Outline::from_object(&make_object_with_write(2)));
+        let rebuild = |age, copies: &[(Uid, u64)]| {
+            let rebuild = Rebuild::new(&make_rebuild_sources(&[A, B], 1, &[]), Object::corrupt());
+            let mut rebuild = rebuild.expecting(versions.clone(), age);
+            for (uid, write) in copies {
+                rebuild.add_copy(*uid, &make_object_with_write(*write), true);
+            }
+            rebuild.into_outcome()
+        };
+        let complete = |write| RebuildOutcome::Complete(make_object_with_write(write));
+        assert_eq!(rebuild(Duration::ZERO, &[(A, 2)]), complete(2));
+        assert_eq!(rebuild(Duration::ZERO, &[(A, 1), (B, 1)]), RebuildOutcome::AwaitingReplication);
+        assert_eq!(rebuild(REPLICATION_WAIT, &[(A, 1)]), RebuildOutcome::Pending([B].into()));
+        assert_eq!(rebuild(REPLICATION_WAIT, &[(A, 1), (B, 1)]), complete(1));
+        assert_eq!(rebuild(WRITE_TIMEOUT_MAX, &[(A, 1)]), complete(1));
     }
 
     #[test]

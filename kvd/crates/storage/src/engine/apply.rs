@@ -6,6 +6,7 @@ use super::batch::Batch;
 use super::hint_arcs::HintChange;
 use super::hint_totals::encode_hint_key;
 use super::job::{MergeKind, PaxosResult, Relocation, RemovalReason};
+use super::repair::RepairTicket;
 use super::retire;
 use super::state::StoreInner;
 use crate::error::StoreError;
@@ -27,39 +28,31 @@ pub(super) fn merge_object(
     object: &Object,
     kind: MergeKind,
 ) -> Result<(), StoreError> {
-    let is_repair = kind == MergeKind::Repair;
+    if let MergeKind::Repair(ticket) = kind {
+        return repair_object(store, batch, key, object, ticket);
+    }
     let stored_key = Bytes::from(record::build_stored_key(key));
-    // A repair must read the full record, because it may add no new versions and only replace
-    // corrupt data. A register that is merely being marked partial is also read in full, because it
-    // is rewritten and its outline lacks the request history.
-    let needs_record = is_repair || (object.is_partial() && key.keyspace().is_linearizable());
+    // A register that is merely being marked partial is read in full, because it is rewritten and
+    // its outline lacks the request history.
+    let needs_record = object.is_partial() && key.keyspace().is_linearizable();
     let without_values = |pointer_record: &PointerRecord| {
         pointer_record.base_for_merge(object).filter(|_| !needs_record)
     };
     let local = batch.current_object(store, &stored_key, without_values)?;
     let is_new = local.is_none();
-    if is_new && is_repair {
-        return Ok(()); // the record was dropped during the repair
-    }
     let was_partial = local.as_ref().is_some_and(Object::is_partial);
-    let is_partial = (was_partial || object.is_partial()) && !is_repair;
+    let is_partial = was_partial || object.is_partial();
     let mut copy = local.unwrap_or_default().with_partial(is_partial);
-    let has_changed = match key.keyspace().is_linearizable() && !is_repair {
-        false => copy.merge(object),
-        true => {
-            let mut register = Register::from_object(copy);
-            let has_changed = register.adopt_if_newer(&Register::from_object(object.clone()));
-            copy = register.into_object();
-            has_changed
-        }
+    let has_changed = if key.keyspace().is_linearizable() {
+        let mut register = Register::from_object(copy);
+        let has_changed = register.adopt_if_newer(&Register::from_object(object.clone()));
+        copy = register.into_object();
+        has_changed
+    } else {
+        copy.merge(object)
     };
     if !has_changed && is_partial == was_partial {
         return Ok(()); // already stored, for example by a concurrent repair
-    }
-    if is_repair && key.keyspace().is_linearizable() {
-        // The replica's promise was lost with the corrupt record.
-        let promised = Ballot { time: store.ballots.lock().max_promised, tag: u64::MAX };
-        copy = Register::from_object(copy).with_promise(promised).into_object();
     }
     if copy.clock().is_empty() && !is_partial {
         batch.changed.push(stored_key.clone());
@@ -73,6 +66,45 @@ pub(super) fn merge_object(
     };
     let bytes = amendment.unwrap_or_else(|| record::encode(&stored_key, &copy).into());
     batch.put_record(stored_key, bytes, is_new);
+    Ok(())
+}
+
+/// Completes a corrupt or partial record with `merged`, unless the record has lost another write since
+/// the other replicas were read.
+fn repair_object(
+    store: &StoreInner,
+    batch: &mut Batch,
+    key: &Key,
+    merged: &Object,
+    ticket: RepairTicket,
+) -> Result<(), StoreError> {
+    let stored_key = Bytes::from(record::build_stored_key(key));
+    let local = batch.current_object(store, &stored_key, |_| None)?;
+    if !store.unreadable.lock().try_resolve(&stored_key, ticket) {
+        return Ok(());
+    }
+    // The record may have been dropped or repaired in the meantime.
+    let Some(local) = local.filter(Object::is_partial) else { return Ok(()) };
+    let mut copy = local.with_partial(false);
+    copy.merge(merged);
+
+    if key.keyspace().is_linearizable() {
+        // The replica's promise was lost with the corrupt record.
+        let time = store.ballots.lock().max_promised;
+        copy =
+            Register::from_object(copy).with_promise(Ballot { time, tag: u64::MAX }).into_object();
+        if copy.clock().is_empty() {
+            raise_ballot_floor(store, batch, time);
+        }
+    }
+    if copy.clock().is_empty() {
+        batch.changed.push(stored_key.clone());
+        batch.remove(stored_key);
+        return Ok(());
+    }
+    batch.retirement_candidates.extend(retire::find_candidate(key, &copy));
+    let bytes = record::encode(&stored_key, &copy).into();
+    batch.put_record(stored_key, bytes, false);
     Ok(())
 }
 
@@ -179,7 +211,13 @@ pub(super) fn expose_corruption_to_anti_entropy(
     let Some(found) = batch.latest_record(store, Namespace::Records, &stored_key)? else {
         return Ok(());
     };
-    match record::verify(&stored_key, found.clone()) {
+    let verified = record::verify(&stored_key, found.clone());
+    if verified.is_err()
+        && let Some(entry) = batch.stored_entry(store, Namespace::Records, &stored_key)?
+    {
+        store.unreadable.lock().record(&stored_key, &entry);
+    }
+    match verified {
         Ok(_) => {} // repaired or overwritten in the meantime
         // An I/O error may be temporary, and this may be the only copy.
         Err(BadRecord::Missing)

@@ -62,20 +62,23 @@ impl Batch {
         key: &Bytes,
         without_values: impl FnOnce(&PointerRecord) -> Option<Object>,
     ) -> Result<Option<Object>, StoreError> {
-        if !self.memtable.records.contains_key(key) {
-            let Some(stored) = self.stored_entry(store, Namespace::Records, key)? else {
-                return Ok(None);
-            };
-            let pointer_record = record::decode_pointer_record(key, &stored);
-            if let Some(enough) = pointer_record.as_ref().and_then(without_values) {
+        let Some(stored) = self.stored_entry(store, Namespace::Records, key)? else {
+            return Ok(None);
+        };
+        let mut found = stored.clone();
+        if let Some(pointer_record) = record::decode_pointer_record(key, &stored) {
+            if !self.memtable.records.contains_key(key)
+                && let Some(enough) = without_values(&pointer_record)
+            {
                 return Ok(Some(enough));
             }
-            if pointer_record.is_none() {
-                return Ok(Some(store.decode_or_empty_partial(key, stored)));
-            }
+            found = self.latest_record(store, Namespace::Records, key)?.unwrap_or_default();
         }
-        let found = self.latest_record(store, Namespace::Records, key)?;
-        Ok(found.map(|bytes| store.decode_or_empty_partial(key, bytes)))
+        Ok(Some(record::decode(key, found).unwrap_or_else(|reason| {
+            store.report_corrupt_record(key, &reason);
+            store.unreadable.lock().record(key, &stored);
+            Object::corrupt()
+        })))
     }
 
     /// Returns the latest entry for a key in stored form: the record itself, or a pointer into the

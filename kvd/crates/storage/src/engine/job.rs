@@ -1,5 +1,6 @@
 //! The jobs that the writer thread executes, and the results that it returns to callers.
 
+use super::repair::RepairTicket;
 use crate::error::StoreError;
 use crate::record::{self, ValuePointer};
 use crate::wal::Namespace;
@@ -121,7 +122,7 @@ pub(super) enum MergeKind {
     /// Merges a copy from another node. A partial record remains partial.
     Replication,
     /// Merges enough copies to cover a corrupt or partial record, and clears the partial flag.
-    Repair,
+    Repair(RepairTicket),
 }
 
 pub(super) enum Job {
@@ -261,7 +262,7 @@ impl Job {
             Self::CoordinateAll { writes, .. } => writes.iter().all(|(key, ..)| filter(key)),
             // A repair never creates a record, and a corrupt record needs one before its handoff.
             Self::Merge { objects, kind, .. } => {
-                *kind == MergeKind::Repair || objects.iter().all(|(key, _)| filter(key))
+                *kind != MergeKind::Replication || objects.iter().all(|(key, _)| filter(key))
             }
             Self::RaiseBallotFloor { .. }
             | Self::Remove { .. }

@@ -313,6 +313,7 @@ impl Store {
             keys: keys.map(AtomicU64::new),
             is_replay_counted: AtomicBool::new(frozen.is_none()),
             bad_records: AtomicU64::new(0),
+            unreadable: Mutex::default(),
             may_use_run_files: AtomicBool::new(
                 directory.protocol_level() >= Feature::RunFiles.level(),
             ),

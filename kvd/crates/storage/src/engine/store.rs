@@ -7,6 +7,7 @@ use super::job::{
     Completion, Job, KeyFilter, MergeKind, PrepareResult, PreparedWrite, QueuedJob, RemovalReason,
     WriteObserver,
 };
+use super::repair::RepairTicket;
 use super::state::{StoreInner, StoreMetrics};
 use crate::activity::{DiskActivity, Operation};
 use crate::disk::DiskSpace;
@@ -196,8 +197,10 @@ impl Store {
     /// Repairs a corrupt or partial local record by merging `merged` into it and clearing the
     /// partial flag. The caller must have built `merged` from enough other replicas to cover the
     /// lost data. The local record is removed if the result is empty.
-    pub fn repair_copy(&self, key: Key, merged: Object) -> Completion<()> {
-        self.submit_merge(vec![(key, merged)], MergeKind::Repair)
+    ///
+    /// Does nothing if the repair is [outdated](Self::is_repair_outdated).
+    pub fn repair_copy(&self, key: Key, merged: Object, ticket: RepairTicket) -> Completion<()> {
+        self.submit_merge(vec![(key, merged)], MergeKind::Repair(ticket))
     }
 
     fn submit_merge(&self, objects: Vec<(Key, Object)>, kind: MergeKind) -> Completion<()> {

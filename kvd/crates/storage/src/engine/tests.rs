@@ -215,9 +215,34 @@ fn corrupt_record_is_counted_and_overwritten_with_a_new_actor() {
     store.merge(make_key("k"), healthy).blocking_recv().unwrap().unwrap();
     assert!(read().is_partial() && read().live_values(0).len() == 2);
     assert_eq!(store.verify_checksums(&[], Token(u128::MAX)).unwrap().corrupt_keys.len(), 1);
-    store.repair_copy(make_key("k"), Object::default()).blocking_recv().unwrap().unwrap();
+    repair(&store, make_key("k"), Object::default());
     assert!(!read().is_partial() && read().live_values(0).len() == 2);
     assert_eq!(store.verify_checksums(&[], Token(u128::MAX)).unwrap().corrupt_keys.len(), 0);
+}
+
+pub(super) fn repair(store: &Store, key: Key, merged: Object) {
+    let ticket = store.begin_repair(&key).unwrap().ticket;
+    store.repair_copy(key, merged, ticket).blocking_recv().unwrap().unwrap();
+}
+
+#[test]
+fn repair_that_removes_a_register_keeps_its_promise() {
+    use kvd_core::paxos::{AcceptorRequest, Ballot};
+    let dir = tempfile::tempdir().unwrap();
+    let (_directory, store) = open_store(dir.path());
+    let key = Key::new(KeyspaceId::with_marker("locks", None, true), "lock".into()).unwrap();
+    let promise = |time| {
+        let request = AcceptorRequest::Promise(Ballot { time, tag: 0 });
+        let (decided, synced) = store.apply_paxos_request(key.clone(), request);
+        synced.blocking_recv().unwrap().unwrap();
+        decided.blocking_recv().unwrap().unwrap()
+    };
+    promise(20).unwrap();
+    store.merge(key.clone(), Object::corrupt()).blocking_recv().unwrap().unwrap();
+    repair(&store, key.clone(), Object::default());
+    assert_eq!(store.read(&key), Ok(None));
+    promise(10).unwrap_err();
+    promise(30).unwrap();
 }
 
 #[test]
@@ -226,11 +251,11 @@ fn repair_removes_a_partial_copy_that_no_other_replica_has() {
     let (_directory, store) = open_store(dir.path());
     store.merge(make_key("k"), Object::corrupt()).blocking_recv().unwrap().unwrap();
     assert_eq!(store.read(&make_key("k")), Ok(Some(Object::corrupt())));
-    store.repair_copy(make_key("k"), Object::default()).blocking_recv().unwrap().unwrap();
+    repair(&store, make_key("k"), Object::default());
     assert_eq!((store.read(&make_key("k")), store.stats().keys), (Ok(None), 0));
     // The copy was dropped while it was being repaired.
     let object = Object::default().with_partial(true);
-    store.repair_copy(make_key("k"), object).blocking_recv().unwrap().unwrap();
+    repair(&store, make_key("k"), object);
     assert_eq!(store.read(&make_key("k")), Ok(None));
 }
 

@@ -1,6 +1,6 @@
 //! Tests of the filter that restricts which keys the store accepts.
 
-use super::{make_key, open_store, put};
+use super::{make_key, open_store, put, repair};
 use crate::engine::{Completion, EncodedCopy};
 use crate::error::StoreError;
 use kvd_core::id::{RequestId, Uid};
@@ -66,7 +66,7 @@ fn repair_passes_the_filter_but_creates_no_record() {
     store.merge(make_key("k"), Object::corrupt()).blocking_recv().unwrap().unwrap();
     store.set_key_filter(Some(Arc::new(|_: &Key| false)));
     for name in ["k", "absent"] {
-        store.repair_copy(make_key(name), copy.clone()).blocking_recv().unwrap().unwrap();
+        repair(&store, make_key(name), copy.clone());
     }
     assert!(!store.read(&make_key("k")).unwrap().unwrap().is_partial());
     assert_eq!(store.read(&make_key("absent")), Ok(None));

@@ -1,6 +1,6 @@
 //! Tests for value-log storage of large records and for value-log garbage collection.
 
-use super::{drop_and_wait, make_key, open_store, put};
+use super::{drop_and_wait, make_key, open_store, put, repair};
 use crate::engine::Store;
 use crate::engine::job::Job;
 use crate::engine::value_log_gc::{find_live_records, find_live_records_by_full_scan};
@@ -219,7 +219,7 @@ fn corrupt_value_behind_an_amended_pointer_is_detected_and_repaired() {
     corrupt_value(dir.path(), &value);
     assert_eq!(store.read(&make_key("k")), Err(StoreError::BadRecord));
     assert_eq!(store.verify_checksums(&[], Token(u128::MAX)).unwrap().corrupt_keys.len(), 1);
-    store.repair_copy(make_key("k"), touched.clone()).blocking_recv().unwrap().unwrap();
+    repair(&store, make_key("k"), touched.clone());
     assert_eq!(read_copy(&store, "k"), touched);
 }
 
