@@ -45,7 +45,7 @@ spec:
     seccompProfile: { type: RuntimeDefault }
   containers:
     - name: kvctl
-      image: kvd:0.10.0
+      image: kvd:0.11.0
       imagePullPolicy: IfNotPresent
       securityContext:
         allowPrivilegeEscalation: false
@@ -93,7 +93,7 @@ spec:
               labelSelector: { matchLabels: { app: kvd } }
       containers:
         - name: kvd
-          image: kvd:0.10.0
+          image: kvd:0.11.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
