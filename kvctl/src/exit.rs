@@ -79,6 +79,7 @@ impl Exit {
             | ErrorCode::LayoutStale => Self::Conflict,
             ErrorCode::QuorumUnmet
             | ErrorCode::RecordBad
+            | ErrorCode::KeyLost
             | ErrorCode::StorageFailed
             | ErrorCode::Overloaded
             | ErrorCode::DiskFull => Self::QuorumUnmet,

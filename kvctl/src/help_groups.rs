@@ -33,7 +33,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "ops",
         ],
     ),
-    ("Maintenance", &["repair", "hints", "scrub", "gc", "compact", "certs"]),
+    ("Maintenance", &["repair", "hints", "scrub", "lost-keys", "gc", "compact", "certs"]),
     ("Other", &["bench", "schema", "completions", "man", "version", "help"]),
 ];
 

@@ -34,7 +34,7 @@ use kvd_maintenance::repair::scheduler::RepairScheduler;
 use kvd_maintenance::repair::screening::Screener;
 use kvd_maintenance::repair::scrub::ScrubConfig;
 use kvd_maintenance::repair::scrub::Scrubber;
-use kvd_maintenance::repair::{lease_expiry, partitions, ttl_purge};
+use kvd_maintenance::repair::{lease_expiry, lost_keys, partitions, ttl_purge};
 use kvd_net::access::audit::Caller;
 use kvd_net::listener::browser::BrowserPolicy;
 use kvd_net::listener::memory::{ClientMemory, MemoryLayer};
@@ -480,6 +480,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
         };
         node.status.set_collector(move || collect().unwrap_or_default());
     }
+    lost_keys::start(node);
     node.spawn(Arc::clone(&reservations).run());
     let usage = UsageTracker::new(node);
     node.spawn(Arc::clone(&usage).run());

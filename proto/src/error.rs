@@ -149,6 +149,7 @@ pub fn grpc_code(code: ErrorCode) -> Code {
         | ErrorCode::UpgradeRequired
         | ErrorCode::PlanRefused => Code::FailedPrecondition,
         ErrorCode::PlanStale => Code::Aborted,
+        ErrorCode::KeyLost => Code::DataLoss,
         ErrorCode::QuorumUnmet
         | ErrorCode::StorageFailed
         | ErrorCode::Draining
@@ -173,7 +174,7 @@ pub fn http_status(detail: &ErrorDetail) -> u16 {
         return 504;
     }
     match detail.code() {
-        ErrorCode::Unspecified | ErrorCode::Internal => 500,
+        ErrorCode::Unspecified | ErrorCode::Internal | ErrorCode::KeyLost => 500,
         ErrorCode::KeyInvalid
         | ErrorCode::QuorumInvalid
         | ErrorCode::ArgumentInvalid

@@ -87,6 +87,7 @@ methods! {
     "Admin/CreateKeyspace": CreateKeyspaceRequest => Keyspace,
     "Admin/ReadCopy": ReadCopyRequest => ReadCopyReply,
     "Admin/Scrub": ScrubRequest => ScrubReply,
+    "Admin/ListLostKeys": ListLostKeysRequest => ListLostKeysReply,
     "Admin/Compact": CompactRequest => CompactReply,
     "Admin/Certs": CertsRequest => CertsReply,
     "Admin/Events": EventsRequest => EventsReply,

@@ -32,7 +32,7 @@ use data::{delete, edit, exists, get, incr, ls, put, resolve, sets, siblings, to
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use maintenance::jobs::{self, JobAction};
-use maintenance::{certs, hints};
+use maintenance::{certs, hints, lost_keys};
 use proto::v1::{CompactView, GcView, HintAction, Keyspace, RepairView, ScrubView};
 use topology::{cluster_settings, init, keyspaces, members, ops, plan, quorum};
 
@@ -244,6 +244,7 @@ fn dispatch<'a>(
         Command::Scrub(ScrubCommand::Status { node }) => {
             jobs::run::<ScrubView>(settings, connection, JobAction::Status, node).boxed()
         }
+        Command::LostKeys { limit } => lost_keys::run(settings, connection, limit).boxed(),
         Command::Hints(action) => {
             let (action, node, target) = match action {
                 HintsCommand::List(filter) => (HintAction::List, filter.node, filter.target),

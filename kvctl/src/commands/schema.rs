@@ -6,7 +6,7 @@ use super::cluster::{
     status, views,
 };
 use super::data::{delete, exists, get, incr, ls, put, sets, siblings, watch};
-use super::maintenance::{certs, compact, gc, hints, repair, scrub};
+use super::maintenance::{certs, compact, gc, hints, lost_keys, repair, scrub};
 use super::topology::{explain, members, plan, quorum, redis};
 use super::version;
 use crate::config::Settings;
@@ -274,6 +274,10 @@ fn all_document_types() -> Vec<DocumentType> {
         describe_enveloped_document::<Vec<scrub::ScrubJson>>(
             "kvctl.scrub.status/v1",
             &["scrub status"],
+        ),
+        describe_enveloped_document::<lost_keys::LostKeysJson>(
+            "kvctl.lost-keys/v1",
+            &["lost-keys"],
         ),
         describe_enveloped_document::<Vec<hints::HintJson>>("kvctl.hints/v1", &HINT_COMMANDS),
         describe_enveloped_document::<Vec<compact::CompactJson>>(

@@ -138,6 +138,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has detected corrupt records; check its disk"
           description: "kvctl scrub status"
+      - alert: KvdKeysLost
+        expr: max by (job) (kvd_lost_keys) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "At least {{ $value }} keys are lost on every replica; restore, overwrite or delete them"
+          description: "kvctl lost-keys"
       - alert: KvdMovesStuck
         expr: kvd_moves_stuck == 1
         for: 10m

@@ -21,7 +21,7 @@ use kvd_maintenance::admin::backups::BackupRecorder;
 use kvd_maintenance::admin::page::check_page;
 use kvd_maintenance::admin::{certs, compact, drain, events, rollcall, safety, view};
 use kvd_maintenance::change::{ops, plans};
-use kvd_maintenance::repair::partitions;
+use kvd_maintenance::repair::{lost_keys, partitions};
 use kvd_net::access::{Access, Permission};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::flows::Flow;
@@ -33,11 +33,12 @@ use proto::v1::{
     ApplyPlanRequest, CertsReply, CertsRequest, ClusterView, CompactReply, CompactRequest, Copy,
     CreateKeyspaceRequest, DrainReply, DrainRequest, EventsReply, EventsRequest, GcReply,
     GcRequest, GetClusterRequest, GetLayoutRequest, GetPartitionsRequest, GetSafetyRequest,
-    HintAction, HintsReply, HintsRequest, InitClusterRequest, Keyspace, LayoutView, LocateReply,
-    LocateRequest, LocatedNode, MakePlanRequest, NodePage, Op, OpsAction, OpsReply, OpsRequest,
-    PartitionsReply, Plan, ReadCopyReply, ReadCopyRequest, RecordBackupReply, RecordBackupRequest,
-    RepairReply, RepairRequest, ReservationAction, ReserveRestartReply, ReserveRestartRequest,
-    SafetyReply, ScrubReply, ScrubRequest, WatchClusterRequest,
+    HintAction, HintsReply, HintsRequest, InitClusterRequest, Keyspace, LayoutView,
+    ListLostKeysReply, ListLostKeysRequest, LocateReply, LocateRequest, LocatedNode,
+    MakePlanRequest, NodePage, Op, OpsAction, OpsReply, OpsRequest, PartitionsReply, Plan,
+    ReadCopyReply, ReadCopyRequest, RecordBackupReply, RecordBackupRequest, RepairReply,
+    RepairRequest, ReservationAction, ReserveRestartReply, ReserveRestartRequest, SafetyReply,
+    ScrubReply, ScrubRequest, WatchClusterRequest,
 };
 use sha2::{Digest, Sha256};
 use std::pin::Pin;
@@ -259,6 +260,16 @@ impl Admin for AdminService {
             |daemon: Arc<Daemon>, params| async move { daemon.scrub.handle_request(params).await };
         let mutation = is_mutation.then_some(Mutation { action: "scrub", target });
         self.run_admin(request, mutation, handler).await
+    }
+
+    async fn list_lost_keys(
+        &self,
+        request: Request<ListLostKeysRequest>,
+    ) -> Result<Response<ListLostKeysReply>, Status> {
+        // The listing reveals key names from every keyspace.
+        let node = &self.daemon.node;
+        check_admin(&node.security.access.load(), request.extensions())?;
+        respond_to_read(lost_keys::handle_request(node, request.into_inner()).await)
     }
 
     async fn hints(&self, request: Request<HintsRequest>) -> Result<Response<HintsReply>, Status> {

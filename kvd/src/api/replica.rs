@@ -263,6 +263,11 @@ impl Daemon {
                 link.respond(id, Ok(answer::Body::Scrub(self.scrub.handle_local_call(request))))
                     .await;
             }
+            Some(call::Body::LostKeys(request)) => {
+                let listing =
+                    kvd_maintenance::repair::lost_keys::list_local(&node, cluster, request);
+                link.respond(id, Ok(answer::Body::LostKeys(listing))).await;
+            }
             Some(call::Body::Compact(request)) => {
                 link.respond(
                     id,

@@ -82,6 +82,7 @@ const COMMANDS: &str = "
     quorum what-if --w 3
     scrub start
     scrub status
+    lost-keys
     compact start
     compact status
     repair start

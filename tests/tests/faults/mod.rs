@@ -8,6 +8,7 @@ mod failure_detector;
 mod full_disk;
 mod histories;
 mod injection;
+mod lost_keys;
 mod network;
 mod resources;
 mod retries;

@@ -514,8 +514,12 @@ impl Loader<'_> {
         let may_write_blind = self.may_write_blind() && !may_be_counter;
         let replaces = self.options.on_conflict == OnConflict::Replace;
         'rounds: for round in 0..ATTEMPTS_MAX {
-            let (found, proven, is_blind) = match self.read_current(key).await {
+            let current = self.read_current(key).await;
+            let is_lost = current.as_ref().is_err_and(|failure| failure.code() == "KEY_LOST");
+            let (found, proven, is_blind) = match current {
                 Ok((found, proven)) => (found, proven, false),
+                // A lost key has no value to preserve, whatever the conflict policy.
+                Err(_) if is_lost => (GetReply::default(), false, false),
                 // With all replicas down, fallbacks accept a write but cannot prove a key absent.
                 Err(failure) if failure.code() == "QUORUM_UNMET" && may_write_blind => {
                     (GetReply::default(), false, true)
@@ -536,11 +540,9 @@ impl Loader<'_> {
                 KeyAction::Put(puts) => puts,
             };
             // In a linearizable keyspace a context makes the put conditional, but an absent key may
-            // have none.
-            let only_if = match self.target.is_linearizable() && found.siblings.is_empty() {
-                true => OnlyIf::Absent,
-                false => OnlyIf::Unspecified,
-            };
+            // have none. Only an unconditional put replaces a lost key.
+            let is_absent = self.target.is_linearizable() && found.siblings.is_empty() && !is_lost;
+            let only_if = if is_absent { OnlyIf::Absent } else { OnlyIf::Unspecified };
             // The memory budget does not cover the old values.
             drop(found);
             let mut siblings = 0;

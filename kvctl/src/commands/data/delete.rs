@@ -115,7 +115,14 @@ async fn try_delete(
     } else {
         // A read omits expired values, whose TTL another replica may have extended. Only `replace`
         // deletes them. In a linearizable keyspace, the replicas agree on each expiry.
-        let found = read_current_values(settings, connection, key).await?;
+        let found = match read_current_values(settings, connection, key).await {
+            Err(failure) if failure.code() == "KEY_LOST" => {
+                let delete = DeleteRequest { replace: true, ..delete };
+                let reply = send_delete(settings, connection, delete).await?;
+                return print_write_result(settings, "kvctl.delete/v1", key, reply);
+            }
+            found => found?,
+        };
         let Some(value) = found.reply.siblings.first() else {
             if !found.by_quorum || !is_linearizable(settings, connection).await? {
                 send_delete(settings, connection, DeleteRequest { replace: true, ..delete })

@@ -110,6 +110,7 @@ pub(crate) async fn run(
                 // With all replicas down, fallbacks accept a write but cannot serve a read. Values
                 // that the put has not seen remain as siblings.
                 Err(failure) if failure.code() == "QUORUM_UNMET" => Bytes::new(),
+                Err(failure) if failure.code() == "KEY_LOST" => Bytes::new(),
                 Err(failure) => return Err(failure),
             },
         };

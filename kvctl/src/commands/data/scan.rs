@@ -221,7 +221,7 @@ pub(crate) fn incomplete_error(
     missing: impl IntoIterator<Item = String>,
 ) -> Failure {
     let missing: Vec<String> = missing.into_iter().collect();
-    let reason = "fewer than R replicas responded for part of the keyspace";
+    let reason = "fewer than R replicas responded with intact copies for part of the keyspace";
     Failure::new(
         Exit::Partial,
         "INCOMPLETE",
@@ -229,6 +229,9 @@ pub(crate) fn incomplete_error(
     )
     .why(format!("{reason}; unavailable nodes: {}", missing.join(", ")))
     .state(format!("the data in the {output_name} is intact"))
-    .advice("run the command again after the unavailable nodes recover\nkvctl status")
+    .advice(
+        "run the command again after the unavailable nodes recover and any lost keys are replaced\n\
+         kvctl status",
+    )
     .field("missing", missing.into())
 }

@@ -5,5 +5,6 @@ pub(super) mod compact;
 pub(super) mod gc;
 pub(super) mod hints;
 pub(super) mod jobs;
+pub(super) mod lost_keys;
 pub(super) mod repair;
 pub(super) mod scrub;

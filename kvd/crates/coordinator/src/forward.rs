@@ -211,7 +211,7 @@ fn unexpected_response_error() -> CallError {
 
 fn classify_error(error: &CallError) -> ForwardFailure {
     use ErrorCode::{
-        ConditionFailed, ContextInvalid, ContextMismatch, DiskFull, Draining, KeyInvalid,
+        ConditionFailed, ContextInvalid, ContextMismatch, DiskFull, Draining, KeyInvalid, KeyLost,
         LayoutStale, NotANumber, Overloaded, QuorumUnmet, RecordBad, StorageFailed, ValueTooLarge,
     };
     let CallError::Refused(failure) = error else { return ForwardFailure::NoResponse };
@@ -219,7 +219,7 @@ fn classify_error(error: &CallError) -> ForwardFailure {
         Overloaded if *failure != errors::forwarded_write_expired() => ForwardFailure::Busy,
         LayoutStale | Overloaded => ForwardFailure::Stale,
         DiskFull | Draining | RecordBad | StorageFailed => ForwardFailure::Unavailable,
-        ConditionFailed | ContextInvalid | ContextMismatch | KeyInvalid | NotANumber
+        ConditionFailed | ContextInvalid | ContextMismatch | KeyInvalid | KeyLost | NotANumber
         | ValueTooLarge => ForwardFailure::Invalid,
         QuorumUnmet => ForwardFailure::QuorumUnmet,
         _ => ForwardFailure::Other,

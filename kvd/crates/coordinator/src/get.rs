@@ -10,7 +10,7 @@ use kvd_cluster::membership::exchange::catch_up_layouts;
 use kvd_cluster::node::lane::{CallError, Lane};
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, KnownLayouts, Locality, Node, compute_deadline};
-use kvd_cluster::replica::corrupt::read_with_repair;
+use kvd_cluster::replica::corrupt::{confirm_loss, read_with_repair};
 use kvd_cluster::replica::selection::rank_node;
 use kvd_cluster::replica::{
     OutlineOrCopy, ReplicaCopy, ReplicaTarget, WritePayload, is_layout_error, merge_local,
@@ -137,7 +137,7 @@ pub(super) async fn read_context(
 /// Performs the read-before-write for a write coordinator.
 ///
 /// If `is_required` is false, a missed quorum is not an error, and the responses received so far
-/// are merged. If `durable_on` is `Some(n)`, the read uses a strict quorum and persists its result
+/// are merged, unless they are all corrupt. If `durable_on` is `Some(n)`, the read uses a strict quorum and persists its result
 /// on `n` replicas before returning.
 pub(super) async fn read_before_write(
     node: &Arc<Node>,
@@ -149,6 +149,9 @@ pub(super) async fn read_before_write(
     let (get, is_met) = read_replicas_with_durability(node, request, durable_on, started).await?;
     if !is_met && is_required {
         return Err(get.quorum_error());
+    }
+    if !is_met && get.read.find_sign_of_loss().is_some() {
+        return Err(errors::corrupt_copy("no replica that responded has an intact copy"));
     }
     let coverage = classify_read(&get.read, &get.replica_sets);
     let read = ReplicaRead { merged: get.read.merged().clone(), coverage };
@@ -219,7 +222,13 @@ async fn read_replicas_with_durability(
     let until = compute_deadline(started, request.timeout_ms);
     loop {
         let mut get = Box::new(GetAttempt::new(node, request, durable_on, started, until)?);
-        match get.run().await {
+        let outcome = get.run().await;
+        if let Some(replica) = get.read.find_sign_of_loss()
+            && confirm_loss(node, &get.cluster, replica, &get.key, until).await
+        {
+            return Err(errors::key_lost(get.key.bytes()));
+        }
+        match outcome {
             AttemptOutcome::Met => return Ok((get, true)),
             // A newly added member will be connected shortly.
             AttemptOutcome::Unmet if get.should_wait_for_new_member() => {

@@ -14,7 +14,7 @@ use kvd_core::version::object::{Object, ReadCoverage, ReplicaRead, WriteAction};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::read_memory::{self, ReadLease, UNRESERVED_BYTES_MAX};
 use kvd_runtime::clock;
-use proto::v1::{self, GetRequest};
+use proto::v1::{self, ErrorCode, GetRequest};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -219,6 +219,13 @@ impl ValidatedWrite {
         let read = || get::read_before_write(node, &request, durable_on, is_required, started);
         let read = match lease.run(started + timeout, read).await {
             Ok(read) => read,
+            // An increment must not restart a counter whose value is unreadable.
+            Err(failure)
+                if self.intent.action != WriteAction::Write
+                    && matches!(failure.code(), ErrorCode::KeyLost | ErrorCode::RecordBad) =>
+            {
+                return Err(errors::read_before_write_failed(failure));
+            }
             Err(failure) if is_required => return Err(errors::read_before_write_failed(failure)),
             Err(_) => ReplicaRead { merged: Object::default(), coverage: ReadCoverage::Partial },
         };

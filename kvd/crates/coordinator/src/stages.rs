@@ -137,7 +137,12 @@ async fn prepare(
     if write.intent.record.rank.is_some() {
         precedence.window.check()?;
     } else if origin == Origin::Client && request.replaces_current_values() {
-        match Box::pin(write.read_current_context(node)).await? {
+        let context = match Box::pin(write.read_current_context(node)).await {
+            // No version is left to supersede, so the write needs no context.
+            Err(failure) if failure.code() == ErrorCode::KeyLost => return Ok(Some(write)),
+            context => context?,
+        };
+        match context {
             Some(context) if context.is_empty() && !write.is_put() => return Ok(None),
             Some(context) => {
                 precedence.window.check()?;

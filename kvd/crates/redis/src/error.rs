@@ -48,6 +48,8 @@ pub enum ErrorKind {
     ReplyMemory(usize),
     /// Too many large values were being read. A command in a batch is repeated on its own.
     ReadMemory,
+    /// The key's value is lost on every replica.
+    KeyLost,
 }
 
 impl Error {
@@ -141,7 +143,7 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let code = match self.kind {
-            ErrorKind::Invalid | ErrorKind::Unsupported => "ERR",
+            ErrorKind::Invalid | ErrorKind::Unsupported | ErrorKind::KeyLost => "ERR",
             ErrorKind::TryAgain | ErrorKind::ReplyMemory(_) | ErrorKind::ReadMemory => "TRYAGAIN",
             ErrorKind::WrongType => "WRONGTYPE",
             ErrorKind::OutOfMemory => "OOM",

@@ -72,10 +72,7 @@ impl<B: Backend> Executor<'_, B> {
                 let write = set.to_write(key, database, now_ms);
                 Ok(set.outcome_reply(backend.write(database, write, condition).await?))
             }
-            Operation::Delete if database.is_linearizable => {
-                let write = Slot::new(&Entry::default(), database, now_ms).to_write(key);
-                Ok(backend.write(database, write, Condition::Present).await?.into())
-            }
+            Operation::Delete => self.delete(key).await,
             Operation::Expire(deadline, flags)
                 if !database.is_linearizable
                     && *flags == ExpireFlags::default()
@@ -87,6 +84,24 @@ impl<B: Backend> Executor<'_, B> {
                 Box::pin(self.increment(key, *by)).await
             }
             _ => Box::pin(self.run_step(Some(key), Step::Operation(operation.clone()))).await,
+        }
+    }
+
+    /// Executes `DEL` for one key.
+    async fn delete(&self, key: &Bytes) -> Result<Reply, Error> {
+        let (backend, database) = (self.backend, &self.database);
+        let tombstone = || Slot::new(&Entry::default(), database, clock::now_ms()).to_write(key);
+        let reply = if database.is_linearizable {
+            backend.write(database, tombstone(), Condition::Present).await.map(Reply::from)
+        } else {
+            Box::pin(self.run_step(Some(key), Step::Operation(Operation::Delete))).await
+        };
+        match reply {
+            // The reply depends on whether the key had a value, and a lost key counts as having one.
+            Err(error) if error.kind == ErrorKind::KeyLost => {
+                Ok(Box::pin(backend.write(database, tombstone(), Condition::Always)).await?.into())
+            }
+            reply => reply,
         }
     }
 

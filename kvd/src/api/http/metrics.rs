@@ -190,6 +190,11 @@ impl MetricsCollector {
             "Corrupt records detected",
             facts.bad_records,
         )?;
+        writer.write_gauge(
+            "kvd_lost_keys",
+            "Keys on this node whose values are lost on every replica",
+            self.0.node.lost_keys.summary().confirmed as f64,
+        )?;
         writer.write_counter(
             "kvd_log_writes",
             "Writes appended to the write-ahead log",

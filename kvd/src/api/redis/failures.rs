@@ -13,6 +13,10 @@ pub(super) fn to_error(failure: &ErrorDetail) -> Error {
         ErrorCode::CertificateWanted => {
             return Error::new(ErrorKind::NoAuth, "Authentication required.");
         }
+        ErrorCode::KeyLost => {
+            let advice = "restore the key from a backup, or replace it with SET or DEL";
+            return Error::new(ErrorKind::KeyLost, format!("{}; {advice}", describe(failure)));
+        }
         ErrorCode::KeyspaceFull => ErrorKind::OutOfMemory,
         ErrorCode::TokenInvalid => ErrorKind::NoAuth,
         ErrorCode::NotPermitted => ErrorKind::NoPermission,

@@ -224,6 +224,18 @@ fn corrupt_record_raises_an_alert() {
 }
 
 #[test(needs(PROMETHEUS))]
+fn lost_key_raises_an_alert() {
+    let mut cluster = Cluster::start(1);
+    run_ok(cluster.kvctl(&["put", "k", &make_marker_value(0)]));
+    let prometheus = Prometheus::watch(&cluster);
+    assert!(cluster.nodes[0].stop().success());
+    assert!(corrupt_value(&cluster.nodes[0].data_dir.join("store"), 0) > 0);
+    cluster.nodes[0].start();
+    run_ok(cluster.kvctl(&["scrub", "start"]));
+    prometheus.expect(&[("KvdKeysLost", "lost on every replica")]);
+}
+
+#[test(needs(PROMETHEUS))]
 fn expiring_certificate_raises_an_alert() {
     let metrics = reserve_address();
     let cluster =

@@ -217,6 +217,7 @@ fn report_to_wire((uid, report): (Uid, MemberReport)) -> v1::MemberReport {
         lost_data: report.status.has_lost_data,
         clock_skewed: report.status.is_clock_skewed,
         has_link_faults: report.status.has_link_faults,
+        has_lost_keys: report.status.has_lost_keys,
         sickness: sickness_to_wire(report.status.sickness).into(),
     }
 }
@@ -228,6 +229,7 @@ fn report_from_wire(wire: &v1::MemberReport) -> Option<(Uid, MemberReport)> {
         has_lost_data: wire.lost_data,
         is_clock_skewed: wire.clock_skewed,
         has_link_faults: wire.has_link_faults,
+        has_lost_keys: wire.has_lost_keys,
         sickness: sickness_from_wire(wire.sickness()),
     };
     let report = MemberReport { version: wire.version, is_suspected: wire.suspected, status };

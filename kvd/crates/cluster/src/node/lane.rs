@@ -84,6 +84,11 @@ impl CallError {
         matches!(self, Self::Refused(detail) if detail.code() == ErrorCode::RecordBad)
     }
 
+    /// Returns whether the peer found the key to be lost on every replica.
+    pub fn is_key_lost(&self) -> bool {
+        matches!(self, Self::Refused(detail) if detail.code() == ErrorCode::KeyLost)
+    }
+
     /// Returns whether the peer had no disk space for the copy that it was sent.
     pub fn is_disk_full(&self) -> bool {
         matches!(self, Self::Refused(detail) if detail.code() == ErrorCode::DiskFull)

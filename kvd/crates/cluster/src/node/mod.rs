@@ -19,6 +19,7 @@ mod leases;
 pub mod links;
 pub mod liveness;
 mod loss;
+pub mod lost_keys;
 mod paxos;
 pub mod peer;
 mod predecessor;
@@ -106,6 +107,8 @@ pub struct Node {
     pub read_eligibility: ReadEligibility,
     /// The record of this node's latest data loss.
     pub latest_loss: LatestLoss,
+    /// The keys whose values are lost on every replica.
+    pub lost_keys: lost_keys::LostKeys,
     /// The proposer and acceptor state for linearizable keyspaces.
     pub paxos: PaxosState,
 
@@ -170,6 +173,7 @@ impl Node {
             redis_address: OnceLock::new(),
             read_eligibility: ReadEligibility::from_directory(&directory),
             latest_loss: LatestLoss::open(&store, &mut directory),
+            lost_keys: Default::default(),
             features,
             paxos: PaxosState::new(Leases::open(&store, directory.path().into(), lease_bytes_max)),
             identity: Identity::new(directory),
@@ -291,6 +295,7 @@ impl Node {
             is_draining: self.admission.is_closed(),
             is_disk_full: self.admission.is_disk_full(),
             has_lost_data: !self.read_eligibility.is_eligible(),
+            has_lost_keys: self.lost_keys.summary().confirmed > 0,
             is_clock_skewed: self.clock.offset_ms() != 0,
             sickness: self.vitals.health().sickness,
             has_link_faults: false, // set by the member directory, which alone reports it

@@ -347,7 +347,7 @@ impl Peer {
     }
 
     /// Returns the peer's status from the member directory or from a recent heartbeat.
-    fn status(&self) -> MemberStatus {
+    pub fn status(&self) -> MemberStatus {
         let health = self.health.lock();
         let from_heartbeat = || {
             let (beat, at_ms) = health.beat.as_deref()?;
@@ -356,6 +356,7 @@ impl Peer {
                 is_disk_full: stats.disk_full,
                 has_lost_data: stats.lost_data,
                 is_clock_skewed: stats.clock_offset_ms != 0,
+                has_lost_keys: stats.lost_keys > 0,
                 has_link_faults: !stats.link_faults.is_empty(),
                 sickness: None, // responses report it sooner; see `vitals`
             })

@@ -8,8 +8,9 @@ use crate::node::decisions::LastDecision;
 use crate::node::proposals::{Decision, QueuedProposal, QuorumRequirement};
 use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
-use kvd_core::paxos::Ballot;
 use kvd_core::paxos::change::Attempt;
+use kvd_core::paxos::{Ballot, LostRegister};
+use kvd_net::errors;
 use kvd_net::listener::trace::Trace;
 use kvd_runtime::backoff::{self, Backoff};
 use kvd_runtime::clock;
@@ -28,6 +29,8 @@ struct Driver {
     failures: u32,
     /// The time that this task's last decided round took to commit, if there was one.
     commit_time: Option<Duration>,
+    /// Whether the previous round failed while the key was lost on every replica.
+    is_key_lost: bool,
     is_closed: bool,
 }
 
@@ -41,6 +44,7 @@ pub(super) fn start(node: &Arc<Node>, key: &Key) {
         above: Ballot::default(),
         failures: 0,
         commit_time: None,
+        is_key_lost: false,
         is_closed: false,
     };
     node.spawn_untraced(driver.run());
@@ -88,15 +92,24 @@ impl Driver {
         let may_skip_prepare = latest.required == QuorumRequirement::Majority
             && proposals().any(|it| !it.change.is_read())
             && proposals().all(|it| it.change.attempt != Attempt::Retry);
+        let replaces_lost = std::mem::take(&mut self.is_key_lost)
+            && proposals().any(|proposal| proposal.change.replaces_any_value());
+        let if_lost = if replaces_lost { LostRegister::Replace } else { LostRegister::Reject };
         let last = self.last.take();
         self.above = self.above.max(last.as_ref().map_or(self.above, |last| last.next));
-        let mut attempt =
-            match RoundAttempt::new(&self.node, &self.key, latest, self.above, self.failures) {
-                Ok(attempt) => attempt,
-                Err(failure) => {
-                    return self.requests.drain(..).for_each(|it| it.fail(failure.clone()));
-                }
-            };
+        let mut attempt = match RoundAttempt::new(
+            &self.node,
+            &self.key,
+            latest,
+            self.above,
+            self.failures,
+            if_lost,
+        ) {
+            Ok(attempt) => attempt,
+            Err(failure) => {
+                return self.requests.drain(..).for_each(|it| it.fail(failure.clone()));
+            }
+        };
         if let Some(last) = last.filter(|_| may_skip_prepare) {
             attempt.continue_from(last);
         }
@@ -125,12 +138,30 @@ impl Driver {
             }
             self.requests.extend(evaluated.into_iter().map(|it| it.request));
         }
+        self.is_key_lost = replaces_lost || attempt.is_key_lost;
         Box::pin(self.handle_failure(attempt)).await;
+    }
+
+    /// Fails the requests that depend on the value of a lost key.
+    fn fail_dependent_requests(&mut self) {
+        let is_dependent =
+            |request: &mut QueuedProposal| !request.proposal.change.replaces_any_value();
+        for request in self.requests.extract_if(.., is_dependent) {
+            let mut failure = errors::key_lost(self.key.bytes());
+            if request.sent.is_some() {
+                failure = errors::mark_outcome_unknown(failure);
+            }
+            request.fail(failure);
+        }
     }
 
     /// Fails the requests that another round cannot help, and waits until that round may start.
     async fn handle_failure(&mut self, attempt: RoundAttempt) {
         self.above = self.above.max(attempt.highest_ballot());
+        if attempt.is_key_lost && !attempt.replaces_lost() {
+            // The next round replaces the key, unless every request has failed here.
+            return self.fail_dependent_requests();
+        }
         self.failures += 1;
         // Proposers that back off for less than a round keep preempting each other.
         let round_trip = attempt.longest_round_trip();

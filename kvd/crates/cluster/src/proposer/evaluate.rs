@@ -78,7 +78,10 @@ pub(super) async fn evaluate(
             Kind::Write => evaluated.len() >= WRITES_MAX,
             Kind::Read => false,
         };
-        if is_round_full || program_bytes[kind as usize] >= PROGRAM_BYTES_MAX {
+        if is_round_full
+            || program_bytes[kind as usize] >= PROGRAM_BYTES_MAX
+            || !batch.can_apply(&request.proposal.change)
+        {
             requests.push(request);
             continue;
         }

@@ -14,7 +14,7 @@ use kvd_core::key::Key;
 use kvd_core::membership::feature::Feature;
 use kvd_core::paxos::batch::{Batch, BatchResult, Effect, Proposer};
 use kvd_core::paxos::round::{Round, RoundStatus};
-use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, Register};
+use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, LostRegister, Register};
 use kvd_core::placement::preference::{self, ReplicaSets};
 use kvd_net::errors::{self, Failure, UnmetQuorum};
 use kvd_runtime::clock;
@@ -36,6 +36,7 @@ struct RoundScope {
     key: Key,
     cluster: Arc<Cluster>,
     known: KnownLayouts,
+    if_lost: LostRegister,
     until: Instant,
 }
 
@@ -58,6 +59,8 @@ pub(super) struct RoundAttempt {
     /// A replica that reported a newer layout than this node's, if any.
     pub(super) stale: Option<Uid>,
     pub(super) has_skipped_prepare: bool,
+    /// Whether a replica reported that the key is lost on every replica.
+    pub(super) is_key_lost: bool,
 }
 
 /// The result of a successful round.
@@ -78,6 +81,7 @@ impl RoundAttempt {
         proposal: &Proposal,
         above: Ballot,
         failures: u32,
+        if_lost: LostRegister,
     ) -> Result<Self, Failure> {
         let (cluster, &Proposal { required, until, .. }) = (node.cluster()?, proposal);
         let replica_sets = preference::compute_replica_sets(
@@ -95,6 +99,7 @@ impl RoundAttempt {
                 key: key.clone(),
                 cluster,
                 known,
+                if_lost,
                 until,
             }),
             round: Round::new(replica_sets.write.clone()),
@@ -109,6 +114,7 @@ impl RoundAttempt {
             failed: BTreeMap::new(),
             stale: None,
             has_skipped_prepare: false,
+            is_key_lost: false,
         })
     }
 
@@ -147,7 +153,11 @@ impl RoundAttempt {
             collected: self.collected,
             is_clock_verified: node.clock.is_verified(),
         };
-        Some(Batch::new(proposer, &self.current))
+        let mut batch = Batch::new(proposer, &self.current);
+        if self.replaces_lost() {
+            batch.mark_lost();
+        }
+        Some(batch)
     }
 
     /// Decides the result of the batch. If that fails, another proposer may still commit it.
@@ -183,6 +193,10 @@ impl RoundAttempt {
         }
         self.propagate_decision(&register, behind);
         Some(DecidedRound { holders, last: self.take_promises(register, next) })
+    }
+
+    pub(super) fn replaces_lost(&self) -> bool {
+        self.scope.if_lost == LostRegister::Replace
     }
 
     pub(super) fn cluster(&self) -> &Arc<Cluster> {
@@ -272,9 +286,9 @@ impl RoundAttempt {
         let send_call = |on: Uid| {
             let (scope, shared) = (Arc::clone(&scope), Arc::clone(&shared));
             async move {
-                let RoundScope { node, key, cluster, known, until } = &*scope;
+                let RoundScope { node, key, cluster, known, if_lost, until } = &*scope;
                 let (request, promises) = &*shared;
-                let call = AcceptorCall { key, request, promises, known };
+                let call = AcceptorCall { key, request, promises, known, if_lost: *if_lost };
                 (on, call_acceptor(node, cluster, on, call, *until).await)
             }
         };
@@ -356,6 +370,7 @@ impl RoundAttempt {
                 if is_layout_error(&error) {
                     self.stale = Some(from);
                 }
+                self.is_key_lost |= error.is_key_lost();
                 self.failed.insert(from, error.describe());
                 self.round.record_failure(from, None)
             }

@@ -10,8 +10,9 @@ use crate::store_errors::store_error_to_failure;
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
+use kvd_core::membership::feature::Feature;
 use kvd_core::paxos::deadlines::LeaseState;
-use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, Register};
+use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, LostRegister, Register};
 use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
@@ -44,6 +45,7 @@ pub struct AcceptorCall<'a> {
     pub promises: &'a Promises,
     /// The layouts that the proposer knows.
     pub known: &'a KnownLayouts,
+    pub if_lost: LostRegister,
 }
 
 /// Sends a Paxos request to one replica of its key.
@@ -51,14 +53,13 @@ pub async fn call_acceptor(
     node: &Arc<Node>,
     cluster: &Cluster,
     target: Uid,
-    AcceptorCall { key, request, promises, known }: AcceptorCall<'_>,
+    call: AcceptorCall<'_>,
     deadline: Instant,
 ) -> Result<Result<AcceptorResponse, BallotRejected>, CallError> {
     if target == node.uid {
-        return apply_local(node, target, key, request.clone(), promises, known, deadline)
-            .await
-            .map_err(CallError::Refused);
+        return apply_local(node, target, call, deadline).await.map_err(CallError::Refused);
     }
+    let AcceptorCall { key, request, promises, known, if_lost } = call;
     let peer = find_peer(cluster, target)?;
     let (ballot, object, next) = match &request {
         AcceptorRequest::Promise(ballot) => (ballot, Bytes::new(), None),
@@ -85,6 +86,7 @@ pub async fn call_acceptor(
         promises: promises.iter().map(promise).collect(),
         next,
         settle: false,
+        replaces_lost: if_lost == LostRegister::Replace,
         lease_age_ms,
     });
     match peer.call(body, bytes, deadline).await? {
@@ -148,7 +150,10 @@ pub async fn handle_call(
     };
     let promise = |item: &Promise| Some((Uid::from_slice(&item.uid)?, item.starts));
     let promises = item.promises.iter().filter_map(promise).collect();
-    let response = apply_local(node, from, &key, request, &promises, &known, deadline).await?;
+    let if_lost = if item.replaces_lost { LostRegister::Replace } else { LostRegister::Reject };
+    let call =
+        AcceptorCall { key: &key, request: &request, promises: &promises, known: &known, if_lost };
+    let response = apply_local(node, from, call, deadline).await?;
     Ok(answer::Body::Decide(match response {
         Err(BallotRejected(above)) => {
             DecideAnswer { above: Some(ballot_to_wire(above)), ..DecideAnswer::default() }
@@ -166,10 +171,7 @@ pub async fn handle_call(
 async fn apply_local(
     node: &Arc<Node>,
     from: Uid,
-    key: &Key,
-    request: AcceptorRequest,
-    promises: &Promises,
-    known: &KnownLayouts,
+    AcceptorCall { key, request, promises, known, if_lost }: AcceptorCall<'_>,
     deadline: Instant,
 ) -> Result<Result<AcceptorResponse, BallotRejected>, Failure> {
     // Check the layout both before and after the write, because a write under a superseded layout
@@ -190,20 +192,28 @@ async fn apply_local(
     if promises.iter().any(|(uid, then)| starts_of(uid).is_some_and(|now| now > *then)) {
         return Ok(Err(BallotRejected(Ballot::default())));
     }
-    let taken = match &request {
+    let taken = match request {
         AcceptorRequest::Accept { register, .. } => {
             check_disk_space(node, key, register.object(), Lane::Requests)?;
             Some(LeaseState::new(register))
         }
         AcceptorRequest::Promise(_) => None,
     };
-    let (decided, synced) = node.store.apply_paxos_request(key.clone(), request);
+    let repair_until = corrupt::compute_repair_deadline(deadline);
+    if if_lost == LostRegister::Replace && taken.is_none() {
+        // This fails unless the copy is intact afterwards, or every replica has lost it.
+        corrupt::repair_copy(node, key, Lane::Requests, repair_until).await?;
+    }
+    let (decided, synced) =
+        node.store.apply_paxos_request_with(key.clone(), request.clone(), if_lost);
     let decided = decided.await.map_err(|_| errors::storage_writer_exited())?;
     if matches!(decided, Err(StoreError::BadRecord)) {
         // A corrupt copy cannot vote, and no get may ever reach it. The proposer retries after a rejection.
-        let until = corrupt::compute_repair_deadline(deadline);
-        if !corrupt::repair_copy(node, key, Lane::Requests, until).await?.is_partial() {
+        if !corrupt::repair_copy(node, key, Lane::Requests, repair_until).await?.is_partial() {
             return Ok(Err(BallotRejected(Ballot::default())));
+        }
+        if node.has_feature(Feature::LostKeys) {
+            return Err(errors::key_lost(key.bytes()));
         }
     }
     let decided = decided.map_err(|error| store_error_to_failure(&error))?;

@@ -3,6 +3,7 @@
 
 use super::{
     ReplicaCopy, ReplicaTarget, build_read_call, check_disk_space, read_copy, read_remote,
+    send_read,
 };
 use crate::node::lane::{CallError, Lane};
 use crate::node::{Cluster, Node, compute_deadline};
@@ -76,21 +77,31 @@ async fn try_repair(
     until: Instant,
 ) -> Result<Option<Object>, Failure> {
     let start = node.store.begin_repair(key).map_err(|error| store_error_to_failure(&error))?;
+    if !start.copy.is_lost() {
+        node.lost_keys.forget(key);
+    }
     if !start.copy.is_partial() {
         return Ok(Some(start.copy));
     }
     let cluster = node.cluster()?;
     let sources = RebuildSources::for_key(node.uid, &cluster.history, key.keyspace(), key.token());
     let Some(sources) = sources else { return Ok(Some(Object::corrupt())) }; // the keyspace was dropped
-    let RepairStart { copy, unreadable, unreadable_for, ticket } = start;
+    let RepairStart { copy, unreadable, unreadable_for, fingerprint, ticket } = start;
     let mut rebuild = Rebuild::new(&sources, copy).expecting(unreadable, unreadable_for);
     fetch_copies(node, &cluster, key, &sources, &mut rebuild, lane, until).await;
 
-    match rebuild.into_outcome() {
+    let outcome = rebuild.into_outcome();
+    if matches!(outcome, RebuildOutcome::Complete(_)) {
+        node.lost_keys.forget(key);
+    }
+    match outcome {
         RebuildOutcome::Complete(merged) => store_rebuilt(node, key, merged, ticket).await,
         RebuildOutcome::AwaitingReplication => Ok(None),
         RebuildOutcome::Unrecoverable => {
-            tracing::error!(key = %key.bytes().escape_ascii(), "cannot repair corrupt record: no other node has this key");
+            if node.lost_keys.confirm(key, fingerprint) {
+                let key = key.bytes().escape_ascii();
+                tracing::error!(%key, "cannot repair corrupt record: no other node has this key");
+            }
             Ok(Some(Object::corrupt()))
         }
         RebuildOutcome::Pending(silent) => {
@@ -188,6 +199,25 @@ pub async fn read_with_repair(
         (Err(error), Err(failure)) if error.is_corrupt_copy() => Err(CallError::Refused(failure)),
         (held, _) => held,
     }
+}
+
+/// Returns whether `replica`, whose copy is corrupt, finds that every other node responds and that none
+/// has the key.
+#[boxed]
+pub async fn confirm_loss(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    replica: Uid,
+    key: &Key,
+    deadline: Instant,
+) -> bool {
+    if replica == node.uid {
+        let repaired = repair_copy(node, key, Lane::Requests, compute_repair_deadline(deadline));
+        return repaired.await.is_ok_and(|copy| copy.is_lost());
+    }
+    let request = ReadCall { heal: true, ..build_read_call(key, None) };
+    let answer = send_read(cluster, ReplicaTarget::request(replica), request, deadline).await;
+    answer.is_ok_and(|answer| answer.lost)
 }
 
 /// Repairs the local records for `keys` using the background peer connections, and returns the

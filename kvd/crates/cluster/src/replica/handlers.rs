@@ -116,11 +116,15 @@ pub async fn read_slow_path(
     };
     let cluster = node.cluster()?;
     let read = read_fast_path(node, &cluster, &ReadCall { heal: false, ..request });
+    let lost = healed.as_ref().is_ok_and(Object::is_lost);
     match (read.unwrap_or_else(|| Err(errors::replica_closed_for_reads())), healed) {
+        (Ok(answer::Body::Read(answer)), _) => {
+            Ok(answer::Body::Read(ReadAnswer { lost: lost && answer.partial, ..answer }))
+        }
         (Err(error), healed) if error.code() == ErrorCode::RecordBad => {
             healed?;
             let corrupt_answer =
-                ReadAnswer { no_vote: true, partial: true, ..ReadAnswer::default() };
+                ReadAnswer { no_vote: true, partial: true, lost, ..ReadAnswer::default() };
             Ok(answer::Body::Read(corrupt_answer))
         }
         (read, _) => read,

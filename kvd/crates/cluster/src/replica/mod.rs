@@ -457,7 +457,11 @@ pub async fn merge_local(
 ) -> Result<(), Failure> {
     check_disk_space(node, key, &object, lane)?;
     let object = node.paxos.leases.record_copy(key, object, 0);
+    let is_lost = object.is_lost();
     let synced = node.store.merge(key.clone(), object).await;
+    if is_lost {
+        node.lost_keys.suspect(key);
+    }
     synced
         .map_err(|_| errors::storage_writer_exited())?
         .map_err(|error| store_error_to_failure(&error))

@@ -30,6 +30,8 @@ pub struct MemberStatus {
     pub sickness: Option<Sickness>,
     /// Whether the member has a slow link, or one that has been down for several seconds.
     pub has_link_faults: bool,
+    /// Whether the member stores keys that are lost on every replica.
+    pub has_lost_keys: bool,
 }
 
 /// A member's directory entry. The greater of two reports wins, and a member without an entry has

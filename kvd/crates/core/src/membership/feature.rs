@@ -125,6 +125,8 @@ pub enum Feature {
     FormerReplicas,
     /// The `multi_key_scripts` option of a Redis database, with its locks and conditional commits.
     MultiKeyScripts,
+    /// Listing the keys that are lost on every replica, and replacing them in a Paxos round.
+    LostKeys,
 }
 
 impl Feature {
@@ -141,6 +143,7 @@ impl Feature {
             Self::Collections => Level(proto_base::value_type::PROTOCOL_LEVEL),
             Self::ConcurrentKeys | Self::SharedScripts => Level(10),
             Self::RunFiles | Self::FormerReplicas | Self::MultiKeyScripts => Level(11),
+            Self::LostKeys => Level(12),
             Self::Truncation => Level(7),
             Self::RedisDatabases | Self::KeepTtl => Level(8),
             Self::LargeClusters => Level(9),
@@ -169,6 +172,7 @@ impl Feature {
             Self::Collections => "a hash, set or sorted set",
             Self::ConcurrentKeys => "the --concurrent-keys option",
             Self::MultiKeyScripts => "the --multi-key-scripts option",
+            Self::LostKeys => "listing or replacing lost keys",
             Self::SharedScripts => "sharing scripts between nodes",
             Self::RunFiles => "storing sorted runs in files",
             Self::FormerReplicas => "tracking former replicas",

@@ -97,6 +97,8 @@ pub struct Batch {
     /// The request ID of the last write before this round.
     after: Option<RequestId>,
     effect: Effect,
+    /// Whether the key's value is unknown, because it was lost and no write has replaced it yet.
+    is_lost: bool,
 }
 
 impl Batch {
@@ -110,7 +112,19 @@ impl Batch {
             history: current.history(),
             after: current.last_request(),
             effect: Effect::None,
+            is_lost: false,
         }
+    }
+
+    /// Marks the starting state as unreliable, because the promises may come from replicas that have
+    /// lost the key.
+    pub fn mark_lost(&mut self) {
+        self.is_lost = true;
+    }
+
+    /// Returns whether the key's state is known well enough to apply `change`.
+    pub fn can_apply(&self, change: &Change) -> bool {
+        !self.is_lost || change.replaces_any_value()
     }
 
     /// Returns the value, version and lease after the requests so far. This state must not be proposed.
@@ -147,7 +161,13 @@ impl Batch {
         // An increment does not wait for the expiry task, because it would otherwise be added to a
         // counter whose TTL has already elapsed.
         let live = self.register.value().filter(|_| self.expired_lease().is_none());
-        let (verdict, record) = change.evaluate(&self.register, live, checksum);
+        let (verdict, record) = match &change.operation {
+            // Even a delete must be written, because the lost value still occupies the key.
+            Operation::Write(record) if self.is_lost => {
+                (RecordedResult::Written, Some(record.clone()))
+            }
+            _ => change.evaluate(&self.register, live, checksum),
+        };
         let entry =
             Entry { request: change.request, fingerprint: change.fingerprint(verdict), verdict };
         if let Some(record) = record {
@@ -237,6 +257,7 @@ impl Batch {
             now_ms,
         );
         self.effect = Effect::Value;
+        self.is_lost = false;
     }
 
     fn record(&mut self, change: &Change, entry: Entry, reply: Bytes) {

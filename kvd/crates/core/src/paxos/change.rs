@@ -173,6 +173,11 @@ impl Change {
         matches!(self.operation, Operation::Read)
     }
 
+    /// Returns whether the request overwrites or deletes the value regardless of the key's state.
+    pub fn replaces_any_value(&self) -> bool {
+        self.condition == Condition::None && matches!(self.operation, Operation::Write(_))
+    }
+
     /// Returns whether an expired value must be deleted before the request is applied, because the
     /// result would otherwise depend on that value. An increment replaces an expired value itself.
     pub fn needs_prior_expiry(&self) -> bool {

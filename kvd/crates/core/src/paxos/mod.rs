@@ -124,6 +124,16 @@ pub enum AcceptorRequest {
     },
 }
 
+/// The way in which an acceptor treats a register whose value is lost on every replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LostRegister {
+    /// The acceptor does not take part, so the key never appears to be absent.
+    Reject,
+    /// The acceptor reports a blank register, which the proposer must overwrite. The register remains
+    /// lost until the acceptor has accepted the new state.
+    Replace,
+}
+
 /// An acceptor's rejection, with the highest ballot that it has promised or accepted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BallotRejected(pub Ballot);

@@ -151,7 +151,7 @@ impl Read {
         if is_eligible {
             return (self.record_reply(from, copy), None);
         }
-        if copy.is_partial() && copy.clock().is_empty() {
+        if copy.is_lost() {
             return (self.record_corrupt_reply(from), Some(IneligibleReason::Unrecoverable));
         }
         let reason =
@@ -294,6 +294,11 @@ impl Read {
     /// repair, its entry holds the merged object instead.
     pub fn copies(&self) -> &SmallMap<Uid, Object> {
         &self.copies
+    }
+
+    /// Returns a replica whose copy is corrupt, if no other response has shown any version of the key.
+    pub fn find_sign_of_loss(&self) -> Option<Uid> {
+        self.corrupt.first().copied().filter(|_| self.merged.clock().is_empty())
     }
 
     /// Returns the replicas that stored the merged object after a repair.

@@ -163,6 +163,11 @@ impl Object {
         self.is_partial
     }
 
+    /// Returns whether this is a partial copy of which no version is left.
+    pub fn is_lost(&self) -> bool {
+        self.is_partial && self.clock.is_empty()
+    }
+
     /// Returns the object with the partial flag set or cleared.
     pub fn with_partial(mut self, is_partial: bool) -> Self {
         self.is_partial = is_partial;

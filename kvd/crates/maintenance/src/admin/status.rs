@@ -26,6 +26,7 @@ pub fn collect_node_stats(
     let linked = cluster.as_ref().map(|cluster| cluster.linked_peers()).unwrap_or_default();
     let recovery = node.read_eligibility.recovery().unwrap_or_default();
     let dns_failure = cluster.as_ref().and_then(|cluster| describe_dns_failure(node, cluster));
+    let losses = node.lost_keys.summary();
     NodeStats {
         gets: stats.gets.get(),
         puts: stats.puts.get(),
@@ -54,6 +55,8 @@ pub fn collect_node_stats(
         disk_free_bytes: disk.free_bytes,
         started_at_ms: node.process.started_at_ms,
         bad_records: facts.bad_records,
+        lost_keys: losses.confirmed as u32,
+        checking_lost_keys: losses.has_unchecked,
         hints: hint_totals_to_wire(node, node.store.hint_totals()),
         checks: repair.latest_results(),
         lost_data: !node.read_eligibility.is_eligible(),

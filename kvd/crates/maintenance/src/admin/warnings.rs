@@ -6,6 +6,7 @@ use kvd_cluster::node::{Cluster, Node};
 use kvd_core::health::fitness::LINK_DOWN_MS;
 use kvd_core::health::summary;
 use kvd_core::id::Uid;
+use kvd_core::membership::directory::MemberStatus;
 use kvd_runtime::clock;
 use proto::health;
 use proto::v1::{self, NodeState, NodeView, OpSummary, Verdict};
@@ -24,6 +25,7 @@ pub(super) fn add_node_warnings(
     nodes: &[NodeView],
 ) -> Verdict {
     let verdict = add_screening_notices(add_duplicate_warning(verdict, nodes), nodes);
+    let verdict = add_lost_keys_warning(verdict, cluster, nodes);
     let verdict = add_damage_warning(verdict, nodes);
     let verdict = add_sickness_warning(verdict, nodes);
     let verdict = add_clock_warning(verdict, cluster, nodes);
@@ -32,6 +34,41 @@ pub(super) fn add_node_warnings(
     let verdict = Differences::in_view(nodes).add_warning(verdict);
     let verdict = add_full_keyspace_warning(verdict, node, cluster);
     add_traffic_notices(add_hot_key_warning(verdict, nodes), nodes)
+}
+
+/// Returns the status of a peer whose statistics this node lacks, as is usual in a sparse cluster.
+fn get_gossiped_status(cluster: &Cluster, node: &NodeView) -> MemberStatus {
+    let peer = Uid::from_slice(&node.uid).and_then(|uid| cluster.peers.get(&uid));
+    peer.map(|peer| peer.status()).unwrap_or_default()
+}
+
+/// Reports the keys that are lost on every replica. Several nodes count the same key, so only the
+/// highest count is certain.
+fn add_lost_keys_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]) -> Verdict {
+    let up = || nodes.iter().filter(|node| node.state() == NodeState::Up);
+    let count_lost = |node: &NodeView| match &node.stats {
+        Some(stats) => stats.lost_keys,
+        None => get_gossiped_status(cluster, node).has_lost_keys.into(),
+    };
+    if let Some(count @ 1..) = up().map(count_lost).max() {
+        let keys = proto::format::counted(count.into(), "key");
+        verdict.headline += &format!("; at least {keys} lost on every replica");
+        verdict.impact = verdict.impact.replacen("reads ok", "reads ok except for lost keys", 1);
+        verdict.impact += "; list the lost keys with kvctl lost-keys, then restore them from a backup, \
+                           overwrite them or delete them";
+    } else {
+        // A node that is still recovering has been reported already.
+        let is_checking = |stats: &v1::NodeStats| stats.checking_lost_keys && !stats.lost_data;
+        let checking = up().filter(|node| node.stats.iter().any(is_checking));
+        let names = Vec::from_iter(checking.map(|node| node.name.clone()));
+        let Some(subject) = summary::format_names(&names, " is", " are") else { return verdict };
+        verdict.headline += &format!("; {subject} checking for lost keys");
+    }
+    verdict.set_level(verdict.level().max(v1::Level::Degraded));
+    if verdict.next.is_empty() {
+        verdict.next = "kvctl lost-keys".into();
+    }
+    verdict
 }
 
 fn add_full_keyspace_warning(mut verdict: Verdict, node: &Node, cluster: &Cluster) -> Verdict {

@@ -286,9 +286,8 @@ async fn remove_unchanged_records(
 /// node has the record either, its loss is reported as an event.
 async fn repair_before_drop(node: &Arc<Node>, damaged: &[ScannedRecord]) {
     let keys: Vec<Key> = damaged.iter().map(|(key, _)| key.clone()).collect();
-    let is_lost = |copy: &Object| copy.is_partial() && copy.clock().is_empty();
     let copies = corrupt::repair_in_background(node, &keys).await;
-    let lost = copies.iter().filter(|copy| copy.as_ref().is_ok_and(is_lost)).count();
+    let lost = copies.iter().filter(|copy| copy.as_ref().is_ok_and(Object::is_lost)).count();
     if lost > 0 {
         let text = format!(
             "lost {lost} records: the local copies are corrupt and no other node has a copy"

@@ -64,7 +64,10 @@ pub(crate) async fn store_page(
         merging.push((key, object.with_partial(entry.partial)));
     }
     if !merging.is_empty() {
+        let lost = merging.iter().filter(|(_, object)| object.is_lost());
+        let lost = Vec::from_iter(lost.map(|(key, _)| key.clone()));
         let merged = node.store.merge_all(merging).await;
+        lost.iter().for_each(|key| node.lost_keys.suspect(key));
         merged.map_err(|_| "storage stopped")?.map_err(|error| error.to_string())?;
     }
     let through = page.through_token.first_chunk::<16>();

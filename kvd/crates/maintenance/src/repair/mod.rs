@@ -13,6 +13,7 @@
 //! | `screening` | Quarantines the deleted values on a restored node |
 //! | `ttl_purge` | Removes expired records in keyspaces with a maximum TTL |
 //! | `lease_expiry` | Deletes expired values in linearizable keyspaces |
+//! | `lost_keys` | Finds and lists the keys that are lost on every replica |
 //! | `partitions` | Replica lag by partition |
 
 pub mod anti_entropy;
@@ -21,6 +22,7 @@ pub mod gc;
 pub mod hints;
 pub mod horizon;
 pub mod lease_expiry;
+pub mod lost_keys;
 pub mod merkle_tree;
 pub mod partitions;
 pub mod scheduler;

@@ -480,10 +480,9 @@ async fn restore_read_eligibility(
         }
         Ok(Ok(true)) => {
             let with = cluster.names_of(matched).join(", ");
-            let text = format!(
-                "recovered lost data from {with}; this node counts toward read quorums again"
-            );
-            node.events.add(Level::Ok, text);
+            let (level, text) =
+                blocking::run_in_place(|| super::lost_keys::describe_recovery(node, &with));
+            node.events.add(level, text);
         }
         Ok(Ok(false)) | Err(_) => {} // the next round checks again, or the node is stopping
         Ok(Err(error)) => {

@@ -283,6 +283,17 @@ pub fn corrupt_copy(reason: impl Into<String>) -> Failure {
     mark_not_applied(damaged)
 }
 
+/// Returns the error for a request that depends on a value that is lost on every replica.
+pub fn key_lost(key: &[u8]) -> Failure {
+    let message = format!("the value of {} is lost", super::format_key(key));
+    let reason = "no replica has an intact copy";
+    let mut lost = new_failure(ErrorCode::KeyLost, message, reason);
+    lost.advice =
+        "restore the key from a backup, or overwrite or delete it without a condition\nkvctl lost-keys"
+            .into();
+    mark_not_applied(lost)
+}
+
 /// Returns the error for a Paxos request sent to a replica that has lost data. Such a replica is
 /// excluded from quorums because it may have lost the Paxos promises it made.
 pub fn node_excluded_from_quorums() -> Failure {

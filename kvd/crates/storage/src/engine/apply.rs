@@ -15,7 +15,7 @@ use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
-use kvd_core::paxos::{AcceptorRequest, Ballot, Register};
+use kvd_core::paxos::{AcceptorRequest, Ballot, LostRegister, Register};
 use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::{LocalActor, Object, Outline};
 use kvd_runtime::clock;
@@ -136,14 +136,24 @@ pub(super) fn apply_paxos_request(
     batch: &mut Batch,
     key: &Key,
     request: AcceptorRequest,
+    if_lost: LostRegister,
 ) -> Result<PaxosResult, StoreError> {
     let stored_key = Bytes::from(record::build_stored_key(key));
     let local = batch.current_object(store, &stored_key, |_| None)?;
-    if local.as_ref().is_some_and(Object::is_partial) {
+    let is_new = local.is_none();
+    let local = local.unwrap_or_default();
+    let is_lost = local.is_partial();
+    if is_lost && !(if_lost == LostRegister::Replace && local.is_lost()) {
         return Err(StoreError::BadRecord); // the replica's earlier promise is unknown
     }
-    let is_new = local.is_none();
-    let register_before = Register::from_object(local.unwrap_or_default());
+    let mut register_before = Register::from_object(local);
+    if is_lost && register_before.promised_ballot() == Ballot::default() {
+        // Storing the bound lets a retry succeed even while the ballots of other keys keep rising.
+        let promised = Ballot { time: store.ballots.lock().max_promised, tag: u64::MAX };
+        register_before = register_before.with_promise(promised);
+        let bytes = record::encode(&stored_key, register_before.object()).into();
+        batch.put_unreported(stored_key.clone(), bytes, false);
+    }
     let is_promise = matches!(request, AcceptorRequest::Promise(_));
     let mut ballots = store.ballots.lock();
     let next = match register_before.clone().handle_request(request, ballots.floor) {
@@ -160,7 +170,7 @@ pub(super) fn apply_paxos_request(
         true => batch.put_unreported(stored_key, bytes, is_new),
         false => batch.put_record(stored_key, bytes, is_new),
     }
-    Ok(Ok(register_before))
+    Ok(Ok(if is_lost { Register::default() } else { register_before }))
 }
 
 pub(super) fn raise_ballot_floor(store: &StoreInner, batch: &mut Batch, through: u64) {

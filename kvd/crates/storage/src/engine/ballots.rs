@@ -6,7 +6,7 @@ use super::job::{Completion, Job, PaxosResult};
 use super::store::Store;
 use bytes::{Buf, BufMut, Bytes};
 use kvd_core::key::Key;
-use kvd_core::paxos::AcceptorRequest;
+use kvd_core::paxos::{AcceptorRequest, LostRegister};
 use kvd_core::version::hlc::Counter;
 use kvd_runtime::panics::enter_fail_stop;
 use std::collections::BTreeMap;
@@ -127,6 +127,16 @@ impl Store {
         key: Key,
         request: AcceptorRequest,
     ) -> (Completion<PaxosResult>, Completion<()>) {
+        self.apply_paxos_request_with(key, request, LostRegister::Reject)
+    }
+
+    /// Like [`Self::apply_paxos_request`], but `if_lost` applies if nothing of the local record is left.
+    pub fn apply_paxos_request_with(
+        &self,
+        key: Key,
+        request: AcceptorRequest,
+        if_lost: LostRegister,
+    ) -> (Completion<PaxosResult>, Completion<()>) {
         let _fail_stop = enter_fail_stop();
         let (decided, when_decided) = oneshot::channel();
         let (synced, when_synced) = oneshot::channel();
@@ -134,7 +144,7 @@ impl Store {
             AcceptorRequest::Promise(_) => 0,
             AcceptorRequest::Accept { register, .. } => register.object().encoded_len(),
         };
-        self.inner.submit(Job::Paxos { key, request, decided, synced }, bytes);
+        self.inner.submit(Job::Paxos { key, request, if_lost, decided, synced }, bytes);
         (when_decided, when_synced)
     }
 

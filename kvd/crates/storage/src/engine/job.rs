@@ -7,7 +7,7 @@ use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::Key;
-use kvd_core::paxos::{AcceptorRequest, BallotRejected, Register};
+use kvd_core::paxos::{AcceptorRequest, BallotRejected, LostRegister, Register};
 use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::{
     AppliedWrite, CausalContext, Object, Outline, Rank, WriteAction, WriteIntent,
@@ -159,6 +159,7 @@ pub(super) enum Job {
     Paxos {
         key: Key,
         request: AcceptorRequest,
+        if_lost: LostRegister,
         decided: oneshot::Sender<Result<PaxosResult, StoreError>>,
         synced: CompletionSender,
     },

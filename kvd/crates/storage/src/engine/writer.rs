@@ -266,9 +266,9 @@ impl Writer {
                     let _ = merged.send(outcome.clone()); // the caller may have stopped waiting
                     outcome?;
                 }
-                Job::Paxos { key, request: paxos_request, decided, synced } => {
+                Job::Paxos { key, request: paxos_request, if_lost, decided, synced } => {
                     batch.synced.push(synced);
-                    match apply_paxos_request(store, batch, &key, paxos_request) {
+                    match apply_paxos_request(store, batch, &key, paxos_request, if_lost) {
                         Err(stopped) if !matches!(stopped, StoreError::BadRecord) => {
                             let _ = decided.send(Err(stopped.clone()));
                             return Err(stopped);

@@ -166,6 +166,9 @@ impl Comparer<'_> {
             for (item, current) in rest.iter().zip(self.get_many(&keys).await?) {
                 outcomes.push(match current {
                     Ok(current) => self.compare_key(item, current),
+                    Err(failure) if failure.code() == "KEY_LOST" => {
+                        self.compare_key(item, GetReply::default())
+                    }
                     Err(failure) => KeyOutcome::Failed(Change::Unknown, failure),
                 });
             }
@@ -258,7 +261,8 @@ impl Comparer<'_> {
                     .why(format!(
                         "--exact needs R replicas of every key; unavailable nodes: {missing}"
                     ))
-                    .advice("repeat the command after the nodes recover\nkvctl status"));
+                    .advice("repeat the command after the nodes recover\nif keys are lost, first restore without \
+                         --exact, and delete the lost keys that remain\nkvctl status"));
             }
             for item in page.items.into_iter().filter(|item| !item.siblings.is_empty()) {
                 surplus.add_stored(item.key, item.context)?;

@@ -1,0 +1,76 @@
+//! `lost-keys`: lists the keys whose values are lost on every replica.
+
+use crate::config::Settings;
+use crate::connection::{Connection, RetryPolicy};
+use crate::error::Failure;
+use crate::exit::Exit;
+use crate::output::table::Table;
+use crate::output::{CommandResult, Envelope, print_note};
+use crate::{key, value};
+use proto::v1::{ListLostKeysReply, ListLostKeysRequest, LostKey};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+/// The JSON output for the lost keys of a cluster.
+#[derive(Debug, JsonSchema, Serialize)]
+pub(crate) struct LostKeysJson {
+    keys: Vec<LostKeyJson>,
+    /// Whether more keys are lost than are listed.
+    truncated: bool,
+    /// The nodes that did not respond, or that have records left to check.
+    incomplete_nodes: Vec<String>,
+}
+
+#[derive(Debug, JsonSchema, Serialize)]
+struct LostKeyJson {
+    keyspace: String,
+    key: String,
+    key_b64: String,
+}
+
+pub(crate) async fn run(
+    settings: &Settings,
+    connection: &Connection,
+    limit: u32,
+) -> Result<Exit, Failure> {
+    let request = |_| ListLostKeysRequest { limit };
+    let reply = connection.call("listing lost keys", RetryPolicy::Read, request).await?;
+    print_keys(settings, &reply)?;
+
+    if reply.truncated {
+        print_note(settings, "more keys are lost; raise --limit, or replace these keys first");
+    }
+    if !reply.incomplete_nodes.is_empty() {
+        let nodes = reply.incomplete_nodes.join(", ");
+        let note =
+            format!("the list may be incomplete; nodes that are down or still checking: {nodes}");
+        print_note(settings, &note);
+    }
+    if !reply.keys.is_empty() {
+        print_note(
+            settings,
+            "to replace these keys, run kvctl backup restore DIR --on-conflict skip, kvctl put or \
+             kvctl delete",
+        );
+        return Ok(Exit::NegativeResult);
+    }
+    Ok(if reply.incomplete_nodes.is_empty() { Exit::Ok } else { Exit::Partial })
+}
+
+fn print_keys(settings: &Settings, reply: &ListLostKeysReply) -> Result<(), Failure> {
+    let to_json = |lost: &LostKey| LostKeyJson {
+        keyspace: lost.keyspace.clone(),
+        key: key::to_display_string(&lost.key),
+        key_b64: value::to_base64(&lost.key),
+    };
+    let keys = Vec::from_iter(reply.keys.iter().map(to_json));
+    let mut table = Table::new(&["KEYSPACE", "KEY"]);
+    for lost in &keys {
+        table.add_row(vec![lost.keyspace.as_str().into(), lost.key.as_str().into()]);
+    }
+    let names = keys.iter().map(|lost| format!("{}/{}", lost.keyspace, lost.key)).collect();
+    let incomplete_nodes = reply.incomplete_nodes.clone();
+    let data = LostKeysJson { keys, truncated: reply.truncated, incomplete_nodes };
+    let envelope = &Envelope::without_cluster("kvctl.lost-keys/v1", data);
+    CommandResult { names, envelope, heading: String::new(), table }.print(settings)
+}
