@@ -12,6 +12,7 @@ mod consensus;
 mod contention;
 mod corruption;
 mod cost;
+mod crash_loops;
 mod data_loss;
 mod density;
 mod disk;

@@ -218,6 +218,7 @@ fn report_to_wire((uid, report): (Uid, MemberReport)) -> v1::MemberReport {
         clock_skewed: report.status.is_clock_skewed,
         has_link_faults: report.status.has_link_faults,
         has_lost_keys: report.status.has_lost_keys,
+        crash_looping: report.status.is_crash_looping,
         sickness: sickness_to_wire(report.status.sickness).into(),
     }
 }
@@ -230,6 +231,7 @@ fn report_from_wire(wire: &v1::MemberReport) -> Option<(Uid, MemberReport)> {
         is_clock_skewed: wire.clock_skewed,
         has_link_faults: wire.has_link_faults,
         has_lost_keys: wire.has_lost_keys,
+        is_crash_looping: wire.crash_looping,
         sickness: sickness_from_wire(wire.sickness()),
     };
     let report = MemberReport { version: wire.version, is_suspected: wire.suspected, status };

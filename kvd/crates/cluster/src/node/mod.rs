@@ -176,6 +176,7 @@ impl Node {
             lost_keys: Default::default(),
             features,
             paxos: PaxosState::new(Leases::open(&store, directory.path().into(), lease_bytes_max)),
+            process: Process::start(&directory, &store),
             identity: Identity::new(directory),
             store,
             layouts: Layouts::default(),
@@ -194,7 +195,6 @@ impl Node {
             stats: Arc::default(),
             events: EventLog::default(),
             status: StatusReporter::default(),
-            process: Process::start(),
             stop: CancellationToken::new(),
             threads: Handle::current(),
         })
@@ -296,6 +296,7 @@ impl Node {
             is_disk_full: self.admission.is_disk_full(),
             has_lost_data: !self.read_eligibility.is_eligible(),
             has_lost_keys: self.lost_keys.summary().confirmed > 0,
+            is_crash_looping: self.process.is_crash_looping(),
             is_clock_skewed: self.clock.offset_ms() != 0,
             sickness: self.vitals.health().sickness,
             has_link_faults: false, // set by the member directory, which alone reports it

@@ -357,6 +357,7 @@ impl Peer {
                 has_lost_data: stats.lost_data,
                 is_clock_skewed: stats.clock_offset_ms != 0,
                 has_lost_keys: stats.lost_keys > 0,
+                is_crash_looping: stats.crash_looping,
                 has_link_faults: !stats.link_faults.is_empty(),
                 sickness: None, // responses report it sooner; see `vitals`
             })

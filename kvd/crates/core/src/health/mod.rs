@@ -9,6 +9,7 @@
 //! | [`holders`] | The nodes whose reports determine the lag of a replica |
 //! | [`rereplication`] | When a node that is down is marked out |
 //! | [`safety`] | Whether a node can be stopped safely |
+//! | [`crashes`] | Detection of crash loops |
 //! | [`fitness`] | The effect of sick nodes and faulty links on stop safety |
 //! | [`summary`] | The health summary: severity, impact and next step |
 //! | [`heavy_hitters`] | The most frequent keys and clients |
@@ -16,6 +17,7 @@
 
 pub mod arc;
 pub mod availability;
+pub mod crashes;
 pub mod fitness;
 pub mod heavy_hitters;
 pub mod holders;

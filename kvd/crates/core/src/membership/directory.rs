@@ -32,6 +32,8 @@ pub struct MemberStatus {
     pub has_link_faults: bool,
     /// Whether the member stores keys that are lost on every replica.
     pub has_lost_keys: bool,
+    /// Whether the member keeps crashing and restarting.
+    pub is_crash_looping: bool,
 }
 
 /// A member's directory entry. The greater of two reports wins, and a member without an entry has

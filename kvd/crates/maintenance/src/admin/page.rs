@@ -88,12 +88,17 @@ pub(super) fn select_nodes(node: &Node, cluster: &Cluster, page: &NodePage) -> S
                 .get(uid)
                 .map_or_else(|| node.clock.offset_ms() != 0, |it| it.is_clock_skewed())
         };
+        let is_crash_looping = |uid: &Uid| {
+            let peer = cluster.peers.get(uid);
+            peer.map_or_else(|| node.member_status(), |peer| peer.status()).is_crash_looping
+        };
         members.retain(|Member { uid, .. }| {
             !states.read_eligible.contains(uid) // includes the nodes that are not up
                 || states.full.contains(uid)
                 || states.drained.contains(uid)
                 || presence::get_sickness(node, cluster, *uid).is_some()
                 || is_clock_skewed(uid)
+                || is_crash_looping(uid)
         });
     }
     let default_limit = if cluster.is_sparse { SPARSE_PAGE_NODES } else { usize::MAX };

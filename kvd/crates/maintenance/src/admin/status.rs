@@ -54,6 +54,7 @@ pub fn collect_node_stats(
         disk_total_bytes: disk.usable_bytes(),
         disk_free_bytes: disk.free_bytes,
         started_at_ms: node.process.started_at_ms,
+        crash_looping: node.process.is_crash_looping(),
         bad_records: facts.bad_records,
         lost_keys: losses.confirmed as u32,
         checking_lost_keys: losses.has_unchecked,

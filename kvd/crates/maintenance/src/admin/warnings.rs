@@ -25,6 +25,7 @@ pub(super) fn add_node_warnings(
     nodes: &[NodeView],
 ) -> Verdict {
     let verdict = add_screening_notices(add_duplicate_warning(verdict, nodes), nodes);
+    let verdict = add_crash_loop_warning(verdict, cluster, nodes);
     let verdict = add_lost_keys_warning(verdict, cluster, nodes);
     let verdict = add_damage_warning(verdict, nodes);
     let verdict = add_sickness_warning(verdict, nodes);
@@ -40,6 +41,23 @@ pub(super) fn add_node_warnings(
 fn get_gossiped_status(cluster: &Cluster, node: &NodeView) -> MemberStatus {
     let peer = Uid::from_slice(&node.uid).and_then(|uid| cluster.peers.get(&uid));
     peer.map(|peer| peer.status()).unwrap_or_default()
+}
+
+/// Names the nodes that keep crashing. Such a node is up most of the time, so nothing else reveals it.
+fn add_crash_loop_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]) -> Verdict {
+    let is_looping = |node: &&NodeView| match &node.stats {
+        Some(stats) => stats.crash_looping,
+        None => get_gossiped_status(cluster, node).is_crash_looping,
+    };
+    let looping = nodes.iter().filter(|node| node.state() == NodeState::Up).filter(is_looping);
+    let names = Vec::from_iter(looping.map(|node| node.name.clone()));
+    let Some(subject) = summary::format_names(&names, " keeps", " keep") else { return verdict };
+    verdict.headline += &format!("; {subject} crashing and restarting");
+    if verdict.next.is_empty() || verdict.level() != v1::Level::Critical {
+        verdict.next = format!("find the cause in the log on {}: journalctl -u kvd", names[0]);
+    }
+    verdict.set_level(verdict.level().max(v1::Level::Degraded));
+    verdict
 }
 
 /// Reports the keys that are lost on every replica. Several nodes count the same key, so only the
