@@ -5,8 +5,9 @@
 //! Both hold hints for a third node. Never modify a sample.
 //!
 //! `keyspaces` is a one-node cluster written by commit `6581be9`. `level-9` holds a one-node cluster,
-//! a backup, a dump and a kvtop recording written by commit `d7f99761`, and `level-10` holds the
-//! same for commit `e236d8dc`. `tests/tests/cluster/upgrade.rs` reads these three samples.
+//! a backup, a dump and a kvtop recording written by commit `d7f99761`, and `level-10` and `level-11`
+//! hold the same for commits `e236d8dc` and `61de8400`. `tests/tests/cluster/upgrade.rs` reads these
+//! four samples.
 //!
 //! `embedded-runs` has the format of commit `e236d8dc` and unmerged sorted runs. The storage
 //! crate's crash tests read it.

@@ -646,6 +646,13 @@ fn keys_and_settings_written_at_level_10_are_preserved() {
     assert!(settings.contains("45m"), "--out-after was lost: {settings}");
 }
 
+#[test]
+fn keys_and_settings_written_at_level_11_are_preserved() {
+    let cluster = check_sample_data_dir("level-11/data");
+    check_level_10_keyspaces(&cluster, &["flushed", "logged"]);
+    assert_eq!(run_kvctl_json(&cluster, 0, &["redis", "list"])[1]["multi_key_scripts"], true);
+}
+
 fn check_sample_data_dir(name: &str) -> Cluster {
     let cluster = start_on_sample(name);
     check_sample_keys(&cluster, &["flushed", "logged"]);
@@ -677,6 +684,11 @@ fn backup_dump_and_recording_written_at_level_9_can_be_read() {
 #[test]
 fn backup_dump_and_recording_written_at_level_10_can_be_read() {
     check_level_10_keyspaces(&check_sample_files("level-10"), &["flushed"]);
+}
+
+#[test]
+fn backup_dump_and_recording_written_at_level_11_can_be_read() {
+    check_level_10_keyspaces(&check_sample_files("level-11"), &["flushed"]);
 }
 
 fn check_sample_files(sample: &str) -> Cluster {
