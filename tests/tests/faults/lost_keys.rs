@@ -1,6 +1,7 @@
 //! Tests keys whose values are lost on every replica: how they are reported, and how they are replaced.
 
 use super::data_directory::{corrupt_value, make_marker_value};
+use proto::v1::GetRequest;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,9 +10,7 @@ use tests::eventually;
 use tests::http::send_request;
 use tests::process::{Cluster, run, run_ok, start_all, to_string_lossy};
 use tests::redis::{RedisClient, create_database, enable_redis};
-use tests::topology::{
-    assert_exit_code, parse_json_output, wait_until_all_up, wait_until_protocol_level_active,
-};
+use tests::topology::{assert_exit_code, wait_until_all_up, wait_until_protocol_level_active};
 
 const KEYSPACES: [&str; 4] = ["default", "strict", "newest", "locks"];
 const KEYS: [&str; 4] = ["put", "deleted", "blind", "restored"];
@@ -96,9 +95,9 @@ fn wait_until_reported(cluster: &Cluster) {
 }
 
 fn read_revision(cluster: &Cluster, key: &str) -> u64 {
-    let reply =
-        parse_json_output(succeed(cluster, &format!("get -k locks {key} -o json")).as_bytes());
-    reply["siblings"][0]["revision"].as_str().unwrap().parse().unwrap()
+    let get =
+        GetRequest { keyspace: "locks".into(), key: key.to_owned().into(), ..Default::default() };
+    cluster.block_on(cluster.client(0).kv().get(get)).unwrap().get_ref().siblings[0].revision
 }
 
 #[test(long)]
@@ -207,7 +206,7 @@ fn key_is_not_lost_while_a_replica_is_silent() {
 #[test]
 fn redis_commands_fail_on_a_lost_key_until_it_is_set_or_deleted() {
     let mut cluster = start_cluster(3);
-    create_database(&cluster, 1, "--mode linearizable", "");
+    create_database(&cluster, 1, "--mode linearizable", "--scripts");
     create_database(&cluster, 2, "--conflicts newest", "");
     for name in ["db1 a", "db1 b", "db2 a", "db2 b"] {
         succeed(&cluster, &format!("put -k {name} {} --w 3", make_large_value()));

@@ -34,6 +34,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod throttle;
+mod unreadable;
 mod usage;
 mod value_log_gc;
 mod verify;
@@ -47,8 +48,9 @@ pub use job::{Completion, KeyFilter, PaxosResult, PrepareResult, PreparedWrite, 
 pub use merkle::{DigestPage, RecordState};
 pub use open::OpenError;
 pub use recovery::read_owner;
-pub use repair::{RepairStart, RepairTicket};
+pub use repair::RepairStart;
 pub use state::{StoreMetrics, StoreOptions};
 pub use store::{CopyPriority, EncodedCopy, Store, StoreStats};
+pub use unreadable::RepairTicket;
 pub use usage::KeyspaceSample;
 pub use verify::VerifiedPage;

@@ -1,6 +1,6 @@
 //! The jobs that the writer thread executes, and the results that it returns to callers.
 
-use super::repair::RepairTicket;
+use super::unreadable::RepairTicket;
 use crate::error::StoreError;
 use crate::record::{self, ValuePointer};
 use crate::wal::Namespace;

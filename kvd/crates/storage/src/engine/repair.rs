@@ -1,11 +1,7 @@
-//! Orders the repair of a corrupt record with the writes to its key.
-//!
-//! A repair fetches the key from other replicas, which takes time. If the record takes a write and
-//! becomes unreadable again in the meantime, the fetched copies may lack that write. The store
-//! therefore numbers each discovery of an unreadable record, and applies a repair only if it began
-//! after the key's latest discovery.
+//! Finds and reads the records that need repair.
 
 use super::store::Store;
+use super::unreadable::{RepairTicket, compute_fingerprint};
 use crate::error::StoreError;
 use crate::record;
 use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanFilter};
@@ -14,20 +10,9 @@ use bytes::Bytes;
 use kvd_core::key::Key;
 use kvd_core::repair::heal::UnreadableVersions;
 use kvd_core::version::object::Object;
-use kvd_runtime::clock;
 use kvd_runtime::panics::enter_fail_stop;
 use proto_base::token::Token;
-use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
-use tokio::time::Instant;
-
-/// The maximum number of keys whose discoveries are remembered.
-const KEYS_MAX: usize = 4096;
-
-/// The number of unreadable records that had been discovered when a repair began.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub struct RepairTicket(u64);
 
 /// The state of a record at the start of its repair.
 #[derive(Debug)]
@@ -42,66 +27,6 @@ pub struct RepairStart {
     pub fingerprint: Option<u64>,
     /// The ticket to pass to [`Store::repair_copy`].
     pub ticket: RepairTicket,
-}
-
-struct Discovery {
-    number: RepairTicket,
-    at: Instant,
-    /// Identifies the unreadable entry, so that reading it again is not a new discovery.
-    fingerprint: u64,
-    versions: UnreadableVersions,
-}
-
-/// The latest discovery of each record that has not been repaired yet.
-#[derive(Default)]
-pub(super) struct UnreadableRecords {
-    by_key: BTreeMap<Bytes, Discovery>,
-    latest: RepairTicket,
-    /// The latest discovery that was evicted, which may have concerned any key.
-    evicted: RepairTicket,
-}
-
-impl UnreadableRecords {
-    /// Records that `entry`, or the value that it points to, is unreadable.
-    pub(super) fn record(&mut self, stored_key: &Bytes, entry: &Bytes) {
-        let fingerprint = compute_fingerprint(entry);
-        if self.by_key.get(stored_key).is_some_and(|known| known.fingerprint == fingerprint) {
-            return;
-        }
-        let mut versions =
-            self.by_key.remove(stored_key).map(|known| known.versions).unwrap_or_default();
-        if let Some(pointer_record) = record::decode_pointer_record(stored_key, entry) {
-            versions.add(pointer_record.outline());
-        }
-
-        if self.by_key.len() >= KEYS_MAX {
-            self.evicted = RepairTicket(self.latest.0 - KEYS_MAX as u64 / 2);
-            self.by_key.retain(|_, discovery| discovery.number > self.evicted);
-        }
-        self.latest.0 += 1;
-        let discovery = Discovery { number: self.latest, at: clock::now(), fingerprint, versions };
-        self.by_key.insert(stored_key.clone(), discovery);
-    }
-
-    /// Returns whether a repair began after every discovery for its key, and if so forgets them.
-    pub(super) fn try_resolve(&mut self, stored_key: &Bytes, ticket: RepairTicket) -> bool {
-        let is_current = self.is_current(stored_key, ticket);
-        if is_current {
-            self.by_key.remove(stored_key);
-        }
-        is_current
-    }
-
-    fn is_current(&self, stored_key: &[u8], ticket: RepairTicket) -> bool {
-        self.by_key.get(stored_key).map_or(self.evicted, |discovery| discovery.number) <= ticket
-    }
-}
-
-/// Hashes an entry. A CRC would be unsuitable, because the entry contains its own CRC.
-fn compute_fingerprint(entry: &[u8]) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    hasher.write(entry);
-    hasher.finish()
 }
 
 impl Store {
@@ -125,15 +50,10 @@ impl Store {
             });
         }
 
-        let unreadable = store.unreadable.lock();
-        let discovery = unreadable.by_key.get(&stored_key);
-        Ok(RepairStart {
-            copy,
-            unreadable: discovery.map(|known| known.versions.clone()).unwrap_or_default(),
-            unreadable_for: discovery.map(|known| known.at.elapsed()).unwrap_or_default(),
-            fingerprint,
-            ticket: unreadable.latest,
-        })
+        let records = store.unreadable.lock();
+        let (unreadable, unreadable_for) = records.lost_versions(&stored_key);
+        let ticket = records.issue_ticket();
+        Ok(RepairStart { copy, unreadable, unreadable_for, fingerprint, ticket })
     }
 
     /// Returns a hash that changes whenever the key is written, or `None` if it has no record. The value

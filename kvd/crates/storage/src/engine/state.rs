@@ -136,7 +136,7 @@ pub(super) struct StoreInner {
     /// Whether the record counts in `keys` include the records replayed from the WAL at startup.
     pub(super) is_replay_counted: AtomicBool,
     pub(super) bad_records: AtomicU64,
-    pub(super) unreadable: Mutex<super::repair::UnreadableRecords>,
+    pub(super) unreadable: Mutex<super::unreadable::UnreadableRecords>,
     /// Whether the active protocol level allows sorted runs in separate files.
     pub(super) may_use_run_files: AtomicBool,
     /// The dead bytes in the value log at the last round of garbage collection.

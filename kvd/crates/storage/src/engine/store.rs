@@ -7,8 +7,8 @@ use super::job::{
     Completion, Job, KeyFilter, MergeKind, PrepareResult, PreparedWrite, QueuedJob, RemovalReason,
     WriteObserver,
 };
-use super::repair::RepairTicket;
 use super::state::{StoreInner, StoreMetrics};
+use super::unreadable::RepairTicket;
 use crate::activity::{DiskActivity, Operation};
 use crate::disk::DiskSpace;
 use crate::error::StoreError;
