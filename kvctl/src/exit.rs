@@ -174,6 +174,7 @@ mod tests {
             (32, 4),
             (33, 4),
             (34, 8),
+            (35, 5),
         ];
         for (code, exit) in expected {
             let code = ErrorCode::try_from(code).unwrap();
@@ -183,7 +184,7 @@ mod tests {
             assert_eq!(Exit::from_status(&status) as u8, exit, "{code:?}");
         }
         // A new error code in the API needs an entry above.
-        assert!(ErrorCode::try_from(35).is_err());
+        assert!(ErrorCode::try_from(36).is_err());
     }
 
     #[test]

@@ -304,7 +304,7 @@ mod tests {
 
     #[test]
     fn this_build_supports_its_newest_feature() {
-        assert_eq!(Feature::RunFiles.level(), Level::NEWEST);
+        assert_eq!(Feature::LostKeys.level(), Level::NEWEST);
     }
 
     #[test]
