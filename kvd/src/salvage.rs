@@ -29,6 +29,9 @@ pub(crate) fn run(SalvageFlags { data_dir }: SalvageFlags) -> anyhow::Result<()>
         store.damage().confirm_loss()?;
         writeln!(out, "accepted the loss of unreadable records: {reason}")?;
     }
+    if directory.has_lost_data() {
+        store.damage().mark_new_loss()?;
+    }
     store.close().context("failed to close the store; check the disk and run the command again")?;
 
     let next = if directory.has_lost_data() {

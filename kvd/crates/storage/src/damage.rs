@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `rebuild-N` | Shard `N` is damaged, and is rebuilt at the next start. |
 //! | `rebuilds` | The recent rebuilds, whose number is limited. |
+//! | `new-loss` | The node has yet to record the time of a loss, which may have preceded this process. |
 //! | `damaged-ID-NAME` | The original of a file that could not be read completely. |
 //! | `damaged-report` | Unknown keys may be missing until the node has recovered. |
 //! | `damaged-unconfirmed` | It has not been established that those keys have other replicas. |
@@ -22,6 +23,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 const PENDING_PREFIX: &str = "rebuild-";
 const HISTORY_FILE: &str = "rebuilds";
+const NEW_LOSS_FILE: &str = "new-loss";
 const RETAINED_PREFIX: &str = "damaged-";
 const REPORT_FILE: &str = "damaged-report";
 const UNCONFIRMED_FILE: &str = "damaged-unconfirmed";
@@ -137,6 +139,22 @@ impl DamageLog {
 
     fn list_retained(&self) -> io::Result<Vec<String>> {
         Ok(self.disk.list()?.into_iter().filter(|name| name.starts_with(RETAINED_PREFIX)).collect())
+    }
+
+    /// Makes every start treat the node's data loss as a new one, until [`Self::clear_new_loss`] is
+    /// called. The process that finds damage may exit before the node has started.
+    pub fn mark_new_loss(&self) -> io::Result<()> {
+        self.write_text(NEW_LOSS_FILE, "")
+    }
+
+    /// Returns whether [`Self::mark_new_loss`] is in effect.
+    pub(crate) fn has_new_loss(&self) -> bool {
+        self.exists(NEW_LOSS_FILE)
+    }
+
+    /// Records that the time of the loss is durable.
+    pub fn clear_new_loss(&self) -> io::Result<()> {
+        self.remove(NEW_LOSS_FILE)
     }
 
     /// Records that keys may be missing, and that the store cannot tell which.

@@ -189,6 +189,10 @@ impl Pass<'_> {
             tokio::time::sleep(backoff::PEER_CALL).await;
         }
         complete(node.store.merge_all(Vec::new())).await?;
+        let this = Arc::clone(node);
+        let cleared = blocking::spawn(move || this.store.damage().clear_new_loss()).await;
+        cleared.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+
         // Hints are screened twice, because they can be merged into local records, and vice versa.
         self.screen_hints().await?;
         self.screen_records().await?;

@@ -138,6 +138,9 @@ impl Store {
         let io_error = |error: io::Error| OpenError::Io(disk.location(), error.to_string());
         shards::rebuild::recover_interrupted_installs(&*disk).map_err(io_error)?;
         let damage = DamageLog::open(Arc::clone(&disk)).map_err(io_error)?;
+        if damage.has_new_loss() && directory.has_lost_data() {
+            directory.admit_data_loss();
+        }
         let is_ours = |name: &String| shards::is_shard_file(name) || wal::is_segment_file(name);
         if !directory.is_new() && !disk.list().map_err(io_error)?.iter().any(is_ours) {
             damage.report_missing_keys("the store directory was empty").map_err(io_error)?;

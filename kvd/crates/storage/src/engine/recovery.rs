@@ -72,6 +72,7 @@ fn rebuild_shard(
 
     // The rebuilt file looks intact, so the loss must be durable before that file is in place.
     if loss != Loss::Nothing {
+        damage.mark_new_loss()?;
         directory.record_damage(&reason).map_err(RebuildError::Directory)?;
     }
     if loss == Loss::Keys {
