@@ -62,7 +62,7 @@ fn damaged_keys_runs_and_headers_heal_without_a_wrong_answer() {
     fixture.assert_recovers_fully();
 }
 
-#[test(quick)]
+#[test]
 fn only_replica_stops_until_the_loss_is_accepted() {
     let mut cluster = Cluster::start(1);
     let node = |cluster: &Cluster| cluster.nodes[0].data_dir.clone();
@@ -88,7 +88,9 @@ fn only_replica_stops_until_the_loss_is_accepted() {
 
     operator::salvage(&cluster.nodes[0]);
     cluster.nodes[0].start();
-    let status = eventually("the recovery to end", || operator::fetch_settled_status(&cluster));
+    let status = eventually("the node to be stable", || {
+        operator::fetch_settled_status(&cluster).filter(|it| !it.headline.contains("crashing"))
+    });
     assert!(!operator::is_ok(&status) && status.next.contains("damaged-*"), "{status:?}");
     assert_eq!(run_ok(cluster.kvctl(&["get", "other"])), b"value");
     let retained = list_files(&node(&cluster), "damaged-");
