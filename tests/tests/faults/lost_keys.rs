@@ -204,6 +204,32 @@ fn key_is_not_lost_while_a_replica_is_silent() {
 }
 
 #[test]
+fn key_that_reverts_to_an_earlier_value_is_reported() {
+    let mut cluster = start_cluster(3);
+    succeed(&cluster, "keyspaces create strict --mode strict");
+    succeed(&cluster, "put -k strict key earlier --w 3");
+    assert!(cluster.nodes[2].stop().success());
+    succeed(&cluster, &format!("put -k strict key {}", make_large_value()));
+    for node in &mut cluster.nodes[..2] {
+        assert!(node.stop().success());
+    }
+    for node in &cluster.nodes[..2] {
+        assert!(corrupt_value(&node.data_dir.join("store"), 0) > 0);
+    }
+    start_all(&mut cluster.nodes);
+    wait_until_all_up(&cluster);
+
+    eventually("the key to be repaired", || {
+        (kvctl(&cluster, "get -k strict key").stdout == b"earlier").then_some(())
+    });
+    eventually("the status to report the loss", || {
+        let check = kvctl(&cluster, "check");
+        let is_reported = to_string_lossy(&check.stdout).contains("keys may be missing");
+        (is_reported && !check.status.success()).then_some(())
+    });
+}
+
+#[test]
 fn redis_commands_fail_on_a_lost_key_until_it_is_set_or_deleted() {
     let mut cluster = start_cluster(3);
     create_database(&cluster, 1, "--mode linearizable", "--scripts");

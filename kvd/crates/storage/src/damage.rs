@@ -10,7 +10,7 @@
 //! | `damaged-ID-NAME` | The original of a file that could not be read completely. |
 //! | `damaged-report` | Unknown keys may be missing until the node has recovered. |
 //! | `damaged-unconfirmed` | It has not been established that those keys have other replicas. |
-//! | `damaged-unrecovered` | The report, after a recovery that may not have restored those keys. |
+//! | `damaged-unrecovered` | A recovery or a repair may not have restored every write. |
 
 use crate::bit_flip;
 use crate::disk::{Disk, DiskFile};
@@ -190,6 +190,15 @@ impl DamageLog {
             return self.remove(REPORT_FILE);
         }
         self.list_retained()?.iter().try_for_each(|name| self.remove(name))
+    }
+
+    /// Records that a write may exist on no replica, which an operator must acknowledge.
+    pub fn report_unrecovered(&self, reason: &str) -> io::Result<()> {
+        if !self.is_unrecovered() {
+            self.write_text(UNRECOVERED_FILE, reason)?;
+            self.is_unrecovered.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Returns whether keys may be missing on every replica, which an operator has yet to acknowledge.

@@ -87,6 +87,11 @@ impl LostKeys {
         is_new
     }
 
+    /// Returns whether `key` is confirmed to be lost.
+    pub fn is_confirmed(&self, key: &Key) -> bool {
+        matches!(self.state.lock().get(key), Some(LossState::Confirmed(_)))
+    }
+
     /// Records that nothing is left of the local copy of `key`.
     pub fn suspect(&self, key: &Key) {
         let mut state = self.state.lock();

@@ -15,8 +15,8 @@ use kvd_core::key::Key;
 use kvd_core::repair::heal::{Rebuild, RebuildOutcome, RebuildSources};
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
-use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
+use kvd_runtime::{blocking, clock};
 use kvd_storage::{RepairStart, RepairTicket};
 use proto::v1::ReadCall;
 use std::sync::Arc;
@@ -77,6 +77,7 @@ async fn try_repair(
     until: Instant,
 ) -> Result<Option<Object>, Failure> {
     let start = node.store.begin_repair(key).map_err(|error| store_error_to_failure(&error))?;
+    let was_lost = node.lost_keys.is_confirmed(key);
     if !start.copy.is_lost() {
         node.lost_keys.forget(key);
     }
@@ -90,12 +91,16 @@ async fn try_repair(
     let mut rebuild = Rebuild::new(&sources, copy).expecting(unreadable, unreadable_for);
     fetch_copies(node, &cluster, key, &sources, &mut rebuild, lane, until).await;
 
-    let outcome = rebuild.into_outcome();
-    if matches!(outcome, RebuildOutcome::Complete(_)) {
-        node.lost_keys.forget(key);
-    }
-    match outcome {
-        RebuildOutcome::Complete(merged) => store_rebuilt(node, key, merged, ticket).await,
+    // A key that was known to be lost has been reported already.
+    let may_be_outdated = rebuild.may_be_outdated() && !was_lost;
+    match rebuild.into_outcome() {
+        RebuildOutcome::Complete(merged) => {
+            if may_be_outdated {
+                report_outdated_key(node, key)?;
+            }
+            node.lost_keys.forget(key);
+            store_rebuilt(node, key, merged, ticket).await
+        }
         RebuildOutcome::AwaitingReplication => Ok(None),
         RebuildOutcome::Unrecoverable => {
             if node.lost_keys.confirm(key, fingerprint) {
@@ -111,6 +116,18 @@ async fn try_repair(
             )))
         }
     }
+}
+
+/// Durably records that the repair of `key` may revert it to an earlier value.
+fn report_outdated_key(node: &Node, key: &Key) -> Result<(), Failure> {
+    let key = key.bytes().escape_ascii();
+    tracing::error!(%key, "the latest write to this key may be lost: several of its copies are damaged");
+    let reason = format!("several copies of the key {key} were damaged");
+    blocking::run_in_place(|| node.store.damage().report_unrecovered(&reason)).map_err(|error| {
+        errors::corrupt_copy(format!(
+            "cannot record the loss of the record's latest write: {error}"
+        ))
+    })
 }
 
 /// Adds the copies on the other nodes to `rebuild`, until it has enough of them.

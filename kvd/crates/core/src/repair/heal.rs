@@ -13,8 +13,8 @@
 //!
 //! Fewer than N-W+1 complete copies may exist, because W is 1 or because other copies are corrupt
 //! too. In that case, the merge of all remaining copies is accepted. A write is then lost only if
-//! every copy that contained it is corrupt. If no data remains at all, the copy stays corrupt, and
-//! a get reports the corruption instead of "not found".
+//! every copy that contained it is corrupt, which the node must report. If no data remains at all,
+//! the copy stays corrupt, and a get reports the corruption instead of "not found".
 //!
 //! This replica may also have acknowledged a write that is still on its way to the others. Such a
 //! write is recent, so it is either in memory or in the value log, whose pointers name its version.
@@ -24,7 +24,7 @@ use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::history::History;
 use crate::placement::preference;
 use crate::version::object::{Object, Outline, Rank};
-use crate::version::vector::Dot;
+use crate::version::vector::{Clock, Dot};
 use proto_base::token::Token;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -43,6 +43,8 @@ const UNREADABLE_VERSIONS_MAX: usize = 256;
 #[derive(Clone, Default, Debug)]
 pub struct UnreadableVersions {
     siblings: Vec<Dot>,
+    /// The writes that those siblings include or supersede.
+    clock: Clock,
     /// The newest last-write-wins value or Paxos state.
     ranked: Option<(Rank, Dot)>,
 }
@@ -56,6 +58,7 @@ impl UnreadableVersions {
         }
         self.siblings.retain(|dot| !outline.clock().covers(*dot));
         self.siblings.extend(outline.dots());
+        self.clock.merge(outline.clock());
         self.siblings.drain(..self.siblings.len().saturating_sub(UNREADABLE_VERSIONS_MAX));
     }
 
@@ -63,6 +66,16 @@ impl UnreadableVersions {
     fn are_covered_by(&self, object: &Object) -> bool {
         self.ranked <= object.ranked_write()
             && self.siblings.iter().all(|dot| object.clock().covers(*dot))
+    }
+
+    fn is_empty(&self) -> bool {
+        self.siblings.is_empty() && self.ranked.is_none()
+    }
+
+    /// Returns whether `object` lacks one of the versions, and has no later write that replaces it.
+    fn are_newer_than(&self, object: &Object) -> bool {
+        !self.are_covered_by(object)
+            && (self.ranked.is_some() || self.clock.includes(object.clock()))
     }
 }
 
@@ -123,6 +136,10 @@ impl RebuildSources {
 pub struct Rebuild {
     needed: usize,
     complete_copies: usize,
+    /// The number of other replicas.
+    replicas: usize,
+    /// Whether the local copy has been written since it became corrupt.
+    has_local_writes: bool,
     pending: BTreeSet<Uid>,
     merged: Object,
     unreadable: UnreadableVersions,
@@ -150,6 +167,8 @@ impl Rebuild {
         Self {
             needed: sources.needed,
             complete_copies: 0,
+            replicas: sources.replicas.len(),
+            has_local_writes: !remaining.clock().is_empty(),
             pending: silent,
             merged: remaining.with_partial(false),
             unreadable: UnreadableVersions::default(),
@@ -176,6 +195,18 @@ impl Rebuild {
     /// Returns whether no further responses are needed.
     pub fn is_done(&self) -> bool {
         self.pending.is_empty() || (self.complete_copies >= self.needed && !self.lacks_version())
+    }
+
+    /// Returns whether the merged copies may be older than an acknowledged write, because another
+    /// replica has lost its copy too.
+    pub fn may_be_outdated(&self) -> bool {
+        if self.complete_copies >= self.needed.min(self.replicas) {
+            return false;
+        }
+        if self.unreadable.is_empty() {
+            return !self.has_local_writes;
+        }
+        self.unreadable.are_newer_than(&self.merged)
     }
 
     /// Returns the result, given the responses received so far.
@@ -295,6 +326,26 @@ mod tests {
         assert_eq!(rebuild(REPLICATION_WAIT, &[(A, 1)]), RebuildOutcome::Pending([B].into()));
         assert_eq!(rebuild(REPLICATION_WAIT, &[(A, 1), (B, 1)]), complete(1));
         assert_eq!(rebuild(WRITE_TIMEOUT_MAX, &[(A, 1)]), complete(1));
+    }
+
+    #[test]
+    fn rebuild_may_be_outdated_only_if_another_replica_is_damaged_too() {
+        let [old, mut new, unrelated] = [1, 1, 3].map(make_object_with_write);
+        new.merge(&make_object_with_write(2));
+        let is_outdated = |lost: Option<&Object>, first: &Object, second: &Object| {
+            let mut versions = UnreadableVersions::default();
+            lost.iter().for_each(|lost| versions.add(&Outline::from_object(lost)));
+            let rebuild = Rebuild::new(&make_rebuild_sources(&[A, B], 2, &[]), Object::corrupt());
+            let mut rebuild = rebuild.expecting(versions, Duration::ZERO);
+            rebuild.add_copy(A, first, true);
+            rebuild.add_copy(B, second, !second.is_partial());
+            rebuild.may_be_outdated()
+        };
+        let corrupt = Object::corrupt();
+        assert!(is_outdated(Some(&new), &old, &corrupt) && is_outdated(None, &old, &corrupt));
+        assert!(!is_outdated(Some(&new), &new, &corrupt));
+        assert!(!is_outdated(Some(&new), &unrelated, &corrupt), "the key has been replaced");
+        assert!(!is_outdated(Some(&new), &old, &old) && !is_outdated(None, &old, &old));
     }
 
     #[test]
