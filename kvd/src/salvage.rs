@@ -5,8 +5,10 @@ use crate::server;
 use anyhow::{Context, ensure};
 use kvd_storage::damage::DamageLog;
 use kvd_storage::disk::{Disk, Preallocation, RealDisk};
-use kvd_storage::identity::{DataDirectory, STORE_DIR};
+use kvd_storage::identity::{DataDirectory, DirectoryError, STORE_DIR};
 use kvd_storage::wal::SEGMENT_BYTES;
+use kvd_storage::{OpenError, Store};
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::sync::Arc;
 
@@ -24,7 +26,7 @@ pub(crate) fn run(SalvageFlags { data_dir }: SalvageFlags) -> anyhow::Result<()>
     DamageLog::open(Arc::clone(&disk))?.forget_rebuilds()?;
 
     let config = Config::resolve(Flags { data_dir: Some(data_dir), ..Flags::default() })?;
-    let (directory, store) = server::open_store(&config, || Ok(disk), SEGMENT_BYTES)?;
+    let (directory, store) = open_without_missing_files(&config, &disk)?;
     if let Some(reason) = store.damage().unconfirmed_loss() {
         store.damage().confirm_loss()?;
         writeln!(out, "accepted the loss of unreadable records: {reason}")?;
@@ -35,9 +37,37 @@ pub(crate) fn run(SalvageFlags { data_dir }: SalvageFlags) -> anyhow::Result<()>
     store.close().context("failed to close the store; check the disk and run the command again")?;
 
     let next = if directory.has_lost_data() {
-        "; it then recovers from its other replicas, and kvctl status reports whether keys may be missing"
+        "start the node, which recovers its data from any other replicas, and then run kvctl status \
+         to check for missing keys"
     } else {
-        ""
+        "no data loss was found; start the node"
     };
-    Ok(writeln!(out, "start the node{next}")?)
+    Ok(writeln!(out, "{next}")?)
+}
+
+/// Opens the store. A missing file is replaced with an unreadable one, so that its shard is rebuilt.
+fn open_without_missing_files(
+    config: &Config,
+    disk: &Arc<dyn Disk>,
+) -> anyhow::Result<(DataDirectory, Store)> {
+    let mut replaced = BTreeSet::new();
+    loop {
+        let error = match server::open_store(config, || Ok(Arc::clone(disk)), SEGMENT_BYTES) {
+            Ok(opened) => return Ok(opened),
+            Err(error) => error,
+        };
+        let Some(OpenError::Directory(DirectoryError::DatabaseMissing(_, name))) =
+            error.downcast_ref()
+        else {
+            return Err(error);
+        };
+        if !replaced.insert(name.clone()) {
+            return Err(error);
+        }
+        let file = disk.open(name)?;
+        file.write_at(0, b"missing")?;
+        file.sync()?;
+        disk.sync_directory()?;
+        writeln!(io::stdout(), "continuing without {STORE_DIR}/{name}")?;
+    }
 }

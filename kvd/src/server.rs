@@ -322,7 +322,9 @@ fn confirm_loss_is_recoverable(node: &Node, config: &Config) -> anyhow::Result<(
             "this node is the only replica of some keys"
         }
         Ok(_) => return Ok(node.store.damage().confirm_loss()?),
-        Err(_) => "this node no longer knows whether its keys have other replicas",
+        Err(_) => {
+            "without its cluster metadata, this node cannot determine whether other replicas exist"
+        }
     };
     let path = config.data_dir.display();
     Err(OpenError::Damaged(format!(

@@ -4,14 +4,14 @@ use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScrubCommand {
-    /// Start a background scrub, which verifies the checksum of every stored record
+    /// Start a background scrub, which verifies every stored record, database page and index
     #[command(after_help = "Examples:\n  kvctl scrub start\n  kvctl scrub start --node n2")]
     Start {
         /// Scrub only this node
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
-    /// Show scrub progress. Exits with code 11 if a corrupt record could not be repaired
+    /// Show scrub progress. Exits with code 11 if damage remains or a scrub has failed
     #[command(after_help = "Examples:\n  kvctl scrub status\n  kvctl scrub status -o json")]
     Status {
         /// Show scrub progress only for this node

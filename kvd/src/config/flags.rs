@@ -46,11 +46,11 @@ pub enum Command {
     /// Run this command on a copy of each member, with the same name and addresses, before you start
     /// the copies. Never run it on an original data directory, because it cannot be undone.
     Fork(ForkFlags),
-    /// Let a damaged data directory start with the records that are still readable.
+    /// Recover the readable records in a damaged data directory, so that the node can start.
     ///
-    /// A node repairs most damage automatically. Run this command when a node exits and names it. The
-    /// command recreates an unreadable identity.toml, rebuilds damaged database files, and accepts the
-    /// loss of their unreadable records. The node must be stopped.
+    /// A node repairs most damage automatically. Run this command only if a node exits with an error
+    /// that recommends it. The command recreates an unreadable identity.toml, rebuilds damaged or
+    /// missing database files, and accepts the loss of their unreadable records. The node must be stopped.
     Salvage(SalvageFlags),
     /// Generate TLS certificates.
     Certs {

@@ -17,7 +17,7 @@ pub(crate) struct LostKeysJson {
     keys: Vec<LostKeyJson>,
     /// Whether more keys are lost than are listed.
     truncated: bool,
-    /// The nodes that did not respond, or that have records left to check.
+    /// The nodes that did not respond, or that may have lost other keys.
     incomplete_nodes: Vec<String>,
 }
 
@@ -33,6 +33,10 @@ pub(crate) async fn run(
     connection: &Connection,
     limit: u32,
 ) -> Result<Exit, Failure> {
+    if settings.has_keyspace_flag {
+        return Err(Failure::usage("lost-keys does not support --keyspace")
+            .why("it lists the lost keys of every keyspace"));
+    }
     let request = |_| ListLostKeysRequest { limit };
     let reply = connection.call("listing lost keys", RetryPolicy::Read, request).await?;
     print_keys(settings, &reply)?;
@@ -42,8 +46,9 @@ pub(crate) async fn run(
     }
     if !reply.incomplete_nodes.is_empty() {
         let nodes = reply.incomplete_nodes.join(", ");
-        let note =
-            format!("the list may be incomplete; nodes that are down or still checking: {nodes}");
+        let note = format!(
+            "the list may be incomplete; these nodes are down, recovering or unable to identify their missing keys: {nodes}; see kvctl status"
+        );
         print_note(settings, &note);
     }
     if !reply.keys.is_empty() {

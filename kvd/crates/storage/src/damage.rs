@@ -44,6 +44,8 @@ pub struct DamageLog {
     pending: Mutex<BTreeMap<usize, String>>,
     /// Whether `damaged-unrecovered` existed at the last check.
     is_unrecovered: AtomicBool,
+    /// Whether an open data file had been deleted at the last check.
+    uses_deleted_file: AtomicBool,
     corrected_bits: AtomicU64,
     rebuilt_shards: AtomicU64,
 }
@@ -61,6 +63,7 @@ impl DamageLog {
             disk,
             pending: Mutex::new(pending),
             is_unrecovered: AtomicBool::new(names.iter().any(|name| name == UNRECOVERED_FILE)),
+            uses_deleted_file: AtomicBool::new(false),
             corrected_bits: AtomicU64::new(0),
             rebuilt_shards: AtomicU64::new(0),
         }))
@@ -85,6 +88,15 @@ impl DamageLog {
     /// Returns the number of shards that were rebuilt when the store was opened.
     pub fn rebuilt_shards(&self) -> u64 {
         self.rebuilt_shards.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the latest check found that an open data file has been deleted.
+    pub fn uses_deleted_file(&self) -> bool {
+        self.uses_deleted_file.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_uses_deleted_file(&self, is_deleted: bool) {
+        self.uses_deleted_file.store(is_deleted, Ordering::Relaxed);
     }
 
     pub(crate) fn count_corrected_bits(&self, bits: u64) {

@@ -99,8 +99,8 @@ pub enum DirectoryError {
     /// A database file is missing or empty.
     #[error(
         "data directory {0} contains {IDENTITY_FILE}, but {STORE_DIR}/{1} is missing or empty; \
-         restore that file, or move {STORE_DIR}/ elsewhere to start without data (the \
-         node then recovers its data from other replicas before it counts toward read quorums)"
+         no data was discarded; restore that file, or to continue without its records, run: kvd \
+         salvage --data-dir {0}"
     )]
     DatabaseMissing(PathBuf, String),
     /// The directory was written by a newer release of kvd.

@@ -119,3 +119,65 @@ fn empty_identity_file_is_recreated_from_the_store() {
     assert!(cluster.read_copy(0, "n2", b"k").present);
     assert_eq!(to_string_lossy(&run_ok(cluster.kvctl_via(1, &["get", "k", "--r", "3"]))), "v");
 }
+
+/// Returns a cluster of three nodes whose keys are in every shard, and those keys.
+fn start_filled_cluster(keyspace_flags: &[&str]) -> (Cluster, Vec<String>) {
+    let cluster = Cluster::start(3);
+    run_ok(cluster.kvctl(&[&["keyspaces", "create", "data"], keyspace_flags].concat()));
+    let keys = Vec::from_iter((0..24).map(|number| format!("key-{number}")));
+    for key in &keys {
+        run_ok(cluster.kvctl(&["put", "-k", "data", key, "value", "--w", "all"]));
+    }
+    (cluster, keys)
+}
+
+fn wait_for_warning(cluster: &Cluster, warning: &str) {
+    eventually(warning, || {
+        let status = operator::fetch_settled_status(cluster)?;
+        (!operator::is_ok(&status) && status.headline.contains(warning)).then_some(())
+    });
+}
+
+#[test]
+fn different_shards_that_are_deleted_on_every_node_are_reported_and_recovered() {
+    let (mut cluster, keys) = start_filled_cluster(&["--mode", "strict"]);
+    for (index, node) in cluster.nodes.iter().enumerate() {
+        fs::remove_file(node.data_dir.join(format!("store/shard-{}.redb", index + 1))).unwrap();
+    }
+    run_ok(cluster.kvctl(&["scrub", "start"]));
+    wait_for_warning(&cluster, "using a deleted data file");
+
+    cluster.nodes.iter_mut().for_each(|node| assert!(node.stop().success()));
+    for node in &mut cluster.nodes {
+        let error = expect_refusal(node);
+        assert!(error.contains("is missing or empty") && error.contains("kvd salvage"), "{error}");
+        operator::salvage(node);
+    }
+    tests::process::start_all(&mut cluster.nodes);
+    eventually("the recovery to end", || operator::fetch_settled_status(&cluster));
+    for key in &keys {
+        assert_eq!(run_ok(cluster.kvctl(&["get", "-k", "data", key, "--r", "3"])), b"value");
+    }
+}
+
+#[test]
+fn missing_keys_make_backups_incomplete_and_outlast_the_damaged_node() {
+    let (mut cluster, keys) = start_filled_cluster(&["--mode", "strict", "--n", "1"]);
+    assert!(cluster.nodes[2].stop().success());
+    fs::remove_dir_all(cluster.nodes[2].data_dir.join("store")).unwrap();
+    cluster.nodes[2].start();
+    wait_for_warning(&cluster, "keys may be missing on n3");
+    let is_missing =
+        |key: &String| run(cluster.kvctl(&["get", "-k", "data", key])).status.code() == Some(3);
+    assert!(keys.iter().any(is_missing));
+
+    let backups = cluster.dir().join("backups").display().to_string();
+    assert_eq!(run(cluster.kvctl(&["backup", "create", &backups])).status.code(), Some(12));
+    assert_eq!(run(cluster.kvctl(&["backup", "verify", &backups])).status.code(), Some(11));
+
+    let mut replacement = tests::process::Node::new(cluster.dir(), "n4");
+    replacement.start();
+    let with = format!("n4={}", replacement.address);
+    run_ok(cluster.kvctl(&["nodes", "replace", "n3", "--with", &with, "--yes"]));
+    wait_for_warning(&cluster, "keys may be missing on n4");
+}

@@ -133,6 +133,14 @@ pub(super) async fn run(
         });
     }
     let seconds = progress.finish().as_secs_f64();
+    // The backup's own reads can reveal a loss.
+    let latest = connection.fetch_overview().await;
+    if view.keys_may_be_missing || latest.is_ok_and(|latest| latest.keys_may_be_missing) {
+        for keyspace in &mut manifest.keyspaces {
+            (keyspace.complete, keyspace.coverage) = (Some(false), Some(Coverage::Incomplete));
+        }
+        failures.push(damaged_cluster_error());
+    }
     missing.extend(pages.unavailable_nodes().unwrap_or_default());
     manifest.update_format();
     manifest.missing = missing.into_iter().collect();
@@ -193,6 +201,15 @@ fn incomplete_keyspace_error(keyspace: &str, why: String) -> Failure {
     .why(why)
     .state("the backup was kept, and is marked as incomplete")
     .advice("run the command again when the cluster is healthy\nkvctl status")
+}
+
+fn damaged_cluster_error() -> Failure {
+    Failure::new(Exit::Partial, "INCOMPLETE", "the backup may be missing keys or values")
+        .why("the cluster reports that keys may be missing after a data loss")
+        .state("the backup was kept, and is marked as incomplete")
+        .advice(
+            "restore the missing keys from an earlier backup, and clear the warning\nkvctl status",
+        )
 }
 
 fn mark_not_created(failure: Failure) -> Failure {

@@ -219,6 +219,8 @@ fn report_to_wire((uid, report): (Uid, MemberReport)) -> v1::MemberReport {
         has_link_faults: report.status.has_link_faults,
         has_lost_keys: report.status.has_lost_keys,
         crash_looping: report.status.is_crash_looping,
+        has_unrecovered_damage: report.status.has_unrecovered_damage,
+        uses_deleted_file: report.status.uses_deleted_file,
         sickness: sickness_to_wire(report.status.sickness).into(),
     }
 }
@@ -232,6 +234,8 @@ fn report_from_wire(wire: &v1::MemberReport) -> Option<(Uid, MemberReport)> {
         has_link_faults: wire.has_link_faults,
         has_lost_keys: wire.has_lost_keys,
         is_crash_looping: wire.crash_looping,
+        has_unrecovered_damage: wire.has_unrecovered_damage,
+        uses_deleted_file: wire.uses_deleted_file,
         sickness: sickness_from_wire(wire.sickness()),
     };
     let report = MemberReport { version: wire.version, is_suspected: wire.suspected, status };

@@ -297,6 +297,8 @@ impl Node {
             has_lost_data: !self.read_eligibility.is_eligible(),
             has_lost_keys: self.lost_keys.summary().confirmed > 0,
             is_crash_looping: self.process.is_crash_looping(),
+            has_unrecovered_damage: self.store.damage().is_unrecovered(),
+            uses_deleted_file: self.store.damage().uses_deleted_file(),
             is_clock_skewed: self.clock.offset_ms() != 0,
             sickness: self.vitals.health().sickness,
             has_link_faults: false, // set by the member directory, which alone reports it

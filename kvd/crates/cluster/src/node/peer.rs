@@ -358,6 +358,8 @@ impl Peer {
                 is_clock_skewed: stats.clock_offset_ms != 0,
                 has_lost_keys: stats.lost_keys > 0,
                 is_crash_looping: stats.crash_looping,
+                has_unrecovered_damage: stats.has_unrecovered_damage,
+                uses_deleted_file: stats.uses_deleted_file,
                 has_link_faults: !stats.link_faults.is_empty(),
                 sickness: None, // responses report it sooner; see `vitals`
             })

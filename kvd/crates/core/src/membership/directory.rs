@@ -34,6 +34,10 @@ pub struct MemberStatus {
     pub has_lost_keys: bool,
     /// Whether the member keeps crashing and restarting.
     pub is_crash_looping: bool,
+    /// Whether the member's partitions may lack writes that no replica has any longer.
+    pub has_unrecovered_damage: bool,
+    /// Whether one of the member's open data files has been deleted.
+    pub uses_deleted_file: bool,
 }
 
 /// A member's directory entry. The greater of two reports wins, and a member without an entry has

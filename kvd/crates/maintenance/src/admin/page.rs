@@ -88,9 +88,10 @@ pub(super) fn select_nodes(node: &Node, cluster: &Cluster, page: &NodePage) -> S
                 .get(uid)
                 .map_or_else(|| node.clock.offset_ms() != 0, |it| it.is_clock_skewed())
         };
-        let is_crash_looping = |uid: &Uid| {
+        let needs_operator = |uid: &Uid| {
             let peer = cluster.peers.get(uid);
-            peer.map_or_else(|| node.member_status(), |peer| peer.status()).is_crash_looping
+            let status = peer.map_or_else(|| node.member_status(), |peer| peer.status());
+            status.is_crash_looping || status.has_unrecovered_damage || status.uses_deleted_file
         };
         members.retain(|Member { uid, .. }| {
             !states.read_eligible.contains(uid) // includes the nodes that are not up
@@ -98,7 +99,7 @@ pub(super) fn select_nodes(node: &Node, cluster: &Cluster, page: &NodePage) -> S
                 || states.drained.contains(uid)
                 || presence::get_sickness(node, cluster, *uid).is_some()
                 || is_clock_skewed(uid)
-                || is_crash_looping(uid)
+                || needs_operator(uid)
         });
     }
     let default_limit = if cluster.is_sparse { SPARSE_PAGE_NODES } else { usize::MAX };

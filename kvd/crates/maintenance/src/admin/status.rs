@@ -78,6 +78,7 @@ pub fn collect_node_stats(
         collection_horizon_ms: Some(repair.horizon.get_ms()),
         quarantine_bytes: node.status.quarantine_bytes(),
         has_unrecovered_damage: node.store.damage().is_unrecovered(),
+        uses_deleted_file: node.store.damage().uses_deleted_file(),
         screening: node.fence().check().is_err(),
         clock_offset_ms: node.clock.offset_ms(),
         throttling: stats.traffic.is_throttling(),

@@ -130,6 +130,7 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
         keyspaces: build_keyspace_views(&keyspaces, &failing, cluster),
         regions,
         zones: build_zone_views(&nodes, &present),
+        keys_may_be_missing: !warnings::list_damaged_nodes(cluster, &nodes).is_empty(),
         nodes,
         next_page: String::new(),
         sparse: cluster.is_sparse,

@@ -16,6 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const LONG_OUTAGE_MS: u64 = 30 * 60_000;
 /// The maximum number of nodes whose re-replication state the health summary describes.
 const OUTAGES_SHOWN_MAX: usize = 2;
+/// The maximum number of damaged nodes that the next step names.
+const DAMAGED_NODES_SHOWN_MAX: usize = 10;
 
 /// Adds the conditions that the nodes report. An earlier condition takes precedence for the next step.
 pub(super) fn add_node_warnings(
@@ -26,8 +28,9 @@ pub(super) fn add_node_warnings(
 ) -> Verdict {
     let verdict = add_screening_notices(add_duplicate_warning(verdict, nodes), nodes);
     let verdict = add_crash_loop_warning(verdict, cluster, nodes);
+    let verdict = add_deleted_file_warning(verdict, cluster, nodes);
     let verdict = add_lost_keys_warning(verdict, cluster, nodes);
-    let verdict = add_damage_warning(verdict, nodes);
+    let verdict = add_damage_warning(verdict, cluster, nodes);
     let verdict = add_sickness_warning(verdict, nodes);
     let verdict = add_clock_warning(verdict, cluster, nodes);
     let verdict = add_backlog_notice(add_outage_notices(verdict, cluster, nodes), nodes);
@@ -72,8 +75,7 @@ fn add_lost_keys_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeV
         let keys = proto::format::counted(count.into(), "key");
         verdict.headline += &format!("; at least {keys} lost on every replica");
         verdict.impact = verdict.impact.replacen("reads ok", "reads ok except for lost keys", 1);
-        verdict.impact += "; list the lost keys with kvctl lost-keys, then restore them from a backup, \
-                           overwrite them or delete them";
+        verdict.impact += "; restore, overwrite or delete the keys that kvctl lost-keys lists";
     } else {
         // A node that is still recovering has been reported already.
         let is_checking = |stats: &v1::NodeStats| stats.checking_lost_keys && !stats.lost_data;
@@ -182,18 +184,51 @@ fn add_duplicate_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
     verdict
 }
 
-/// Names the nodes that have lost unknown keys, which their peers may not have had either.
-fn add_damage_warning(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
-    let damaged =
-        nodes.iter().filter(|node| node.stats.iter().any(|stats| stats.has_unrecovered_damage));
-    let names = Vec::from_iter(damaged.map(|node| node.name.clone()));
-    let Some(names) = summary::format_names(&names, "", "") else { return verdict };
-    verdict.headline += &format!("; keys may be missing after damage to the files of {names}");
-    verdict.impact += "; those keys appear absent or outdated if no other replica had them intact";
+/// Returns the nodes that have lost unknown keys, which their peers may not have had either.
+pub(super) fn list_damaged_nodes(cluster: &Cluster, nodes: &[NodeView]) -> Vec<String> {
+    let is_damaged = |node: &&NodeView| match &node.stats {
+        Some(stats) => stats.has_unrecovered_damage,
+        None => get_gossiped_status(cluster, node).has_unrecovered_damage,
+    };
+    nodes.iter().filter(is_damaged).map(|node| node.name.clone()).collect()
+}
+
+fn add_damage_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]) -> Verdict {
+    let names = list_damaged_nodes(cluster, nodes);
+    let Some(subject) = summary::format_names(&names, "", "") else { return verdict };
+    verdict.headline += &format!("; keys may be missing on {subject} after a data loss");
+    verdict.impact += "; keys of which no replica kept an intact copy are absent or stale";
+    verdict.set_level(verdict.level().max(v1::Level::Degraded));
+    if verdict.next.is_empty() {
+        let first = names[..names.len().min(DAMAGED_NODES_SHOWN_MAX)].join(", ");
+        verdict.next = format!(
+            "restore a backup from before the loss with kvctl backup restore --on-conflict skip, then \
+             delete DATA_DIR/store/damaged-* on {first}"
+        );
+    }
+    verdict
+}
+
+/// Names the nodes that would lose one of their files if they stopped.
+fn add_deleted_file_warning(
+    mut verdict: Verdict,
+    cluster: &Cluster,
+    nodes: &[NodeView],
+) -> Verdict {
+    let uses_deleted_file = |node: &&NodeView| match &node.stats {
+        Some(stats) => stats.uses_deleted_file,
+        None => get_gossiped_status(cluster, node).uses_deleted_file,
+    };
+    let up = nodes.iter().filter(|node| node.state() == NodeState::Up);
+    let names = Vec::from_iter(up.filter(uses_deleted_file).map(|node| node.name.clone()));
+    let Some(subject) = summary::format_names(&names, " is", " are") else { return verdict };
+    verdict.headline += &format!("; {subject} using a deleted data file");
+    verdict.impact += "; the data in that file is lost when the node stops";
     verdict.set_level(verdict.level().max(v1::Level::Degraded));
     if verdict.next.is_empty() {
         verdict.next = format!(
-            "run kvctl backup restore LOCATION --on-conflict skip, then delete DATA_DIR/store/damaged-* on {names}"
+            "keep {0} running, and replace it: kvctl nodes replace {0} --with NAME=HOST:PORT",
+            names[0]
         );
     }
     verdict

@@ -13,10 +13,12 @@ use kvd_core::placement::history::{ConfigCoverage, SyncTask};
 use kvd_core::placement::partners::{PartnerState, select_partners};
 use kvd_core::repair::merkle::{LEAVES, Span};
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::blocking;
 use kvd_runtime::task::boxed;
 use proto::token::Token;
 use proto::v1::TreeCall;
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 
 /// A partition that must be synchronized with other replicas.
@@ -246,7 +248,23 @@ pub(super) async fn run_sync_tasks(
             super::progress::record_stall(rebalancer, cluster, task, uid, &why[&uid]);
         }
     }
+    if let Err(error) = inherit_damage_report(&rebalancer.node, cluster, &done) {
+        tracing::error!(%error, "failed to record that the copied partitions may lack keys; retrying");
+        done.clear();
+    }
     done
+}
+
+/// Takes over the warning that keys may be missing from the sources of `tasks`, so that it outlasts
+/// their removal.
+fn inherit_damage_report(node: &Node, cluster: &Cluster, tasks: &[SyncTask]) -> io::Result<()> {
+    let is_damaged = |uid: &&Uid| {
+        cluster.peers.get(uid).is_some_and(|peer| peer.status().has_unrecovered_damage)
+    };
+    let mut sources = tasks.iter().filter(|task| task.is_new).flat_map(|task| &task.candidates);
+    let Some(source) = sources.find(is_damaged) else { return Ok(()) };
+    let reason = format!("keys may have been missing on {}", cluster.name_of(*source));
+    blocking::run_in_place(|| node.store.damage().report_unrecovered(&reason))
 }
 
 fn build_sync_requirement(

@@ -194,7 +194,9 @@ pub fn list_local(
     cluster: &Cluster,
     request: ListLostKeysRequest,
 ) -> ListLostKeysReply {
-    let is_incomplete = node.lost_keys.summary().has_unchecked;
+    let is_incomplete = node.lost_keys.summary().has_unchecked
+        || !node.read_eligibility.is_eligible()
+        || node.store.damage().is_unrecovered();
     let tracked = node.lost_keys.list().into_iter();
     let keys = tracked.filter(|(_, loss)| *loss != LossState::Suspected).filter_map(|(key, _)| {
         let keyspace = cluster.layout.keyspace_by_id(key.keyspace())?.name.clone();

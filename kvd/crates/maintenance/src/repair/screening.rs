@@ -94,6 +94,10 @@ impl Screener {
                 since = node.fence().wait_for_screening() => since,
                 () = clock::sleep_until_tick(CHECK_INTERVAL), if needs_check => continue,
             };
+            if node.cluster().is_err() {
+                tokio::time::sleep(backoff::PEER_CALL).await; // until a peer has sent the layout
+                continue;
+            }
             let mut pass = Pass {
                 screener: &self,
                 since,

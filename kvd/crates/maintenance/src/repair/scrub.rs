@@ -216,9 +216,7 @@ impl Scrubber {
             return Err("the node is still recovering lost data; see kvctl status".into());
         }
         if damage.is_unrecovered() {
-            return Err(
-                "keys may be missing after damage to the node's files; see kvctl status".into()
-            );
+            return Err("keys may be missing after a data loss; see kvctl status".into());
         }
         Ok(())
     }

@@ -48,9 +48,8 @@ pub enum OpenError {
     Directory(#[from] DirectoryError),
     /// The store's files are corrupt or otherwise invalid.
     #[error(
-        "failed to open the store files in {0}: {1}; no data was discarded; put the right files back, \
-         or move store/ elsewhere to start without data (the node then recovers its \
-         data from other replicas)"
+        "failed to open the store files in {0}: {1}; no data was discarded; restore the original files \
+         or, if other replicas have the data, move store/ elsewhere to start without data"
     )]
     Files(String, String),
     /// A database file is damaged, and an operator must intervene before it can be rebuilt.
@@ -108,7 +107,8 @@ impl OpenError {
         let advice = if owners.len() == 1 {
             format!("delete identity.toml and run: kvd salvage --data-dir {}", path.display())
         } else {
-            "move store/ elsewhere to start without data".to_owned()
+            "if other replicas have the data, move store/ elsewhere to start without data"
+                .to_owned()
         };
         Err(DirectoryError::NodeMismatch { path, outside, inside, advice }.into())
     }

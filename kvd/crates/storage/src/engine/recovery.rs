@@ -56,7 +56,7 @@ fn rebuild_shard(
     if !damage.may_rebuild(index, &name)? {
         return Err(refuse(format!(
             "it has already been rebuilt {REBUILDS_MAX} times, so the disk or the memory may be \
-             failing; no data was discarded; replace the node, or to try again, move any \
+             failing; no data was discarded; replace the node; to retry instead, move any \
              {STORE_DIR}/damaged-* files elsewhere and run: kvd salvage --data-dir {path}"
         )));
     }

@@ -109,7 +109,9 @@ impl Store {
             let after = list_used()?;
             let is_deleted =
                 |name: &&String| !existing.contains(*name) && self.inner.disk.len(name).is_err();
-            Ok(before.intersection(&after).find(is_deleted).cloned())
+            let deleted = before.intersection(&after).find(is_deleted).cloned();
+            self.damage().set_uses_deleted_file(deleted.is_some());
+            Ok(deleted)
         })
     }
 
