@@ -190,6 +190,8 @@ fn corrupt_compressed_value_is_never_served_and_scrub_repairs_it() {
     for stored in &compressed[..2] {
         assert!(read_value(&cluster, 1, stored) == stored.value, "{}", stored.key);
     }
+    // Small values share a database page, so n2 rebuilds a shard and may scrub itself before this scrub.
+    tests::topology::wait_until_healed(&cluster);
     run_ok(cluster.kvctl_via(0, &["scrub", "start"]));
     eventually("the scrubs to finish and repair all corrupt records", || {
         let status = run_ok(cluster.kvctl_via(0, &["scrub", "status", "-o", "json"]));
@@ -197,12 +199,13 @@ fn corrupt_compressed_value_is_never_served_and_scrub_repairs_it() {
         let nodes = status["data"].as_array().unwrap();
         nodes.iter().all(|node| node["state"] == "done").then(|| {
             for node in nodes {
-                let bad: u64 = node["bad"].as_str().unwrap().parse().unwrap();
                 assert_eq!(node["bad"], node["healed"], "{node}");
-                assert!(if node["node"] == "n2" { bad >= 2 } else { bad == 0 }, "{node}");
+                assert!(node["node"] == "n2" || node["bad"] == "0", "{node}");
             }
         })
     });
+    let log = cluster.nodes[1].log();
+    assert!(log.matches("repaired corrupt record").count() >= 2, "{log}");
     for stored in &all {
         eventually("n2's copy to match n1's", || {
             let [one, two] = ["n1", "n2"]

@@ -190,12 +190,15 @@ fn read_error_stops_the_node_and_is_never_reported_as_not_found() {
     assert!(answered > 0);
     let status = cluster.nodes[1].wait_for_exit();
     let log = cluster.nodes[1].log();
-    assert_eq!(status.code(), Some(1), "{log}");
+    // A restart for a rebuild fails too, because the dynamic loader cannot read anything either.
+    let expected = if log.contains("restarting to rebuild") { 127 } else { 1 };
+    assert_eq!(status.code(), Some(expected), "{log}");
     assert!(log.contains("storage stopped") && log.contains("Input/output error"), "{log}");
     drop(failing);
     assert_nothing_lost(&cluster, 2, None, &ledger);
 
     cluster.nodes[1].start();
+    assert!(!cluster.nodes[1].log().contains("possible loss"), "the error was only temporary");
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     assert_nothing_lost(&cluster, 0, Some(3), &ledger);
 }

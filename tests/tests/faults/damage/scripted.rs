@@ -126,7 +126,7 @@ fn start_filled_cluster(keyspace_flags: &[&str]) -> (Cluster, Vec<String>) {
     run_ok(cluster.kvctl(&[&["keyspaces", "create", "data"], keyspace_flags].concat()));
     let keys = Vec::from_iter((0..24).map(|number| format!("key-{number}")));
     for key in &keys {
-        run_ok(cluster.kvctl(&["put", "-k", "data", key, "value", "--w", "all"]));
+        run_ok(cluster.kvctl(&["put", "-k", "data", key, "value"]));
     }
     (cluster, keys)
 }
@@ -140,7 +140,7 @@ fn wait_for_warning(cluster: &Cluster, warning: &str) {
 
 #[test]
 fn different_shards_that_are_deleted_on_every_node_are_reported_and_recovered() {
-    let (mut cluster, keys) = start_filled_cluster(&["--mode", "strict"]);
+    let (mut cluster, keys) = start_filled_cluster(&["--mode", "strict", "--w", "3"]);
     for (index, node) in cluster.nodes.iter().enumerate() {
         fs::remove_file(node.data_dir.join(format!("store/shard-{}.redb", index + 1))).unwrap();
     }
