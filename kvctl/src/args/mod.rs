@@ -226,7 +226,7 @@ pub(crate) enum Command {
     /// List and control cluster operations, such as adding a node
     #[command(subcommand)]
     Ops(OpsCommand),
-    /// Verify record checksums and repair corrupt records
+    /// Verify the stored data and repair damage
     #[command(subcommand)]
     Scrub(ScrubCommand),
     /// List the keys whose values are lost on every replica. Exits with code 11 if there are any

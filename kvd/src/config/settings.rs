@@ -112,8 +112,8 @@ settings! {
     /// use this in production.
     #[arg(env = "KVD_DEVELOPER_MODE", num_args = 0..=1, default_missing_value = "true")]
     developer_mode: bool;
-    /// Interval between automatic scrubs, such as 12h or 7d. A scrub verifies the checksum of every
-    /// stored record. Set this to off to disable automatic scrubs.
+    /// Interval between automatic scrubs, such as 12h or 7d. A scrub verifies every stored record,
+    /// database page and index. Set this to off to disable automatic scrubs.
     #[arg(env = "KVD_SCRUB_EVERY", value_name = "TIME")]
     scrub_every: Interval = "7d";
     /// Maximum rate at which a scrub reads data from disk, in MiB per second.

@@ -227,7 +227,7 @@ pub(crate) fn incomplete_error(
         "INCOMPLETE",
         format!("the {output_name} may be missing keys or values"),
     )
-    .why(format!("{reason}; unavailable nodes: {}", missing.join(", ")))
+    .why(format!("{reason}; damaged or unavailable nodes: {}", missing.join(", ")))
     .state(format!("the data in the {output_name} is intact"))
     .advice(
         "run the command again after the unavailable nodes recover and any lost keys are replaced\n\

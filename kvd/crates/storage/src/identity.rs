@@ -288,7 +288,9 @@ impl DataDirectory {
             // replaced.
             let replaced = identity_mark.is_some() && !ended_cleanly;
             if replaced || (!self.identity.lives.is_empty() && !boot_ids.iter().all(known)) {
-                self.set_data_loss("the database or identity.toml was restored from an older copy");
+                self.set_data_loss(
+                    "the database or identity.toml was rebuilt or restored from an older copy",
+                );
             }
             self.begin_incarnation();
         }

@@ -88,7 +88,7 @@ impl StoredBackup {
         let mut reason =
             "part of the data could not be read when the backup was created".to_owned();
         if !missing.is_empty() {
-            reason += &format!("; unavailable nodes: {}", missing.join(", "));
+            reason += &format!("; damaged or unavailable nodes: {}", missing.join(", "));
         }
         let mut advice = "choose a complete backup with --backup".to_owned();
         if can_force {

@@ -259,7 +259,7 @@ impl Comparer<'_> {
                 let missing = page.missing.join(", ");
                 return Err(Failure::new(Exit::QuorumUnmet, "QUORUM_UNMET", message)
                     .why(format!(
-                        "--exact needs R replicas of every key; unavailable nodes: {missing}"
+                        "--exact needs R replicas of every key; damaged or unavailable nodes: {missing}"
                     ))
                     .advice("repeat the command after the nodes recover\nif keys are lost, first restore without \
                          --exact, and delete the lost keys that remain\nkvctl status"));
