@@ -4,6 +4,7 @@
 //! `KVD_BENCH_VALUE_BYTES`.
 
 pub(crate) mod churn;
+pub(crate) mod uncached;
 mod workload;
 
 use crate::measure::{

@@ -13,10 +13,10 @@
 //! | Variable | Meaning | Default |
 //! |---|---|---|
 //! | `KVD_BENCH_SECONDS` | Number of one-second rounds per row in the sections that alternate workloads | 5 |
-//! | `KVD_BENCH_BESIDE` | Other kvd binaries for `comparison`, `keyspaces` and `density`, separated by colons | None |
+//! | `KVD_BENCH_BESIDE` | Other kvd binaries for `comparison`, `keyspaces`, `density` and `uncached`, separated by colons | None |
 //! | `KVD_BENCH_FAULT` | Limits `sick-node` to the faults whose name contains this text | All |
 //! | `KVD_BENCH_ROWS` | Number of rows in `bulk` | 50000 |
-//! | `KVD_BENCH_KEYS` | Approximate number of keys in `data-size` and `density` | 250000 |
+//! | `KVD_BENCH_KEYS` | Approximate number of keys in `data-size`, `density` and `uncached` | 250000 |
 //! | `KVD_BENCH_SCENARIO` | Limits `density` to the scenarios whose name contains this text | All |
 //! | `KVD_BENCH_MINUTES` | Duration of `churn` | 3 |
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
@@ -42,7 +42,7 @@ use std::time::Instant;
 use tests::host::describe_machine;
 use tests::requirements::{NETWORK, PRELOAD, declare_requirements};
 
-const SECTIONS: [(&str, fn()); 13] = [
+const SECTIONS: [(&str, fn()); 14] = [
     ("comparison", comparison::compare_stores),
     ("keyspaces", comparison::compare_keyspace_kinds),
     ("redis", redis::run),
@@ -55,6 +55,7 @@ const SECTIONS: [(&str, fn()); 13] = [
     ("regions", regions::run),
     ("data-size", data_size::run),
     ("density", density::run),
+    ("uncached", density::uncached::run),
     ("churn", density::churn::run),
 ];
 
