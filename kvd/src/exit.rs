@@ -12,8 +12,8 @@ use std::io::{self, ErrorKind};
 /// The exit code for an error that a restart may resolve.
 pub(crate) const FAILURE: u8 = 1;
 
-/// The exit code for invalid flags, an invalid configuration, an unusable file that it names, or a data
-/// directory that needs an operator.
+/// The exit code for invalid flags, an invalid configuration, an unusable file that it names, or a damaged
+/// shard that cannot be rebuilt safely.
 pub(crate) const CONFIGURATION: u8 = 2;
 
 /// The rejection of a process that runs on a copy of another node's data directory.
@@ -33,23 +33,11 @@ pub(crate) fn classify(error: &anyhow::Error) -> u8 {
             || cause.is::<DuplicateNode>()
             || cause.is::<TlsError>()
             || cause.is::<AccessError>()
-            || cause.downcast_ref().is_some_and(is_unusable_directory)
-            || cause.downcast_ref().is_some_and(is_unusable_store)
+            || matches!(cause.downcast_ref(), Some(DirectoryError::NotDataDirectory(..)))
+            || matches!(cause.downcast_ref(), Some(OpenError::Damaged(_)))
             || cause.downcast_ref().is_some_and(is_unusable_path_or_port)
     };
     if error.chain().any(is_configuration) { CONFIGURATION } else { FAILURE }
-}
-
-fn is_unusable_directory(error: &DirectoryError) -> bool {
-    !matches!(error, DirectoryError::Locked(_) | DirectoryError::Io { .. })
-}
-
-fn is_unusable_store(error: &OpenError) -> bool {
-    match error {
-        OpenError::Directory(error) => is_unusable_directory(error),
-        OpenError::Files(..) | OpenError::Damaged(_) => true,
-        OpenError::Io(..) => false,
-    }
 }
 
 /// Returns whether an I/O error shows that the node may not use its data directory or its port. An

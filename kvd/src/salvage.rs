@@ -37,8 +37,8 @@ pub(crate) fn run(SalvageFlags { data_dir }: SalvageFlags) -> anyhow::Result<()>
     store.close().context("failed to close the store; check the disk and run the command again")?;
 
     let next = if directory.has_lost_data() {
-        "start the node, which recovers its data from any other replicas, and then run kvctl status \
-         to check for missing keys"
+        "start the node, which recovers its data from any other replicas, and then check for \
+         missing keys: kvctl status"
     } else {
         "no data loss was found; start the node"
     };

@@ -6,7 +6,7 @@ use proto::v1::{ErrorCode, GetRequest, PutRequest, ScanRequest};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use tests::process::{Cluster, run_ok, to_string_lossy};
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
 use tests::{eventually, random_bytes};
 
 /// The name and on-disk codec ID of each test keyspace. There is one keyspace per compression
@@ -191,13 +191,14 @@ fn corrupt_compressed_value_is_never_served_and_scrub_repairs_it() {
         assert!(read_value(&cluster, 1, stored) == stored.value, "{}", stored.key);
     }
     // Small values share a database page, so n2 rebuilds a shard and may scrub itself before this scrub.
-    tests::topology::wait_until_healed(&cluster);
     run_ok(cluster.kvctl_via(0, &["scrub", "start"]));
     eventually("the scrubs to finish and repair all corrupt records", || {
-        let status = run_ok(cluster.kvctl_via(0, &["scrub", "status", "-o", "json"]));
-        let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
+        // The exit code is 11 for as long as a running scrub has not repaired what it found.
+        let output = run(cluster.kvctl_via(0, &["scrub", "status", "-o", "json"]));
+        let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
         let nodes = status["data"].as_array().unwrap();
         nodes.iter().all(|node| node["state"] == "done").then(|| {
+            assert!(output.status.success(), "{status}");
             for node in nodes {
                 assert_eq!(node["bad"], node["healed"], "{node}");
                 assert!(node["node"] == "n2" || node["bad"] == "0", "{node}");

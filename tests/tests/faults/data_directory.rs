@@ -245,7 +245,7 @@ fn empty_or_foreign_database_file_prevents_startup() {
             .output()
             .unwrap();
         let error = to_string_lossy(&kvd.stderr);
-        assert_eq!(kvd.status.code(), Some(2), "{error}");
+        assert_eq!(kvd.status.code(), Some(1), "{error}");
         assert!(error.contains(expected_error), "{error}");
         assert_eq!(run(cluster.kvctl_via(0, &["get", "k"])).stdout, b"v");
     }

@@ -54,8 +54,7 @@ pub(crate) async fn run(
     if !reply.keys.is_empty() {
         print_note(
             settings,
-            "to replace these keys, run kvctl backup restore DIR --on-conflict skip, kvctl put or \
-             kvctl delete",
+            "overwrite or delete these keys, or restore them: kvctl backup restore DIR --on-conflict skip",
         );
         return Ok(Exit::NegativeResult);
     }

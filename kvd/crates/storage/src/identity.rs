@@ -125,8 +125,8 @@ pub enum DirectoryError {
     /// The identity file cannot be recreated.
     #[error(
         "cannot recreate {dir}/{IDENTITY_FILE}: {STORE_DIR}/ has no readable database files of a single \
-         node; nothing was changed; start with an empty --data-dir, and replace the node with kvctl \
-         nodes replace --dead",
+         node; nothing was changed; start with an empty --data-dir, and replace the node: kvctl \
+         nodes replace NAME --dead --with NEW=HOST:PORT",
         dir = .0.display()
     )]
     NoOwner(PathBuf),

@@ -5,12 +5,22 @@ use std::process::Command;
 use tests::eventually;
 use tests::process::{Cluster, Node, binary_path, to_string_lossy};
 
+/// The errors about missing, foreign or unreadable files, for which kvd exits with code 1.
+const UNUSABLE_FILES: [&str; 5] = [
+    "is missing or empty",
+    "contains files from two nodes",
+    "failed to open the store files",
+    "has format version",
+    "to recreate the file from the store",
+];
+
 /// Runs `kvd salvage` on a stopped node.
 pub(super) fn salvage(node: &Node) {
     let mut command = Command::new(binary_path("kvd"));
     let output = command.args(["salvage", "--data-dir"]).arg(&node.data_dir).output().unwrap();
     let error = to_string_lossy(&output.stderr);
-    assert!(output.status.success() || output.status.code() == Some(2), "{error}");
+    let has_advice = UNUSABLE_FILES.iter().any(|message| error.contains(message));
+    assert!(output.status.success() || output.status.code() == Some(2) || has_advice, "{error}");
 }
 
 /// Follows the advice of a node that has exited. No supervisor restarts a node, so any exit but one
@@ -19,7 +29,9 @@ fn follow_advice(node: &mut Node) {
     let (status, log) = (node.exit_status().unwrap(), node.log());
     let error = log.lines().rfind(|line| line.starts_with("kvd: ")).unwrap_or_default();
     println!("{} exited: {error}", node.name);
-    assert_eq!(status.code(), Some(2), "{} exited without advice", node.name);
+    let is_unusable = UNUSABLE_FILES.iter().any(|message| error.contains(message));
+    let expected = if is_unusable { 1 } else { 2 };
+    assert_eq!(status.code(), Some(expected), "{} exited without advice", node.name);
 
     if error.contains("delete identity.toml") {
         std::fs::remove_file(node.data_dir.join("identity.toml")).unwrap();

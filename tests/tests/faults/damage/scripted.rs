@@ -32,8 +32,8 @@ fn overwrite(path: &Path, offset: u64, bytes: &[u8]) {
 }
 
 /// Starts a node that must refuse to run, and returns its error.
-fn expect_refusal(node: &mut Node) -> String {
-    assert_eq!(node.run_until_exit().code(), Some(2), "{}", node.log());
+fn expect_refusal(node: &mut Node, exit_code: i32) -> String {
+    assert_eq!(node.run_until_exit().code(), Some(exit_code), "{}", node.log());
     node.log().lines().rfind(|line| line.starts_with("kvd: ")).unwrap().to_owned()
 }
 
@@ -55,7 +55,7 @@ fn damaged_keys_runs_and_headers_heal_without_a_wrong_answer() {
     // Shard 0 holds the node's layout, votes and ballot bounds.
     fixture.reset();
     overwrite(&dir.join("store/shard-0.redb"), 0, &[0; 512]);
-    let error = expect_refusal(&mut fixture.cluster.nodes[2]);
+    let error = expect_refusal(&mut fixture.cluster.nodes[2], 2);
     assert!(error.contains("shard-0.redb") && error.contains("kvd salvage"), "{error}");
     fixture.assert_right_answers_without_n2();
     operator::start(&mut fixture.cluster.nodes[1]);
@@ -83,7 +83,7 @@ fn only_replica_stops_until_the_loss_is_accepted() {
         );
     }
     assert_eq!(cluster.nodes[0].wait_for_exit().code(), Some(2));
-    let error = expect_refusal(&mut cluster.nodes[0]);
+    let error = expect_refusal(&mut cluster.nodes[0], 2);
     assert!(error.contains(".redb is corrupt") && error.contains("only replica"), "{error}");
 
     operator::salvage(&cluster.nodes[0]);
@@ -107,7 +107,7 @@ fn empty_identity_file_is_recreated_from_the_store() {
     run_ok(cluster.kvctl(&["put", "k", "v", "--w", "3"]));
     assert!(cluster.nodes[1].stop().success());
     fs::write(cluster.nodes[1].data_dir.join("identity.toml"), "").unwrap();
-    let error = expect_refusal(&mut cluster.nodes[1]);
+    let error = expect_refusal(&mut cluster.nodes[1], 1);
     assert!(error.contains("kvd salvage --data-dir") && !error.contains("backup"), "{error}");
 
     operator::salvage(&cluster.nodes[1]);
@@ -149,7 +149,7 @@ fn different_shards_that_are_deleted_on_every_node_are_reported_and_recovered() 
 
     cluster.nodes.iter_mut().for_each(|node| assert!(node.stop().success()));
     for node in &mut cluster.nodes {
-        let error = expect_refusal(node);
+        let error = expect_refusal(node, 1);
         assert!(error.contains("is missing or empty") && error.contains("kvd salvage"), "{error}");
         operator::salvage(node);
     }

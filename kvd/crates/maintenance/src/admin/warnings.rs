@@ -75,7 +75,7 @@ fn add_lost_keys_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeV
         let keys = proto::format::counted(count.into(), "key");
         verdict.headline += &format!("; at least {keys} lost on every replica");
         verdict.impact = verdict.impact.replacen("reads ok", "reads ok except for lost keys", 1);
-        verdict.impact += "; restore, overwrite or delete the keys that kvctl lost-keys lists";
+        verdict.impact += "; restore, overwrite or delete the keys listed by kvctl lost-keys";
     } else {
         // A node that is still recovering has been reported already.
         let is_checking = |stats: &v1::NodeStats| stats.checking_lost_keys && !stats.lost_data;
@@ -202,8 +202,8 @@ fn add_damage_warning(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView
     if verdict.next.is_empty() {
         let first = names[..names.len().min(DAMAGED_NODES_SHOWN_MAX)].join(", ");
         verdict.next = format!(
-            "restore a backup from before the loss with kvctl backup restore --on-conflict skip, then \
-             delete DATA_DIR/store/damaged-* on {first}"
+            "restore a backup from before the loss, then delete DATA_DIR/store/damaged-* on {first}: \
+             kvctl backup restore DIR --backup ID --on-conflict skip"
         );
     }
     verdict
