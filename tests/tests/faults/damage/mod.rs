@@ -10,11 +10,13 @@ mod scripted;
 
 use injury::{Directories, IN_PLACE, Injury, WHOLE_FILE};
 use model::Model;
+use proto::v1::ScrubView;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use test_support::rng::Rng;
 use tests::eventually;
-use tests::process::{Cluster, run_ok};
+use tests::process::{Cluster, Node, run_ok};
 use tests::snapshots::copy_dir;
 use tests::topology::wait_until_healed;
 
@@ -179,14 +181,38 @@ impl Fixture {
         (0..3).for_each(|node| {
             self.inflict(Injury::FlippedBit, node, &self.choose_file(node, rng), rng)
         });
+        let logged = Vec::from_iter(self.cluster.nodes.iter().map(|node| node.log().len()));
         self.start_all();
-        self.assert_recovers_fully();
+        let scrubs = self.assert_data_recovers();
+
+        // If two flips hit the same key, the nodes cannot know that the third copy has its latest write.
+        let list_corrupt_keys = |(node, from): (&Node, usize)| {
+            let log = node.log();
+            let lines = log[from..].lines().filter(|line| line.contains("found a corrupt record"));
+            BTreeSet::from_iter(lines.filter_map(|line| Some(line.split('"').nth(1)?.to_owned())))
+        };
+        let corrupt =
+            Vec::from_iter(self.cluster.nodes.iter().zip(logged).flat_map(list_corrupt_keys));
+        if BTreeSet::from_iter(&corrupt).len() < corrupt.len() {
+            self.restore_backup();
+        } else {
+            self.assert_reports_recovery(&scrubs);
+        }
     }
 
     fn assert_recovers_fully(&mut self) {
+        let scrubs = self.assert_data_recovers();
+        self.assert_reports_recovery(&scrubs);
+    }
+
+    fn assert_data_recovers(&mut self) -> Vec<ScrubView> {
         let scrubs = operator::scrub(&mut self.cluster);
         assert!(operator::repair(&mut self.cluster), "anti-entropy keeps failing");
         assert_eq!(self.model.find_wrong_copies(&self.cluster), [""; 0]);
+        scrubs
+    }
+
+    fn assert_reports_recovery(&self, scrubs: &[ScrubView]) {
         assert!(
             scrubs.iter().all(|view| view.error.is_empty() && view.bad == view.healed),
             "{scrubs:?}"
