@@ -476,7 +476,10 @@ fn print_instructions(dir: &Path, settings: &DevSettings, cert_dir: Option<&Cert
     redis::print_urls(&settings.redis_addresses(), settings.tls);
     let mut exports = Vec::new();
     if settings.base_port != proto::DEFAULT_PORT {
-        exports.push(format!("KVCTL_ENDPOINTS={}", format_node_address(settings, 0)));
+        // The tools must still connect while the first node is down.
+        let nodes = (0..settings.nodes.min(proto::DEV_ENDPOINTS))
+            .map(|node| format_node_address(settings, node));
+        exports.push(format!("KVCTL_ENDPOINTS={}", Vec::from_iter(nodes).join(",")));
     }
     if let Some(CertDir { dir }) = cert_dir {
         let own = certs::CertPaths::new(dir, ADMIN);

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Regenerates the kvtop screenshots in docs/images from a real cluster.
+# Regenerates the README's animation and the manual's kvtop screenshots from a real cluster.
 #
-# Starts twelve nodes in three zones on free loopback ports, puts them under load, and records
-# them with kvtop for two minutes, killing one node halfway through. BIN_DIR must contain kvd,
-# kvctl and kvtop. Requires Cargo, `script` from util-linux and about 3 GiB of temporary space.
-# Run it on an otherwise idle machine, because the screenshots show the measured latencies.
+# Starts five nodes on free loopback ports and records them under load for about four minutes. A node
+# is killed and restarted, and then a sixth node joins. BIN_DIR must contain kvd, kvctl and kvtop.
+# Requires Cargo, `script` from util-linux and about 2 GiB of temporary space. Run it on an otherwise
+# idle machine, because the pictures show the measured latencies. To keep the recording, set RECORDING
+# to its path.
 set -euo pipefail
 
 if (($# < 1 || $# > 2)); then
@@ -46,43 +47,59 @@ listen_address() {
     return 1
 }
 
+# Starts a node in the background: start_node NAME ADDRESS
+declare -A pids
+start_node() {
+    touch "$work/$1.log"
+    # The low transfer rate makes the join last long enough to watch.
+    "${isolated[@]}" "$bin/kvd" --listen "$2" --data-dir "$work/$1" --transfer-mib-per-second 1 \
+        >>"$work/$1.log" 2>&1 &
+    pids[$1]=$!
+}
+
 echo "starting the cluster"
+for name in n{1..6}; do start_node "$name" 127.0.0.1:0; done
 members=()
-for name in n{1..12}; do
-    touch "$work/$name.log"
-    "${isolated[@]}" "$bin/kvd" --listen 127.0.0.1:0 --data-dir "$work/$name" \
-        >"$work/$name.log" 2>&1 &
-    if [[ $name == n7 ]]; then victim=$!; fi
-    members+=("$name=$(listen_address "$name")")
-done
+for name in n{1..5}; do members+=("$name=$(listen_address "$name")"); done
 endpoint=$(listen_address n1)
 kvctl=("${isolated[@]}" "$bin/kvctl" --endpoint "$endpoint" --quiet)
-"${kvctl[@]}" cluster init --name demo --zone a,b,c,a,b,c,a,b,c,a,b,c --yes \
-    "${members[@]}" >/dev/null
+"${kvctl[@]}" cluster init --name demo --weight 4,4,4,6,3 --yes "${members[@]}" >/dev/null
 "${kvctl[@]}" check --wait --timeout 2m >/dev/null
+"${kvctl[@]}" keyspaces create sessions --conflicts newest --yes >/dev/null
+"${kvctl[@]}" keyspaces create locks --mode linearizable --yes >/dev/null
 
 echo "loading data"
-"${kvctl[@]}" bench put --keys 10000 --for 10s --warm-up none --keep >/dev/null
+# The clients avoid n3, as they would behind a load balancer once it has failed.
+bench=("${kvctl[@]}" bench --keyspace sessions --warm-up none --keep --via n1,n2,n4,n5)
+"${bench[@]}" put --for 1s --keys 30000 >/dev/null
+"${bench[@]}" b --rate 900 --keys 3000 --for 10m >"$work/load.log" 2>&1 &
+load=$!
+# A second application writes in bursts.
+while "${bench[@]}" put --rate 250 --keys 500 --for 9s >/dev/null 2>&1; do sleep 6; done &
 # Run anti-entropy once, so that the "checked" column has values.
 "${kvctl[@]}" repair start >/dev/null
 "${kvctl[@]}" check --require 'healthy,checked<10m' --wait --timeout 5m >/dev/null
-# The clients avoid n7, as they would behind a load balancer once it has failed.
-"${kvctl[@]}" bench a --keys 10000 --rate 400 --for 10m --keep \
-    --via n1,n2,n3,n4,n5,n6,n8,n9,n10,n11,n12 >"$work/load.log" 2>&1 &
-load=$!
-sleep 20
 
 echo "recording"
 # kvtop records only when it runs in a terminal. The FIFO is that terminal's keyboard.
+recording=${RECORDING:-$work/recording}
 mkfifo "$work/keys"
 exec 3<>"$work/keys"
-printf -v command '%q ' exec "$bin/kvtop" --endpoint "$endpoint" --record "$work/recording"
+printf -v command '%q ' exec "$bin/kvtop" --endpoint "$endpoint" --record "$recording"
 "${isolated[@]}" "SHELL=$BASH" script -qec "$command" /dev/null <&3 >/dev/null &
 recorder=$!
-sleep 65
-kill -KILL "$victim"
-wait "$victim" 2>/dev/null || true
-sleep 60
+
+# Fill the charts, whose window is two minutes.
+sleep 115
+kill -KILL "${pids[n3]}"
+wait "${pids[n3]}" 2>/dev/null || true
+sleep 24
+start_node n3 "$(listen_address n3)"
+"${kvctl[@]}" check --require 'healthy,lag<1s' --wait --timeout 5m >/dev/null
+sleep 6
+"${kvctl[@]}" nodes add "n6=$(listen_address n6)" --weight 4 --yes >/dev/null
+sleep 8
+
 printf q >&3
 wait "$recorder"
 if ! kill "$load"; then
@@ -91,5 +108,5 @@ if ! kill "$load"; then
     exit 1
 fi
 
-cargo run "${example[@]}" -- "$work/recording" "$output"
-echo "wrote kvtop-overview.svg and kvtop-ring.svg to $output"
+cargo run "${example[@]}" -- "$recording" "$output"
+echo "wrote kvtop-*.svg to $output"

@@ -37,7 +37,7 @@ const INTERVALS: [Millis; 8] =
 const SPANS: [Millis; 3] = [2 * 60_000, 10 * 60_000, 30 * 60_000];
 
 /// Maximum scroll offset of the help screen, in lines.
-const HELP_SCROLL_MAX: u16 = 60;
+const HELP_SCROLL_MAX: u16 = 70;
 
 /// The largest sparse cluster whose details are polled like those of a full mesh. It fits on one page.
 const UNPACED_NODES_MAX: usize = 100;
@@ -100,6 +100,29 @@ pub enum Screen {
 }
 
 impl Screen {
+    /// The views that have a tab, in the order of the tabs, with their titles and the actions that open them.
+    pub const TABS: [(Self, &'static str, Action); 10] = [
+        (Self::Overview, "1 Overview", Action::Overview),
+        (Self::Ring, "2 Ring", Action::Ring),
+        (Self::Lag, "3 Lag", Action::Lag),
+        (Self::Nodes, "4 Nodes", Action::Nodes),
+        (Self::Keyspaces, "5 Keyspaces", Action::Keyspaces),
+        (Self::Requests, "6 Requests", Action::Requests),
+        (Self::Moves, "7 Moves", Action::Moves),
+        (Self::Log, "8 Log", Action::Log),
+        (Self::Regions, "9 Regions", Action::Regions),
+        (Self::Traffic, "t Traffic", Action::Traffic),
+    ];
+
+    /// Returns the view whose tab is highlighted on this screen.
+    pub fn tab(self) -> Self {
+        match self {
+            Self::Node => Self::Nodes,
+            Self::Zones => Self::Regions,
+            other => other,
+        }
+    }
+
     /// Returns a query for the additional data that this screen needs beyond the periodic cluster
     /// samples.
     fn required_details(self) -> DetailQuery {
@@ -156,7 +179,9 @@ pub struct App {
     pub interval: Millis,
     pub connection: ConnectionState,
     pub attempt: Option<ConnectAttempt>,
-    /// The endpoint of the last failed connection attempt, and the reason for the failure.
+    /// The first configured endpoint, whose failure is the one worth reporting.
+    first_endpoint: Option<String>,
+    /// The endpoint of a failed connection attempt, and the reason for the failure.
     pub failure: Option<(String, String)>,
     pub screen: Screen,
     /// The screen that Esc returns to from the node detail view.
@@ -180,6 +205,8 @@ pub struct App {
     pub samples: usize,
     /// The filter that nodes and log entries must match to be shown.
     pub filter: Filter,
+    /// Whether a replay has reached the end of its recording.
+    pub has_replay_ended: bool,
     /// Whether the user is editing the filter.
     filtering: bool,
     pub permissions: Permissions,
@@ -228,6 +255,7 @@ impl App {
             interval: interval.clamp(INTERVAL_MIN, INTERVAL_MAX),
             connection: ConnectionState::Connecting,
             attempt,
+            first_endpoint: endpoints.first().cloned(),
             failure: None,
             screen: Screen::Overview,
             previous_screen: Screen::Nodes,
@@ -241,6 +269,7 @@ impl App {
             keyspace: None,
             samples: 0,
             filter: Filter::default(),
+            has_replay_ended: false,
             filtering: false,
             permissions: Permissions::Read,
             dialog: None,
@@ -267,6 +296,10 @@ impl App {
         self.now = self.now.max(then);
         match event {
             Event::Tick => Effect::None,
+            Event::ReplayEnded => {
+                self.has_replay_ended = true;
+                Effect::None
+            }
             Event::Key(action) | Event::Click(ClickTarget::Key(action)) => {
                 self.handle_action(action)
             }
@@ -320,11 +353,14 @@ impl App {
     }
 
     /// Returns the point in time that the dashboard is showing. If updates are paused, this is the
-    /// time of the pause. If the connection is lost, it is the time of the last sample. Otherwise,
-    /// it is the current time.
+    /// time of the pause. If the connection is lost or a replay has ended, it is the time of the last
+    /// sample. Otherwise, it is the current time.
     pub fn displayed_time(&self) -> Millis {
-        let last =
-            self.live.as_ref().filter(|_| self.is_stale()).map(|cluster| cluster.received_at);
+        let last = self
+            .live
+            .as_ref()
+            .filter(|_| self.is_stale() || self.has_replay_ended)
+            .map(|cluster| cluster.received_at);
         self.paused_since().or(last).unwrap_or(self.now)
     }
 
@@ -351,6 +387,27 @@ impl App {
         self.reset_order();
     }
 
+    /// Returns whether the cluster has several regions.
+    pub fn has_regions(&self) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.view.regions.len() > 1)
+    }
+
+    /// Returns the tabs to show. The regions have one only if there are several, or if they are open.
+    pub fn tabs(&self) -> Vec<(Screen, &'static str, Action)> {
+        let shows_regions = self.has_regions() || self.screen.tab() == Screen::Regions;
+        Screen::TABS
+            .into_iter()
+            .filter(|(tab, ..)| *tab != Screen::Regions || shows_regions)
+            .collect()
+    }
+
+    fn cycle_view(&mut self, step: isize) {
+        let tabs = self.tabs();
+        let current = tabs.iter().position(|(tab, ..)| *tab == self.screen.tab()).unwrap_or(0);
+        let next = (current as isize + step).rem_euclid(tabs.len() as isize);
+        self.show_screen(tabs[next as usize].0);
+    }
+
     /// Returns a query for the additional data that the current screen needs beyond the periodic
     /// cluster samples. The cluster layout is large, so it is requested only if its ID differs from
     /// that of the cached layout.
@@ -374,7 +431,11 @@ impl App {
         };
         let layout = details.layout && self.is_ring_outdated();
         let keyspace = self.selected_keyspace().filter(|_| self.screen == Screen::Keyspaces);
-        DetailQuery { layout, keyspace: keyspace.map(str::to_owned), ..details }
+        // The current shares and the remaining time of a transfer come from the running operation.
+        let is_changing = self.live.as_ref().is_some_and(|live| !live.view.ops.is_empty());
+        let shows_progress = matches!(self.screen, Screen::Overview | Screen::Nodes | Screen::Lag);
+        let ops = details.ops || (is_changing && shows_progress && !details.is_paced);
+        DetailQuery { layout, ops, keyspace: keyspace.map(str::to_owned), ..details }
     }
 
     /// Returns a query for the additional data that any screen may need. Used while recording, so
@@ -472,6 +533,8 @@ impl App {
             Action::Filter => {}
             Action::Sort => self.sort_by_next_column(),
             Action::Reverse => self.sort_by(self.sort, !self.reversed),
+            Action::NextView => self.cycle_view(1),
+            Action::PreviousView => self.cycle_view(-1),
             Action::Overview => self.show_screen(Screen::Overview),
             Action::Ring => self.show_screen(Screen::Ring),
             Action::Lag => self.show_screen(Screen::Lag),
@@ -528,6 +591,11 @@ impl App {
                 edit.apply(&mut text);
                 self.filtering &= !matches!(edit, Edit::Submit | Edit::Cancel);
                 self.set_filter(&text);
+                if let Some(term) = self.filter.first_ignored_term().filter(|_| !self.filtering) {
+                    self.show_notice(format!(
+                        "ignored {term}: expected a term such as zone:a or lag>10s"
+                    ));
+                }
             }
         }
         Effect::None
@@ -540,6 +608,7 @@ impl App {
                 self.open_node_details()
             }
             ClickTarget::Node(uid) => self.select_node(Some(uid)),
+            ClickTarget::Group { region, zone } => self.open_group(region, zone),
             ClickTarget::Sort(sort) => {
                 let again = self.sort == Some(sort);
                 self.sort_by(Some(sort), again && !self.reversed);

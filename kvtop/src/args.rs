@@ -26,7 +26,8 @@ pub struct Args {
     pub profile: Option<String>,
 
     /// Address of a node to connect to; may be repeated. kvtop discovers the rest of the cluster
-    /// from the first node that responds [default: the profile's endpoints, or 127.0.0.1:7400]
+    /// from the first node that responds [default: the profile's endpoints, or ports 7400 to 7402
+    /// on 127.0.0.1]
     #[arg(long, value_name = "HOST:PORT", env = "KVCTL_ENDPOINTS", value_delimiter = ',',
           value_parser = parse_endpoint)]
     pub endpoint: Vec<String>,
@@ -258,7 +259,7 @@ impl Args {
             [] => profile.endpoints.or_else(|| defaults.endpoints.clone()),
             given => Some(given.to_vec()),
         };
-        let endpoints = endpoints.unwrap_or_else(|| vec!["127.0.0.1".to_owned()]);
+        let endpoints = endpoints.unwrap_or_else(list_dev_endpoints);
         let endpoints = endpoints.iter().map(|it| with_port(it)).collect();
         let name = self.profile.clone().or_else(|| profiles.profile.clone());
         let configured = tokens.token_file(name.as_deref(), folder.as_deref());
@@ -372,6 +373,12 @@ fn parse_size(text: &str) -> Result<(u16, u16), String> {
 
 #[cfg(test)]
 use test_support::documented_commands;
+
+/// Returns the first nodes of a default `kvd dev` cluster, any of which may be down.
+fn list_dev_endpoints() -> Vec<String> {
+    let ports = proto::DEFAULT_PORT..proto::DEFAULT_PORT + proto::DEV_ENDPOINTS;
+    ports.map(|port| format!("127.0.0.1:{port}")).collect()
+}
 
 #[cfg(test)]
 mod tests {

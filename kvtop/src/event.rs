@@ -28,6 +28,8 @@ pub enum Event {
     Feed(FeedEvent),
     /// An update replayed from a recording, with its original timestamp.
     Replayed(FeedEvent, Millis),
+    /// The recording has no more updates.
+    ReplayEnded,
     /// The response to an admin request. The first field is the request ID.
     AdminResponse(u64, AdminResponse),
     /// Output lines from a kvctl command. The first field identifies the kvctl invocation.
@@ -44,7 +46,10 @@ impl Event {
     /// Translates a key press into an event, or returns `None` if the key is not bound. If `typing`
     /// is true, text editing keys take precedence over action bindings.
     pub fn from_key(key: KeyEvent, typing: bool) -> Option<Self> {
-        let action = keymap::action_for_key(key).map(Self::Key);
+        // Shift-Tab edits nothing, but must not change the view behind a prompt.
+        let action =
+            keymap::action_for_key(key).filter(|action| !typing || *action != Action::PreviousView);
+        let action = action.map(Self::Key);
         match keymap::edit_for_key(key).filter(|_| typing) {
             Some(edit) => Some(Self::Typed(edit)),
             None => action,
@@ -59,6 +64,8 @@ pub enum ClickTarget {
     Key(Action),
     /// Selects a node, or opens its detail view if it is already selected.
     Node(Uid),
+    /// Restricts the views to a zone, or to a region if `zone` is empty.
+    Group { region: String, zone: String },
     /// Sorts by the given column, or reverses the order if the table is already sorted by that
     /// column.
     Sort(SortColumn),

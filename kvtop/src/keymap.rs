@@ -12,6 +12,8 @@ pub enum Action {
     Last,
     Enter,
     Escape,
+    NextView,
+    PreviousView,
     Overview,
     Ring,
     Lag,
@@ -45,7 +47,7 @@ pub enum Action {
     Page(PageAction),
 }
 
-/// An action that selects another page of nodes in a sparse cluster.
+/// An action that selects a region, a zone or a page of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PageAction {
     Next,
@@ -54,6 +56,13 @@ pub enum PageAction {
     PreviousZone,
     ToggleUnhealthy,
     Reset,
+}
+
+impl PageAction {
+    /// Returns whether the action applies only to a sparse cluster.
+    pub fn needs_sparse_cluster(self) -> bool {
+        matches!(self, Self::Next | Self::Previous | Self::ToggleUnhealthy)
+    }
 }
 
 /// An editing operation on a text input.
@@ -108,12 +117,12 @@ pub struct Binding {
 }
 
 /// The table of key bindings. Ctrl-C is handled separately and also maps to [`Action::Quit`].
-pub const BINDINGS: [Binding; 36] = [
+pub const BINDINGS: [Binding; 38] = [
     Binding {
         action: Action::Down,
         keys: "↓ j",
         description: "select the next node, or scroll down",
-        hint: "↑↓ node",
+        hint: "↑↓ select",
         codes: &[KeyCode::Char('j'), KeyCode::Down],
     },
     Binding {
@@ -194,16 +203,30 @@ pub const BINDINGS: [Binding; 36] = [
         codes: &[KeyCode::Char('S')],
     },
     Binding {
+        action: Action::NextView,
+        keys: "Tab",
+        description: "show the next view",
+        hint: "Tab view",
+        codes: &[KeyCode::Tab],
+    },
+    Binding {
+        action: Action::PreviousView,
+        keys: "Shift-Tab",
+        description: "show the previous view",
+        hint: "",
+        codes: &[KeyCode::BackTab],
+    },
+    Binding {
         action: Action::Overview,
         keys: "1",
-        description: "overview: read and write availability, current risks",
+        description: "overview: ring ownership, replica lag and node health",
         hint: "1 overview",
         codes: &[KeyCode::Char('1')],
     },
     Binding {
         action: Action::Ring,
         keys: "2",
-        description: "ring: replica placement and balance",
+        description: "ring: shares, token order and partitions",
         hint: "2 ring",
         codes: &[KeyCode::Char('2')],
     },
@@ -274,7 +297,7 @@ pub const BINDINGS: [Binding; 36] = [
         action: Action::Back,
         keys: "[",
         description: "go back 10 seconds (or click or drag in a chart)",
-        hint: "[ ] time",
+        hint: "[] time",
         codes: &[KeyCode::Char('[')],
     },
     Binding {
@@ -331,14 +354,14 @@ pub const BINDINGS: [Binding; 36] = [
         keys: "←",
         description: "previous keyspace (ring) or button, or scroll output left",
         hint: "",
-        codes: &[KeyCode::Left, KeyCode::BackTab],
+        codes: &[KeyCode::Left],
     },
     Binding {
         action: Action::Right,
-        keys: "→ Tab",
+        keys: "→",
         description: "next keyspace (ring) or button, or scroll output right",
         hint: "",
-        codes: &[KeyCode::Right, KeyCode::Tab],
+        codes: &[KeyCode::Right],
     },
     Binding {
         action: Action::ToggleMouse,
@@ -356,14 +379,14 @@ pub const BINDINGS: [Binding; 36] = [
     },
     Binding {
         action: Action::Quit,
-        keys: "q Ctrl-C",
-        description: "quit",
+        keys: "q :q",
+        description: "quit (also Ctrl-C)",
         hint: "q quit",
         codes: &[KeyCode::Char('q')],
     },
 ];
 
-/// The key bindings that apply only to a sparse cluster.
+/// The key bindings that select a subset of the nodes.
 pub const PAGE_BINDINGS: [Binding; 6] = [
     Binding {
         action: Action::Page(PageAction::Next),
@@ -382,14 +405,14 @@ pub const PAGE_BINDINGS: [Binding; 6] = [
     Binding {
         action: Action::Page(PageAction::NextZone),
         keys: "o",
-        description: "show only the next region or zone",
+        description: "restrict the views to the next region or zone",
         hint: "",
         codes: &[KeyCode::Char('o')],
     },
     Binding {
         action: Action::Page(PageAction::PreviousZone),
         keys: "O",
-        description: "show only the previous region or zone",
+        description: "restrict the views to the previous region or zone",
         hint: "",
         codes: &[KeyCode::Char('O')],
     },
@@ -403,7 +426,7 @@ pub const PAGE_BINDINGS: [Binding; 6] = [
     Binding {
         action: Action::Page(PageAction::Reset),
         keys: "0",
-        description: "return to the first page of all nodes",
+        description: "show all regions and zones again",
         hint: "",
         codes: &[KeyCode::Char('0')],
     },

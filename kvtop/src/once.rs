@@ -142,7 +142,7 @@ pub fn render_json(app: &App) -> Value {
         "regions": view.regions.iter().map(region_to_json).collect::<Vec<_>>(),
         "ops": view.ops.iter().map(op_summary_to_json).collect::<Vec<_>>(),
         "moves": cluster.operations(app.now).map(|moves| {
-            moves.make_ops_reply.ops.iter().map(op_to_json).collect::<Vec<_>>()
+            moves.reply.ops.iter().map(op_to_json).collect::<Vec<_>>()
         }),
         "placement": cluster.ring().map(|ring| json!({
             "ring": ring.depth,
@@ -189,7 +189,7 @@ fn zone_to_json(zone: &proto::v1::ZoneView) -> Value {
         "nodes_drained": zone.nodes_drained,
         "nodes_disk_full": zone.nodes_disk_full,
         "nodes_lost_data": zone.nodes_lost_data,
-        "share_ratio": zone.share_ratio,
+        "share_ratio": zone.owned_ratio.unwrap_or(zone.share_ratio),
     })
 }
 
@@ -224,7 +224,8 @@ fn explain_no_sample(app: &App) -> NoSample {
     match (&app.denial, &app.failure) {
         (Some(reason), _) => NoSample::Denied(format!("access denied by {reason}")),
         (None, Some((endpoint, reason))) => {
-            NoSample::Unreachable(format!("no node reachable: {endpoint} {reason}"))
+            let advice = view::NO_CLUSTER_ADVICE;
+            NoSample::Unreachable(format!("no node reachable: {endpoint} {reason}; {advice}"))
         }
         (None, None) => NoSample::Unreachable("no node reachable".into()),
     }
@@ -250,20 +251,31 @@ fn format_sgr_parameters(fg: Color, bg: Color, modifier: Modifier) -> String {
         .filter(|(m, _)| modifier.contains(*m))
         .map(|(_, code)| code)
         .collect();
-    match fg {
-        Color::Rgb(r, g, b) => codes += &format!(";38;2;{r};{g};{b}"),
-        Color::Indexed(index) => codes += &format!(";38;5;{index}"),
-        Color::Yellow => codes += ";33",
-        Color::Cyan => codes += ";36",
-        Color::LightRed => codes += ";91",
-        _ => {}
-    }
-    match bg {
-        Color::Rgb(r, g, b) => codes += &format!(";48;2;{r};{g};{b}"),
-        Color::Indexed(index) => codes += &format!(";48;5;{index}"),
-        _ => {}
-    }
+    codes.extend(format_sgr_color(fg, FOREGROUND));
+    codes.extend(format_sgr_color(bg, BACKGROUND));
     codes
+}
+
+/// The first SGR codes that set a foreground color and a background color.
+const FOREGROUND: u8 = 30;
+const BACKGROUND: u8 = 40;
+
+fn format_sgr_color(color: Color, base: u8) -> Option<String> {
+    use Color::{
+        Black, Blue, Cyan, DarkGray, Gray, Green, LightBlue, LightCyan, LightGreen, LightMagenta,
+        LightRed, LightYellow, Magenta, Red, White, Yellow,
+    };
+    const NORMAL: [Color; 8] = [Black, Red, Green, Yellow, Blue, Magenta, Cyan, Gray];
+    const BRIGHT: [Color; 8] =
+        [DarkGray, LightRed, LightGreen, LightYellow, LightBlue, LightMagenta, LightCyan, White];
+    match color {
+        Color::Rgb(r, g, b) => Some(format!(";{};2;{r};{g};{b}", base + 8)),
+        Color::Indexed(index) => Some(format!(";{};5;{index}", base + 8)),
+        named => {
+            let mut codes = (base..).zip(NORMAL).chain((base + 60..).zip(BRIGHT));
+            codes.find(|(_, known)| *known == named).map(|(code, _)| format!(";{code}"))
+        }
+    }
 }
 
 fn live_replicas_to_json(cluster: &Cluster) -> Value {
@@ -285,6 +297,7 @@ fn keyspace_to_json(view: &KeyspaceView) -> Value {
         "gets_fail": view.gets_fail,
         "puts_fail": view.puts_fail,
         "no_margin": view.no_margin,
+        "worst_failure_partitions": view.worst_failure_partitions,
     })
 }
 
@@ -367,12 +380,18 @@ fn node_to_json(app: &App, cluster: &Cluster, node: &Node) -> Value {
         "safe_to_stop": safety.filter(|safety| !safety.down).map(|safety| safety.safe),
         "partitions_below_quorum_if_stopped": safety.map(|safety| safety.partitions),
         "why": seen.why,
-        "share": seen.share_ratio,
-        "fair": seen.fair_ratio,
-        "copies": seen.copies,
+        "share": node.ownership().share_ratio,
+        "share_now": cluster.current_share(node, app.displayed_time()),
+        "fair": node.ownership().fair_ratio,
+        "copies": node.ownership().copies,
+        "pending_replicas": node.pending_replicas(),
+        "uptime_ms": node.uptime(now),
+        "cpu_used": node.cpu_ratio(),
+        "memory_bytes": node.memory_bytes(),
+        "disk_latency_us": node.disk_latency_us(),
         "lag_ms": node.lag().age(now).filter(|_| node.lag() != Lag::NoneReported),
         "lag_min_ms": node.lag().age(now),
-        "lag_known": lag.is_some_and(|lag| !lag.more && lag.unheard.is_empty()),
+        "lag_known": matches!(node.lag(), Lag::InSync | Lag::Since { more: false, .. }),
         "lag_keys": lag.map(|lag| lag.keys),
         "lag_bytes": lag.map(|lag| lag.bytes),
         "lag_drain_per_s": cluster.lag_history(node).and_then(|track| track.drain_rate()),

@@ -5,6 +5,7 @@
 //! pass in the current time.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod arcs;
 mod details;
 mod failures;
 mod filter;
@@ -22,20 +23,19 @@ mod sort;
 mod timeline;
 mod what_if;
 
+pub use arcs::{Arc, ArcSubject, Grouping, RingShares};
 pub use details::{
     DetailQuery, RepairSummary, compute_worst_lags, count_by_other_live_replicas,
     find_worst_replica_lag, partitions_below_quorum_if_stopped,
 };
 pub use filter::Filter;
 pub use history::{Gauges, History, Point};
-pub use lag::{CHECKED_WARN_AGE, LAG_SPAN, LAG_THRESHOLDS, Lag, LagHistory};
+pub use lag::{Lag, LagHistory};
 pub use links::LinkRates;
 pub use log::{Log, LogCoverage, LogEntry};
 pub use moves::{Operations, is_affected_by_operation, is_moving, is_transfer_complete};
 pub use node_series::{NodeMetric, NodeSeries};
 pub use page::PageQuery;
-use proto::natural;
-use proto::v1::Ownership;
 pub use rates::{Load, Rates};
 pub use ring::{Member, Ring};
 pub use sample_history::SampleHistory;
@@ -44,7 +44,8 @@ pub use timeline::{HISTORY_SPAN, Slices, Window};
 pub use what_if::{QuorumOptions, alternative_quorum_settings, mode_name};
 
 use details::Details;
-use proto::v1::{ClusterView, KeyspaceView, Membership, NodeState, NodeView};
+use proto::v1::{ClusterView, KeyspaceView, Membership, NodeState, NodeStats, NodeView, Ownership};
+use proto::{health, natural};
 use rates::CounterTracker;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,17 +57,6 @@ pub type Uid = Vec<u8>;
 
 /// The age, in milliseconds, after which a node's statistics are considered stale.
 pub const STATS_AGE_MAX: Millis = 5_000;
-
-/// The warning and critical thresholds for data imbalance, as a relative deviation from a node's
-/// fair share.
-pub const SHARE_THRESHOLDS: Thresholds<f64> = Thresholds { warn: 0.10, critical: 0.25 };
-
-/// The values from which a metric is shown as a warning and as critical.
-#[derive(Clone, Copy, Debug)]
-pub struct Thresholds<T> {
-    pub warn: T,
-    pub critical: T,
-}
 
 /// The severity of a condition, ordered from least to most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,16 +85,6 @@ impl Severity {
             proto::v1::Level::Ok => Self::Ok,
             proto::v1::Level::Degraded => Self::Warn,
             proto::v1::Level::Critical => Self::Critical,
-        }
-    }
-
-    fn from_thresholds(value: f64, thresholds: Thresholds<f64>) -> Self {
-        if value >= thresholds.critical {
-            Self::Critical
-        } else if value >= thresholds.warn {
-            Self::Warn
-        } else {
-            Self::Ok
         }
     }
 }
@@ -193,6 +173,9 @@ impl Cluster {
                 self.details.safety = None;
                 self.health_changes += 1;
             }
+        } else if count_reachable(&seen) < count_reachable(self.nodes.iter().map(|node| &node.view))
+        {
+            self.details.safety = None; // It may have been computed before the failure.
         }
         self.counters.retain(|uid, _| members.contains(uid));
         self.lags.retain(|uid, _| members.contains(uid));
@@ -277,7 +260,7 @@ impl Cluster {
         gap_max: Millis,
         point: &mut Point,
     ) -> Option<Load> {
-        let fresh = seen.state() == NodeState::Up
+        let fresh = health::displayed_state(seen) == NodeState::Up
             && observed_at.saturating_sub(seen.stats_at_ms) <= STATS_AGE_MAX;
         let stats = seen.stats.as_ref().filter(|_| fresh)?;
         let Some(track) = self.counters.get_mut(&node_uid(seen)) else {
@@ -309,7 +292,34 @@ impl Node {
     }
 
     pub fn state(&self) -> NodeState {
-        self.view.state()
+        health::displayed_state(&self.view)
+    }
+
+    /// Returns the node's statistics, unless it is not up and they are therefore outdated.
+    pub fn current_stats(&self) -> Option<&NodeStats> {
+        self.view.stats.as_ref().filter(|_| self.state() == NodeState::Up)
+    }
+
+    /// Returns the time since the node's process started. The time since its last state change would
+    /// overlook a quick restart, and would start again with the connected node.
+    pub fn uptime(&self, now: Millis) -> Option<Millis> {
+        let started_at = self.current_stats()?.started_at_ms;
+        (started_at > 0).then(|| now.saturating_sub(started_at))
+    }
+
+    /// Returns the resident memory of the node's process, if it reports that.
+    pub fn memory_bytes(&self) -> Option<u64> {
+        Some(self.current_stats()?.resources?.resident_bytes).filter(|bytes| *bytes > 0)
+    }
+
+    /// Returns the fraction of its CPU cores that the node used between its last two reports.
+    pub fn cpu_ratio(&self) -> Option<f64> {
+        self.load.as_ref()?.cpu_ratio
+    }
+
+    /// Returns the mean time that the node took to write and sync a commit group, in microseconds.
+    pub fn disk_latency_us(&self) -> Option<f64> {
+        self.load.as_ref()?.disk_latency_us
     }
 
     pub fn membership(&self) -> Membership {
@@ -376,11 +386,8 @@ impl Node {
     }
 
     pub fn share_severity(&self) -> Severity {
-        // Round as the display does, so that a node shown at 10% is flagged and one at 9% is not.
-        let shown = |deviation: f64| (deviation.abs() * 100.0).round() / 100.0;
-        self.share_deviation().map_or(Severity::Ok, |deviation| {
-            Severity::from_thresholds(shown(deviation), SHARE_THRESHOLDS)
-        })
+        let level = self.share_deviation().map(health::classify_deviation);
+        level.map_or(Severity::Ok, Severity::from_proto)
     }
 
     /// Returns the fraction of the disk in use, as last reported.
@@ -397,14 +404,8 @@ impl Node {
     }
 
     pub fn disk_severity(&self) -> Severity {
-        let threshold = self
-            .view
-            .stats
-            .as_ref()
-            .map(|stats| proto::disk_threshold_percent(stats.disk_warn_percent));
-        let usage = self.disk_percent().zip(threshold);
-        let fills_up = usage.is_some_and(|(used, threshold)| used >= threshold.into());
-        if fills_up || self.is_disk_full() { Severity::Warn } else { Severity::Ok }
+        let level = self.view.stats.as_ref().map(health::classify_disk);
+        level.map_or(Severity::Ok, Severity::from_proto)
     }
 
     /// Returns whether the node is rejecting writes because its disk is full, according to its last
@@ -468,6 +469,8 @@ fn compute_gauges(nodes: &[Node], view: &ClusterView) -> Gauges {
     Gauges {
         lag: lags.max().map(|age| age as f64),
         hints: kept.reduce(|a, b| a + b),
+        cpu: nodes.iter().filter_map(Node::cpu_ratio).reduce(f64::max).map(|used| used * 100.0),
+        disk_latency_us: nodes.iter().filter_map(Node::disk_latency_us).reduce(f64::max),
         disk: nodes
             .iter()
             .filter_map(Node::disk_used_ratio)
@@ -479,6 +482,10 @@ fn compute_gauges(nodes: &[Node], view: &ClusterView) -> Gauges {
 
 fn find_default_keyspace(view: &ClusterView) -> Option<&KeyspaceView> {
     view.keyspaces.iter().find(|view| view.keyspace.as_ref().is_some_and(|k| k.name == "default"))
+}
+
+fn count_reachable<'a>(nodes: impl IntoIterator<Item = &'a NodeView>) -> usize {
+    nodes.into_iter().filter(|node| node.state() == NodeState::Up && !node.suspect).count()
 }
 
 fn node_uid(node: &NodeView) -> Uid {

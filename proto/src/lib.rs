@@ -69,6 +69,9 @@ pub const DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("kvd_descript
 /// The default port of a node.
 pub const DEFAULT_PORT: u16 = 7400;
 
+/// The number of nodes of a `kvd dev` cluster that serve as endpoints. They use consecutive ports.
+pub const DEV_ENDPOINTS: u16 = 3;
+
 /// Returns the percentage of the disk that is in use, rounded up as in `df`. Returns `None` if
 /// `total_bytes` is 0, which means that the disk size is unknown.
 pub fn disk_used_percent(total_bytes: u64, free_bytes: u64) -> Option<u64> {

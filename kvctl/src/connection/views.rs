@@ -6,6 +6,7 @@ use crate::error::Failure;
 use futures_util::FutureExt;
 use kvd_client::cluster::{Attempt, Call, Link};
 use proto::client::Client;
+use proto::health::displayed_state;
 use proto::page::GetClusterPage;
 use proto::v1::{ClusterView, GetClusterRequest, NodePage, NodeState};
 use std::sync::Arc;
@@ -141,7 +142,7 @@ pub(crate) fn count_nodes(view: &ClusterView) -> usize {
 /// Returns the number of nodes that are up, including those outside the view's page.
 pub(crate) fn count_nodes_up(view: &ClusterView) -> usize {
     match has_all_nodes(view) {
-        true => view.nodes.iter().filter(|node| node.state() == NodeState::Up).count(),
+        true => view.nodes.iter().filter(|node| displayed_state(node) == NodeState::Up).count(),
         false => view.zones.iter().map(|zone| zone.nodes_up as usize).sum(),
     }
 }

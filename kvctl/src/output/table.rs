@@ -51,6 +51,16 @@ pub(crate) enum Tone {
     Alarm,
 }
 
+impl From<proto::v1::Level> for Tone {
+    fn from(level: proto::v1::Level) -> Self {
+        match level {
+            proto::v1::Level::Ok | proto::v1::Level::Unspecified => Self::Plain,
+            proto::v1::Level::Degraded => Self::Warning,
+            proto::v1::Level::Critical => Self::Alarm,
+        }
+    }
+}
+
 impl Tone {
     /// Returns the escape sequence that enables this colour.
     pub(crate) fn escape_sequence(self) -> &'static str {

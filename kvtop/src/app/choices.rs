@@ -131,8 +131,7 @@ fn build_operation_menu(app: &App, cluster: &Cluster) -> Vec<Choice> {
         choices.push(make_action_choice(&format!("cancel {} and roll it back", op.id), cancel));
     }
     if choices.is_empty() {
-        let ended =
-            cluster.operations(app.now).into_iter().flat_map(|moves| &moves.make_ops_reply.ops);
+        let ended = cluster.operations(app.now).into_iter().flat_map(|moves| &moves.reply.ops);
         if let Some(op) = ended.into_iter().find(|op| op.state() == OpState::Done) {
             let label = format!("undo {}: {}", op.id, op.lines.join(", "));
             choices.push(make_action_choice(

@@ -138,7 +138,7 @@ impl App {
             Action::PageUp => dialog.scroll(-page),
             Action::First => dialog.scroll(isize::MIN),
             Action::Last => dialog.scroll(isize::MAX),
-            Action::Left | Action::Right => {
+            Action::Left | Action::Right | Action::NextView | Action::PreviousView => {
                 if let DialogStep::Confirm(question) = &mut dialog.step
                     && question.required_text.is_empty()
                 {

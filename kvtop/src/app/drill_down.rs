@@ -31,8 +31,7 @@ impl App {
         if let Some(zone) =
             self.zones_of_selected_region().into_iter().nth(self.drill_down.zone_row)
         {
-            self.close_zone();
-            (self.paging.query.region, self.paging.query.zone) = (zone.region, zone.zone);
+            self.open_group(zone.region, zone.zone);
             self.show_screen(Screen::Nodes);
         }
     }

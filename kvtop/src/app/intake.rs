@@ -10,7 +10,12 @@ impl App {
             FeedEvent::Trying { endpoint, position, total } => {
                 self.attempt = Some(ConnectAttempt { endpoint, position, total });
             }
-            FeedEvent::Failed { endpoint, reason: why } => self.failure = Some((endpoint, why)),
+            FeedEvent::Failed { endpoint, reason } => {
+                let is_first = |endpoint: &String| self.first_endpoint.as_ref() == Some(endpoint);
+                if is_first(&endpoint) || !self.failure.iter().any(|(failed, _)| is_first(failed)) {
+                    self.failure = Some((endpoint, reason));
+                }
+            }
             FeedEvent::Exhausted => self.attempt = None,
             FeedEvent::Lost { endpoint, reason: why } => {
                 self.connection = ConnectionState::Lost { endpoint, reason: why }

@@ -100,11 +100,12 @@ impl App {
         let now = cluster.view.observed_at_ms;
         let order_of = if self.screen == Screen::Node { self.previous_screen } else { self.screen };
         let priority = |node: &Node| match order_of {
+            Screen::Lag if node.is_behind() => (2, node.lag().age(now).unwrap_or(0)),
             Screen::Lag => node.lag().rank(now),
             Screen::Ring => node.imbalance_rank(),
             // Do not sort by latency: it changes constantly, and the rows would keep moving.
             Screen::Requests => (u8::from(node.is_failing()), 0),
-            _ => (node.severity() as u8, 0),
+            _ => (node.severity() as u8, node.is_joining_or_leaving().into()),
         };
         let by_name = |a: &Node, b: &Node| natural::order(&a.view.name, &b.view.name);
         let compare = |a: &Node, b: &Node| -> Ordering {

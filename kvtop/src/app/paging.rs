@@ -80,9 +80,16 @@ impl App {
         }
     }
 
+    /// Restricts the views to a zone, or to a region if `zone` is empty.
+    pub(super) fn open_group(&mut self, region: String, zone: String) {
+        self.paging = Paging::default();
+        (self.paging.query.region, self.paging.query.zone) = (region, zone);
+        self.select_node(None);
+    }
+
     pub(super) fn change_page(&mut self, action: PageAction) {
         let Some(live) =
-            self.live.as_mut().filter(|live| live.view.sparse || action == PageAction::Reset)
+            self.live.as_mut().filter(|live| live.view.sparse || !action.needs_sparse_cluster())
         else {
             return;
         };

@@ -67,6 +67,11 @@ impl App {
         moves.and_then(|moves| moves.in_progress().next()).map_or(0, |op| op.pairs.len())
     }
 
+    /// Returns the node whose details a view shows: the selected one, or else the first in the table.
+    pub fn focused_node(&self) -> Option<&Node> {
+        self.selected_node().or_else(|| self.visible_nodes().into_iter().next())
+    }
+
     /// Returns the keyspace names.
     fn keyspace_names(&self) -> Vec<&str> {
         let views = self.cluster().into_iter().flat_map(|cluster| &cluster.view.keyspaces);

@@ -152,6 +152,9 @@ impl App {
         if line.is_empty() {
             return Effect::None;
         }
+        if matches!(line, "q" | "q!" | "quit") {
+            return Effect::Quit;
+        }
         let shell = &mut self.shell;
         if shell.history.last().is_none_or(|last| last != line) {
             shell.history.push(line.to_owned());

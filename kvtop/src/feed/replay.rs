@@ -57,6 +57,7 @@ pub fn start_replay(path: &Path, speed: f64) -> io::Result<(FeedHandle, ReplayCl
             // Treat corruption as the end of the file, since the earlier records are still useful.
             next = recording.read_record().unwrap_or(None);
         }
+        _ = sender.blocking_send(Event::ReplayEnded);
         // Keep the channel open so that the last frame stays on screen until the user quits.
         while !sender.is_closed() {
             thread::sleep(Duration::from_millis(100));

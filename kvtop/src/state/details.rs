@@ -261,7 +261,7 @@ impl RepairSummary {
         if pair.running && !self.running.contains(&two) {
             self.running.push(two);
         } else if !pair.error.is_empty() {
-            let pair_name = format!("{node}~{}", pair.peer);
+            let pair_name = format!("{node} with {}", pair.peer);
             self.failed.get_or_insert_with(|| (pair_name, pair.error.clone()));
         }
         self.repaired_last = self.repaired_last.saturating_add(pair.repaired_last);

@@ -47,6 +47,11 @@ impl Filter {
         &self.text
     }
 
+    /// Returns the first term that was ignored because it is incomplete or invalid.
+    pub fn first_ignored_term(&self) -> Option<&str> {
+        self.text.split_whitespace().find(|word| parse_term(word).is_none())
+    }
+
     pub fn is_empty(&self) -> bool {
         self.terms.is_empty()
     }
@@ -132,6 +137,7 @@ mod tests {
         for filter in ["zone", "zone:", "state!=", "lag>", "lag>x", "!", "state!"] {
             assert!(matches_sample_node(filter), "{filter}");
         }
+        assert_eq!(Filter::parse("n7 lag>x").first_ignored_term(), Some("lag>x"));
         assert_eq!(Filter::parse(&"x".repeat(500)).text().len(), FILTER_CHARS_MAX);
     }
 }

@@ -15,6 +15,10 @@ pub struct Gauges {
     pub lag: Option<f64>,
     /// Number of pending hints.
     pub hints: Option<f64>,
+    /// CPU usage of the busiest node, in percent.
+    pub cpu: Option<f64>,
+    /// Mean commit latency of the slowest disk, in microseconds.
+    pub disk_latency_us: Option<f64>,
     /// Usage of the fullest disk, in percent.
     pub disk: Option<f64>,
     /// Transfer progress in percent, or `None` if no data is being transferred.
@@ -81,6 +85,8 @@ impl MeasuredInterval for Point {
         self.gauges = Gauges {
             lag: worst(self.gauges.lag, next.gauges.lag),
             hints: worst(self.gauges.hints, next.gauges.hints),
+            cpu: worst(self.gauges.cpu, next.gauges.cpu),
+            disk_latency_us: worst(self.gauges.disk_latency_us, next.gauges.disk_latency_us),
             disk: worst(self.gauges.disk, next.gauges.disk),
             transfer_progress: worst(self.gauges.transfer_progress, next.gauges.transfer_progress),
         };
@@ -127,19 +133,10 @@ impl History {
         slices.time_ranges().map(worst).collect()
     }
 
-    /// Computes a latency time series for each quantile in `q`. Each series has one value per time
-    /// slice, in microseconds.
-    pub fn latencies<const N: usize>(
-        &self,
-        slices: Slices,
-        puts: bool,
-        q: [f64; N],
-    ) -> [Vec<Option<f64>>; N] {
-        let counted = self.histograms(slices, puts);
-        let one = |q| {
-            counted.iter().map(|source| quantile(source, q).map(|micros| micros as f64)).collect()
-        };
-        q.map(one)
+    /// Returns the `q` quantile of the latency in each time slice, in microseconds.
+    pub fn latencies(&self, slices: Slices, puts: bool, q: f64) -> Vec<Option<f64>> {
+        let histograms = self.histograms(slices, puts);
+        histograms.iter().map(|counts| quantile(counts, q).map(|micros| micros as f64)).collect()
     }
 
     /// Returns the latency histogram of each time slice. `puts` selects put latency if `true`, and
@@ -265,8 +262,8 @@ mod tests {
         }
         let worst = history.gauges_per_slice(slices, |gauges| gauges.lag);
         assert_eq!(worst[2], Some(3_999.0));
-        assert!(history.latencies(slices, false, [0.5])[0].iter().all(Option::is_some));
-        assert!(history.latencies(slices, true, [0.5])[0].iter().all(Option::is_none), "no puts");
+        assert!(history.latencies(slices, false, 0.5).iter().all(Option::is_some));
+        assert!(history.latencies(slices, true, 0.5).iter().all(Option::is_none), "no puts");
         (0..9_000).for_each(|i| history.push(make_point(4_000_000 + i, 4_000_001 + i, Some(1.0))));
         assert!(history.0.iter().count() <= 2 * INTERVALS_MAX);
     }

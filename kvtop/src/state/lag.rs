@@ -1,24 +1,9 @@
-//! Tracks each node's replication lag, including its recent history and whether the node is
-//! catching up.
+//! Tracks each node's replication lag, and whether the node is catching up.
 
-use super::{Millis, Node, Severity, Thresholds};
+use super::{Millis, Node, Severity};
+use proto::health;
+use proto::v1::{Membership, NodeState};
 use std::collections::VecDeque;
-
-/// The warning and critical thresholds for replica lag.
-pub const LAG_THRESHOLDS: Thresholds<Millis> = Thresholds { warn: 10_000, critical: 60_000 };
-
-/// The warning threshold, in milliseconds, for the time since anti-entropy last verified that a
-/// node is in sync with a peer.
-pub const CHECKED_WARN_AGE: Millis = 20 * 60_000;
-
-/// The time span of the lag history.
-pub const LAG_SPAN: Millis = 15 * 60_000;
-
-/// The resolution of the lag history.
-const STEP: Millis = 10_000;
-
-/// Maximum number of entries in the lag history. The oldest entry is dropped first.
-const STEPS_MAX: usize = (LAG_SPAN / STEP) as usize + 1;
 
 /// The time window for computing the rate at which a node's backlog of missing writes drains. The
 /// window is short so that the rate reacts quickly when the backlog starts to grow or shrink. The
@@ -86,12 +71,8 @@ impl Lag {
     }
 
     pub fn severity(self, now: Millis) -> Severity {
-        match self.age(now) {
-            None => Severity::Unknown,
-            Some(age) if age >= LAG_THRESHOLDS.critical => Severity::Critical,
-            Some(age) if age >= LAG_THRESHOLDS.warn => Severity::Warn,
-            Some(_) => Severity::Ok,
-        }
+        let level = self.age(now).map(|age| health::LAG_MS.classify(age));
+        level.map_or(Severity::Unknown, Severity::from_proto)
     }
 
     /// Returns a key for sorting by lag severity. Lagging nodes rank highest, ordered by the length
@@ -105,12 +86,9 @@ impl Lag {
     }
 }
 
-/// The lag history of one node.
+/// The recent size of one node's backlog.
 #[derive(Clone, Debug, Default)]
 pub struct LagHistory {
-    /// One entry per [`STEP`] interval, holding the interval's start time and worst lag. The lag is
-    /// `None` if it was unknown.
-    steps: VecDeque<(Millis, Option<Millis>)>,
     /// Recent samples for computing the backlog drain rate. Each sample is a timestamp and the
     /// number of keys that the node is missing. All samples are discarded when the set of
     /// responding nodes changes.
@@ -122,16 +100,6 @@ impl LagHistory {
     /// Records a lag observation. `now` is the time of the observation on the connected node's
     /// clock.
     pub(super) fn record(&mut self, seen: Option<&proto::v1::Lag>, now: Millis) {
-        let age = Lag::from_proto(seen).age(now);
-        let step = now / STEP * STEP;
-        match self.steps.back_mut() {
-            Some((at, worst)) if *at == step => *worst = (*worst).max(age),
-            Some((at, _)) if *at > step => self.steps.clear(), // The clock went backward.
-            _ => self.steps.push_back((step, age)),
-        }
-        if self.steps.len() > STEPS_MAX {
-            self.steps.pop_front();
-        }
         let (keys, unresponsive) = seen.map(|lag| (lag.keys, &lag.unheard)).unzip();
         let same = unresponsive == Some(&self.unresponsive);
         let onward = self.samples.back().is_none_or(|(at, _)| *at < now);
@@ -158,27 +126,22 @@ impl LagHistory {
         (passed >= DRAIN_SPAN_MIN)
             .then(|| (*after as f64 - *before as f64) / (passed as f64 / 1000.0))
     }
-
-    /// Returns the worst lag in each of `columns` equal time slices, oldest first. The slices cover
-    /// a period of length [`LAG_SPAN`] that ends at `end`. A slice without data yields `None`.
-    pub fn worst_lag_per_slice(&self, end: Millis, columns: usize) -> Vec<Option<f64>> {
-        let edge = |column: usize| {
-            let back = LAG_SPAN * (columns - column) as u64 / columns.max(1) as u64;
-            end.saturating_add(STEP).saturating_sub(back)
-        };
-        let worst = |column: usize| {
-            let (from, to) = (edge(column), edge(column + 1));
-            let within = self.steps.iter().filter(|(at, _)| (from..to).contains(at));
-            within.filter_map(|(_, age)| *age).max().map(|age| age as f64)
-        };
-        (0..columns).map(worst).collect()
-    }
 }
 
 impl Node {
     /// Returns the node's replica lag.
     pub fn lag(&self) -> Lag {
-        Lag::from_proto(self.view.lag.as_ref())
+        // Older releases count only hints, which do not cover a transfer or a recovery.
+        let is_incomplete = self.membership() == Membership::Joining
+            && self.view.stats.as_ref().is_some_and(|stats| stats.resources.is_none());
+        match Lag::from_proto(self.view.lag.as_ref()) {
+            Lag::InSync | Lag::NoneReported if is_incomplete || self.has_lost_data() => {
+                Lag::Unknown
+            }
+            // Hints for a suspect node are written only after the requests to it have timed out.
+            Lag::InSync if self.state() == NodeState::Suspect => Lag::NoneReported,
+            lag => lag,
+        }
     }
 
     /// Returns the time at which anti-entropy last verified that the node was in sync, if known.
@@ -190,11 +153,21 @@ impl Node {
 
     /// Returns a severity based on how long ago the node was last verified in sync.
     pub fn verification_age_severity(&self, now: Millis) -> Severity {
-        match self.last_verified_at().map(|at| now.saturating_sub(at)) {
-            None => Severity::Unknown,
-            Some(age) if age >= CHECKED_WARN_AGE => Severity::Warn,
-            Some(_) => Severity::Ok,
-        }
+        let age = self.last_verified_at().map(|at| now.saturating_sub(at));
+        let level = age.map(|age| health::VERIFICATION_AGE_MS.classify(age));
+        level.map_or(Severity::Unknown, Severity::from_proto)
+    }
+
+    /// Returns the number of replicas that the node has yet to receive in the running operations.
+    pub fn pending_replicas(&self) -> u64 {
+        self.view.lag.as_ref().map_or(0, |lag| lag.pending_replicas)
+    }
+
+    /// Returns whether the node is known to be missing data.
+    pub fn is_behind(&self) -> bool {
+        matches!(self.lag(), Lag::Since { .. })
+            || self.pending_replicas() > 0
+            || self.has_lost_data()
     }
 
     /// Returns whether the node has lost data. Such a node does not count toward read quorums until
@@ -262,20 +235,5 @@ mod tests {
         assert_eq!(track.drain_rate(), Some(-50.0), "samples are one minute apart");
         track.record(Some(&make_lag_report(0, 1, &[])), 900_000);
         assert_eq!(track.drain_rate(), None, "the previous sample is too old");
-    }
-
-    #[test]
-    fn slices_report_worst_lag_and_leave_gaps() {
-        let mut track = LagHistory::default();
-        let end = 2_000_000;
-        track.record(Some(&make_lag_report(1, end - 1_000, &[])), end);
-        track.record(Some(&make_lag_report(1, end - 1_000, &[])), end + 4_000);
-        let slices = track.worst_lag_per_slice(end + 4_000, 5);
-        assert_eq!(slices, [None, None, None, None, Some(5_000.0)]);
-        assert_eq!(track.worst_lag_per_slice(end, 0), []);
-        (0..5_000).for_each(|i| track.record(None, end + i * STEP));
-        assert_eq!(track.steps.len(), STEPS_MAX);
-        track.record(None, 5);
-        assert!(track.steps.len() < 2, "the history restarts when the clock goes backward");
     }
 }

@@ -18,7 +18,7 @@ const SHARE_EPSILON: f64 = 1e-6;
 /// The latest list of operations, with transfer rates derived from earlier responses.
 #[derive(Clone, Debug, Default)]
 pub struct Operations {
-    pub make_ops_reply: OpsReply,
+    pub reply: OpsReply,
     /// The nodes that gain or lose replicas in the most recently started operation that is still
     /// running.
     nodes: BTreeMap<String, MoveNode>,
@@ -31,10 +31,10 @@ type ProgressSamples = VecDeque<(Millis, u64)>;
 impl Operations {
     /// Updates the operations and their transfer progress from a new response.
     pub(super) fn update(&mut self, reply: OpsReply) {
-        self.make_ops_reply = reply;
+        self.reply = reply;
         let newest = self.in_progress().next().cloned().unwrap_or_default();
         self.nodes = newest.nodes.into_iter().map(|node| (node.node.clone(), node)).collect();
-        let now = self.make_ops_reply.observed_at_ms;
+        let now = self.reply.observed_at_ms;
         let mut progress = BTreeMap::new();
         for pair in newest.pairs.into_iter().take(PAIRS_MAX) {
             let key = (pair.from, pair.to);
@@ -47,12 +47,12 @@ impl Operations {
 
     /// Returns the unfinished operations, newest first.
     pub fn in_progress(&self) -> impl Iterator<Item = &Op> {
-        self.make_ops_reply.ops.iter().filter(|op| !is_over(op))
+        self.reply.ops.iter().filter(|op| !is_over(op))
     }
 
     /// Returns the finished operations, most recently finished first.
     pub fn finished(&self) -> Vec<&Op> {
-        let mut ended: Vec<&Op> = self.make_ops_reply.ops.iter().filter(|op| is_over(op)).collect();
+        let mut ended: Vec<&Op> = self.reply.ops.iter().filter(|op| is_over(op)).collect();
         proto::sort::by_key(&mut ended, |op| std::cmp::Reverse((op.ended_at_ms, op.at_ms)));
         ended
     }
@@ -119,6 +119,13 @@ impl Cluster {
         self.operations(now)?.nodes.get(name)
     }
 
+    /// Returns the share of all replicas that a node holds now. During an operation, the layout describes
+    /// only the final share.
+    pub fn current_share(&self, node: &super::Node, now: Millis) -> f64 {
+        let change = self.share_change(&node.view.name, now);
+        change.map_or(node.ownership().share_ratio, |change| change.share_now)
+    }
+
     /// Returns the nodes that have left the cluster but are still handing off data in the most
     /// recently started operation.
     pub fn departing_nodes(&self, now: Millis) -> Vec<&MoveNode> {
@@ -151,7 +158,7 @@ mod tests {
     #[test]
     fn unreported_rate_is_derived_from_two_responses() {
         let mut moves = Operations::default();
-        let rate = |moves: &Operations| moves.transfer_rate(&moves.make_ops_reply.ops[0].pairs[0]);
+        let rate = |moves: &Operations| moves.transfer_rate(&moves.reply.ops[0].pairs[0]);
         moves.update(make_ops_reply(1_000, 0));
         assert_eq!(rate(&moves), None, "a rate needs two responses");
         moves.update(make_ops_reply(3_000, 4_000));

@@ -18,10 +18,13 @@ pub enum NodeMetric {
     Lag,
     Disk,
     Hints,
+    Cpu,
+    Memory,
+    DiskLatency,
 }
 
 /// Number of [`NodeMetric`] variants.
-const METRIC_COUNT: usize = 8;
+const METRIC_COUNT: usize = 11;
 
 /// The time series of one node.
 #[derive(Clone, Debug)]
@@ -66,7 +69,7 @@ impl NodeSeries {
     /// time on the connected node's clock.
     pub(super) fn record(&mut self, node: &Node, from: Millis, to: Millis, observed_at: Millis) {
         let of = |value: fn(&Load) -> Option<f64>| node.load.as_ref().and_then(value);
-        let stats = node.view.stats.as_ref();
+        let stats = node.current_stats();
         let kept = stats.map(|stats| {
             stats.hints.iter().map(|hints| hints.keys).fold(0, u64::saturating_add) as f64
         });
@@ -77,8 +80,11 @@ impl NodeSeries {
             of(|load| load.put_p99().map(|micros| micros as f64)),
             of(|load| Some(load.rates.failures)),
             node.lag().age(observed_at).map(|age| age as f64),
-            node.disk_used_ratio().map(|used| used * 100.0),
+            stats.and(node.disk_used_ratio()).map(|used| used * 100.0),
             kept,
+            node.cpu_ratio().map(|used| used * 100.0),
+            node.memory_bytes().map(|bytes| bytes as f64),
+            node.disk_latency_us(),
         ];
         let sums = sums.map(|value| value.map_or(f32::NAN, |value| value as f32));
         self.0.push(MetricSums { from, to, samples: 1.0, sums });

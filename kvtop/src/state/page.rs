@@ -25,8 +25,25 @@ impl PageQuery {
 
     /// Returns whether a node is in the chosen region and zone.
     pub fn covers(&self, node: &proto::v1::NodeView) -> bool {
-        (self.region.is_empty() || self.region == node.region)
-            && (self.zone.is_empty() || self.zone == node.zone)
+        self.covers_location(&node.region, &node.zone)
+    }
+
+    pub(super) fn covers_zone(&self, zone: &ZoneView) -> bool {
+        self.covers_location(&zone.region, &zone.zone)
+    }
+
+    fn covers_location(&self, region: &str, zone: &str) -> bool {
+        (self.region.is_empty() || self.region == region)
+            && (self.zone.is_empty() || self.zone == zone)
+    }
+
+    /// Returns the name of the chosen region or zone, or `None` if the query covers all nodes.
+    pub fn location_name(&self) -> Option<String> {
+        match (self.region.as_str(), self.zone.as_str()) {
+            ("", "") => None,
+            (region, "") => Some(region.to_owned()),
+            (region, zone) => Some(proto::region::format_zone(region, zone)),
+        }
     }
 
     /// Returns whether the query is narrowed to this row of [`Cluster::zone_summary`].

@@ -2,7 +2,7 @@
 
 use super::Millis;
 use proto::histogram::{BUCKETS, dense, quantile};
-use proto::v1::{Histogram, NodeStats, StorageStats};
+use proto::v1::{Histogram, NodeStats, ResourceUsage, StorageStats};
 use std::ops::{Add, Mul};
 
 /// The minimum interval between two statistics reports that is required to compute a rate. Over a
@@ -58,6 +58,10 @@ pub struct Load {
     pub gets: LatencyHistogram,
     pub puts: LatencyHistogram,
     pub storage: StorageLoad,
+    /// The fraction of the node's CPU cores that it used. `None` if its release does not report that.
+    pub cpu_ratio: Option<f64>,
+    /// The mean time to write and sync a commit group. `None` if there was none.
+    pub disk_latency_us: Option<f64>,
 }
 
 /// The activity of a node's storage engine between its last two reports.
@@ -139,7 +143,10 @@ fn compute_load(before: &NodeStats, after: &NodeStats, seconds: f64) -> Load {
     let [old, new] = [before, after].map(|stats| stats.storage.unwrap_or_default());
     let growth = |count: fn(&StorageStats) -> u64| count(&new).saturating_sub(count(&old)) as f64;
     let (hits, misses) = (growth(|s| s.cache_hits), growth(|s| s.cache_misses));
+    let resources = before.resources.zip(after.resources);
     Load {
+        cpu_ratio: resources.map(|(old, new)| compute_cpu_ratio(old, new, seconds)),
+        disk_latency_us: resources.and_then(|(old, new)| compute_disk_latency_us(old, new)),
         storage: StorageLoad {
             merged_bytes_per_s: growth(|s| s.merged_bytes) / seconds,
             stall_ratio: (growth(|s| s.write_stall_ms) / 1000.0 / seconds).min(1.0),
@@ -155,6 +162,17 @@ fn compute_load(before: &NodeStats, after: &NodeStats, seconds: f64) -> Load {
         gets: compute_histogram_delta(before.get_latency.as_ref(), after.get_latency.as_ref()),
         puts: compute_histogram_delta(before.put_latency.as_ref(), after.put_latency.as_ref()),
     }
+}
+
+fn compute_cpu_ratio(before: ResourceUsage, after: ResourceUsage, seconds: f64) -> f64 {
+    let used_seconds = after.cpu_time_us.saturating_sub(before.cpu_time_us) as f64 / 1e6;
+    (used_seconds / seconds / f64::from(after.cpu_count.max(1))).min(1.0)
+}
+
+fn compute_disk_latency_us(before: ResourceUsage, after: ResourceUsage) -> Option<f64> {
+    let commits = after.commits.saturating_sub(before.commits);
+    let time_us = after.commit_time_us.saturating_sub(before.commit_time_us);
+    (commits > 0).then(|| time_us as f64 / commits as f64)
 }
 
 fn compute_histogram_delta(

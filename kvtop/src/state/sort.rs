@@ -20,11 +20,14 @@ pub enum SortColumn {
     RoundTrip,
     Data,
     Keys,
+    Cpu,
+    Memory,
+    DiskLatency,
 }
 
 impl SortColumn {
     /// All sort columns, in the order that the `s` key cycles through them.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 17] = [
         Self::Name,
         Self::Zone,
         Self::Lag,
@@ -39,6 +42,9 @@ impl SortColumn {
         Self::RoundTrip,
         Self::Data,
         Self::Keys,
+        Self::Cpu,
+        Self::Memory,
+        Self::DiskLatency,
     ];
 
     /// Returns the column header.
@@ -58,6 +64,9 @@ impl SortColumn {
             Self::RoundTrip => "rtt",
             Self::Data => "data",
             Self::Keys => "records",
+            Self::Cpu => "cpu",
+            Self::Memory => "memory",
+            Self::DiskLatency => "fsync",
         }
     }
 
@@ -97,6 +106,9 @@ impl SortColumn {
             Self::RoundTrip => Some(node.view.latency_us as f64),
             Self::Data => stats.map(|stats| stats.data_bytes as f64),
             Self::Keys => stats.map(|stats| stats.keys as f64),
+            Self::Cpu => node.cpu_ratio().map(|used| used * 100.0),
+            Self::Memory => node.memory_bytes().map(|bytes| bytes as f64),
+            Self::DiskLatency => node.disk_latency_us(),
         }
     }
 }
@@ -144,6 +156,7 @@ impl Node {
             "p99get" => SortColumn::GetP99.numeric_value(self, now).map(|micros| micros / 1e6),
             "p99put" => SortColumn::PutP99.numeric_value(self, now).map(|micros| micros / 1e6),
             "rtt" => SortColumn::RoundTrip.numeric_value(self, now).map(|micros| micros / 1e6),
+            "fsync" => self.disk_latency_us().map(|micros| micros / 1e6),
             name => SortColumn::from_header(name).and_then(|sort| sort.numeric_value(self, now)),
         }
     }

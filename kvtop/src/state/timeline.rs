@@ -64,8 +64,10 @@ impl<S: MeasuredInterval> Timeline<S> {
 
     /// Returns the intervals that overlap the range from `from` to `to`, newest first.
     pub(super) fn overlapping(&self, from: Millis, to: Millis) -> impl Iterator<Item = &S> {
-        let newest_first = self.iter().rev();
-        newest_first.skip_while(move |it| it.from() >= to).take_while(move |it| it.to() > from)
+        let [coarse, fine] = [&self.coarse, &self.fine].map(|intervals| {
+            intervals.range(..intervals.partition_point(|interval| interval.from() < to))
+        });
+        coarse.chain(fine).rev().take_while(move |interval| interval.to() > from)
     }
 }
 

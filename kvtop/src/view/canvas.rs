@@ -1,9 +1,9 @@
 //! The drawing surface: a cell buffer together with its clickable regions.
 
 use crate::event::ClickTarget;
-use crate::state::Uid;
 use ratatui_core::buffer::Buffer;
 use ratatui_core::layout::{Position, Rect};
+use ratatui_core::style::Style;
 use std::ops::{Deref, DerefMut};
 
 /// A frame's [`Buffer`] together with its clickable regions.
@@ -30,20 +30,21 @@ impl<'a> Canvas<'a> {
     /// the screen, including those outside `area`.
     pub(super) fn clear_for_overlay(&mut self, area: Rect) {
         self.click_map.0.clear();
-        let area = area.intersection(self.buf.area);
-        for position in area.positions() {
+        self.reset_area(area);
+    }
+
+    /// Erases the text and the style of `area`.
+    pub(super) fn reset_area(&mut self, area: Rect) {
+        for position in area.intersection(self.buf.area).positions() {
             self.buf[position].reset();
         }
     }
 
-    /// Returns the clickable regions within `area` that select a node, each with the node's UID.
-    pub(super) fn node_regions_in(&self, area: Rect) -> Vec<(Rect, Uid)> {
-        let here = self.click_map.0.iter().filter(|(spot, _)| area.union(*spot) == area);
-        here.filter_map(|(spot, target)| match target {
-            ClickTarget::Node(uid) => Some((*spot, uid.clone())),
-            _ => None,
-        })
-        .collect()
+    /// Sets one cell, unless it is outside the screen. This is much faster than drawing text.
+    pub(super) fn set_cell(&mut self, x: u16, y: u16, symbol: char, style: Style) {
+        if let Some(cell) = self.buf.cell_mut((x, y)) {
+            cell.set_char(symbol).set_style(style);
+        }
     }
 
     pub(super) fn finish(self) -> ClickMap {

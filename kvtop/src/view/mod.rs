@@ -20,6 +20,10 @@ pub use canvas::ClickMap;
 pub use screens::moves::op_state_name;
 pub use widgets::health_summary::health_name;
 
+/// The advice for a user whose endpoints do not respond.
+pub const NO_CLUSTER_ADVICE: &str =
+    "to connect to another node, pass --endpoint HOST:PORT; to start a local cluster, run: kvd dev";
+
 /// Draws the dashboard into `area` and returns its clickable regions.
 pub fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> ClickMap {
     let area = area.intersection(buf.area);
@@ -77,6 +81,7 @@ fn draw_filter_prompt(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>
 fn draw_status_line(text: &str, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     let line = Rect { y: area.bottom() - 1, height: 1, ..area };
     let gap = usize::from(area.width).saturating_sub(text::width(text));
+    buf.reset_area(line);
     text::draw_text(
         buf,
         line,

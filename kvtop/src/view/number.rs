@@ -28,6 +28,12 @@ pub fn format_percentage(ratio: f64) -> String {
     if percent.abs() < 99.95 { proto::format::percent(ratio) } else { format!("{percent:.0}%") }
 }
 
+/// Formats the used fraction of a resource, such as `0.4%` or `37%`.
+pub fn format_usage(ratio: f64) -> String {
+    let percent = ratio * 100.0;
+    if percent < 9.95 { format!("{percent:.1}%") } else { format!("{percent:.0}%") }
+}
+
 /// Formats a node's share of the data as a percentage without the `%` sign. The number of decimal
 /// places grows with `node_count`, so that the shares remain distinguishable in large clusters.
 pub fn format_share_value(ratio: f64, node_count: usize) -> String {

@@ -94,6 +94,11 @@ pub(super) fn dim_area(area: Rect, buf: &mut Canvas<'_>) {
     buf.set_style(area, Style::new().add_modifier(Modifier::DIM));
 }
 
+/// Returns `area` without a margin of one column on each side.
+pub(super) fn inset(area: Rect) -> Rect {
+    Rect { x: area.x + area.width.min(1), width: area.width.saturating_sub(2), ..area }
+}
+
 /// Returns `area` without its first `lines` lines.
 pub(super) fn area_below(area: Rect, lines: u16) -> Rect {
     let lines = lines.min(area.height);

@@ -1,8 +1,9 @@
-//! Status symbols and colors. Every status is conveyed by a symbol, so the dashboard is fully
-//! usable without color.
+//! Status symbols and colors. Every status is also conveyed by a symbol, so the dashboard is fully
+//! usable without color. Red and amber are reserved for problems.
 
 use crate::state::Severity;
 use ratatui_core::buffer::Buffer;
+use ratatui_core::layout::Rect;
 use ratatui_core::style::{Color, Modifier, Style};
 
 /// The color capability of a terminal.
@@ -37,107 +38,214 @@ pub struct Theme {
     pub ascii: bool,
 }
 
-/// A color in its 16-color, 256-color and RGB variants.
-type Colors = [Color; 3];
+type Rgb = [u8; 3];
+
+/// A color with a meaning, which the theme adapts to the palette and the background.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hue {
+    /// Keys, meters and the charts of gets.
+    Blue,
+    /// The charts of puts.
+    Violet,
+    /// The charts of latencies and transfers.
+    Teal,
+    Green,
+    Amber,
+    Red,
+    /// The color of a node or a group of nodes. See [`Hue::for_name`].
+    Node(usize),
+}
+
+/// The colors of nodes. Consecutive entries contrast with each other.
+const NODE_COLORS: [Rgb; 12] = [
+    [86, 150, 230],
+    [60, 184, 175],
+    [165, 125, 235],
+    [150, 195, 100],
+    [225, 130, 185],
+    [120, 205, 240],
+    [110, 115, 225],
+    [70, 170, 110],
+    [200, 110, 220],
+    [150, 220, 190],
+    [135, 155, 185],
+    [195, 180, 245],
+];
+
+const NODE_COLORS_ANSI: [Color; 8] = [
+    Color::LightBlue,
+    Color::Cyan,
+    Color::Magenta,
+    Color::Green,
+    Color::LightMagenta,
+    Color::LightCyan,
+    Color::Blue,
+    Color::LightGreen,
+];
+
+impl Hue {
+    /// Returns the color of a node, a zone or a region. It depends only on the name, so it is the same
+    /// in every view and every run. Consecutively numbered names get different colors.
+    pub fn for_name(name: &str) -> Self {
+        let prefix = name.trim_end_matches(|last: char| last.is_ascii_digit());
+        let number: usize = name[prefix.len()..].parse().unwrap_or(0);
+        let hash =
+            prefix.bytes().fold(0_usize, |hash, byte| (hash * 31 + usize::from(byte)) % 9_600);
+        // The offset gives n1 the first color of both palettes.
+        Self::Node((hash + number % 9_600 + 9) % 24)
+    }
+
+    /// Returns the color of a problem, or `healthy` if there is none.
+    pub fn for_severity(severity: Severity, healthy: Self) -> Self {
+        match severity {
+            Severity::Ok | Severity::Unknown => healthy,
+            Severity::Warn => Self::Amber,
+            Severity::Critical => Self::Red,
+        }
+    }
+
+    fn rgb(self, background: Background) -> Rgb {
+        let [dark, unknown, light] = match self {
+            Self::Blue => [[97, 175, 239], [66, 150, 235], [20, 100, 190]],
+            Self::Violet => [[190, 150, 250], [165, 120, 240], [120, 70, 190]],
+            Self::Teal => [[70, 200, 210], [30, 170, 185], [0, 125, 140]],
+            Self::Green => [[80, 200, 150], [44, 175, 120], [18, 128, 80]],
+            Self::Amber => [[240, 170, 60], [214, 140, 20], [165, 100, 0]],
+            Self::Red => [[240, 98, 80], [230, 80, 66], [195, 40, 30]],
+            Self::Node(index) => {
+                let color = NODE_COLORS[index % NODE_COLORS.len()];
+                [color, color, blend(color, [0; 3], 0.1)]
+            }
+        };
+        background.select(dark, unknown, light)
+    }
+
+    fn ansi(self, background: Background) -> Color {
+        match self {
+            Self::Blue => background.select(Color::LightBlue, Color::LightBlue, Color::Blue),
+            Self::Violet => Color::Magenta,
+            Self::Teal => Color::Cyan,
+            Self::Green => Color::Green,
+            Self::Amber => background.select(Color::Yellow, Color::Yellow, Color::Red),
+            Self::Red => Color::LightRed,
+            Self::Node(index) => NODE_COLORS_ANSI[index % NODE_COLORS_ANSI.len()],
+        }
+    }
+}
+
+impl Background {
+    fn select<T>(self, dark: T, unknown: T, light: T) -> T {
+        match self {
+            Self::Dark => dark,
+            Self::Unknown => unknown,
+            Self::Light => light,
+        }
+    }
+}
 
 impl Theme {
     /// The monochrome theme with Unicode symbols.
     pub const MONO: Self =
         Self { palette: Palette::Mono, background: Background::Unknown, ascii: false };
 
-    /// Returns the style for a severity. Uses orange and vermilion from the colorblind-safe
-    /// Okabe-Ito palette. Healthy and unknown states have no color.
+    /// Returns the terminal color for `hue`. A `strength` below 1 blends it with the background, if the
+    /// palette has enough colors.
+    pub fn color(&self, hue: Hue, strength: f64) -> Color {
+        let background = self.background.select([22, 24, 28], [50, 52, 58], [250, 250, 248]);
+        match self.palette {
+            Palette::Mono => Color::Reset,
+            Palette::Ansi16 => hue.ansi(self.background),
+            _ => self.nearest_color(blend(background, hue.rgb(self.background), strength)),
+        }
+    }
+
+    /// Returns the style of text in the color `hue`.
+    pub fn text(&self, hue: Hue) -> Style {
+        Style::new().fg(self.color(hue, 1.0))
+    }
+
+    /// Returns the style of a label on a background of the color `hue`.
+    pub fn badge(&self, hue: Hue) -> Style {
+        let is_dark_hue = self.background == Background::Light && !matches!(hue, Hue::Node(_));
+        let text = match self.palette {
+            Palette::Mono => return self.bold().patch(self.reversed()),
+            Palette::Ansi16 => Color::Black,
+            _ => self.nearest_color(if is_dark_hue { [255; 3] } else { [16, 18, 22] }),
+        };
+        self.bold().fg(text).bg(self.color(hue, 1.0))
+    }
+
+    /// Returns the style of a figure. Only problems have a color.
     pub fn severity_style(&self, level: Severity) -> Style {
         match level {
             Severity::Ok | Severity::Unknown => Style::new(),
-            Severity::Warn => self.pick_color(
-                [Color::Yellow, Color::Indexed(214), Color::Rgb(230, 159, 0)],
-                [Color::Yellow, Color::Indexed(136), Color::Rgb(180, 125, 0)],
-                [Color::Red, Color::Indexed(130), Color::Rgb(150, 84, 0)],
-            ),
-            Severity::Critical => {
-                let both = [Color::LightRed, Color::Indexed(166), Color::Rgb(213, 94, 0)];
-                let light = [Color::LightRed, Color::Indexed(160), Color::Rgb(190, 50, 30)];
-                self.pick_color(both, both, light).add_modifier(Modifier::BOLD)
+            Severity::Warn => self.text(Hue::Amber),
+            Severity::Critical => self.text(Hue::Red).add_modifier(Modifier::BOLD),
+        }
+    }
+
+    /// Returns the style of a state, which is green if it is healthy.
+    pub fn status_style(&self, level: Severity) -> Style {
+        match level {
+            Severity::Ok => self.text(Hue::Green),
+            Severity::Unknown => self.dim(),
+            problem => self.severity_style(problem),
+        }
+    }
+
+    /// Returns the style of informational messages from kvtop.
+    pub fn note_style(&self) -> Style {
+        self.text(Hue::Blue)
+    }
+
+    /// Returns whether the palette has shades, which gradients and subtle backgrounds need.
+    pub fn has_shades(&self) -> bool {
+        matches!(self.palette, Palette::Indexed | Palette::Rgb)
+    }
+
+    /// Returns the style of borders and of the empty part of meters.
+    pub fn border(&self) -> Style {
+        if !self.has_shades() {
+            return self.dim();
+        }
+        let grey = self.background.select([70, 76, 88], [104, 110, 122], [184, 188, 196]);
+        Style::new().fg(self.nearest_color(grey))
+    }
+
+    /// Returns the style of the header line, the active tab and the selected row. It sets both colors,
+    /// because the terminal's own may be unknown.
+    pub fn bar(&self) -> Style {
+        if !self.has_shades() {
+            return self.reversed().remove_modifier(Modifier::DIM);
+        }
+        let is_light = self.background == Background::Light;
+        let text = if is_light { [30, 34, 40] } else { [225, 228, 234] };
+        let bar = if is_light { [222, 228, 238] } else { [44, 50, 62] };
+        Style::new().fg(self.nearest_color(text)).bg(self.nearest_color(bar))
+    }
+
+    /// Turns `area` into a bar. Colored text keeps its color if the palette allows that.
+    pub fn highlight(&self, area: Rect, buf: &mut Buffer) {
+        for position in area.intersection(buf.area).positions() {
+            let cell = &mut buf[position];
+            let own = cell.fg;
+            cell.set_style(self.bar());
+            if !self.has_shades() {
+                cell.fg = Color::Reset;
+            } else if own != Color::Reset {
+                cell.fg = own;
             }
         }
     }
 
-    /// Returns the sky blue style that is used for charts and for informational messages from
-    /// kvtop.
-    pub fn note_style(&self) -> Style {
-        self.pick_color(
-            [Color::Cyan, Color::Indexed(74), Color::Rgb(86, 180, 233)],
-            [Color::Cyan, Color::Indexed(32), Color::Rgb(0, 125, 190)],
-            [Color::Blue, Color::Indexed(25), Color::Rgb(30, 100, 160)],
-        )
-    }
-
-    /// Returns the style for drawing a chart. The style is dimmed unless `bright` is set. If
-    /// `level` is warning or critical, the chart uses that severity's color.
-    pub fn chart_style(&self, level: Severity, bright: bool) -> Style {
-        let style =
-            if level > Severity::Unknown { self.severity_style(level) } else { self.note_style() };
-        let style = style.remove_modifier(Modifier::BOLD);
-        if bright { style } else { style.add_modifier(Modifier::DIM) }
-    }
-
-    /// Returns whether the palette has enough colors to distinguish nodes.
-    pub fn can_color_nodes(&self) -> bool {
-        matches!(self.palette, Palette::Indexed | Palette::Rgb) && !self.ascii
-    }
-
-    /// Returns the color for the node at `index` in a cluster of `node_count` nodes. A `strength`
-    /// below 1 blends the color with the background. The hues reserved for warnings and charts are
-    /// never used.
-    pub fn node_color(&self, index: usize, node_count: usize, strength: f64) -> Color {
-        // Step by about 2/5 of the hue range so that adjacent nodes get distinct colors.
-        let node_count = node_count.max(1);
-        let step = (2 * node_count / 5).max(1);
-        let step = (step..).find(|step| gcd(*step, node_count) == 1).unwrap_or(1);
-        let part = (index * step % node_count) as f64 / node_count as f64;
-        // Use the hues from lime to teal and from blue to pink.
-        let degrees = part * 200.0;
-        let degrees = if degrees < 95.0 { 75.0 + degrees } else { 130.0 + degrees };
-        let lightness = match (self.background, index % 2) {
-            (Background::Light, 0) => 0.40,
-            (Background::Light, _) => 0.52,
-            (_, 0) => 0.64,
-            _ => 0.52,
-        };
-        self.nearest_color(blend_rgb(
-            hsl_to_rgb(degrees, 0.50, lightness),
-            self.background_rgb(),
-            1.0 - strength,
-        ))
-    }
-
-    /// Returns the color for critical conditions. A `strength` below 1 blends the color with the
-    /// background.
-    pub fn critical_color(&self, strength: f64) -> Color {
-        let full = if self.background == Background::Light { [190, 50, 30] } else { [235, 95, 70] };
-        self.nearest_color(blend_rgb(full, self.background_rgb(), 1.0 - strength))
-    }
-
-    /// Returns the color of replicas that are being transferred.
-    pub fn transfer_color(&self) -> Color {
-        let light = self.background == Background::Light;
-        self.nearest_color(if light { [30, 100, 160] } else { [160, 220, 255] })
-    }
-
-    fn background_rgb(&self) -> [u8; 3] {
-        match self.background {
-            Background::Light => [250, 250, 248],
-            Background::Dark => [22, 24, 28],
-            Background::Unknown => [70, 72, 76],
-        }
-    }
-
     /// Converts an RGB value to the nearest color in the palette.
-    fn nearest_color(&self, rgb: [u8; 3]) -> Color {
-        let [r, g, b] = rgb;
+    fn nearest_color(&self, [r, g, b]: Rgb) -> Color {
         if self.palette == Palette::Rgb {
             return Color::Rgb(r, g, b);
+        }
+        // The grey ramp has 24 levels from 8 to 238, and is much finer than the color cube.
+        if r.max(g).max(b) - r.min(g).min(b) <= 20 {
+            return Color::Indexed(232 + (g.saturating_sub(3) / 10).min(23));
         }
         // The 6x6x6 color cube has its levels at 0, 95, 135, 175, 215 and 255.
         let step = |value: u8| match value {
@@ -148,18 +256,17 @@ impl Theme {
         Color::Indexed(16 + 36 * step(r) + 6 * step(g) + step(b))
     }
 
-    /// Returns the style for labels, borders and secondary text.
+    /// Returns the style for labels and secondary text.
     pub fn dim(&self) -> Style {
         Style::new().add_modifier(Modifier::DIM)
     }
 
-    /// Returns the bold style used for titles. It also clears the dim attribute, because titles are
-    /// drawn over dimmed borders.
+    /// Returns the bold style used for titles.
     pub fn bold(&self) -> Style {
         Style::new().add_modifier(Modifier::BOLD).remove_modifier(Modifier::DIM)
     }
 
-    /// Returns the style for the selected row and for banners.
+    /// Returns the style for prompts and banners.
     pub fn reversed(&self) -> Style {
         Style::new().add_modifier(Modifier::REVERSED)
     }
@@ -177,47 +284,21 @@ impl Theme {
             }
         }
     }
-
-    fn pick_color(&self, dark: Colors, unknown: Colors, light: Colors) -> Style {
-        let [ansi16, indexed, rgb] = match self.background {
-            Background::Dark => dark,
-            Background::Unknown => unknown,
-            Background::Light => light,
-        };
-        match self.palette {
-            Palette::Mono => Style::new(),
-            Palette::Ansi16 => Style::new().fg(ansi16),
-            Palette::Indexed => Style::new().fg(indexed),
-            Palette::Rgb => Style::new().fg(rgb),
-        }
-    }
 }
 
-/// Blends two RGB colors. `part` is the weight of `b`, from 0 to 1.
-fn blend_rgb(a: [u8; 3], b: [u8; 3], part: f64) -> [u8; 3] {
-    let one =
-        |index: usize| f64::from(a[index]) + (f64::from(b[index]) - f64::from(a[index])) * part;
-    [one(0) as u8, one(1) as u8, one(2) as u8]
-}
-
-fn hsl_to_rgb(degrees: f64, saturation: f64, lightness: f64) -> [u8; 3] {
-    let spread = saturation * lightness.min(1.0 - lightness);
-    let one = |offset: f64| {
-        let k = (offset + degrees / 30.0) % 12.0;
-        let value = lightness - spread * (k - 3.0).min(9.0 - k).clamp(-1.0, 1.0);
-        (value * 255.0).round() as u8
+/// Blends two colors. `weight` is that of `to`, from 0 to 1.
+fn blend(from: Rgb, to: Rgb, weight: f64) -> Rgb {
+    let channel = |index: usize| {
+        let (from, to) = (f64::from(from[index]), f64::from(to[index]));
+        (from + (to - from) * weight).round() as u8
     };
-    [one(0.0), one(8.0), one(4.0)]
-}
-
-fn gcd(a: usize, b: usize) -> usize {
-    if b == 0 { a } else { gcd(b, a % b) }
+    [channel(0), channel(1), channel(2)]
 }
 
 /// Returns the symbol for a severity.
 pub fn severity_symbol(level: Severity) -> &'static str {
     match level {
-        Severity::Ok => "·",
+        Severity::Ok => "●",
         Severity::Unknown => "?",
         Severity::Warn => "▲",
         Severity::Critical => "✖",
@@ -240,17 +321,20 @@ fn to_ascii(symbol: &str) -> char {
         return [' ', '.', '.', ':', ':', ':', '#', '#', '#'][dots.count_ones() as usize];
     }
     match symbol {
-        "·" | "░" | "•" => '.',
+        "·" | "░" => '.',
+        "●" => '*',
+        "■" => '#',
+        "╱" => '/',
         "▲" => '!',
         "✖" => 'X',
-        "»" | "→" => '>',
+        "»" | "→" | "≥" | "›" => '>',
+        "←" | "‹" => '<',
         "↑" => '^',
         "↓" => 'v',
         "…" => '~',
         "─" | "–" => '-',
-        "│" | "┊" => '|',
-        "┌" | "┐" | "└" | "┘" | "├" | "┤" | "┬" | "┴" | "┼" => '+',
-        "▌" | "▐" => '=',
+        "│" => '|',
+        "╭" | "╮" | "╰" | "╯" | "├" | "┤" | "┬" | "┴" | "┼" => '+',
         "▒" => ':',
         "▓" => '+',
         _ => '?',

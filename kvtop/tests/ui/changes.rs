@@ -70,7 +70,7 @@ fn admin_menu_is_disabled_without_admin_flag() {
     assert_eq!(type_keys(&mut app, "4ja"), Effect::None);
     assert!(app.dialog.is_none());
     let frame = render_frame(&app);
-    assert!(frame.contains("restart it with --admin") && frame.contains(" RO "), "{frame}");
+    assert!(frame.contains("restart it with --admin") && frame.contains(" read-only "), "{frame}");
 }
 
 #[test]

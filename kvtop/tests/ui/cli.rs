@@ -153,13 +153,16 @@ fn once_mode_prints_a_frame_and_reports_health_in_exit_code() {
 
     let (code, out, err) = healthy();
     assert_eq!((code, err.as_str()), (Some(0), ""), "{out}");
-    assert!(out.contains("· OK  all 3 nodes up") && !out.contains('\x1b'), "{out}");
+    assert!(out.contains("● OK  all 3 nodes up") && !out.contains('\x1b'), "{out}");
     assert_eq!(out.lines().count(), 24);
-    assert!(!out.contains("get       ?"), "rates are known after two samples: {out}");
+    assert!(
+        out.contains("/s ─") && !out.contains("─ ? ─"),
+        "rates are known after two samples: {out}"
+    );
 
     let (code, out, _) = coloured();
     assert_eq!(code, Some(11));
-    assert!(out.contains("▲ DEGRADED") && out.contains("\x1b[0;1;38;5;136m"), "{out}");
+    assert!(out.contains("▲ DEGRADED") && out.contains(";48;5;172m ▲"), "{out}");
     let (_, out, _) = mono();
     assert!(!out.contains(";38;") && out.contains("\x1b[0;1m"), "{out}");
 
@@ -179,16 +182,19 @@ fn once_mode_prints_a_frame_and_reports_health_in_exit_code() {
 #[test]
 fn once_mode_waits_for_view_details() {
     let (fakes, scene) = cluster(&[]);
-    scene.send_modify(|scene| Arc::make_mut(scene).catching_up = vec![2]);
+    scene.send_modify(|scene| {
+        let scene = Arc::make_mut(scene);
+        (scene.catching_up, scene.recovering) = (vec![2], vec![2]);
+    });
     let once = ["--once", "--endpoint", &fakes[0].address, "--interval", "0.5s", "--view"];
     let [lag, nodes, facts] =
         [&["lag", "--size", "120x40"][..], &["nodes"], &["lag", "-o", "json"]]
             .map(|view| spawn_kvtop(build_kvtop_command(&[&once[..], view].concat())));
     let (_, lag, _) = lag();
-    assert!(lag.contains("[3Lag]") && lag.contains("partitions") && lag.contains("running"));
+    assert!(lag.contains("Replica lag") && lag.contains("partitions") && lag.contains("running"));
     assert!(!lag.contains("? waiting for"), "{lag}");
     let (_, nodes, _) = nodes();
-    assert!(nodes.contains("[4Nodes]") && nodes.contains("up, syncing"), "{nodes}");
+    assert!(nodes.contains("safe to stop") && nodes.contains("up, syncing"), "{nodes}");
     let (_, facts, _) = facts();
     let facts: serde_json::Value = serde_json::from_str(&facts).expect("the output is valid JSON");
     let node = |name: &str| {
@@ -216,8 +222,8 @@ fn once_mode_shows_placement_and_transfers() {
     let (_, still, _) = still();
     assert!(still.contains("no operation in progress") && still.contains("op-7c10e2aa"), "{still}");
     let (_, ring, _) = ring();
-    assert!(ring.contains("[2Ring]") && ring.contains("128 partitions x 3 replicas"), "{ring}");
-    assert!(!ring.contains("? waiting for") && ring.contains("Share in %"), "{ring}");
+    assert!(ring.contains("token order") && ring.contains("128 partitions x 3 replicas"), "{ring}");
+    assert!(!ring.contains("? waiting for") && ring.contains("before"), "{ring}");
     let (_, facts, _) = facts();
     let facts: serde_json::Value = serde_json::from_str(&facts).expect("the output is valid JSON");
     assert_eq!(facts["ops"][0]["op"], "op-7f3a1b2c");
@@ -231,13 +237,11 @@ fn once_mode_shows_placement_and_transfers() {
 fn number_keys_switch_views() {
     let (fakes, _scene) = cluster(&[2]);
     let session = PtySession::start(&fakes[0].address, &[]).wait_for_text("prod-eu");
-    let session = session.type_keys("3").wait_for_text("[3Lag]").wait_for_text("Anti-entropy");
-    let session =
-        session.type_keys("j\r").wait_for_text("Load as of").wait_for_text("live elsewhere");
-    let session =
-        session.type_keys("2").wait_for_text("[2Ring]").wait_for_text("1st 2nd 3rd replica");
-    let session = session.type_keys("7").wait_for_text("[7Moves]").wait_for_text("op-7c10e2aa");
-    let out = session.type_keys("1").wait_for_text("[1Overview]").type_keys("q").expect_exit(0);
+    let session = session.type_keys("3").wait_for_text("Anti-entropy");
+    let session = session.type_keys("j\r").wait_for_text("elsewhere");
+    let session = session.type_keys("2").wait_for_text("Shares,");
+    let session = session.type_keys("7").wait_for_text("op-7c10e2aa");
+    let out = session.type_keys("1:q\r").expect_exit(0);
     assert!(is_terminal_restored(&out));
 }
 
@@ -328,7 +332,7 @@ fn selection_is_highlighted_without_color() {
     let (fakes, _scene) = cluster(&[2]);
     let session =
         PtySession::start(&fakes[0].address, &[("NO_COLOR", "1")]).wait_for_text("prod-eu");
-    let out = session.type_keys("j").wait_for_text("\x1b[7m>").type_keys("q").expect_exit(0);
+    let out = session.type_keys("j").wait_for_text("\x1b[7m\x1b[1m>").type_keys("q").expect_exit(0);
     assert!(
         !out.contains("\x1b[m") && !out.contains("\x1b[;m"),
         "a full reset would erase the selection"

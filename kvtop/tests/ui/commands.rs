@@ -47,7 +47,7 @@ fn typed_command_runs_and_shows_its_output() {
     type_keys(&mut app, "G→→");
     assert!(render_frame(&app).contains("xend") && !render_frame(&app).contains("line 99"));
     assert_eq!(type_keys(&mut app, "\u{1b}"), Effect::Stop);
-    assert!(render_frame(&app).contains("[1Overview]"));
+    assert!(render_frame(&app).contains("Nodes, problems first"));
 }
 
 #[test]

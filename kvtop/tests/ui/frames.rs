@@ -270,12 +270,12 @@ fn unknown_lag_is_never_shown_as_zero() {
     assert_eq!(order[..3], ["n4", "n7", "n1"], "the worst lag must come first, then unknown lag");
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));
     let row = |name: &str| {
-        let start = format!("│ {name} ");
+        let start = format!("│ █ {name} ");
         let row = frame.lines().find(|line| line.starts_with(&start)).expect("the node has a row");
         row.split_whitespace().map(str::to_owned).collect::<Vec<_>>()
     };
-    assert!(row("n7").contains(&"4m27s+".to_owned()), "n9 may hold more hints: {:?}", row("n7"));
-    assert!(row("n1").contains(&"0+".to_owned()) && !row("n1").contains(&"0".to_owned()));
+    assert!(row("n7").contains(&"≥4m27s".to_owned()), "n9 may hold more hints: {:?}", row("n7"));
+    assert!(row("n1").contains(&"known".to_owned()) && !row("n1").contains(&"0".to_owned()));
     assert!(frame.contains("? no reply from n7 n9"), "{frame}");
 }
 
@@ -285,7 +285,7 @@ fn lag_view_shows_drain_rate_and_eta_while_catching_up() {
     press_keys(&mut app, &[Action::Lag]);
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));
     assert!(
-        frame.contains("-40/s") && frame.contains("1m25s"),
+        frame.contains("catching up 40/s") && frame.contains("1m25s"),
         "3,400 keys at 40 per second: {frame}"
     );
     app = app_with_details(&Scene { catching_up: vec![2], ..Scene::new(3, &[]) }, 170);
@@ -336,13 +336,12 @@ fn text_is_identical_with_and_without_color() {
         for (width, height) in SIZES {
             let mono = draw(&app, &Theme::MONO, width, height);
             for palette in [Palette::Ansi16, Palette::Indexed, Palette::Rgb] {
-                // The ring is a color diagram if the palette has enough hues, and uses symbols
-                // otherwise.
-                if scene.starts_with("ring-") && width >= 120 && palette != Palette::Ansi16 {
-                    continue;
-                }
                 let colour = draw(&app, &Theme { palette, ..Theme::MONO }, width, height);
-                assert_eq!(text(&colour), text(&mono), "{scene} {width}x{height}");
+                // Only the ring is drawn differently, with fills instead of colors.
+                if !text(&mono).contains("─ Ring") {
+                    assert_eq!(text(&colour), text(&mono), "{scene} {width}x{height}");
+                }
+                assert_eq!(list_words(&colour), list_words(&mono), "{scene} {width}x{height}");
             }
             assert!(
                 mono.content.iter().all(|cell| cell.fg == Color::Reset && cell.bg == Color::Reset),
@@ -352,14 +351,25 @@ fn text_is_identical_with_and_without_color() {
     }
 }
 
+fn list_words(buf: &ratatui_core::buffer::Buffer) -> Vec<String> {
+    let frame = text(buf);
+    let words = frame.split(|symbol: char| !symbol.is_ascii_graphic());
+    words.filter(|word| !word.is_empty()).map(str::to_owned).collect()
+}
+
 #[test]
-fn only_a_degraded_cluster_is_drawn_in_color() {
+fn red_and_amber_appear_only_in_a_degraded_cluster() {
     let theme = Theme { palette: Palette::Rgb, ..Theme::MONO };
-    let coloured = |app: &App| {
-        draw(app, &theme, 80, 24).content.iter().filter(|cell| cell.fg != Color::Reset).count()
+    let count_warm_cells = |app: &App| {
+        let is_warm = |color| matches!(color, Color::Rgb(r, g, b) if r > g && g > b && r - b > 60);
+        draw(app, &theme, 80, 24)
+            .content
+            .iter()
+            .filter(|cell| is_warm(cell.fg) || is_warm(cell.bg))
+            .count()
     };
-    assert_eq!(coloured(&app_with_samples(&Scene::new(3, &[]), 75)), 0);
-    assert!(coloured(&app_with_samples(&Scene::new(3, &[2]), 75)) > 20);
+    assert_eq!(count_warm_cells(&app_with_samples(&Scene::new(3, &[]), 75)), 0);
+    assert!(count_warm_cells(&app_with_samples(&Scene::new(3, &[2]), 75)) > 20);
 }
 
 #[test]
@@ -370,13 +380,13 @@ fn selected_row_is_marked_and_highlighted() {
             press_keys(&mut app, &[Action::Down]);
             let name = app.visible_nodes()[step].view.name.clone();
             let buf = draw(&app, &Theme::MONO, width, height);
-            let rows = buf.content.chunks(usize::from(width)).skip(1);
+            let rows = buf.content.chunks(usize::from(width)).skip(if width >= 80 { 3 } else { 2 });
             let mut selected = rows
                 .filter(|row| row.iter().any(|cell| cell.modifier.contains(Modifier::REVERSED)));
             let row = selected.next().expect("one row is highlighted");
             let row: String = row.iter().map(|cell| cell.symbol()).collect();
             assert!(
-                row.trim_start_matches('│').starts_with('>') && row.contains(&name),
+                row.split('│').any(|pane| pane.starts_with('>') && pane.contains(&name)),
                 "{width}: {row}"
             );
             assert!(selected.next().is_none(), "only one row may be highlighted");
@@ -430,7 +440,7 @@ fn node_with_stale_counters_is_excluded_from_total_rates() {
     assert!(cluster.nodes[0].load.is_none());
     assert_eq!(cluster.total_rates().1, 2);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
-    assert!(frame.contains("2/3 nodes"), "{frame}");
+    assert!(frame.contains("2/3 reporting"), "{frame}");
 }
 
 #[test]
@@ -471,7 +481,7 @@ fn node_details_show_storage_activity() {
 fn help_screen_lists_every_key_binding() {
     let mut app = connecting();
     press_keys(&mut app, &[Action::Help]);
-    let help = text(&draw(&app, &Theme::MONO, 80, 40));
+    let help = text(&draw(&app, &Theme::MONO, 80, 44));
     for binding in &BINDINGS {
         assert!(
             help.contains(binding.keys) && help.contains(binding.description),
@@ -483,13 +493,15 @@ fn help_screen_lists_every_key_binding() {
 
 #[test]
 fn narrow_table_drops_columns_without_truncating_numbers() {
-    let app = app_with_samples(&Scene::new(12, &[7]), 20);
+    let mut app = app_with_samples(&Scene::new(12, &[7]), 20);
+    press_keys(&mut app, &[Action::Nodes]);
     let rows = |width: u16| {
         let frame = text(&draw(&app, &Theme::MONO, width, 40));
-        let rows = frame.lines().filter(|line| line.contains(" · up ") || line.contains("✖ down"));
-        rows.map(|row| row.replace('│', " ")).collect::<Vec<_>>()
+        let rows = frame.lines().filter(|line| line.starts_with("│ █ "));
+        rows.map(|row| row.replace(['│', '■', '·'], " ")).collect::<Vec<_>>()
     };
-    let widest = rows(200);
+    let widest = rows(300);
+    assert_eq!(widest.len(), 12);
     for width in 50..200 {
         for (row, whole) in rows(width).iter().zip(&widest) {
             for word in row.split_whitespace() {
@@ -537,11 +549,12 @@ fn joining_nodes_are_marked_and_sorted_first() {
         "joining nodes come first, then the most unbalanced"
     );
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
-    let row = frame.lines().find(|line| line.contains("│ n13 ")).expect("the node has a row");
-    assert!(row.contains("n13 »") && row.contains("0.0  4.0   6.7"), "before, now, after: {row}");
+    let row = frame.lines().find(|line| line.contains("│ █ n13 ")).expect("the node has a row");
+    let shares = Vec::from_iter(row.split_whitespace().filter(|word| word.ends_with('%')));
+    assert_eq!(shares, ["0.0%", "4.0%", "6.7%"], "before, now, after: {row}");
     press_keys(&mut app, &[Action::Nodes]);
     let frame = text(&draw(&app, &Theme::MONO, 80, 24));
-    assert!(frame.contains("» up, joining"), "{frame}");
+    assert!(frame.contains("» joining"), "{frame}");
 }
 
 #[test]
@@ -625,7 +638,7 @@ fn samples_of_a_thousand_nodes_are_processed_quickly() {
     press_keys(&mut app, &[Action::Last]);
     let frame = text(&draw(&app, &Theme::MONO, 120, 40));
     let last = app.visible_nodes()[999].view.name.clone();
-    assert!(frame.contains(&format!(">{last} ")), "{frame}");
+    assert!(frame.contains(&format!(">█ {last} ")), "{frame}");
     // Release builds take a few milliseconds. This generous limit still detects superlinear growth
     // in debug builds on a busy machine.
     assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
@@ -680,8 +693,8 @@ fn keyspaces_that_share_a_placement_show_their_own_failing_partitions() {
 
     for expected in [&[][..], &["0"], &["1"]] {
         let screen = text(&draw(&app, &Theme::MONO, 120, 40));
-        let failing = screen.lines().filter(|line| line.contains("3/3 ✖"));
-        let failing = failing.filter_map(|line| line.split([' ', '│']).find(|it| !it.is_empty()));
+        let failing = screen.split('│').filter(|row| row.contains("3/3 ✖"));
+        let failing = failing.filter_map(|row| row.split_whitespace().next());
         assert_eq!(Vec::from_iter(failing), expected, "{screen}");
         press_keys(&mut app, &[Action::Right]);
     }
@@ -693,12 +706,11 @@ fn ring_of_the_chosen_keyspace_is_drawn_in_a_cluster_with_regions() {
     press_keys(&mut app, &[Action::Ring]);
 
     let theme = Theme { palette: Palette::Rgb, ..Theme::MONO };
-    for title in ["placement of default in ", "placement of local: ", "placement of default in "] {
-        for (width, height) in [(120, 36), (160, 45), (200, 60)] {
+    for keyspace in ["default", "local", "default"] {
+        for (width, height) in [(80, 24), (120, 36), (200, 60)] {
             let screen = text(&draw(&app, &theme, width, height));
-            assert!(screen.contains(title) && screen.matches('▀').count() > 400, "{screen}");
-            assert!(screen.contains("hatched: down"), "{screen}");
-            assert!(title.contains("local") || screen.contains("replicas in order"), "{screen}");
+            assert!(screen.contains(&format!("Replicas of {keyspace} in token order")), "{screen}");
+            assert!(keyspace == "local" || screen.contains("replicas in order"), "{screen}");
         }
         press_keys(&mut app, &[Action::Right]);
     }

@@ -33,7 +33,7 @@ fn find_empty_panes(frame: &str) -> Vec<String> {
     let mut empty = Vec::new();
     for (y, row) in rows.iter().enumerate() {
         let has_title =
-            |x: &usize| "┌├┬┼┴".contains(row[*x]) && row[x + 1..].starts_with(&['─', ' ']);
+            |x: &usize| "╭├┬┼".contains(row[*x]) && row[x + 1..].starts_with(&['─', ' ']);
         for x in (0..row.len()).filter(has_title) {
             let inside =
                 rows[y + 1..].iter().take_while(|row| matches!(row.get(x), Some('│' | '┤')));
@@ -52,7 +52,7 @@ fn find_empty_panes(frame: &str) -> Vec<String> {
 fn find_clipped_figures(frame: &str, width: u16, complete: &BTreeSet<&str>) -> Vec<String> {
     let lines = frame.lines().map(|line| format!("{line:<0$}│", usize::from(width)));
     let lines = Vec::from_iter(lines);
-    let cells = lines.iter().flat_map(|line| line.split(['│', '┐', '┤', '┬', '┘', '…']));
+    let cells = lines.iter().flat_map(|line| line.split(['│', '╮', '┤', '┬', '╯', '…']));
     let last_words = cells.filter_map(|cell| cell.rsplit(' ').next());
     let is_clipped = |word: &&str| {
         word.starts_with(|first: char| first.is_ascii_digit())
@@ -87,7 +87,7 @@ fn check_views(app: App) {
 
 #[test]
 fn checks_find_an_empty_pane_and_a_clipped_figure() {
-    let frame = "┌─ Lag ─┬─ Log ─┐\n│ n7 4m2│       │\n└───────┴───────┘\n";
+    let frame = "╭─ Lag ─┬─ Log ─╮\n│ n7 4m2│       │\n╰───────┴───────╯\n";
     assert_eq!(find_empty_panes(frame), ["Log "]);
     assert_eq!(find_clipped_figures(frame, 17, &["4m27s"].into()), ["4m2"]);
 }

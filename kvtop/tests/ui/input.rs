@@ -90,6 +90,7 @@ fn selected_node_stays_visible_when_it_stops_matching() {
 #[test]
 fn header_click_and_sort_key_change_sort_order() {
     let mut app = app_with_samples(&Scene::new(12, &[7]), 5);
+    app.show_screen(Screen::Nodes);
     // Include the trailing gap, because the list title also names the sort column.
     click_text(&mut app, "put/s  ");
     assert_eq!(app.sort, Some(SortColumn::Puts));
@@ -110,11 +111,11 @@ fn header_click_and_sort_key_change_sort_order() {
 #[test]
 fn mouse_can_select_nodes_and_switch_tabs() {
     let mut app = app_with_samples(&Scene::new(12, &[7]), 5);
-    click_text(&mut app, " n10 ");
+    click_text(&mut app, "█ n10 ");
     assert_eq!(app.selected_node().map(|node| node.view.name.as_str()), Some("n10"));
-    click_text(&mut app, ">n10 ");
+    click_text(&mut app, ">█ n10 ");
     assert_eq!(app.screen, Screen::Node);
-    click_text(&mut app, "3Lag");
+    click_text(&mut app, "3 Lag");
     assert_eq!(app.screen, Screen::Lag);
     type_keys(&mut app, "\u{1b}1n");
     assert_eq!(
@@ -182,13 +183,11 @@ fn dragging_over_a_chart_zooms_to_that_range() {
     app.update(Event::MouseReleased, app.now);
     assert_eq!((app.zoomed_range(), app.paused_since()), (Some((at(30), at(80))), Some(at(80))));
     type_keys(&mut app, "6");
-    assert!(
-        render_frame(&app).contains("Get latency, 22:13:50 to 22:14:40"),
-        "{}",
-        render_frame(&app)
-    );
+    let zoomed = render_frame(&app);
+    let is_axis = |line: &str| line.contains("22:13:50") && line.contains("22:14:40");
+    assert!(zoomed.lines().any(is_axis), "{zoomed}");
     type_keys(&mut app, "z");
-    assert!(render_frame(&app).contains("last 2 min") && app.paused_since().is_some());
+    assert!(!render_frame(&app).contains("22:13:50") && app.paused_since().is_some());
     type_keys(&mut app, " ");
     // A very short drag counts as a click.
     app.update(Event::Click(ClickTarget::Time(at(80))), app.now);
@@ -197,4 +196,45 @@ fn dragging_over_a_chart_zooms_to_that_range() {
     assert_eq!((app.zoomed_range(), app.paused_since()), (None, Some(at(80))));
     type_keys(&mut app, " ");
     assert!(app.paused_since().is_none());
+}
+
+#[test]
+fn tab_cycles_through_the_views_except_at_a_prompt() {
+    let mut app = app_with_samples(&Scene::new(3, &[]), 5);
+    let press = |app: &mut App, code| {
+        let event = Event::from_key(KeyEvent::new(code, KeyModifiers::NONE), app.is_typing());
+        if let Some(event) = event {
+            app.update(event, app.now);
+        }
+        app.screen
+    };
+    assert_eq!(press(&mut app, KeyCode::Tab), Screen::Ring);
+    assert_eq!(press(&mut app, KeyCode::BackTab), Screen::Overview);
+    assert_eq!(press(&mut app, KeyCode::BackTab), Screen::Traffic);
+    assert_eq!(press(&mut app, KeyCode::BackTab), Screen::Log, "there is only one region");
+
+    for prompt in [":", "/"] {
+        type_keys(&mut app, prompt);
+        assert_eq!(press(&mut app, KeyCode::Tab), Screen::Log);
+        assert_eq!(press(&mut app, KeyCode::BackTab), Screen::Log);
+        type_keys(&mut app, "\u{1b}");
+    }
+}
+
+#[test]
+fn zone_of_a_large_cluster_opens_with_a_click_or_a_key() {
+    let (mut view, mut app) = (Scene::new(30, &[]).view(0), App::new(&[], 1_000, START));
+    let zone = |name: &str| proto::v1::ZoneView { zone: name.into(), ..Default::default() };
+    view.zones = ["a", "b", "c"].map(zone).into();
+    sample(&mut app, view, START);
+    assert!(render_frame(&app).contains("Ring by zone"));
+
+    click_text(&mut app, " b ░");
+    let frame = render_frame(&app);
+    assert!(frame.contains("Ring in b") && frame.contains(" n28 "), "{frame}");
+    assert_eq!(visible_node_names(&app).len(), 10);
+    type_keys(&mut app, "o");
+    assert!(render_frame(&app).contains("Ring in c"));
+    type_keys(&mut app, "0");
+    assert_eq!(visible_node_names(&app).len(), 30);
 }

@@ -10,5 +10,6 @@ mod grid;
 mod input;
 mod live;
 mod recording;
+mod ring;
 mod session;
 mod sparse;

@@ -1,7 +1,7 @@
 //! Tests of recording and replay.
 
 use crate::fixture::{START, Scene, draw, text};
-use kvtop::app::App;
+use kvtop::app::{App, Permissions};
 use kvtop::event::{Event, FeedEvent};
 use kvtop::feed;
 use kvtop::keymap::Action;
@@ -51,6 +51,23 @@ fn replay_draws_same_frames_as_live_session() {
     assert_eq!(render_frames(&mut live), render_frames(&mut again));
 }
 
+#[test]
+fn replay_is_labelled_and_stops_its_clock_at_the_end() {
+    let mut app = App::new(&["n1:7400".to_owned()], 1_000, START);
+    app.permissions = Permissions::None;
+    for (at, feed) in make_feed_events(30).into_iter().take(30) {
+        app.update(Event::Replayed(feed, at), at);
+    }
+    let render = |app: &App| text(&draw(app, &Theme::MONO, 120, 40));
+    assert!(render(&app).contains("REPLAY") && !render(&app).contains("LIVE"));
+
+    app.update(Event::ReplayEnded, app.now);
+    let last_frame = render(&app);
+    app.update(Event::Tick, app.now + 600_000);
+    assert!(last_frame.contains("REPLAY ended"), "{last_frame}");
+    assert_eq!(render(&app), last_frame);
+}
+
 #[tokio::test]
 async fn replay_delivers_events_in_order_and_keeps_channel_open() {
     let directory = tempfile::tempdir().expect("failed to create a temporary directory");
@@ -71,6 +88,7 @@ async fn replay_delivers_events_in_order_and_keeps_channel_open() {
             other => panic!("{other:?}"),
         }
     }
+    assert!(matches!(handle.events.recv().await, Some(Event::ReplayEnded)));
     assert!(handle.events.try_recv().is_err() && !handle.events.is_closed());
     std::fs::write(&path, "something else").expect("failed to overwrite the file");
     assert!(

@@ -28,6 +28,7 @@ fn page(nodes: Range<usize>, second: u64) -> ClusterView {
         zone: zone.into(),
         nodes: 10_000,
         nodes_up,
+        share_ratio: 0.5,
         ..Default::default()
     };
     let view = Scene::new(12, &[]).view(second);
@@ -62,9 +63,12 @@ fn frame(app: &App, width: u16, height: u16) -> String {
 fn node_counts_include_nodes_outside_the_page() {
     let app = app_with_page(0..4);
     let overview = frame(&app, 80, 24);
-    let has_row = |row: [&str; 4]| overview.lines().any(|it| it.split_whitespace().take(4).eq(row));
+    let has_row = |row: [&str; 4]| {
+        overview.split('│').any(|cells| cells.replace('▲', "").split_whitespace().take(4).eq(row))
+    };
     assert!(has_row(["eu", "(all)", "20000", "3"]), "{overview}");
     assert!(has_row(["eu", "a", "10000", "0"]), "{overview}");
+    assert!(overview.contains("Ring by zone") && overview.contains("✖b"), "{overview}");
     let tiny = frame(&app, 28, 10);
     assert!(tiny.contains("3 of 20000 down") && !tiny.contains("nodes up"), "{tiny}");
 }
@@ -179,6 +183,7 @@ fn many_zones_do_not_displace_nodes_or_hide_an_unhealthy_region() {
         zone: format!("z{}", at % 5),
         nodes: 10,
         nodes_up: 10 - u32::from(at == 39),
+        share_ratio: 0.025,
         ..Default::default()
     };
     let mut view = ClusterView { zones: (0..40).map(zone).collect(), ..page(0..12, 0) };
@@ -186,9 +191,9 @@ fn many_zones_do_not_displace_nodes_or_hide_an_unhealthy_region() {
     let app = app_with_view(view);
     for (width, height) in [(60, 24), (80, 24), (80, 28), (110, 32), (120, 37), (160, 50)] {
         let frame = frame(&app, width, height);
-        let is_listed = |node: &u32| frame.contains(&format!("\n│ n{node} "));
+        let is_listed = |node: &u32| frame.contains(&format!("│ █ n{node} "));
         assert!((1..=12).filter(is_listed).count() >= 6, "{frame}");
-        assert!(frame.contains("\n r7 "), "{frame}");
+        assert!(frame.contains(" r7 ") || frame.contains("✖r7"), "{frame}");
     }
 }
 
@@ -200,16 +205,16 @@ fn failing_partitions_are_marked_although_default_has_all_replicas() {
     other.puts_fail = 1;
     view.keyspaces.push(other);
     let older_kvd = frame(&app_with_view(view.clone()), 110, 32);
-    assert!(older_kvd.contains(" 00 ??????") && older_kvd.contains("? may fail"), "{older_kvd}");
+    assert!(older_kvd.contains("│ ??????") && older_kvd.contains("? may fail"), "{older_kvd}");
 
     let mut bitmap = vec![0_u8; 16];
-    bitmap[1] = 0b10; // Partition 9, which is in the fifth cell.
+    bitmap[1] = 0b10; // Partition 9, which is in the third cell.
     view.failing_partitions = bitmap.into();
     let app = app_with_view(view);
     let (large, small) = (frame(&app, 110, 32), frame(&app, 80, 24));
-    assert!(large.contains(" 00 ····F···") && large.contains("F failing"), "{large}");
-    assert!(large.contains("Live replicas: keyspace default"), "{large}");
-    assert!(small.contains("✖ failing partitions: 1 "), "{small}");
+    assert!(large.contains("│ ▆▆F▆▆▆") && large.contains("F failing"), "{large}");
+    assert!(large.contains("keyspace default"), "{large}");
+    assert!(small.contains("1 failing"), "{small}");
 }
 
 #[test]

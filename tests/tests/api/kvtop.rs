@@ -136,9 +136,9 @@ fn kvtop_reports_cluster_changes_and_survives_node_failures() {
         run_ok(cluster.kvctl(&["put", &format!("key-{key}"), "value"]));
     }
     terminal.type_text("3");
-    terminal.wait_for_text(&["[3Lag]", "✖ down"]);
+    terminal.wait_for_text(&["n3 is behind", "✖ down"]);
     cluster.nodes[2].start();
-    terminal.wait_for_text(&["all 3 nodes up", "none"]);
+    terminal.wait_for_text(&["all 3 nodes up", "no node is behind"]);
 
     add_node_from_kvtop(&mut cluster, &terminal);
 

@@ -434,6 +434,9 @@ fn find_violation(view: &ClusterView, node: &NodeView, rule: &Rule) -> Option<St
 /// Returns a description of the violation if the node's replication lag is at least `limit`.
 /// Unknown lag is also a violation, because the node could be missing any write.
 fn find_lag_violation(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> {
+    if let Some(problem) = describe_pending_replicas(node) {
+        return Some(problem);
+    }
     let known = node.lag.as_ref().is_some_and(lag::is_known);
     let since_ms = node.lag.as_ref().map_or(0, |lag| lag.since_ms);
     match lag::compute_lag_ms(since_ms, known, view.observed_at_ms).map(Duration::from_millis) {
@@ -446,10 +449,18 @@ fn find_lag_violation(view: &ClusterView, node: &NodeView, limit: Duration) -> O
     }
 }
 
+fn describe_pending_replicas(node: &NodeView) -> Option<String> {
+    let pending = node.lag.as_ref().map_or(0, |lag| lag.pending_replicas);
+    (pending > 0).then(|| format!("has yet to receive {}", counted(pending, "replica")))
+}
+
 fn find_sync_age_violation(view: &ClusterView, node: &NodeView, limit: Duration) -> Option<String> {
     // A single node has no peers to compare with.
     if count_nodes(view) == 1 {
         return None;
+    }
+    if let Some(problem) = describe_pending_replicas(node) {
+        return Some(problem);
     }
     match node.lag.as_ref().map_or(0, |lag| lag.checked_at_ms) {
         0 => Some("has never been verified in sync with all its peers".to_owned()),

@@ -107,7 +107,11 @@ fn describe_node(node: &NodeView) -> String {
     ];
     let more = more.into_iter().filter(|(is_so, _)| *is_so).map(|(_, words)| words);
     let more = more.chain(proto::health::describe(node.sickness()));
-    [state_name(node.state())].into_iter().chain(more).collect::<Vec<_>>().join(", ")
+    [state_name(proto::health::displayed_state(node))]
+        .into_iter()
+        .chain(more)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn describe_policy(keyspace: &Keyspace) -> String {

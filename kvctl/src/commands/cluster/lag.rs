@@ -1,13 +1,9 @@
 //! Formats replication lag. A lower bound is marked as such, and unknown lag is shown as `?`.
 
 use crate::output::table::{Cell, Tone};
-use proto::duration;
 use proto::v1::Lag;
+use proto::{duration, health};
 use std::time::Duration;
-
-/// Replication lag, in milliseconds, at which a table cell is highlighted as a warning.
-const WARNING_MS: u64 = 10_000;
-const ALARM_MS: u64 = 60_000;
 
 /// Returns whether a node's reported replication lag is exact. The lag is exact if all nodes
 /// responded and every write that the lagging node is missing is recorded in a hint.
@@ -15,10 +11,14 @@ pub(crate) fn is_known(lag: &Lag) -> bool {
     lag.unheard.is_empty() && !lag.more
 }
 
-/// Formats a node's lag as a table cell: `0`, `0 or more`, `3m12s`, `3m12s or more` or `?`.
+/// Formats a node's lag as a table cell: `0`, `0 or more`, `3m12s`, `3m12s or more`,
+/// `receiving` or `?`.
 pub(crate) fn format_node_lag_cell(lag: Option<&Lag>, now_ms: u64) -> Cell {
     match lag {
         None => "?".into(),
+        Some(lag) if lag.since_ms == 0 && lag.pending_replicas > 0 => {
+            Cell::from("receiving").with_tsv_text("?")
+        }
         Some(lag) if lag.since_ms == 0 && !lag.more && !lag.unheard.is_empty() => {
             Cell::from("0 or more").with_tsv_text("?")
         }
@@ -30,11 +30,7 @@ pub(crate) fn format_node_lag_cell(lag: Option<&Lag>, now_ms: u64) -> Cell {
 /// missing write, or 0 if no write is known to be missing.
 pub(crate) fn format_lag_cell(since_ms: u64, known: bool, now_ms: u64) -> Cell {
     let Some(age_ms) = compute_lag_ms(since_ms, known, now_ms) else { return "?".into() };
-    let tone = match age_ms {
-        ALARM_MS.. => Tone::Alarm,
-        WARNING_MS.. => Tone::Warning,
-        _ => Tone::Plain,
-    };
+    let tone = Tone::from(health::LAG_MS.classify(age_ms));
     let more = if known { "" } else { " or more" };
     match since_ms {
         0 => "0".into(),
@@ -49,6 +45,15 @@ pub(crate) fn compute_lag_ms(since_ms: u64, known: bool, now_ms: u64) -> Option<
         0 => known.then_some(0),
         since => Some(now_ms.saturating_sub(since)),
     }
+}
+
+/// Formats the time since a node was verified in sync, or `?` if `at_ms` is 0.
+pub(crate) fn format_verification_cell(at_ms: u64, now_ms: u64) -> Cell {
+    let cell = format_age_cell(at_ms, now_ms);
+    if at_ms == 0 {
+        return cell;
+    }
+    cell.recolor(health::VERIFICATION_AGE_MS.classify(now_ms.saturating_sub(at_ms)).into())
 }
 
 /// Formats the age of a timestamp, or `?` if the timestamp is 0.

@@ -53,7 +53,8 @@ fn retain_selected(view: &mut ClusterView, args: &ListNodesArgs, limit: usize) {
     let filters_health = args.unhealthy && !view.sparse;
     view.nodes.retain(|node| {
         let region = if node.region.is_empty() { "default" } else { node.region.as_str() };
-        args.state.is_none_or(|state| filter_to_node_state(state) == node.state())
+        args.state
+            .is_none_or(|state| filter_to_node_state(state) == proto::health::displayed_state(node))
             && args.zone.as_ref().is_none_or(|zone| *zone == node.zone)
             && args.region.as_deref().is_none_or(|it| it == region)
             && args.after.as_ref().is_none_or(|after| natural::order(&node.name, after).is_gt())
@@ -66,7 +67,7 @@ fn retain_selected(view: &mut ClusterView, args: &ListNodesArgs, limit: usize) {
 }
 
 fn is_unhealthy(node: &NodeView) -> bool {
-    node.state() != NodeState::Up
+    proto::health::displayed_state(node) != NodeState::Up
         || node.draining
         || proto::health::describe(node.sickness()).is_some()
         || node

@@ -205,7 +205,7 @@ impl Node {
             zone: node.zone.clone(),
             region: node.region.clone(),
             weight: node.weight,
-            state: state_name(node.state()),
+            state: state_name(proto::health::displayed_state(node)),
             membership: membership_name(node.membership()),
             draining: node.draining,
             sickness: proto::health::name(node.sickness()),

@@ -17,15 +17,12 @@ use crate::output::{CommandResult, Envelope, print_note};
 use crate::printable::escape_control_chars;
 use proto::duration;
 use proto::format::{hex, share_percent, size};
+use proto::health;
 use proto::natural;
 use proto::ownership;
-use proto::v1::{ClusterView, Histogram, NodeState, NodeStats, NodeView, SeenBy};
+use proto::v1::{ClusterView, Histogram, Level, NodeState, NodeStats, NodeView, SeenBy};
 use std::collections::BTreeSet;
 use std::time::Duration;
-
-/// Threshold for highlighting a node whose share of the ring deviates from its fair share, as a
-/// fraction of the fair share.
-const DEVIATION_WARNING: f64 = 0.10;
 
 pub(crate) async fn list(
     settings: &Settings,
@@ -125,9 +122,10 @@ pub(crate) fn build_node_table(settings: &Settings, now_ms: u64, nodes: &[NodeVi
                 ownership::of(node).fair_ratio,
             ),
             lag::format_node_lag_cell(node.lag.as_ref(), now_ms),
-            lag::format_age_cell(last_verified_at_ms(node), now_ms),
+            lag::format_verification_cell(last_verified_at_ms(node), now_ms),
             known(stats.map(|stats| stats.keys.to_string())),
-            known(stats.and_then(disk_used_percent).map(|used| format!("{used}%"))),
+            known(stats.and_then(disk_used_percent).map(|used| format!("{used}%")))
+                .recolor(stats.map_or(Level::Ok, health::classify_disk).into()),
             node.address.clone().into(),
             known(format_elapsed(now_ms, node.since_ms)),
             known(stats.map(|stats| stats.gets.to_string())),
@@ -148,11 +146,12 @@ pub(crate) fn build_node_table(settings: &Settings, now_ms: u64, nodes: &[NodeVi
 /// Formats a node's state as a table cell. The cell also notes whether the node is syncing,
 /// joining, leaving, draining or out of disk space.
 pub(crate) fn format_node_state_cell(settings: &Settings, node: &NodeView) -> Cell {
+    let state = health::displayed_state(node);
     let mut cell = match has_lost_data(node) {
-        Some(true) if node.state() == NodeState::Up => {
+        Some(true) if state == NodeState::Up => {
             Cell::with_tone("up, syncing", Tone::Warning).with_tsv_text("up, no vote")
         }
-        _ => format_state_cell(settings, node.state()),
+        _ => format_state_cell(settings, state),
     };
     if membership_name(node.membership()) != MEMBER {
         cell = cell.append(membership_name(node.membership()));
@@ -172,7 +171,7 @@ pub(crate) fn format_node_state_cell(settings: &Settings, node: &NodeView) -> Ce
     if node.state() == NodeState::Up && node.stats.iter().any(|it| it.clock_offset_ms != 0) {
         cell = cell.append("clock skew").recolor(Tone::Warning);
     }
-    match proto::health::describe(node.sickness()) {
+    match health::describe(node.sickness()) {
         Some(cause) if node.state() == NodeState::Up => cell.append(cause).recolor(Tone::Warning),
         Some(cause) => cell.append(cause),
         None => cell,
@@ -209,11 +208,12 @@ pub(crate) fn format_deviation_cell(settings: &Settings, share: f64, fair: f64) 
         0 => "0%".to_owned(),
         rounded => format!("{rounded:+}%"),
     };
-    if deviation.abs() < DEVIATION_WARNING {
+    let level = health::classify_deviation(deviation);
+    if level == Level::Ok {
         return text.into();
     }
     let sign = if settings.ascii { "!" } else { "▲" };
-    Cell::with_tone(format!("{text} {sign}"), Tone::Warning)
+    Cell::with_tone(format!("{text} {sign}"), level.into())
 }
 
 fn compute_deviation(share: f64, fair: f64) -> Option<f64> {
@@ -423,6 +423,10 @@ fn describe_lag(now_ms: u64, lag: Option<&proto::v1::Lag>) -> Cell {
             let amount = if lag.more { "?" } else { "0 or more" };
             Cell::from(format!("{amount} (no response from {unheard})"))
                 .with_tsv_text(&format!("? ({unheard} not heard)"))
+        }
+        None if lag.pending_replicas > 0 => {
+            format!("? (receiving {})", proto::format::counted(lag.pending_replicas, "replica"))
+                .into()
         }
         None if lag.more => Cell::from("? (some missed writes have no hints)")
             .with_tsv_text("? (not every write it missed was kept)"),

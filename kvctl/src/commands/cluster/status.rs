@@ -224,7 +224,7 @@ pub(crate) fn format_cluster_header(view: &ClusterView) -> String {
     let up = count_nodes_up(view);
     // The ring of a node that was not polled is unknown.
     let nodes = match has_all_nodes(view) {
-        true => format!("agreed by {} of {up} live nodes", view.layout_agreed),
+        true => format!("agreed by {} of {up} live nodes", up.min(view.layout_agreed as usize)),
         false => format!("{up} of {} nodes up", count_nodes(view)),
     };
     format!(

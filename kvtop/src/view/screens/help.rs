@@ -1,15 +1,14 @@
 //! The help screen, which explains the key bindings, symbols, table columns and warning thresholds.
 
 use crate::app::App;
-use crate::keymap::{BINDINGS, PAGE_BINDINGS};
-use crate::state::{
-    CHECKED_WARN_AGE, LAG_THRESHOLDS, SHARE_THRESHOLDS, STATS_AGE_MAX, Severity, Thresholds,
-};
+use crate::keymap::{Action, BINDINGS, PAGE_BINDINGS};
+use crate::state::{STATS_AGE_MAX, Severity};
 use crate::view::canvas::Canvas;
-use crate::view::number::format_percentage;
+use crate::view::number::format_interval;
 use crate::view::text::{draw_text, truncate_to_width};
 use crate::view::theme::{Theme, severity_symbol};
 use crate::view::widgets::frame;
+use proto::health::{self, Thresholds};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
@@ -23,7 +22,7 @@ pub(crate) fn render(app: &App, from: u16, theme: &Theme, area: Rect, buf: &mut 
             format!("kvtop {} help", env!("CARGO_PKG_VERSION")),
             area.height - 2,
         )];
-        frame::draw(area, &band, "↑↓ scroll  ? or Esc close  q quit", theme, buf)[0]
+        frame::draw(area, &band, "↑↓ scroll  Esc close  q quit", theme, buf)[0]
     } else {
         area
     };
@@ -43,75 +42,72 @@ pub(crate) fn render(app: &App, from: u16, theme: &Theme, area: Rect, buf: &mut 
 }
 
 fn build_help_lines(app: &App) -> Vec<String> {
+    let applies = |action: Action| {
+        app.is_sparse() || !matches!(action, Action::Page(page) if page.needs_sparse_cluster())
+    };
+    let bindings = BINDINGS.iter().chain(&PAGE_BINDINGS).filter(|binding| applies(binding.action));
     let mut lines = vec!["Keys".to_owned()];
-    let bindings = PAGE_BINDINGS.iter().filter(|_| app.is_sparse()).chain(&BINDINGS);
     lines.extend(bindings.map(|binding| format!("  {:<10} {}", binding.keys, binding.description)));
+
+    let [ok, warning, critical] =
+        [Severity::Ok, Severity::Warn, Severity::Critical].map(severity_symbol);
     lines.push("Symbols".into());
     lines.push(format!(
-        "  {} ok   {} warning   {} critical   ? unknown (never shown as 0)",
-        severity_symbol(Severity::Ok),
-        severity_symbol(Severity::Warn),
-        severity_symbol(Severity::Critical)
+        "  {ok} ok   {warning} warning   {critical} critical   » joining, leaving or transferring"
     ));
-    lines.push("  » in progress: the node is joining, leaving or transferring replicas".into());
-    lines
-        .push("  - nothing to measure   52%? last known value   gap in a chart: no samples".into());
+    lines.push(
+        "  ? unknown   - nothing to measure   ≥ at least   gap in a chart: no samples".into(),
+    );
+    lines.push(
+        "  ring: arc size = share; hatched = down or suspect; dotted = joining, leaving".into(),
+    );
+
+    let deviation = format_thresholds(health::DEVIATION_PERCENT, 1, "%");
+    let lag = format_thresholds(health::LAG_MS, 1_000, " s");
+    let checked = health::VERIFICATION_AGE_MS.warning / 60_000;
+    let terms = [
+        ("suspect", "no member can reach the node, but it has not been declared down".into()),
+        ("syncing", "the node lost data and is excluded from read quorums until in sync".into()),
+        ("share", "the node's percentage of the replicas of all keyspaces".into()),
+        ("vs fair", format!("deviation from the node's fair share; {deviation}")),
+        ("lag", format!("age of the oldest write known to be missing; {lag}")),
+        ("hints", "missed writes that peers hold, once per key and peer".into()),
+        ("trend", "change in the number of hints per second, over the last 4 s".into()),
+        (
+            "checked",
+            format!("time since last verified in sync (worst peer); {warning} from {checked} min"),
+        ),
+        ("cpu", "CPU time of the process, as a percentage of the available cores".into()),
+        ("memory", "resident memory of the process".into()),
+        (
+            "disk",
+            format!("disk usage; {warning} from the node's threshold, or when it rejects writes"),
+        ),
+        ("fsync", "mean time to write and sync a commit group".into()),
+        ("rtt", "recent round-trip time from the connected node".into()),
+        ("put/s", "puts and deletes   p50, p99: over 10 s (per node: last sample)".into()),
+        ("switched", "partitions that are read from their new replicas".into()),
+        ("closed", "partitions whose old replicas have been released".into()),
+        (
+            "rates",
+            format!(
+                "unknown if a node restarted or its counters are older than {} s",
+                STATS_AGE_MAX / 1000
+            ),
+        ),
+        ("samples", format!("taken every {}; all times are in UTC", format_interval(app.interval))),
+    ];
     lines.push("Columns and thresholds".into());
-    lines.push(format!(
-        "  dev      deviation from the node's fair share; {}",
-        format_thresholds(SHARE_THRESHOLDS)
-    ));
-    lines.push(
-        "  stop?    safe to stop; \"no: 7\" means that 7 partitions would lose quorum".into(),
-    );
-    lines.push(format!(
-        "  disk     disk usage; {} from the node's threshold, or when it rejects writes",
-        severity_symbol(Severity::Warn)
-    ));
-    lines.push(format!(
-        "  lag      age of the oldest write known to be missing; {} from {} s, {} {} s",
-        severity_symbol(Severity::Warn),
-        LAG_THRESHOLDS.warn / 1000,
-        severity_symbol(Severity::Critical),
-        LAG_THRESHOLDS.critical / 1000
-    ));
-    lines.push("           3m12s+ is a lower bound: other missing writes may be older".into());
-    lines.push(format!(
-        "  checked  time since last verified in sync (worst peer); {} from {} min",
-        severity_symbol(Severity::Warn),
-        CHECKED_WARN_AGE / 60_000
-    ));
-    lines.push("  drain    change in missing keys per second, over the last 4 s".into());
-    lines.push("  hints    writes that the node holds for replicas that missed them".into());
-    lines.push(
-        "  syncing  the node lost data and is excluded from read quorums until in sync".into(),
-    );
-    lines.push(
-        "  old, now, new      share of all replicas in % before, during, after a change".into(),
-    );
-    lines.push(
-        "  switched, closed   partitions read from new replicas; old replicas released".into(),
-    );
-    lines.push("  rtt      round-trip time from the connected node".into());
-    lines.push("  put/s    puts and deletes   p50, p99: over 10 s (per node: last sample)".into());
-    lines.push(format!(
-        "  rates    unknown if a node restarted or its counters are older than {} s",
-        STATS_AGE_MAX / 1000
-    ));
-    lines.push(format!(
-        "  samples  taken every {}; all times are in UTC",
-        crate::view::number::format_interval(app.interval)
-    ));
+    lines.extend(terms.map(|(term, meaning): (&str, String)| format!("  {term:<8} {meaning}")));
     lines
 }
 
-fn format_thresholds(thresholds: Thresholds<f64>) -> String {
-    let whole = |ratio: f64| format_percentage(ratio).replace(".0%", "%");
+/// Formats thresholds in a unit that is `size` times theirs.
+fn format_thresholds(thresholds: Thresholds, size: u64, unit: &str) -> String {
+    let [warning, critical] = [Severity::Warn, Severity::Critical].map(severity_symbol);
     format!(
-        "{} from {}, {} from {}",
-        severity_symbol(Severity::Warn),
-        whole(thresholds.warn),
-        severity_symbol(Severity::Critical),
-        whole(thresholds.critical)
+        "{warning} from {}{unit}, {critical} {}{unit}",
+        thresholds.warning / size,
+        thresholds.critical / size
     )
 }

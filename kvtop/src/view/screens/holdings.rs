@@ -3,10 +3,10 @@
 
 use crate::state::{Node, Ring, Severity, reported_severity};
 use crate::view::canvas::Canvas;
-use crate::view::number::{self, UNKNOWN, format_deviation};
+use crate::view::number::UNKNOWN;
 use crate::view::text::{draw_text, truncate_to_width};
 use crate::view::theme::{MOVING, Theme, severity_symbol};
-use crate::view::widgets::cells::format_state_cell;
+use crate::view::widgets::cells::format_share;
 use crate::view::widgets::chrome::TextLines;
 use crate::view::widgets::table::{Column, RenderContext, RowTable};
 use proto::v1::{Membership, MoveNode, NodeState};
@@ -17,80 +17,40 @@ use std::collections::BTreeMap;
 pub(crate) const NAME_MAX: usize = 11;
 
 const PARTITIONS: [Column<PartitionRow>; 4] = [
-    Column {
-        title: "part",
-        rank: 0,
-        min_width: 4,
-        align_right: true,
-        cell: |it, _| (it.partition_label(), Severity::Ok),
-    },
-    Column {
-        title: "token range",
-        rank: 2,
-        min_width: 13,
-        align_right: false,
-        cell: |it, _| (it.range.clone(), Severity::Ok),
-    },
-    Column {
-        title: "replicas in order",
-        rank: 1,
-        min_width: 17,
-        align_right: false,
-        cell: |it, _| (it.holders.clone(), Severity::Ok),
-    },
-    Column {
-        title: "live",
-        rank: 0,
-        min_width: 5,
-        align_right: false,
-        cell: |it, _| it.format_live_replicas_cell(),
-    },
+    Column::right("partition", 0, 4, |it, _| (it.partition_label(), Severity::Ok)),
+    Column::left("token range", 2, 13, |it, _| (it.range.clone(), Severity::Ok)),
+    Column::left("replicas in order", 1, 17, |it, _| (it.holders.clone(), Severity::Ok)),
+    Column::left("live", 0, 5, |row: &PartitionRow, _| row.format_live_replicas_cell())
+        .with_status_color(),
 ];
 
-/// Builds the lines that summarize a node's state, its replicas and its share of the data.
+/// Builds the lines that summarize a node's replicas and its share of the data.
 pub(crate) fn build_node_summary(
     node: &Node,
     ring: &Ring,
-    positions: &[Option<usize>],
     context: &RenderContext<'_>,
     max_width: usize,
 ) -> TextLines {
-    let (state, level) = format_state_cell(node, context.now);
     let seen = &node.view;
-    let name = truncate_to_width(&seen.name, 16);
-    let mut summary = vec![(
-        format!(
-            "{name}  zone {}   {state}",
-            truncate_to_width(&proto::region::format_zone(&seen.region, &seen.zone), 20)
-        ),
-        level,
-    )];
-    if let Some(change) = context.cluster.share_change(&seen.name, context.local_now) {
-        summary.push((describe_share_change(change, context), Severity::Ok));
-    }
+    let mut summary = Vec::new();
     if let Some(slot) = ring.find_slot(&node.uid) {
+        let positions = &ring.replica_positions(slot);
         // The layout describes the placement after the current change.
         let holds =
             if context.cluster.is_moving(node, context.local_now) { "will hold" } else { "holds" };
         summary.push((
-            format!("{holds:<10}{}", describe_replica_positions(ring, &seen.region, positions)),
+            format!("{holds:<12}{}", describe_replica_positions(ring, &seen.region, positions)),
             Severity::Ok,
         ));
         let names = ring.shared_partition_counts(slot);
         let names: Vec<String> =
-            names.iter().map(|(name, count)| format!("{name} {count}")).collect();
+            names.iter().map(|(name, count)| format!("{name} ({count})")).collect();
         if !names.is_empty() {
-            let max_width = max_width.saturating_sub(10);
-            summary.push((super::lag::join_to_fit("peers     ", &names, max_width), Severity::Ok));
+            let max_width = max_width.saturating_sub(2);
+            summary
+                .push((super::lag::join_to_fit("shared with ", &names, max_width), Severity::Ok));
         }
     }
-    let by = node.share_deviation().map_or_else(|| UNKNOWN.into(), format_deviation);
-    let (share, fair) = (
-        format_share(node.ownership().share_ratio, context),
-        format_share(node.ownership().fair_ratio, context),
-    );
-    let text = format!("share     {share}   fair {fair}   dev {by}");
-    summary.push((text, node.share_severity()));
     summary
 }
 
@@ -104,39 +64,16 @@ fn describe_replica_positions(ring: &Ring, region: &str, positions: &[Option<usi
     };
     let count = |order: usize| positions.iter().filter(|it| **it == Some(order)).count();
     let by_order = (0..ring.count_replicas_in(region))
-        .map(|order| format!("{} {}", ordinal(order), count(order)));
+        .map(|order| format!("{} as {}", count(order), ordinal(order)));
     let by_order: Vec<String> = by_order.collect();
     let separator = if by_order.is_empty() { "" } else { ": " };
-    format!("{held} of {}{separator}{}", ring.partition_count(), by_order.join("  "))
-}
-
-/// Describes how an operation changes a node's share of the data. The text shows the initial,
-/// current and final shares, such as `9.4% → 7.6% → 6.8%`, and the number of replicas that the node
-/// has yet to receive.
-fn describe_share_change(change: &MoveNode, context: &RenderContext<'_>) -> String {
-    let waits = match change.waiting {
-        0 => String::new(),
-        waiting => format!("   {MOVING} {waiting} pending"),
-    };
-    format!("change    {}{waits}", format_share_change(change, context))
+    format!("{held} of {}{separator}{}", ring.partition_count(), by_order.join(", "))
 }
 
 /// Formats a node's share of the data before, during and after an operation.
 pub(crate) fn format_share_change(change: &MoveNode, context: &RenderContext<'_>) -> String {
     let shares = [change.share_before, change.share_now, change.share_after];
     shares.map(|share| format_share(share, context)).join(" → ")
-}
-
-pub(crate) fn format_share(ratio: f64, context: &RenderContext<'_>) -> String {
-    number::format_share_value(ratio, context.cluster.node_count()) + "%"
-}
-
-/// Formats a node's current share. One decimal place would round it to 0 in a sparse cluster.
-pub(crate) fn format_node_share(node: &Node, context: &RenderContext<'_>) -> String {
-    match context.cluster.view.sparse {
-        true => format_share(node.ownership().share_ratio, context),
-        false => number::format_percentage(node.ownership().share_ratio),
-    }
 }
 
 /// Draws the table of a node's partitions, with their replicas and live replica counts.
@@ -177,6 +114,7 @@ pub(crate) fn draw_partitions(
             Some(NodeState::Up) if joins(slot) => MOVING,
             Some(NodeState::Up) => "",
             Some(NodeState::Down) => severity_symbol(Severity::Critical),
+            Some(NodeState::Suspect) => severity_symbol(Severity::Warn),
             None if sparse => "",
             _ => UNKNOWN,
         };

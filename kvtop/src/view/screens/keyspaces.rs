@@ -8,154 +8,72 @@ use crate::view::number::{UNKNOWN, bytes, count, rate};
 use crate::view::text::{area_below, draw_text, truncate_to_width};
 use crate::view::theme::{Theme, severity_symbol};
 use crate::view::widgets::chrome::{
-    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines, draw_panes,
+    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines,
 };
-use crate::view::widgets::frame::PaneRow;
+use crate::view::widgets::columns::format_known;
+use crate::view::widgets::frame;
 use crate::view::widgets::table::{Column, RenderContext, RowTable};
-use proto::v1::{KeyspaceUsage, KeyspaceView, QuorumMeaning};
+use crate::view::widgets::trends::{self, Trends};
+use proto::v1::{KeyspaceUsage, KeyspaceView, Mode, QuorumMeaning};
 use ratatui_core::layout::Rect;
+
+/// The height of the pane with the alternative quorums and their legend.
+const OPTIONS_HEIGHT: u16 = 11;
 
 /// The last column is shown only if a keyspace has a limit.
 const KEYSPACE_COLUMNS: [Column<KeyspaceView>; 14] = [
-    Column { title: "name", rank: 0, min_width: 10, align_right: false, cell: format_name_cell },
-    Column {
-        title: "N",
-        rank: 0,
-        min_width: 1,
-        align_right: true,
-        cell: |it, _| format_setting_cell(it, |it| it.n),
-    },
-    Column {
-        title: "R",
-        rank: 0,
-        min_width: 1,
-        align_right: true,
-        cell: |it, _| format_setting_cell(it, |it| it.r),
-    },
-    Column {
-        title: "W",
-        rank: 0,
-        min_width: 1,
-        align_right: true,
-        cell: |it, _| format_setting_cell(it, |it| it.w),
-    },
-    Column { title: "mode", rank: 3, min_width: 6, align_right: false, cell: format_mode_cell },
-    Column {
-        title: "gets",
-        rank: 0,
-        min_width: 9,
-        align_right: false,
-        cell: |it, _| format_availability_cell(it, it.gets_fail),
-    },
-    Column { title: "puts", rank: 0, min_width: 9, align_right: false, cell: format_puts_cell },
-    Column {
-        title: "one more failure",
-        rank: 1,
-        min_width: 16,
-        align_right: false,
-        cell: format_failure_margin_cell,
-    },
-    Column {
-        title: "keys",
-        rank: 2,
-        min_width: 6,
-        align_right: true,
-        cell: |view, context| {
-            format_usage_cell(view, context, |it| Some(mark_if_estimate(it, count(it.live_keys?))))
-        },
-    },
-    Column {
-        title: "size",
-        rank: 2,
-        min_width: 7,
-        align_right: true,
-        cell: |view, context| {
-            format_usage_cell(view, context, |it| Some(mark_if_estimate(it, bytes(it.live_bytes?))))
-        },
-    },
-    Column {
-        title: "reads/s",
-        rank: 4,
-        min_width: 7,
-        align_right: true,
-        cell: |view, context| format_usage_cell(view, context, |it| it.reads_per_second.map(rate)),
-    },
-    Column {
-        title: "writes/s",
-        rank: 4,
-        min_width: 8,
-        align_right: true,
-        cell: |view, context| format_usage_cell(view, context, |it| it.writes_per_second.map(rate)),
-    },
-    Column {
-        title: "last backup",
-        rank: 3,
-        min_width: 0,
-        align_right: false,
-        cell: |view, context| {
-            (proto::format::last_backup(view, context.cluster.view.observed_at_ms), Severity::Ok)
-        },
-    },
-    Column { title: "limits", rank: 1, min_width: 6, align_right: false, cell: format_limits_cell },
+    Column::left("name", 0, 7, format_name_cell),
+    Column::right("N", 0, 1, |it, _| format_setting_cell(it, |it| it.n)),
+    Column::right("R", 0, 1, |it, _| format_setting_cell(it, |it| it.r)),
+    Column::right("W", 0, 1, |it, _| format_setting_cell(it, |it| it.w)),
+    Column::left("mode", 3, 6, format_mode_cell),
+    Column::left("gets", 0, 4, |it, _| format_availability_cell(it, it.gets_fail))
+        .with_status_color(),
+    Column::left("puts", 0, 4, format_puts_cell).with_status_color(),
+    Column::left("one more failure", 1, 16, format_failure_margin_cell).with_status_color(),
+    Column::right("keys", 2, 6, |view, context| {
+        format_usage_cell(view, context, |it| Some(mark_if_estimate(it, count(it.live_keys?))))
+    }),
+    Column::right("size", 2, 7, |view, context| {
+        format_usage_cell(view, context, |it| Some(mark_if_estimate(it, bytes(it.live_bytes?))))
+    }),
+    Column::right("reads/s", 4, 7, |view, context| {
+        format_usage_cell(view, context, |it| it.reads_per_second.map(rate))
+    }),
+    Column::right("writes/s", 4, 8, |view, context| {
+        format_usage_cell(view, context, |it| it.writes_per_second.map(rate))
+    }),
+    Column::left("last backup", 3, 0, |view, context| {
+        (proto::format::last_backup(view, context.cluster.view.observed_at_ms), Severity::Ok)
+    }),
+    Column::left("limits", 1, 6, format_limits_cell),
+];
+
+/// The columns of the summary in the overview.
+const SUMMARY_COLUMNS: [Column<KeyspaceView>; 5] = [
+    Column::left("name", 0, 7, format_name_cell),
+    Column::left("quorum", 2, 8, |view, _| {
+        format_known(
+            view.keyspace
+                .as_ref()
+                .map(|keyspace| format!("N{} R{} W{}", keyspace.n, keyspace.r, keyspace.w)),
+        )
+    }),
+    Column::left("mode", 3, 6, format_mode_cell),
+    Column::left("gets", 0, 4, |view, _| format_availability_cell(view, view.gets_fail))
+        .with_status_color(),
+    Column::left("puts", 0, 4, format_puts_cell).with_status_color(),
 ];
 
 const QUORUM_COLUMNS: [Column<QuorumMeaning>; 8] = [
-    Column {
-        title: "N",
-        rank: 0,
-        min_width: 1,
-        align_right: true,
-        cell: |it, _| (it.n.to_string(), Severity::Ok),
-    },
-    Column {
-        title: "R",
-        rank: 0,
-        min_width: 1,
-        align_right: true,
-        cell: |it, _| (it.r.to_string(), Severity::Ok),
-    },
-    Column {
-        title: "W",
-        rank: 0,
-        min_width: 1,
-        align_right: true,
-        cell: |it, _| (it.w.to_string(), Severity::Ok),
-    },
-    Column {
-        title: "mode",
-        rank: 2,
-        min_width: 6,
-        align_right: false,
-        cell: |it, _| (mode_name(it.mode()).into(), Severity::Ok),
-    },
-    Column {
-        title: "gets fail",
-        rank: 0,
-        min_width: 9,
-        align_right: true,
-        cell: |it, _| format_failing_partitions_cell(it.gets_fail),
-    },
-    Column {
-        title: "puts fail",
-        rank: 0,
-        min_width: 9,
-        align_right: true,
-        cell: |it, _| format_failing_partitions_cell(it.puts_fail),
-    },
-    Column {
-        title: "tolerated node failures",
-        rank: 3,
-        min_width: 17,
-        align_right: false,
-        cell: format_fault_tolerance_cell,
-    },
-    Column {
-        title: "reads see latest write",
-        rank: 1,
-        min_width: 23,
-        align_right: false,
-        cell: format_quorum_overlap_cell,
-    },
+    Column::right("N", 0, 1, |it, _| (it.n.to_string(), Severity::Ok)),
+    Column::right("R", 0, 1, |it, _| (it.r.to_string(), Severity::Ok)),
+    Column::right("W", 0, 1, |it, _| (it.w.to_string(), Severity::Ok)),
+    Column::left("mode", 2, 6, |it, _| (mode_name(it.mode()).into(), Severity::Ok)),
+    Column::right("gets fail", 0, 9, |it, _| format_failing_partitions_cell(it.gets_fail)),
+    Column::right("puts fail", 0, 9, |it, _| format_failing_partitions_cell(it.puts_fail)),
+    Column::left("tolerated node failures", 3, 17, format_fault_tolerance_cell),
+    Column::left("reads see latest write", 1, 23, format_quorum_overlap_cell),
 ];
 
 /// Draws the keyspaces view.
@@ -172,22 +90,43 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
 }
 
 fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, [1, 0, 0], buf)
+    let Some((cluster, body)) =
+        draw_header_and_health(app, theme, area, true, chrome::HEADLINE_ONLY, buf)
     else {
         return;
     };
     let context = RenderContext::new(app, cluster);
-    let free = body.height.saturating_sub(3);
-    let needed_height = cluster.view.keyspaces.len() as u16 + 2;
-    let upper = needed_height.min(free.saturating_sub(8)).max(3);
+    let inside = chrome::draw_outline(app, body, theme, buf);
+    let needed_height = cluster.view.keyspaces.len() as u16 + 1;
+    let list_lines = needed_height.min(inside.height.saturating_sub(9)).max(2);
+    let (list, rest) = frame::split_top(inside, list_lines, theme, buf);
+    let has_charts = rest.height > OPTIONS_HEIGHT + trends::HEIGHT_MIN;
+    let (options, charts) =
+        frame::split_top(rest, if has_charts { OPTIONS_HEIGHT } else { rest.height }, theme, buf);
+
     let name = app.selected_keyspace().unwrap_or(UNKNOWN);
     let title =
         format!("{}: alternative quorums, given current node states", truncate_to_width(name, 24));
-    let bands = [PaneRow::single("Keyspaces", upper), PaneRow::single(title, free - upper)];
-    let inside = draw_panes(app, &bands, true, body, theme, buf);
-    draw_keyspaces(app, &context, theme, inside[0], buf);
-    draw_quorum_options(&context, name, theme, inside[1], buf);
+    frame::draw_title(list, "Keyspaces", theme, buf);
+    draw_keyspaces(app, &context, theme, list, buf);
+    frame::draw_title(options, &title, theme, buf);
+    draw_quorum_options(&context, name, theme, options, buf);
+    Trends::for_requests(app, cluster).draw(theme, charts, buf);
     dim_if_stale(app, body, buf);
+}
+
+/// Draws the titled pane that summarizes the keyspaces in the overview.
+pub(crate) fn draw_summary(
+    context: &RenderContext<'_>,
+    theme: &Theme,
+    pane: Rect,
+    buf: &mut Canvas<'_>,
+) {
+    let mut rows = context.cluster.view.keyspaces.clone();
+    proto::sort::by_key(&mut rows, |view| view.gets_fail == 0 && view.puts_fail == 0);
+    frame::draw_title(pane, "Keyspaces", theme, buf);
+    RowTable { rows: &rows, from: 0, selected: None, noun: "keyspaces", columns: &SUMMARY_COLUMNS }
+        .draw(context, theme, pane, buf);
 }
 
 fn build_tiny_lines(context: &RenderContext<'_>) -> TextLines {
@@ -223,16 +162,37 @@ fn draw_quorum_options(
         draw_text(buf, area, area.x + 1, area.y, "? waiting for quorum analysis", theme.dim());
         return;
     };
+    let mut keyspaces = context.cluster.view.keyspaces.iter().flat_map(|view| &view.keyspace);
+    let is_linearizable =
+        keyspaces.any(|keyspace| keyspace.name == name && keyspace.mode() == Mode::Linearizable);
+    let (options, words) = if is_linearizable {
+        // The analysis reports the underlying strict quorums.
+        let current = options
+            .first()
+            .map(|current| QuorumMeaning { mode: Mode::Linearizable.into(), ..*current });
+        (
+            Vec::from_iter(current),
+            vec!["a linearizable keyspace always uses majority quorums".to_owned()],
+        )
+    } else {
+        let words = vec![
+            "first row = current settings; fail = number of unavailable partitions".to_owned(),
+            "sloppy: fallbacks accept puts for down nodes, so gets may miss those puts".to_owned(),
+            format!("to change: kvctl quorum set -k {name} --r 2 --w 2"),
+        ];
+        (options.to_vec(), words)
+    };
+
     let rows = Rect { height: area.height.min(options.len() as u16 + 1), ..area };
-    RowTable { rows: options, from: 0, selected: None, noun: "settings", columns: &QUORUM_COLUMNS }
-        .draw(context, theme, rows, buf);
-    let words = [
-        "first row = current settings; fail = number of unavailable partitions",
-        "sloppy: fallbacks accept puts for down nodes, so gets may miss those puts",
-        "",
-        &format!("to change: kvctl quorum set -k {name} --r 2 --w 2"),
-    ];
-    let legend: TextLines = words.iter().map(|text| ((*text).to_owned(), Severity::Ok)).collect();
+    RowTable {
+        rows: &options,
+        from: 0,
+        selected: None,
+        noun: "settings",
+        columns: &QUORUM_COLUMNS,
+    }
+    .draw(context, theme, rows, buf);
+    let legend: TextLines = words.into_iter().map(|text| (text, Severity::Ok)).collect();
     draw_lines(&legend, theme, area_below(area, rows.height + 1), buf);
 }
 
@@ -308,21 +268,28 @@ fn format_failure_margin_cell(view: &KeyspaceView, _: &RenderContext<'_>) -> (St
         _ if view.gets_fail > 0 || view.puts_fail > 0 => {
             ("already failing".into(), Severity::Critical)
         }
+        (0, 0) if let Some(worst @ 1..) = view.worst_failure_partitions => {
+            (format!("{} {worst} below R or W", severity_symbol(Severity::Warn)), Severity::Warn)
+        }
         (0, 0) if view.margin == Some(0) => ("no spare replica".into(), Severity::Warn),
         (0, 0) => ("no impact".into(), Severity::Ok),
         (0, by) => {
             (format!("{} {by} use fallbacks", severity_symbol(Severity::Warn)), Severity::Warn)
         }
-        (some, _) => {
-            (format!("{} {some} below R or W", severity_symbol(Severity::Warn)), Severity::Warn)
+        (without_spare, _) => {
+            // No single failure affects all partitions without a spare replica, except in a tiny cluster.
+            let affected = view
+                .worst_failure_partitions
+                .map_or_else(|| format!("up to {without_spare}"), |worst| worst.to_string());
+            (format!("{} {affected} below R or W", severity_symbol(Severity::Warn)), Severity::Warn)
         }
     }
 }
 
 fn format_failing_partitions_cell(partitions: u32) -> (String, Severity) {
     match partitions {
-        0 => ("0 ".into(), Severity::Ok),
-        some => (format!("{some}{}", severity_symbol(Severity::Critical)), Severity::Critical),
+        0 => ("0".into(), Severity::Ok),
+        some => (format!("{} {some}", severity_symbol(Severity::Critical)), Severity::Critical),
     }
 }
 

@@ -2,99 +2,41 @@
 //! whether the backlog is shrinking, and when anti-entropy last verified that the node was in sync.
 
 use crate::app::App;
-use crate::state::{
-    Cluster, LAG_THRESHOLDS, Lag, LagHistory, Millis, Node, RepairSummary, Severity,
-    find_worst_replica_lag as worst_of,
-};
+use crate::state::{Cluster, Lag, Millis, Node, RepairSummary, Severity, find_worst_replica_lag};
 use crate::view::canvas::Canvas;
-use crate::view::number::{UNKNOWN, bytes, count, format_millis, rate};
-use crate::view::text::{area_below, draw_text, truncate_to_width, width};
-use crate::view::theme::{Theme, severity_symbol};
-use crate::view::widgets::cells::{REGION_COLUMN, format_lag_cell, format_last_verified_cell};
+use crate::view::number::{bytes, count, format_millis, rate};
+use crate::view::text::{area_below, draw_text, inset, truncate_to_width, width};
+use crate::view::theme::{Hue, Theme, severity_symbol};
+use crate::view::widgets::cells::{format_lag_cell, format_node_lag_cell};
 use crate::view::widgets::chrome::{
-    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines, draw_panes,
+    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines,
 };
-use crate::view::widgets::frame::PaneRow;
-use crate::view::widgets::request_rates::format_sparkline;
-use crate::view::widgets::ring_health;
-use crate::view::widgets::table::{self, Column, RenderContext};
-use crate::view::widgets::trends::Trends;
+use crate::view::widgets::columns::{self, format_known};
+use crate::view::widgets::frame;
+use crate::view::widgets::meter::Meter;
+use crate::view::widgets::table::{self, Cell, Column, RenderContext};
+use crate::view::widgets::token_strip::{self, Mark};
+use crate::view::widgets::trends::{self, Trends};
+use proto::format::counted;
 use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
-use ratatui_core::style::Style;
 
-/// Width of the lag sparkline, in cells. Each cell covers 75 seconds.
-const SPARKLINE_CELLS: usize = 12;
+/// The height of the hints and anti-entropy panes, and of the pane with the partitions.
+const DETAILS_HEIGHT: u16 = 4;
+const STRIP_HEIGHT: u16 = 2;
 
-/// Height of the hints and anti-entropy panes, in lines.
-const PANE_HEIGHT: u16 = 4;
-
-const COLUMNS: [Column; 11] = [
-    Column {
-        title: "node",
-        rank: 0,
-        min_width: 4,
-        align_right: false,
-        cell: |node, _| (truncate_to_width(&node.view.name, 20), Severity::Ok),
-    },
-    REGION_COLUMN,
-    Column {
-        title: "zone",
-        rank: 7,
-        min_width: 4,
-        align_right: false,
-        cell: |node, _| (truncate_to_width(&node.view.zone, 20), Severity::Ok),
-    },
-    Column {
-        title: "state",
-        rank: 3,
-        min_width: 6,
-        align_right: false,
-        cell: format_node_state_cell,
-    },
-    Column {
-        title: "lag",
-        rank: 0,
-        min_width: 6,
-        align_right: true,
-        cell: |node, at| format_lag_cell(node.lag(), at.now),
-    },
-    Column {
-        title: "missing",
-        rank: 1,
-        min_width: 7,
-        align_right: true,
-        cell: format_missing_keys_cell,
-    },
-    Column {
-        title: "bytes",
-        rank: 5,
-        min_width: 6,
-        align_right: true,
-        cell: format_missing_bytes_cell,
-    },
-    Column {
-        title: "last 15 min",
-        rank: 6,
-        min_width: SPARKLINE_CELLS,
-        align_right: false,
-        cell: format_sparkline_cell,
-    },
-    Column {
-        title: "drain",
-        rank: 2,
-        min_width: 6,
-        align_right: true,
-        cell: format_drain_rate_cell,
-    },
-    Column { title: "ETA", rank: 8, min_width: 6, align_right: true, cell: format_eta_cell },
-    Column {
-        title: "checked",
-        rank: 4,
-        min_width: 7,
-        align_right: true,
-        cell: format_last_verified_cell,
-    },
+const COLUMNS: [Column; 10] = [
+    columns::NAME,
+    columns::STATE.ranked(3),
+    columns::LAG.ranked(0).with_status_color(),
+    Column::right("hints", 1, 5, |node, _| format_backlog_cell(node, |lag| count(lag.keys)))
+        .with_meter(read_backlog),
+    Column::right("size", 6, 6, |node, _| format_backlog_cell(node, |lag| bytes(lag.bytes))),
+    Column::left("trend", 2, 0, format_trend_cell).with_status_color(),
+    Column::left("done in", 2, 0, format_eta_cell),
+    columns::CHECKED.ranked(4),
+    columns::REGION.ranked(5),
+    columns::ZONE.ranked(7),
 ];
 
 /// Draws the lag view.
@@ -121,116 +63,87 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
 
 fn build_tiny_lines(app: &App, at: &RenderContext<'_>) -> TextLines {
     let line = |node: &Node| {
-        let (text, level) = format_lag_cell(node.lag(), at.now);
+        let (text, level) = format_node_lag_cell(node, at);
         (format!("{} lag {text}", node.view.name), level)
     };
     app.visible_nodes().into_iter().map(line).collect()
 }
 
 fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, [1, 0, 0], buf)
+    let Some((cluster, body)) =
+        draw_header_and_health(app, theme, area, true, chrome::HEADLINE_ONLY, buf)
     else {
         return;
     };
-    let body = draw_legend(theme, body, buf);
-    let inner = body.width.saturating_sub(2);
-    let partitions = cluster.view.live_copies.len();
-    // Reserve room for the borders, the two panes, a summary line and at least one row of cells.
-    let free = body.height.saturating_sub(4 + PANE_HEIGHT + 2);
-    let table = table::preferred_height(app).min(free).max(free.min(4));
-    let strip = ring_health::rows_needed(partitions, inner).min(1 + free - table).min(8);
-    let table = free + 1 - strip;
-    let now = cluster.connected_node_time(app.displayed_time());
-    let subject = app.selected_node().or_else(|| app.visible_nodes().into_iter().next());
-    let partitions_per_cell = ring_health::partitions_per_cell(partitions, inner, strip);
-    // Charts use the lines that the table does not need.
-    let trends = Trends::for_lag(app, cluster);
-    let charts =
-        trends.build_pane_rows(body.width, table.saturating_sub(table::preferred_height(app)));
-    let taken: u16 = charts.iter().map(|band| band.height + 1).sum();
-    let mut bands = vec![PaneRow::single(
-        chrome::format_list_title(app, "Replica lag by node", "worst first"),
-        table - taken,
-    )];
-    bands.extend(charts);
-    bands.push(PaneRow::pair(format_hints_title(subject), "Anti-entropy", PANE_HEIGHT));
-    let title = format_strip_title(partitions_per_cell, usize::from(body.width).saturating_sub(6));
-    bands.push(PaneRow::single(title, strip + 1));
-    let inside = draw_panes(app, &bands, true, body, theme, buf);
-    let [rows, charts @ .., kept, rounds, strip] = &inside[..] else { return };
-    trends.draw(theme, charts, buf);
-    table::render(app, cluster, &COLUMNS, theme, *rows, buf);
-    if let Some(node) = subject {
-        let waits = build_hint_lines(cluster, node, kept.width);
-        let rows_of_text: Vec<_> =
-            describe_oldest_missing_write(node, now).into_iter().chain(waits).collect();
-        draw_lines(&rows_of_text, theme, *kept, buf);
+    let legend = "lag: age of the oldest missing write   hints: missed writes that peers hold";
+    draw_text(buf, inset(body), body.x + 1, body.y, legend, theme.dim());
+    let inside = chrome::draw_outline(app, area_below(body, 1), theme, buf);
+
+    // The table has priority, and the charts use the lines that it does not need.
+    let upper_lines = inside.height.saturating_sub(DETAILS_HEIGHT + STRIP_HEIGHT + 2);
+    let (upper, lower) = frame::split_top(inside, upper_lines, theme, buf);
+    let needed = table::preferred_height(app).max(2).min((upper_lines * 3 / 5).max(14));
+    let has_charts = upper_lines > needed + trends::HEIGHT_MIN;
+    let (nodes, charts) =
+        frame::split_top(upper, if has_charts { needed } else { upper_lines }, theme, buf);
+    let (details, strip) = frame::split_top(lower, DETAILS_HEIGHT, theme, buf);
+    let (hints, rounds) = frame::split_left(details, details.width / 2, theme, buf);
+
+    let context = RenderContext::new(app, cluster);
+    draw_table_title(app, cluster, theme, nodes, buf);
+    table::render(app, cluster, &COLUMNS, theme, nodes, buf);
+    Trends::for_lag(app, cluster).draw(theme, charts, buf);
+    if let Some(node) = app.focused_node() {
+        frame::draw_title(hints, &format!("Hints for {}", node.view.name), theme, buf);
+        draw_lines(&build_hint_lines(node, &context, hints.width), theme, hints, buf);
     }
-    draw_lines(&build_anti_entropy_lines(app, cluster, now, rounds.width), theme, *rounds, buf);
-    draw_lag_strip(app, cluster, theme, *strip, buf);
+    frame::draw_title(rounds, "Anti-entropy", theme, buf);
+    draw_lines(
+        &build_anti_entropy_lines(app, cluster, context.now, rounds.width),
+        theme,
+        rounds,
+        buf,
+    );
+    draw_lag_strip(app, &context, theme, strip, buf);
     dim_if_stale(app, body, buf);
 }
 
-/// Draws a legend that defines the `lag` and `checked` columns, and returns the area below it.
-fn draw_legend(theme: &Theme, area: Rect, buf: &mut Canvas<'_>) -> Rect {
-    let words = [
-        "lag = age of the oldest write known to be missing (+ at least, ? unknown)",
-        "checked = time since last verified in sync (worst peer)",
-    ];
-    for (y, text) in (area.y..).zip(words) {
-        draw_text(
-            buf,
-            area,
-            area.x,
-            y,
-            &truncate_to_width(text, usize::from(area.width)),
-            theme.dim(),
-        );
-    }
-    area_below(area, words.len() as u16)
-}
-
-fn format_hints_title(node: Option<&Node>) -> String {
-    let Some(node) = node else { return "Hints".into() };
-    let keys = match (node.lag(), node.view.lag.as_ref()) {
-        (Lag::Unknown, _) | (_, None) => UNKNOWN.into(),
-        (_, Some(lag)) => count(lag.keys) + lower_bound_suffix(node.lag()),
-    };
-    format!("Pending hints for {}: {keys}", truncate_to_width(&node.view.name, 16))
-}
-
-/// Describes the age of the oldest missing write and the total size of the missing writes.
-fn describe_oldest_missing_write(node: &Node, now: Millis) -> Option<(String, Severity)> {
-    let lag @ Lag::Since { .. } = node.lag() else { return None };
-    let (age, level) = format_lag_cell(lag, now);
-    let bytes = bytes(node.view.lag.as_ref()?.bytes);
-    Some((format!("oldest   {age}, {bytes} total"), level))
+fn draw_table_title(app: &App, cluster: &Cluster, theme: &Theme, pane: Rect, buf: &mut Canvas<'_>) {
+    let is_in_sync = |node: &Node| node.lag() == Lag::InSync;
+    let (badge, severity) =
+        match Vec::from_iter(cluster.nodes.iter().filter(|node| node.is_behind()))[..] {
+            [] if cluster.nodes.iter().all(is_in_sync) => {
+                ("no node is behind".into(), Severity::Ok)
+            }
+            [] => ("none known to be behind".into(), Severity::Unknown),
+            [node] => (format!("{} is behind", node.view.name), Severity::Warn),
+            ref nodes => (format!("{} nodes are behind", nodes.len()), Severity::Warn),
+        };
+    let title = chrome::format_list_title(app, "Replica lag", "worst first");
+    frame::draw_title_and_badge(pane, &title, (&badge, theme.status_style(severity)), theme, buf);
 }
 
 /// Builds a text summary of the hints awaiting delivery to `node`. The summary lists the nodes that
-/// store the hints and the delivery rate, and notes if the information is incomplete.
-pub(crate) fn build_hint_lines(cluster: &Cluster, node: &Node, area_width: u16) -> TextLines {
+/// store the hints, and notes if the information is incomplete.
+pub(crate) fn build_hint_lines(
+    node: &Node,
+    context: &RenderContext<'_>,
+    area_width: u16,
+) -> TextLines {
+    let cluster = context.cluster;
     let mut rows_of_text = Vec::new();
-    let lag = node.lag();
     let reported = node.view.lag.clone().unwrap_or_default();
     let max_width = usize::from(area_width).saturating_sub(2);
     match format_hint_holders(cluster, node)[..] {
-        [] if lag == Lag::InSync => rows_of_text.push(("no pending hints".into(), Severity::Ok)),
+        [] if reported.keys == 0 => rows_of_text.push(("no pending hints".into(), Severity::Ok)),
         [] => {}
         ref holders => {
             rows_of_text.push((join_to_fit("held by  ", holders, max_width), Severity::Ok))
         }
     }
-    if let Some(history) = cluster.lag_history(node) {
-        let (rate, eta) = (format_drain_rate(history, lag), format_catch_up_eta(history, node));
-        match (rate, eta) {
-            (Some(rate), Some(eta)) => {
-                let to_go = if rate.starts_with('-') { " left" } else { "" };
-                rows_of_text.push((format!("drain    {rate}, {eta}{to_go}"), Severity::Ok));
-            }
-            (Some(rate), None) => rows_of_text.push((format!("drain    {rate}"), Severity::Ok)),
-            _ => {}
-        }
+    let (trend, severity) = format_trend_cell(node, context);
+    if !trend.is_empty() {
+        rows_of_text.push((format!("trend    {trend}"), severity));
     }
     if !reported.unheard.is_empty() {
         let names = truncate_to_width(&reported.unheard.join(" "), max_width.saturating_sub(10));
@@ -238,7 +151,7 @@ pub(crate) fn build_hint_lines(cluster: &Cluster, node: &Node, area_width: u16) 
     }
     if (2..cluster.node_count()).contains(&cluster.nodes.len()) {
         rows_of_text.push(("? incomplete; Enter polls all peers".into(), Severity::Unknown));
-    } else if reported.more {
+    } else if reported.more && reported.pending_replicas == 0 {
         rows_of_text.push((
             format!("{} some missing writes have no hint", severity_symbol(Severity::Warn)),
             Severity::Warn,
@@ -255,16 +168,16 @@ pub(crate) fn build_hint_lines(cluster: &Cluster, node: &Node, area_width: u16) 
     rows_of_text
 }
 
-/// Returns a label such as `n12 2.2k` for each node that stores hints for `node`, in descending
-/// order of hint count. If a node that stores hints is not up, its label shows the last known count
-/// and a `?`.
+/// Returns a label such as `n12 (2.2k)` for each node that stores hints for `node`, in descending
+/// order of hint count. If a node that stores hints is not up, its label shows the last known
+/// count.
 fn format_hint_holders(cluster: &Cluster, node: &Node) -> Vec<String> {
     let kept = |holder: &Node| -> Option<(u64, String)> {
         let stats = holder.view.stats.as_ref()?;
         let kept = stats.hints.iter().filter(|kept| kept.target_uid[..] == node.uid[..]);
         let keys = kept.map(|kept| kept.keys).fold(0, u64::saturating_add);
-        let old = if holder.state() == NodeState::Up { "" } else { UNKNOWN };
-        (keys > 0).then(|| (keys, format!("{} {}{old}", holder.view.name, count(keys))))
+        let old = if holder.state() == NodeState::Up { "" } else { ", outdated" };
+        (keys > 0).then(|| (keys, format!("{} ({}{old})", holder.view.name, count(keys))))
     };
     let mut holders: Vec<_> = cluster.nodes.iter().filter_map(kept).collect();
     proto::sort::by_key(&mut holders, |(keys, _)| std::cmp::Reverse(*keys));
@@ -302,15 +215,15 @@ fn build_anti_entropy_lines(
             let age = format_millis(now.saturating_sub(at));
             format!("oldest check  {} {age} ago", node.view.name)
         }
-        None => "oldest check  ?".into(),
+        None => "oldest check  never".into(),
     };
     let never: Vec<&Node> =
         cluster.nodes.iter().filter(|it| it.last_verified_at().is_none()).collect();
     let matched = match never[..] {
         [] => matched,
-        [node] => format!("{matched}; {} ?", node.view.name),
+        [node] => format!("{matched}; {} never", node.view.name),
         _ if never.len() == cluster.nodes.len() => matched,
-        _ => format!("{matched}; {} unknown", never.len()),
+        _ => format!("{matched}; {} never", never.len()),
     };
     let mut rows_of_text = vec![(matched, Severity::Ok)];
     if app.required_details().is_paced {
@@ -322,7 +235,8 @@ fn build_anti_entropy_lines(
         rows_of_text.push(("running       ? waiting for status".into(), Severity::Unknown));
         return rows_of_text;
     };
-    let running: Vec<String> = rounds.running.iter().map(|(a, b)| format!("{a}~{b}")).collect();
+    let running: Vec<String> =
+        rounds.running.iter().map(|(a, b)| format!("{a} with {b}")).collect();
     rows_of_text.push(match running[..] {
         [] => ("running       none".into(), Severity::Ok),
         ref running => (join_to_fit("running       ", running, max_width), Severity::Ok),
@@ -347,151 +261,134 @@ fn build_anti_entropy_lines(
     rows_of_text
 }
 
-fn format_strip_title(partitions_per_cell: usize, max_width: usize) -> String {
-    let description = match partitions_per_cell {
-        0 | 1 => "Lag on the ring 00..ff".to_owned(),
-        partitions_per_cell => format!("Lag, cell = worst of {partitions_per_cell}"),
-    };
-    let (warn, critical) = (LAG_THRESHOLDS.warn / 1000, LAG_THRESHOLDS.critical / 1000);
-    let full = format!("{description}   · 0  o <{warn}s  ! <{critical}s  X more  ? unknown");
-    if width(&full) <= max_width { full } else { description }
-}
-
-/// Draws the lag of all partitions as a strip of cells, followed by a summary line. Each cell
-/// represents one partition or a group of adjacent partitions.
-fn draw_lag_strip(app: &App, cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let now = cluster.connected_node_time(app.displayed_time());
-    if app.required_details().is_paced {
-        let text = "? not polled in a sparse cluster; open a node for its complete lag";
-        draw_text(buf, area, area.x + 1, area.y, text, theme.dim());
-        return;
-    }
-    let shown = app.displayed_time();
-    let (Some(reply), Some(lags)) = (cluster.partitions(shown), cluster.partition_lags(shown))
+/// Draws the pane that shows the worst lag of each partition in token order.
+fn draw_lag_strip(
+    app: &App,
+    context: &RenderContext<'_>,
+    theme: &Theme,
+    pane: Rect,
+    buf: &mut Canvas<'_>,
+) {
+    const TITLE: &str = "Lag in token order";
+    let (cluster, now) = (context.cluster, context.now);
+    let Some(lags) =
+        cluster.partition_lags(context.local_now).filter(|_| !app.required_details().is_paced)
     else {
-        draw_text(buf, area, area.x + 1, area.y, "? waiting for per-partition lag", theme.dim());
+        let text = if app.required_details().is_paced {
+            "? not polled in a sparse cluster; open a node for its complete lag"
+        } else {
+            "? waiting for per-partition lag"
+        };
+        frame::draw_title(pane, TITLE, theme, buf);
+        draw_text(buf, pane, pane.x + 1, pane.y, text, theme.dim());
         return;
     };
-    let cells = Rect { height: area.height.saturating_sub(1), ..area };
-    ring_health::draw_cells(lags.len(), theme, cells, buf, |part| {
-        let worst = lags[part].iter().max_by_key(|lag| lag.rank(now)).copied();
-        select_lag_glyph(worst.unwrap_or(Lag::Unknown), now, theme)
+
+    let summary = summarize_partitions(
+        lags,
+        context,
+        usize::from(pane.width).saturating_sub(TITLE.len() + 6),
+    );
+    frame::draw_title_and_badge(pane, TITLE, (&summary, theme.note_style()), theme, buf);
+    let marks = token_strip::draw(lags.len(), inset(pane), buf, |partitions| {
+        let worst = lags[partitions].iter().max_by_key(|lag| lag.rank(now)).copied();
+        select_lag_mark(worst.unwrap_or(Lag::Unknown), now, theme)
     });
-    let behind = lags.iter().filter(|lag| matches!(lag, Lag::Since { .. })).count();
-    let unknown = lags.iter().filter(|lag| **lag == Lag::Unknown).count();
-    let bound = if lags.contains(&Lag::NoneReported) { "at least " } else { "" };
-    let mut text = format!("{bound}{behind}/{} partitions lagging", lags.len());
-    if unknown > 0 {
-        text += &format!(", {unknown} unknown");
-    }
-    // Reversed so that the first partition wins a tie.
-    let worst = reply.partitions.iter().zip(lags).rev().max_by_key(|(_, lag)| lag.rank(now));
-    let worst = worst.and_then(|(it, _)| Some((it.partition, worst_of(it, now)?)));
-    if let Some((partition, (lag @ Lag::Since { .. }, node))) = worst {
-        let worst = format!("   worst #{partition} {node} {}", format_lag_cell(lag, now).0);
-        if width(&text) + width(&worst) + 2 <= usize::from(area.width) {
-            text += &worst;
-        }
-    }
-    let y = area.bottom().saturating_sub(1);
-    draw_text(buf, area, area.x + 1, y, &text, Style::new());
+    token_strip::draw_axis(&marks, theme, area_below(inset(pane), 1), buf);
 }
 
-fn select_lag_glyph(lag: Lag, now: Millis, theme: &Theme) -> (&'static str, Style) {
-    let level = lag.severity(now);
-    let sign = match (lag, level) {
-        (Lag::InSync | Lag::NoneReported, _) => "·",
-        (Lag::Unknown, _) => UNKNOWN,
-        (_, Severity::Critical) => "X",
-        (_, Severity::Warn) => "!",
-        _ => "o",
+fn summarize_partitions(lags: &[Lag], context: &RenderContext<'_>, max_width: usize) -> String {
+    let behind = lags.iter().filter(|lag| matches!(lag, Lag::Since { .. })).count();
+    let is_exact = !lags.iter().any(|lag| matches!(lag, Lag::NoneReported | Lag::Unknown));
+    let bound = if is_exact { "" } else { "at least " };
+    let text = format!("{bound}{behind}/{} partitions lagging", lags.len());
+
+    // Reversed so that the first partition wins a tie.
+    let partitions =
+        context.cluster.partitions(context.local_now).map_or(&[][..], |reply| &reply.partitions);
+    let worst = partitions.iter().zip(lags).rev().max_by_key(|(_, lag)| lag.rank(context.now));
+    let worst = worst
+        .and_then(|(view, _)| Some((view.partition, find_worst_replica_lag(view, context.now)?)));
+    let Some((partition, (lag @ Lag::Since { .. }, node))) = worst else { return text };
+    let longer =
+        format!("{text}, worst #{partition} on {node}: {}", format_lag_cell(lag, context.now).0);
+    if width(&longer) <= max_width { longer } else { text }
+}
+
+fn select_lag_mark(lag: Lag, now: Millis, theme: &Theme) -> Mark {
+    let severity = lag.severity(now);
+    let (glyph, meaning) = match (lag, severity) {
+        (Lag::InSync | Lag::NoneReported, _) => ('▁', "no known lag"),
+        (Lag::Unknown, _) => ('?', "unknown"),
+        (_, Severity::Critical) => ('▇', "far behind"),
+        (_, Severity::Warn) => ('▅', "behind"),
+        _ => ('▃', "slightly behind"),
     };
-    // Dim unknown values so that known ones stand out.
-    (sign, if level == Severity::Unknown { theme.dim() } else { theme.severity_style(level) })
+    Mark::for_status(glyph, severity, meaning, theme)
 }
 
 // === cells ===
 
-fn format_node_state_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
-    let (word, level) = match node.state() {
-        NodeState::Up if node.has_lost_data() => ("up, syncing", Severity::Warn),
-        NodeState::Up => ("up", Severity::Ok),
-        NodeState::Down => ("down", Severity::Critical),
-        NodeState::Suspect => ("suspect", Severity::Warn),
-        NodeState::Unknown | NodeState::Unspecified => ("unknown", Severity::Unknown),
+/// Formats a figure of the hints for a node. It is a lower bound if a node that may hold some has not reported.
+fn format_backlog_cell(node: &Node, format: fn(&proto::v1::Lag) -> String) -> Cell {
+    let lag = node.view.lag.as_ref().filter(|lag| lag.keys > 0 || lag.unheard.is_empty());
+    format_known(lag.map(|lag| {
+        let bound = if lag.unheard.is_empty() { "" } else { "≥" };
+        format!("{bound}{}", format(lag))
+    }))
+}
+
+fn count_backlog(node: &Node) -> u64 {
+    node.view.lag.as_ref().map_or(0, |lag| lag.keys)
+}
+
+fn read_backlog(node: &Node, context: &RenderContext<'_>) -> Option<Meter> {
+    let largest = context.cluster.nodes.iter().map(count_backlog).max().filter(|keys| *keys > 0)?;
+    let hue = Hue::for_severity(node.lag().severity(context.now), Hue::Blue);
+    Some(Meter { ratio: count_backlog(node) as f64 / largest as f64, hue })
+}
+
+/// Returns the change in the number of hints for a node, per second.
+fn find_drain_rate(node: &Node, context: &RenderContext<'_>) -> Option<f64> {
+    context.cluster.lag_history(node)?.drain_rate()
+}
+
+/// Describes whether a node is catching up. The cell is empty if the node is not behind.
+fn format_trend_cell(node: &Node, context: &RenderContext<'_>) -> Cell {
+    if node.pending_replicas() > 0 {
+        return (
+            format!("{} to receive", counted(node.pending_replicas(), "replica")),
+            Severity::Ok,
+        );
+    }
+    if node.has_lost_data() {
+        return ("recovering lost data".into(), Severity::Warn);
+    }
+    match find_drain_rate(node, context) {
+        _ if !node.is_behind() => (String::new(), Severity::Ok),
+        None => format_known(None),
+        Some(change) if change < 0.0 => (format!("catching up {}/s", rate(-change)), Severity::Ok),
+        Some(change) if change > 0.0 => (format!("growing {}/s", rate(change)), Severity::Warn),
+        Some(_) => ("not changing".into(), Severity::Warn),
+    }
+}
+
+/// Estimates when a node will have caught up, from its transfer or from the delivery of its hints.
+fn format_eta_cell(node: &Node, context: &RenderContext<'_>) -> Cell {
+    if !node.is_behind() {
+        return (String::new(), Severity::Ok);
+    }
+    if node.state() != NodeState::Up {
+        return ("after it is up".into(), Severity::Unknown);
+    }
+    let eta_ms = if node.pending_replicas() > 0 {
+        let running =
+            context.cluster.operations(context.local_now).and_then(|ops| ops.in_progress().next());
+        running.map(|op| op.eta_ms).filter(|eta_ms| *eta_ms > 0)
+    } else {
+        let change =
+            find_drain_rate(node, context).filter(|change| *change < 0.0 && !node.has_lost_data());
+        change.map(|change| (count_backlog(node) as f64 / -change * 1000.0) as Millis)
     };
-    (format!("{} {word}", severity_symbol(level)), level)
-}
-
-/// Returns `+` if the reported lag is only a lower bound, and an empty string otherwise.
-fn lower_bound_suffix(lag: Lag) -> &'static str {
-    if matches!(lag, Lag::Since { more: true, .. } | Lag::NoneReported) { "+" } else { "" }
-}
-
-fn format_missing_keys_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
-    let text = match (node.lag(), node.view.lag.as_ref()) {
-        (Lag::Unknown, _) | (_, None) => UNKNOWN.into(),
-        (lag, Some(reported)) => count(reported.keys) + lower_bound_suffix(lag),
-    };
-    (text, Severity::Ok)
-}
-
-fn format_missing_bytes_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
-    let text = match (node.lag(), node.view.lag.as_ref()) {
-        (Lag::Unknown, _) | (_, None) => UNKNOWN.into(),
-        (Lag::InSync, _) => "0".into(),
-        (lag, Some(reported)) => bytes(reported.bytes) + lower_bound_suffix(lag),
-    };
-    (text, Severity::Ok)
-}
-
-/// Formats a sparkline of the node's recent lag, scaled to the highest value. Periods without data
-/// are left blank.
-pub(crate) fn format_sparkline_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
-    let end = at.cluster.view.observed_at_ms;
-    let slices = at
-        .cluster
-        .lag_history(node)
-        .map(|history| history.worst_lag_per_slice(end, SPARKLINE_CELLS));
-    (slices.map(|slices| format_sparkline(&slices)).unwrap_or_default(), Severity::Ok)
-}
-
-fn format_drain_rate_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
-    let text = match node.lag() {
-        Lag::InSync | Lag::NoneReported => String::new(),
-        lag => {
-            let history = at.cluster.lag_history(node);
-            history
-                .and_then(|history| format_drain_rate(history, lag))
-                .unwrap_or_else(|| UNKNOWN.into())
-        }
-    };
-    (text, Severity::Ok)
-}
-
-fn format_eta_cell(node: &Node, at: &RenderContext<'_>) -> (String, Severity) {
-    let eta = at.cluster.lag_history(node).and_then(|history| format_catch_up_eta(history, node));
-    (eta.unwrap_or_default(), Severity::Ok)
-}
-
-/// Formats the rate at which the backlog of missing writes changes, such as `-40/s`. A `+` sign
-/// means that the backlog is growing.
-fn format_drain_rate(history: &LagHistory, lag: Lag) -> Option<String> {
-    let Lag::Since { .. } = lag else { return None };
-    let by = history.drain_rate()?;
-    let sign = if by > 0.0 { "+" } else { "-" };
-    Some(if by == 0.0 { "0/s".into() } else { format!("{sign}{}/s", rate(by.abs())) })
-}
-
-/// Formats the estimated time until the node catches up, based on the rate at which its backlog of
-/// missing writes is draining. Returns `growing` or `stalled` if the backlog is not shrinking.
-fn format_catch_up_eta(history: &LagHistory, node: &Node) -> Option<String> {
-    let Lag::Since { .. } = node.lag() else { return None };
-    let by = history.drain_rate()?;
-    let keys = node.view.lag.as_ref()?.keys as f64;
-    Some(match by {
-        by if by > 0.0 => "growing".into(),
-        by if by < 0.0 => format_millis((keys / -by * 1000.0) as Millis),
-        _ => "stalled".into(),
-    })
+    format_known(eta_ms.map(format_millis))
 }

@@ -6,7 +6,7 @@ use crate::state::{LogCoverage, LogEntry};
 use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, clock, format_millis};
 use crate::view::text::draw_text;
-use crate::view::theme::{Theme, severity_symbol};
+use crate::view::theme::Theme;
 use crate::view::widgets::chrome::{
     self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_panes,
 };
@@ -30,7 +30,7 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
         }
         SizeClass::Full => {
             let Some((cluster, body)) =
-                draw_header_and_health(app, theme, area, true, [1, 0, 0], buf)
+                draw_header_and_health(app, theme, area, true, chrome::HEADLINE_ONLY, buf)
             else {
                 return;
             };
@@ -93,9 +93,14 @@ fn draw_entries(
     }
     for (y, entry) in (area.y..area.bottom()).zip(events.iter().skip(app.log_scroll)) {
         let age = format!("{} ago", format_millis(context.now.saturating_sub(entry.at_ms)));
-        let (time, sign) = (clock(entry.at_ms), severity_symbol(entry.severity));
         let line = Rect { y, height: 1, ..area };
-        event_log::draw_entry(entry, &format!("{time}  {age:>10}  {sign}"), theme, line, buf);
+        event_log::draw_entry(
+            entry,
+            &format!("{}  {age:>10}", clock(entry.at_ms)),
+            theme,
+            line,
+            buf,
+        );
         buf.add_click_region(Rect { y, height: 1, ..area }, ClickTarget::Time(entry.at_ms));
     }
 }

@@ -17,5 +17,4 @@ pub(super) mod regions;
 pub(super) mod requests;
 pub(super) mod ring;
 mod share_table;
-mod shares;
 pub(super) mod traffic;

@@ -9,17 +9,23 @@ use crate::state::{
 };
 use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, bytes, clock, format_byte_progress, format_millis};
-use crate::view::text::{area_below, draw_text, truncate_to_width, width};
-use crate::view::theme::{MOVING, Theme, severity_symbol};
+use crate::view::text::{area_below, draw_text, inset, truncate_to_width, width};
+use crate::view::theme::{Hue, MOVING, Theme, severity_symbol};
 use crate::view::widgets::chrome::{
-    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines, draw_panes,
+    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines,
 };
-use crate::view::widgets::frame::PaneRow;
+use crate::view::widgets::frame::{self, PaneRow};
+use crate::view::widgets::meter::Meter;
 use crate::view::widgets::table::{Column, RenderContext, RowTable};
+use crate::view::widgets::trends::{self, Trends};
+use crate::view::widgets::{ring_diagram, ring_health};
 use proto::op::{progress, stuck_count, summary_progress};
 use proto::v1::{MoveNode, MovePair, Moving, Op, OpState, OpSummary, Stuck};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
+
+/// The width and the height that the ring and the charts must leave for the tables.
+const TABLES_MIN: (u16, u16) = (81, 18);
 
 /// Width of the progress bar for one replica transfer.
 const BAR_WIDTH: usize = 6;
@@ -33,75 +39,30 @@ const STATE_WIDTH_MAX: usize = 25;
 const DESCRIPTION_WIDTH_MIN: usize = 16;
 
 const PAIR_COLUMNS: [Column<PairRow>; 6] = [
-    Column {
-        title: "from → to",
-        rank: 0,
-        min_width: 9,
-        align_right: false,
-        cell: format_node_pair_cell,
-    },
-    Column { title: "moved", rank: 1, min_width: 6, align_right: true, cell: format_replicas_cell },
-    Column {
-        title: "done/total",
-        rank: 4,
-        min_width: 10,
-        align_right: true,
-        cell: format_bytes_cell,
-    },
-    Column { title: "rate", rank: 2, min_width: 8, align_right: true, cell: format_rate_cell },
-    Column { title: "ETA", rank: 3, min_width: 6, align_right: true, cell: format_eta_cell },
-    Column {
-        title: "state",
-        rank: 0,
-        min_width: 16,
-        align_right: false,
-        cell: format_transfer_state_cell,
-    },
+    Column::left("from → to", 0, 9, format_node_pair_cell),
+    Column::right("moved", 1, 6, format_replicas_cell).with_meter(|row, _| {
+        let ratio = row.pair.copies_done as f64 / row.pair.copies_total.max(1) as f64;
+        Some(Meter { ratio, hue: Hue::for_name(&row.pair.from) })
+    }),
+    Column::right("done/total", 4, 10, format_bytes_cell),
+    Column::right("rate", 2, 8, format_rate_cell),
+    Column::right("ETA", 3, 6, format_eta_cell),
+    Column::left("state", 0, 16, format_transfer_state_cell).with_status_color(),
 ];
 
 const FINISHED_COLUMNS: [Column<Op>; 6] = [
-    Column {
-        title: "op",
-        rank: 0,
-        min_width: 11,
-        align_right: false,
-        cell: |op, _| (op.id.clone(), Severity::Ok),
-    },
-    Column {
-        title: "change",
-        rank: 0,
-        min_width: 12,
-        align_right: false,
-        cell: |op, _| (describe_op(op, 36), Severity::Ok),
-    },
-    Column {
-        title: "state",
-        rank: 0,
-        min_width: 4,
-        align_right: false,
-        cell: |op, _| {
-            if proto::op::has_failed(op) {
-                ("failed".into(), Severity::Warn)
-            } else {
-                (op_state_name(op.state()).into(), Severity::Ok)
-            }
-        },
-    },
-    Column {
-        title: "ended",
-        rank: 1,
-        min_width: 8,
-        align_right: false,
-        cell: format_end_time_cell,
-    },
-    Column { title: "took", rank: 2, min_width: 6, align_right: true, cell: format_duration_cell },
-    Column {
-        title: "by",
-        rank: 3,
-        min_width: 4,
-        align_right: false,
-        cell: |op, _| (truncate_to_width(&op.by, 20), Severity::Ok),
-    },
+    Column::left("op", 0, 11, |op, _| (op.id.clone(), Severity::Ok)),
+    Column::left("change", 0, 12, |op, _| (describe_op(op, 36), Severity::Ok)),
+    Column::left("state", 0, 4, |op, _| {
+        if proto::op::has_failed(op) {
+            ("failed".into(), Severity::Warn)
+        } else {
+            (op_state_name(op.state()).into(), Severity::Ok)
+        }
+    }),
+    Column::left("ended", 1, 8, format_end_time_cell),
+    Column::right("took", 2, 6, format_duration_cell),
+    Column::left("by", 3, 4, |op, _| (truncate_to_width(&op.by, 20), Severity::Ok)),
 ];
 
 /// Draws the Moves view, which shows the progress of rebalancing operations.
@@ -120,7 +81,7 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
         }
         SizeClass::Full => {
             let Some((cluster, body)) =
-                draw_header_and_health(app, theme, area, true, [1, 0, 0], buf)
+                draw_header_and_health(app, theme, area, true, chrome::HEADLINE_ONLY, buf)
             else {
                 return;
             };
@@ -173,7 +134,7 @@ pub(crate) fn format_operations_summary(
 
 fn format_summary_progress(op: &OpSummary) -> String {
     let percent = (summary_progress(op).unwrap_or(0.0) * 100.0) as u64;
-    format!("{percent}% {}/{} replicas", op.copies_done, op.copies_total)
+    format!("{percent}%, {}/{} replicas verified", op.copies_done, op.copies_total)
 }
 
 /// Returns the name of an operation state.
@@ -249,14 +210,14 @@ fn draw_compact(context: &RenderContext<'_>, theme: &Theme, area: Rect, buf: &mu
 /// operation have not arrived yet.
 fn build_idle_lines(context: &RenderContext<'_>) -> TextLines {
     match (context.cluster.operations(context.local_now), context.cluster.view.ops.is_empty()) {
-        (Some(_), _) => {
+        (Some(_), true) => {
             vec![(
                 format!("{} no operation in progress", severity_symbol(Severity::Ok)),
                 Severity::Ok,
             )]
         }
         (None, true) => vec![("no known operation in progress".into(), Severity::Ok)],
-        (None, false) => {
+        (_, false) => {
             let now = context.now;
             let headline = format_operations_summary(context.cluster, now, 200).unwrap_or_default();
             vec![
@@ -274,24 +235,41 @@ fn draw_idle(
     body: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let mut text_lines = build_idle_lines(context);
-    text_lines.push(("to start an operation, see: kvctl help".into(), Severity::Ok));
-    let shown = text_lines.len() as u16;
-    for (y, (text, level)) in (body.y..).zip(&text_lines) {
-        draw_text(
-            buf,
-            body,
-            body.x,
-            y,
-            &truncate_to_width(text, usize::from(body.width)),
-            theme.severity_style(*level),
-        );
+    let text_lines = build_idle_lines(context);
+    draw_lines(&text_lines, theme, body, buf);
+    let inside = chrome::draw_outline(app, area_below(body, text_lines.len() as u16), theme, buf);
+    let operations = context.cluster.operations(context.local_now);
+    let lines = operations
+        .map_or(0, |operations| operations.finished().len())
+        .clamp(6, TABLES_MIN.1.into());
+    let finished = draw_side_panes(app, context, lines as u16 + 1, theme, inside, buf);
+    frame::draw_title(finished, "Finished operations, newest first", theme, buf);
+    draw_finished_ops(context, theme, finished, buf);
+}
+
+/// Draws the ring and the charts if the screen has space for them, and returns the pane that remains.
+/// It has at least `table_lines` lines, if possible.
+fn draw_side_panes(
+    app: &App,
+    context: &RenderContext<'_>,
+    table_lines: u16,
+    theme: &Theme,
+    inside: Rect,
+    buf: &mut Canvas<'_>,
+) -> Rect {
+    let chart_lines = inside.height.saturating_sub(table_lines).min(inside.height * 2 / 5);
+    let upper_lines =
+        if chart_lines > trends::HEIGHT_MIN { inside.height - chart_lines } else { inside.height };
+    let (upper, charts) = frame::split_top(inside, upper_lines, theme, buf);
+    Trends::for_moves(app, context.cluster).draw(theme, charts, buf);
+
+    let ring_lines = (upper.width.saturating_sub(TABLES_MIN.0) / 2).min(upper.height);
+    if ring_lines < ring_diagram::LINES_MIN {
+        return upper;
     }
-    let rest = area_below(body, shown);
-    let bands =
-        [PaneRow::single("Finished operations, newest first", rest.height.saturating_sub(2))];
-    let inside = draw_panes(app, &bands, true, rest, theme, buf);
-    draw_finished_ops(context, theme, inside[0], buf);
+    let (ring, rest) = frame::split_left(upper, ring_diagram::pane_width(ring_lines), theme, buf);
+    ring_health::draw_ring_pane(app, context, theme, ring, buf);
+    rest
 }
 
 fn draw_finished_ops(context: &RenderContext<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
@@ -323,8 +301,10 @@ fn draw_running_operation(
     body: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let max_width = usize::from(body.width);
-    let rest = draw_progress(operations, op, context, theme, body, buf);
+    let below = draw_progress(operations, op, context, theme, inset(body), buf);
+    let inside = chrome::draw_outline(app, area_below(body, below.y - body.y), theme, buf);
+    let rest = draw_side_panes(app, context, TABLES_MIN.1, theme, inside, buf);
+    let max_width = usize::from(rest.width) + 2;
     let rows = build_pair_rows(operations, op);
     let (shares, blockers) = (
         build_share_lines(op, context, max_width.saturating_sub(4)),
@@ -333,7 +313,7 @@ fn draw_running_operation(
     let waiting: u64 = op.nodes.iter().map(|node| node.waiting).fold(0, u64::saturating_add);
     let queue = [build_queue_lines(op), blockers].concat();
     let heights = allocate_pane_heights(
-        rest.height,
+        rest.height + 2,
         rows.len(),
         shares.len(),
         queue.len(),
@@ -342,12 +322,12 @@ fn draw_running_operation(
     let mut bands = vec![
         PaneRow::single("Transfers by node pair", heights[0]),
         PaneRow::single("Share of replicas: before, now, after", heights[1]),
-        PaneRow::single(format!("Queue: {waiting} replicas pending"), heights[2]),
+        PaneRow::single(format!("Queue: {waiting} replicas not yet verified"), heights[2]),
     ];
     if heights[3] > 0 {
         bands.push(PaneRow::single("Finished operations, newest first", heights[3]));
     }
-    let inside = draw_panes(app, &bands, true, rest, theme, buf);
+    let inside = frame::split_rows(rest, &bands, theme, buf);
     RowTable {
         rows: &rows,
         from: app.moves_scroll,
@@ -373,7 +353,7 @@ fn allocate_pane_heights(
     ended: usize,
 ) -> [u16; 4] {
     let to_height = |lines: usize| u16::try_from(lines).unwrap_or(u16::MAX);
-    let with_ended = ended > 0 && all >= 28;
+    let with_ended = ended > 0 && all >= 24;
     let free = all.saturating_sub(if with_ended { 5 } else { 4 });
     let last = if with_ended { to_height(ended + 1).min(6) } else { 0 };
     let free = free - last;
@@ -401,11 +381,13 @@ fn draw_progress(
         draw_text(buf, body, body.x, y, &text, theme.severity_style(level).patch(theme.bold()));
         y += 1;
     }
-    let amounts = format!(" {:>4}  {}", format_percent_complete(op), format_progress(op));
+    // The details are polled separately, so they can be older than the summary that the chart shows.
+    let summary = context.cluster.view.ops.iter().find(|summary| summary.id == op.id);
+    let ratio = summary.and_then(summary_progress).unwrap_or(0.0).max(progress(op));
+    let amounts = format!(" {:>3}%  {}", (ratio * 100.0) as u64, format_progress(op));
     let columns = max_width.saturating_sub(width(&amounts)).min(60);
-    let full = (progress(op) * columns as f64) as usize;
-    let x = draw_text(buf, body, body.x, y, &"█".repeat(full), Style::new());
-    let x = draw_text(buf, body, x, y, &"░".repeat(columns - full), theme.dim());
+    Meter { ratio, hue: Hue::Green }.draw(theme, Rect::new(body.x, y, columns as u16, 1), buf);
+    let x = body.x + columns as u16;
     draw_text(buf, body, x, y, &amounts, Style::new());
     let others = operations.in_progress().count() - 1;
     let others = match others {
@@ -716,16 +698,16 @@ fn format_transfer_state_cell(row: &PairRow, context: &RenderContext<'_>) -> (St
     let text = match row.pair.moving[..] {
         [] => "queued".into(),
         [ref one] => describe_transfer(one),
-        [ref first, ref more @ ..] => format!("{} +{}", describe_transfer(first), more.len()),
+        [ref first, ref more @ ..] => format!("{}, {} more", describe_transfer(first), more.len()),
     };
     (text, Severity::Ok)
 }
 
-/// Formats the transfer progress of one partition, such as `#77 ████░░ 68%`.
+/// Formats the transfer progress of one partition, such as `#77 ■■■■·· 68%`.
 fn describe_transfer(moving: &Moving) -> String {
     let ratio = moving.progress_ratio.clamp(0.0, 1.0);
     let full = (ratio * BAR_WIDTH as f64) as usize;
-    let bar = "█".repeat(full) + &"░".repeat(BAR_WIDTH - full);
+    let bar = "■".repeat(full) + &"·".repeat(BAR_WIDTH - full);
     match moving.state.as_str() {
         "copying" | "" => format!("#{} {bar} {:.0}%", moving.partition, ratio * 100.0),
         state => format!("#{} {}", moving.partition, truncate_to_width(state, 12)),

@@ -1,26 +1,29 @@
 //! The node detail screen, which shows one node's state, load, lag and events, and its liveness as
 //! reported by its peers.
 
-use super::holdings::format_node_share;
-use super::lag::{build_hint_lines, format_sparkline_cell, join_to_fit};
+use super::lag::{build_hint_lines, join_to_fit};
 use crate::app::App;
 use crate::state::{
     Cluster, Millis, Node, STATS_AGE_MAX, Severity, count_by_other_live_replicas,
     partitions_below_quorum_if_stopped,
 };
 use crate::view::canvas::Canvas;
-use crate::view::number::{UNKNOWN, bytes, clock, count, format_millis, latency, rate};
+use crate::view::number::{
+    UNKNOWN, bytes, clock, count, format_millis, format_usage, latency, rate,
+};
 use crate::view::text::{area_below, draw_text, truncate_to_width, width, wrap};
-use crate::view::theme::{Theme, severity_symbol};
+use crate::view::theme::{Hue, Theme, severity_symbol};
 use crate::view::widgets::cells::{
-    count_hints, format_lag_cell, format_last_verified_cell, format_state_cell,
+    count_hints, format_last_verified_cell, format_node_lag_cell, format_state_cell,
 };
 use crate::view::widgets::chrome::{
     self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines, draw_panes,
 };
+use crate::view::widgets::columns::{format_disk_latency_cell, format_share_cell};
 use crate::view::widgets::frame::PaneRow;
+use crate::view::widgets::meter::Meter;
 use crate::view::widgets::table::RenderContext;
-use crate::view::widgets::trends::Trends;
+use crate::view::widgets::trends::{self, Trends};
 use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
@@ -28,10 +31,8 @@ use ratatui_core::style::Style;
 /// Height of each row of panes, in lines.
 const PANE_HEIGHT: u16 = 5;
 
-/// Minimum terminal width, in columns, at which the node detail screen shows charts. The charts
-/// must also leave at least [`LOG_LINES_MIN`] lines for the event log.
-const CHARTS_WIDTH_MIN: u16 = 100;
-const LOG_LINES_MIN: u16 = 4;
+/// The number of lines that the charts must leave for the event log.
+const LOG_LINES_MIN: u16 = 3;
 
 /// Draws the detail view of the selected node.
 pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
@@ -82,7 +83,7 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
 /// Builds a two-line summary of the node's state and lag, for very small terminals.
 fn build_tiny_lines(node: &Node, at: &RenderContext<'_>, area_width: u16) -> TextLines {
     let (state, level) = format_state_cell(node, at.now);
-    let (lag, lag_level) = format_lag_cell(node.lag(), at.now);
+    let (lag, lag_level) = format_node_lag_cell(node, at);
     let text_lines =
         [(format!("{} {state}", node.view.name), level), (format!("lag {lag}"), lag_level)];
     text_lines
@@ -91,7 +92,8 @@ fn build_tiny_lines(node: &Node, at: &RenderContext<'_>, area_width: u16) -> Tex
 }
 
 fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, [1, 0, 0], buf)
+    let Some((cluster, body)) =
+        draw_header_and_health(app, theme, area, true, chrome::HEADLINE_ONLY, buf)
     else {
         return;
     };
@@ -107,38 +109,38 @@ fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
     for (text, level) in text_lines.concat() {
         let max_width = usize::from(rest.width);
         let style = if level == Severity::Ok { Style::new() } else { theme.severity_style(level) };
-        draw_text(buf, rest, rest.x, rest.y, &truncate_to_width(&text, max_width), style);
+        draw_text(buf, rest, rest.x + 1, rest.y, &truncate_to_width(&text, max_width - 1), style);
         rest = area_below(rest, 1);
     }
     let copies = count_partitions_by_other_replicas(app, cluster, node);
-    let free = rest.height.saturating_sub(4 + PANE_HEIGHT);
-    let below_panes = PANE_HEIGHT.max(copies.len().min(8) as u16).min(free);
+    let load = build_load_lines(node, &at);
+    let upper = PANE_HEIGHT.max(load.len() as u16);
+    let free = rest.height.saturating_sub(4 + upper);
+    let below_panes = (copies.len().clamp(4, 8) as u16).min(free);
     let mut storage = build_storage_lines(node);
     storage.truncate((free - below_panes).saturating_sub(2).into()); // its border and one event
     let storage_height = if storage.is_empty() { 0 } else { storage.len() as u16 + 1 };
     let events = free - below_panes - storage_height;
     // Charts use the space that remains after reserving a few lines for the log.
-    let trends = Trends::for_node(app, cluster, node);
-    let charts = match rest.width >= CHARTS_WIDTH_MIN {
-        true => trends.build_pane_rows(rest.width, events.saturating_sub(LOG_LINES_MIN)),
-        false => Vec::new(),
-    };
-    let taken: u16 = charts.iter().map(|band| band.height + 1).sum();
+    let chart_lines = events.saturating_sub((events / 5).max(LOG_LINES_MIN) + 1);
+    let has_charts = chart_lines >= trends::HEIGHT_MIN;
     let mut bands = vec![
-        PaneRow::pair("State as seen by peers", format_load_title(node, now), PANE_HEIGHT),
+        PaneRow::pair("State as seen by peers", format_load_title(node, now), upper),
         PaneRow::pair(format_replicas_title(node, &at), "Lag", below_panes),
     ];
     bands.extend((!storage.is_empty()).then(|| PaneRow::single("Storage", storage_height - 1)));
-    bands.extend(charts);
-    bands.push(PaneRow::single(format!("Events that mention {}", node.view.name), events - taken));
+    bands.extend(has_charts.then(|| PaneRow::single("", chart_lines)));
+    bands.push(PaneRow::single(format!("Events that mention {}", node.view.name), 0));
     let inside = draw_panes(app, &bands, true, rest, theme, buf);
     draw_lines(&build_peer_state_lines(node, inside[0].width), theme, inside[0], buf);
-    draw_lines(&build_load_lines(node, now), theme, inside[1], buf);
+    draw_lines(&load, theme, inside[1], buf);
     draw_replica_counts(&copies, theme, inside[2], buf);
     draw_lines(&build_lag_lines(node, &at, inside[3].width), theme, inside[3], buf);
     let last = inside.len() - 1;
     draw_lines(&storage, theme, inside[4], buf);
-    trends.draw(theme, &inside[4 + usize::from(!storage.is_empty())..last], buf);
+    if has_charts {
+        Trends::for_node(app, cluster, node).draw(theme, inside[last - 1], buf);
+    }
     draw_lines(&build_event_lines(cluster, node), theme, inside[last], buf);
     dim_if_stale(app, body, buf);
 }
@@ -169,7 +171,7 @@ fn build_title_line(node: &Node, max_width: u16) -> TextLines {
 fn build_state_line(node: &Node, now: Millis) -> TextLines {
     let (text, level) = format_state_cell(node, now);
     let since = match node.state() {
-        NodeState::Up => format_millis(now.saturating_sub(node.view.since_ms)),
+        NodeState::Up => node.uptime(now).map_or_else(|| UNKNOWN.into(), format_millis),
         _ => clock(node.view.since_ms),
     };
     let text = match node.state() {
@@ -181,8 +183,8 @@ fn build_state_line(node: &Node, now: Millis) -> TextLines {
             format!("{text} for {since}")
         }
         NodeState::Up => format!("{text}; up for {since}"),
-        NodeState::Down | NodeState::Suspect => format!("{text} since {since}"),
-        NodeState::Unknown | NodeState::Unspecified => text,
+        NodeState::Down => format!("{text}, since {since}"),
+        NodeState::Suspect | NodeState::Unknown | NodeState::Unspecified => text,
     };
     let why = if node.view.why.is_empty() { "" } else { "   " };
     let outage =
@@ -213,8 +215,9 @@ fn build_stop_impact_lines(node: &Node, at: &RenderContext<'_>, max_width: u16) 
         many => format!("{many} partitions"),
     };
     let text = format!(
-        "safe to stop?  {} no, {count} would fall below R or W in {}",
+        "safe to stop?  {} no, {count} would fall below R or W in {} {}",
         severity_symbol(Severity::Warn),
+        if safety.keyspaces.len() == 1 { "keyspace" } else { "keyspaces" },
         safety.keyspaces.join(" ")
     );
     let mut text_lines = vec![(truncate_to_width(&text, max_width), Severity::Warn)];
@@ -238,19 +241,18 @@ fn list_partitions_at_risk(node: &Node, at: &RenderContext<'_>) -> Vec<String> {
 /// Builds a list of the node's main metrics, one per line, for terminals that are too small for
 /// panes.
 fn build_metric_lines(node: &Node, at: &RenderContext<'_>) -> TextLines {
-    let now = at.now;
     let ((lag, level), (checked, checked_level)) =
-        (format_lag_cell(node.lag(), now), format_last_verified_cell(node, at));
+        (format_node_lag_cell(node, at), format_last_verified_cell(node, at));
     let keys = node.view.lag.as_ref().filter(|lag| lag.keys > 0);
-    let missing = keys.map(|lag| format!(", {} keys, {}", count(lag.keys), bytes(lag.bytes)));
+    let missing = keys.map(|lag| format!(", {} hints, {}", count(lag.keys), bytes(lag.bytes)));
     let copies =
-        format!("replicas {}, share {}", node.ownership().copies, format_node_share(node, at));
+        format!("replicas {}, share {}", node.ownership().copies, format_share_cell(node, at).0);
     let mut text_lines = vec![
         (format!("lag      {lag}{}", missing.unwrap_or_default()), level),
         (format!("checked  {checked}{}", ago_suffix(&checked)), checked_level),
         (copies, Severity::Ok),
     ];
-    text_lines.extend(build_load_lines(node, now));
+    text_lines.extend(build_load_lines(node, at));
     text_lines.extend(build_storage_lines(node));
     text_lines
 }
@@ -308,8 +310,7 @@ fn format_load_title(node: &Node, now: Millis) -> String {
 
 /// Builds the lines that describe the node's load. If the node's statistics are stale, request
 /// rates are shown as unknown, but sizes keep their last reported values.
-fn build_load_lines(node: &Node, now: Millis) -> TextLines {
-    let old = now.saturating_sub(node.view.stats_at_ms) > STATS_AGE_MAX;
+fn build_load_lines(node: &Node, context: &RenderContext<'_>) -> TextLines {
     let p99 = |micros: Option<u64>| micros.map_or_else(|| "-".into(), latency);
     let mut text_lines = match &node.load {
         None => vec![("requests ?".to_owned(), Severity::Unknown)],
@@ -327,30 +328,27 @@ fn build_load_lines(node: &Node, now: Millis) -> TextLines {
         }
     };
     let Some(stats) = &node.view.stats else { return text_lines };
-    let mark = if old { UNKNOWN } else { "" };
+    let cpu = node.cpu_ratio().map_or_else(|| UNKNOWN.into(), format_usage);
+    let memory = node.memory_bytes().map_or_else(|| UNKNOWN.into(), bytes);
+    let (fsync, _) = format_disk_latency_cell(node, context);
+    text_lines.push((format!("cpu {cpu}  memory {memory}  fsync {fsync}"), Severity::Ok));
     if let Some(used) = node.disk_percent() {
         let free = bytes(stats.disk_free_bytes);
         let full = if stats.disk_full { ", rejecting writes" } else { "" };
-        let text = format!("disk {used}%{mark}  {free} free{full}");
+        let text = format!("disk {used}%  {free} free{full}");
         text_lines.push((text, node.disk_severity()));
     }
     let (keys, data) = (count(stats.keys), bytes(stats.data_bytes));
-    text_lines.push((format!("records {keys}{mark}  data {data}{mark}"), Severity::Ok));
-    let bad = match stats.bad_records {
-        0 => String::new(),
-        bad => format!("  corrupt records {}", count(bad)),
-    };
-    let level = if bad.is_empty() { Severity::Ok } else { Severity::Warn };
-    let ring = node.view.layout.as_ref().map_or_else(|| UNKNOWN.into(), |it| it.depth.to_string());
-    let differs = if node.ring_differs {
-        format!(" {} differs", severity_symbol(Severity::Warn))
-    } else {
-        String::new()
-    };
-    text_lines.push((
-        format!("hints {}{mark}  layout {ring}{differs}{bad}", count(count_hints(stats))),
-        level,
-    ));
+    let hints = count(count_hints(stats));
+    text_lines.push((format!("records {keys}  data {data}  hints {hints}"), Severity::Ok));
+
+    let mut problems = Vec::new();
+    problems.extend(
+        (stats.bad_records > 0).then(|| format!("corrupt records {}", count(stats.bad_records))),
+    );
+    let layout = node.view.layout.as_ref().filter(|_| node.ring_differs);
+    problems.extend(layout.map(|layout| format!("layout {} differs", layout.depth)));
+    text_lines.extend((!problems.is_empty()).then(|| (problems.join("  "), Severity::Warn)));
     text_lines
 }
 
@@ -379,7 +377,7 @@ fn build_storage_lines(node: &Node) -> TextLines {
 }
 
 fn format_replicas_title(node: &Node, at: &RenderContext<'_>) -> String {
-    format!("Replicas: {}, {} of total", node.ownership().copies, format_node_share(node, at))
+    format!("Replicas: {}, {} of total", node.ownership().copies, format_share_cell(node, at).0)
 }
 
 /// Computes a histogram of the node's partitions by the number of live replicas on other nodes.
@@ -395,13 +393,17 @@ fn draw_replica_counts(count: &[usize], theme: &Theme, area: Rect, buf: &mut Can
         draw_text(buf, area, area.x + 1, area.y, text, theme.dim());
         return;
     }
+    let mut area = area;
+    if usize::from(area.height) > count.len() {
+        draw_text(buf, area, area.x + 1, area.y, "partitions of keyspace default", theme.dim());
+        area = area_below(area, 1);
+    }
     let (n, all) = (count.len(), count.iter().sum::<usize>().max(1));
     let digits = all.to_string().len();
     for (y, (live, partitions)) in (area.y..area.bottom()).zip(count.iter().enumerate().rev()) {
         let head = format!(" {live}/{n} live elsewhere ");
         let tail = format!(" {partitions:>digits$}");
         let max_width = usize::from(area.width).saturating_sub(width(&head) + width(&tail) + 1);
-        let full = (partitions * max_width).div_ceil(all).min(max_width);
         // Without this node, only these replicas remain.
         let level = match (partitions, live) {
             (0, _) => Severity::Ok,
@@ -411,27 +413,26 @@ fn draw_replica_counts(count: &[usize], theme: &Theme, area: Rect, buf: &mut Can
         };
         let style = theme.severity_style(level);
         let x = draw_text(buf, area, area.x, y, &head, style);
-        let x = draw_text(buf, area, x, y, &"█".repeat(full), style);
-        let x = draw_text(buf, area, x, y, &"░".repeat(max_width - full), theme.dim());
+        let meter = Meter {
+            ratio: *partitions as f64 / all as f64,
+            hue: Hue::for_severity(level, Hue::Green),
+        };
+        meter.draw(theme, Rect::new(x, y, max_width as u16, 1), buf);
+        let x = x + max_width as u16;
         draw_text(buf, area, x, y, &tail, style);
     }
 }
 
 fn build_lag_lines(node: &Node, at: &RenderContext<'_>, area_width: u16) -> TextLines {
-    let (cluster, now) = (at.cluster, at.now);
     let ((lag, level), (checked, checked_level)) =
-        (format_lag_cell(node.lag(), now), format_last_verified_cell(node, at));
+        (format_node_lag_cell(node, at), format_last_verified_cell(node, at));
     let keys = node.view.lag.as_ref().filter(|lag| lag.keys > 0);
-    let missing = keys.map(|lag| format!(", {} keys", count(lag.keys))).unwrap_or_default();
-    let in_words = format!("lag      {lag}{missing}");
-    let with_sparks = format!("{in_words}  {}", format_sparkline_cell(node, at).0);
-    let fits = width(&with_sparks) + 2 <= usize::from(area_width);
-    let with_sparks = if fits { with_sparks } else { in_words };
+    let missing = keys.map(|lag| format!(", {} hints", count(lag.keys))).unwrap_or_default();
     let mut text_lines = vec![
-        (with_sparks, level),
+        (format!("lag      {lag}{missing}"), level),
         (format!("checked  {checked}{}", ago_suffix(&checked)), checked_level),
     ];
-    text_lines.extend(build_hint_lines(cluster, node, area_width));
+    text_lines.extend(build_hint_lines(node, at, area_width));
     text_lines
 }
 

@@ -17,7 +17,7 @@ pub(crate) fn render(output: &CommandOutput, theme: &Theme, area: Rect, buf: &mu
         let status = output.exit_status.as_deref().unwrap_or("running");
         let band = [PaneRow::single(format!("{}  {status}", output.command), area.height - 2)];
         let keys = if output.exit_status.is_some() { "Esc close" } else { "Esc stop" };
-        let foot = format!("{keys}  ↑↓ ←→ scroll  G end  : new command  y copy");
+        let foot = format!("{keys}  ↑↓←→ scroll  G end  : new command  y copy");
         frame::draw(area, &band, &foot, theme, buf)[0]
     } else {
         area

@@ -7,19 +7,18 @@ use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, format_millis};
 use crate::view::text::{draw_text, truncate_to_width};
 use crate::view::theme::Theme;
-use crate::view::widgets::cells::{append_severity_symbol, format_lag_cell};
+use crate::view::widgets::cells::{format_lag_cell, prepend_severity_symbol};
 use crate::view::widgets::chrome::{
-    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_panes,
+    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health,
 };
-use crate::view::widgets::frame::PaneRow;
-use crate::view::widgets::table::{Column, RenderContext, RowTable};
-use crate::view::widgets::zones;
+use crate::view::widgets::frame::{self, PaneRow};
+use crate::view::widgets::table::{Cell, Column, RenderContext, RowTable};
+use crate::view::widgets::trends::{self, Trends};
+use crate::view::widgets::{ring_diagram, ring_health, zones};
 use proto::format::size;
 use proto::v1::{RegionLink, RegionView};
 use ratatui_core::layout::Rect;
 use std::ops::Range;
-
-type Cell = (String, Severity);
 
 /// The entries of [`LINK_COLUMNS`] that the matrix shows for each pair of regions.
 const MATRIX_MEASURES: Range<usize> = 2..6;
@@ -38,43 +37,36 @@ struct LinkRow {
     bytes_per_second: Option<f64>,
 }
 
-const fn column<T>(
-    title: &'static str,
-    rank: u8,
-    min_width: usize,
-    cell: fn(&T, &RenderContext<'_>) -> Cell,
-) -> Column<T> {
-    Column { title, rank, min_width, align_right: false, cell }
-}
-
 const REGION_COLUMNS: [Column<RegionView>; 4] = [
-    column("region", 0, 8, |it, _| (it.name.clone(), Severity::Ok)),
-    column("nodes up", 0, 8, |it, _| {
+    Column::left("region", 0, 6, |region: &RegionView, _| (region.name.clone(), Severity::Ok))
+        .with_swatch(|region| &region.name),
+    Column::left("nodes up", 0, 8, |it: &RegionView, _| {
         let severity = if it.nodes_up < it.nodes { Severity::Warn } else { Severity::Ok };
         (format!("{}/{}", it.nodes_up, it.nodes), severity)
-    }),
-    column("requests", 0, 16, |it, _| format_requests_cell(it)),
-    column("safe to lose", 1, 16, |it, _| match &it.needed_by[..] {
+    })
+    .with_status_color(),
+    Column::left("requests", 0, 16, |it, _| format_requests_cell(it)).with_status_color(),
+    Column::left("safe to lose", 1, 16, |it, _| match &it.needed_by[..] {
         [] if it.nodes_up == 0 => ("-".into(), Severity::Ok),
         [] => ("yes".into(), Severity::Ok),
-        keyspaces => (format!("no: {}", keyspaces.join(" ")), Severity::Ok),
+        keyspaces => (format!("no, needed by {}", keyspaces.join(" ")), Severity::Ok),
     }),
 ];
 
 const LINK_COLUMNS: [Column<LinkRow>; 7] = [
-    column("from", 0, 6, |it, _| (it.from.clone(), Severity::Ok)),
-    column("to", 0, 6, |it, _| (it.link.to.clone(), Severity::Ok)),
-    column("round trip", 0, 10, |it, _| match it.link.round_trip_us {
-        0 if it.is_reported => append_severity_symbol("no link".into(), Severity::Critical),
+    Column::left("from", 0, 6, |it, _| (it.from.clone(), Severity::Ok)),
+    Column::left("to", 0, 6, |it, _| (it.link.to.clone(), Severity::Ok)),
+    Column::left("round trip", 0, 10, |it, _| match it.link.round_trip_us {
+        0 if it.is_reported => prepend_severity_symbol("no link".into(), Severity::Critical),
         us => it.format_if_reported(format!("{} ms", us.div_ceil(1000))),
     }),
-    column("lag", 0, 8, |it, _| format_lag_cell(it.lag(), it.now_ms)),
-    column("backlog", 1, 9, |it, _| it.format_if_reported(size(it.link.hint_bytes))),
-    column("throughput", 2, 11, |it, _| match it.bytes_per_second {
+    Column::left("lag", 0, 8, |it, _| format_lag_cell(it.lag(), it.now_ms)),
+    Column::left("backlog", 1, 9, |it, _| it.format_if_reported(size(it.link.hint_bytes))),
+    Column::left("throughput", 2, 11, |it, _| match it.bytes_per_second {
         Some(rate) => (format!("{}/s", size(rate as u64)), Severity::Ok),
         None => (UNKNOWN.into(), Severity::Unknown),
     }),
-    column("checked", 3, 7, |it, _| match it.link.checked_at_ms {
+    Column::left("checked", 3, 7, |it, _| match it.link.checked_at_ms {
         0 => (UNKNOWN.into(), Severity::Unknown),
         at_ms => (format_millis(it.now_ms.saturating_sub(at_ms)), Severity::Ok),
     }),
@@ -98,11 +90,11 @@ impl LinkRow {
 fn format_requests_cell(region: &RegionView) -> Cell {
     match &region.failing_keyspaces[..] {
         _ if region.nodes_up == 0 => {
-            append_severity_symbol("unreachable".into(), Severity::Critical)
+            prepend_severity_symbol("unreachable".into(), Severity::Critical)
         }
         [] => ("ok".into(), Severity::Ok),
         failing => {
-            append_severity_symbol(format!("fail in {}", failing.join(" ")), Severity::Critical)
+            prepend_severity_symbol(format!("fail in {}", failing.join(" ")), Severity::Critical)
         }
     }
 }
@@ -147,18 +139,37 @@ pub(crate) fn render_zones(app: &App, theme: &Theme, area: Rect, buf: &mut Canva
 }
 
 fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, [1, 0, 0], buf)
+    let Some((cluster, body)) =
+        draw_header_and_health(app, theme, area, true, chrome::HEADLINE_ONLY, buf)
     else {
         return;
     };
     let (context, rows) = (RenderContext::new(app, cluster), &cluster.view.regions);
-    let free = body.height.saturating_sub(3);
-    let upper = (rows.len() as u16 + 1).min(free / 2);
+    let mut inside = chrome::draw_outline(app, body, theme, buf);
+
+    // The ring and the charts use the space that the matrix does not need.
+    let list_lines = (rows.len().max(1) as u16 + 1).min(inside.height / 2);
+    let needed_lines = list_lines + 2 + (rows.len() * MATRIX_MEASURES.len()) as u16;
+    let upper_lines = needed_lines.max(inside.height * 3 / 5);
+    if inside.height > upper_lines + trends::HEIGHT_MIN {
+        let (upper, charts) = frame::split_top(inside, upper_lines, theme, buf);
+        Trends::for_lag(app, cluster).draw(theme, charts, buf);
+        inside = upper;
+    }
+    let matrix_width = (MATRIX_LABEL_WIDTH + rows.len().max(3) * MATRIX_CELL_WIDTH + 3) as u16;
+    let ring_lines = (inside.width.saturating_sub(matrix_width) / 2).min(inside.height);
+    if ring_lines >= ring_diagram::LINES_MIN {
+        let (ring, rest) =
+            frame::split_left(inside, ring_diagram::pane_width(ring_lines), theme, buf);
+        ring_health::draw_ring_pane(app, &context, theme, ring, buf);
+        inside = rest;
+    }
+
     let panes = [
-        PaneRow::single("Regions (Enter shows the zones)", upper),
-        PaneRow::single("Replication between regions", free - upper),
+        PaneRow::single("Regions (Enter shows the zones)", list_lines),
+        PaneRow::single("Replication between regions", 0),
     ];
-    let inside = draw_panes(app, &panes, true, body, theme, buf);
+    let inside = frame::split_rows(inside, &panes, theme, buf);
     RowTable {
         rows,
         from: 0,

@@ -2,15 +2,11 @@
 
 use super::table::RenderContext;
 use crate::state::{Lag, Millis, Node, Severity};
-use crate::view::number::{UNKNOWN, count, format_deviation, format_millis};
+use crate::view::number::{UNKNOWN, count, format_deviation, format_millis, format_share_value};
 use crate::view::theme::{MOVING, severity_symbol};
 use proto::v1::{Membership, NodeState};
 
-/// Width of each side of the deviation bar, in columns. A completely filled side represents a 25%
-/// deviation from the node's fair share.
-pub(crate) const BAR_HALF: usize = 4;
-
-/// Formats a node's state, including how long it has been down or suspect.
+/// Formats a node's state, including how long it has been down.
 pub(crate) fn format_state_cell(node: &Node, now: Millis) -> (String, Severity) {
     let since = || format_millis(now.saturating_sub(node.view.since_ms));
     let (text, level) = match node.state() {
@@ -22,7 +18,7 @@ pub(crate) fn format_state_cell(node: &Node, now: Millis) -> (String, Severity) 
         }
         NodeState::Down => (format!("down {}", since()), Severity::Critical),
         NodeState::Unknown | NodeState::Unspecified => ("never seen".to_owned(), Severity::Unknown),
-        NodeState::Suspect => (format!("suspect {}", since()), Severity::Warn),
+        NodeState::Suspect => ("suspect".to_owned(), Severity::Warn),
         NodeState::Up if node.has_lost_data() => ("up, syncing".to_owned(), Severity::Warn),
         NodeState::Up if node.is_disk_full() => ("up, disk full".to_owned(), Severity::Warn),
         NodeState::Up if node.is_clock_skewed() => ("up, clock skew".to_owned(), Severity::Warn),
@@ -33,55 +29,57 @@ pub(crate) fn format_state_cell(node: &Node, now: Millis) -> (String, Severity) 
         NodeState::Up if corrupt_record_count(node) > 0 => {
             (format!("up, {} corrupt records", count(corrupt_record_count(node))), Severity::Warn)
         }
-        NodeState::Up => (format!("up{}", format_membership_suffix(node)), Severity::Ok),
+        NodeState::Up => (describe_membership(node), Severity::Ok),
     };
     let text = match &node.view.outage {
         Some(it) if it.out => text + ", out",
         Some(it) if it.held_until_ms > 0 => text + ", held",
         _ => text,
     };
-    let mark = if text.starts_with("up, ") && level == Severity::Ok {
-        MOVING
-    } else {
-        severity_symbol(level)
-    };
+    let mark = if text != "up" && level == Severity::Ok { MOVING } else { severity_symbol(level) };
     (format!("{mark} {text}"), level)
 }
 
-/// Returns the suffix for a node that is joining, leaving or draining.
-fn format_membership_suffix(node: &Node) -> String {
+/// Describes a healthy node, which may be joining, leaving or draining.
+fn describe_membership(node: &Node) -> String {
     let word = match node.membership() {
-        Membership::Joining => ", joining",
-        Membership::Leaving => ", leaving",
-        Membership::Member | Membership::Unspecified => "",
+        Membership::Joining => "joining",
+        Membership::Leaving => "leaving",
+        Membership::Member | Membership::Unspecified => "up",
     };
     let draining = if node.view.draining { ", draining" } else { "" };
     format!("{word}{draining}")
 }
 
 pub(crate) fn format_deviation_cell(node: &Node, _: &RenderContext<'_>) -> (String, Severity) {
-    let text = node.share_deviation().map_or_else(|| UNKNOWN.into(), format_deviation);
-    append_severity_symbol(text, node.share_severity())
+    let text = node.share_deviation().map_or_else(|| "-".into(), format_deviation);
+    prepend_severity_symbol(text, node.share_severity())
 }
 
-/// Formats replication lag for a table cell. The result is `0` if the node is in sync, a duration
-/// such as `3m12s` if it is behind, or `?` if the lag is unknown. A trailing `+` marks the duration
-/// as a lower bound.
+/// Formats the age of the oldest missing write, such as `3m12s`. `≥` marks a lower bound.
 pub(crate) fn format_lag_cell(lag: Lag, now: Millis) -> (String, Severity) {
     let text = match lag {
         Lag::Unknown => UNKNOWN.into(),
-        Lag::InSync => "0".into(),
-        Lag::NoneReported => "0+".into(),
+        Lag::InSync => "none".into(),
+        Lag::NoneReported => "none known".into(),
         Lag::Since { at_ms, more } => {
-            let more = if more { "+" } else { "" };
-            format_millis(now.saturating_sub(at_ms)) + more
+            let bound = if more { "≥" } else { "" };
+            format!("{bound}{}", format_millis(now.saturating_sub(at_ms)))
         }
     };
     (text, lag.severity(now))
 }
 
-/// Formats the table cell that shows whether the node is safe to stop. If it is not, and the node is
-/// reachable, the cell shows how many partitions would lose quorum.
+/// Formats a node's lag. If the node lacks data that no hint covers, names the reason instead.
+pub(crate) fn format_node_lag_cell(node: &Node, context: &RenderContext<'_>) -> (String, Severity) {
+    match node.lag() {
+        Lag::Unknown if node.pending_replicas() > 0 => ("receiving".into(), Severity::Ok),
+        Lag::Unknown if node.has_lost_data() => ("recovering".into(), Severity::Warn),
+        lag => format_lag_cell(lag, context.now),
+    }
+}
+
+/// Formats the table cell that shows whether the node is safe to stop.
 pub(crate) fn format_safe_to_stop_cell(
     node: &Node,
     context: &RenderContext<'_>,
@@ -90,8 +88,7 @@ pub(crate) fn format_safe_to_stop_cell(
         None => (UNKNOWN.into(), Severity::Unknown),
         Some(safety) if safety.down => ("-".into(), Severity::Ok),
         Some(safety) if safety.safe => ("yes".into(), Severity::Ok),
-        Some(_) if node.view.state() != NodeState::Up => ("no".into(), Severity::Warn),
-        Some(safety) => (format!("no: {}", count(u64::from(safety.partitions))), Severity::Warn),
+        Some(_) => ("no".into(), Severity::Warn),
     }
 }
 
@@ -110,48 +107,17 @@ pub(crate) fn count_hints(stats: &proto::v1::NodeStats) -> u64 {
     stats.hints.iter().map(|hints| hints.keys).fold(0, u64::saturating_add)
 }
 
-/// The column that shows a node's region, if the cluster has regions.
-pub(crate) const REGION_COLUMN: super::table::Column = super::table::Column {
-    title: "region",
-    rank: 1,
-    min_width: 0,
-    align_right: false,
-    cell: |node, _| (crate::view::text::truncate_to_width(&node.view.region, 16), Severity::Ok),
-};
-
-/// The column that shows whether a node is safe to stop.
-pub(crate) const STOP_COLUMN: super::table::Column = super::table::Column {
-    title: "stop?",
-    rank: 2,
-    min_width: 5,
-    align_right: false,
-    cell: format_safe_to_stop_cell,
-};
-
-/// Appends the severity symbol to `text`. For [`Severity::Ok`] a space is appended instead, so that
-/// numbers stay aligned.
-pub(crate) fn append_severity_symbol(text: String, level: Severity) -> (String, Severity) {
-    let mark = if level == Severity::Ok { " " } else { severity_symbol(level) };
-    (format!("{text} {mark}"), level)
+/// Puts the symbol of a problem before `text`, so that right-aligned figures stay aligned.
+pub(crate) fn prepend_severity_symbol(text: String, level: Severity) -> (String, Severity) {
+    if level == Severity::Ok {
+        return (text, level);
+    }
+    (format!("{} {text}", severity_symbol(level)), level)
 }
 
-/// Formats a horizontal bar that shows the node's deviation from its fair share, such as `██▌┊
-/// `.
-pub(crate) fn format_deviation_bar(node: &Node) -> String {
-    let Some(deviation) = node.share_deviation() else {
-        return UNKNOWN.into();
-    };
-    let halves = (deviation.abs() / 0.25 * (2 * BAR_HALF) as f64).round();
-    let halves = halves.min((2 * BAR_HALF) as f64) as usize;
-    let (full, half) = (halves / 2, halves % 2);
-    let blank = " ".repeat(BAR_HALF - full - half);
-    if deviation < 0.0 {
-        let bar = if half == 1 { "▐" } else { "" };
-        format!("{blank}{bar}{}┊{}", "█".repeat(full), " ".repeat(BAR_HALF))
-    } else {
-        let bar = if half == 1 { "▌" } else { "" };
-        format!("{}┊{}{bar}{blank}", " ".repeat(BAR_HALF), "█".repeat(full))
-    }
+/// Formats a share with enough digits to tell the nodes of the cluster apart.
+pub(crate) fn format_share(ratio: f64, context: &RenderContext<'_>) -> String {
+    format_share_value(ratio, context.cluster.node_count()) + "%"
 }
 
 fn corrupt_record_count(node: &Node) -> u64 {

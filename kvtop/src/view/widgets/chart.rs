@@ -1,14 +1,16 @@
-//! A time series chart drawn with braille characters. Each terminal cell shows two data points,
-//! with a vertical resolution of four dots.
+//! A time series chart with a scale and a time axis. It is drawn with braille characters, so each
+//! terminal cell shows two data points with a vertical resolution of four dots.
 
+use super::scale::Unit;
 use crate::app::App;
 use crate::event::ClickTarget;
-use crate::state::{Millis, Severity, Slices, Window};
+use crate::state::{Cluster, Millis, Slices, Window};
 use crate::view::canvas::Canvas;
 use crate::view::number::clock;
-use crate::view::text::{draw_text, truncate_to_width, width};
-use crate::view::theme::Theme;
+use crate::view::text::{draw_text, width};
+use crate::view::theme::{Hue, Palette, Theme};
 use ratatui_core::layout::Rect;
+use ratatui_core::style::Style;
 
 /// Number of data points per terminal cell. A braille character is two dots wide and four dots
 /// high.
@@ -20,101 +22,157 @@ const LEVELS_PER_CELL: usize = 4;
 const DOTS: [[u32; LEVELS_PER_CELL]; VALUES_PER_CELL] =
     [[0x40, 0x04, 0x02, 0x01], [0x80, 0x20, 0x10, 0x08]];
 
-/// The ratio of the y-axis maximum to the largest data value. The extra space keeps a constant
-/// series from filling the whole pane.
-const HEADROOM: f64 = 1.15;
+/// The width of the scale's labels, including the space after them.
+const SCALE_WIDTH: u16 = 6;
+
+/// The strength of the color at the bottom of a chart. It rises to 1 at the top.
+const BOTTOM_STRENGTH: f64 = 0.6;
+
+/// The period that the charts of a screen cover.
+#[derive(Clone, Copy)]
+pub(crate) struct TimeAxis {
+    pub(crate) window: Window,
+    /// The displayed moment, or the range that the user is selecting.
+    marked: (Millis, Millis),
+    /// Whether the window ends now. Otherwise, the axis shows times of day.
+    is_live: bool,
+}
+
+impl TimeAxis {
+    /// Returns the axis that ends at the latest sample, even while an earlier state is displayed.
+    pub(crate) fn new(app: &App, cluster: &Cluster) -> Self {
+        let last = cluster.history.last_sample_time().unwrap_or(0).max(cluster.received_at);
+        let is_live = app.paused_since().is_none() && !app.is_stale();
+        Self { window: app.chart_window(last), marked: app.highlighted_range(cluster), is_live }
+    }
+
+    /// Draws the labels into the line below `plot`, and makes each of its columns clickable.
+    pub(crate) fn draw(self, theme: &Theme, plot: Rect, buf: &mut Canvas<'_>) {
+        let Window { end, span } = self.window;
+        let format = |back: Millis| match (self.is_live, back) {
+            (false, _) => clock(end.saturating_sub(back)),
+            (true, 0) => "now".into(),
+            (true, _) => format!("-{}", Unit::Milliseconds.format_tick(back as f64)),
+        };
+        let line = Rect { y: plot.bottom(), height: 1, ..plot };
+        for halves in 0..=2 {
+            let label = format(span * (2 - halves) / 2);
+            let columns = width(&label) as u16;
+            if plot.width >= columns * if halves == 1 { 5 } else { 2 } + 2 {
+                let x = line.x + (line.width - columns) * halves as u16 / 2;
+                draw_text(buf, line, x, line.y, &label, theme.dim());
+            }
+        }
+
+        for column in 0..plot.width {
+            let target = ClickTarget::Time(self.column_time(column, plot.width));
+            buf.add_click_region(Rect { x: plot.x + column, width: 1, ..plot }, target);
+        }
+    }
+
+    fn column_time(self, column: u16, columns: u16) -> Millis {
+        let back = self.window.span * u64::from(columns - column) / u64::from(columns.max(1));
+        self.window.end.saturating_sub(back)
+    }
+
+    fn is_marked(self, column: u16, columns: u16) -> bool {
+        let (from, to) = self.marked;
+        from < self.window.end
+            && self.column_time(column + 1, columns) > from
+            && self.column_time(column, columns) <= to
+    }
+}
 
 /// The data and style of one chart.
 pub(crate) struct Chart {
     /// The values, oldest first. `None` leaves a gap.
     pub(crate) values: Vec<Option<f64>>,
-    /// An optional second series that is overlaid on the main series, `values`, in a brighter
-    /// color. Each of its values is at most the corresponding main value, as with p50 and p99
-    /// latency.
-    pub(crate) inner_values: Vec<Option<f64>>,
-    /// A fixed upper bound for the y-axis. If `None`, the axis is scaled to the data.
-    pub(crate) y_max: Option<f64>,
-    pub(crate) severity: Severity,
+    /// The value in the title. The scale covers it too, because `values` are averages.
+    pub(crate) current: Option<f64>,
+    pub(crate) unit: Unit,
+    pub(crate) hue: Hue,
 }
 
-/// Divides a time window into one slice per data point, for a chart that is `columns` cells wide.
-pub(crate) fn slice_window(Window { end, span }: Window, columns: u16) -> Slices {
-    Slices { end, span, columns: usize::from(columns) * VALUES_PER_CELL }
+/// Returns the part of a chart's pane that is neither its scale nor its time axis.
+pub(crate) fn plot_area(pane: Rect) -> Rect {
+    let width = pane.width.saturating_sub(SCALE_WIDTH + 1);
+    Rect { x: pane.x + SCALE_WIDTH, y: pane.y, width, height: pane.height.saturating_sub(1) }
 }
 
-/// Formats a label for the time window that charts currently display.
-pub(crate) fn format_window_label(app: &App) -> String {
-    match app.zoomed_range() {
-        Some((from, to)) => format!("{} to {}", clock(from), clock(to)),
-        None => format!("last {} min", app.chart_span() / 60_000),
-    }
+/// Divides the time axis into one slice per data point of a chart in `pane`.
+pub(crate) fn slice_window(Window { end, span }: Window, pane: Rect) -> Slices {
+    Slices { end, span, columns: usize::from(plot_area(pane).width) * VALUES_PER_CELL }
 }
 
 impl Chart {
-    /// Returns the largest finite value.
-    pub(crate) fn max_value(&self) -> Option<f64> {
-        self.values.iter().flatten().copied().filter(|value| value.is_finite()).reduce(f64::max)
-    }
-
-    /// Draws the chart into `area` and highlights the `marked` time range. Also makes each column
-    /// clickable, so that the user can view the cluster state at that column's timestamp.
-    pub(crate) fn draw(
-        &self,
-        slices: Slices,
-        marked: (Millis, Millis),
-        theme: &Theme,
-        area: Rect,
-        buf: &mut Canvas<'_>,
-    ) {
-        if area.is_empty() {
+    pub(crate) fn draw(&self, axis: TimeAxis, theme: &Theme, pane: Rect, buf: &mut Canvas<'_>) {
+        let plot = plot_area(pane);
+        if plot.is_empty() {
             return;
         }
-        if self.max_value().is_none() {
-            draw_text(buf, area, area.x + 1, area.bottom() - 1, "no data", theme.dim());
-        }
-        let steps = usize::from(area.height) * LEVELS_PER_CELL;
-        let top = self.y_max.or(self.max_value().map(|maximum| maximum * HEADROOM));
-        let top = top.filter(|top| *top > 0.0).unwrap_or(1.0);
-        let height = |value: &Option<f64>| {
-            let known = value.filter(|value| value.is_finite());
-            known.map_or(0, |value| ((value / top * steps as f64).round() as usize).clamp(1, steps))
-        };
-        let of = |series: &[Option<f64>], at: usize| series.get(at).map_or(0, height);
-        for column in 0..usize::from(area.width) {
-            let x = area.x + column as u16;
-            let pair = [0, 1].map(|side| of(&self.values, VALUES_PER_CELL * column + side));
-            let within = [0, 1].map(|side| of(&self.inner_values, VALUES_PER_CELL * column + side));
-            let moment = Self::column_time(slices, column);
-            let next = Self::column_time(slices, column + 1);
-            let here = marked.0 < slices.end && next > marked.0 && moment <= marked.1;
-            for row in 0..usize::from(area.height) {
-                let below = LEVELS_PER_CELL * (usize::from(area.height) - row - 1);
-                let sign = encode_braille(
-                    pair.map(|height| height.saturating_sub(below).min(LEVELS_PER_CELL)),
-                );
-                let bright =
-                    self.inner_values.is_empty() || within.iter().any(|height| *height > below);
-                let style = theme.chart_style(self.severity, bright);
-                let y = area.y + row as u16;
-                match (sign, here) {
-                    (None, false) => {}
-                    (None, true) => {
-                        draw_text(buf, area, x, y, "│", theme.dim());
-                    }
-                    (Some(sign), here) => {
-                        let style = if here { style.patch(theme.reversed()) } else { style };
-                        draw_text(buf, area, x, y, &sign.to_string(), style);
-                    }
-                }
-            }
-            buf.add_click_region(Rect { x, width: 1, ..area }, ClickTarget::Time(moment));
+        let known =
+            self.values.iter().flatten().chain(&self.current).filter(|value| value.is_finite());
+        let maximum = known.copied().reduce(f64::max);
+        let top = self.unit.round_up(maximum.unwrap_or(0.0));
+
+        self.draw_scale(top, theme, pane, buf);
+        self.draw_values(top, axis, theme, plot, buf);
+        axis.draw(theme, plot, buf);
+        if maximum.is_none() {
+            let x = plot.x + plot.width.saturating_sub(10) / 2;
+            draw_text(buf, plot, x, plot.y + plot.height / 2, "no samples", theme.dim());
         }
     }
 
-    fn column_time(slices: Slices, column: usize) -> Millis {
-        let columns = (slices.columns / VALUES_PER_CELL).max(1);
-        let back = slices.span * columns.saturating_sub(column) as u64 / columns as u64;
-        slices.end.saturating_sub(back)
+    fn draw_scale(&self, top: f64, theme: &Theme, pane: Rect, buf: &mut Canvas<'_>) {
+        let rows = pane.height - 1;
+        let mut ticks = vec![(0, self.unit.format_tick(top))];
+        ticks.extend((rows > 1).then(|| (rows - 1, "0".to_owned())));
+        ticks.extend((rows >= 5).then(|| (rows / 2, self.unit.format_tick(top / 2.0))));
+        for (row, label) in ticks {
+            let x = pane.x + (SCALE_WIDTH - 1).saturating_sub(width(&label) as u16);
+            draw_text(buf, pane, x, pane.y + row, &label, theme.dim());
+        }
+    }
+
+    fn draw_values(
+        &self,
+        top: f64,
+        axis: TimeAxis,
+        theme: &Theme,
+        plot: Rect,
+        buf: &mut Canvas<'_>,
+    ) {
+        // Draw zero as one dot, so that it differs from a gap.
+        let levels = usize::from(plot.height) * LEVELS_PER_CELL;
+        let to_dots =
+            |value: f64| ((value / top * levels as f64).round() as usize).clamp(1, levels);
+        let height_at = |index: usize| self.values.get(index).copied().flatten().map_or(0, to_dots);
+        let styles =
+            Vec::from_iter((0..plot.height).map(|row| self.row_style(row, plot.height, theme)));
+
+        for column in 0..plot.width {
+            let heights =
+                [0, 1].map(|side| height_at(VALUES_PER_CELL * usize::from(column) + side));
+            let is_marked = axis.is_marked(column, plot.width);
+            for (row, style) in styles.iter().enumerate() {
+                let dots = heights.map(|height| height.saturating_sub(row * LEVELS_PER_CELL));
+                let (x, y) = (plot.x + column, plot.bottom() - 1 - row as u16);
+                match (encode_braille(dots), is_marked) {
+                    (None, false) => break,
+                    (None, true) => buf.set_cell(x, y, '│', theme.dim()),
+                    (Some(glyph), false) => buf.set_cell(x, y, glyph, *style),
+                    (Some(glyph), true) => buf.set_cell(x, y, glyph, style.patch(theme.reversed())),
+                }
+            }
+        }
+    }
+
+    /// Returns the style of a row, counted from the bottom. Only true color is fine enough for a gradient.
+    fn row_style(&self, row: u16, rows: u16, theme: &Theme) -> Style {
+        let height =
+            if theme.palette == Palette::Rgb { f64::from(row + 1) / f64::from(rows) } else { 1.0 };
+        Style::new().fg(theme.color(self.hue, BOTTOM_STRENGTH + (1.0 - BOTTOM_STRENGTH) * height))
     }
 }
 
@@ -124,24 +182,6 @@ fn encode_braille(heights: [usize; VALUES_PER_CELL]) -> Option<char> {
     let dots = heights.iter().zip(DOTS).flat_map(|(height, dots)| dots.into_iter().take(*height));
     let dots = dots.fold(0, |all, dot| all | dot);
     (dots > 0).then(|| char::from_u32(0x2800 + dots)).flatten()
-}
-
-/// Formats a chart title, such as `Gets  1.52k/s`. Appends the chart's peak value if there is
-/// space.
-pub(crate) fn format_chart_title(
-    name: &str,
-    now: &str,
-    maximum: Option<String>,
-    max_width: u16,
-) -> String {
-    let max_width = usize::from(max_width);
-    let short = format!("{name}  {now}");
-    let long = maximum.map(|maximum| format!("{short}  max {maximum}")).unwrap_or_default();
-    if !long.is_empty() && width(&long) <= max_width {
-        long
-    } else {
-        truncate_to_width(&short, max_width)
-    }
 }
 
 #[cfg(test)]
@@ -158,9 +198,11 @@ mod tests {
 
     #[test]
     fn columns_map_to_times_from_oldest_to_newest() {
-        let slices = slice_window(Window { end: 100_000, span: 50_000 }, 10);
-        assert_eq!(slices.columns, 20);
-        let moments = [0, 5, 10].map(|column| Chart::column_time(slices, column));
-        assert_eq!(moments, [50_000, 75_000, 100_000]);
+        let window = Window { end: 100_000, span: 50_000 };
+        let axis = TimeAxis { window, marked: (0, 0), is_live: true };
+        assert_eq!(
+            [0, 5, 10].map(|column| axis.column_time(column, 10)),
+            [50_000, 75_000, 100_000]
+        );
     }
 }

@@ -37,6 +37,9 @@ impl SizeClass {
     }
 }
 
+/// The line counts of a health summary that consists of its headline.
+pub(crate) const HEADLINE_ONLY: [usize; 3] = [1, 0, 0];
+
 /// Lines of text, each with the severity that determines its style.
 pub(crate) type TextLines = Vec<(String, Severity)>;
 
@@ -97,7 +100,7 @@ pub(crate) fn draw_single_pane(
     buf: &mut Canvas<'_>,
     paint: impl FnOnce(&RenderContext<'_>, Rect, &mut Canvas<'_>),
 ) {
-    let Some((cluster, body)) = draw_header_and_health(app, theme, area, false, [1, 0, 0], buf)
+    let Some((cluster, body)) = draw_header_and_health(app, theme, area, false, HEADLINE_ONLY, buf)
     else {
         return;
     };
@@ -115,24 +118,16 @@ pub(crate) fn format_list_title(app: &App, subject: &str, default_order: &str) -
         (None, true) => format!("{default_order} (reversed)"),
         (Some(sort), _) => format!("by {}", sort.header()),
     };
-    let subject = match &app.paging.query {
-        query if query.zone.is_empty() => subject.to_owned(),
-        query => format!(
-            "{subject} in {} (0 shows all)",
-            proto::region::format_zone(&query.region, &query.zone)
-        ),
+    let subject = match app.paging.query.location_name() {
+        Some(location) => format!("{subject} in {location} (0 shows all)"),
+        None => subject.to_owned(),
     };
     let all = app.cluster().map_or(0, |cluster| cluster.nodes.len());
-    match app.filter.is_empty() {
-        true => format!("{subject}, {order}"),
-        false => {
-            format!(
-                "{subject}, {order}: {} of {all} match /{}",
-                app.visible_nodes().len(),
-                app.filter.text()
-            )
-        }
+    if app.filter.is_empty() {
+        return format!("{subject}, {order}");
     }
+    let (shown, filter) = (app.visible_nodes().len(), app.filter.text());
+    format!("{subject}: {shown} of {all} match /{filter}, {order}")
 }
 
 /// Draws lines of text with a left margin of one column.
@@ -171,11 +166,13 @@ pub(crate) fn draw_header_and_health<'a>(
         draw_tabs(app, theme, rest, buf);
         rest = area_below(rest, 1);
     }
+    // Without a cluster, the summary is the only explanation on the screen.
+    let lines = if app.cluster().is_some() { lines } else { [2, 3, 3] };
     let text_lines = health_summary::build_lines(app, theme, usize::from(area.width), lines);
     let rest = area_below(rest, health_summary::draw(&text_lines, rest, buf));
     let Some(cluster) = app.cluster() else {
         let keys = format_key_hints(app, usize::from(area.width), with_tabs);
-        draw_text(buf, area, area.x, area.bottom() - 1, &keys, theme.dim());
+        frame::draw_key_hints(&keys, area_below(area, area.height - 1), theme, buf);
         return None;
     };
     Some((cluster, rest))
@@ -189,10 +186,6 @@ pub(crate) fn draw_panes(
     theme: &Theme,
     buf: &mut Canvas<'_>,
 ) -> Vec<Rect> {
-    debug_assert!(
-        frame::total_height(pane_rows) <= body.height,
-        "the panes must fit in the available height"
-    );
     frame::draw(
         body,
         pane_rows,
@@ -202,53 +195,49 @@ pub(crate) fn draw_panes(
     )
 }
 
-/// Draws the view tabs in the first line of `area`, with the active tab in brackets.
-pub(crate) fn draw_tabs(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let open = |screens: &[Screen]| screens.contains(&app.screen);
-    let views = [
-        ("1Overview", Action::Overview, open(&[Screen::Overview])),
-        ("2Ring", Action::Ring, open(&[Screen::Ring])),
-        ("3Lag", Action::Lag, open(&[Screen::Lag])),
-        ("4Nodes", Action::Nodes, open(&[Screen::Nodes, Screen::Node])),
-        ("5Keyspaces", Action::Keyspaces, open(&[Screen::Keyspaces])),
-        ("6Requests", Action::Requests, open(&[Screen::Requests])),
-        ("7Moves", Action::Moves, open(&[Screen::Moves])),
-        ("8Log", Action::Log, open(&[Screen::Log])),
-        ("9Regions", Action::Regions, open(&[Screen::Regions, Screen::Zones])),
-        ("t:Traffic", Action::Traffic, open(&[Screen::Traffic])),
-        ("?", Action::Help, false),
-    ];
-    let mut x = area.x;
-    let is_shown = |(_, action, open): &(_, Action, bool)| {
-        *open || *action != Action::Regions || has_regions(app)
-    };
-    let mut views = Vec::from_iter(views.into_iter().filter(is_shown));
-    if views.iter().map(|(name, ..)| name.len() + 1).sum::<usize>() + 1 > usize::from(area.width) {
-        for (name, ..) in &mut views {
-            *name = match *name {
-                "5Keyspaces" => "5Keysp",
-                "6Requests" => "6Reqs",
-                name => name,
-            };
-        }
-    }
-    let width = |gap: usize| views.iter().map(|(name, ..)| name.len() + 2 + gap).sum::<usize>();
-    // The tabs fit in 80 columns only without padding.
-    let is_tight = width(1) > usize::from(area.width);
-    for &(name, action, open) in &views {
-        let (text, style) = match open {
-            true => (format!("[{name}]"), theme.bold()),
-            false if is_tight => (name.to_owned(), theme.dim()),
-            false => (format!(" {name} "), theme.dim()),
-        };
-        let end = draw_text(buf, area, x, area.y, &text, style);
-        buf.add_click_region(Rect::new(x, area.y, end - x, 1), ClickTarget::Key(action));
-        x = end + 1;
-    }
+/// Draws the outline of a full-size view, and returns the pane inside it.
+pub(crate) fn draw_outline(app: &App, body: Rect, theme: &Theme, buf: &mut Canvas<'_>) -> Rect {
+    frame::draw_outline(body, &format_key_hints(app, usize::from(body.width), true), theme, buf)
 }
 
-fn has_regions(app: &App) -> bool {
-    app.cluster().is_some_and(|cluster| cluster.view.regions.len() > 1)
+/// Draws the view tabs in the first line of `area`. If they do not all fit, the active one stays visible.
+fn draw_tabs(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    let (tabs, available) = (app.tabs(), usize::from(area.width));
+    let measure = |tabs: &[(Screen, &str, Action)], gap: usize| {
+        tabs.iter().map(|(_, title, _)| title.len() + gap).sum::<usize>()
+    };
+    let gap = if measure(&tabs, 2) <= available { 2 } else { 1 };
+    let active = tabs.iter().position(|(tab, ..)| *tab == app.screen.tab()).unwrap_or(0);
+    let first = (0..active)
+        .find(|first| measure(&tabs[*first..=active], gap) < available)
+        .unwrap_or(active);
+
+    let mut x = area.x + 1;
+    if first > 0 {
+        draw_text(buf, area, area.x, area.y, "‹", theme.note_style());
+    }
+    for (index, (_, title, action)) in tabs.iter().enumerate().skip(first) {
+        let place = Rect::new(x, area.y, title.len() as u16, 1);
+        if place.right() >= area.right() {
+            draw_text(buf, area, area.right() - 1, area.y, "›", theme.note_style());
+            return;
+        }
+        let (key, name) = title.split_at(1);
+        draw_text(buf, area, x, area.y, key, theme.note_style());
+        draw_text(
+            buf,
+            area,
+            x + 1,
+            area.y,
+            name,
+            if index == active { theme.bold() } else { theme.dim() },
+        );
+        if index == active {
+            theme.highlight(Rect { x: x - 1, width: place.width + 2, ..place }, buf);
+        }
+        buf.add_click_region(place, ClickTarget::Key(*action));
+        x = place.right() + gap as u16;
+    }
 }
 
 /// Dims the screen area `body` if the cluster data is stale. The header and the health summary are
@@ -262,31 +251,17 @@ pub(crate) fn dim_if_stale(app: &App, body: Rect, buf: &mut Canvas<'_>) {
 /// Formats the footer's key hints, keeping the most important ones that fit in `max_width` columns.
 /// The keys that switch views are included only if there is no tab bar.
 pub(crate) fn format_key_hints(app: &App, max_width: usize, with_tabs: bool) -> String {
-    let is_open = |action| {
-        let views = [
-            (Action::Overview, Screen::Overview),
-            (Action::Ring, Screen::Ring),
-            (Action::Lag, Screen::Lag),
-            (Action::Nodes, Screen::Nodes),
-            (Action::Keyspaces, Screen::Keyspaces),
-            (Action::Requests, Screen::Requests),
-            (Action::Moves, Screen::Moves),
-            (Action::Log, Screen::Log),
-            (Action::Regions, Screen::Regions),
-            (Action::Traffic, Screen::Traffic),
-        ];
-        views.into_iter().find(|(view, _)| *view == action).map(|(_, it)| it == app.screen)
+    let is_open = |action: Action| {
+        let tab = Screen::TABS.into_iter().find(|(.., opens)| *opens == action);
+        tab.map(|(screen, ..)| screen == app.screen)
     };
     let mut candidates: Vec<(usize, String)> = Vec::new();
     for (index, binding) in BINDINGS.iter().enumerate().filter(|(_, it)| !it.hint.is_empty()) {
         let hint = match binding.action {
             Action::Admin if !matches!(app.permissions, Permissions::Admin { .. }) => continue,
-            Action::Regions if !has_regions(app) => continue,
+            Action::Regions if !app.has_regions() => continue,
             action if is_open(action).is_some_and(|open| open || with_tabs) => continue,
             Action::Enter if app.screen == Screen::Node => "Esc back".to_owned(),
-            Action::Down if matches!(app.screen, Screen::Regions | Screen::Zones) => {
-                "↑↓ select".to_owned()
-            }
             Action::Enter if matches!(app.screen, Screen::Moves | Screen::Traffic) => continue,
             Action::Down if matches!(app.screen, Screen::Moves | Screen::Traffic) => {
                 "↑↓ scroll".to_owned()
@@ -309,9 +284,9 @@ pub(crate) fn format_key_hints(app: &App, max_width: usize, with_tabs: bool) -> 
         };
         candidates.push((index, hint));
     }
-    // Help and quit have the highest priority. The keys that are least needed are dropped first.
+    // Help, quit and Tab have the highest priority. The keys that are least needed are dropped first.
     let rank = |index: usize| match BINDINGS[index].action {
-        Action::Help | Action::Quit => 0,
+        Action::Help | Action::Quit | Action::NextView => 0,
         Action::Slower => 4,
         Action::Pause | Action::Back | Action::Command => 3,
         action if is_open(action).is_some() => 2,

@@ -1,5 +1,6 @@
 //! The widget that lists cluster events, newest first.
 
+use super::frame;
 use crate::state::{Cluster, LogEntry};
 use crate::view::canvas::Canvas;
 use crate::view::number::clock;
@@ -11,31 +12,43 @@ use ratatui_core::layout::Rect;
 /// count is shown.
 const NAMES_MAX: usize = 4;
 
-/// Draws as many log entries as fit, newest first.
+/// Draws a titled pane with as many log entries as fit, newest first.
 pub(crate) fn render(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+    frame::draw_title(area, "Events", theme, buf);
+    if cluster.log.newest_first().next().is_none() {
+        draw_text(buf, area, area.x + 1, area.y, "no events", theme.dim());
+    }
     for (y, entry) in (area.y..area.bottom()).zip(cluster.log.newest_first()) {
-        let head = format!("{}  {}", clock(entry.at_ms), severity_symbol(entry.severity));
-        draw_entry(entry, &head, theme, Rect { y, height: 1, ..area }, buf);
+        draw_entry(entry, &clock(entry.at_ms), theme, Rect { y, height: 1, ..area }, buf);
     }
 }
 
-/// Draws one log entry, prefixed with `head`. Appends the names of the reporting nodes if they fit,
+/// Draws one log entry, prefixed with its `time`. Appends the names of the reporting nodes if they fit,
 /// because many events describe something that happened on the reporting node itself.
 pub(crate) fn draw_entry(
     entry: &LogEntry,
-    head: &str,
+    time: &str,
     theme: &Theme,
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
-    let max_width = usize::from(area.width).saturating_sub(2);
-    let text = format!("{head}  {}", entry.text);
+    let x = draw_text(buf, area, area.x + 1, area.y, time, theme.dim()) + 2;
+    draw_text(
+        buf,
+        area,
+        x,
+        area.y,
+        severity_symbol(entry.severity),
+        theme.status_style(entry.severity),
+    );
+    let (x, text) = (x + 2, &entry.text);
+    let max_width = usize::from(area.right().saturating_sub(x + 1));
     let end = draw_text(
         buf,
         area,
-        area.x + 1,
+        x,
         area.y,
-        &truncate_to_width(&text, max_width),
+        &truncate_to_width(text, max_width),
         theme.severity_style(entry.severity),
     );
     let seen_by = match entry.seen_by.as_slice() {
@@ -43,7 +56,7 @@ pub(crate) fn draw_entry(
         few if few.len() <= NAMES_MAX => format!("({})", few.join(" ")),
         many => format!("({} nodes)", many.len()),
     };
-    if width(&text) + width(&seen_by) + 2 <= max_width {
+    if width(text) + width(&seen_by) + 2 <= max_width {
         draw_text(buf, area, end + 2, area.y, &seen_by, theme.dim());
     }
 }

@@ -6,10 +6,10 @@ use crate::state::{Cluster, Severity};
 use crate::view::canvas::Canvas;
 use crate::view::number::{clock, format_millis};
 use crate::view::text::{draw_text, width};
-use crate::view::theme::{Theme, severity_symbol};
+use crate::view::theme::{Hue, Theme, severity_symbol};
 use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
-use ratatui_core::style::{Modifier, Style};
+use ratatui_core::style::Style;
 
 /// A segment of the header line. If the line is too long, the segments with the highest `rank` are
 /// dropped first.
@@ -25,21 +25,23 @@ pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>)
         build_left_segments(app, theme),
         build_right_segments(app, theme, usize::from(area.width)),
     );
-    let max_width = usize::from(area.width);
+    let max_width = usize::from(area.width).saturating_sub(1);
     while total_width(&left, &right) > max_width && drop_lowest_priority(&mut left, &mut right) {}
-    let mut x = area.x;
-    for segment in &left {
-        x = draw_text(buf, area, x, area.y, &segment.text, segment.style) + 2;
+    if theme.has_shades() {
+        buf.set_style(Rect { height: 1, ..area }, theme.bar());
     }
-    let mut x = area.right().saturating_sub(segments_width(&right) as u16).max(area.x);
-    for segment in &right {
-        x = draw_text(buf, area, x, area.y, &segment.text, segment.style) + 2;
+    let right_x = area.right().saturating_sub(segments_width(&right) as u16 + 1).max(area.x);
+    for (segments, mut x) in [(&left, area.x), (&right, right_x)] {
+        for segment in segments {
+            x = draw_text(buf, area, x, area.y, &segment.text, segment.style) + 2;
+        }
     }
 }
 
 fn build_left_segments(app: &App, theme: &Theme) -> Vec<Segment> {
-    let plain = Style::new();
-    let mut segments = vec![Segment { text: "kvtop".into(), rank: 6, style: theme.bold() }];
+    let plain = theme.dim();
+    let logo = Segment { text: " kvtop ".into(), rank: 6, style: theme.badge(Hue::Blue) };
+    let mut segments = vec![logo];
     let Some(cluster) = app.cluster() else {
         return segments;
     };
@@ -51,7 +53,8 @@ fn build_left_segments(app: &App, theme: &Theme) -> Vec<Segment> {
     let (ring, agreed) = format_layout_agreement(cluster);
     segments.push(Segment { text: name.to_owned(), rank: 1, style: theme.bold() });
     segments.push(Segment { text: nodes, rank: 4, style: plain });
-    segments.push(Segment { text: ring, rank: 3, style: theme.severity_style(agreed) });
+    let style = if agreed > Severity::Unknown { theme.severity_style(agreed) } else { plain };
+    segments.push(Segment { text: ring, rank: 3, style });
     if !cluster.view.viewpoint.is_empty() {
         segments.push(Segment {
             text: format!("via {}", cluster.view.viewpoint),
@@ -76,32 +79,36 @@ fn format_layout_agreement(cluster: &Cluster) -> (String, Severity) {
         };
     }
     let (agreed, up) = (cluster.view.layout_agreed as usize, cluster.up_count());
-    let level = if agreed < up { Severity::Warn } else { Severity::Ok };
-    let mark =
-        if level == Severity::Ok { String::new() } else { format!(" {}", severity_symbol(level)) };
-    (format!("layout {} agreed {agreed}/{up}{mark}", layout.depth), level)
+    if agreed >= up {
+        return (format!("layout {}", layout.depth), Severity::Ok);
+    }
+    let mark = severity_symbol(Severity::Warn);
+    (format!("layout {} on {agreed} of {up} nodes {mark}", layout.depth), Severity::Warn)
 }
 
 fn build_right_segments(app: &App, theme: &Theme, max_width: usize) -> Vec<Segment> {
-    let style = Style::new();
     let (text, highlighted) = format_connection_status(app, max_width);
     // While paused, the clock shows the time of the frozen display.
-    let shown = app.paused_since().unwrap_or(app.now);
-    let state = if highlighted { theme.reversed().add_modifier(Modifier::BOLD) } else { style };
+    let shown = if app.has_replay_ended {
+        app.displayed_time()
+    } else {
+        app.paused_since().unwrap_or(app.now)
+    };
+    let state = if highlighted { theme.badge(Hue::Amber) } else { theme.text(Hue::Green) };
     let rights = match &app.permissions {
         Permissions::Admin { .. } => {
-            Segment { text: "ADMIN".into(), rank: 2, style: theme.reversed() }
+            Segment { text: "ADMIN".into(), rank: 2, style: theme.badge(Hue::Violet) }
         }
-        _ => Segment { text: "RO".into(), rank: 8, style: theme.dim() },
+        _ => Segment { text: "read-only".into(), rank: 8, style: theme.dim() },
     };
     vec![
         rights,
         Segment { text, rank: 0, style: state },
-        Segment { text: format!("{}Z", clock(shown)), rank: 7, style },
+        Segment { text: format!("{} UTC", clock(shown)), rank: 7, style: theme.dim() },
     ]
 }
 
-/// Formats the connection status (LIVE, PAUSED, STALE or connecting) in the longest form that fits
+/// Formats the connection status (LIVE, REPLAY, PAUSED, STALE or connecting) in the longest form that fits
 /// in `max_width` columns. Also returns whether the status should be highlighted.
 fn format_connection_status(app: &App, max_width: usize) -> (String, bool) {
     let age = format_millis(app.last_sample_age().unwrap_or(0));
@@ -118,11 +125,15 @@ fn format_connection_status(app: &App, max_width: usize) -> (String, bool) {
         None => ", waiting to retry".into(),
     };
     match &app.connection {
+        _ if app.has_replay_ended && app.paused_since().is_none() => ("REPLAY ended".into(), true),
         ConnectionState::Live => match app.paused_since() {
             Some(since) => {
                 (format!("PAUSED {}", format_millis(app.now.saturating_sub(since))), true)
             }
-            None => (format!("LIVE {age}"), false),
+            None if app.permissions == Permissions::None => ("REPLAY".into(), true),
+            // The age is normally below the sampling interval, and would only flicker.
+            None if app.last_sample_age() < Some(app.interval + 1_000) => ("LIVE".into(), false),
+            None => (format!("LIVE {age} ago"), false),
         },
         ConnectionState::Connecting => {
             let waited = format_millis(app.now.saturating_sub(app.started_at));

@@ -3,19 +3,22 @@
 
 use crate::app::{App, ConnectionState};
 use crate::state::{Cluster, Node, Severity};
+use crate::view::NO_CLUSTER_ADVICE;
 use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, format_millis, format_millis_short};
 use crate::view::text::{draw_text, width, wrap};
-use crate::view::theme::{Theme, severity_symbol};
+use crate::view::theme::{Hue, Theme, severity_symbol};
 use proto::v1::NodeState;
 use ratatui_core::layout::Rect;
 use ratatui_core::style::Style;
 
-const IMPACT: &str = "  impact  ";
-const WHY: &str = "  why     ";
+const IMPACT: &str = "impact";
+const WHY: &str = "why";
 
-/// A line of text with its style.
+/// A line of the summary: a label, followed by text.
 pub(crate) struct StyledLine {
+    label: String,
+    label_style: Style,
     text: String,
     style: Style,
 }
@@ -27,36 +30,55 @@ pub(crate) fn build_lines(
     app: &App,
     theme: &Theme,
     max_width: usize,
-    lines: [usize; 3],
+    [headline_lines, impact_lines, next_lines]: [usize; 3],
 ) -> Vec<StyledLine> {
-    let health = build_health_text(app);
-    let head = format!("{} {}", severity_symbol(health.severity), health.headline);
+    let mut health = build_health_text(app);
+    let badge = format!(" {} {} ", severity_symbol(health.severity), health_name(health.severity));
+    let badge_style = match health.severity {
+        Severity::Unknown => theme.reversed().patch(theme.bold()),
+        known => theme.badge(Hue::for_severity(known, Hue::Green)),
+    };
+
+    // A short impact shares the line of the headline, which leaves more space for the panes.
+    let joined = format!("{}: {}", health.headline, health.impact);
+    if health.label == IMPACT
+        && !health.impact.is_empty()
+        && width(&badge) + width(&joined) < max_width
+    {
+        (health.headline, health.impact) = (joined, String::new());
+    }
+
     let mut out = Vec::new();
-    let mut add = |text: &str, label: &str, most: usize, style: Style| {
-        let label = if max_width >= 50 { label } else { "" };
-        let indent = " ".repeat(label.len());
-        for (position, part) in
-            wrap(text, max_width.saturating_sub(label.len()), most).into_iter().enumerate()
+    let mut add = |label: &str, label_style: Style, text: &str, style: Style, most: usize| {
+        let indent = if label.is_empty() { 0 } else { width(label) + 1 };
+        for (index, text) in
+            wrap(text, max_width.saturating_sub(indent), most).into_iter().enumerate()
         {
-            let lead = if position == 0 { label } else { &indent };
-            out.push(StyledLine { text: format!("{lead}{part}"), style });
+            let (label, label_style) = if index == 0 {
+                (label.to_owned(), label_style)
+            } else {
+                (" ".repeat(width(label)), Style::new())
+            };
+            out.push(StyledLine { label, label_style, text, style });
         }
     };
-    let bold = theme.severity_style(health.severity).patch(theme.bold());
-    add(&head, "", lines[0], if health.severity == Severity::Ok { Style::new() } else { bold });
-    add(&health.impact, health.label, lines[1], Style::new());
-    add(&health.next, "  next    ", lines[2], Style::new());
+    let label = |name: &str| match max_width {
+        ..50 => String::new(),
+        _ => format!("{name:>0$} ", width(&badge).max(IMPACT.len() + 2) - 1),
+    };
+    add(&badge, badge_style, &health.headline, theme.bold(), headline_lines);
+    add(&label(health.label), theme.dim(), &health.impact, Style::new(), impact_lines);
+    add(&label("next"), theme.dim(), &health.next, Style::new(), next_lines);
     out
 }
 
 /// Draws `lines` from the top of `area` and returns the number of lines drawn.
 pub(crate) fn draw(lines: &[StyledLine], area: Rect, buf: &mut Canvas<'_>) -> u16 {
-    let mut drawn = 0;
-    for line in lines.iter().take(usize::from(area.height)) {
-        draw_text(buf, area, area.x, area.y + drawn, &line.text, line.style);
-        drawn += 1;
+    for (line, y) in lines.iter().zip(area.y..area.bottom()) {
+        let end = draw_text(buf, area, area.x, y, &line.label, line.label_style);
+        draw_text(buf, area, end + u16::from(!line.label.is_empty()), y, &line.text, line.style);
     }
-    drawn
+    area.height.min(lines.len() as u16)
 }
 
 struct HealthText {
@@ -74,7 +96,7 @@ fn build_health_text(app: &App) -> HealthText {
     if let Some(reason) = &app.denial {
         return HealthText {
             severity: Severity::Unknown,
-            headline: "UNKNOWN  access denied".into(),
+            headline: "access denied".into(),
             label: WHY,
             impact: reason.clone(),
             next: "replace the token or the client certificate".into(),
@@ -92,7 +114,7 @@ fn build_health_text(app: &App) -> HealthText {
 fn build_connected_text(cluster: &Cluster) -> HealthText {
     let verdict = cluster.view.verdict.clone().unwrap_or_default();
     let level = cluster.severity();
-    let headline = format!("{}  {}", health_name(level), text_or_unknown(&verdict.headline));
+    let headline = text_or_unknown(&verdict.headline).to_owned();
     HealthText {
         severity: level,
         headline,
@@ -115,7 +137,7 @@ fn build_disconnected_text(
     HealthText {
         severity: Severity::Unknown,
         headline: format!(
-            "UNKNOWN  no data for {age}; last status {}, {}",
+            "no data for {age}; last status {}, {}",
             health_name(cluster.severity()),
             text_or_unknown(&was.headline)
         ),
@@ -135,9 +157,7 @@ fn build_connecting_text(app: &App) -> HealthText {
         (None, None) => "connecting".into(),
     };
     let (impact, next) = match &app.failure {
-        Some((endpoint, reason)) => {
-            (format!("{endpoint}: {reason}"), "kvtop --endpoint HOST:PORT".into())
-        }
+        Some((endpoint, reason)) => (format!("{endpoint}: {reason}"), NO_CLUSTER_ADVICE.into()),
         None => (String::new(), String::new()),
     };
     HealthText { severity: Severity::Unknown, headline, label: WHY, impact, next }

@@ -1,12 +1,12 @@
 //! A latency heatmap with one column per time interval and one row per latency range. It shows
 //! patterns that percentiles hide, such as a bimodal distribution.
 
-use crate::event::ClickTarget;
-use crate::state::{Cluster, Severity, Slices, Window};
+use super::chart::TimeAxis;
+use crate::state::{Cluster, Slices, Window};
 use crate::view::canvas::Canvas;
 use crate::view::number::latency;
 use crate::view::text::{draw_text, width};
-use crate::view::theme::Theme;
+use crate::view::theme::{Hue, Theme};
 use proto::histogram::lower_bound;
 use ratatui_core::layout::Rect;
 
@@ -19,14 +19,16 @@ const SHADES: [(f64, &str); 4] = [(0.5, "█"), (0.2, "▓"), (0.05, "▒"), (0.
 /// Draws the heatmap of get latency, or of put latency if `puts` is set.
 pub(crate) fn render(
     cluster: &Cluster,
-    window: Window,
+    axis: TimeAxis,
     puts: bool,
     theme: &Theme,
     area: Rect,
     buf: &mut Canvas<'_>,
 ) {
     let columns = area.width.saturating_sub(AXIS_WIDTH + 1);
-    let Window { end, span } = window;
+    let area = Rect { height: area.height.saturating_sub(1), ..area };
+    axis.draw(theme, Rect { x: area.x + AXIS_WIDTH, width: columns, ..area }, buf);
+    let Window { end, span } = axis.window;
     let slices = Slices { end, span, columns: usize::from(columns) };
     let counted = cluster.history.histograms(slices, puts);
     let seen = |bucket: &usize| counted.iter().any(|column| column[*bucket] > 0);
@@ -54,14 +56,9 @@ pub(crate) fn render(
                 let part = here as f64 / all as f64;
                 let shade = SHADES.iter().find(|(least, _)| part >= *least);
                 let sign = shade.map_or("░", |(_, sign)| sign);
-                let style = theme.chart_style(Severity::Ok, true);
+                let style = theme.text(if puts { Hue::Violet } else { Hue::Blue });
                 draw_text(buf, area, area.x + AXIS_WIDTH + column, y, sign, style);
             }
         }
-    }
-    for column in 0..columns {
-        let back = span * u64::from(columns - column) / u64::from(columns);
-        let place = Rect { x: area.x + AXIS_WIDTH + column, width: 1, ..area };
-        buf.add_click_region(place.intersection(area), ClickTarget::Time(end.saturating_sub(back)));
     }
 }

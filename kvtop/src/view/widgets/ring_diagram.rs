@@ -1,278 +1,344 @@
-//! Draws the ring as concentric circles, one for each position in the preference list. Each node
-//! has its own color, and the selected node is highlighted.
+//! Draws the ring with one labeled arc per node or group. An arc's area is proportional to its share.
 
+use crate::app::App;
 use crate::event::ClickTarget;
-use crate::state::{Cluster, Member, Millis, Node, Ring, Uid};
+use crate::state::{Arc, ArcSubject, Cluster, Grouping, RingShares, Severity};
 use crate::view::canvas::Canvas;
-use crate::view::theme::Theme;
-use proto::v1::NodeState;
+use crate::view::text::{draw_text, truncate_to_width, width};
+use crate::view::theme::{Hue, MOVING, Palette, Theme, severity_symbol};
 use ratatui_core::layout::Rect;
 use ratatui_core::style::{Color, Style};
-use std::collections::{BTreeMap, BTreeSet};
 use std::f64::consts::TAU;
 
-/// Minimum width of the diagram, in columns. In a narrower diagram, the circles blend together and
-/// leave no space for text in the center.
-const COLUMNS_MIN: u16 = 40;
+/// The height below which a ring cannot label a dozen nodes.
+pub(crate) const LINES_MIN: u16 = 11;
 
-/// The highest replication factor for which the ring diagram is drawn. With more replicas, each
-/// concentric circle would be only one pixel thick.
-pub(crate) const REPLICAS_MAX: usize = 5;
+/// The radius of the hole, as a fraction of the outer radius.
+const HOLE: f64 = 0.56;
 
-/// The radius of the diagram's central hole, as a fraction of the outer radius.
-const HOLE: f64 = 0.47;
-const GAP: f64 = 0.045;
+/// The length of the arc that a label needs, in columns.
+const LABEL_SPACING: f64 = 3.8;
 
-/// The color intensity of unselected nodes, where 1 is full intensity.
-const DIMMED: f64 = 0.45;
+/// The maximum number of arcs that remain distinguishable, however large the ring is.
+const ARCS_MAX: usize = 24;
 
-/// Maximum number of partitions to examine when choosing a pixel's color. If a pixel covers more
-/// partitions, only the partition at its center is used.
-const PARTITIONS_PER_PIXEL_MAX: usize = 4;
+/// The color strength of the other arcs while a node is selected, and of the gaps in a pattern.
+const UNSELECTED_STRENGTH: f64 = 0.5;
+const PATTERN_STRENGTH: f64 = 0.3;
 
-/// Duration of one frame of the transfer animation.
-const ANIMATION_STEP: Millis = 500;
+/// The block characters, indexed by a bit mask of their filled quadrants: top left, top right, bottom left
+/// and bottom right.
+const QUADRANTS: [char; 16] =
+    [' ', '▘', '▝', '▀', '▖', '▌', '▞', '▛', '▗', '▚', '▐', '▜', '▄', '▙', '▟', '█'];
 
-/// A square ring diagram centered in an area. Each terminal cell holds two pixels, one above the
-/// other.
+/// The fills that distinguish arcs without color or without block characters.
+const TEXTURES: [char; 4] = ['█', '▒', '▓', '░'];
+
+/// A ring that is centered in a pane. Lengths are in columns, and a line is two columns high.
 pub(crate) struct RingDiagram<'a> {
-    ring: &'a Ring,
     theme: &'a Theme,
-    /// The nodes, indexed by their position in the layout's member list. `colors` uses the same
-    /// indexes.
-    nodes: Vec<Option<&'a Node>>,
-    colors: Vec<Color>,
-    selected: Option<usize>,
-    /// The replica transfers in progress, as (destination member index, partition) pairs.
-    moving: BTreeSet<(usize, usize)>,
     area: Rect,
-    animation_frame: u64,
+    shares: RingShares,
+    segments: Vec<Segment>,
+}
+
+/// The position and the color of an arc. Angles are fractions of a turn, clockwise from the top.
+struct Segment {
+    start: f64,
+    end: f64,
+    /// The start of the part that belongs to nodes that are not up.
+    unavailable_from: f64,
+    hue: Hue,
+    strength: f64,
+    /// Whether the arc looks like the preceding one, so that a gap must separate them.
+    needs_gap: bool,
+}
+
+/// The fill pattern of a point of the ring.
+#[derive(Clone, Copy, PartialEq)]
+enum Fill {
+    Solid,
+    /// The node is joining or leaving.
+    Dotted,
+    /// The node is not up.
+    Hatched(Severity),
+}
+
+/// Returns the number of columns of a pane in which a ring is `lines` lines high.
+pub(crate) fn pane_width(lines: u16) -> u16 {
+    2 * lines + 2
 }
 
 impl<'a> RingDiagram<'a> {
-    /// Lays out the diagram within `bounds`. Returns `None` if the area is too small, the theme has
-    /// too few colors, or the replication factor is too high.
-    pub(crate) fn fit(
-        ring: &'a Ring,
-        cluster: &'a Cluster,
-        subject: &Uid,
-        now: Millis,
-        theme: &'a Theme,
-        bounds: Rect,
-    ) -> Option<Self> {
-        let columns = bounds.width.min(bounds.height.saturating_mul(2)) / 2 * 2;
-        if columns < COLUMNS_MIN || !theme.can_color_nodes() || ring.n > REPLICAS_MAX {
+    /// Lays out the largest ring that fits in `pane`.
+    pub(crate) fn fit(app: &App, cluster: &Cluster, theme: &'a Theme, pane: Rect) -> Self {
+        let lines = pane.height.min(pane.width.saturating_sub(2) / 2);
+        let area = Rect {
+            x: pane.x + (pane.width - 2 * lines) / 2,
+            y: pane.y + (pane.height - lines) / 2,
+            width: 2 * lines,
+            height: lines,
+        };
+        let circumference = TAU * f64::from(lines) * (1.0 + HOLE) / 2.0;
+        let arcs_max = ((circumference / LABEL_SPACING) as usize).clamp(1, ARCS_MAX);
+        let shares = cluster.ring_shares(&app.paging.query, arcs_max, app.displayed_time());
+        let selected = app.selected.clone().map(ArcSubject::Node);
+        let segments = lay_out_segments(&shares.arcs, selected, theme);
+        Self { theme, area, shares, segments }
+    }
+
+    /// Returns the title of the pane, which says what the arcs stand for.
+    pub(crate) fn format_title(&self, app: &App) -> String {
+        let location = app.paging.query.location_name().map(|name| format!(" in {name}"));
+        let grouping = match self.shares.grouping {
+            Grouping::Nodes if self.area.width < 30 || location.is_some() => "",
+            Grouping::Nodes => " ownership",
+            Grouping::Zones => " by zone",
+            Grouping::Regions => " by region",
+        };
+        format!("Ring{}{grouping}", location.unwrap_or_default())
+    }
+
+    /// Returns whether the arcs stand for regions or zones, which the user can open.
+    pub(crate) fn is_grouped(&self) -> bool {
+        self.shares.grouping != Grouping::Nodes
+    }
+
+    /// Draws the ring, with those lines of `center` that fit in its hole.
+    pub(crate) fn draw(&self, center: &[(String, Style)], buf: &mut Canvas<'_>) {
+        if self.area.is_empty() {
+            return;
+        }
+        for row in 0..self.area.height {
+            self.draw_row(row, buf);
+        }
+        self.draw_labels(buf);
+        self.draw_center(center, buf);
+    }
+
+    fn draw_row(&self, row: u16, buf: &mut Canvas<'_>) {
+        let y = self.area.y + row;
+        let mut clickable: Vec<(Rect, usize)> = Vec::new();
+        for column in 0..self.area.width {
+            let x = self.area.x + column;
+
+            let cell = if self.is_textured() {
+                self.texture_cell(column, row)
+            } else {
+                self.block_cell(column, row)
+            };
+            let Some((index, glyph, style)) = cell else { continue };
+            buf.set_cell(x, y, glyph, style);
+            match clickable.last_mut() {
+                Some((run, arc)) if *arc == index && run.right() == x => run.width += 1,
+                _ => clickable.push((Rect::new(x, y, 1, 1), index)),
+            }
+        }
+        for (run, index) in clickable {
+            let target = match self.shares.arcs[index].subject.clone() {
+                ArcSubject::Node(uid) => ClickTarget::Node(uid),
+                ArcSubject::Location { region, zone } => ClickTarget::Group { region, zone },
+                ArcSubject::Range => continue,
+            };
+            buf.add_click_region(run, target);
+        }
+    }
+
+    fn is_large(&self) -> bool {
+        self.area.height >= 16
+    }
+
+    /// Returns whether the arcs differ in their fill instead of in the colors of block characters.
+    fn is_textured(&self) -> bool {
+        self.theme.palette == Palette::Mono || self.theme.ascii
+    }
+
+    /// A large ring keeps half a line away from the borders of its pane.
+    fn radius(&self) -> f64 {
+        f64::from(self.area.height - u16::from(self.is_large()))
+    }
+
+    /// Returns the index of the arc at a point, and its fill there.
+    fn locate(&self, x: f64, y: f64) -> Option<(usize, Fill)> {
+        let (center, radius) = (f64::from(self.area.height), self.radius());
+        let (dx, dy) = (x - center, y - center);
+        let distance = (dx * dx + dy * dy).sqrt();
+        if distance >= radius || distance < radius * HOLE {
             return None;
         }
-        let area = Rect {
-            x: bounds.x + (bounds.width - columns) / 2,
-            y: bounds.y + (bounds.height - columns / 2) / 2,
-            width: columns,
-            height: columns / 2,
+        let turn = (dx.atan2(-dy) / TAU).rem_euclid(1.0);
+        let index = self.segments.partition_point(|segment| segment.end <= turn);
+        let (segment, arc) = (self.segments.get(index)?, &self.shares.arcs[index]);
+        if segment.needs_gap && (turn - segment.start) * TAU * distance < 1.0 {
+            return None;
+        }
+        let fill = if turn >= segment.unavailable_from {
+            Fill::Hatched(arc.severity)
+        } else if arc.is_moving {
+            Fill::Dotted
+        } else {
+            Fill::Solid
         };
-        let by_uid: BTreeMap<&Uid, &Node> =
-            cluster.nodes.iter().map(|node| (&node.uid, node)).collect();
-        let nodes = ring.members.iter().map(|member| by_uid.get(&member.uid).copied()).collect();
-        let slots: BTreeMap<&str, usize> =
-            (0..).zip(&ring.members).map(|(slot, member)| (member.name.as_str(), slot)).collect();
-        let running = cluster.operations(now).into_iter().flat_map(|moves| moves.in_progress());
-        let moving = running.flat_map(|op| &op.pairs).filter_map(|pair| {
-            let slot = *slots.get(pair.to.as_str())?;
-            Some(
-                pair.moving
-                    .iter()
-                    .filter(|moving| ring.keyspaces.contains(&moving.keyspace))
-                    .map(move |moving| (slot, moving.partition as usize)),
-            )
-        });
-        let selected = ring.find_slot(subject);
-        let color = |(slot, member): (usize, &Member)| {
-            let strength = if selected == Some(slot) { 1.0 } else { DIMMED };
-            color_for_node(cluster, &member.uid, theme, strength)
-        };
-        Some(Self {
-            ring,
-            theme,
-            nodes,
-            colors: ring.members.iter().enumerate().map(color).collect(),
-            selected,
-            moving: moving.flatten().collect(),
-            area,
-            animation_frame: now / ANIMATION_STEP,
+        Some((index, fill))
+    }
+
+    fn texture_cell(&self, column: u16, row: u16) -> Option<(usize, char, Style)> {
+        let (index, fill) = self.locate(f64::from(column) + 0.5, f64::from(row) * 2.0 + 1.0)?;
+        let hue = self.segments[index].hue;
+        Some(match fill {
+            Fill::Solid => (index, select_texture(hue), self.theme.text(hue)),
+            Fill::Dotted => (index, '»', self.theme.text(hue)),
+            Fill::Hatched(severity) => (index, '╱', self.theme.severity_style(severity)),
         })
     }
 
-    /// Draws the diagram. Clicking a replica selects its node.
-    pub(crate) fn draw(&self, buf: &mut Canvas<'_>) {
-        for row in 0..self.area.height {
-            for column in 0..self.area.width {
-                let dots = [0, 1].map(|half| self.compute_pixel(column, 2 * row + half));
-                let colors = dots.map(|dot| dot.map(|(color, _)| color));
-                let (sign, style) = match colors {
-                    [None, None] => continue,
-                    [Some(above), Some(below)] => ("▀", Style::new().fg(above).bg(below)),
-                    [Some(above), None] => ("▀", Style::new().fg(above)),
-                    [None, Some(below)] => ("▄", Style::new().fg(below)),
-                };
-                let (x, y) = (self.area.x + column, self.area.y + row);
-                crate::view::text::draw_text(buf, self.area, x, y, sign, style);
-                let here = dots.into_iter().flatten().map(|(_, slot)| slot).next();
-                if let Some(node) = here.and_then(|slot| self.nodes[slot]) {
-                    buf.add_click_region(
-                        Rect::new(x, y, 1, 1),
-                        ClickTarget::Node(node.uid.clone()),
-                    );
+    /// Combines four samples into a block character. A cell has only two colors, so a third one is lost.
+    fn block_cell(&self, column: u16, row: u16) -> Option<(usize, char, Style)> {
+        // A terminal with only 16 colors may lack the quadrant characters, but has half blocks.
+        let offsets = if self.theme.has_shades() { [0.25, 0.75] } else { [0.5, 0.5] };
+        let samples: [Option<(usize, Color)>; 4] = std::array::from_fn(|quadrant| {
+            let half_row = 2 * row + quadrant as u16 / 2;
+            let (index, fill) =
+                self.locate(f64::from(column) + offsets[quadrant % 2], f64::from(half_row) + 0.5)?;
+            Some((index, self.color_at(index, fill, column, half_row)))
+        });
+        let (index, first) = samples.into_iter().flatten().next()?;
+        let colors = samples.map(|sample| sample.map(|(_, color)| color));
+        let is_edge = colors.contains(&None);
+
+        let is_foreground =
+            |color: Option<Color>| color == Some(first) || (is_edge && color.is_some());
+        let mask: usize =
+            (0..4).filter(|bit| is_foreground(colors[*bit])).map(|bit| 1 << bit).sum();
+        // A background color also fills the space between lines, which some fonts leave in a full block.
+        let background =
+            colors.into_iter().find(|color| !is_foreground(*color)).unwrap_or(Some(first));
+        Some((
+            index,
+            QUADRANTS[mask],
+            Style::new().fg(first).bg(background.unwrap_or(Color::Reset)),
+        ))
+    }
+
+    fn color_at(&self, index: usize, fill: Fill, column: u16, half_row: u16) -> Color {
+        let segment = &self.segments[index];
+        let (hue, is_gap) = match fill {
+            Fill::Solid => (segment.hue, false),
+            Fill::Dotted => (segment.hue, column.is_multiple_of(2) && half_row.is_multiple_of(2)),
+            Fill::Hatched(severity) => {
+                (Hue::for_severity(severity, segment.hue), (column + half_row) % 4 < 2)
+            }
+        };
+        match (is_gap, self.theme.has_shades()) {
+            (false, _) => self.theme.color(hue, segment.strength),
+            (true, true) => self.theme.color(hue, PATTERN_STRENGTH),
+            (true, false) => Color::Black,
+        }
+    }
+
+    /// Labels each arc, unless the label would cover another one. Problems are labeled first.
+    fn draw_labels(&self, buf: &mut Canvas<'_>) {
+        let radius = f64::from(self.area.height);
+        let names = shorten_names(&self.shares.arcs, ((radius * (1.0 - HOLE)) as usize + 1).max(5));
+        let mut order = Vec::from_iter(0..self.segments.len());
+        proto::sort::by_key(&mut order, |index| self.shares.arcs[*index].severity == Severity::Ok);
+
+        let mut taken: Vec<Rect> = Vec::new();
+        for index in order {
+            let (arc, segment) = (&self.shares.arcs[index], &self.segments[index]);
+            let (mark, hue) = match arc.severity {
+                Severity::Ok => (if arc.is_moving { MOVING } else { "" }, segment.hue),
+                problem if arc.unavailable_share < arc.share => {
+                    (severity_symbol(problem), segment.hue)
                 }
-            }
-        }
-    }
-
-    /// Returns the area available for text inside the innermost circle.
-    pub(crate) fn center_area(&self) -> Rect {
-        let side = |length: u16| (f64::from(length) * HOLE * 0.72) as u16;
-        let (width, height) = (side(self.area.width), side(self.area.height));
-        Rect {
-            x: self.area.x + (self.area.width - width) / 2,
-            y: self.area.y + (self.area.height - height) / 2,
-            width,
-            height,
-        }
-    }
-
-    /// Returns the color of the pixel at (`x`, `y`) and the member index of the node that it
-    /// represents. Returns `None` if the pixel is not on any of the circles.
-    fn compute_pixel(&self, x: u16, y: u16) -> Option<(Color, usize)> {
-        let radius = f64::from(self.area.width) / 2.0;
-        let (dx, dy) = (f64::from(x) + 0.5 - radius, f64::from(y) + 0.5 - radius);
-        let distance = dx.hypot(dy) / radius;
-        let each = (1.0 - HOLE + GAP) / self.ring.n as f64;
-        let place = (distance - HOLE) / each;
-        let replica_index = place.floor();
-        if distance >= 1.0 || replica_index < 0.0 || (place - replica_index) * each > each - GAP {
-            return None;
-        }
-        // Clockwise from the top.
-        let turn = (dx.atan2(-dy) / TAU).rem_euclid(1.0);
-        let (slot, partition) =
-            self.replica_at(turn, 0.5 / (TAU * dx.hypot(dy)), replica_index as usize)?;
-        Some((self.replica_color(slot, partition, x + y), slot))
-    }
-
-    /// Returns the member index and partition of the replica that a pixel represents.
-    ///
-    /// `turn` is the angle of the pixel's center and `reach` is half of the pixel's angular width.
-    /// Both are fractions of a full circle.
-    ///
-    /// A pixel can cover several partitions but can show only one replica. To keep the most
-    /// relevant replicas visible, this function prefers a replica that is being transferred, and
-    /// then a replica on the selected node.
-    fn replica_at(&self, turn: f64, reach: f64, replica_index: usize) -> Option<(usize, usize)> {
-        let all = self.ring.partition_count();
-        let at = |turn: f64| (turn.rem_euclid(1.0) * all as f64) as usize % all;
-        let holder = |partition: usize| {
-            Some((*self.ring.replica_slots(partition).get(replica_index)?, partition))
-        };
-        let (first, middle) = (at(turn - reach), at(turn));
-        let count = (at(turn + reach) + all - first) % all + 1;
-        if count > PARTITIONS_PER_PIXEL_MAX {
-            return holder(middle);
-        }
-        let holder = &holder;
-        let within = || (first..first + count).filter_map(move |it| holder(it % all));
-        let moves = within().find(|it| self.moving.contains(it));
-        let selected = within().find(|(slot, _)| self.selected == Some(*slot));
-        moves.or(selected).or_else(|| holder(middle))
-    }
-
-    fn replica_color(&self, slot: usize, partition: usize, diagonal: u16) -> Color {
-        let selected = self.selected == Some(slot);
-        if self.moving.contains(&(slot, partition)) {
-            // Animated stripes mark a transfer.
-            return match (u64::from(diagonal) + self.animation_frame) % 4 {
-                0 | 1 => self.theme.transfer_color(),
-                _ => self.colors[slot],
+                problem => (severity_symbol(problem), Hue::for_severity(problem, segment.hue)),
             };
-        }
-        match self.nodes[slot].map(Node::state) {
-            Some(NodeState::Up) => self.colors[slot],
-            // Hatching is used only for nodes that are not up.
-            _ if diagonal.is_multiple_of(2) => {
-                self.theme.critical_color(if selected { 1.0 } else { 0.75 })
+            let padding = if self.is_textured() && self.is_large() { " " } else { "" };
+            let label = format!("{padding}{mark}{}{padding}", names[index]);
+            let place = self.place_label(segment, width(&label) as u16);
+            if segment.end == segment.start || taken.iter().any(|other| other.intersects(place)) {
+                continue;
             }
-            _ => self.theme.critical_color(if selected { 0.6 } else { 0.1 }),
+
+            let mut style = self.theme.badge(hue);
+            if self.is_textured() {
+                style = self.theme.text(hue).patch(self.theme.bold());
+            } else if self.theme.has_shades() {
+                style = style.bg(self.theme.color(hue, segment.strength));
+            }
+            buf.reset_area(place);
+            draw_text(buf, place, place.x, place.y, &label, style);
+            taken.push(place);
+        }
+    }
+
+    fn place_label(&self, segment: &Segment, columns: u16) -> Rect {
+        let center = f64::from(self.area.height);
+        let (sin, cos) = ((segment.start + segment.end) / 2.0 * TAU).sin_cos();
+        let distance = self.radius() * (1.0 + HOLE) / 2.0;
+        let column = (center + sin * distance - f64::from(columns) / 2.0).round() as u16;
+        let row = ((center - cos * distance) / 2.0) as u16;
+        let column = column.min(self.area.width.saturating_sub(columns));
+        Rect::new(self.area.x + column, self.area.y + row, columns, 1).intersection(self.area)
+    }
+
+    fn draw_center(&self, lines: &[(String, Style)], buf: &mut Canvas<'_>) {
+        let diameter = 2.0 * self.radius() * HOLE;
+        let fitting = lines.iter().filter(|(text, _)| width(text) as f64 <= diameter * 0.9);
+        let lines = Vec::from_iter(fitting.take((diameter * 0.3) as usize));
+        let top = self.area.y + (self.area.height - lines.len() as u16) / 2;
+        for (y, (text, style)) in (top..).zip(lines) {
+            let x = self.area.x + (self.area.width - width(text) as u16) / 2;
+            draw_text(buf, self.area, x, y, text, *style);
         }
     }
 }
 
-/// Returns a node's color in the ring diagram. The color depends on the node's position when sorted
-/// by name, so it does not change with the table's sort order.
-pub(crate) fn color_for_node(cluster: &Cluster, uid: &Uid, theme: &Theme, strength: f64) -> Color {
-    let place = cluster.nodes.iter().position(|node| node.uid == *uid).unwrap_or(0);
-    theme.node_color(place, cluster.nodes.len(), strength)
+fn lay_out_segments(arcs: &[Arc], selected: Option<ArcSubject>, theme: &Theme) -> Vec<Segment> {
+    let total = arcs.iter().map(|arc| arc.share).sum::<f64>().max(f64::MIN_POSITIVE);
+    let selected = selected.filter(|selected| arcs.iter().any(|arc| arc.subject == *selected));
+    let appearance = |arc: &Arc| {
+        let hue = Hue::for_name(arc.name.trim_end_matches('…'));
+        (theme.color(hue, 1.0), (theme.palette == Palette::Mono).then(|| select_texture(hue)))
+    };
+
+    let mut start = 0.0;
+    let mut segments = Vec::new();
+    for (arc, previous) in arcs.iter().zip(arcs.last().into_iter().chain(arcs)) {
+        let end = start + arc.share / total;
+        let is_dimmed = selected.as_ref().is_some_and(|selected| *selected != arc.subject);
+        segments.push(Segment {
+            start,
+            end,
+            unavailable_from: end - arc.unavailable_share / total,
+            hue: Hue::for_name(arc.name.trim_end_matches('…')),
+            strength: if is_dimmed { UNSELECTED_STRENGTH } else { 1.0 },
+            needs_gap: arcs.len() > 1 && appearance(arc) == appearance(previous),
+        });
+        start = end;
+    }
+    segments
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::view::theme::{Background, Palette};
-    use proto::v1::{ClusterView, Keyspace, LayoutView, NodeView, Table};
+fn select_texture(hue: Hue) -> char {
+    let Hue::Node(index) = hue else { return TEXTURES[0] };
+    TEXTURES[index % TEXTURES.len()]
+}
 
-    const UIDS: [&[u8]; 4] = [b"1", b"2", b"3", b"4"];
+/// Returns the names of the arcs in at most `max_width` columns. Long names usually differ at their end, as
+/// in `kvd-prod-3`, so their common prefix is removed first.
+fn shorten_names(arcs: &[Arc], max_width: usize) -> Vec<String> {
+    let first = arcs.first().map_or("", |arc| &arc.name);
+    let is_too_long = arcs.iter().any(|arc| width(&arc.name) > max_width);
+    let is_common =
+        |prefix: &&str| arcs.iter().all(|arc| arc.name.starts_with(*prefix) && arc.name != *prefix);
+    let prefixes = first.char_indices().filter(|(_, last)| !last.is_ascii_digit());
+    let prefixes = prefixes.map(|(index, last)| &first[..index + last.len_utf8()]);
+    let common = prefixes.take_while(is_common).last().filter(|_| is_too_long && arcs.len() > 1);
 
-    fn make_cluster() -> Cluster {
-        let node = |uid: &&'static [u8]| NodeView {
-            uid: (*uid).into(),
-            name: format!("n{}", uid[0] - b'0'),
-            state: NodeState::Up.into(),
-            ..Default::default()
-        };
-        let nodes = UIDS.iter().map(node).collect();
-        Cluster::new(ClusterView { id: vec![1].into(), nodes, ..Default::default() }, 0)
-    }
-
-    /// Builds a ring with 256 partitions and two replicas per partition. The first replica rotates
-    /// through nodes 1, 2 and 3, except for a single partition whose first replica is on node 4.
-    fn make_ring() -> Ring {
-        let member =
-            |uid: &&'static [u8]| proto::v1::Member { uid: (*uid).into(), ..Default::default() };
-        let first = |partition: u32| if partition == 77 { 3 } else { partition % 3 };
-        let view = LayoutView {
-            partition_bits: 8,
-            members: UIDS.iter().map(member).collect(),
-            keyspaces: vec![Keyspace { name: "default".into(), n: 2, ..Default::default() }],
-            tables: vec![Table {
-                n: 2,
-                slots: (0..256).flat_map(|it| [first(it), (it + 1) % 3]).collect(),
-                ..Default::default()
-            }],
-            ..Default::default()
-        };
-        Ring::from_layout(&view).expect("the layout is valid")
-    }
-
-    #[test]
-    fn selected_replica_is_visible_in_the_correct_circle() {
-        let theme = Theme { palette: Palette::Rgb, background: Background::Dark, ascii: false };
-        let (ring, cluster) = (make_ring(), make_cluster());
-        let bounds = Rect::new(0, 0, 64, 32);
-        let diagram = RingDiagram::fit(&ring, &cluster, &b"4".to_vec(), 0, &theme, bounds);
-        let diagram = diagram.expect("the diagram fits");
-        let full = color_for_node(&cluster, &b"4".to_vec(), &theme, 1.0);
-        let dots = (0..64).flat_map(|y| (0..64).map(move |x| (x, y)));
-        let lit: Vec<(u16, u16)> = dots
-            .filter(|(x, y)| diagram.compute_pixel(*x, *y).is_some_and(|(color, _)| color == full))
-            .collect();
-        assert!(!lit.is_empty(), "the selected node's only replica must be visible");
-        for (x, y) in lit {
-            let (dx, dy) = (f64::from(x) - 31.5, f64::from(y) - 31.5);
-            assert!(dx.hypot(dy) < 0.75 * 32.0, "first replicas must be in the inner circle");
-            let turn = (dx.atan2(-dy) / TAU).rem_euclid(1.0);
-            assert!((turn - 77.5 / 256.0).abs() < 0.02, "{turn}");
-        }
-        assert!(diagram.compute_pixel(31, 31).is_none() && diagram.compute_pixel(0, 0).is_none());
-        let mono = Theme { palette: Palette::Mono, ..theme };
-        assert!(RingDiagram::fit(&ring, &cluster, &b"4".to_vec(), 0, &mono, bounds).is_none());
-        let small = Rect::new(0, 0, 64, 12);
-        assert!(RingDiagram::fit(&ring, &cluster, &b"4".to_vec(), 0, &theme, small).is_none());
-    }
+    let shorten = |arc: &Arc| match common {
+        Some(prefix) => truncate_to_width(&format!("…{}", &arc.name[prefix.len()..]), max_width),
+        None => truncate_to_width(&arc.name, max_width),
+    };
+    arcs.iter().map(shorten).collect()
 }

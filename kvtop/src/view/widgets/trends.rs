@@ -1,290 +1,316 @@
-//! A grid of charts of recent metrics. It shows as many charts as fit on the screen.
+//! A grid of charts of recent metrics. It shows as many charts as fit in its pane.
 
-use super::chart::{Chart, format_chart_title, slice_window};
-use super::frame::PaneRow;
-use super::request_rates::format_latency_quantile;
+use super::cells::count_hints;
+use super::chart::{Chart, TimeAxis, slice_window};
+use super::frame;
+use super::request_rates::find_latency_quantile;
+use super::scale::Unit;
 use crate::app::App;
-use crate::state::{
-    Cluster, Gauges, Load, Millis, Node, NodeMetric, NodeSeries, Rates, Severity, Slices, Window,
-};
+use crate::state::{Cluster, Gauges, Load, Node, NodeMetric, NodeSeries, Rates, Severity, Slices};
 use crate::view::canvas::Canvas;
-use crate::view::number::{UNKNOWN, count, format_millis, format_rate_per_s, latency, rate};
-use crate::view::theme::{Theme, severity_symbol};
+use crate::view::number::UNKNOWN;
+use crate::view::theme::{Hue, Theme, severity_symbol};
 use ratatui_core::layout::Rect;
 
-/// Number of charts per row.
-const COLUMNS: usize = 4;
+/// The height of the smallest useful chart: three lines and the time axis.
+pub(crate) const HEIGHT_MIN: u16 = 4;
 
-/// Minimum and maximum useful height of a chart, in lines.
-const LINES: (u16, u16) = (3, 9);
+/// The size that a chart must have before the grid gains another column or row, including a border.
+const COLUMN_WIDTH: u16 = 38;
+const ROW_HEIGHT: u16 = 7;
 
 /// A set of charts that cover the same time window, ordered from most to least important.
 pub(crate) struct Trends<'a> {
     cluster: &'a Cluster,
-    window: Window,
-    marked: (Millis, Millis),
+    axis: TimeAxis,
     all: Vec<Trend<'a>>,
 }
 
 /// A chart of one metric over time.
 struct Trend<'a> {
-    name: &'static str,
-    now: String,
-    severity: Severity,
+    title: String,
     source: DataSource<'a>,
-    /// The function that formats the maximum value for the chart title.
-    format_max: ValueFormatter,
+    unit: Unit,
+    hue: Hue,
+    current: Option<f64>,
+    /// The text to show if there is no current value.
+    placeholder: &'static str,
+    severity: Severity,
 }
 
 /// The source of a chart's values.
 enum DataSource<'a> {
     Rate(fn(&Rates) -> f64),
-    /// The p99 and p50 request latencies. The field is `true` for put latency and `false` for get
-    /// latency.
-    Latency(bool),
+    P99 { of_puts: bool },
     Gauge(fn(&Gauges) -> Option<f64>),
-    /// A gauge in percent, drawn on a fixed scale from 0 to 100.
-    Percentage(fn(&Gauges) -> Option<f64>),
     Node(Option<&'a NodeSeries>, NodeMetric),
 }
 
 impl<'a> Trends<'a> {
-    /// Creates the chart set. Charts end at the latest sample, even while an earlier cluster state
-    /// is displayed.
     fn new(app: &App, cluster: &'a Cluster, all: Vec<Trend<'a>>) -> Self {
-        let last = cluster.history.last_sample_time().unwrap_or(0).max(cluster.received_at);
-        Self {
-            cluster,
-            window: app.chart_window(last),
-            marked: app.highlighted_range(cluster),
-            all,
-        }
+        Self { cluster, axis: TimeAxis::new(app, cluster), all }
     }
 
-    /// Returns the cluster-wide charts for the overview.
-    pub(crate) fn for_cluster(app: &App, cluster: &'a Cluster) -> Self {
-        let slowest = |puts| format_latency_quantile(app, cluster, puts, 0.99);
-        let last = cluster.current_gauges();
-        let [gets, puts, failures, _] = build_request_trends(cluster);
-        let all = vec![
-            gets,
-            puts,
-            Trend::new("Get p99", slowest(false), DataSource::Latency(false), format_latency),
-            Trend::new("Put p99", slowest(true), DataSource::Latency(true), format_latency),
-            failures,
-            build_pending_hints_trend(cluster),
-            build_worst_lag_trend(cluster),
-            match last.transfer_progress {
-                Some(moved) => Trend::new(
-                    "Transferred",
-                    format_percent(moved),
-                    DataSource::Percentage(|it| it.transfer_progress),
-                    format_percent,
-                ),
-                None => build_fullest_disk_trend(cluster),
-            },
-        ];
+    /// Returns the charts for the overview. One of them depends on the cluster's state.
+    pub(crate) fn for_overview(app: &App, cluster: &'a Cluster, pane: Rect) -> Self {
+        let mut concerns = Vec::new();
+        concerns.extend(Some(failures(cluster)).filter(|trend| trend.severity > Severity::Ok));
+        concerns.extend(Some(pending_hints(cluster)).filter(|_| is_missing_writes(cluster)));
+        concerns.extend(Some(transfer(cluster)).filter(|trend| trend.current.is_some()));
+        concerns.extend([busiest_cpu(cluster), slowest_disk(cluster)]);
+        let focus = concerns.remove(0);
+
+        let (columns, rows) = count_columns_and_rows(pane);
+        let mut all = match columns * rows {
+            ..=2 => vec![requests(cluster), focus],
+            3 => vec![gets(cluster), puts(cluster), focus],
+            _ => vec![gets(cluster), puts(cluster), p99(app, cluster, true), focus],
+        };
+        all.push(p99(app, cluster, false));
+        all.extend(concerns);
+        all.truncate(6);
         Self::new(app, cluster, all)
     }
 
-    /// Returns the charts for the requests view.
+    /// Returns the charts of the requests to all keyspaces.
     pub(crate) fn for_requests(app: &App, cluster: &'a Cluster) -> Self {
-        Self::new(app, cluster, build_request_trends(cluster).into())
+        let siblings =
+            Trend::rate(cluster, "Gets with siblings", |rates| rates.siblings, Hue::Teal);
+        Self::new(app, cluster, vec![gets(cluster), puts(cluster), failures(cluster), siblings])
     }
 
     /// Returns the charts for the lag view.
     pub(crate) fn for_lag(app: &App, cluster: &'a Cluster) -> Self {
-        Self::new(
-            app,
-            cluster,
-            vec![build_worst_lag_trend(cluster), build_pending_hints_trend(cluster)],
-        )
+        Self::new(app, cluster, vec![worst_lag(cluster), pending_hints(cluster)])
+    }
+
+    /// Returns the charts that show the progress of an operation and its effect on clients.
+    pub(crate) fn for_moves(app: &App, cluster: &'a Cluster) -> Self {
+        let mut all =
+            Vec::from_iter(Some(transfer(cluster)).filter(|trend| trend.current.is_some()));
+        all.extend([p99(app, cluster, true), requests(cluster)]);
+        Self::new(app, cluster, all)
     }
 
     /// Returns the charts for one node.
     pub(crate) fn for_node(app: &App, cluster: &'a Cluster, node: &Node) -> Self {
-        let series = cluster.series(node);
-        let load =
-            |text: fn(&Load) -> String| node.load.as_ref().map_or_else(|| UNKNOWN.to_owned(), text);
-        let none_or = |micros: Option<u64>| micros.map_or_else(|| "-".into(), latency);
-        let p99 = [Load::get_p99, Load::put_p99]
-            .map(|of| node.load.as_ref().map_or_else(|| UNKNOWN.into(), |load| none_or(of(load))));
-        let [get_p99, put_p99] = p99;
-        let stats = node.view.stats.as_ref();
-        let hints = stats.map_or_else(|| UNKNOWN.into(), |it| count(super::cells::count_hints(it)));
-        let disk = node.disk_percent().map_or_else(|| UNKNOWN.into(), |it| format!("{it}%"));
-        let now = cluster.view.observed_at_ms;
-        let (lag, lag_level) = super::cells::format_lag_cell(node.lag(), now);
-        let trend = |name, now, selector, formatter| {
-            Trend::new(name, now, DataSource::Node(series, selector), formatter)
+        let trend = |title: &str, metric, unit, hue, current| {
+            let source = DataSource::Node(cluster.series(node), metric);
+            Trend::new(format!("{} {title}", node.view.name), source, unit, hue, current)
         };
-        let mut all = vec![
+        let load = node.load.as_ref();
+        let rate = |select: fn(&Rates) -> f64| load.map(|load| select(&load.rates));
+        let p99 = |title, metric, select: fn(&Load) -> Option<u64>| {
+            let micros = load.and_then(select).map(|micros| micros as f64);
+            trend(title, metric, Unit::Microseconds, Hue::Teal, micros).idle_if(load.is_some())
+        };
+        let (now, stats) = (cluster.view.observed_at_ms, node.current_stats());
+        let cpu = node.cpu_ratio().map(|used| used * 100.0);
+        let memory = node.memory_bytes().map(|bytes| bytes as f64);
+        let disk = stats.and(node.disk_percent()).map(|percent| percent as f64);
+        let lag = node.lag().age(now).map(|age| age as f64);
+        let hints = stats.map(|stats| count_hints(stats) as f64);
+
+        let all = vec![
+            trend("CPU", NodeMetric::Cpu, Unit::Usage, Hue::Green, cpu),
             trend(
-                "Gets",
-                load(|it| rate(it.rates.gets) + "/s"),
-                NodeMetric::Gets,
-                rate as ValueFormatter,
-            ),
-            trend("Puts", load(|it| rate(it.rates.puts) + "/s"), NodeMetric::Puts, rate),
-            trend("Get p99", get_p99, NodeMetric::GetP99, format_latency),
-            trend("Put p99", put_p99, NodeMetric::PutP99, format_latency),
+                "fsync latency",
+                NodeMetric::DiskLatency,
+                Unit::Microseconds,
+                Hue::Teal,
+                node.disk_latency_us(),
+            )
+            .idle_if(cpu.is_some()),
+            trend("memory", NodeMetric::Memory, Unit::Bytes, Hue::Violet, memory),
+            trend("lag", NodeMetric::Lag, Unit::Milliseconds, Hue::Green, lag)
+                .with_severity(node.lag().severity(now)),
+            trend("gets", NodeMetric::Gets, Unit::PerSecond, Hue::Blue, rate(|rates| rates.gets)),
+            trend("puts", NodeMetric::Puts, Unit::PerSecond, Hue::Violet, rate(|rates| rates.puts)),
+            p99("get p99", NodeMetric::GetP99, Load::get_p99),
+            p99("put p99", NodeMetric::PutP99, Load::put_p99),
+            trend("disk usage", NodeMetric::Disk, Unit::Progress, Hue::Teal, disk)
+                .with_severity(node.disk_severity()),
             trend(
-                "Failures",
-                load(|it| rate(it.rates.failures) + "/s"),
+                "failures",
                 NodeMetric::Failures,
-                rate,
-            ),
-            trend("Lag", lag, NodeMetric::Lag, format_duration),
-            trend("Disk", disk, NodeMetric::Disk, format_percent),
-            trend("Hints held", hints, NodeMetric::Hints, format_count),
+                Unit::PerSecond,
+                Hue::Green,
+                rate(|rates| rates.failures),
+            )
+            .with_severity(if node.is_failing() {
+                Severity::Warn
+            } else {
+                Severity::Ok
+            }),
+            trend("hints held", NodeMetric::Hints, Unit::Count, Hue::Blue, hints),
         ];
-        all[5].severity = lag_level;
-        all[6].severity = node.disk_severity();
         Self::new(app, cluster, all)
     }
 
-    /// Lays out as many rows of chart panes as fit in a height of `lines`, including their borders.
-    pub(crate) fn build_pane_rows(&self, width: u16, lines: u16) -> Vec<PaneRow> {
-        let columns = self.all.len().clamp(1, COLUMNS);
-        let rows = (lines / (LINES.0 + 1)).min(self.all.len().div_ceil(columns) as u16);
-        if rows == 0 {
-            return Vec::new();
+    /// Divides `pane`, which must not have a title, into a grid and draws a chart in each part.
+    pub(crate) fn draw(&self, theme: &Theme, pane: Rect, buf: &mut Canvas<'_>) {
+        if pane.is_empty() {
+            return;
         }
-        let height = (lines / rows - 1).min(LINES.1);
-        let max_width = (width / columns as u16).saturating_sub(6);
-        let slices = slice_window(self.window, max_width);
-        let titled = |trend: &Trend<'_>| {
-            let most =
-                trend.build_chart(self.cluster, slices).max_value().filter(|most| *most > 0.0);
-            let most = most.map(trend.format_max);
-            format_chart_title(trend.name, &trend.now, most, max_width)
-        };
-        let rows = self.all.chunks(columns).take(usize::from(rows));
-        rows.map(|row| PaneRow::with_equal_widths(row.iter().map(titled).collect(), height))
-            .collect()
+        let (columns_max, rows_max) = count_columns_and_rows(pane);
+        let count = self.all.len() as u16;
+        let rows = rows_max.min(count.div_ceil(columns_max));
+        let columns = columns_max.min(count.div_ceil(rows));
+
+        let mut rest = pane;
+        for (index, trends) in (0..rows).zip(self.all.chunks(usize::from(columns))) {
+            let remaining = rows - index;
+            let (row, below) =
+                frame::split_top(rest, (rest.height + 1 - remaining) / remaining, theme, buf);
+            for (trend, pane) in
+                trends.iter().zip(frame::split_columns(row, trends.len() as u16, theme, buf))
+            {
+                self.draw_trend(trend, theme, pane, buf);
+            }
+            rest = below;
+        }
     }
 
-    /// Draws the charts into the inner areas of their panes.
-    pub(crate) fn draw(&self, theme: &Theme, inside: &[Rect], buf: &mut Canvas<'_>) {
-        for (trend, area) in self.all.iter().zip(inside) {
-            let slices = slice_window(self.window, area.width);
-            let chart = trend.build_chart(self.cluster, slices);
-            chart.draw(slices, self.marked, theme, *area, buf);
+    fn draw_trend(&self, trend: &Trend<'_>, theme: &Theme, pane: Rect, buf: &mut Canvas<'_>) {
+        let hue = Hue::for_severity(trend.severity, trend.hue);
+        let mut badge = trend
+            .current
+            .map_or_else(|| trend.placeholder.into(), |value| trend.unit.format(value));
+        if trend.severity > Severity::Unknown {
+            badge = format!("{} {badge}", severity_symbol(trend.severity));
         }
+        frame::draw_title_and_badge(pane, &trend.title, (&badge, theme.text(hue)), theme, buf);
+
+        let values = trend.source.read(self.cluster, slice_window(self.axis.window, pane));
+        Chart { values, current: trend.current, unit: trend.unit, hue }
+            .draw(self.axis, theme, pane, buf);
     }
+}
+
+fn count_columns_and_rows(pane: Rect) -> (u16, u16) {
+    (((pane.width + 1) / COLUMN_WIDTH).clamp(2, 4), ((pane.height + 1) / ROW_HEIGHT).clamp(1, 3))
 }
 
 impl<'a> Trend<'a> {
     fn new(
-        name: &'static str,
-        now: String,
-        data_source: DataSource<'a>,
-        formatter: ValueFormatter,
+        title: String,
+        source: DataSource<'a>,
+        unit: Unit,
+        hue: Hue,
+        current: Option<f64>,
     ) -> Self {
-        Self { name, now, severity: Severity::Ok, source: data_source, format_max: formatter }
+        Self { title, source, unit, hue, current, placeholder: UNKNOWN, severity: Severity::Ok }
     }
 
-    fn build_chart(&self, cluster: &Cluster, slices: Slices) -> Chart {
-        let history = &cluster.history;
-        let mut chart = Chart {
-            values: Vec::new(),
-            inner_values: Vec::new(),
-            y_max: None,
-            severity: self.severity,
+    /// Creates the chart of a cluster-wide rate. The title indicates whether the rates of some live nodes are missing.
+    fn rate(cluster: &Cluster, name: &str, select: fn(&Rates) -> f64, hue: Hue) -> Self {
+        let (total, counted) = cluster.total_rates();
+        let title = match cluster.up_count() {
+            up if (1..up).contains(&counted) => format!("{name} ({counted}/{up} reporting)"),
+            _ => name.to_owned(),
         };
-        chart.values = match self.source {
-            DataSource::Rate(selector) => history.rates_per_slice(slices, selector),
-            DataSource::Latency(puts) => {
-                let [half, most] = history.latencies(slices, puts, [0.5, 0.99]);
-                chart.inner_values = half;
-                most
-            }
-            DataSource::Gauge(selector) => history.gauges_per_slice(slices, selector),
-            DataSource::Percentage(selector) => {
-                chart.y_max = Some(100.0);
-                history.gauges_per_slice(slices, selector)
-            }
-            DataSource::Node(series, selector) => {
-                chart.y_max = (selector == NodeMetric::Disk).then_some(100.0);
-                series.map(|series| series.mean_per_slice(slices, selector)).unwrap_or_default()
-            }
-        };
-        chart
+        Self::new(title, DataSource::Rate(select), Unit::PerSecond, hue, total.as_ref().map(select))
+    }
+
+    fn gauge(
+        cluster: &Cluster,
+        title: String,
+        select: fn(&Gauges) -> Option<f64>,
+        unit: Unit,
+        hue: Hue,
+    ) -> Self {
+        Self::new(title, DataSource::Gauge(select), unit, hue, select(&cluster.current_gauges()))
+    }
+
+    fn with_severity(self, severity: Severity) -> Self {
+        Self { severity, ..self }
+    }
+
+    /// If `is_reported`, a missing value means that there was nothing to measure.
+    fn idle_if(self, is_reported: bool) -> Self {
+        Self { placeholder: if is_reported { "idle" } else { UNKNOWN }, ..self }
     }
 }
 
-fn build_request_trends(cluster: &Cluster) -> [Trend<'_>; COLUMNS] {
-    let rates = cluster.total_rates().0;
-    let trend = |name, selector: fn(&Rates) -> f64| {
-        Trend::new(
-            name,
-            format_rate_per_s(rates.as_ref().map(selector)),
-            DataSource::Rate(selector),
-            rate,
-        )
-    };
-    let mut failures = trend("Failures", |rates| rates.failures);
-    if rates.is_some_and(|rates| rates.failures > 0.0) {
-        failures.severity = Severity::Warn;
-        failures.now = format!("{} {}", severity_symbol(Severity::Warn), failures.now);
-    }
-    [
-        trend("Gets", |rates| rates.gets),
-        trend("Puts", |rates| rates.puts),
-        failures,
-        trend("Siblings", |rates| rates.siblings),
-    ]
-}
-
-fn build_worst_lag_trend(cluster: &Cluster) -> Trend<'_> {
-    let now = cluster.view.observed_at_ms;
-    let known = cluster.nodes.iter().filter_map(|node| Some((node.lag().age(now)?, node)));
-    let (text, level) = match known.max_by_key(|(age, _)| *age) {
-        Some((0, _)) => ("none".into(), Severity::Ok),
-        Some((age, node)) => {
-            (format!("{} {}", node.view.name, format_millis(age)), node.lag().severity(now))
+impl DataSource<'_> {
+    fn read(&self, cluster: &Cluster, slices: Slices) -> Vec<Option<f64>> {
+        match *self {
+            Self::Rate(select) => cluster.history.rates_per_slice(slices, select),
+            Self::P99 { of_puts } => cluster.history.latencies(slices, of_puts, 0.99),
+            Self::Gauge(select) => cluster.history.gauges_per_slice(slices, select),
+            Self::Node(series, metric) => {
+                series.map(|series| series.mean_per_slice(slices, metric)).unwrap_or_default()
+            }
         }
-        None => (UNKNOWN.into(), Severity::Ok),
-    };
-    Trend {
-        severity: level,
-        ..Trend::new("Worst lag", text, DataSource::Gauge(|it| it.lag), format_duration)
     }
 }
 
-fn build_pending_hints_trend(cluster: &Cluster) -> Trend<'_> {
-    let hints = cluster.current_gauges().hints.map_or_else(|| UNKNOWN.into(), format_count);
-    Trend::new("Pending hints", hints, DataSource::Gauge(|it| it.hints), format_count)
+// === cluster-wide charts ===
+
+fn requests(cluster: &Cluster) -> Trend<'_> {
+    Trend::rate(cluster, "Requests", |rates| rates.gets + rates.puts, Hue::Blue)
 }
 
-fn build_fullest_disk_trend(cluster: &Cluster) -> Trend<'_> {
-    let used = cluster.nodes.iter().filter_map(|node| Some((node.disk_percent()?, node)));
-    let (text, level) = match used.max_by_key(|(used, _)| *used) {
-        Some((used, node)) => (format!("{} {used}%", node.view.name), node.disk_severity()),
-        None => (UNKNOWN.into(), Severity::Ok),
+fn gets(cluster: &Cluster) -> Trend<'_> {
+    Trend::rate(cluster, "Gets", |rates| rates.gets, Hue::Blue)
+}
+
+fn puts(cluster: &Cluster) -> Trend<'_> {
+    Trend::rate(cluster, "Puts", |rates| rates.puts, Hue::Violet)
+}
+
+fn failures(cluster: &Cluster) -> Trend<'_> {
+    let trend = Trend::rate(cluster, "Failed requests", |rates| rates.failures, Hue::Green);
+    let severity = if trend.current > Some(0.0) { Severity::Warn } else { Severity::Ok };
+    trend.with_severity(severity)
+}
+
+fn p99<'a>(app: &App, cluster: &'a Cluster, of_puts: bool) -> Trend<'a> {
+    let title = if of_puts { "Put latency, p99" } else { "Get latency, p99" };
+    let current = find_latency_quantile(app, cluster, of_puts, 0.99).map(|micros| micros as f64);
+    Trend::new(title.into(), DataSource::P99 { of_puts }, Unit::Microseconds, Hue::Teal, current)
+        .idle_if(cluster.total_rates().0.is_some())
+}
+
+/// Returns whether a node is down or still has hints waiting, apart from those of the latest writes.
+fn is_missing_writes(cluster: &Cluster) -> bool {
+    let now = cluster.view.observed_at_ms;
+    cluster.up_count() < cluster.node_count()
+        || cluster.nodes.iter().any(|node| node.lag().age(now) >= Some(2_000))
+}
+
+fn pending_hints(cluster: &Cluster) -> Trend<'_> {
+    let has_hints = |node: &&Node| node.view.lag.as_ref().is_some_and(|lag| lag.keys > 0);
+    let title = match Vec::from_iter(cluster.nodes.iter().filter(has_hints))[..] {
+        [node] => format!("Hints waiting for {}", node.view.name),
+        _ => "Hints waiting".to_owned(),
     };
-    Trend {
-        severity: level,
-        ..Trend::new("Fullest disk", text, DataSource::Percentage(|it| it.disk), format_percent)
-    }
+    let trend = Trend::gauge(cluster, title, |gauges| gauges.hints, Unit::Count, Hue::Green);
+    let severity = if trend.current > Some(0.0) { Severity::Warn } else { Severity::Ok };
+    trend.with_severity(severity)
 }
 
-// === value formatters ===
-
-type ValueFormatter = fn(f64) -> String;
-
-fn format_percent(value: f64) -> String {
-    format!("{value:.0}%")
+fn worst_lag(cluster: &Cluster) -> Trend<'_> {
+    let now = cluster.view.observed_at_ms;
+    let worst = cluster.nodes.iter().max_by_key(|node| node.lag().age(now));
+    let worst = worst.filter(|node| node.lag().age(now) > Some(0));
+    let title = worst
+        .map_or_else(|| "Worst lag".to_owned(), |node| format!("Worst lag: {}", node.view.name));
+    Trend::gauge(cluster, title, |gauges| gauges.lag, Unit::Milliseconds, Hue::Green)
+        .with_severity(worst.map_or(Severity::Ok, |node| node.lag().severity(now)))
 }
 
-fn format_count(value: f64) -> String {
-    count(value as u64)
+fn transfer(cluster: &Cluster) -> Trend<'_> {
+    let title = "Rebalancing progress".to_owned();
+    Trend::gauge(cluster, title, |gauges| gauges.transfer_progress, Unit::Progress, Hue::Green)
 }
 
-fn format_latency(micros: f64) -> String {
-    latency(micros as u64)
+fn busiest_cpu(cluster: &Cluster) -> Trend<'_> {
+    Trend::gauge(cluster, "CPU, busiest node".into(), |gauges| gauges.cpu, Unit::Usage, Hue::Green)
 }
 
-fn format_duration(millis: f64) -> String {
-    format_millis(millis as u64)
+fn slowest_disk(cluster: &Cluster) -> Trend<'_> {
+    let title = "fsync, slowest disk".to_owned();
+    Trend::gauge(cluster, title, |gauges| gauges.disk_latency_us, Unit::Microseconds, Hue::Violet)
+        .idle_if(cluster.nodes.iter().any(|node| node.cpu_ratio().is_some()))
 }

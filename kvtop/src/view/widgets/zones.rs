@@ -1,7 +1,7 @@
 //! The table that summarizes a sparse cluster by region and zone.
 
-use super::cells::append_severity_symbol;
-use super::table::{Column, RenderContext, RowTable};
+use super::cells::prepend_severity_symbol;
+use super::table::{Cell, Column, RenderContext, RowTable};
 use crate::app::App;
 use crate::state::{Cluster, Severity};
 use crate::view::canvas::Canvas;
@@ -10,8 +10,6 @@ use crate::view::text::{area_below, truncate_to_width};
 use crate::view::theme::Theme;
 use proto::v1::ZoneView;
 use ratatui_core::layout::Rect;
-
-type Cell = (String, Severity);
 
 /// The height of the header, the cluster's row, one other row and the line that counts the omitted rows.
 const HEIGHT_MIN: u16 = 4;
@@ -36,7 +34,7 @@ const fn column(
     rank: u8,
     cell: fn(&ZoneView, &RenderContext<'_>) -> Cell,
 ) -> Column<ZoneView> {
-    Column { title, rank, min_width: 5, align_right: false, cell }
+    Column::left(title, rank, 5, cell)
 }
 
 fn format_name(name: &str) -> Cell {
@@ -46,7 +44,7 @@ fn format_name(name: &str) -> Cell {
 fn format_problems(nodes: u32) -> Cell {
     match nodes {
         0 => ("0".into(), Severity::Ok),
-        _ => append_severity_symbol(nodes.to_string(), Severity::Warn),
+        _ => prepend_severity_symbol(nodes.to_string(), Severity::Warn),
     }
 }
 

@@ -65,6 +65,28 @@ pub struct Lag {
     pub checked_at_ms: Option<u64>,
     /// The number of divergent keys that anti-entropy could not repair.
     pub differing: u64,
+    /// The number of replicas that the node has yet to receive.
+    pub pending_replicas: u64,
+}
+
+/// The data that a node receives through transfers instead of hints.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct TransferBacklog {
+    /// The number of replicas that the node has yet to receive in the running operations.
+    pub pending_replicas: u64,
+    /// Whether the node is recovering from a data loss.
+    pub has_lost_data: bool,
+}
+
+impl Lag {
+    /// Accounts for the data that neither hints nor earlier anti-entropy rounds cover.
+    pub fn with_backlog(self, backlog: TransferBacklog) -> Self {
+        if backlog == TransferBacklog::default() {
+            return self;
+        }
+        let pending_replicas = backlog.pending_replicas;
+        Self { exceeds_hints: true, checked_at_ms: None, pending_replicas, ..self }
+    }
 }
 
 /// A member's ID, its name and its report, which is `None` if it has not responded recently.

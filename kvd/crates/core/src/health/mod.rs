@@ -9,6 +9,7 @@
 //! | [`holders`] | The nodes whose reports determine the lag of a replica |
 //! | [`rereplication`] | When a node that is down is marked out |
 //! | [`safety`] | Whether a node can be stopped safely |
+//! | [`suspicion`] | Nodes that are unreachable but not yet declared down |
 //! | [`crashes`] | Detection of crash loops |
 //! | [`fitness`] | The effect of sick nodes and faulty links on stop safety |
 //! | [`summary`] | The health summary: severity, impact and next step |
@@ -25,5 +26,6 @@ pub mod lag;
 pub mod rereplication;
 pub mod safety;
 pub mod summary;
+pub mod suspicion;
 pub mod sweep;
 pub mod usage;

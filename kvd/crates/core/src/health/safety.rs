@@ -131,6 +131,31 @@ pub fn compute_joint_stop_impact(
     StopImpact { partitions: below.0.len() as u32, keyspaces: below.1, ..StopImpact::default() }
 }
 
+/// Returns the largest number of partitions of `keyspace` that would lose their quorum if one more node
+/// failed.
+pub fn count_partitions_at_worst_failure(
+    history: &History,
+    keyspace: &Keyspace,
+    node_states: &NodeStates,
+) -> u32 {
+    let list_critical = |partition: &Partition<'_>, nodes: &NodeStatesView<'_>| {
+        let views = partition.views().iter();
+        BTreeSet::from_iter(views.flat_map(|view| find_critical_replicas(view, nodes)))
+    };
+    let at_risk = map_partitions(history, keyspace, node_states, |partition, nodes| {
+        !list_critical(partition, nodes).is_empty()
+    });
+
+    let nodes = NodeStatesView::new(node_states);
+    let mut by_node = BTreeMap::<Uid, u32>::new();
+    for (index, _) in (0..).zip(at_risk).filter(|(_, is_at_risk)| *is_at_risk) {
+        for uid in list_critical(&Partition::new(history, keyspace, index), &nodes) {
+            *by_node.entry(uid).or_default() += 1;
+        }
+    }
+    by_node.into_values().max().unwrap_or(0)
+}
+
 /// Returns the replicas without which a partition would lose the quorum that it has now.
 fn find_critical_replicas(view: &PartitionView<'_>, nodes: &NodeStatesView<'_>) -> Vec<Uid> {
     if view.is_below_quorum(nodes) {

@@ -36,6 +36,8 @@ pub struct MemberHealth {
     pub count: usize,
     /// The members that are not up.
     pub missing: Vec<MissingMember>,
+    /// The members that no other member can reach, but that have not been declared down.
+    pub suspect: Vec<String>,
     /// The live members that lost data and are not in sync yet.
     pub lost_data: Vec<String>,
     /// The members that reject puts because their disks are full.
@@ -67,8 +69,8 @@ pub struct QuorumMargins {
     /// The number of partitions that are below their read or write quorum but still serve some
     /// requests by using fallbacks.
     pub by_fallbacks: u32,
-    /// The number of partitions that would lose their read or write quorum if one more replica
-    /// failed.
+    /// The number of partitions that would lose their read or write quorum if one more of their
+    /// replicas failed.
     pub no_margin: u32,
     /// The partition with the fewest spare replicas, as `(partition, spare replicas)`. A spare
     /// replica is one in excess of the read and write quorums.
@@ -138,7 +140,8 @@ pub fn summarize_health(
 ) -> HealthSummary {
     let MemberHealth { missing, lost_data, full, drained, .. } = members;
     let is_critical = keyspaces.iter().any(|(_, m)| m.gets_fail + m.puts_fail > 0);
-    let is_healthy = missing.is_empty() && lost_data.is_empty() && full.is_empty();
+    let is_reachable = missing.is_empty() && members.suspect.is_empty();
+    let is_healthy = is_reachable && lost_data.is_empty() && full.is_empty();
     let level = match is_healthy && drained.is_empty() {
         _ if is_critical => Severity::Critical,
         true => Severity::Ok,
@@ -165,6 +168,11 @@ fn format_headline(members: &MemberHealth) -> String {
     };
     let parts = [
         format_names(&missing, "", ""),
+        format_names(
+            &members.suspect,
+            " is suspect because no member can reach it",
+            " are suspect because no member can reach them",
+        ),
         (!lost_data.is_empty()).then(|| format!("{} {lost}", lost_data.join(", "))),
         format_names(
             full,
@@ -184,13 +192,14 @@ fn format_headline(members: &MemberHealth) -> String {
     }
 }
 
-/// Formats a list of names, followed by the `singular` or `plural` suffix. A list of more than two
+/// Formats a list of names, followed by the `singular` or `plural` suffix. A list of more than three
 /// names is abbreviated, as in "a, b and 3 more". Returns `None` for an empty list.
 pub fn format_names(names: &[String], singular: &str, plural: &str) -> Option<String> {
     match names {
         [] => None,
         [a] => Some(format!("{a}{singular}")),
         [a, b] => Some(format!("{a} and {b}{plural}")),
+        [a, b, c] => Some(format!("{a}, {b} and {c}{plural}")),
         [a, b, rest @ ..] => Some(format!("{a}, {b} and {} more{plural}", rest.len())),
     }
 }
@@ -299,16 +308,19 @@ fn list_risks(keyspaces: &[(&Keyspace, QuorumMargins)], detailed_max: usize) -> 
     for (count, condition, consequence) in conditions {
         let affected: Vec<_> = keyspaces.iter().filter(|(_, margins)| count(margins) > 0).collect();
         let fraction = |m: &QuorumMargins| format!("{}/{} partitions", count(m), m.partitions);
-        if affected.len() <= detailed_max {
+        let fractions = BTreeSet::from_iter(affected.iter().map(|(_, margins)| fraction(margins)));
+        let is_repetitive = affected.len() > 1 && fractions.len() == 1;
+        if affected.len() <= detailed_max && !is_repetitive {
             parts.extend(affected.iter().map(|(keyspace, margins)| {
                 let (fraction, keyspace) = (fraction(margins), format_quorum(keyspace));
                 format!("{condition} {fraction} of {keyspace}{consequence}")
             }));
         } else if let Some((_, worst)) = affected.iter().max_by_key(|(_, margins)| count(margins)) {
+            let bound = if fractions.len() > 1 { "up to " } else { "" };
             let fraction = fraction(worst);
             let names = Vec::from_iter(affected.iter().map(|(keyspace, _)| keyspace.name.clone()));
             let names = format_names(&names, "", "").unwrap_or_default();
-            parts.push(format!("{condition} up to {fraction} of keyspaces {names}{consequence}"));
+            parts.push(format!("{condition} {bound}{fraction} of keyspaces {names}{consequence}"));
         }
     }
     parts
@@ -329,6 +341,7 @@ fn suggest_next_command(members: &MemberHealth) -> String {
     match (missing.as_slice(), drained.as_slice(), full.as_slice()) {
         ([one], ..) => format!("kvctl nodes show {}", one.name),
         ([_, _, ..], ..) => "kvctl nodes list --unhealthy".into(),
+        _ if let Some(one) = members.suspect.first() => format!("kvctl nodes show {one}"),
         ([], [one, ..], _) => format!("kvctl nodes undrain {one}"),
         ([], [], [one, ..]) => format!("kvctl nodes show {one}"),
         ([], [], []) if !lost_data.is_empty() => "kvctl repair status".into(),
@@ -421,7 +434,7 @@ mod tests {
         let margins: Vec<_> = keyspaces.iter().chain([&strict]).map(with_margins).collect();
         let summary = summarize_health(&make_health_with_missing_members(&[("n2", 1)]), &margins);
         let impact = "In 2/4 partitions, writes of billing fail; reads ok; \
-                      no spare replica in up to 2/4 partitions of keyspaces k0, k1 and 14 more";
+                      no spare replica in 2/4 partitions of keyspaces k0, k1 and 14 more";
         assert_eq!(summary.impact, impact);
     }
 
@@ -543,10 +556,7 @@ mod tests {
         let all_drained =
             summarize_health(&members, &[(&default, make_margins(&default, &[1; 4], &[1; 4]))]);
         assert_eq!(all_drained.severity, Severity::Critical);
-        assert_eq!(
-            all_drained.headline,
-            "n1, n2 and 1 more are drained and reject client requests"
-        );
+        assert_eq!(all_drained.headline, "n1, n2 and n3 are drained and reject client requests");
         assert!(all_drained.impact.starts_with("All reads and writes of "), "{all_drained:?}");
         let next = "kvctl nodes undrain n1";
         assert_eq!(all_drained.next, next);

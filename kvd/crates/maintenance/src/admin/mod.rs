@@ -38,6 +38,7 @@ pub mod reservation;
 pub mod rollcall;
 pub mod safety;
 pub mod status;
+mod suspects;
 pub mod traffic;
 pub mod trust;
 pub mod usage;

@@ -1,10 +1,11 @@
 //! Combines the members' reports into the lag and the `seen_by` list of each node in a cluster view.
 
 use super::page::Selection;
+use crate::change::ops::count_pending_replicas;
 use crate::repair::partitions::to_lag_report;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::health::holders::find_hint_holders;
-use kvd_core::health::lag::{Lag, LagIndex, NamedReport};
+use kvd_core::health::lag::{Lag, LagIndex, NamedReport, TransferBacklog};
 use kvd_core::id::Uid;
 use kvd_runtime::clock;
 use proto::v1::{self, NodeState, NodeStats, NodeView, SeenBy};
@@ -36,12 +37,17 @@ pub(super) fn add_observations(
     let reports = collect_lag_reports(&member_stats);
     let lags = LagIndex::new(&reports);
     let mut opinions = index_opinions(&member_stats);
+    let pending = count_pending_replicas(node, cluster);
     for view in views {
         let Some(uid) = Uid::from_slice(&view.uid) else { continue };
         let holders = selection.holders.get(&uid);
         let is_brief = cluster.is_sparse && holders.is_none();
         let names_max = if is_brief { LISTED_PEERS_MAX } else { usize::MAX };
-        view.lag = Some(lag_to_wire(lags.estimate(uid, holders, names_max)));
+        let backlog = TransferBacklog {
+            pending_replicas: pending.get(&uid).copied().unwrap_or(0),
+            has_lost_data: view.stats.as_ref().is_some_and(|stats| stats.lost_data),
+        };
+        view.lag = Some(lag_to_wire(lags.estimate(uid, holders, names_max).with_backlog(backlog)));
         view.silent = selection.silent.get(&uid).cloned().unwrap_or_default();
         let mut observers = opinions.remove(&uid).unwrap_or_default();
         if !cluster.is_sparse {
@@ -106,9 +112,10 @@ fn lag_to_wire(lag: Lag) -> v1::Lag {
         unresponsive: unheard,
         checked_at_ms,
         differing,
+        pending_replicas,
     } = lag;
     let checked_at_ms = checked_at_ms.unwrap_or(0);
-    v1::Lag { since_ms, keys, bytes, more, unheard, checked_at_ms, differing }
+    v1::Lag { since_ms, keys, bytes, more, unheard, checked_at_ms, differing, pending_replicas }
 }
 
 /// The observations of one node, by the observer's name.

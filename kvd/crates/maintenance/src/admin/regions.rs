@@ -8,6 +8,7 @@ use kvd_core::health::summary::RegionHealth;
 use kvd_core::health::sweep::find_failing_keyspaces;
 use kvd_core::id::Uid;
 use kvd_core::placement::layout::RegionId;
+use proto::health::displayed_state;
 use proto::v1::{NodeState, NodeStats, NodeView, RegionLink, RegionTraffic, RegionView, Verdict};
 use std::collections::BTreeSet;
 
@@ -55,7 +56,8 @@ pub(super) fn build_region_views(
         RegionView {
             name: name.to_owned(),
             nodes: members.len() as u32,
-            nodes_up: members.iter().filter(|node| node.state() == NodeState::Up).count() as u32,
+            nodes_up: members.iter().filter(|node| displayed_state(node) == NodeState::Up).count()
+                as u32,
             keyspaces: BTreeSet::from_iter(keyspaces.map(|it| it.name.clone()))
                 .into_iter()
                 .collect(),

@@ -3,7 +3,7 @@
 //! act on that stale state.
 
 use super::page::{Selection, select_nodes};
-use super::view;
+use super::{suspects, view};
 use futures_util::stream::{self, StreamExt};
 use kvd_cluster::link;
 use kvd_cluster::node::lane::CallError;
@@ -73,10 +73,25 @@ pub async fn detailed_cluster_view(
         true => (None, SPARSE_POLL_TIMEOUT),
         false => (Some(node.status.lock_peer_poll().await), POLLING_MAX),
     };
-    peers.retain(|peer| peer.is_usable() && peer.needs_stats_poll(STATS_AGE_MAX));
+    let is_outdated = may_have_outdated_links(node, &cluster);
+    peers.retain(|peer| peer.is_usable() && (is_outdated || peer.needs_stats_poll(STATS_AGE_MAX)));
     poll_peers(&cluster, peers, limit).await;
     drop(polling);
     view::build_selected_view(node, events_since, &selection)
+}
+
+/// Returns whether the peers' statistics may still report working links to a node that has just died.
+fn may_have_outdated_links(node: &Node, cluster: &Cluster) -> bool {
+    !cluster.is_sparse && !suspects::list_unlinked_members(node, cluster).is_empty()
+}
+
+/// Returns the suspect members. If a link has failed in a full mesh, polls the other peers first.
+pub(super) async fn poll_suspects(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
+    if may_have_outdated_links(node, cluster) {
+        let observers = cluster.peers.values().filter(|peer| peer.is_usable());
+        poll_peers(cluster, observers.cloned().collect(), POLL_TIMEOUT).await;
+    }
+    suspects::list_suspects(node, cluster)
 }
 
 /// The link faults of some peers, or `None` for a peer that did not report them.

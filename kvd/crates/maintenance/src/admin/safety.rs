@@ -50,7 +50,9 @@ pub async fn build_safety_report(
         }
         &affected & &up
     };
-    let polled = rollcall::poll_link_faults(&cluster, &to_poll).await;
+    let mut polled = rollcall::poll_link_faults(&cluster, &to_poll).await;
+    // The last report of a suspect node does not reflect the current state of its links.
+    polled.extend(rollcall::poll_suspects(node, &cluster).await.into_iter().map(|uid| (uid, None)));
     let refusing = rollcall::find_refusing_peers(node, &cluster, &absent).await;
     node.offload(|| evaluate(node, &cluster, request, &stopped, &refusing, polled))
 }

@@ -8,9 +8,15 @@ use crate::repair::scheduler::RepairScheduler;
 use kvd_cluster::membership::addresses::describe_dns_failure;
 use kvd_cluster::membership::monitor::list_link_faults;
 use kvd_cluster::node::recovered_to_wire;
+use kvd_runtime::{platform, simulation, threads};
+use kvd_storage::Store;
 use kvd_storage::disk::Preallocation;
 use proto::histogram;
-use proto::v1::{NodeStats, StorageStats};
+use proto::v1::{NodeStats, ResourceUsage, StorageStats};
+use std::sync::LazyLock;
+
+/// Cached because the query reads several files.
+static CPU_COUNT: LazyLock<usize> = LazyLock::new(threads::cpu_count);
 
 /// Collects this node's current statistics.
 pub fn collect_node_stats(
@@ -50,6 +56,7 @@ pub fn collect_node_stats(
                 .recommended_cache_bytes
                 .map_or(0, |it| it.div_ceil(1 << 20) as u32),
         }),
+        resources: measure_resources(&node.store),
         backlog: node.status.backlog(),
         disk_total_bytes: disk.usable_bytes(),
         disk_free_bytes: disk.free_bytes,
@@ -103,4 +110,19 @@ pub fn collect_node_stats(
         stuck: rebalancer.prolonged_stall(),
         hot: cluster.as_ref().map(|cluster| hot::build_hot_key_report(cluster)),
     }
+}
+
+/// Returns `None` in a simulation, whose messages must not depend on the real process.
+fn measure_resources(store: &Store) -> Option<ResourceUsage> {
+    if simulation::is_active() {
+        return None;
+    }
+    let commits = &store.metrics().log;
+    Some(ResourceUsage {
+        cpu_time_us: platform::cpu_time().as_micros() as u64,
+        cpu_count: *CPU_COUNT as u32,
+        resident_bytes: platform::resident_bytes().unwrap_or(0),
+        commits: commits.bucket_counts().iter().sum(),
+        commit_time_us: commits.sum().as_micros() as u64,
+    })
 }

@@ -4,7 +4,7 @@ use super::observations::{add_observations, estimate_local_lag};
 use super::page::Selection;
 use super::regions::{add_unreachable_regions, build_region_views, collect_region_health};
 use super::zones::build_zone_views;
-use super::{recovery, warnings};
+use super::{recovery, suspects, warnings};
 use crate::change::{ops, outages};
 use bytes::Bytes;
 use kvd_cluster::membership::levels;
@@ -15,7 +15,9 @@ use kvd_cluster::node::wire::{
 };
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::availability::NodeStates;
-use kvd_core::health::safety::{classify_partitions, count_live_copies};
+use kvd_core::health::safety::{
+    classify_partitions, count_live_copies, count_partitions_at_worst_failure,
+};
 use kvd_core::health::summary::{self, MemberHealth, MissingMember, QuorumMargins, Severity};
 use kvd_core::health::sweep::{compute_keyspace_margins, find_failing_partitions, map_keyspaces};
 use kvd_core::id::{KeyspaceId, Uid};
@@ -80,9 +82,15 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
         layout.keyspace(REFERENCE_KEYSPACE).expect("every layout has the default keyspace");
     let mut nodes = build_node_views(node, cluster, &reference.table());
     proto::sort::by(&mut nodes, |a, b| a.name.cmp(&b.name));
-    let up = nodes.iter().filter(|n| n.state() == NodeState::Up);
-    let up: BTreeSet<Uid> = up.filter_map(|n| Uid::from_slice(&n.uid)).collect();
-    let present = presence::classify_members(node, cluster, up);
+    if detail == Detail::Status {
+        mark_suspects(&mut nodes, &suspects::list_suspects(node, cluster));
+    }
+    let classify = |is_included: fn(&NodeView) -> bool| {
+        let up = nodes.iter().filter(|view| view.state() == NodeState::Up && is_included(view));
+        let up = up.filter_map(|view| Uid::from_slice(&view.uid));
+        presence::classify_members(node, cluster, up.collect())
+    };
+    let present = classify(|view| !view.suspect);
     let ours = layout_to_ref(layout);
     let agreed =
         nodes.iter().filter(|n| n.state() == NodeState::Up && has_layout(cluster, n, &ours));
@@ -104,11 +112,17 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
         &nodes,
     );
     let verdict = warnings::add_stalled_operation_warning(verdict, &ops);
-    let verdict = recovery::add_removal_advice(verdict, cluster, &nodes, &present, &ops);
+    // Do not suggest removing a node that is only suspect.
+    let verdict = recovery::add_removal_advice(verdict, cluster, &nodes, &classify(|_| true), &ops);
     let verdict = recovery::add_removal_warning(verdict, node, cluster);
     let failing = match detail {
         Detail::Status => find_failing_partitions(history, &keyspaces, &serving),
         Detail::Metrics => BTreeMap::new(),
+    };
+    let worst_failures = if detail == Detail::Status && !cluster.is_sparse {
+        find_worst_failures(cluster, &keyspaces, &serving)
+    } else {
+        BTreeMap::new()
     };
     ClusterView {
         name: layout.cluster_name().to_owned(),
@@ -127,7 +141,7 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
             Detail::Status => encode_levels(&classify_partitions(history, reference, &serving)),
             Detail::Metrics => Default::default(),
         },
-        keyspaces: build_keyspace_views(&keyspaces, &failing, cluster),
+        keyspaces: build_keyspace_views(&keyspaces, &failing, &worst_failures, cluster),
         regions,
         zones: build_zone_views(&nodes, &present),
         keys_may_be_missing: !warnings::list_damaged_nodes(cluster, &nodes).is_empty(),
@@ -141,6 +155,30 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
         asked: false,
         protocol_level: node.features.usable_level().0,
     }
+}
+
+fn mark_suspects(nodes: &mut [NodeView], suspects: &BTreeSet<Uid>) {
+    for view in nodes.iter_mut().filter(|view| view.state() == NodeState::Up) {
+        view.suspect = Uid::from_slice(&view.uid).is_some_and(|uid| suspects.contains(&uid));
+    }
+}
+
+/// Returns the number of partitions that one more failure can affect, for each keyspace that has
+/// partitions without a spare replica.
+fn find_worst_failures(
+    cluster: &Cluster,
+    keyspaces: &[(&Keyspace, QuorumMargins)],
+    states: &NodeStates,
+) -> BTreeMap<KeyspaceId, u32> {
+    let at_risk = keyspaces
+        .iter()
+        .filter(|(_, margins)| margins.no_margin > 0 || margins.worst_partition.1 == 0);
+    let at_risk = BTreeSet::from_iter(at_risk.map(|(keyspace, _)| keyspace.id()));
+    let counts = map_keyspaces(&cluster.history, |keyspace| {
+        let count = || count_partitions_at_worst_failure(&cluster.history, keyspace, states);
+        at_risk.contains(&keyspace.id()).then(count)
+    });
+    counts.into_iter().filter_map(|(keyspace, count)| Some((keyspace.id(), count?))).collect()
 }
 
 /// Returns whether a node is known to use the layout `ours`. Most members of a sparse cluster do not
@@ -387,6 +425,7 @@ fn collect_member_health(
             .filter(|n| n.state() != NodeState::Up)
             .map(|n| to_missing_member(n, is_sparse))
             .collect(),
+        suspect: nodes.iter().filter(|node| node.suspect).map(|node| node.name.clone()).collect(),
         lost_data: names_where(&|_, uid| !present.read_eligible.contains(&uid)),
         full: names_where(&|_, uid| present.full.contains(&uid)),
         drained: names_where(&|node, uid| {
@@ -416,6 +455,7 @@ const KEYSPACE_BITMAP_BYTES_MAX: usize = 1 << 20;
 fn build_keyspace_views(
     keyspaces: &[(&Keyspace, QuorumMargins)],
     failing: &BTreeMap<KeyspaceId, Bytes>,
+    worst_failures: &BTreeMap<KeyspaceId, u32>,
     cluster: &Cluster,
 ) -> Vec<KeyspaceView> {
     let fits = failing.values().map(Bytes::len).sum::<usize>() <= KEYSPACE_BITMAP_BYTES_MAX;
@@ -429,6 +469,7 @@ fn build_keyspace_views(
         gets_fail: margins.gets_fail,
         puts_fail: margins.puts_fail,
         no_margin: margins.no_margin,
+        worst_failure_partitions: worst_failures.get(&keyspace.id()).copied(),
         by_fallbacks: margins.by_fallbacks,
         margin: Some(margins.worst_partition.1),
         margin_partition: margins.worst_partition.0,

@@ -9,6 +9,7 @@ use kvd_cluster::node::wire::{layout_to_ref, parse_layout_id};
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::summary::format_names;
 use kvd_core::id::LayoutId;
+use kvd_core::id::Uid;
 use kvd_core::placement::history::{History, TransitionProgress};
 use kvd_core::placement::layout::{Layout, ProvisionalChange};
 use kvd_net::errors::{self, Failure};
@@ -407,6 +408,20 @@ fn fill_progress(
         op.pairs = transfers::group_transfers_by_node_pair(cluster, layout.id(), responses());
         transfers::fill_rate_and_eta(cluster, counts, op);
     }
+}
+
+/// Returns the number of replicas that each node has yet to receive. A node that is not listed has none.
+pub(crate) fn count_pending_replicas(node: &Node, cluster: &Cluster) -> BTreeMap<Uid, u64> {
+    let mut pending = BTreeMap::new();
+    if cluster.history.is_settled() {
+        return pending;
+    }
+    let mut progress = cluster.history.transitions().compute_progress(planned_sizes);
+    transfers::add_reports(node, cluster, &mut progress);
+    for (uid, inbound) in progress.iter().flat_map(|layout| &layout.by_node) {
+        *pending.entry(*uid).or_default() += inbound.copies_left();
+    }
+    pending
 }
 
 /// Summarizes the in-progress operations for the cluster view. A cancelled operation is replaced in
