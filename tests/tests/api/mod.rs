@@ -18,6 +18,7 @@ mod json_schema;
 mod key_groups;
 mod keyspaces;
 mod kvtop;
+mod kvtop_figures;
 mod last_write_wins;
 mod linearizable;
 mod listener;
