@@ -123,8 +123,22 @@ pub(crate) fn format_preview(bytes: &[u8]) -> String {
 
 /// Returns the preview of a value, preceded by its type if it is a collection.
 pub(crate) fn format_typed_preview(sibling: &Sibling) -> String {
-    let label = sibling.stored_type().collection_name().map(|name| format!("({name}) "));
-    label.unwrap_or_default() + &format_preview(&sibling.value)
+    format_type_label(sibling) + &format_preview(&sibling.value)
+}
+
+/// Returns a whole value on one line, preceded by its type if it is a collection. Binary values are
+/// escaped like keys.
+pub(crate) fn format_typed_value(sibling: &Sibling) -> String {
+    let text = if is_text(&sibling.value) {
+        String::from_utf8_lossy(&sibling.value).replace(char::is_control, " ")
+    } else {
+        crate::key::to_display_string(&sibling.value)
+    };
+    format_type_label(sibling) + &text
+}
+
+fn format_type_label(sibling: &Sibling) -> String {
+    sibling.stored_type().collection_name().map(|name| format!("({name}) ")).unwrap_or_default()
 }
 
 /// Writes `bytes` to a user-specified path. The file is replaced atomically unless the path is a

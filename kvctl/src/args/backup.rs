@@ -85,6 +85,9 @@ pub(crate) struct RestoreArgs {
     /// Show what the restore would change, without writing anything
     #[arg(long)]
     pub dry_run: bool,
+    /// Write the result to this file as JSON
+    #[arg(long, value_name = "FILE", conflicts_with = "dry_run")]
+    pub report: Option<PathBuf>,
     /// Name of the keyspace to restore into. Use --keyspace to select the source keyspace in the
     /// backup
     #[arg(long, value_name = "NAME")]
@@ -118,6 +121,9 @@ pub(crate) struct PruneArgs {
     /// of several clusters [default: the profile's cluster_id]
     #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     pub cluster_id: Option<String>,
+    /// Succeed if DIR does not exist or has no backups of the cluster
+    #[arg(long)]
+    pub if_exists: bool,
     /// Show which backups would be deleted, without deleting them
     #[arg(long)]
     pub dry_run: bool,

@@ -70,9 +70,16 @@ pub(crate) struct BenchArgs {
     #[arg(long)]
     pub keep: bool,
     /// Delete the keys left by earlier benchmark runs, without running a benchmark
-    #[arg(long, conflicts_with_all = ["verify", "keep", "rate", "via", "no_routing", "http"])]
+    #[arg(long, conflicts_with_all = BENCHMARK_ONLY_ARGS)]
     pub clean: bool,
+    /// With --clean, succeed if there are no such keys, which is the default
+    // clap waives `requires` if the required argument conflicts with one that is present.
+    #[arg(id = "if_exists", long = "if-exists", requires = "clean", conflicts_with_all = BENCHMARK_ONLY_ARGS)]
+    _if_exists: bool,
 }
+
+/// The arguments that cannot be combined with `--clean`.
+const BENCHMARK_ONLY_ARGS: [&str; 6] = ["verify", "keep", "rate", "via", "no_routing", "http"];
 
 /// A benchmark workload. The single-letter variants correspond to the YCSB core workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -228,6 +228,9 @@ pub(crate) struct DeleteArgs {
     /// Fail with exit code 3 if a key does not exist
     #[arg(long, conflicts_with = "blind")]
     pub must_exist: bool,
+    /// Succeed if a key does not exist, which is the default
+    #[arg(id = "if_exists", long = "if-exists", conflicts_with_all = ["must_exist", "if_context"])]
+    _if_exists: bool,
     /// Delete only if the key has not changed since this causal context was returned. Otherwise,
     /// exit with code 4. Use @FILE to read the context from a file. Requires a linearizable
     /// keyspace
@@ -393,6 +396,9 @@ pub(crate) struct LoadArgs {
     /// Maximum number of keys to write concurrently [default: 1024 per node, up to 32768]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=32768))]
     pub parallel: Option<u16>,
+    /// Write the result to this file as JSON
+    #[arg(long, value_name = "FILE")]
+    pub report: Option<PathBuf>,
     /// Action to take if a key already has a value
     #[arg(long, value_enum, value_name = "ACTION", default_value_t = OnConflict::Replace)]
     pub on_conflict: OnConflict,

@@ -64,6 +64,9 @@ pub(crate) enum KeyspacesCommand {
         /// Name of the keyspace
         #[arg(value_name = "NAME")]
         name: String,
+        /// Succeed if the keyspace does not exist
+        #[arg(long)]
+        if_exists: bool,
         #[command(flatten)]
         apply: super::ApplyOptions,
     },
@@ -75,6 +78,9 @@ pub(crate) enum KeyspacesCommand {
         /// Name of the keyspace
         #[arg(value_name = "NAME")]
         name: String,
+        /// Succeed if the keyspace does not exist
+        #[arg(long)]
+        if_exists: bool,
         #[command(flatten)]
         propose: ProposeOptions,
     },

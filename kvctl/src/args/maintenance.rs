@@ -63,6 +63,9 @@ pub(crate) enum HintsCommand {
         /// Discard the hints destined for this node
         #[arg(long = "for", value_name = "NODE")]
         target: String,
+        /// Succeed if the node is not a member
+        #[arg(long)]
+        if_exists: bool,
     },
 }
 

@@ -29,6 +29,9 @@ pub(crate) enum RedisCommand {
         /// Database number, from 0 to 255
         #[arg(value_name = "DATABASE")]
         database: u8,
+        /// Succeed if the database is not mapped, which is the default
+        #[arg(id = "if_exists", long = "if-exists")]
+        _if_exists: bool,
         #[command(flatten)]
         propose: ProposeOptions,
     },

@@ -38,6 +38,9 @@ pub(crate) struct RemoveRegionArgs {
     /// The region is permanently lost, so its nodes cannot hand off their data
     #[arg(long)]
     pub dead: bool,
+    /// Succeed if the region does not exist
+    #[arg(long)]
+    pub if_exists: bool,
     #[command(flatten)]
     pub propose: ProposeOptions,
 }

@@ -52,6 +52,9 @@ Examples:
 pub(crate) struct SremArgs {
     #[command(flatten)]
     pub members: SetMemberArgs,
+    /// Succeed if a member is not in the set, which is the default
+    #[arg(id = "if_exists", long = "if-exists")]
+    _if_exists: bool,
     #[command(flatten)]
     pub quorum: WriteQuorum,
 }

@@ -93,6 +93,9 @@ pub(crate) struct RemoveNodesArgs {
     /// Treat the nodes as permanently lost and rebuild their data from other replicas
     #[arg(long)]
     pub dead: bool,
+    /// Skip the nodes that are not members
+    #[arg(long)]
+    pub if_exists: bool,
     #[command(flatten)]
     pub propose: ProposeOptions,
 }
@@ -291,6 +294,26 @@ pub(crate) struct QuorumFlags {
     pub mode: Option<ModeArg>,
 }
 
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Shows the plan, prompts for confirmation, applies the plan and waits until the data has moved. If
+the cluster already matches the file, waits for any running operations and exits 0.
+
+If the file lists nodes or keyspaces, those that it does not list are removed. To start from the
+current topology, use `kvctl plan export`.
+
+Examples:
+  kvctl plan export > topology.toml
+  kvctl apply -f topology.toml --dry-run
+  kvctl apply -f topology.toml --yes")]
+pub(crate) struct ApplyArgs {
+    /// Topology file (TOML)
+    #[arg(short, long, value_name = "FILE")]
+    pub file: PathBuf,
+    #[command(flatten)]
+    pub apply: ApplyOptions,
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum PlanCommand {
     /// Create and show a plan without applying it
@@ -346,6 +369,9 @@ pub(crate) enum PlanCommand {
         /// Saved plan file
         #[arg(value_name = "PLAN")]
         file: PathBuf,
+        /// Succeed if the file does not exist
+        #[arg(long)]
+        if_exists: bool,
     },
 }
 

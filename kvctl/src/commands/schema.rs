@@ -23,7 +23,8 @@ use serde_json::json;
 
 /// Commands that change the cluster. Their JSON output is either a change plan or the admin
 /// operation that applies the plan.
-const CHANGE_COMMANDS: [&str; 18] = [
+const CHANGE_COMMANDS: [&str; 19] = [
+    "apply",
     "cluster set",
     "nodes add",
     "nodes remove",
@@ -171,6 +172,10 @@ fn all_document_types() -> Vec<DocumentType> {
         ),
         describe_enveloped_document::<locate::KeyLocation>("kvctl.locate/v1", &["locate"]),
         describe_document::<load::FailedKey>("kvctl.load/v1", &["load", "backup restore"]),
+        describe_enveloped_document::<load::LoadReport>(
+            "kvctl.load.report/v1",
+            &["load", "backup restore"],
+        ),
         describe_document::<dump::Line>("kvctl.dump/v1", &["dump"]),
         describe_enveloped_document::<Vec<backup::BackupJson>>(
             "kvctl.backup.create/v1",
@@ -193,6 +198,7 @@ fn all_document_types() -> Vec<DocumentType> {
             &["backup prune"],
         ),
         describe_enveloped_document::<bench::BenchReport>("kvctl.bench/v1", &["bench"]),
+        describe_enveloped_document::<bench::CleanResult>("kvctl.bench.clean/v1", &["bench"]),
         describe_enveloped_document::<status::Status>("kvctl.status/v1", &["status"]),
         describe_enveloped_document::<Vec<events::ObservedEvent>>("kvctl.events/v1", &["events"]),
         describe_enveloped_document::<Vec<regions::Region>>(
@@ -261,6 +267,10 @@ fn all_document_types() -> Vec<DocumentType> {
         describe_enveloped_document::<Vec<plan::DifferenceJson>>(
             "kvctl.plan.diff/v1",
             &["plan diff"],
+        ),
+        describe_enveloped_document::<plan::DiscardResult>(
+            "kvctl.plan.discard/v1",
+            &["plan discard"],
         ),
         describe_enveloped_document::<Vec<op_view::OpJson>>("kvctl.ops.list/v1", &["ops list"]),
         DocumentType {
@@ -340,7 +350,7 @@ mod tests {
         let described: Vec<&str> =
             all_document_types().into_iter().flat_map(|it| it.commands).collect();
         all.retain(|command| !described.contains(&command.as_str()));
-        assert_eq!(all, ["plan export", "plan discard", "completions", "man", "help"]);
+        assert_eq!(all, ["plan export", "completions", "man", "help"]);
     }
 
     #[test]

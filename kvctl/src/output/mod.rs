@@ -31,6 +31,9 @@ pub(crate) struct Envelope<T> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ring: Option<String>,
     pub observed_at: String,
+    /// Whether a limit cut the listing short. Present only for listings that have a limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub truncated: Option<bool>,
     pub data: T,
 }
 
@@ -50,6 +53,7 @@ impl<T> Envelope<T> {
             viewpoint: Some(view.viewpoint.clone()),
             ring: view.layout.as_ref().map(|layout| layout.depth.to_string()),
             observed_at: format_rfc3339(view.observed_at_ms),
+            truncated: None,
             data,
         }
     }
@@ -62,8 +66,15 @@ impl<T> Envelope<T> {
             viewpoint: None,
             ring: None,
             observed_at: format_rfc3339(crate::time::now_ms()),
+            truncated: None,
             data,
         }
+    }
+
+    /// Records whether a limit cut the listing short. The command must also report a truncated
+    /// listing with [`warn_incomplete`], because most formats do not print the envelope.
+    pub(crate) fn with_truncation(self, is_truncated: bool) -> Self {
+        Self { truncated: Some(is_truncated), ..self }
     }
 }
 
@@ -101,6 +112,7 @@ impl<T: Serialize> Envelope<T> {
             viewpoint: self.viewpoint.clone(),
             ring: self.ring.clone(),
             observed_at: self.observed_at.clone(),
+            truncated: self.truncated,
             data: &self.data,
         }
     }
@@ -174,16 +186,32 @@ pub(crate) fn write(bytes: &[u8]) -> Result<(), Failure> {
 /// Prints an informational message on stderr, ignoring write errors.
 pub(crate) fn print_note(settings: &Settings, text: &str) {
     if !settings.quiet {
-        let _ =
-            writeln!(io::stderr(), "{}", escape_control_chars(&advice::add_current_flags(text)));
+        write_stderr_line(text);
     }
+}
+
+/// Reports on stderr that a listing is incomplete. `--quiet` does not suppress the message, because
+/// a script would otherwise mistake a part for the whole.
+pub(crate) fn warn_incomplete(text: &str) {
+    write_stderr_line(text);
+}
+
+/// Reports that `--limit` cut a listing short.
+pub(crate) fn warn_truncated(limit: u32) {
+    warn_incomplete(&format!("output truncated to {limit} entries; use --limit to show more"));
+}
+
+fn write_stderr_line(text: &str) {
+    let _ = writeln!(io::stderr(), "{}", escape_control_chars(&advice::add_current_flags(text)));
 }
 
 /// Returns whether JSON output was requested, by scanning the raw arguments and environment. This
 /// determines the format of errors that occur before argument parsing succeeds.
 pub(crate) fn is_json_requested() -> bool {
-    let args: Vec<String> =
-        std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
+    let args: Vec<String> = crate::args::translate::process_args()
+        .iter()
+        .map(|arg| arg.to_string_lossy().into_owned())
+        .collect();
     args_request_json(&args, std::env::var("KVCTL_OUTPUT").ok().as_deref())
 }
 

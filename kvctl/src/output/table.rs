@@ -78,6 +78,11 @@ impl Cell {
         Self { text: crate::printable::escape_control_chars(&text.into()), tsv_text: None, tone }
     }
 
+    /// Creates a cell that is shortened only in the tables for people. TSV output has the full text.
+    pub(crate) fn abbreviated(full: &str, short: impl Into<String>) -> Self {
+        Self::with_tone(short, Tone::Plain).with_tsv_text(full)
+    }
+
     /// Overrides the cell's text in TSV output. Scripts depend on the TSV text, so it must not
     /// change when the displayed text is reworded.
     pub(crate) fn with_tsv_text(self, text: &str) -> Self {

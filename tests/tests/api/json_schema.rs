@@ -43,6 +43,7 @@ const COMMANDS: &str = "
     delete --prefix wor --dry-run
     delete --prefix wor --yes
     bench a --keys 10 --clients 2 --for 200ms --warm-up none --verify
+    bench --clean
     status
     events
     hot
@@ -101,6 +102,8 @@ const COMMANDS: &str = "
     plan create -f wanted.toml --out p.json
     plan show p.json
     plan apply p.json --yes
+    plan discard p.json
+    apply -f wanted.toml
     quorum set --w 3 --yes
     nodes add n4=$n4 --yes --op-id add
     ops list

@@ -24,6 +24,7 @@ mod linearizable;
 mod listener;
 mod metrics;
 mod otlp;
+mod pipelines;
 mod prefix_deletes;
 mod python_client;
 pub(crate) mod python_library;

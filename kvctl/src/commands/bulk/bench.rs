@@ -15,6 +15,7 @@ mod targets;
 mod transport;
 mod workload;
 
+pub(crate) use clean::CleanResult;
 use proto::format::{counted, size};
 pub(crate) use report::BenchReport;
 

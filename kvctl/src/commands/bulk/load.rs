@@ -9,6 +9,7 @@ mod preview;
 mod puts;
 mod queues;
 mod redis;
+mod report;
 mod source;
 mod table;
 mod target;
@@ -47,6 +48,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 pub(crate) use expiry::Expiry;
 pub(crate) use item::{ItemValues, LoadItem, LoadValue, SourcePosition};
 pub(crate) use preview::{LoadEffect, predict_effect};
+pub(crate) use report::{LoadCounts, LoadReport, ReportFile};
 pub(crate) use source::{Items, Source};
 pub(crate) use target::TargetKeyspace;
 
@@ -163,6 +165,18 @@ pub(crate) async fn run(
     connection: &Connection,
     args: LoadArgs,
 ) -> Result<Exit, Failure> {
+    let report = ReportFile::create(args.report.clone(), args.file.as_deref())?;
+    let mut counts = LoadCounts::default();
+    let result = open_and_load(settings, connection, args, &mut counts).await;
+    report.finish(counts, result)
+}
+
+async fn open_and_load(
+    settings: &Settings,
+    connection: &Connection,
+    args: LoadArgs,
+    counts: &mut LoadCounts,
+) -> Result<Exit, Failure> {
     confirm_if_protected(settings, "loading values").await?;
     let args = Arc::new(args);
     let asked = Arc::clone(&args);
@@ -182,7 +196,7 @@ pub(crate) async fn run(
         quorum: args.quorum.clone(),
         warns_about_padded_keys: args.key.is_some(),
     };
-    let exit = load_source(settings, connection, &options, source).await;
+    let exit = load_source(settings, connection, &options, source, counts).await;
     omissions.print(settings);
     exit
 }
@@ -245,12 +259,14 @@ impl LoadOptions {
     }
 }
 
-/// Writes all items from a source to the cluster and returns the exit code.
+/// Writes all items from a source to the cluster, adds their outcomes to `counts` and returns the
+/// exit code.
 pub(crate) async fn load_source(
     settings: &Settings,
     connection: &Connection,
     options: &LoadOptions,
     Source { items, total }: Source,
+    counts: &mut LoadCounts,
 ) -> Result<Exit, Failure> {
     let target = &TargetKeyspace::fetch(connection, &settings.keyspace).await?;
     options.validate_quorum(&target.keyspace)?;
@@ -277,7 +293,7 @@ pub(crate) async fn load_source(
     };
     let progress = Progress::new(settings, "load", total);
     tokio::select! {
-        exit = loader.load_all(spawn_reader(items), progress) => exit,
+        exit = loader.load_all(spawn_reader(items), progress, counts) => exit,
         () = asked.run(settings, connection, target, r) => unreachable!("the batcher runs for as long as the loader exists"),
     }
 }
@@ -321,6 +337,7 @@ impl Loader<'_> {
         &self,
         mut items: mpsc::Receiver<Result<BudgetedItem, Failure>>,
         mut progress: Progress,
+        counts: &mut LoadCounts,
     ) -> Result<Exit, Failure> {
         let parallel = self.options.parallel.unwrap_or_else(|| self.default_parallelism());
         let (mut queues, mut loading) = (KeyQueues::default(), FuturesUnordered::new());
@@ -372,6 +389,8 @@ impl Loader<'_> {
             }
         }
         drop(loading);
+        totals.add_to(counts);
+        counts.stopped_by = counts.stopped_by.or(stopped.as_ref().map(Failure::code));
         self.finish(&totals, stopped, &progress)
     }
 
@@ -746,6 +765,16 @@ struct LoadTotals {
 }
 
 impl LoadTotals {
+    fn add_to(&self, counts: &mut LoadCounts) {
+        counts.loaded += self.tally.keys;
+        counts.unchanged += self.tally.unchanged;
+        counts.skipped += self.tally.skipped;
+        counts.expired += self.expired;
+        counts.capped += self.capped;
+        counts.failed += self.tally.failed;
+        counts.bytes += self.tally.bytes;
+    }
+
     /// Records a key's outcome. Returns a failure report if the key failed.
     fn record(&mut self, loaded: &KeyResult) -> Option<FailedKey> {
         self.tally.source_bytes += loaded.source_bytes;

@@ -7,7 +7,7 @@ use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table};
-use crate::output::{self, CommandResult, Envelope, print_note};
+use crate::output::{self, CommandResult, Envelope, warn_incomplete, warn_truncated};
 use crate::{key, value};
 use proto::traffic::{self, Section};
 use proto::v1::{GetTrafficRequest, TrafficReply};
@@ -98,16 +98,25 @@ pub(crate) async fn run(
         fetch(connection, GetTrafficRequest { node: args.node.unwrap_or_default(), keyspace })
             .await?;
     let limit = usize::from(args.limit);
+    let lengths = [
+        report.clients.len(),
+        report.hot_keys.len(),
+        report.large_keys.len(),
+        report.slow_requests.len(),
+        report.redis_rejections.len(),
+    ];
+    let is_truncated = lengths.into_iter().any(|length| length > limit);
     report.clients.truncate(limit);
     report.hot_keys.truncate(limit);
     report.large_keys.truncate(limit);
     report.slow_requests.truncate(limit);
     report.redis_rejections.truncate(limit);
     let sections = traffic::sections(&report);
-    traffic::describe_coverage(&report).inspect(|note| print_note(settings, note));
+    traffic::describe_coverage(&report).inspect(|note| warn_incomplete(note));
     let names =
         std::collections::BTreeSet::from_iter(sections[0].rows.iter().map(|row| row[0].clone()));
-    let envelope = &Envelope::from_view("kvctl.clients/v1", &view, to_json(report));
+    let envelope = &Envelope::from_view("kvctl.clients/v1", &view, to_json(report))
+        .with_truncation(is_truncated);
     CommandResult {
         envelope,
         heading: String::new(),
@@ -120,6 +129,9 @@ pub(crate) async fn run(
             let table = build_table(section).render_aligned(true, false);
             output::write(format!("\n{}:\n{table}", section.title).as_bytes())?;
         }
+    }
+    if is_truncated {
+        warn_truncated(args.limit.into());
     }
     Ok(Exit::Ok)
 }

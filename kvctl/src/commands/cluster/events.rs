@@ -7,7 +7,7 @@ use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{self, CommandResult, Envelope, print_note, to_json_line};
+use crate::output::{self, CommandResult, Envelope, to_json_line, warn_incomplete};
 use crate::poller::Poller;
 use crate::printable::escape_control_chars;
 use crate::time::{format_rfc3339, now_ms};
@@ -24,6 +24,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time window within which identical events from different nodes are merged into one. The window
 /// allows for clock skew.
 const MERGE_WINDOW_MS: u64 = 10_000;
+
+/// Number of events that a node retains.
+const RETAINED_EVENTS: usize = 1024;
 
 /// An event and the nodes that observed it.
 #[derive(Clone, Debug, PartialEq, Eq, JsonSchema, Serialize)]
@@ -48,16 +51,22 @@ pub(crate) async fn run(
     let mut last = EventCursor { from_ms: since.unwrap_or(0), ..EventCursor::default() };
     let reply = fetch_events(connection, &node, last.from_ms).await?;
     let errors: Vec<String> = collect_node_errors(&reply);
+    let is_truncated = reply.nodes.iter().any(|node| has_discarded_events(&node.events));
+    if is_truncated {
+        warn_incomplete(&format!(
+            "output truncated to the last {RETAINED_EVENTS} events of each node"
+        ));
+    }
     let seen = merge_events(last.take_new_events(reply));
     if !follow {
-        print_table(settings, seen)?;
+        print_table(settings, seen, is_truncated)?;
         if errors.is_empty() {
             return Ok(Exit::Ok);
         }
         return Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes could not be queried")
             .why(errors.join("; ")));
     }
-    errors.iter().for_each(|reason| print_note(settings, &format!("no response: {reason}")));
+    errors.iter().for_each(|reason| warn_incomplete(&format!("no response: {reason}")));
     print_lines(settings, &seen)?;
     let mut poller = Poller::new(None);
     loop {
@@ -80,6 +89,11 @@ async fn fetch_events(
             since_ms,
         })
         .await
+}
+
+/// Returns whether a node may have discarded events of the requested time range.
+fn has_discarded_events(events: &[Event]) -> bool {
+    events.len() >= RETAINED_EVENTS && events[0].seq > 1
 }
 
 fn collect_node_errors(reply: &EventsReply) -> Vec<String> {
@@ -148,7 +162,11 @@ fn merge_events(mut events: Vec<(String, Event)>) -> Vec<ObservedEvent> {
     all
 }
 
-fn print_table(settings: &Settings, seen: Vec<ObservedEvent>) -> Result<(), Failure> {
+fn print_table(
+    settings: &Settings,
+    seen: Vec<ObservedEvent>,
+    is_truncated: bool,
+) -> Result<(), Failure> {
     let mut table = Table::new(&["AT", "LEVEL", "EVENT", "SEEN BY"]);
     for event in &seen {
         let tone = tone_for_level(event.level);
@@ -160,7 +178,7 @@ fn print_table(settings: &Settings, seen: Vec<ObservedEvent>) -> Result<(), Fail
         ]);
     }
     let answer = CommandResult {
-        envelope: &Envelope::without_cluster("kvctl.events/v1", seen),
+        envelope: &Envelope::without_cluster("kvctl.events/v1", seen).with_truncation(is_truncated),
         heading: String::new(),
         table: table.with_optional_columns(&["SEEN BY"]),
         names: Vec::new(),

@@ -8,7 +8,7 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::table::Table;
+use crate::output::table::{Cell, Table};
 use crate::output::{CommandResult, Envelope};
 use crate::time::format_rfc3339;
 use proto::format::hex;
@@ -48,7 +48,7 @@ pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<
         let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
         table.add_row(vec![
             it.ring.as_str().into(),
-            it.layout.get(..8).unwrap_or(&it.layout).into(),
+            Cell::abbreviated(&it.layout, it.layout.get(..8).unwrap_or(&it.layout)),
             or_dash(&it.at).into(),
             or_dash(&it.op).into(),
             it.state.unwrap_or("-").into(),

@@ -13,7 +13,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope, print_note};
+use crate::output::{CommandResult, Envelope, warn_incomplete};
 use crate::printable::escape_control_chars;
 use proto::duration;
 use proto::format::{hex, share_percent, size};
@@ -35,7 +35,8 @@ pub(crate) async fn list(
     let data: Vec<Node> =
         nodes.iter().map(|node| Node::from_view(node, view.observed_at_ms)).collect();
     let answer = CommandResult {
-        envelope: &Envelope::from_view("kvctl.nodes.list/v1", &view, data),
+        envelope: &Envelope::from_view("kvctl.nodes.list/v1", &view, data)
+            .with_truncation(!view.next_page.is_empty()),
         heading: String::new(),
         table: build_node_table(settings, view.observed_at_ms, &nodes),
         names: nodes.iter().map(|node| node.name.clone()).collect(),
@@ -43,7 +44,7 @@ pub(crate) async fn list(
     answer.print(settings)?;
     if !view.next_page.is_empty() {
         let command = node_filter::format_next_command(&args, &view.next_page);
-        print_note(settings, &format!("next page: {command}"));
+        warn_incomplete(&format!("next page: {command}"));
     }
     Ok(Exit::Ok)
 }

@@ -104,12 +104,14 @@ impl Region {
     }
 }
 
-/// Joins keyspace names, abbreviating a long list.
-fn summarize(names: &[String]) -> String {
+/// Joins keyspace names, abbreviating a long list in tables for people.
+fn summarize(names: &[String]) -> Cell {
     match names {
         [] => "-".into(),
-        [a, b, c, rest @ ..] if rest.len() > 1 => format!("{a}, {b}, {c} and {} more", rest.len()),
-        names => names.join(", "),
+        [a, b, c, rest @ ..] if rest.len() > 1 => {
+            Cell::abbreviated(&names.join(", "), format!("{a}, {b}, {c} and {} more", rest.len()))
+        }
+        names => names.join(", ").into(),
     }
 }
 
@@ -119,19 +121,19 @@ pub(crate) fn build_region_table(regions: &[RegionView]) -> Table {
         let requests = match &region.failing_keyspaces[..] {
             _ if region.nodes_up == 0 => Cell::with_tone("unreachable", Tone::Alarm),
             [] => "ok".into(),
-            failing => Cell::with_tone(format!("failing in {}", summarize(failing)), Tone::Alarm),
+            failing => summarize(failing).prefixed_with("failing in").recolor(Tone::Alarm),
         };
         let safe = match &region.needed_by[..] {
-            [] => "yes".to_owned(),
-            keyspaces => format!("no: {}", summarize(keyspaces)),
+            [] => "yes".into(),
+            keyspaces => summarize(keyspaces).prefixed_with("no:"),
         };
         let up = format!("{}/{}", region.nodes_up, region.nodes);
         table.add_row(vec![
             region.name.as_str().into(),
             up.into(),
             requests,
-            safe.into(),
-            summarize(&region.keyspaces).into(),
+            safe,
+            summarize(&region.keyspaces),
         ]);
     }
     table

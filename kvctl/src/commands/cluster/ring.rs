@@ -294,7 +294,7 @@ fn build_partition_table(settings: &Settings, reply: &PartitionsReply) -> Table 
         let down = view.live < expected;
         table.add_row(vec![
             format!("#{}", view.partition).into(),
-            format_token_range(settings, view, reply.partition_bits).into(),
+            format_token_range(settings, view, reply.partition_bits),
             Cell::with_tone(
                 format_replica_names(settings, view),
                 if down { tone } else { Tone::Plain },
@@ -309,11 +309,16 @@ fn build_partition_table(settings: &Settings, reply: &PartitionsReply) -> Table 
 
 /// Formats a partition's token range, such as `2900…–29ff…`. Each token shows two more hex digits
 /// than are needed to distinguish partitions.
-fn format_token_range(settings: &Settings, view: &PartitionView, bits: u32) -> String {
+fn format_token_range(settings: &Settings, view: &PartitionView, bits: u32) -> Cell {
     let digits = bits.div_ceil(4) as usize + 2;
     let head = |token: &[u8]| hex(token).chars().take(digits).collect::<String>();
     let (first, last) = (head(&view.range_start), head(&view.range_end));
-    if settings.ascii { format!("{first}..-{last}..") } else { format!("{first}…–{last}…") }
+    let short = if settings.ascii {
+        format!("{first}..-{last}..")
+    } else {
+        format!("{first}…–{last}…")
+    };
+    Cell::abbreviated(&format!("{}-{}", hex(&view.range_start), hex(&view.range_end)), short)
 }
 
 /// Formats the names of a partition's replicas in preference list order. Each node that is not up
@@ -443,10 +448,12 @@ mod tests {
         rows[3].replicas[0].checked_at_ms = 0;
         let table = build_partition_table(&settings, &make_reply(rows)).render_tsv();
         let lines: Vec<&str> = table.lines().skip(1).collect();
-        assert_eq!(lines[0], "#0\t000…–7ff…\tn1 n2✖\t1/2\tn2 3m12s\t1m00s");
+        let (zeros, ones) = ("0".repeat(31), "f".repeat(31));
+        let (low, high) = (format!("0{zeros}-7{ones}"), format!("8{zeros}-f{ones}"));
+        assert_eq!(lines[0], format!("#0\t{low}\tn1 n2✖\t1/2\tn2 3m12s\t1m00s"));
         assert!(lines[1].contains("\tn2 3m12s or more\t"), "{}", lines[1]);
-        assert_eq!(lines[2], "#1\t800…–fff…\tn1 n3\t2/2\tn3 ?\t1m00s");
-        assert_eq!(lines[3], "#1\t800…–fff…\tn1 n3\t2/2\t0\t?");
+        assert_eq!(lines[2], format!("#1\t{high}\tn1 n3\t2/2\tn3 ?\t1m00s"));
+        assert_eq!(lines[3], format!("#1\t{high}\tn1 n3\t2/2\t0\t?"));
     }
 
     #[test]

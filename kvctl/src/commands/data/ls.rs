@@ -1,14 +1,14 @@
 //! `ls`: lists keys with a preview of their values. Keys within a key group are listed in sorted
 //! order.
 
-use super::scan::ScanFilter;
+use super::scan::{ScanFilter, ScanResult};
 use crate::args::LsArgs;
 use crate::commands::data::scan;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::table::Table;
+use crate::output::table::{Cell, Table};
 use crate::output::{CommandResult, Envelope};
 use crate::time::format_rfc3339;
 use crate::{context, key, value};
@@ -81,11 +81,12 @@ pub(crate) async fn run(
         ..ScanFilter::default()
     };
     let found = scan::collect_keys(settings, connection, filter, args.limit).await?;
-    print_keys(settings, &found.items, args.keys_only)?;
-    found.finish(settings, args.limit)
+    print_keys(settings, &found, args.keys_only)?;
+    found.finish(args.limit)
 }
 
-fn print_keys(settings: &Settings, found: &[ScanItem], keys_only: bool) -> Result<(), Failure> {
+fn print_keys(settings: &Settings, scan: &ScanResult, keys_only: bool) -> Result<(), Failure> {
+    let found = &scan.items;
     for item in found.iter().filter(|_| !keys_only) {
         item.siblings.iter().try_for_each(|sibling| value::verify_checksum(&item.key, sibling))?;
     }
@@ -102,7 +103,8 @@ fn print_keys(settings: &Settings, found: &[ScanItem], keys_only: bool) -> Resul
                 format_rfc3339(sibling.written_at_ms).into(),
             ];
             if !keys_only {
-                row.push(value::format_typed_preview(sibling).into());
+                let preview = value::format_typed_preview(sibling);
+                row.push(Cell::abbreviated(&value::format_typed_value(sibling), preview));
             }
             table.add_row(row);
         }
@@ -110,7 +112,8 @@ fn print_keys(settings: &Settings, found: &[ScanItem], keys_only: bool) -> Resul
     let listed = found.iter().map(|item| ListedKey::from_item(item, keys_only));
     let answer = CommandResult {
         names: found.iter().map(|item| key::to_display_string(&item.key)).collect(),
-        envelope: &Envelope::without_cluster("kvctl.ls/v1", listed.collect::<Vec<_>>()),
+        envelope: &Envelope::without_cluster("kvctl.ls/v1", listed.collect::<Vec<_>>())
+            .with_truncation(scan.is_truncated),
         heading: String::new(),
         table,
     };

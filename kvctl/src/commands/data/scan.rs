@@ -4,7 +4,7 @@ use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::print_note;
+use crate::output::{warn_incomplete, warn_truncated};
 use crate::poller::Poller;
 use crate::region::{Locality, find_regional};
 use bytes::Bytes;
@@ -70,7 +70,7 @@ pub(crate) async fn fetch_page(
 pub(crate) struct ScanResult {
     pub items: Vec<ScanItem>,
     /// Whether more keys exist beyond the limit.
-    is_truncated: bool,
+    pub is_truncated: bool,
     is_complete: bool,
     missing: BTreeSet<String>,
 }
@@ -105,7 +105,6 @@ pub(crate) async fn collect_keys(
 /// Warns if a listing that is local only by default cannot have seen another region's writes.
 pub(crate) async fn warn_about_unreachable_regions(settings: &Settings, connection: &Connection) {
     if settings.locality == Locality::default()
-        && !settings.quiet
         && let Ok(view) = connection.fetch_metadata().await
         && find_regional(&view, &settings.keyspace).is_some()
     {
@@ -114,7 +113,7 @@ pub(crate) async fn warn_about_unreachable_regions(settings: &Settings, connecti
             let warning = format!(
                 "warning: region {name} is unreachable, so its recent writes are not listed"
             );
-            print_note(settings, &warning);
+            warn_incomplete(&warning);
         }
     }
 }
@@ -122,12 +121,9 @@ pub(crate) async fn warn_about_unreachable_regions(settings: &Settings, connecti
 impl ScanResult {
     /// Prints a note if the output was truncated by the limit. Fails if the scan could not read
     /// from enough replicas.
-    pub(crate) fn finish(self, settings: &Settings, limit: u32) -> Result<Exit, Failure> {
+    pub(crate) fn finish(self, limit: u32) -> Result<Exit, Failure> {
         if self.is_truncated {
-            print_note(
-                settings,
-                &format!("output truncated to {limit} entries; use --limit to show more"),
-            );
+            warn_truncated(limit);
         }
         if self.is_complete { Ok(Exit::Ok) } else { Err(incomplete_error("list", self.missing)) }
     }

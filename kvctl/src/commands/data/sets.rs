@@ -77,17 +77,18 @@ pub(crate) async fn list(
     if settings.format == Format::Raw {
         let lines: Vec<u8> = members.iter().flat_map(|it| [it, &b"\n"[..]].concat()).collect();
         output::write(&lines)?;
-        return found.finish(settings, limit);
+        return found.finish(limit);
     }
     let listed: Vec<Member> = members.iter().map(|member| Member::from_bytes(member)).collect();
     let answer = CommandResult {
         names: members.iter().map(|member| key::to_display_string(member)).collect(),
-        envelope: &Envelope::without_cluster("kvctl.smembers/v1", listed),
+        envelope: &Envelope::without_cluster("kvctl.smembers/v1", listed)
+            .with_truncation(found.is_truncated),
         heading: String::new(),
         table: Table::new(&[]),
     };
     // Print no header, because a reader of the lines would mistake it for a member.
     let format = if settings.format.is_json() { settings.format } else { Format::Name };
     answer.print(&Settings { format, ..settings.clone() })?;
-    found.finish(settings, limit)
+    found.finish(limit)
 }

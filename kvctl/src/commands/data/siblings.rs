@@ -7,7 +7,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{CommandResult, Envelope, print_note};
+use crate::output::{CommandResult, Envelope, warn_truncated};
 use crate::time::format_rfc3339;
 use crate::{key, value};
 use bytes::Bytes;
@@ -82,17 +82,15 @@ pub(crate) async fn list(
     }
     let answer = CommandResult {
         names: found.iter().map(|conflict| conflict.key.clone()).collect(),
-        envelope: &Envelope::without_cluster("kvctl.siblings.list/v1", found),
+        envelope: &Envelope::without_cluster("kvctl.siblings.list/v1", found)
+            .with_truncation(is_truncated),
         heading: String::new(),
         table,
     };
     answer.print(settings)?;
     scan::warn_about_unreachable_regions(settings, connection).await;
     if is_truncated {
-        print_note(
-            settings,
-            &format!("output truncated to {limit} entries; use --limit to show more"),
-        );
+        warn_truncated(limit);
     }
     if is_complete { Ok(Exit::Ok) } else { Err(scan::incomplete_error("list", missing)) }
 }

@@ -7,7 +7,7 @@ use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
-use crate::output::{CommandResult, Envelope};
+use crate::output::{CommandResult, Envelope, print_note};
 use crate::time::{format_rfc3339, now_ms};
 use proto::duration;
 use proto::format::size;
@@ -36,6 +36,22 @@ pub(crate) struct HintFilter {
     pub(crate) node: Option<String>,
     /// The node that the hints are destined for.
     pub(crate) target: Option<String>,
+}
+
+/// Drops the hints that match the filter.
+pub(crate) async fn drop_hints(
+    settings: &Settings,
+    connection: &Connection,
+    filter: HintFilter,
+    if_exists: bool,
+) -> Result<Exit, Failure> {
+    match run(settings, connection, HintAction::Drop, filter).await {
+        Err(failure) if if_exists && failure.code() == "NODE_UNKNOWN" => {
+            print_note(settings, &format!("no hints were dropped: {failure}"));
+            print_hints(settings, &HintsReply::default()).map(|()| Exit::Ok)
+        }
+        result => result,
+    }
 }
 
 /// Applies `action` to the hints that match the filter, then prints the hints that are still

@@ -5,7 +5,7 @@ use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::Table;
-use crate::output::{CommandResult, Envelope, print_note};
+use crate::output::{CommandResult, Envelope, print_note, warn_incomplete};
 use crate::{key, value};
 use proto::v1::{ListLostKeysReply, ListLostKeysRequest, LostKey};
 use schemars::JsonSchema;
@@ -42,14 +42,14 @@ pub(crate) async fn run(
     print_keys(settings, &reply)?;
 
     if reply.truncated {
-        print_note(settings, "more keys are lost; raise --limit, or replace these keys first");
+        warn_incomplete("more keys are lost; raise --limit, or replace these keys first");
     }
     if !reply.incomplete_nodes.is_empty() {
         let nodes = reply.incomplete_nodes.join(", ");
         let note = format!(
             "the list may be incomplete; these nodes are down, recovering or unable to identify their missing keys: {nodes}; see kvctl status"
         );
-        print_note(settings, &note);
+        warn_incomplete(&note);
     }
     if !reply.keys.is_empty() {
         print_note(
@@ -75,6 +75,7 @@ fn print_keys(settings: &Settings, reply: &ListLostKeysReply) -> Result<(), Fail
     let names = keys.iter().map(|lost| format!("{}/{}", lost.keyspace, lost.key)).collect();
     let incomplete_nodes = reply.incomplete_nodes.clone();
     let data = LostKeysJson { keys, truncated: reply.truncated, incomplete_nodes };
-    let envelope = &Envelope::without_cluster("kvctl.lost-keys/v1", data);
+    let envelope =
+        &Envelope::without_cluster("kvctl.lost-keys/v1", data).with_truncation(reply.truncated);
     CommandResult { names, envelope, heading: String::new(), table }.print(settings)
 }

@@ -1,5 +1,6 @@
 //! `keyspaces list|show|create|set|truncate|delete`: manages keyspaces.
 
+use super::unchanged::Unchanged;
 use super::{existing, propose};
 use crate::args::format::Format;
 use crate::args::{ApplyOptions, ProposeOptions, ValueOptions};
@@ -178,8 +179,14 @@ pub(crate) async fn truncate(
     settings: &Settings,
     connection: &Connection,
     name: String,
+    if_exists: bool,
     apply: ApplyOptions,
 ) -> Result<Exit, Failure> {
+    if if_exists && !exists(connection, &name).await? {
+        let reason = &format!("keyspace {name} does not exist");
+        let unchanged = Unchanged { settings, connection, reason, is_own_change: &|_| false };
+        return unchanged.finish(&apply).await;
+    }
     let changes = vec![ChangeKind::TruncateKeyspace(name)];
     propose::plan_and_apply(settings, connection, changes, None, apply, None).await
 }
@@ -188,9 +195,20 @@ pub(crate) async fn delete(
     settings: &Settings,
     connection: &Connection,
     name: String,
+    if_exists: bool,
     propose: ProposeOptions,
 ) -> Result<Exit, Failure> {
+    if if_exists && !exists(connection, &name).await? {
+        let drops_keyspace = |line: &str| line.starts_with(&format!("- keyspace {name} "));
+        let reason = &format!("keyspace {name} does not exist");
+        let unchanged = Unchanged { settings, connection, reason, is_own_change: &drops_keyspace };
+        return unchanged.finish_proposal(propose).await;
+    }
     propose::propose(settings, connection, vec![ChangeKind::DropKeyspace(name)], propose).await
+}
+
+async fn exists(connection: &Connection, name: &str) -> Result<bool, Failure> {
+    Ok(fetch_layout(connection).await?.keyspaces.iter().any(|keyspace| keyspace.name == name))
 }
 
 /// Fetches the usage of each keyspace if the output format includes it. A failure is only a warning,

@@ -1,10 +1,11 @@
 //! `nodes add|remove|replace|set|drain|undrain|wait` and `rebalance`: membership changes.
 
 use super::init::build_new_members;
+use super::unchanged::{Unchanged, parse_removed_node, print_empty_plan};
 use super::{existing, propose};
 use crate::args::{
-    AddNodesArgs, ApplyOptions, DrainArgs, NodeAttributes, RebalanceArgs, RemoveNodesArgs,
-    ReplaceNodeArgs, SetNodeArgs, WaitCondition, WaitNodeArgs,
+    AddNodesArgs, DrainArgs, NodeAttributes, RebalanceArgs, RemoveNodesArgs, ReplaceNodeArgs,
+    SetNodeArgs, WaitCondition, WaitNodeArgs,
 };
 use crate::commands::cluster::{fresh_view, lag, node_json, nodes, op_calls, ring, safety};
 use crate::config::Settings;
@@ -125,24 +126,14 @@ async fn wait_for_earlier_join(
     connection: &Connection,
     args: AddNodesArgs,
 ) -> Result<Exit, Failure> {
-    let view = connection.fetch_overview().await?;
-    let adds_member = |line: &String| {
+    let adds_member = |line: &str| {
         args.members.iter().any(|(name, _)| {
             line.starts_with(&format!("+ {name} ")) || line.contains(&format!("→ {name} "))
         })
     };
-    for running in &view.ops {
-        if op_calls::fetch_op(connection, &running.id).await?.lines.iter().any(adds_member) {
-            let apply =
-                ApplyOptions { op_id: Some(running.id.clone()), ..args.propose.apply.clone() };
-            let exit = propose::attach_to_existing_op(settings, connection, &view, &[], &apply);
-            if let Some(exit) = exit.await? {
-                return Ok(exit);
-            }
-        }
-    }
-    let report = "the nodes are already members";
-    print_empty_plan(settings, connection, &view, &args.propose.apply, report).await
+    let reason = "the nodes are already members";
+    let unchanged = Unchanged { settings, connection, reason, is_own_change: &adds_member };
+    unchanged.finish(&args.propose.apply).await
 }
 
 pub(crate) async fn remove(
@@ -151,8 +142,50 @@ pub(crate) async fn remove(
     args: RemoveNodesArgs,
 ) -> Result<Exit, Failure> {
     let dead = args.dead;
-    let changes = args.nodes.into_iter().map(|node| ChangeKind::Remove(RemoveNode { node, dead }));
-    propose::propose(settings, connection, changes.collect(), args.propose).await
+    let mut removals =
+        Vec::from_iter(args.nodes.iter().map(|node| RemoveNode { node: node.clone(), dead }));
+    if args.if_exists {
+        removals = omit_absent_nodes(connection, removals).await?;
+    }
+    if removals.is_empty() {
+        let removes_node = |line: &str| {
+            parse_removed_node(line).is_some_and(|name| args.nodes.iter().any(|node| node == name))
+        };
+        let reason = &format!("not in the cluster: {}", args.nodes.join(", "));
+        let unchanged = Unchanged { settings, connection, reason, is_own_change: &removes_node };
+        return unchanged.finish_proposal(args.propose).await;
+    }
+
+    let changes = removals.into_iter().map(ChangeKind::Remove).collect();
+    propose::propose(settings, connection, changes, args.propose).await
+}
+
+/// Returns the removals that still have an effect.
+async fn omit_absent_nodes(
+    connection: &Connection,
+    requested: Vec<RemoveNode>,
+) -> Result<Vec<RemoveNode>, Failure> {
+    let layout = ring::fetch_layout(connection).await?;
+    let mut removals = Vec::new();
+    for removal in requested {
+        let is_member = layout.members.iter().any(|member| member.name == removal.node);
+        if is_member || (removal.dead && is_leaving_gracefully(connection, &removal).await?) {
+            removals.push(removal);
+        }
+    }
+    Ok(removals)
+}
+
+/// Returns whether a node that is no longer in the layout can still be declared dead.
+async fn is_leaving_gracefully(
+    connection: &Connection,
+    removal: &RemoveNode,
+) -> Result<bool, Failure> {
+    let change = v1::Change { change: Some(ChangeKind::Remove(removal.clone())) };
+    match propose::create_plan(connection, vec![change]).await {
+        Err(failure) if failure.code() == "NODE_UNKNOWN" => Ok(false),
+        plan => Ok(!plan?.lines.is_empty()),
+    }
 }
 
 pub(crate) async fn replace(
@@ -196,28 +229,6 @@ pub(crate) async fn rebalance(
     }
     let changes = vec![ChangeKind::Rebalance(v1::Rebalance {})];
     propose::plan_and_apply(settings, connection, changes, None, args.apply, args.throttle).await
-}
-
-/// Prints an empty change plan and explains why the cluster does not need to change.
-async fn print_empty_plan(
-    settings: &Settings,
-    connection: &Connection,
-    view: &ClusterView,
-    apply: &ApplyOptions,
-    report: &str,
-) -> Result<Exit, Failure> {
-    print_note(settings, report);
-    let plan = crate::plan_file::Plan::empty(view);
-    propose::review_and_apply(
-        settings,
-        connection,
-        view,
-        &plan,
-        propose::PlanOrigin::Command,
-        apply,
-        None,
-    )
-    .await
 }
 
 /// Returns a message stating that the cluster is balanced, or `None` if any node deviates from its

@@ -1,5 +1,6 @@
 //! Commands that change membership, keyspaces and quorums, and manage the resulting operations.
 
+pub(super) mod apply;
 pub(super) mod cluster_settings;
 mod existing;
 pub(super) mod explain;
@@ -15,4 +16,5 @@ pub(super) mod quorum;
 pub(super) mod redis;
 pub(super) mod regions;
 pub(super) mod restart;
+mod unchanged;
 mod wait;

@@ -29,6 +29,14 @@ pub(crate) struct DifferenceJson {
     change: Option<Change>,
 }
 
+/// The JSON output of `plan discard`.
+#[derive(Debug, JsonSchema, Serialize)]
+pub(crate) struct DiscardResult {
+    file: String,
+    /// The name of the discarded plan, or null if the file did not exist.
+    plan: Option<String>,
+}
+
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
@@ -49,7 +57,7 @@ pub(crate) async fn run(
         args::PlanCommand::Apply { file, apply } => {
             self::run_apply(settings, connection, &file, apply).await
         }
-        args::PlanCommand::Discard { file } => run_discard(settings, &file),
+        args::PlanCommand::Discard { file, if_exists } => run_discard(settings, &file, if_exists),
     }
 }
 
@@ -67,9 +75,7 @@ async fn run_create(
         .into_iter()
         .collect();
     if let Some(declared) = &declared {
-        let layout = ring::fetch_layout(connection).await?;
-        declared.check_fixed_settings(&layout)?;
-        let found = declared.diff(&layout);
+        let found = diff_topology(connection, declared).await?;
         changes.extend(found.into_iter().map(|difference| difference.change));
     }
     let plan = build_plan(connection, &view, changes).await?;
@@ -90,6 +96,16 @@ async fn run_create(
         ),
     }
     Ok(Exit::Ok)
+}
+
+/// Returns the changes that make the cluster match a topology file.
+pub(super) async fn diff_topology(
+    connection: &Connection,
+    declared: &Topology,
+) -> Result<Vec<Difference>, Failure> {
+    let layout = ring::fetch_layout(connection).await?;
+    declared.check_fixed_settings(&layout)?;
+    Ok(declared.diff(&layout))
 }
 
 /// Creates a plan for `changes`. If the list is empty, returns an empty plan without contacting the
@@ -125,9 +141,7 @@ async fn run_diff(
 ) -> Result<Exit, Failure> {
     let declared = Topology::read(file)?;
     let view = connection.fetch_overview().await?;
-    let layout = ring::fetch_layout(connection).await?;
-    declared.check_fixed_settings(&layout)?;
-    let found = declared.diff(&layout);
+    let found = diff_topology(connection, &declared).await?;
     match build_plan(connection, &view, found.iter().map(|it| it.change.clone()).collect()).await {
         // The file may list a node that has not been started yet.
         Err(failure) if failure.code() == "NODE_UNREACHABLE" => print_note(
@@ -188,9 +202,22 @@ async fn run_apply(
 
 /// Deletes a plan file. The file is parsed first, to avoid accidentally deleting a file that is not
 /// a plan.
-fn run_discard(settings: &Settings, file: &Path) -> Result<Exit, Failure> {
-    let saved = SavedPlan::read(file)?;
-    std::fs::remove_file(file).map_err(|error| Failure::file(file, &error))?;
-    print_note(settings, &format!("discarded plan {}", saved.plan.short_name()));
+fn run_discard(settings: &Settings, file: &Path, if_exists: bool) -> Result<Exit, Failure> {
+    let plan = match SavedPlan::read(file) {
+        Err(failure) if if_exists && failure.code() == "PLAN_UNKNOWN" => {
+            print_note(settings, &failure.to_string());
+            None
+        }
+        saved => {
+            let name = saved?.plan.short_name().to_owned();
+            std::fs::remove_file(file).map_err(|error| Failure::file(file, &error))?;
+            print_note(settings, &format!("discarded plan {name}"));
+            Some(name)
+        }
+    };
+    if settings.format.is_json() {
+        let result = DiscardResult { file: file.display().to_string(), plan };
+        output::print_json(settings, &Envelope::without_cluster("kvctl.plan.discard/v1", result))?;
+    }
     Ok(Exit::Ok)
 }

@@ -87,7 +87,7 @@ pub(crate) async fn run(
                 propose,
             )
         }
-        RedisCommand::Unmap { database, propose } => {
+        RedisCommand::Unmap { database, propose, .. } => {
             (RedisDatabase { number: database.into(), ..Default::default() }, propose)
         }
     };

@@ -1,8 +1,10 @@
 //! `regions rename` and `regions remove`.
 
 use super::propose::propose;
+use super::unchanged::{Unchanged, parse_removed_node};
 use crate::args::{ProposeOptions, RemoveRegionArgs};
 use crate::commands::cluster::regions::find_region;
+use crate::commands::cluster::ring::fetch_layout;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -43,9 +45,30 @@ pub(crate) async fn remove(
     connection: &Connection,
     args: RemoveRegionArgs,
 ) -> Result<Exit, Failure> {
-    let RemoveRegionArgs { region, dead, propose: options } = args;
+    let RemoveRegionArgs { region, dead, if_exists, propose: options } = args;
     let view = connection.fetch_view().await?;
-    let stored_there = find_region(&view, &region)?.keyspaces;
+    let found = find_region(&view, &region);
+
+    // The changes are derived from the region's nodes, so a repeated command cannot send them again.
+    let removes_node = |line: &str| {
+        let is_in_region =
+            |name| view.nodes.iter().any(|node| node.name == name && node.region == region);
+        parse_removed_node(line).is_some_and(|name| found.is_err() || is_in_region(name))
+    };
+    let reason = &format!("region {region} does not exist");
+    let unchanged = Unchanged { settings, connection, reason, is_own_change: &removes_node };
+    let members = fetch_layout(connection).await?.members;
+    let has_member =
+        members.iter().any(|member| member.region == region || member.region.is_empty());
+    let is_removed = found.is_err() || !has_member;
+    if is_removed && let Some(exit) = unchanged.attach_to_named_op(&options.apply).await? {
+        return Ok(exit);
+    }
+    if if_exists && (found.is_err() || (is_removed && !dead)) {
+        return unchanged.finish_proposal(options).await;
+    }
+
+    let stored_there = found?.keyspaces;
     let keyspaces = view.keyspaces.iter().filter_map(|it| it.keyspace.as_ref());
     let keyspaces = keyspaces.filter(|keyspace| stored_there.contains(&keyspace.name));
     // The cluster moves a keyspace whose only region is dead to another region.

@@ -41,6 +41,7 @@ const DAMAGE_ADVICE: &str = "if the backup is still being copied or replicated, 
                              later; otherwise, remove the backup and create a new one";
 
 /// The decision for every backup, oldest first, and the errors of the unreadable backups.
+#[derive(Default)]
 struct Plan {
     decisions: Vec<PruneDecision>,
     unreadable: Vec<Failure>,
@@ -60,9 +61,24 @@ pub(super) async fn run(settings: &Settings, args: PruneArgs) -> Result<Exit, Fa
             .why("it deletes whole backups, and applies the retention rules to every keyspace")
             .state("nothing was changed"));
     }
+    let is_absent = |failure: &Failure| match failure.code() {
+        "BACKUP_UNKNOWN" => true,
+        "FILE" => args.dir.try_exists().is_ok_and(|exists| !exists),
+        _ => false,
+    };
+    match prune(settings, &args).await {
+        Err(failure) if args.if_exists && is_absent(&failure) => {
+            print_note(settings, &format!("no backups were deleted: {failure}"));
+            print_plan(settings, &Plan::default()).map(|()| Exit::Ok)
+        }
+        result => result,
+    }
+}
+
+async fn prune(settings: &Settings, args: &PruneArgs) -> Result<Exit, Failure> {
     let catalog = super::open_catalog(settings, &args.dir)?;
     let [last, daily] = [args.keep_last, args.keep_daily].map(|it| it.unwrap_or(0) as usize);
-    let cluster = args.cluster_id.or_else(|| settings.cluster_id.clone());
+    let cluster = args.cluster_id.clone().or_else(|| settings.cluster_id.clone());
     let compute_plan = || {
         let (catalog, cluster) = (catalog.clone(), cluster.clone());
         run_blocking(move || build_plan(&catalog, Retention { last, daily }, cluster.as_deref()))
@@ -94,18 +110,22 @@ pub(super) async fn run(settings: &Settings, args: PruneArgs) -> Result<Exit, Fa
         let ids = deleted.clone();
         run_blocking(move || delete_backups(&*writer, &ids)).await?;
     }
-    let answer = CommandResult {
-        envelope: &Envelope::without_cluster("kvctl.backup.prune/v1", &plan.decisions),
-        heading: String::new(),
-        table: build_table(&plan),
-        names: deleted.clone(),
-    };
-    answer.print(settings)?;
+    print_plan(settings, &plan)?;
     let verb = if args.dry_run { "dry run: would delete" } else { "deleted" };
     let total = counted(plan.decisions.len() as u64, "backup");
     print_note(settings, &format!("{verb} {} of {total}", deleted.len()));
     let exits = Vec::from_iter(plan.unreadable.iter().map(|it| it.report(settings.error_format())));
     Ok(Exit::from_outcomes((plan.decisions.len() - exits.len()) as u64, &exits))
+}
+
+fn print_plan(settings: &Settings, plan: &Plan) -> Result<(), Failure> {
+    let answer = CommandResult {
+        envelope: &Envelope::without_cluster("kvctl.backup.prune/v1", &plan.decisions),
+        heading: String::new(),
+        table: build_table(plan),
+        names: plan.list_deleted(),
+    };
+    answer.print(settings)
 }
 
 fn delete_backups(writer: &dyn StorageWriter, ids: &[String]) -> Result<(), Failure> {

@@ -19,7 +19,9 @@ use super::storage::run_blocking;
 use super::verify;
 use crate::advice;
 use crate::args::{BackupCheck, OnConflict, RestoreArgs};
-use crate::commands::bulk::load::{self, Items, LoadOptions, Source, TargetKeyspace};
+use crate::commands::bulk::load::{
+    self, Items, LoadCounts, LoadOptions, ReportFile, Source, TargetKeyspace,
+};
 use crate::commands::cluster::ring::fetch_layout;
 use crate::commands::topology::keyspaces;
 use crate::config::{DEFAULT_KEYSPACE, Settings};
@@ -83,6 +85,18 @@ pub(super) async fn run(
     connection: &Connection,
     args: RestoreArgs,
 ) -> Result<Exit, Failure> {
+    let report = ReportFile::create(args.report.clone(), None)?;
+    let mut counts = LoadCounts::default();
+    let result = restore_backup(settings, connection, args, &mut counts).await;
+    report.finish(counts, result)
+}
+
+async fn restore_backup(
+    settings: &Settings,
+    connection: &Connection,
+    args: RestoreArgs,
+    counts: &mut LoadCounts,
+) -> Result<Exit, Failure> {
     validate_args(settings, &args)?;
     let selection = KeySelection::new(args.key.clone(), args.prefix.clone())?;
     let stored = select_backup(settings, connection, &args).await?;
@@ -138,8 +152,8 @@ pub(super) async fn run(
         prompt: "Restore this backup?".to_owned(),
     };
     confirm(settings, question).await?;
-    match restore.write_values(&targets).await? {
-        Exit::Ok if exact => restore.delete_surplus(targets).await,
+    match restore.write_values(&targets, counts).await? {
+        Exit::Ok if exact => restore.delete_surplus(targets, counts).await,
         exit if exact => {
             print_note(&unmuted, "no keys were deleted, because some keys could not be restored");
             Ok(exit)
@@ -431,7 +445,11 @@ impl Restore<'_> {
         details
     }
 
-    async fn write_values(&self, targets: &[RestoreTarget]) -> Result<Exit, Failure> {
+    async fn write_values(
+        &self,
+        targets: &[RestoreTarget],
+        counts: &mut LoadCounts,
+    ) -> Result<Exit, Failure> {
         let mut exits = Vec::new();
         for target in targets {
             if !target.exists {
@@ -441,7 +459,8 @@ impl Restore<'_> {
             let total = (self.selection == KeySelection::All).then(|| target.backup.value_bytes());
             let source = Source { items: self.read_selected_items(target), total };
             let settings = self.switch_to(target);
-            let exit = load::load_source(&settings, self.connection, &self.options, source).await?;
+            let exit = load::load_source(&settings, self.connection, &self.options, source, counts)
+                .await?;
             exits.push(exit);
             if !target.exists {
                 limits::restore(&settings, self.connection, &target.backup.policy).await;
@@ -454,14 +473,18 @@ impl Restore<'_> {
         Ok(Exit::from_outcomes(done, &exits))
     }
 
-    async fn delete_surplus(&self, targets: Vec<RestoreTarget>) -> Result<Exit, Failure> {
+    async fn delete_surplus(
+        &self,
+        targets: Vec<RestoreTarget>,
+        counts: &mut LoadCounts,
+    ) -> Result<Exit, Failure> {
         let mut exit = Exit::Ok;
         for target in targets.into_iter().filter(|target| target.exists) {
             let (settings, now_ms) = (self.switch_to(&target), target.destination.now_ms());
             let Some(Comparison { deletions, .. }) = target.comparison else { continue };
             let quorum = &self.options.quorum;
             let deleted =
-                delete::delete_keys(&settings, self.connection, quorum, deletions, now_ms);
+                delete::delete_keys(&settings, self.connection, quorum, deletions, now_ms, counts);
             let state = "the backed-up values were restored, but some newer keys were not deleted";
             exit = exit.max(deleted.await.map_err(|failure| failure.state(state))?);
         }

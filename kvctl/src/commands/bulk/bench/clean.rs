@@ -10,13 +10,25 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::print_note;
+use crate::output::{Envelope, print_json, print_note};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use proto::format::counted;
+use schemars::JsonSchema;
+use serde::Serialize;
 
 /// Number of keys per scan page.
 const PAGE: u32 = 1024;
+
+/// The JSON output of `bench --clean`.
+#[derive(Debug, JsonSchema, Serialize)]
+pub(crate) struct CleanResult {
+    keyspace: String,
+    /// Number of keys that were deleted.
+    deleted: u64,
+    /// Whether the listing of the keys reached a read quorum everywhere.
+    complete: bool,
+}
 
 pub(super) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let filter =
@@ -45,6 +57,11 @@ pub(super) async fn run(settings: &Settings, connection: &Connection) -> Result<
     drop(live);
     print_note(settings, &format!("deleted {} under {PREFIX}", counted(deleted, "key")));
     let incomplete = scan.incomplete_error("listing");
+    if settings.format.is_json() {
+        let keyspace = settings.keyspace.clone();
+        let result = CleanResult { keyspace, deleted, complete: incomplete.is_none() };
+        print_json(settings, &Envelope::without_cluster("kvctl.bench.clean/v1", result))?;
+    }
     incomplete
         .map_or(Ok(Exit::Ok), |it| Err(it.state("keys that the listing missed were not deleted")))
 }

@@ -2,7 +2,7 @@
 
 use super::spool::DeletionList;
 use crate::args::WriteQuorum;
-use crate::commands::bulk::load::FailedKey;
+use crate::commands::bulk::load::{FailedKey, LoadCounts};
 use crate::commands::data::delete::send::{BatchDeleter, CHUNK_KEYS, Deletion};
 use crate::commands::data::get::fetch_key;
 use crate::config::Settings;
@@ -27,6 +27,7 @@ pub(super) async fn delete_keys(
     quorum: &WriteQuorum,
     deletions: DeletionList,
     now_ms: u64,
+    counts: &mut LoadCounts,
 ) -> Result<Exit, Failure> {
     connection.enable_routing().await?;
     let deleter = BatchDeleter::new(settings, connection, quorum);
@@ -52,7 +53,10 @@ pub(super) async fn delete_keys(
             .boxed();
         while let Some((key, result)) = results.next().await {
             match result {
-                Ok(()) => totals.keys += 1,
+                Ok(()) => {
+                    totals.keys += 1;
+                    counts.deleted += 1;
+                }
                 // The remaining keys would only fail slowly, one by one.
                 Err(failure) if failure.code() == "UNREACHABLE" => {
                     progress.finish();
@@ -60,6 +64,7 @@ pub(super) async fn delete_keys(
                 }
                 Err(failure) => {
                     totals.failed += 1;
+                    counts.failed += 1;
                     let line = output::to_json_line(&FailedKey::new(&key, &failure))?;
                     progress.suspend(|| output::write(line.as_bytes()))?;
                 }
