@@ -1,16 +1,11 @@
 //! Builds the kvctl commands that are suggested in errors and hints. Each suggestion includes the
 //! connection flags of the current invocation, so that it targets the same cluster.
 
+use crate::args::translate::{list_global_args, process_args};
 use crate::args::{Cli, GlobalArgs};
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 use proto::shell::quoted;
 use std::path::Path;
-
-/// Names of the subcommands that use the `--keyspace` flag.
-const KEYSPACE_COMMANDS: [&str; 19] = [
-    "get", "put", "delete", "exists", "incr", "touch", "ls", "sadd", "srem", "smembers",
-    "siblings", "resolve", "edit", "locate", "load", "dump", "bench", "ring", "quorum",
-];
 
 /// Adds the connection flags of the current invocation to a suggested command. `text` is either a
 /// kvctl command or a sentence that ends with a colon followed by a kvctl command.
@@ -20,19 +15,34 @@ pub(crate) fn add_current_flags(text: &str) -> String {
         Some(colon) => colon + 2,
         None => return text.to_owned(),
     };
-    let global_args = Cli::try_parse_from(std::env::args_os()).map(|cli| cli.global);
+    let global_args = parse_global_args();
     let (words, command) = text.split_at(at);
     words.to_owned() + &add_global_flags(command, &global_args.unwrap_or_default())
 }
 
+/// Returns the global flags of the current invocation, even if the rest of it is invalid.
+fn parse_global_args() -> Result<GlobalArgs, clap::Error> {
+    let args = process_args();
+    let cli = Cli::try_parse_from(&args).or_else(|_| {
+        let flags = list_global_args(&Cli::command(), &args);
+        Cli::try_parse_from(
+            ["kvctl", "version"].into_iter().chain(flags.iter().map(String::as_str)),
+        )
+    });
+    cli.map(|cli| cli.global)
+}
+
 /// Returns the current command line, quoted for a shell, with `flag` added.
 pub(crate) fn format_rerun_command(flag: &str) -> String {
-    format_command_line(std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()), flag)
+    format_command_line(
+        process_args().into_iter().map(|arg| arg.to_string_lossy().into_owned()),
+        flag,
+    )
 }
 
 fn format_command_line(args: impl Iterator<Item = String>, flag: &str) -> String {
     // `--no-input` is redundant once the added flag has removed the need for a prompt.
-    let kept = args.skip(1).filter(|arg| arg != "--no-input");
+    let kept = args.skip(1).filter(|arg| arg != "--no-input" && !arg.starts_with("--from-kvtop="));
     let mut words: Vec<String> = kept.map(|arg| quoted(&arg)).collect();
     // After `--`, the flag would be parsed as a positional argument.
     let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
@@ -53,7 +63,7 @@ fn add_global_flags(command: &str, global_args: &GlobalArgs) -> String {
     let cert = global_args.tls_cert.iter().map(|path| ("--tls-cert", file(path)));
     let key = global_args.tls_key.iter().map(|path| ("--tls-key", file(path)));
     let token = global_args.token_file.iter().map(|path| ("--token-file", file(path)));
-    let uses_keyspace = KEYSPACE_COMMANDS.contains(&words[0])
+    let uses_keyspace = may_use_keyspace(command)
         && !has("--keyspace")
         && !words.iter().any(|word| word.starts_with("-k"));
     let keyspace =
@@ -64,6 +74,14 @@ fn add_global_flags(command: &str, global_args: &GlobalArgs) -> String {
     let arguments: String =
         needed.map(|(flag, value)| format!("{flag} {} ", quoted(&value))).collect();
     "kvctl ".to_owned() + &arguments + rest
+}
+
+/// Returns whether `--keyspace` can affect a suggested command. One with placeholders may not parse, and an
+/// unnecessary flag is harmless.
+fn may_use_keyspace(command: &str) -> bool {
+    let parsed =
+        proto::shell::split(command).ok().and_then(|words| Cli::try_parse_from(words).ok());
+    parsed.is_none_or(|cli| cli.command.properties().uses_keyspace)
 }
 
 #[cfg(test)]
@@ -129,6 +147,7 @@ mod tests {
         documented_commands::assert_all_parse(&arguments, 200, |it| {
             match Cli::try_parse_from(&it.words) {
                 Err(error) if it.is_inline && is_incomplete_command_error(&error) => Ok(()),
+                Err(error) if error.kind() == clap::error::ErrorKind::DisplayHelp => Ok(()),
                 parsed => parsed.map(drop),
             }
         });

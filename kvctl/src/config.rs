@@ -12,7 +12,7 @@ use clap::ValueEnum;
 use parking_lot::Mutex;
 use proto::bearer::{BearerToken, TokenSettings, TokenSource, redact};
 use proto::env::filled;
-use proto::profile::{Profiles, config_path, read_config, tls_files, with_port};
+use proto::profile::{Profiles, config_path, parse_endpoint, read_config, tls_files};
 use proto::tls::{ClientFiles, ClientTls};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -23,6 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use terminal_size::{Height, Width, terminal_size_of};
 
+pub(crate) const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 pub(crate) const DEFAULT_KEYSPACE: &str = "default";
 /// The default request timeout.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -206,7 +207,9 @@ impl Settings {
             })
             .or(profile.endpoints)
             .or(defaults.endpoints)
-            .unwrap_or_else(|| vec!["127.0.0.1".to_owned()]);
+            .unwrap_or_else(|| vec![DEFAULT_ENDPOINT.to_owned()]);
+        let endpoints = endpoints.iter().map(|endpoint| parse_endpoint(endpoint, tls.is_some()));
+        let endpoints = endpoints.collect::<Result<_, _>>().map_err(Failure::usage)?;
         let timeout = parse_duration_setting("timeout", env("KVCTL_TIMEOUT").or(options.timeout))?;
         let connect_timeout = parse_duration_setting("connect_timeout", options.connect_timeout)?;
         let color = resolve_color(flags, &env, options.color)?;
@@ -220,7 +223,7 @@ impl Settings {
             },
         };
         let settings = Self {
-            endpoints: endpoints.iter().map(|endpoint| with_port(endpoint)).collect(),
+            endpoints,
             has_endpoint_flag: !flags.endpoint.is_empty(),
             cluster_id: profile.cluster_id.or(defaults.cluster_id),
             keyspace: flags

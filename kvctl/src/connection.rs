@@ -6,7 +6,7 @@
 pub(crate) mod batch;
 pub(crate) mod views;
 
-use crate::config::Settings;
+use crate::config::{DEFAULT_ENDPOINT, Settings};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::region::Locality;
@@ -52,6 +52,8 @@ pub(crate) struct Connection {
     is_full_mesh: AtomicBool,
     routing: OnceCell<()>,
     locality: Mutex<Locality>,
+    /// The last address that the user was told about because it is not a configured endpoint.
+    reported_failover: Mutex<String>,
 }
 
 /// The configured endpoints and the cached addresses of their cluster.
@@ -92,7 +94,7 @@ impl Connection {
             connections_max: CONNECTIONS_DEFAULT,
         });
         let (seen, is_full_mesh) = (AtomicBool::new(false), AtomicBool::new(false));
-        Self { cluster, endpoints, seen, is_full_mesh, routing: OnceCell::new(), locality }
+        Self { cluster, endpoints, seen, is_full_mesh, routing: OnceCell::new(), locality, reported_failover: Mutex::default() }
     }
 
     pub(crate) fn settings(&self) -> &Settings {
@@ -286,6 +288,19 @@ impl Connection {
         }
     }
 
+    /// Prints a note if kvctl is connected to a node that the user did not name, once for each such node.
+    pub(crate) fn report_failover(&self) {
+        let Some(link) = self.cluster.seed() else { return };
+        let (address, given) = (link.endpoint(), &self.settings().endpoints);
+        let mut reported = self.reported_failover.lock();
+        if given.iter().any(|endpoint| endpoint == address) || *reported == address {
+            return;
+        }
+        address.clone_into(&mut reported);
+        let note = format!("note: using {address}, another node of the cluster, instead of {}", given.join(", "));
+        crate::output::print_note(self.settings(), &note);
+    }
+
     /// Switches to another node for later calls, if one is reachable.
     pub(crate) async fn switch_node(&self) {
         self.cluster.switch_seed().await;
@@ -317,7 +332,12 @@ impl Transport for Connection {
             match self.cluster.call_in(log, Call { route, policy, timeout }, &request).await {
                 // A bulk command slows down to the keyspace's rate limit instead of failing.
                 Err(error) if self.routing.initialized() && is_rate_limited(&error) => {}
-                reply => return reply,
+                reply => {
+                    if !self.settings().format.is_json() {
+                        self.report_failover();
+                    }
+                    return reply;
+                }
             }
             tokio::time::sleep(RATE_LIMIT_PAUSE).await;
         }
@@ -442,7 +462,9 @@ pub(crate) fn connect_error(failure: &ConnectFailure) -> Failure {
         )
         .advice(suggest_tls_fix(&reason)),
         None => {
-            Failure::new(Exit::Unreachable, "UNREACHABLE", "no node reachable").advice(elsewhere)
+            let is_default = failure.nodes.tried.iter().any(|(endpoint, _)| endpoint == DEFAULT_ENDPOINT);
+            let local = if is_default { "start a local cluster, or name a node of another one\nkvd dev --detach\n" } else { "" };
+            Failure::new(Exit::Unreachable, "UNREACHABLE", "no node reachable").advice(format!("{local}{elsewhere}"))
         }
     }
     .why(reason)

@@ -1,7 +1,8 @@
 //! Groups the subcommands by topic in the top-level help. By default, clap would print them as one
-//! long list. Also omits the global options from the help of each subcommand.
+//! long list. Also summarizes that help for `--help`, and omits the global options from the help of each subcommand.
 
 use crate::args::Cli;
+use crate::args::translate::{Suggestion, translate_process_args};
 use crate::output::table::wrap_text;
 use clap::{Arg, Command, CommandFactory, FromArgMatches};
 use terminal_size::{Width, terminal_size_of};
@@ -29,6 +30,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "redis",
             "quorum",
             "rebalance",
+            "apply",
             "plan",
             "ops",
         ],
@@ -36,6 +38,26 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Maintenance", &["repair", "hints", "scrub", "lost-keys", "gc", "compact", "certs"]),
     ("Other", &["bench", "schema", "completions", "man", "version", "help"]),
 ];
+
+/// The commands that `kvctl --help` describes. It only names the others.
+const COMMON_COMMANDS: [&str; 10] =
+    ["get", "put", "delete", "ls", "status", "nodes", "keyspaces", "quorum", "rebalance", "apply"];
+
+const SUMMARY_EXAMPLES: &str = "  kvd dev --detach                    # start a local cluster
+  kvctl status
+  kvctl put greeting hello
+  kvctl get greeting
+  kvctl nodes add n4=127.0.0.1:7403   # after `kvd dev add` has started it
+  kvctl nodes remove n4
+  kvctl quorum set --r 1 --w 3
+";
+
+const SUMMARY_OPTIONS: &str =
+    "      --endpoint <HOST:PORT>  Any node of the cluster [default: 127.0.0.1:7400]
+  -k, --keyspace <NAME>       Keyspace to operate on
+  -o, --output <FORMAT>       table, wide, json, jsonl, tsv, name or raw
+      --yes                   Answer yes to confirmation prompts
+";
 
 /// Minimum width, in columns, to which the list of commands in the help is wrapped. Lines may
 /// overflow a narrower terminal.
@@ -45,15 +67,50 @@ const MIN_WIDTH: usize = 40;
 /// terminal.
 const MAX_WIDTH: usize = 80;
 
-/// Parses the process's command-line arguments. If the user requested the top-level help, the
-/// returned error contains the grouped command list.
-pub(crate) fn parse_process_args() -> Result<Cli, clap::Error> {
-    let mut root = build_root_command();
-    // Preparing the help takes time, so it is done only after parsing has stopped.
-    let mut matches = root
-        .try_get_matches_from_mut(std::env::args_os())
-        .or_else(|_| build_command_for_help().try_get_matches_from(std::env::args_os()))?;
-    Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut root))
+/// Why the command line did not yield a command to run.
+pub(crate) enum ParseError {
+    /// A usage error, or a request for help or for the version.
+    Clap(clap::Error),
+    /// A spelling of another tool that kvctl does not accept.
+    Foreign(Suggestion),
+}
+
+/// Parses the process's command-line arguments.
+pub(crate) fn parse_process_args() -> Result<Cli, ParseError> {
+    let mut root = Cli::command();
+    // Translating and preparing the help take time, so they are done only after parsing has stopped.
+    let mut matches = root.try_get_matches_from_mut(std::env::args_os()).or_else(|_| {
+        let translation = translate_process_args(&root);
+        if let Some(suggestion) = translation.suggestion {
+            return Err(ParseError::Foreign(suggestion));
+        }
+        let parser = build_command_for_help().help_template(format_summary(&root));
+        parser.try_get_matches_from(translation.args).map_err(ParseError::Clap)
+    })?;
+    Cli::from_arg_matches_mut(&mut matches)
+        .map_err(|error| ParseError::Clap(error.format(&mut root)))
+}
+
+/// Formats the output of `kvctl --help`, which fits on two screens. `kvctl help` is complete.
+fn format_summary(root: &Command) -> String {
+    let style = *root.get_styles().get_header();
+    let heading = |text: &str| format!("\n{style}{text}:{style:#}\n");
+    let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
+
+    text += &(heading("Examples") + SUMMARY_EXAMPLES + &heading("Common commands"));
+    for command in COMMON_COMMANDS.iter().filter_map(|name| root.find_subcommand(name)) {
+        text += &format_command_entry(root, command, MAX_WIDTH);
+    }
+
+    text += &heading("More commands");
+    for (topic, names) in GROUPS {
+        let others =
+            Vec::from_iter(names.iter().copied().filter(|name| !COMMON_COMMANDS.contains(name)));
+        text += &format!("  {topic:<21}  {}\n", others.join(" "));
+    }
+
+    text += &(heading("Common options") + SUMMARY_OPTIONS);
+    text + "\nAdd --help to any command for its options. `kvctl help` lists the global ones."
 }
 
 /// Returns the complete definition of the top-level command. The help of its subcommands has one line

@@ -29,9 +29,12 @@ mod time;
 mod topology;
 mod value;
 
+use crate::args::translate::{Suggestion, find_note, process_args};
 use crate::config::Settings;
 use crate::error::{ErrorFormat, Failure};
 use crate::exit::Exit;
+use crate::help_groups::ParseError;
+use clap::CommandFactory;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
@@ -47,8 +50,15 @@ fn main() -> ExitCode {
     }
     let cli = match help_groups::parse_process_args() {
         Ok(cli) => cli,
-        Err(error) => return handle_clap_error(&error).into(),
+        Err(ParseError::Clap(error)) => return handle_clap_error(&error).into(),
+        Err(ParseError::Foreign(suggestion)) => return reject_spelling(&suggestion).into(),
     };
+    if let Some(permissions) = cli.global.from_kvtop
+        && let Err(failure) = commands::check_allowed_in_kvtop(&cli.command, permissions)
+    {
+        return failure.report(early_error_format()).into();
+    }
+    let is_read_only = cli.command.properties().is_read_only;
     let settings = match Settings::resolve(&cli.global, &|name| std::env::var(name).ok()) {
         Ok(settings) => settings,
         Err(failure) => return failure.report(early_error_format()).into(),
@@ -62,7 +72,28 @@ fn main() -> ExitCode {
         }
         Err(error) => Err(Failure::internal(format!("failed to start the async runtime: {error}"))),
     };
-    exit.unwrap_or_else(|failure| failure.report(settings.error_format())).into()
+    let exit = exit.unwrap_or_else(|failure| failure.report(settings.error_format()));
+    // A read that succeeds was no mistake, but a delete succeeds even if its keys do not exist.
+    if !(is_read_only && exit == Exit::Ok) {
+        mention_similar_command(&settings);
+    }
+    exit.into()
+}
+
+fn reject_spelling(suggestion: &Suggestion) -> Exit {
+    Failure::usage(format!("there is a different command to {}", suggestion.purpose))
+        .state("nothing was run")
+        .advice(&suggestion.command)
+        .report(early_error_format())
+}
+
+/// Explains a command such as `kvctl get nodes`, which names keys although it resembles kubectl's.
+fn mention_similar_command(settings: &Settings) {
+    if let Some(Suggestion { purpose, command }) = find_note(&args::Cli::command(), &process_args())
+        && !settings.format.is_json()
+    {
+        output::print_note(settings, &format!("note: the arguments were treated as keys. To {purpose}: {command}"));
+    }
 }
 
 /// Runs the command and handles SIGINT and SIGTERM. The command runs in its own task, so that a

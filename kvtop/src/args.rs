@@ -7,7 +7,7 @@ use crate::view::theme::{Background, Palette, Theme};
 use clap::{Parser, ValueEnum};
 use proto::bearer::{TokenSettings, TokenSource, redact};
 use proto::env::filled;
-use proto::profile::{Profiles, config_path, read_config, tls_files, with_port};
+use proto::profile::{Profiles, config_path, read_config, tls_files};
 use proto::tls::{ClientFiles, ClientTls};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -254,13 +254,16 @@ impl Args {
         };
         let defaults = &profiles.defaults;
         let tls = tls_files(given, &variable, folder.as_deref(), &profile.tls, &defaults.tls);
-        ClientTls::load(&tls).map_err(|error| error.to_string())?;
+        let uses_tls = ClientTls::load(&tls).map_err(|error| error.to_string())?.is_some();
         let endpoints = match self.endpoint.as_slice() {
             [] => profile.endpoints.or_else(|| defaults.endpoints.clone()),
             given => Some(given.to_vec()),
         };
         let endpoints = endpoints.unwrap_or_else(list_dev_endpoints);
-        let endpoints = endpoints.iter().map(|it| with_port(it)).collect();
+        let endpoints = endpoints
+            .iter()
+            .map(|endpoint| proto::profile::parse_endpoint(endpoint, uses_tls))
+            .collect::<Result<_, _>>()?;
         let name = self.profile.clone().or_else(|| profiles.profile.clone());
         let configured = tokens.token_file(name.as_deref(), folder.as_deref());
         let token = TokenSource::resolve(self.token_file.clone(), &variable, configured)
@@ -325,7 +328,7 @@ impl Args {
 }
 
 fn parse_endpoint(text: &str) -> Result<String, String> {
-    let (host, port) = text.rsplit_once(':').ok_or("expected HOST:PORT")?;
+    let (host, port) = text.trim_end_matches('/').rsplit_once(':').ok_or("expected HOST:PORT")?;
     if host.is_empty() || port.parse::<u16>().is_err() {
         return Err("expected HOST:PORT".into());
     }

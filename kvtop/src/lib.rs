@@ -12,7 +12,6 @@ pub mod change;
 pub mod event;
 pub mod feed;
 pub mod keymap;
-pub mod kvctl;
 pub mod once;
 pub mod record;
 pub mod run;

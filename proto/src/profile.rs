@@ -124,9 +124,37 @@ pub fn with_port(endpoint: &str) -> String {
     }
 }
 
+/// Converts an endpoint, which may be a URL such as `http://127.0.0.1:7400`, to `HOST:PORT`.
+///
+/// # Errors
+///
+/// Fails if the scheme is not the one that `uses_tls` implies.
+pub fn parse_endpoint(endpoint: &str, uses_tls: bool) -> Result<String, String> {
+    let Some((scheme, address)) = endpoint.trim().split_once("://") else {
+        return Ok(with_port(endpoint));
+    };
+    let problem = match (scheme, uses_tls) {
+        ("http", false) | ("https", true) => return Ok(with_port(address.trim_end_matches('/'))),
+        ("http", true) => "TLS is configured; use https:// or HOST:PORT",
+        ("https", false) => "https:// requires the cluster's CA certificate; add --tls-ca FILE",
+        _ => "expected HOST:PORT, or an http:// or https:// URL",
+    };
+    Err(format!("invalid endpoint {endpoint}: {problem}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn scheme_of_an_endpoint_must_match_the_tls_settings() {
+        assert_eq!(parse_endpoint("http://a:1/", false).unwrap(), "a:1");
+        assert_eq!(parse_endpoint("https://a", true).unwrap(), "a:7400");
+        for (endpoint, uses_tls) in [("http://a", true), ("https://a", false), ("redis://a", false)]
+        {
+            assert!(parse_endpoint(endpoint, uses_tls).is_err(), "{endpoint}");
+        }
+    }
 
     #[test]
     fn endpoint_without_a_port_gets_the_default_port() {

@@ -68,6 +68,21 @@ mod tests {
     }
 
     #[test]
+    fn line_is_split_using_shell_quoting_rules() {
+        let words = split(r#"  put 'a b' "c \" d"e\ f '' "#).unwrap();
+        assert_eq!(words, ["put", "a b", "c \" de f", ""]);
+        assert!(split("put 'a").is_err() && split("put \\").is_err());
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn quoted_words_round_trip(words in proptest::collection::vec(".*", 0..5)) {
+            let line = words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ");
+            proptest::prop_assert_eq!(split(&line).unwrap(), words);
+        }
+    }
+
+    #[test]
     fn only_words_with_special_characters_are_quoted() {
         for plain in ["n1=10.0.0.1:7400", "--force=data-loss", "a/b_c,d@e%f+g"] {
             assert_eq!(quoted(plain), plain);

@@ -12,13 +12,16 @@ mod hot;
 mod keyspaces;
 mod maintenance;
 mod nodes;
+pub(crate) mod properties;
 mod redis;
 mod regions;
 mod ring;
 pub(crate) mod rule;
 mod sets;
 mod siblings;
+mod spellings;
 mod topology;
+pub(crate) mod translate;
 pub(crate) mod units;
 mod watch;
 
@@ -43,7 +46,7 @@ pub(crate) use topology::*;
 pub(crate) use watch::*;
 
 use crate::args::format::{Color, Format};
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -134,6 +137,15 @@ pub(crate) struct GlobalArgs {
     /// Never prompt for input. A command that needs confirmation exits with code 9
     #[arg(long, global = true)]
     pub no_input: bool,
+    /// The permissions of the kvtop process that runs this command
+    #[arg(long, hide = true, value_enum, value_name = "PERMISSIONS")]
+    pub from_kvtop: Option<KvtopPermissions>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+pub(crate) enum KvtopPermissions {
+    ReadOnly,
+    Admin,
 }
 
 #[derive(Debug, Subcommand)]
@@ -220,6 +232,8 @@ pub(crate) enum Command {
     Quorum(QuorumCommand),
     /// Move replicas to balance the data across the nodes
     Rebalance(RebalanceArgs),
+    /// Make the cluster match a topology file
+    Apply(ApplyArgs),
     /// Create, inspect and apply plans for cluster changes
     #[command(subcommand)]
     Plan(PlanCommand),

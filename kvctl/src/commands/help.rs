@@ -1,5 +1,6 @@
 //! `help`: prints the help for a command, or the list of exit codes.
 
+use crate::args::translate::translate;
 use crate::config::{Settings, StreamProperties};
 use crate::error::Failure;
 use crate::exit::{EXIT_CODE_MEANINGS, Exit};
@@ -29,8 +30,12 @@ fn format_exit_codes(stdout: StreamProperties) -> String {
 /// is empty.
 pub(super) fn find_command(path: &[String]) -> Result<Command, Failure> {
     let root = build_command_for_help();
+    // `--help` keeps a noun from standing for its default command.
+    let words = ["kvctl"].into_iter().chain(path.iter().map(String::as_str)).chain(["--help"]);
+    let args = translate(&root, words.map(Into::into).collect()).args;
+
     let mut command = &root;
-    for name in path {
+    for name in &args[1..args.len() - 1] {
         command = command.find_subcommand(name).ok_or_else(|| {
             Failure::usage(format!("unknown help topic: {}", path.join(" ")))
                 .advice("kvctl help\nkvctl help exit-codes")

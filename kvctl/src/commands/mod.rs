@@ -12,9 +12,10 @@ mod topology;
 mod version;
 
 use crate::args::format::Format;
+use crate::args::properties::Properties;
 use crate::args::{
-    BackupCommand, CertsCommand, ClusterCommand, Command, CompactCommand, Debug, GcCommand,
-    HintsCommand, KeyspacesCommand, NodesCommand, PlanCommand, QuorumCommand, RegionsCommand,
+    CertsCommand, ClusterCommand, Command, CompactCommand, Debug, GcCommand,
+    HintsCommand, KeyspacesCommand, KvtopPermissions, NodesCommand, RegionsCommand,
     RepairCommand, RingCommand, ScrubCommand, SiblingsCommand,
 };
 use crate::config::{DEFAULT_TIMEOUT, Settings};
@@ -40,87 +41,28 @@ type CommandFuture<'a> = BoxFuture<'a, Result<Exit, Failure>>;
 
 /// Runs a parsed kvctl subcommand and returns its exit code.
 pub(crate) async fn run(settings: Settings, command: Command) -> Result<Exit, Failure> {
-    let supported = supported_formats(&command);
+    let properties = command.properties();
+    let supported = properties.formats;
     if let Some(requested) = settings.format_flag {
         check_format_supported(requested, supported)?;
     }
-    if settings.locality != Locality::default() && !sends_key_requests(&command) {
+    if settings.locality != Locality::default() && !properties.sends_key_requests {
         let message = "this command does not support --consistency or --local-region";
         return Err(
             Failure::usage(message).why("they apply only to commands that read or write keys")
         );
     }
     let settings =
-        cap_request_timeout(fall_back_to_supported_format(supported, settings), &command);
+        cap_request_timeout(fall_back_to_supported_format(supported, settings), properties);
     let connection = Connection::new(&settings);
     let done = dispatch(&settings, &connection, command).await;
+    // With JSON output, an error must be the only text on stderr.
+    if done.is_ok() || !settings.format.is_json() {
+        connection.report_failover();
+    }
     // An error response such as "key not found" also shows that the cluster is reachable.
     connection.refresh_seed_cache().await;
     done
-}
-
-fn sends_key_requests(command: &Command) -> bool {
-    use Command::*;
-    matches!(
-        command,
-        Get(_)
-            | Put(_)
-            | Delete(_)
-            | Exists(_)
-            | Incr(_)
-            | Touch(_)
-            | Ls(_)
-            | Watch(_)
-            | Sadd(_)
-            | Srem(_)
-            | Smembers(_)
-            | Siblings(_)
-            | Resolve(_)
-            | Edit(_)
-            | Load(_)
-            | Dump(_)
-            | Bench(_)
-            | Backup(BackupCommand::Create { .. } | BackupCommand::Restore { .. })
-    )
-}
-
-/// Returns the output formats that a command supports. Commands with non-tabular output, such as a
-/// raw value or no output, count as supporting the `table` format.
-fn supported_formats(command: &Command) -> &'static [Format] {
-    use Format::{Json, Jsonl, Name, Raw, Svg, Table, Tsv, Wide};
-    match command {
-        Command::Get(_) => &[Table, Json, Jsonl, Raw],
-        Command::Dump(args) if args.hash => &[Table],
-        Command::Dump(args) if args.tree.is_none() => &[Jsonl, Json, Name],
-        Command::Bench(args) if !args.clean => &[Table, Wide, Json, Jsonl, Tsv],
-        Command::Watch(_) => &[Table, Json, Jsonl],
-        Command::Events(args) if args.follow => &[Table, Jsonl],
-        Command::Events(_) => &[Table, Wide, Json, Jsonl, Tsv],
-        // These commands print nothing.
-        Command::Bench(_) | Command::Dump(_) | Command::Plan(PlanCommand::Discard { .. }) => {
-            &[Table]
-        }
-        Command::Put(_)
-        | Command::Delete(_)
-        | Command::Edit(_)
-        | Command::Exists(_)
-        | Command::Incr(_)
-        | Command::Touch(_)
-        | Command::Sadd(_)
-        | Command::Srem(_)
-        | Command::Load(_)
-        | Command::Backup(BackupCommand::Restore { .. }) => &[Table, Json, Jsonl],
-        Command::Smembers(_) => &[Table, Json, Jsonl, Name, Raw],
-        Command::Resolve(args) if args.dry_run => &[Table, Raw],
-        Command::Resolve(_) => &[Table, Json, Jsonl],
-        Command::Status { watch: Some(_) } => &[Table, Wide, Jsonl],
-        Command::Plan(PlanCommand::Export) => &[Table],
-        Command::Debug(_) => &[Json, Jsonl],
-        Command::Ring(RingCommand::Export) => &[Json, Jsonl, Svg],
-        Command::Schema { name } if !name.is_empty() => &[Json, Jsonl],
-        Command::Completions { .. } | Command::Man { .. } | Command::Help { .. } => &[Table],
-        _ => &[Table, Wide, Json, Jsonl, Tsv, Name],
-    }
 }
 
 fn check_format_supported(requested: Format, supported: &[Format]) -> Result<(), Failure> {
@@ -147,34 +89,28 @@ fn fall_back_to_supported_format(supported: &[Format], settings: Settings) -> Se
 /// Caps the per-request timeout for commands that wait for a condition. For these commands
 /// `--timeout` limits the total wait, so without the cap a single unresponsive node could consume
 /// the entire timeout.
-fn cap_request_timeout(settings: Settings, command: &Command) -> Settings {
-    let waits = matches!(
-        command,
-        Command::Check(_)
-            | Command::Watch(_)
-            | Command::Rebalance(_)
-            | Command::Plan(_)
-            | Command::Ops(_)
-            | Command::Redis(_)
-            | Command::Cluster(ClusterCommand::Set { .. })
-    ) || matches!(command, Command::Nodes(nodes) if !matches!(nodes, NodesCommand::List(_) | NodesCommand::Show { .. }))
-        || matches!(
-            command,
-            Command::Keyspaces(
-                KeyspacesCommand::Set { .. }
-                    | KeyspacesCommand::Truncate { .. }
-                    | KeyspacesCommand::Delete { .. }
-            )
-        )
-        || matches!(
-            command,
-            Command::Regions(RegionsCommand::Rename { .. } | RegionsCommand::Remove { .. })
-        )
-        || matches!(command, Command::Quorum(QuorumCommand::Set { .. }));
-    match waits {
-        true => Settings { timeout: settings.timeout.min(DEFAULT_TIMEOUT), ..settings },
-        false => settings,
+fn cap_request_timeout(settings: Settings, properties: Properties) -> Settings {
+    if !properties.waits {
+        return settings;
     }
+    Settings { timeout: settings.timeout.min(DEFAULT_TIMEOUT), ..settings }
+}
+
+/// Rejects a command that kvtop may not run.
+pub(crate) fn check_allowed_in_kvtop(command: &Command, permissions: KvtopPermissions) -> Result<(), Failure> {
+    let properties = command.properties();
+    if properties.needs_terminal {
+        return Err(Failure::usage("cannot run an editor inside kvtop")
+            .why("the editor needs its own terminal")
+            .state("nothing was run")
+            .advice("run the same command in a shell"));
+    }
+    if permissions == KvtopPermissions::ReadOnly && !properties.is_read_only {
+        return Err(Failure::usage("this command may change the cluster, and kvtop is read-only")
+            .state("nothing was run")
+            .advice("run the same command in a shell, or restart kvtop with --admin"));
+    }
+    Ok(())
 }
 
 /// Returns the future that runs `command`. Each command's future is boxed to keep the dispatcher's
@@ -236,6 +172,7 @@ fn dispatch<'a>(
         Command::Keyspaces(command) => dispatch_keyspaces_command(settings, connection, command),
         Command::Quorum(command) => quorum::run(settings, connection, command).boxed(),
         Command::Rebalance(args) => members::rebalance(settings, connection, args).boxed(),
+        Command::Apply(args) => topology::apply::run(settings, connection, args).boxed(),
         Command::Plan(command) => plan::run(settings, connection, command).boxed(),
         Command::Ops(command) => ops::run(settings, connection, command).boxed(),
         Command::Scrub(ScrubCommand::Start { node }) => {
@@ -251,7 +188,10 @@ fn dispatch<'a>(
                 HintsCommand::Pause { node } => (HintAction::Pause, node, None),
                 HintsCommand::Resume { node } => (HintAction::Resume, node, None),
                 HintsCommand::Replay { node } => (HintAction::Replay, node, None),
-                HintsCommand::Drop { node, target } => (HintAction::Drop, node, Some(target)),
+                HintsCommand::Drop { node, target, if_exists } => {
+                    let filter = hints::HintFilter { node, target: Some(target) };
+                    return hints::drop_hints(settings, connection, filter, if_exists).boxed();
+                }
             };
             hints::run(settings, connection, action, hints::HintFilter { node, target }).boxed()
         }
@@ -352,11 +292,11 @@ fn dispatch_keyspaces_command<'a>(
         KeyspacesCommand::Set { name, values, propose } => {
             keyspaces::set(settings, connection, name, values, propose).boxed()
         }
-        KeyspacesCommand::Truncate { name, apply } => {
-            keyspaces::truncate(settings, connection, name, apply).boxed()
+        KeyspacesCommand::Truncate { name, if_exists, apply } => {
+            keyspaces::truncate(settings, connection, name, if_exists, apply).boxed()
         }
-        KeyspacesCommand::Delete { name, propose } => {
-            keyspaces::delete(settings, connection, name, propose).boxed()
+        KeyspacesCommand::Delete { name, if_exists, propose } => {
+            keyspaces::delete(settings, connection, name, if_exists, propose).boxed()
         }
     }
 }

@@ -35,7 +35,10 @@ fn cached_member_address_is_used_when_endpoint_is_down() {
         let text = std::fs::read_to_string(entry.path()).unwrap();
         std::fs::write(entry.path(), text.replace(&other.address, &successor.address)).unwrap();
     }
-    assert_exit(&build_kvctl_command(home.path(), &dead, &["put", "k", "v"]).output().unwrap(), 0);
+    let accepted = build_kvctl_command(home.path(), &dead, &["put", "k", "v"]).output().unwrap();
+    assert_exit(&accepted, 0);
+    let note = format!("note: using {}, another node of the cluster, instead of {dead}\n", successor.address);
+    assert_eq!(as_utf8(&accepted.stderr), note);
     assert_eq!(run_kvctl(&successor.address, &["get", "k"]).stdout, b"v");
 }
 

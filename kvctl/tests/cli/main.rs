@@ -12,6 +12,7 @@ mod deletes;
 mod endpoints;
 mod plans;
 mod s3;
+mod spellings;
 mod stub;
 mod values;
 mod views;
@@ -103,7 +104,12 @@ fn top_level_help_groups_the_commands_by_topic() {
     for args in [&["--help"] as &[&str], &["-h"], &["help"], &[]] {
         let output = run_kvctl(closed_address(), args);
         let help = as_utf8(if args.is_empty() { &output.stderr } else { &output.stdout });
-        assert!(help.contains("\nSets:\n  sadd "), "{args:?}: {help}");
+        if args == ["help"] {
+            assert!(help.contains("\nSets:\n  sadd ") && help.contains("--tls-ca"), "{help}");
+        } else {
+            assert!(help.contains(" sadd srem smembers\n"), "{args:?}: {help}");
+            assert!(help.lines().count() <= 48 && help.lines().all(|line| line.len() <= 80), "{help}");
+        }
         assert!(!help.contains("Commands:"), "{args:?}: {help}");
     }
 }
@@ -268,7 +274,7 @@ fn explicit_output_format_is_used_or_rejected_if_unsupported() {
         (&["load", "-"], &["name", "tsv", "wide", "raw"]),
         (&["dump"], &["tsv", "wide", "raw", "table"]),
         (&["dump", "--hash"], &["json", "jsonl", "name", "tsv", "wide", "raw"]),
-        (&["bench", "--clean"], &["json", "jsonl", "name", "tsv", "wide", "raw"]),
+        (&["bench", "--clean"], &["name", "tsv", "wide", "raw"]),
         (&["ring", "export"], &["table", "name", "tsv", "wide", "raw"]),
         (&["schema", "get"], &["table", "name", "tsv", "wide", "raw"]),
         (&["completions", "bash"], &["json", "jsonl", "name", "tsv", "wide", "raw"]),

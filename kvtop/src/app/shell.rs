@@ -2,8 +2,7 @@
 
 use super::{App, Effect, Permissions};
 use crate::keymap::{Action, Edit};
-use crate::kvctl;
-use proto::shell::quoted;
+use proto::shell::{self, quoted};
 use std::collections::VecDeque;
 
 /// Maximum number of commands in the history.
@@ -168,10 +167,7 @@ impl App {
             run_command_line: run,
             ..CommandOutput::default()
         };
-        let words = match kvctl::words(line) {
-            Ok(words) => find_rejection_reason(&self.permissions, &words).map_or(Ok(words), Err),
-            Err(reason) => Err(vec![format!("invalid command line: {reason}")]),
-        };
+        let words = build_arguments(&self.permissions, line);
         let effect = match words {
             Ok(words) => {
                 let is_streaming_flag =
@@ -268,34 +264,30 @@ impl App {
     }
 }
 
-/// Checks whether a kvctl command may be run. Returns the lines of an error message if it is
-/// rejected, or `None` if it is allowed.
-fn find_rejection_reason(permissions: &Permissions, words: &[String]) -> Option<Vec<String>> {
-    let lines = |lines: [&str; 3]| Some(lines.map(str::to_owned).to_vec());
-    match permissions {
-        Permissions::None => lines([
-            "cannot run commands while replaying a recording: there is no cluster",
-            "state  nothing was run",
-            "try    the same command in a shell",
-        ]),
-        // The editor needs the terminal, which kvtop is using.
-        _ if words.first().is_some_and(|word| word == "edit") => lines([
-            "cannot run an editor inside kvtop: it needs its own terminal",
-            "state  nothing was run",
-            "try    the same command in a shell",
-        ]),
-        Permissions::Read if !kvctl::is_read_only(words) => lines([
-            "this command may change the cluster, and kvtop is read-only",
-            "state  nothing was run, nothing was changed",
-            "try    the same command in a shell, or restart kvtop with --admin",
-        ]),
-        _ => None,
-    }
+/// Returns kvctl's arguments for a command line, or the lines of an error message.
+fn build_arguments(permissions: &Permissions, line: &str) -> Result<Vec<String>, Vec<String>> {
+    // Only kvctl knows what a command line means, so it enforces the permissions. A version that cannot do
+    // so rejects the flag, and runs nothing.
+    let restriction = match permissions {
+        Permissions::Read => "--from-kvtop=read-only",
+        Permissions::Admin { .. } => "--from-kvtop=admin",
+        Permissions::None => {
+            let message = [
+                "cannot run commands while replaying a recording: there is no cluster",
+                "state  nothing was run",
+                "try    the same command in a shell",
+            ];
+            return Err(message.map(str::to_owned).to_vec());
+        }
+    };
+    let words =
+        shell::split(line).map_err(|reason| vec![format!("invalid command line: {reason}")])?;
+    Ok([restriction.to_owned()].into_iter().chain(words).collect())
 }
 
 /// Splits a partially typed line into words. The last word is empty if the line ends in a space.
 fn split_partial_line(line: &str) -> Option<Vec<String>> {
-    let mut words = kvctl::words(line).ok()?;
+    let mut words = shell::split(line).ok()?;
     if line.is_empty() || line.ends_with(' ') {
         words.push(String::new());
     }

@@ -35,7 +35,7 @@ fn typed_command_runs_and_shows_its_output() {
     let mut app = app_with_samples(&Scene::new(3, &[]), 5);
     type_keys(&mut app, ":nodes list -q");
     assert!(render_frame(&app).contains(" :nodes list -q_"), "{}", render_frame(&app));
-    assert_eq!(type_keys(&mut app, "\n"), Effect::Run(1, to_strings(&["nodes", "list", "-q"])));
+    assert_eq!(type_keys(&mut app, "\n"), Effect::Run(1, to_strings(&["--from-kvtop=read-only", "nodes", "list", "-q"])));
     assert!(render_frame(&app).contains("kvctl nodes list -q  running"), "{}", render_frame(&app));
     let lines = (0..100).map(|line| format!("line {line} {}end", "x".repeat(90))).collect();
     app.update(Event::CommandOutput(1, lines), app.now);
@@ -64,17 +64,14 @@ fn streaming_command_shows_its_last_lines() {
 }
 
 #[test]
-fn mutating_commands_require_admin_flag() {
+fn kvctl_receives_the_permissions_before_the_command() {
     let mut app = app_with_samples(&Scene::new(3, &[]), 5);
-    for changes in ["nodes remove n1 --yes", "put k v", "kvctl delete k", "unheard-of", "edit k"] {
-        let effect = type_keys(&mut app, &format!(":{changes}\n"));
-        assert_eq!(effect, Effect::Stop, "{changes}");
-        let screen_text = render_frame(&app);
-        assert!(screen_text.contains("state  nothing was run"), "{changes}: {screen_text}");
-        type_keys(&mut app, "\u{1b}");
-    }
+    let read_only = to_strings(&["--from-kvtop=read-only", "put", "k", "v"]);
+    assert_eq!(type_keys(&mut app, ":kvctl put k v\n"), Effect::Run(1, read_only));
+    type_keys(&mut app, "\u{1b}");
     app.permissions = Permissions::Admin { cluster_id: String::new(), protected: None };
-    assert!(matches!(type_keys(&mut app, ":put k v\n"), Effect::Run(_, _)));
+    let admin = to_strings(&["--from-kvtop=admin", "put", "k", "v"]);
+    assert_eq!(type_keys(&mut app, ":put k v\n"), Effect::Run(2, admin));
     type_keys(&mut app, "\u{1b}");
     app.permissions = Permissions::None;
     assert_eq!(type_keys(&mut app, ":status\n"), Effect::Stop);

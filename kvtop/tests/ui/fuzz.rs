@@ -240,7 +240,7 @@ fn apply_step(app: &mut App, step: FuzzStep) -> Effect {
                 app.update(Event::AdminResponse(number, response), now);
                 app.update(Event::CommandOutput(number, messages.clone()), now);
             }
-            let words = kvtop::kvctl::words(app.shell.line.as_deref().unwrap_or(""));
+            let words = proto::shell::split(app.shell.line.as_deref().unwrap_or(""));
             app.update(Event::Completions(words.unwrap_or_default(), messages), now)
         }
         FuzzStep::Failed => app.update(
