@@ -93,7 +93,7 @@ fn open_document(frame: &Buffer, background: Background) -> String {
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"-{MARGIN} -{MARGIN} {width} {height}\" \
          font-family=\"DejaVu Sans Mono, Menlo, Consolas, monospace\" font-size=\"13.3\">\n\
-         <style>path{{shape-rendering:crispEdges}}\
+         <style>path{{shape-rendering:crispEdges}}.l{{shape-rendering:auto}}\
          .b{{stroke-width:2.6;stroke-dasharray:2.6 1.4;shape-rendering:auto}}</style>\n\
          <rect x=\"-{MARGIN}\" y=\"-{MARGIN}\" width=\"{width}\" height=\"{height}\" rx=\"6\" fill=\"{}\"/>\n",
         format_color(select_default_style(background).bg)
@@ -163,7 +163,10 @@ fn draw_shapes(shapes: &[[usize; 4]], color: Rgb, x: usize, y: usize, cells: usi
             );
         }
     }
-    format!("<path d=\"{path}\" fill=\"{}\"/>", format_color(color))
+    // Without anti-aliasing, some lines would disappear when the picture is scaled down.
+    let is_line = shapes.iter().any(|[_, _, width, height]| *width == 1 || *height == 1);
+    let class = if is_line { " class=\"l\"" } else { "" };
+    format!("<path{class} d=\"{path}\" fill=\"{}\"/>", format_color(color))
 }
 
 /// Draws each horizontal run of braille dots as a dashed line.
