@@ -15,7 +15,10 @@ pub fn run() -> ExitCode {
     let cli = Cli::parse_or_exit();
     let _end = stderr::start();
     match cli.command {
-        Some(Command::Dev(flags)) => report_outcome(block_on(dev::run(flags, &cli.flags))),
+        Some(Command::Dev(flags)) => match flags.validate() {
+            Ok(()) => report_outcome(block_on(dev::run(flags, &cli.flags))),
+            Err(error) => report_error(&error, exit::CONFIGURATION),
+        },
         Some(Command::Fork(flags)) => report_outcome(block_on(fork::run(flags))),
         Some(Command::Salvage(flags)) => match salvage::run(flags) {
             Ok(()) => ExitCode::SUCCESS,

@@ -2,6 +2,7 @@
 //!
 //! In increasing order of precedence: built-in defaults, file (TOML), environment (`KVD_…`), flags.
 
+mod dev;
 mod developer;
 mod error;
 
@@ -13,10 +14,12 @@ pub(crate) mod service;
 mod settings;
 mod values;
 
+pub(crate) use dev::{DEV_DEFAULT_DIR, DEV_NODES_MAX};
+pub use dev::{DevClusterFlags, DevCommand, DevFlags};
 pub use error::ConfigError;
 pub use flags::{
-    CertsCommand, CertsFlags, Cli, Command, ConfigCommand, DevFlags, ForkFlags, SalvageFlags,
-    TokenCommand, TokenFlags,
+    CertsCommand, CertsFlags, Cli, Command, ConfigCommand, ForkFlags, SalvageFlags, TokenCommand,
+    TokenFlags,
 };
 pub use settings::{Config, Flags};
 pub use values::{AdvertisedAddress, Bounded, Interval, ListenAddress};

@@ -1,7 +1,7 @@
 //! The subcommands, flags and environment variables of kvd.
 
+use super::dev::DevFlags;
 use super::error::ConfigError;
-use super::redis;
 use super::settings::Flags;
 use super::values::AdvertisedAddress;
 use clap::{Args, Parser, Subcommand};
@@ -9,7 +9,6 @@ use kvd_core::placement::layout::is_valid_name;
 use kvd_net::access::file::{Rights, TokenName};
 use kvd_net::access::{ANY_KEYSPACE, Permission};
 use std::path::PathBuf;
-use std::time::Duration;
 
 /// Run one node of a kvd cluster.
 ///
@@ -38,8 +37,9 @@ impl Cli {
 pub enum Command {
     /// Run a local development cluster with one process per node.
     ///
-    /// Press Ctrl-C to stop all nodes. The data is kept, and is reused when you run the command
-    /// again with the same directory.
+    /// Without a subcommand, start the cluster and run until Ctrl-C. The data is kept, so running the
+    /// command again with the same directory restarts the cluster with its current members. The
+    /// subcommands control a running cluster.
     Dev(DevFlags),
     /// Assign a copied data directory to a new, separate cluster.
     ///
@@ -191,43 +191,4 @@ fn parse_grant(text: &str) -> Result<(String, Permission), &'static str> {
         Some(right) if is_valid_name(keyspace) => Ok((keyspace.to_owned(), right)),
         Some(_) => Err("expected a keyspace name or * before the equals sign"),
     }
-}
-
-/// Flags of `kvd dev`.
-#[derive(Clone, Debug, Args)]
-pub struct DevFlags {
-    /// Number of nodes to run.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
-    pub nodes: u16,
-    /// Directory that holds the nodes' data directories.
-    #[arg(long, default_value = ".kvd-dev")]
-    pub dir: PathBuf,
-    /// Port of the first node. The other nodes use consecutive ports. Default: 7400, or the port
-    /// that the cluster was created with.
-    #[arg(long)]
-    pub base_port: Option<u16>,
-    /// Number of zones to spread the nodes across.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
-    pub zones: u16,
-    /// Names of the regions to divide the nodes among. To cut a region off, write its name to the
-    /// file DIR/cut. Requires the loopback addresses 127.0.0.0/8, as on Linux.
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
-    pub regions: Vec<String>,
-    /// Round-trip time between regions, such as 150ms.
-    #[arg(long, value_name = "TIME", requires = "regions", value_parser = parse_region_delay)]
-    pub region_delay: Option<Duration>,
-    /// Maximum random time that is added to each round trip between regions.
-    #[arg(long, value_name = "TIME", requires = "regions", value_parser = parse_region_delay)]
-    pub region_jitter: Option<Duration>,
-    /// Enable TLS, with certificates generated in DIR/certs.
-    #[arg(long)]
-    pub tls: bool,
-    /// The flags for the Redis protocol.
-    #[command(flatten)]
-    pub redis: redis::DevRedisFlags,
-}
-
-fn parse_region_delay(text: &str) -> Result<Duration, String> {
-    let delay = proto::duration::parse_ms(text).filter(|ms| *ms <= 1000).map(Duration::from_millis);
-    delay.ok_or_else(|| "expected a duration of at most 1s, such as 150ms".into())
 }

@@ -4,14 +4,14 @@ use clap::Args;
 use std::net::SocketAddr;
 
 /// The flags of `kvd dev` for the Redis protocol.
-#[derive(Clone, Debug, Default, Args)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 pub struct DevRedisFlags {
     /// Serve the Redis protocol. Database 0 is linearizable and allows scripts, and database 1 is
     /// last-write-wins.
     #[arg(id = "redis", long)]
     pub is_enabled: bool,
-    /// Redis port of the first node. The other nodes use consecutive ports. Default: 6379, or the
-    /// first port after the cluster's other ports if the base port is not 7400.
+    /// Redis port of the first node. The other nodes use consecutive ports. Default: 6379 if the
+    /// base port is 7400, free ports if it is 0, and otherwise the ports after the cluster's other ports.
     #[arg(id = "redis_port", long = "redis-port", value_name = "PORT", requires = "redis", value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
 }

@@ -1,8 +1,9 @@
 //! `kvd dev --redis`: chooses the nodes' Redis ports, and creates and maps two databases.
 
+use super::ports;
+use super::settings::Settings;
 use crate::config::redis::DevRedisFlags;
 use anyhow::Context;
-use kvd_runtime::stderr::print_line;
 use proto::client::Client;
 use proto::v1::change::Change::{CreateKeyspace, MapRedisDatabase};
 use proto::v1::{
@@ -18,9 +19,28 @@ const DEFAULT_PORT: u16 = 6379;
 /// The keyspaces of databases 0 and 1, and whether each is linearizable.
 const KEYSPACES: [(&str, bool); 2] = [("redis", true), ("redis-cache", false)];
 
+/// Gives each node a Redis address if the Redis protocol is enabled.
+pub(super) fn assign_addresses(
+    flags: &DevRedisFlags,
+    settings: &mut Settings,
+) -> anyhow::Result<()> {
+    let count = settings.nodes.len() as u16;
+    let first = if flags.is_enabled && flags.port.is_none() && settings.picks_ports {
+        Some(ports::pick(count)?)
+    } else {
+        let next_port = settings.ports().max().unwrap_or_default().saturating_add(1);
+        choose_port(flags, settings.base_port, next_port, count)?
+    };
+
+    for (offset, node) in (0..).zip(&mut settings.nodes) {
+        node.redis = first.map(|first| (node.listen.ip(), first + offset).into());
+    }
+    Ok(())
+}
+
 /// Returns the Redis port of the first node, or `None` if the Redis protocol is disabled. `next_port`
 /// is the first port that the cluster does not use otherwise.
-pub(super) fn choose_port(
+fn choose_port(
     flags: &DevRedisFlags,
     base_port: u16,
     next_port: u16,
@@ -99,15 +119,6 @@ async fn map_databases(client: &Client, layout: &LayoutView) -> anyhow::Result<(
         .apply_plan(ApplyPlanRequest { changes, digest, by, ..Default::default() })
         .await?;
     Ok(())
-}
-
-/// Prints the URL of each node.
-pub(super) fn print_urls(addresses: &[SocketAddr], uses_tls: bool) {
-    let scheme = if uses_tls { "rediss" } else { "redis" };
-    let urls: Vec<String> = addresses.iter().map(|it| format!("{scheme}://{it}/0")).collect();
-    if !urls.is_empty() {
-        print_line(&format!("Redis:  {}    (databases: kvctl redis list)", urls.join(" ")));
-    }
 }
 
 #[cfg(test)]

@@ -7,13 +7,16 @@ use kvd_runtime::clock;
 use kvd_runtime::stderr::print_line;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+/// Name of the file that lists the regions to cut off.
+pub(super) const CUT_FILE: &str = "cut";
 
 /// Interval between reads of the file that lists the regions to cut off.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,23 +47,41 @@ pub(super) struct Delays {
     pub(super) jitter: Duration,
 }
 
-/// Starts a proxy for each pair of an advertised address and a listen address.
-pub(super) async fn start(
-    regions: &[String],
-    addresses: Vec<(SocketAddr, SocketAddr)>,
+/// The proxies of a cluster.
+pub(super) struct Wan {
     delays: Delays,
-    cut_file: PathBuf,
-) -> anyhow::Result<()> {
-    // The nodes must be able to reach each other when the cluster starts.
-    let _ = std::fs::remove_file(&cut_file); // the file usually does not exist
-    let (sender, cut) = watch::channel(BTreeSet::new());
-    tokio::spawn(watch_cut_file(cut_file, regions.to_vec(), sender));
-    for (advertised, node) in addresses {
+    cut: watch::Receiver<BTreeSet<usize>>,
+    /// The advertised addresses that have a proxy.
+    proxied: BTreeSet<SocketAddr>,
+}
+
+impl Wan {
+    /// Starts watching the cut file in `dir`.
+    pub(super) fn start(regions: &[String], delays: Delays, dir: &Path) -> Self {
+        let cut_file = dir.join(CUT_FILE);
+        // The nodes must be able to reach each other when the cluster starts.
+        let _ = std::fs::remove_file(&cut_file); // the file usually does not exist
+        let (sender, cut) = watch::channel(BTreeSet::new());
+        tokio::spawn(watch_cut_file(cut_file, regions.to_vec(), sender));
+        Self { delays, cut, proxied: BTreeSet::new() }
+    }
+
+    /// Starts a proxy from a node's advertised address to its listen address, unless one is running.
+    pub(super) async fn proxy(
+        &mut self,
+        advertised: SocketAddr,
+        node: SocketAddr,
+    ) -> anyhow::Result<()> {
+        if self.proxied.contains(&advertised) {
+            return Ok(());
+        }
         let listener = TcpListener::bind(advertised).await;
         let listener = listener.with_context(|| {
             format!("cannot listen on {advertised}; choose another --base-port")
         })?;
-        let cut = cut.clone();
+        self.proxied.insert(advertised);
+
+        let (delays, cut) = (self.delays, self.cut.clone());
         tokio::spawn(async move {
             loop {
                 let Ok((stream, from)) = listener.accept().await else {
@@ -72,8 +93,8 @@ pub(super) async fn start(
                 tokio::spawn(route.proxy(stream, node));
             }
         });
+        Ok(())
     }
-    Ok(())
 }
 
 fn region_index(address: SocketAddr) -> usize {

@@ -13,7 +13,7 @@ use tests::process::{binary_path, reserve_ports};
 use tests::requirements::CURL;
 use tests::{assert_throughout, eventually, readme};
 
-/// A guard that cleans up nodes started directly by documentation examples. Dropping the guard
+/// A guard that cleans up nodes that a test starts directly. Dropping the guard
 /// stops every such node that was started in the given directory.
 struct ManualNodesGuard(PathBuf);
 
@@ -22,7 +22,7 @@ impl Drop for ManualNodesGuard {
         for name in ["n2", "n4"] {
             let pid = fs::read_to_string(self.0.join(name).join("LOCK")).ok();
             if let Some(pid) = pid.and_then(|pid| Pid::from_raw(pid.trim().parse().ok()?)) {
-                let _ = kill_process(pid, Signal::TERM); // the page may not have reached that step
+                let _ = kill_process(pid, Signal::TERM); // the test may not have reached that step
             }
         }
     }
@@ -38,8 +38,14 @@ fn reserve_base_port() -> String {
 /// Runs a shell command in `dir` and returns its output. The command uses the binaries from the
 /// current build and connects to the cluster at `port`.
 fn run_shell(dir: &Path, port: &str, command: &str) -> String {
+    let output = build_shell_command(dir, port, command).output().unwrap();
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+pub(super) fn build_shell_command(dir: &Path, port: &str, command: &str) -> Command {
     let path = binary_path("kvctl").parent().unwrap().display().to_string();
-    let output = Command::new("bash")
+    let mut shell = Command::new("bash");
+    shell
         .args(["-c", &format!("{{ {command}\n}} 2>&1")])
         .current_dir(dir)
         .env_clear()
@@ -48,10 +54,8 @@ fn run_shell(dir: &Path, port: &str, command: &str) -> String {
         .env("HOME", dir)
         .env("LANG", "C.UTF-8")
         .env("KVCTL_ENDPOINTS", format!("127.0.0.1:{port}"))
-        .stdin(Stdio::null())
-        .output()
-        .unwrap();
-    String::from_utf8_lossy(&output.stdout).into_owned()
+        .stdin(Stdio::null());
+    shell
 }
 
 fn workspace_root() -> &'static Path {
@@ -78,6 +82,9 @@ fn commands_outside_the_guides_print_the_documented_output() {
 }
 
 const GUIDES: &str = "docs/guides/";
+
+/// The first command of a page that starts its own cluster.
+const START_DETACHED: &str = "kvd dev --detach";
 
 /// Runs the commands on each selected documentation page. Each page gets its own `kvd dev`
 /// cluster, which has three nodes unless the page starts one with regions.
@@ -126,13 +133,7 @@ fn python_examples_print_the_documented_output() {
             assert!(output.status.success(), "{error}");
             ran += 1;
             match node_to_die.filter(|_| program.contains(&"# Session store")) {
-                Some(node) => {
-                    _ = run_shell(
-                        dir.path(),
-                        &port,
-                        &format!("kill -9 $(cat .kvd-dev/{node}/LOCK)"),
-                    )
-                }
+                Some(node) => _ = run_shell(dir.path(), &port, &format!("kvd dev kill {node}")),
                 None => break,
             }
         }
@@ -157,8 +158,9 @@ fn check_page_commands(path: &str) {
         .find_map(|line| line.strip_prefix("kvd dev ").filter(|it| it.contains("--regions")));
     let flags =
         Vec::from_iter(flags.unwrap_or("--nodes 3").split(' ').chain(["--base-port", &port]));
-    let _dev = DevCluster::start(dir.path(), &flags);
-    let _by_hand = ManualNodesGuard(dir.path().join(".kvd-dev"));
+    // Deleting the directory stops a cluster that the page has started.
+    let starts_cluster = steps[0].command == START_DETACHED;
+    let _dev = (!starts_cluster).then(|| DevCluster::start(dir.path(), &flags));
     // Pages use the default ports, starting at 7400.
     let here: Vec<String> =
         (0..9).map(|i| (port.parse::<u16>().unwrap() + i).to_string()).collect();
@@ -167,6 +169,9 @@ fn check_page_commands(path: &str) {
         let mut command = step.command.replace("740", "\0");
         for (at, port) in here.iter().enumerate() {
             command = command.replace(&format!("\0{at}"), port);
+        }
+        if command == START_DETACHED {
+            command += &format!(" --base-port {port}");
         }
         // Failure detection takes time, so status commands are retried and the last attempt counts.
         let mut printed = String::new();
@@ -213,7 +218,7 @@ fn dev_cluster_stops_on_ctrl_c_and_keeps_its_data_across_restarts() {
     run_shell(dir.path(), &port, "kill -9 $(cat data/n2/LOCK)");
     eventually("kvd dev to report that n2 was killed", || {
         dev.log()
-            .contains("n2 was killed by signal 9. To start it again:  kvd --data-dir data/n2")
+            .contains("n2 was killed by signal 9. To start it again:  kvd dev start n2 --dir data")
             .then_some(())
     });
     assert_eq!(run_shell(dir.path(), &port, "kvctl get k"), "v");
@@ -226,7 +231,7 @@ fn dev_cluster_stops_on_ctrl_c_and_keeps_its_data_across_restarts() {
     assert_eq!(dev.interrupt(), Some(0), "{}", dev.log());
 }
 
-/// The README's example followed by a join, without external tools.
+/// Restarts a node and adds another one manually, without the subcommands of `kvd dev`.
 #[test(quick)]
 fn dev_cluster_is_small_and_survives_a_node_failure_and_a_join() {
     let dir = tempfile::tempdir().unwrap();
@@ -276,11 +281,10 @@ fn configuration_file_can_disable_developer_mode_in_a_dev_cluster() {
     let dev = format!("timeout 120 kvd dev --nodes 1 --base-port {port}");
     shell(&format!("KVD_CONFIG=kvd.toml {dev} > dev.log 2>&1 &"));
     eventually("the cluster", || shell("cat dev.log").contains(" is up").then_some(()));
-    shell("kill $(cat .kvd-dev/n1/LOCK)");
-    let log = eventually("the restart command", || {
-        Some(shell("cat dev.log")).filter(|log| log.contains("To start it again"))
-    });
-    assert!(!log.contains("--developer-mode"), "{log}");
+    let arguments = shell("cat /proc/$(cat .kvd-dev/n1/LOCK)/cmdline");
+    shell("kvd dev stop");
+    assert!(arguments.contains("--listen"), "{arguments}");
+    assert!(!arguments.contains("--developer-mode"), "{arguments}");
 }
 
 #[test(needs(TMPFS))]

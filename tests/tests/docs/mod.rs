@@ -5,5 +5,6 @@ mod containers;
 mod debian;
 mod examples;
 mod help;
+mod local_cluster;
 mod references;
 mod tiers;
