@@ -33,6 +33,10 @@ pub(crate) struct Plan {
     pub partition_bits_before: u32,
     pub partition_bits_after: u32,
     pub nodes: Vec<Node>,
+    /// The keyspaces that change their quorum settings or lose live replicas. Omitted if there are
+    /// none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keyspaces: Vec<KeyspaceEffect>,
     #[serde(with = "text")]
     #[schemars(with = "String")]
     pub copies_moved: u64,
@@ -117,6 +121,38 @@ pub(crate) struct Node {
     pub disk_ratio_after: Option<f64>,
 }
 
+/// A plan's effect on one existing keyspace.
+#[derive(Clone, Debug, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+pub(crate) struct KeyspaceEffect {
+    pub name: String,
+    /// The lowest number of live replicas of any partition before the plan is applied.
+    pub min_live_copies_now: u32,
+    /// The lowest number of live replicas of any partition at any step of the plan.
+    pub min_live_copies: u32,
+    /// Number of partitions that have fewer live replicas at some step than they have now.
+    pub partitions_losing_copies: u32,
+    /// The current guarantees, or null if the quorum settings do not change.
+    pub quorum: Option<PlannedQuorum>,
+    /// The resulting guarantees, or null if the quorum settings do not change.
+    pub quorum_after: Option<PlannedQuorum>,
+}
+
+/// The guarantees of a keyspace's quorum settings, assuming that all nodes are up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+pub(crate) struct PlannedQuorum {
+    pub n: u32,
+    pub r: u32,
+    pub w: u32,
+    /// Number of nodes that can fail, in the worst case, while reads still succeed.
+    pub gets_survive: u32,
+    /// Number of nodes that can fail, in the worst case, while writes still succeed.
+    pub puts_survive: u32,
+    /// Whether a read always sees the last acknowledged write.
+    pub overlaps: bool,
+    /// Whether the guarantees apply to each region separately.
+    pub per_region: bool,
+}
+
 /// The data loss that results from removing a dead node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 pub(crate) struct Loss {
@@ -171,6 +207,7 @@ impl Plan {
             partition_bits_before: plan.partition_bits_before,
             partition_bits_after: plan.partition_bits_after,
             nodes,
+            keyspaces: plan.keyspaces.iter().map(KeyspaceEffect::from_wire).collect(),
             copies_moved: plan.copies_moved,
             copies_total: plan.copies_total,
             keyspace_copies_moved: plan.keyspace_copies_moved,
@@ -225,6 +262,7 @@ impl Plan {
             forces: self.forces.clone(),
             seconds: self.duration_s,
             nodes: self.nodes.iter().map(Node::to_wire).collect(),
+            keyspaces: self.keyspaces.iter().map(KeyspaceEffect::to_wire).collect(),
             losses: self.losses.iter().map(Loss::to_wire).collect(),
             ..Default::default()
         }
@@ -353,6 +391,52 @@ impl Node {
             disk_ratio: known(node.disk_ratio),
             disk_ratio_after: known(node.disk_ratio_after),
         }
+    }
+}
+
+impl KeyspaceEffect {
+    fn to_wire(&self) -> v1::PlanKeyspace {
+        v1::PlanKeyspace {
+            name: self.name.clone(),
+            min_live_copies_now: self.min_live_copies_now,
+            min_live_copies: self.min_live_copies,
+            partitions_losing_copies: self.partitions_losing_copies,
+            quorum: self.quorum.map(PlannedQuorum::to_wire),
+            quorum_after: self.quorum_after.map(PlannedQuorum::to_wire),
+        }
+    }
+
+    fn from_wire(keyspace: &v1::PlanKeyspace) -> Self {
+        Self {
+            name: keyspace.name.clone(),
+            min_live_copies_now: keyspace.min_live_copies_now,
+            min_live_copies: keyspace.min_live_copies,
+            partitions_losing_copies: keyspace.partitions_losing_copies,
+            quorum: keyspace.quorum.map(PlannedQuorum::from_wire),
+            quorum_after: keyspace.quorum_after.map(PlannedQuorum::from_wire),
+        }
+    }
+}
+
+impl PlannedQuorum {
+    fn to_wire(self) -> v1::QuorumMeaning {
+        let Self { n, r, w, gets_survive, puts_survive, overlaps, per_region } = self;
+        v1::QuorumMeaning {
+            n,
+            r,
+            w,
+            gets_survive,
+            puts_survive,
+            overlaps,
+            per_region,
+            ..Default::default()
+        }
+    }
+
+    fn from_wire(quorum: v1::QuorumMeaning) -> Self {
+        let v1::QuorumMeaning { n, r, w, gets_survive, puts_survive, overlaps, per_region, .. } =
+            quorum;
+        Self { n, r, w, gets_survive, puts_survive, overlaps, per_region }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::v1::{NodeView, Ownership};
 
-/// Returns a node's share of all placement tables. An older release reports only the default keyspace.
+/// Returns a node's share of the copies of all keyspaces. An older release reports only the default keyspace.
 pub fn of(node: &NodeView) -> Ownership {
     let NodeView { copies, share_ratio, fair_ratio, ownership, .. } = *node;
     ownership.unwrap_or(Ownership { copies, share_ratio, fair_ratio, deviation_max: 0.0 })

@@ -1,6 +1,8 @@
 //! Formats cluster change plans as text for kvctl and kvtop. The caller is responsible for layout
 //! and colour.
 
+mod keyspaces;
+
 use crate::format::{counted, share_percent, size};
 use crate::v1::{Plan, PlanLoss, PlanNode};
 use crate::{duration, sort};
@@ -21,7 +23,11 @@ pub fn format_limit(limit: u32) -> String {
 /// Summarizes the effects of a plan. Each returned pair holds the label and the description of one
 /// output line.
 pub fn facts(plan: &Plan, ascii: bool) -> Vec<(&'static str, String)> {
-    let mut facts = vec![("moves", moves(plan)), ("safety", safety(plan))];
+    let mut facts = keyspaces::describe_quorums(&plan.keyspaces);
+    facts.push(("moves", moves(plan)));
+    if !changes_only_quorums(plan) {
+        facts.push(("safety", safety(plan)));
+    }
     if plan.partition_bits_before != plan.partition_bits_after {
         let bits = [plan.partition_bits_before, plan.partition_bits_after];
         let [before, after] = bits.map(|bits| (1_u64 << bits.min(63)).to_string());
@@ -62,6 +68,21 @@ pub fn facts(plan: &Plan, ascii: bool) -> Vec<(&'static str, String)> {
     facts
 }
 
+/// Returns whether a plan changes quorum settings but leaves every node and replica as it is, so
+/// that figures about placement and disk usage are irrelevant.
+pub fn changes_only_quorums(plan: &Plan) -> bool {
+    let is_unchanged = |node: &PlanNode| {
+        (node.copies, node.weight, &node.zone)
+            == (node.copies_after, node.weight_after, &node.zone_after)
+    };
+    !plan.keyspaces.is_empty()
+        && plan.keyspaces.iter().all(|keyspace| keyspace.partitions_losing_copies == 0)
+        && plan.copies_moved == 0
+        && plan.forces.is_empty()
+        && plan.zones_distinct
+        && plan.nodes.iter().all(is_unchanged)
+}
+
 /// Describes how much data a plan moves.
 pub fn moves(plan: &Plan) -> String {
     match plan.copies_moved {
@@ -81,12 +102,12 @@ pub fn moves(plan: &Plan) -> String {
 pub fn safety(plan: &Plan) -> String {
     let (least, now) = (plan.min_live_copies, plan.min_live_copies_now);
     let loses = !plan.losses.is_empty() || plan.forces.iter().any(|force| force == DATA_LOSS);
-    let live = match () {
-        () if loses => "data would be LOST, see below".to_owned(),
-        () if least < now => {
-            format!("the minimum number of live replicas drops from {now} to {least}")
-        }
-        () => "no partition loses a live replica".to_owned(),
+    let live = match keyspaces::describe_lost_replicas(&plan.keyspaces) {
+        _ if loses => "data would be LOST, see below".to_owned(),
+        Some(description) => description,
+        // An older release reports only the minimum over all keyspaces.
+        None if least < now => keyspaces::describe_lower_minimum(now, least),
+        None => "no partition loses a live replica".to_owned(),
     };
     // Copies span at most `spread` zones, even if the cluster has more.
     let zones = |zone: fn(&PlanNode) -> &String| {

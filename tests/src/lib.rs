@@ -37,6 +37,7 @@ pub mod process;
 pub mod readme;
 pub mod redis;
 pub mod register_client;
+pub mod replicas;
 pub mod requirements;
 pub mod rng;
 pub mod runner;

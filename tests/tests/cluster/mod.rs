@@ -12,6 +12,7 @@ mod incarnation;
 mod large_cluster;
 mod operations;
 mod partition_transfer;
+mod plan_figures;
 mod readiness;
 mod rebalancing;
 mod regions;

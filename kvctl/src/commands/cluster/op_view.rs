@@ -1,5 +1,6 @@
 //! Formats the progress, rate and stalled transfers of an operation.
 
+use crate::advice;
 use crate::args::format::Format;
 use crate::config::Settings;
 use crate::output::table::{Cell, Table, Tone};
@@ -35,6 +36,9 @@ pub(crate) struct OpJson {
     cancel_reason: Option<String>,
     /// The reason why some joining nodes did not receive their data.
     failure: Option<String>,
+    /// Follow-up work that is still outstanding, such as raising N. Omitted if there is none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
     lines: Vec<String>,
     at: String,
     ended_at: Option<String>,
@@ -120,6 +124,7 @@ impl OpJson {
             provisional: op.provisional,
             cancel_reason: Some(op.cancel_reason.clone()).filter(|it| !it.is_empty()),
             failure: Some(op.failure.clone()).filter(|it| !it.is_empty()),
+            warnings: op.warnings.clone(),
             lines: op.lines.clone(),
             at: format_rfc3339(op.at_ms),
             ended_at: (op.ended_at_ms > 0).then(|| format_rfc3339(op.ended_at_ms)),
@@ -365,6 +370,9 @@ pub(crate) fn format_heading(settings: &Settings, op: &Op, now_ms: u64) -> Strin
         let (names, note) = limit_entries(settings, &op.unheard, "node");
         lines.push(format!("  {warning} no response  {}", names.join(", ")));
         lines.extend(note.map(|note| format!("  {note}")));
+    }
+    for message in &op.warnings {
+        lines.push(format!("  {warning} {}", advice::add_current_flags(message)));
     }
     lines.iter().map(|line| escape_control_chars(line) + "\n").collect()
 }

@@ -1,5 +1,6 @@
 //! Prints plans and the differences between two plans.
 
+use crate::advice;
 use crate::args::format::Format;
 use crate::config::{Settings, StreamProperties};
 use crate::error::Failure;
@@ -8,7 +9,9 @@ use crate::output::{self, Envelope, print_json};
 use crate::plan_file::{Node, Plan, SCHEMA};
 use crate::printable::escape_control_chars;
 use proto::format::share_percent;
-use proto::plan::{becomes, facts, losses, moves, node_row, nodes_by_change, zone_rows};
+use proto::plan::{
+    becomes, changes_only_quorums, facts, losses, moves, node_row, nodes_by_change, zone_rows,
+};
 use proto::v1::{self, ClusterView, PlanNode};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,7 +71,7 @@ pub(crate) fn render(
     }
     let summary = plan.to_proto_summary();
     for (name, description) in facts(&summary, settings.ascii) {
-        text += &format!("  {name:<7}  {description}\n");
+        text += &format!("  {name:<7}  {}\n", escape_control_chars(&description));
     }
     let marked = |text: &str, tone: Tone| {
         let shown = escape_control_chars(text);
@@ -76,10 +79,14 @@ pub(crate) fn render(
     };
     let (warning, alarm) = if settings.ascii { ("!", "X") } else { ("▲", "✖") };
     for message in &plan.warnings {
+        let message = advice::add_current_flags(message);
         text += &format!("  {}\n", marked(&format!("{warning} {message}"), Tone::Warning));
     }
     for loss in losses(&summary) {
         text += &format!("  {}\n", marked(&format!("{alarm} {loss}"), Tone::Alarm));
+    }
+    if changes_only_quorums(&summary) && settings.format != Format::Wide {
+        return text;
     }
     text + &render_zones(settings, &summary, stream) + &render_nodes(settings, &summary, stream)
 }

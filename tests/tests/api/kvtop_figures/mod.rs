@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use tests::eventually;
 use tests::faults::{Delays, Shim};
 use tests::process::{Cluster, Node, run, run_ok, to_string_lossy};
+use tests::replicas;
 use tests::topology::{self, parse_json_output};
 use truth::{FSYNC_DELAY, KEYSPACES, Request, Truth, VALUE_BYTES, WEIGHTS, Window};
 
@@ -68,7 +69,7 @@ impl Scenario {
 
         let bits =
             topology::fetch_layout_view(&cluster, &cluster.client(0)).unwrap().partition_bits;
-        let keys = truth::choose_keys(bits);
+        let keys = replicas::choose_keys(bits);
         let truth = Truth {
             keys,
             holders: [].into(),
@@ -103,7 +104,7 @@ impl Scenario {
     fn read_replicas(&mut self) {
         for (keyspace, n) in KEYSPACES {
             let holders = eventually("every key to have N replicas", || {
-                let holders = truth::read_holders(&self.cluster, keyspace, &self.truth.keys);
+                let holders = replicas::read_holders(&self.cluster, keyspace, &self.truth.keys);
                 holders.iter().all(|holders| holders.len() == n).then_some(holders)
             });
             self.truth.holders.insert(keyspace, holders);
@@ -445,7 +446,7 @@ impl Scenario {
 
         let count_received = || {
             let holders = KEYSPACES
-                .map(|(keyspace, _)| truth::read_holders(cluster, keyspace, &self.truth.keys));
+                .map(|(keyspace, _)| replicas::read_holders(cluster, keyspace, &self.truth.keys));
             holders.iter().flatten().filter(|holders| holders.contains(&5)).count()
         };
         let (received_before, screens, received_after) = (

@@ -2,8 +2,6 @@
 //! the times at which it acted, from the operating system and from the raw replicas.
 
 use super::screen::Expected;
-use proto::token::Token;
-use proto::v1::ReadCopyRequest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Mutex;
@@ -82,39 +80,6 @@ impl Window {
             (self.end - earliest).as_secs_f64(),
         )
     }
-}
-
-/// Returns one key for each of the `1 << bits` partitions.
-pub(super) fn choose_keys(bits: u32) -> Vec<String> {
-    let mut keys = BTreeMap::new();
-    for key in (0..).map(|number| format!("key-{number}")) {
-        keys.entry(Token::of(key.as_bytes()).partition(bits)).or_insert(key);
-        if keys.len() == 1 << bits {
-            break;
-        }
-    }
-    keys.into_values().collect()
-}
-
-/// Returns the nodes whose own replica contains each key.
-pub(super) fn read_holders(
-    cluster: &Cluster,
-    keyspace: &str,
-    keys: &[String],
-) -> Vec<BTreeSet<usize>> {
-    let client = cluster.client(0);
-    let holds = |index: usize, key: &String| {
-        let node = cluster.nodes[index].name.clone();
-        let request = ReadCopyRequest { node, keyspace: keyspace.into(), key: key.clone().into() };
-        cluster
-            .block_on(async { client.admin().read_copy(request).await })
-            .unwrap()
-            .into_inner()
-            .present
-    };
-    keys.iter()
-        .map(|key| (0..cluster.nodes.len()).filter(|index| holds(*index, key)).collect())
-        .collect()
 }
 
 impl Truth {

@@ -9,6 +9,7 @@
 //! | [`holders`] | The nodes whose reports determine the lag of a replica |
 //! | [`rereplication`] | When a node that is down is marked out |
 //! | [`safety`] | Whether a node can be stopped safely |
+//! | [`forecast`] | The effect of a layout change on the replication of each keyspace |
 //! | [`suspicion`] | Nodes that are unreachable but not yet declared down |
 //! | [`crashes`] | Detection of crash loops |
 //! | [`fitness`] | The effect of sick nodes and faulty links on stop safety |
@@ -20,6 +21,7 @@ pub mod arc;
 pub mod availability;
 pub mod crashes;
 pub mod fitness;
+pub mod forecast;
 pub mod heavy_hitters;
 pub mod holders;
 pub mod lag;

@@ -10,7 +10,7 @@ use crate::health::summary::Severity;
 use crate::health::sweep::{map_keyspaces, map_partitions, to_mask};
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::history::{History, ReplicaConfig};
-use crate::placement::layout::{Keyspace, Layout, Mode, RegionId};
+use crate::placement::layout::{Keyspace, Mode, RegionId};
 use proto_base::token::Token;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -254,24 +254,6 @@ pub fn min_live_copies(history: &History, up: &BTreeSet<Uid>, dead: &[Uid]) -> u
     least.unwrap_or(0).into()
 }
 
-/// Returns the minimum number of live replicas that any partition will have after the transition to
-/// layout `child`. Joining nodes are assumed to be up.
-pub fn min_live_copies_after_transition(
-    history: &History,
-    child: &Layout,
-    up: &BTreeSet<Uid>,
-    dead: &[Uid],
-) -> u32 {
-    let is_there = |uid: Uid| {
-        let comes = history.head().member(uid).is_none();
-        (up.contains(&uid) || comes) && !dead.contains(&uid)
-    };
-    let copies =
-        |table, p: u32| child.replicas(table, p).filter(|it| is_there(it.uid)).count() as u32;
-    let all = child.tables().keys();
-    all.flat_map(|table| (0..child.partitions()).map(move |p| copies(table, p))).min().unwrap_or(0)
-}
-
 /// The data that is lost or at risk if dead nodes are removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DataLoss {
@@ -365,7 +347,7 @@ pub fn estimate_data_loss(
 mod tests {
     use super::*;
     use crate::placement::layout::samples::{sample_keyspace, sample_layout, sample_members};
-    use crate::placement::layout::{Change, Member, Mode};
+    use crate::placement::layout::{Change, Layout, Member, Mode};
     use crate::placement::region::TableKey;
 
     fn get_default_keyspace(history: &History) -> Keyspace {
@@ -547,16 +529,6 @@ mod tests {
             assert_eq!(classify(&states), [expected].into());
             states.up.pop_first();
         }
-    }
-
-    #[test]
-    fn lowering_n_reduces_live_copies() {
-        let history = make_history_with_quorum(5, 3, 3, 6);
-        let fewer = Keyspace { n: 3, r: 2, w: 2, ..get_default_keyspace(&history) };
-        let child = history.head().with_changes(&[Change::SetKeyspace(fewer)], Vec::new(), None);
-        let (child, up) = (child.unwrap(), make_all_nodes_up(&history).up);
-        assert_eq!(min_live_copies(&history, &up, &[]), 5);
-        assert_eq!(min_live_copies_after_transition(&history, &child, &up, &[]), 3);
     }
 
     #[test]

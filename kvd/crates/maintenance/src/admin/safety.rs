@@ -10,7 +10,7 @@ use kvd_cluster::node::wire::{
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::availability::NodeStates;
 use kvd_core::health::fitness::{Condition, Fitness};
-use kvd_core::health::safety::compute_quorum_availability;
+use kvd_core::health::safety::{QuorumAvailability, compute_quorum_availability};
 use kvd_core::id::Uid;
 use kvd_core::membership::reservation::find_grantors;
 use kvd_core::placement::history::History;
@@ -199,7 +199,12 @@ fn evaluate_quorum_settings(
             compute_quorum_availability(&History::new(planned), keyspace, present)
         }
     };
-    Ok(QuorumMeaning {
+    Ok(quorum_to_wire(keyspace, meaning))
+}
+
+/// Converts a keyspace's quorum settings and their availability to protobuf.
+pub(crate) fn quorum_to_wire(keyspace: &Keyspace, meaning: QuorumAvailability) -> QuorumMeaning {
+    QuorumMeaning {
         n: keyspace.quorum_n().into(),
         r: keyspace.r.into(),
         w: keyspace.w.into(),
@@ -210,5 +215,5 @@ fn evaluate_quorum_settings(
         puts_survive: meaning.put_fault_tolerance.into(),
         overlaps: keyspace.has_overlapping_quorums(),
         per_region: keyspace.is_regional(),
-    })
+    }
 }

@@ -308,19 +308,18 @@ fn build_node_views(node: &Node, cluster: &Cluster, table: &TableKey) -> Vec<Nod
         .collect()
 }
 
-/// Returns each member's copies in all placement tables, in member list order.
+/// Returns each member's copies in all keyspaces, in member list order.
 fn compute_ownership(layout: &Layout) -> Vec<Ownership> {
-    let total: f64 =
-        layout.tables().keys().map(|key| f64::from(key.n) * f64::from(layout.partitions())).sum();
+    let total = layout.total_copies() as f64;
     let mut members = vec![Ownership::default(); layout.members().len()];
-    for key in layout.tables().keys() {
+    for (key, keyspaces) in &layout.count_keyspaces_by_table() {
         for ((member, copies), fair) in
             members.iter_mut().zip(layout.copies_by_slot(key)).zip(layout.fair_shares(key))
         {
             let fair = fair.num as f64 / fair.den as f64;
-            member.copies += copies;
-            member.share_ratio += f64::from(copies) / total;
-            member.fair_ratio += fair / total;
+            member.copies += copies * keyspaces;
+            member.share_ratio += f64::from(copies * keyspaces) / total;
+            member.fair_ratio += fair * f64::from(*keyspaces) / total;
             if fair > 0.0 {
                 member.deviation_max =
                     member.deviation_max.max((f64::from(copies) / fair - 1.0).abs());

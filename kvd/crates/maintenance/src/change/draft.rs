@@ -25,6 +25,8 @@ pub(super) struct Draft {
     pub(super) full_disks: Vec<String>,
     moving_sizes: Vec<KeyspaceSize>,
     keeps_data: bool,
+    /// The current number of members if the change increases it, and otherwise 0.
+    grows_from: u32,
 }
 
 impl Draft {
@@ -52,7 +54,9 @@ impl Draft {
         })?;
         let keeps_data = node.offload(|| child.keeps_data_of(&cluster.layout));
         let full_disks = node.offload(|| effects::describe_full_disks(&child, &sizes, &plan.nodes));
-        Ok(Self { cluster, intent, plan, full_disks, moving_sizes, keeps_data })
+        let members = cluster.layout.members().len();
+        let grows_from = if child.members().len() > members { members as u32 } else { 0 };
+        Ok(Self { cluster, intent, plan, full_disks, moving_sizes, keeps_data, grows_from })
     }
 
     /// Fails if the plan does not pass a safety check that `force` leaves in place.
@@ -78,6 +82,7 @@ impl Draft {
             copies: self.plan.keyspace_copies_moved,
             bytes: self.plan.bytes_moved,
             keeps_data: self.keeps_data,
+            grows_from: self.grows_from,
             sizes: self.moving_sizes.clone(),
             failed_joins: node.offload(|| find_failed_joins(&self.cluster, &self.intent)),
             ..note.clone()

@@ -4,15 +4,15 @@
 
 use super::Planner;
 use super::availability::build_availability_warnings;
+use super::replication::{build_growth_warnings, build_plan_keyspaces};
 use super::resolved::ResolvedChanges;
 use super::settings::build_fallback_warning;
 use super::sizes::{DataMovement, SizeEstimates, check_disk_space};
 use kvd_cluster::node::wire::{layout_to_ref, region_to_wire};
 use kvd_cluster::node::{Cluster, Node, presence};
+use kvd_core::health::forecast::forecast_live_copies;
 use kvd_core::health::lag::{DataGap, Evidence};
-use kvd_core::health::safety::{
-    DataLoss, estimate_data_loss, min_live_copies, min_live_copies_after_transition,
-};
+use kvd_core::health::safety::{DataLoss, estimate_data_loss, min_live_copies};
 use kvd_core::health::summary::{format_duration, format_names};
 use kvd_core::id::Uid;
 use kvd_core::membership::feature::Feature;
@@ -55,7 +55,7 @@ pub(super) fn build_plan(
     let moved = DataMovement::between(&cluster.history, child, sizes);
     let nodes = build_plan_nodes(cluster, child, &moved, sizes);
     let mut lines = intent.lines.clone();
-    let copies_moved = moved.arriving.values().map(|copies| u64::from(*copies)).sum();
+    let copies_moved = moved.table_copies;
     if lines.is_empty() && copies_moved > 0 {
         lines.push("rebalance".into());
     }
@@ -108,7 +108,7 @@ pub(super) fn build_plan(
     }
     warnings.extend(build_fallback_warning(layout, child));
     warnings.extend(build_default_zone_warning(layout, child));
-    let peak = nodes.iter().map(|it| it.disk_ratio_after).fold(0.0, f64::max);
+    warnings.extend(build_growth_warnings(child, layout.members().len()));
     if cluster.is_sparse {
         let unchecked = moved
             .bytes
@@ -168,10 +168,8 @@ pub(super) fn build_plan(
     }
     let (up, history) = (presence::list_up_members(&planner.node, cluster), &cluster.history);
     let live_now = min_live_copies(history, &up, &[]);
-    let live = min_live_copies(history, &up, &intent.dead);
-    // The list is searched for every replica, so omit the nodes that `child` does not contain.
-    let dead = Vec::from_iter(intent.dead.iter().copied().filter(|it| child.member(*it).is_some()));
-    let live = live.min(min_live_copies_after_transition(history, child, &up, &dead));
+    let live_copies = forecast_live_copies(history, child, &up, &intent.dead);
+    let least_live = live_copies.values().map(|copies| copies.min.into()).fold(live_now, u32::min);
     Ok(Plan {
         digest: child.id().to_bytes().to_vec().into(),
         base: Some(layout_to_ref(layout)),
@@ -180,25 +178,22 @@ pub(super) fn build_plan(
         lines,
         partition_bits_before: layout.partition_bits(),
         partition_bits_after: child.partition_bits(),
+        disk_peak_ratio: estimate_peak_disk_ratio(&nodes, &moved, sizes),
         nodes,
+        keyspaces: build_plan_keyspaces(layout, child, &live_copies),
         copies_moved,
         copies_total: child
             .tables()
             .values()
             .map(|it| it.partitions() as u64 * u64::from(it.n()))
             .sum(),
-        keyspace_copies_moved: moved.keyspace_copies,
-        keyspace_copies_total: child
-            .keyspaces()
-            .values()
-            .map(|it| u64::from(it.n) * u64::from(child.partitions()))
-            .sum(),
+        keyspace_copies_moved: moved.fetched.values().map(|copies| u64::from(*copies)).sum(),
+        keyspace_copies_total: child.total_copies(),
         bytes_moved,
         seconds,
         bytes_per_second: rate,
-        min_live_copies: live.min(live_now),
+        min_live_copies: least_live,
         min_live_copies_now: live_now,
-        disk_peak_ratio: peak,
         zones_distinct: meets_zone_spread(child),
         spread: child.spread().into(),
         fullest_ratio: fullest(child.spread()),
@@ -214,6 +209,19 @@ pub(super) fn build_plan(
             },
         )),
     })
+}
+
+/// Estimates the highest disk usage of any node during the change. A node receives its new replicas
+/// before it drops the old ones, so the peak can exceed the final usage.
+fn estimate_peak_disk_ratio(
+    nodes: &[PlanNode],
+    moved: &DataMovement,
+    sizes: &SizeEstimates,
+) -> f64 {
+    let during = moved.bytes.iter().filter_map(|(uid, bytes)| {
+        Some(sizes.disks.get(uid)?.ratio_with(sizes.estimate_disk_bytes(*bytes)))
+    });
+    nodes.iter().map(|node| node.disk_ratio_after).chain(during).fold(0.0, f64::max)
 }
 
 /// Describes each node that receives data and would exceed its disk threshold.
@@ -248,9 +256,7 @@ fn build_plan_nodes(
     let (bytes, bytes_after) =
         (sizes.estimate_stored_bytes(layout), sizes.estimate_stored_bytes(child));
     let fair_copies = compute_fair_copies(child);
-    let total = |layout: &Layout| -> f64 {
-        layout.tables().values().map(|it| (it.partitions() * usize::from(it.n())) as f64).sum()
-    };
+    let [total, total_after] = [&**layout, child].map(|layout| layout.total_copies() as f64);
     let finer = 1_u32 << (child.partition_bits() - layout.partition_bits());
     let all: BTreeSet<Uid> =
         layout.members().iter().chain(child.members()).map(|member| member.uid).collect();
@@ -264,19 +270,19 @@ fn build_plan_nodes(
         let (after, holds) = slot_after.map_or((0, 0), |at| (copies_after[at], bytes_after[at]));
         let disk = sizes.disks.get(&uid);
         let grows = sizes.estimate_disk_bytes(holds.saturating_sub(held));
-        let fair = slot_after.map_or(0.0, |at| fair_copies[at] / total(child));
+        let fair = slot_after.map_or(0.0, |at| fair_copies[at] / total_after);
         nodes.push(PlanNode {
             node: member.name.clone(),
             zone: was.map(|it| it.zone.clone()).unwrap_or_default(),
             zone_after: is.map(|it| it.zone.clone()).unwrap_or_default(),
             weight: was.map_or(0, |it| it.weight),
             weight_after: is.map_or(0, |it| it.weight),
-            share_ratio: f64::from(before) / f64::from(finer) / total(layout),
-            share_ratio_after: f64::from(after) / total(child),
+            share_ratio: f64::from(before) / f64::from(finer) / total,
+            share_ratio_after: f64::from(after) / total_after,
             fair_ratio_after: fair,
             copies: before,
             copies_after: after,
-            copies_in: moved.arriving.get(&uid).copied().unwrap_or(0),
+            copies_in: moved.fetched.get(&uid).copied().unwrap_or(0),
             bytes_after: holds,
             disk_ratio: disk.map_or(0.0, |disk| disk.ratio_with(0)),
             disk_ratio_after: disk.map_or(0.0, |disk| disk.ratio_with(grows)),
@@ -292,9 +298,9 @@ fn build_plan_nodes(
 /// member list order.
 fn compute_fair_copies(layout: &Layout) -> Vec<f64> {
     let mut fair = vec![0.0; layout.members().len()];
-    for key in layout.tables().keys() {
+    for (key, keyspaces) in &layout.count_keyspaces_by_table() {
         for (fair, share) in fair.iter_mut().zip(layout.fair_shares(key)) {
-            *fair += share.num as f64 / share.den as f64;
+            *fair += f64::from(*keyspaces) * share.num as f64 / share.den as f64;
         }
     }
     fair

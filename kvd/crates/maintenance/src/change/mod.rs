@@ -10,6 +10,7 @@
 //! | `settings` | Validating the changes to the cluster settings |
 //! | `limits` | Rejecting plans that are too large |
 //! | `effects` | Estimating the effects: copies moved, duration and data loss |
+//! | `replication` | Describing the effects on the replicas and quorums of each keyspace |
 //! | `sizes` | Estimating data volumes and checking disk space |
 //! | `draft` | Building the layout that results from the changes |
 //! | `provisional` | Queuing changes that were forced without a majority |
@@ -33,6 +34,7 @@ mod provisional;
 pub mod ratification;
 pub(crate) mod redis;
 pub mod regions;
+mod replication;
 mod resolved;
 mod settings;
 mod sizes;

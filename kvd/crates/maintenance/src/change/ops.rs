@@ -2,6 +2,7 @@
 //! compute an operation's progress from its own layout history and the transfer status of the
 //! members.
 
+use super::replication::build_growth_warnings;
 use super::{staleness, transfers};
 use crate::rebalance::{ATTENTION_AFTER, Rebalancer, planned_sizes};
 use kvd_cluster::membership::exchange;
@@ -269,7 +270,14 @@ async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply
         ops.insert(0, op);
     }
     ops.dedup_by(|a, b| a.id == b.id);
-    for (_, note) in collect_operation_notes(&cluster.history) {
+    for (layout_id, note) in collect_operation_notes(&cluster.history) {
+        // The warnings describe the current layout, so they disappear once N has been raised.
+        if note.grows_from > 0 {
+            let id = operation_id(layout_id, &note);
+            for op in ops.iter_mut().filter(|op| op.id == id && op.state() != OpState::Cancelled) {
+                op.warnings = build_growth_warnings(&cluster.layout, note.grows_from as usize);
+            }
+        }
         if let Some(op) = ops.iter_mut().find(|op| op.id == note.cancels) {
             (op.copies_done, op.bytes_done) = (note.cancelled_copies, note.cancelled_bytes);
         }

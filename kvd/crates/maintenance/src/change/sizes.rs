@@ -192,14 +192,15 @@ pub async fn collect_local_sizes(node: &Node) -> NodeSizes {
 /// The amount of data that must be transferred to change from one layout to another.
 #[derive(Debug, Default)]
 pub(super) struct DataMovement {
-    /// The number of partition replicas that each node gains, including any that it still holds.
-    pub arriving: BTreeMap<Uid, u32>,
+    /// The number of partition replicas that each node fetches, counted once for each keyspace.
+    pub fetched: BTreeMap<Uid, u32>,
     /// The estimated number of bytes that each node receives.
     pub bytes: BTreeMap<Uid, u64>,
     /// The number of (keyspace, partition) pairs whose replicas or quorums change.
     pub transitions: u64,
-    /// The number of partition replicas that are transferred, counted once for each keyspace.
-    pub keyspace_copies: u64,
+    /// The number of entries that the partition tables gain, including replicas that a node still
+    /// holds.
+    pub table_copies: u64,
     /// The estimated number of bytes that are copied from one region to another.
     pub between_regions: BTreeMap<(RegionId, RegionId), u64>,
 }
@@ -227,7 +228,7 @@ impl DataMovement {
             for (&uid, &copies) in &difference.arriving {
                 let fetched = copies.saturating_sub(*retained.get(&(*id, uid)).unwrap_or(&0));
                 let bytes = estimate_partition_bytes(total_bytes, fetched, bits);
-                moved.keyspace_copies += u64::from(fetched);
+                *moved.fetched.entry(uid).or_default() += fetched;
                 *moved.bytes.entry(uid).or_default() += bytes;
                 // A new replica fetches from its own region if it can, and otherwise from the first
                 // region that has nodes left.
@@ -240,7 +241,7 @@ impl DataMovement {
                     *moved.between_regions.entry((from.clone(), to.clone())).or_default() += bytes;
                 }
                 // Keyspaces can share a partition table, so count each table's copies only once.
-                *moved.arriving.entry(uid).or_default() += if counts { copies } else { 0 };
+                moved.table_copies += if counts { u64::from(copies) } else { 0 };
             }
         }
         moved

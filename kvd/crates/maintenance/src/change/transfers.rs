@@ -237,10 +237,7 @@ pub(super) fn compute_node_shares(
         parent.and_then(|id| cluster.history.layouts().iter().find(|layout| layout.id() == *id));
     let share = |layout: &Layout, copies: &[u32], uid: Uid| -> f64 {
         let Some(slot) = layout.slot(uid) else { return 0.0 };
-        let copies = copies[usize::from(slot)];
-        let total: usize =
-            layout.tables().values().map(|it| it.partitions() * usize::from(it.n())).sum();
-        f64::from(copies) / total as f64
+        f64::from(copies[usize::from(slot)]) / layout.total_copies() as f64
     };
     // The previous layout is no longer known if the operation ended long ago.
     let Some(before) = before else { return Vec::new() };

@@ -427,12 +427,29 @@ impl Layout {
         copies
     }
 
-    /// Returns the number of partitions assigned to each member in all tables together, in member
-    /// list order.
+    /// Returns the number of keyspaces that use each partition table.
+    pub fn count_keyspaces_by_table(&self) -> BTreeMap<TableKey, u32> {
+        let mut counts = BTreeMap::new();
+        for keyspace in self.keyspaces.values() {
+            *counts.entry(keyspace.table()).or_default() += 1;
+        }
+        counts
+    }
+
+    /// Returns the number of partition replicas in all keyspaces together.
+    pub fn total_copies(&self) -> u64 {
+        let replicas: u64 = self.keyspaces.values().map(|keyspace| u64::from(keyspace.n)).sum();
+        replicas * u64::from(self.partitions())
+    }
+
+    /// Returns the number of partition replicas that each member stores in all keyspaces together,
+    /// in member list order.
     pub fn total_copies_by_slot(&self) -> Vec<u32> {
         let mut copies = vec![0; self.members.len()];
-        for &slot in self.tables.values().flat_map(Table::slots) {
-            copies[usize::from(slot)] += 1;
+        for (table, keyspaces) in self.count_keyspaces_by_table() {
+            for &slot in self.table(&table).slots() {
+                copies[usize::from(slot)] += keyspaces;
+            }
         }
         copies
     }

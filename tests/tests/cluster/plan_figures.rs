@@ -1,0 +1,282 @@
+//! Compares what plans predict with what applying them does. The truth comes from the raw replicas,
+//! and from requests that are sent while nodes are down.
+
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use tests::eventually;
+use tests::process::{Cluster, run, run_ok, to_string_lossy};
+use tests::replicas::{choose_keys, read_holders};
+use tests::scenario::configure_fast_repair;
+use tests::topology::{fetch_layout_view, get, put, wait_until_all_up, wait_until_settled};
+
+const VALUE_BYTES: usize = 2000;
+
+/// The nodes that store each partition, by keyspace.
+type Holders = BTreeMap<String, Vec<BTreeSet<usize>>>;
+
+/// Runs a kvctl command that must succeed, and returns its stdout.
+fn kvctl(cluster: &Cluster, command: &str) -> String {
+    to_string_lossy(&run_ok(cluster.kvctl(&Vec::from_iter(command.split(' ')))))
+}
+
+fn kvctl_json(cluster: &Cluster, command: &str) -> Value {
+    let output = kvctl(cluster, &format!("{command} -o json"));
+    serde_json::from_str::<Value>(&output).unwrap()["data"].take()
+}
+
+/// Applies a change, and returns its plan as JSON and as text.
+fn plan_and_apply(cluster: &Cluster, command: &str) -> (Value, String) {
+    let dry_run = format!("{command} --dry-run");
+    let plan = (kvctl_json(cluster, &dry_run), kvctl(cluster, &dry_run));
+    kvctl(cluster, &format!("{command} --yes"));
+    plan
+}
+
+fn number(value: &Value) -> usize {
+    value.as_str().map_or_else(|| value.as_u64().unwrap(), |text| text.parse().unwrap()) as usize
+}
+
+#[track_caller]
+fn assert_contains(text: &str, expected: &str) {
+    assert!(text.contains(expected), "expected {expected:?} in:\n{text}");
+}
+
+#[track_caller]
+fn assert_bytes(planned: &Value, copies: usize) {
+    // Each record also has a key and a causal context.
+    let expected = copies * VALUE_BYTES * 95 / 100..=copies * VALUE_BYTES * 115 / 100;
+    assert!(expected.contains(&number(planned)), "{planned} is not in {expected:?}");
+}
+
+/// Reads the replicas once the nodes have received their new copies and dropped their old ones.
+fn measure_holders(cluster: &Cluster, keys: &[String]) -> Holders {
+    let layout = wait_until_settled(cluster, "the change to complete", |_| true);
+    assert_eq!(keys.len(), 1 << layout.partition_bits);
+    let measure = |keyspace: &proto::v1::Keyspace| {
+        let holders = eventually("each key to have N copies", || {
+            let holders = read_holders(cluster, &keyspace.name, keys);
+            holders.iter().all(|nodes| nodes.len() == keyspace.n as usize).then_some(holders)
+        });
+        (keyspace.name.clone(), holders)
+    };
+    layout.keyspaces.iter().map(measure).collect()
+}
+
+fn assert_placement_figures((plan, text): &(Value, String), before: &Holders, after: &Holders) {
+    let pairs = Vec::from_iter(before.values().flatten().zip(after.values().flatten()));
+    let total_before: usize = pairs.iter().map(|(old, _)| old.len()).sum();
+    let total: usize = pairs.iter().map(|(_, new)| new.len()).sum();
+    let moved: usize = pairs.iter().map(|(old, new)| new.difference(old).count()).sum();
+    assert_eq!(number(&plan["keyspace_copies_moved"]), moved, "{text}");
+    assert_eq!(number(&plan["keyspace_copies_total"]), total, "{text}");
+    let changed = pairs.iter().filter(|(old, new)| old != new).count();
+    assert_eq!(number(&plan["transitions"]), changed, "{text}");
+    assert_bytes(&plan["bytes_moved"], moved);
+    let moves = if moved == 0 { "nothing".into() } else { format!("{moved} of {total} copies") };
+    assert_contains(text, &format!("moves    {moves}"));
+
+    for (index, node) in plan["nodes"].as_array().unwrap().iter().enumerate() {
+        let held = Vec::from_iter(
+            pairs.iter().map(|(old, new)| [old, new].map(|nodes| nodes.contains(&index))),
+        );
+        let copies = held.iter().filter(|[old, _]| *old).count();
+        let copies_after = held.iter().filter(|[_, new]| *new).count();
+        let copies_in = held.iter().filter(|[old, new]| !old && *new).count();
+        let planned = ["copies", "copies_after", "copies_in"].map(|field| number(&node[field]));
+        assert_eq!(planned, [copies, copies_after, copies_in], "{node}\n{text}");
+        for (field, part, whole) in
+            [("share_ratio", copies, total_before), ("share_ratio_after", copies_after, total)]
+        {
+            let error = node[field].as_f64().unwrap() - part as f64 / whole as f64;
+            assert!(error.abs() < 1e-9, "{field}: {node}");
+        }
+        assert_bytes(&node["bytes_after"], copies_after);
+    }
+
+    let mut is_reduced = false;
+    for (keyspace, holders) in before {
+        let (old, new) = (holders[0].len(), after[keyspace][0].len());
+        if new < old {
+            is_reduced = true;
+            assert_contains(text, &format!("drops from {old} to {new} in keyspace {keyspace}"));
+        }
+    }
+    assert_eq!(text.contains("no partition loses a live replica"), !is_reduced, "{text}");
+}
+
+#[test(long)]
+fn placement_figures_match_the_replicas_when_keyspaces_differ_in_n() {
+    let mut cluster = Cluster::start_with(5, configure_fast_repair);
+    kvctl(&cluster, "keyspaces create twin --n 3 --r 1 --w 1");
+    kvctl(&cluster, "keyspaces create single --n 1 --r 1 --w 1");
+    let client = cluster.client(0);
+    let keys = choose_keys(fetch_layout_view(&cluster, &client).unwrap().partition_bits);
+    for keyspace in ["default", "twin", "single"] {
+        for key in &keys {
+            put(&cluster, &client, keyspace, key, vec![7; VALUE_BYTES], None).unwrap();
+        }
+    }
+    let mut holders = measure_holders(&cluster, &keys);
+    let mut check = |cluster: &Cluster, plan| {
+        let after = measure_holders(cluster, &keys);
+        assert_placement_figures(&plan, &holders, &after);
+        holders = after;
+    };
+
+    for command in [
+        "nodes set n1 --weight 2",
+        "quorum set -k twin --n 4",
+        "quorum set -k twin --n 3",
+        "quorum set -k twin --n 1",
+    ] {
+        check(&cluster, plan_and_apply(&cluster, command));
+    }
+    let removal = plan_and_apply(&cluster, "nodes remove n5");
+    assert!(cluster.nodes.pop().unwrap().wait_for_exit().success());
+    check(&cluster, removal);
+}
+
+/// Checks that reads and writes succeed in every partition exactly if the plans said so.
+fn assert_fault_tolerance(
+    cluster: &Cluster,
+    via: usize,
+    failures: usize,
+    quorums: &BTreeMap<&str, Value>,
+) {
+    let (client, keys) = (cluster.client(via), choose_keys(6));
+    for (keyspace, quorum) in quorums {
+        let read = |key: &String| get(cluster, &client, keyspace, key, None).is_ok();
+        let write = |key: &String| {
+            put(cluster, &client, keyspace, &format!("{key}-{failures}"), vec![1], None).is_ok()
+        };
+        let requests: [(&str, &dyn Fn(&String) -> bool); 2] =
+            [("gets_survive", &read), ("puts_survive", &write)];
+        for (field, request) in requests {
+            let claim = format!("{field} of {keyspace} to hold with {failures} down: {quorum}");
+            if failures <= number(&quorum[field]) {
+                eventually(&claim, || keys.iter().all(request).then_some(()));
+            } else {
+                assert!(!keys.iter().all(request), "expected {claim}");
+            }
+        }
+    }
+}
+
+#[test(long)]
+fn quorum_guarantees_match_the_requests_that_succeed_during_failures() {
+    let mut cluster = Cluster::start_with(4, configure_fast_repair);
+    let mut quorums = BTreeMap::new();
+    for (keyspace, initial, change) in [
+        ("fast", "--mode strict", "--r 1 --w 1"),
+        ("read-one", "--mode strict", "--r 1 --w 3"),
+        ("sloppy", "--mode strict", "--mode sloppy"),
+        ("strict", "--mode sloppy", "--mode strict"),
+        ("locks", "--mode linearizable --n 1", "--n 3"),
+    ] {
+        kvctl(&cluster, &format!("keyspaces create {keyspace} {initial}"));
+        let (mut plan, _) = plan_and_apply(&cluster, &format!("quorum set -k {keyspace} {change}"));
+        quorums.insert(keyspace, plan["keyspaces"][0]["quorum_after"].take());
+    }
+    wait_until_settled(&cluster, "the new quorums", |_| true);
+
+    for (failures, up) in [(1, &["n1", "n2", "n3"][..]), (2, &["n1", "n2"])] {
+        cluster.nodes[4 - failures].kill();
+        cluster.wait_until_up(0, up);
+        assert_fault_tolerance(&cluster, 0, failures, &quorums);
+    }
+
+    // Write to one half of the cluster, and then read from the other half.
+    let client = cluster.client(0);
+    let write_keys = |keyspace: &&str| {
+        let keys = (0..64).map(|index| format!("last-{index}"));
+        Vec::from_iter(
+            keys.filter(|key| put(&cluster, &client, keyspace, key, vec![1], None).is_ok()),
+        )
+    };
+    let acknowledged = Vec::from_iter(quorums.keys().map(write_keys));
+    cluster.nodes[..2].iter_mut().for_each(|node| node.kill());
+    cluster.nodes[2..].iter_mut().for_each(|node| node.start());
+    cluster.wait_until_up(2, &["n3", "n4"]);
+    let client = cluster.client(2);
+    for ((keyspace, quorum), keys) in quorums.iter().zip(acknowledged) {
+        let is_missed = |key: &String| {
+            get(&cluster, &client, keyspace, key, None).is_ok_and(|values| values.is_empty())
+        };
+        assert_eq!(quorum["overlaps"], !keys.iter().any(is_missed), "{keyspace}");
+    }
+
+    cluster.nodes[3].kill();
+    cluster.wait_until_up(2, &["n3"]);
+    assert_fault_tolerance(&cluster, 2, 3, &quorums);
+}
+
+#[test]
+fn every_kind_of_plan_describes_a_quorum_change_in_plain_words() {
+    let cluster = Cluster::start(3);
+    kvctl(&cluster, "quorum set --mode strict --yes");
+    let expected = "
+  reads    in keyspace default can now miss the last write even if all nodes are up (R+W is at most N)
+  reads    in keyspace default now tolerate 2 node failures instead of 1
+  writes   in keyspace default now tolerate 2 node failures instead of 1
+  moves    nothing
+";
+    let direct = kvctl(&cluster, "quorum set --r 1 --w 1 --dry-run");
+    assert_contains(&direct, expected);
+    assert!(
+        !direct.contains("live replica") && !direct.to_lowercase().contains("disk"),
+        "{direct}"
+    );
+
+    let [topology, saved] = ["topology.toml", "plan.json"].map(|name| cluster.dir().join(name));
+    let exported = kvctl(&cluster, "plan export");
+    std::fs::write(&topology, exported.replace("\nr = 2", "\nr = 1").replace("\nw = 2", "\nw = 1"))
+        .unwrap();
+    let [topology, saved] = [topology.display(), saved.display()];
+    for command in [
+        format!("plan create -f {topology} --out {saved}"),
+        format!("plan show {saved}"),
+        format!("keyspaces set default --ttl 1h --from {saved} --dry-run"),
+    ] {
+        assert_contains(&kvctl(&cluster, &command), expected);
+    }
+}
+
+#[test]
+fn regional_quorum_plan_limits_its_guarantees_to_one_region() {
+    let cluster = Cluster::start_in_regions(&["eu", "eu", "us", "us"], |_| {});
+    let command = "quorum set --regions eu=2,us=2 --r 1 --w 2 --mode strict --dry-run";
+    let plan = kvctl(&cluster, command);
+    assert_contains(&plan, "now see the last write in their region, but can miss one from another");
+    assert_contains(&plan, "reads    in keyspace default now tolerate 1 node failure per region");
+    assert_contains(&plan, "tolerate no node failure");
+}
+
+#[test]
+fn grown_cluster_reports_its_single_copy_until_n_is_raised() {
+    const NOTICE: &str = "keyspace default still has only one copy of its data";
+    let mut cluster = Cluster::start(1);
+    let keys = ["key".to_owned()];
+    kvctl(&cluster, "put key value");
+    let add = cluster.kvctl(&["nodes", "add", "--yes", "--op-id", "grow"]);
+    let members = [cluster.start_spare_node(), cluster.start_spare_node()]
+        .map(|index| format!("{}={}", cluster.nodes[index].name, cluster.nodes[index].address));
+
+    let added = run(add.with_args(&members));
+    let (plan, result) = (to_string_lossy(&added.stderr), to_string_lossy(&added.stdout));
+    assert_contains(&plan, NOTICE);
+    assert_contains(&result, NOTICE);
+    wait_until_all_up(&cluster);
+    eventually("one copy", || {
+        (read_holders(&cluster, "default", &keys)[0].len() == 1).then_some(())
+    });
+
+    let operation = kvctl_json(&cluster, "ops show grow");
+    let (_, command) = operation["warnings"][0].as_str().unwrap().split_once(": kvctl ").unwrap();
+    assert_contains(&result, command);
+    kvctl(&cluster, &format!("{command} --yes"));
+    eventually("three copies", || {
+        (read_holders(&cluster, "default", &keys)[0].len() == 3).then_some(())
+    });
+    wait_until_settled(&cluster, "N=3", |layout| layout.keyspaces[0].n == 3);
+    assert!(kvctl_json(&cluster, "ops show grow")["warnings"].is_null());
+}
