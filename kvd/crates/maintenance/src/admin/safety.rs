@@ -2,15 +2,14 @@
 
 use super::rollcall::{self, PolledFaults};
 use crate::change::regions::apply_replica_counts;
+use crate::change::replication::quorum_to_wire;
 use kvd_cluster::link;
 use kvd_cluster::membership::monitor::list_link_faults;
-use kvd_cluster::node::wire::{
-    layout_to_ref, mode_from_wire, mode_to_wire, replica_count_from_wire,
-};
+use kvd_cluster::node::wire::{layout_to_ref, mode_from_wire, replica_count_from_wire};
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::health::availability::NodeStates;
 use kvd_core::health::fitness::{Condition, Fitness};
-use kvd_core::health::safety::{QuorumAvailability, compute_quorum_availability};
+use kvd_core::health::safety::compute_quorum_availability;
 use kvd_core::id::Uid;
 use kvd_core::membership::reservation::find_grantors;
 use kvd_core::placement::history::History;
@@ -200,20 +199,4 @@ fn evaluate_quorum_settings(
         }
     };
     Ok(quorum_to_wire(keyspace, meaning))
-}
-
-/// Converts a keyspace's quorum settings and their availability to protobuf.
-pub(crate) fn quorum_to_wire(keyspace: &Keyspace, meaning: QuorumAvailability) -> QuorumMeaning {
-    QuorumMeaning {
-        n: keyspace.quorum_n().into(),
-        r: keyspace.r.into(),
-        w: keyspace.w.into(),
-        mode: mode_to_wire(keyspace.mode).into(),
-        gets_fail: meaning.gets_fail,
-        puts_fail: meaning.puts_fail,
-        gets_survive: meaning.get_fault_tolerance.into(),
-        puts_survive: meaning.put_fault_tolerance.into(),
-        overlaps: keyspace.has_overlapping_quorums(),
-        per_region: keyspace.is_regional(),
-    }
 }

@@ -34,7 +34,7 @@ mod provisional;
 pub mod ratification;
 pub(crate) mod redis;
 pub mod regions;
-mod replication;
+pub(crate) mod replication;
 mod resolved;
 mod settings;
 mod sizes;

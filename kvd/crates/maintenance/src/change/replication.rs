@@ -1,9 +1,10 @@
 //! Describes how a plan affects the replicas and quorums of each keyspace.
 
-use crate::admin::safety::quorum_to_wire;
+use kvd_cluster::node::wire::mode_to_wire;
 use kvd_core::health::forecast::{
     LiveCopies, compute_nominal_availability, find_outgrown_keyspaces,
 };
+use kvd_core::health::safety::QuorumAvailability;
 use kvd_core::health::summary::format_names;
 use kvd_core::id::KeyspaceId;
 use kvd_core::placement::layout::{Keyspace, Layout};
@@ -51,6 +52,22 @@ fn describe_quorums(layout: &Layout, ids: &[KeyspaceId]) -> BTreeMap<KeyspaceId,
     (keyspaces.zip(availability))
         .map(|(keyspace, availability)| (keyspace.id(), quorum_to_wire(keyspace, availability)))
         .collect()
+}
+
+/// Converts a keyspace's quorum settings and their availability to protobuf.
+pub(crate) fn quorum_to_wire(keyspace: &Keyspace, meaning: QuorumAvailability) -> QuorumMeaning {
+    QuorumMeaning {
+        n: keyspace.quorum_n().into(),
+        r: keyspace.r.into(),
+        w: keyspace.w.into(),
+        mode: mode_to_wire(keyspace.mode).into(),
+        gets_fail: meaning.gets_fail,
+        puts_fail: meaning.puts_fail,
+        gets_survive: meaning.get_fault_tolerance.into(),
+        puts_survive: meaning.put_fault_tolerance.into(),
+        overlaps: keyspace.has_overlapping_quorums(),
+        per_region: keyspace.is_regional(),
+    }
 }
 
 /// Warns about the keyspaces that keep too few replicas although the cluster has grown from
