@@ -94,7 +94,15 @@ impl Connection {
             connections_max: CONNECTIONS_DEFAULT,
         });
         let (seen, is_full_mesh) = (AtomicBool::new(false), AtomicBool::new(false));
-        Self { cluster, endpoints, seen, is_full_mesh, routing: OnceCell::new(), locality, reported_failover: Mutex::default() }
+        Self {
+            cluster,
+            endpoints,
+            seen,
+            is_full_mesh,
+            routing: OnceCell::new(),
+            locality,
+            reported_failover: Mutex::default(),
+        }
     }
 
     pub(crate) fn settings(&self) -> &Settings {
@@ -297,7 +305,10 @@ impl Connection {
             return;
         }
         address.clone_into(&mut reported);
-        let note = format!("note: using {address}, another node of the cluster, instead of {}", given.join(", "));
+        let note = format!(
+            "note: using {address}, another node of the cluster, instead of {}",
+            given.join(", ")
+        );
         crate::output::print_note(self.settings(), &note);
     }
 
@@ -462,9 +473,15 @@ pub(crate) fn connect_error(failure: &ConnectFailure) -> Failure {
         )
         .advice(suggest_tls_fix(&reason)),
         None => {
-            let is_default = failure.nodes.tried.iter().any(|(endpoint, _)| endpoint == DEFAULT_ENDPOINT);
-            let local = if is_default { "start a local cluster, or name a node of another one\nkvd dev --detach\n" } else { "" };
-            Failure::new(Exit::Unreachable, "UNREACHABLE", "no node reachable").advice(format!("{local}{elsewhere}"))
+            let is_default =
+                failure.nodes.tried.iter().any(|(endpoint, _)| endpoint == DEFAULT_ENDPOINT);
+            let local = if is_default {
+                "start a local cluster, or name a node of another one\nkvd dev --detach\n"
+            } else {
+                ""
+            };
+            Failure::new(Exit::Unreachable, "UNREACHABLE", "no node reachable")
+                .advice(format!("{local}{elsewhere}"))
         }
     }
     .why(reason)

@@ -74,25 +74,30 @@ fn main() -> ExitCode {
     };
     let exit = exit.unwrap_or_else(|failure| failure.report(settings.error_format()));
     // A read that succeeds was no mistake, but a delete succeeds even if its keys do not exist.
-    if !(is_read_only && exit == Exit::Ok) {
-        mention_similar_command(&settings);
+    match (is_read_only, exit) {
+        (true, Exit::Ok) => {}
+        (false, Exit::Ok) => mention_similar_command(
+            &settings,
+            "deleted the keys with these names, and changed nothing else",
+        ),
+        _ => mention_similar_command(&settings, "the arguments were treated as keys"),
     }
     exit.into()
 }
 
 fn reject_spelling(suggestion: &Suggestion) -> Exit {
-    Failure::usage(format!("there is a different command to {}", suggestion.purpose))
+    Failure::usage(format!("use a different command to {}", suggestion.purpose))
         .state("nothing was run")
         .advice(&suggestion.command)
         .report(early_error_format())
 }
 
 /// Explains a command such as `kvctl get nodes`, which names keys although it resembles kubectl's.
-fn mention_similar_command(settings: &Settings) {
+fn mention_similar_command(settings: &Settings, outcome: &str) {
     if let Some(Suggestion { purpose, command }) = find_note(&args::Cli::command(), &process_args())
         && !settings.format.is_json()
     {
-        output::print_note(settings, &format!("note: the arguments were treated as keys. To {purpose}: {command}"));
+        output::print_note(settings, &format!("note: {outcome}. To {purpose}: {command}"));
     }
 }
 

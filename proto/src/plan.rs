@@ -40,7 +40,7 @@ pub fn facts(plan: &Plan, ascii: bool) -> Vec<(&'static str, String)> {
         let count = counted(plan.transitions, "partition");
         facts.push((
             "quorum",
-            format!("the replicas or quorums of {count} change, counted over all keyspaces"),
+            format!("replicas or quorums change for {count} across all keyspaces"),
         ));
     }
     for transfer in &plan.region_transfers {

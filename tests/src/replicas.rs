@@ -25,7 +25,7 @@ pub fn read_holders(cluster: &Cluster, keyspace: &str, keys: &[String]) -> Vec<B
         let request = ReadCopyRequest { node, keyspace: keyspace.into(), key: key.clone().into() };
         cluster
             .block_on(async { client.admin().read_copy(request).await })
-            .unwrap()
+            .expect("failed to read a replica")
             .into_inner()
             .present
     };

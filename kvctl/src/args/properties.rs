@@ -138,7 +138,7 @@ impl Command {
 }
 
 fn describe_backup(command: &BackupCommand) -> Properties {
-    // `--keyspace` only narrows a backup, so a suggested command must not inherit it.
+    // `--keyspace` only filters a backup, so a suggested command must not inherit it.
     let transfer = Properties { sends_key_requests: true, ..CHANGE };
     match command {
         BackupCommand::List { .. } | BackupCommand::Verify(_) => READ,

@@ -12,7 +12,7 @@ pub(super) enum Meaning {
     /// The spelling means something else in kvd, or is dangerous. kvctl fails, and suggests this command
     /// for the given purpose.
     Advice(&'static str, &'static str),
-    /// The spelling is a valid command on keys, but probably a mistake. kvctl runs it, and mentions this
+    /// The spelling is a valid key-value command, but probably a mistake. kvctl runs it, and mentions this
     /// command for the given purpose.
     Note(&'static str, &'static str),
 }
@@ -47,12 +47,16 @@ pub(super) const SPELLINGS: &[(&str, Meaning)] = &[
     ("--ignore-not-found", Alias("--if-exists")),
     ("--filename", Alias("--file")),
     ("-f", Alias("--follow")),
+    ("--linearizable", Alias("--mode linearizable")),
+    ("--strict", Alias("--mode strict")),
+    ("--sloppy", Alias("--mode sloppy")),
+    ("--replicas", Alias("--n")),
     ("-r", Alias("--r")),
     ("-w", Alias("--w")),
     ("-n", Alias("--n")),
     ("get <prefix> --prefix", Advice("list keys by prefix", "ls <prefix>")),
     ("get --keys-only", Advice("list keys", "ls --keys-only")),
-    ("put <key> <value> --lease", Advice("let a key expire", "put <key> <value> --ttl TIME")),
+    ("put <key> <value> --lease", Advice("set a TTL", "put <key> <value> --ttl TIME")),
     ("nodes add <node> --peer-urls", Advice("add a blank node", "nodes add <node>=HOST:PORT")),
     ("quorum show -r", Advice("change a quorum", "quorum set --r N --w N")),
     ("quorum show --r", Advice("change a quorum", "quorum set --r N --w N")),
@@ -79,25 +83,16 @@ pub(super) const SPELLINGS: &[(&str, Meaning)] = &[
     ("kv import <file>", Advice("import values", "load <file>")),
     ("export", Advice("export a keyspace", "dump")),
     ("import <file>", Advice("import values", "load <file>")),
-    (
-        "put <key> <value> ex <seconds>",
-        Advice("let a key expire", "put <key> <value> --ttl <seconds>s"),
-    ),
-    (
-        "put <key> <value> px <millis>",
-        Advice("let a key expire", "put <key> <value> --ttl <millis>ms"),
-    ),
+    ("put <key> <value> ex <seconds>", Advice("set a TTL", "put <key> <value> --ttl <seconds>s")),
+    ("put <key> <value> px <millis>", Advice("set a TTL", "put <key> <value> --ttl <millis>ms")),
     ("put <key> <value> nx", Advice("store a new key only", "put <key> <value> --if-absent")),
-    (
-        "setex <key> <seconds> <value>",
-        Advice("let a key expire", "put <key> <value> --ttl <seconds>s"),
-    ),
+    ("setex <key> <seconds> <value>", Advice("set a TTL", "put <key> <value> --ttl <seconds>s")),
     ("setnx <key> <value>", Advice("store a new key only", "put <key> <value> --if-absent")),
     ("mset", Advice("store many values", "load FILE")),
     ("txn", Advice("write conditionally", "put KEY VALUE --if-context CONTEXT")),
-    ("lease", Advice("let a key expire", "put KEY VALUE --ttl TIME")),
-    ("expire <key> <seconds>", Advice("let a key expire", "touch <key> --ttl <seconds>s")),
-    ("persist <key>", Advice("remove a time to live", "touch <key> --ttl 0")),
+    ("lease", Advice("set a TTL", "put KEY VALUE --ttl TIME")),
+    ("expire <key> <seconds>", Advice("set a TTL", "touch <key> --ttl <seconds>s")),
+    ("persist <key>", Advice("remove a TTL", "touch <key> --ttl 0")),
     ("ttl <key>", Advice("see when a key expires", "get <key> -o json")),
     ("incrby <key> <n>", Advice("add to a counter", "incr <key> --by <n>")),
     ("decrby <key> <n>", Advice("subtract from a counter", "incr <key> --by=-<n>")),

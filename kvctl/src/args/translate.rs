@@ -1,6 +1,6 @@
 //! Translates the spellings of other tools into kvctl's own.
 //!
-//! A command line is translated only as far as it fails to parse. A valid one therefore never changes
+//! A command line is translated only if it fails to parse. A valid one therefore never changes
 //! its meaning: `put k -y` stores `-y`, and `get nodes` reads that key.
 
 use super::spellings::{Meaning, SPELLINGS};
@@ -23,7 +23,7 @@ pub(crate) struct Suggestion {
     pub command: String,
 }
 
-/// A command line in kvctl's own spelling, as far as it has one.
+/// A command line with its aliases expanded.
 pub(crate) struct Translation {
     pub args: Vec<OsString>,
     /// Set if the command line contains a spelling that kvctl recognizes but does not accept.
@@ -173,7 +173,7 @@ fn translate_command(root: &Command, args: &mut Vec<OsString>) -> Option<Step> {
             _ => continue,
         };
         if find_command(root, replacement.split(' ')).is_some() {
-            // Global flags may stand between the words.
+            // Global flags may appear between the words.
             spelled.iter().rev().for_each(|word| _ = args.remove(word.position));
             args.splice(first.position..first.position, replacement.split(' ').map(OsString::from));
             return Some(Step::Rewritten);
@@ -314,6 +314,7 @@ mod tests {
             ("nodes --zone a", "nodes list --zone a"),
             ("-y node rm n4", "--yes nodes remove n4"),
             ("keyspace rm logs", "keyspaces delete logs"),
+            ("keyspace add l --linearizable", "keyspaces create l --mode linearizable"),
             ("health", "check"),
             ("ring", "ring show"),
             ("quorum --json", "quorum show --output json"),

@@ -14,9 +14,9 @@ mod version;
 use crate::args::format::Format;
 use crate::args::properties::Properties;
 use crate::args::{
-    CertsCommand, ClusterCommand, Command, CompactCommand, Debug, GcCommand,
-    HintsCommand, KeyspacesCommand, KvtopPermissions, NodesCommand, RegionsCommand,
-    RepairCommand, RingCommand, ScrubCommand, SiblingsCommand,
+    CertsCommand, ClusterCommand, Command, CompactCommand, Debug, GcCommand, HintsCommand,
+    KeyspacesCommand, KvtopPermissions, NodesCommand, RegionsCommand, RepairCommand, RingCommand,
+    ScrubCommand, SiblingsCommand,
 };
 use crate::config::{DEFAULT_TIMEOUT, Settings};
 use crate::connection::Connection;
@@ -97,7 +97,10 @@ fn cap_request_timeout(settings: Settings, properties: Properties) -> Settings {
 }
 
 /// Rejects a command that kvtop may not run.
-pub(crate) fn check_allowed_in_kvtop(command: &Command, permissions: KvtopPermissions) -> Result<(), Failure> {
+pub(crate) fn check_allowed_in_kvtop(
+    command: &Command,
+    permissions: KvtopPermissions,
+) -> Result<(), Failure> {
     let properties = command.properties();
     if properties.needs_terminal {
         return Err(Failure::usage("cannot run an editor inside kvtop")

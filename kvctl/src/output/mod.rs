@@ -31,7 +31,7 @@ pub(crate) struct Envelope<T> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ring: Option<String>,
     pub observed_at: String,
-    /// Whether a limit cut the listing short. Present only for listings that have a limit.
+    /// Whether a limit truncated the listing. Present only for listings that have a limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub truncated: Option<bool>,
     pub data: T,
@@ -71,7 +71,7 @@ impl<T> Envelope<T> {
         }
     }
 
-    /// Records whether a limit cut the listing short. The command must also report a truncated
+    /// Records whether a limit truncated the listing. The command must also report a truncated
     /// listing with [`warn_incomplete`], because most formats do not print the envelope.
     pub(crate) fn with_truncation(self, is_truncated: bool) -> Self {
         Self { truncated: Some(is_truncated), ..self }
@@ -196,7 +196,7 @@ pub(crate) fn warn_incomplete(text: &str) {
     write_stderr_line(text);
 }
 
-/// Reports that `--limit` cut a listing short.
+/// Reports that `--limit` truncated a listing.
 pub(crate) fn warn_truncated(limit: u32) {
     warn_incomplete(&format!("output truncated to {limit} entries; use --limit to show more"));
 }

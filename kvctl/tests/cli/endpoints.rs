@@ -37,7 +37,10 @@ fn cached_member_address_is_used_when_endpoint_is_down() {
     }
     let accepted = build_kvctl_command(home.path(), &dead, &["put", "k", "v"]).output().unwrap();
     assert_exit(&accepted, 0);
-    let note = format!("note: using {}, another node of the cluster, instead of {dead}\n", successor.address);
+    let note = format!(
+        "note: using {}, another node of the cluster, instead of {dead}\n",
+        successor.address
+    );
     assert_eq!(as_utf8(&accepted.stderr), note);
     assert_eq!(run_kvctl(&successor.address, &["get", "k"]).stdout, b"v");
 }

@@ -108,7 +108,10 @@ fn top_level_help_groups_the_commands_by_topic() {
             assert!(help.contains("\nSets:\n  sadd ") && help.contains("--tls-ca"), "{help}");
         } else {
             assert!(help.contains(" sadd srem smembers\n"), "{args:?}: {help}");
-            assert!(help.lines().count() <= 48 && help.lines().all(|line| line.len() <= 80), "{help}");
+            assert!(
+                help.lines().count() <= 48 && help.lines().all(|line| line.len() <= 80),
+                "{help}"
+            );
         }
         assert!(!help.contains("Commands:"), "{args:?}: {help}");
     }

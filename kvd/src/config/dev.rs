@@ -43,6 +43,7 @@ impl DevFlags {
 #[derive(Clone, Debug, Subcommand, Serialize, Deserialize)]
 pub enum DevCommand {
     /// List the nodes and their processes.
+    #[command(aliases = ["ls", "list", "ps"])]
     Status,
     /// Print the shell commands that point kvctl and kvtop at the cluster.
     ///
@@ -59,7 +60,7 @@ pub enum DevCommand {
         /// Name of the node, such as n2.
         node: String,
     },
-    /// Restart a node that was killed or has exited.
+    /// Restart a node that was killed or has exited. To restart a running node, kill it first.
     #[command(
         arg_required_else_help = true,
         after_help = "To start the whole cluster, run: kvd dev --detach"
@@ -69,6 +70,10 @@ pub enum DevCommand {
         node: String,
     },
     /// Stop the cluster, and wait until all of its processes have exited.
+    #[command(
+        alias = "down",
+        override_usage = "kvd dev stop [OPTIONS]\n       To stop one node, run: kvd dev kill NODE"
+    )]
     Stop,
 }
 

@@ -4,6 +4,7 @@ use super::detach::LOG_FILE;
 use super::nodes::Nodes;
 use super::readiness::CLUSTER_NAME;
 use super::settings::{Node, Role};
+use super::tls::CLIENT_VARIABLES;
 use super::wan::CUT_FILE;
 use crate::config::DEV_DEFAULT_DIR;
 use proto::shell::quoted;
@@ -28,10 +29,14 @@ pub(super) fn format_join_command(node: &Node) -> String {
 
 /// Returns the shell commands that point kvctl and kvtop at the cluster.
 pub(super) fn format_exports(nodes: &Nodes) -> String {
-    list_variables(nodes, usize::MAX)
-        .iter()
-        .map(|variable| format!("export {variable}\n"))
-        .collect()
+    let variables = list_variables(nodes, usize::MAX);
+    let mut commands =
+        String::from_iter(variables.iter().map(|variable| format!("export {variable}\n")));
+    if nodes.certs.is_none() {
+        // The shell may still have the variables of another cluster.
+        commands += &format!("unset {}\n", CLIENT_VARIABLES.join(" "));
+    }
+    commands
 }
 
 fn list_variables(nodes: &Nodes, endpoints_max: usize) -> Vec<String> {
@@ -110,7 +115,7 @@ pub(super) fn list_instructions(
     }
 
     if is_detached {
-        lines.push(format!("the log is {}", dir.join(LOG_FILE).display()));
+        lines.push(format!("logs are written to {}", dir.join(LOG_FILE).display()));
         lines.push(format!("to stop all nodes:  {}", format_command(dir, "stop")));
     } else {
         lines.push("Ctrl-C stops all nodes".into());

@@ -16,7 +16,7 @@ pub(super) const CLUSTER_NAME: &str = "dev";
 /// Timeout for the nodes to respond and to connect to each other.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a restarted node is given to connect to its peers. It cannot if a region is cut off.
+/// How long a restarted node is given to connect to its peers. A network partition may prevent it.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts the current members and the blank nodes, and initializes the cluster if it is new. Returns the

@@ -4,6 +4,9 @@ use crate::certs::{self, CertPaths};
 use proto::tls::{ClientFiles, ClientTls};
 use std::path::{Path, PathBuf};
 
+/// The variables that give kvctl and kvtop the CA certificate, a client certificate and its key.
+pub(super) const CLIENT_VARIABLES: [&str; 3] = ["KVCTL_TLS_CA", "KVCTL_TLS_CERT", "KVCTL_TLS_KEY"];
+
 /// Validity period of the generated certificates, in days.
 const CERTS_DAYS: u32 = 365;
 
@@ -31,7 +34,7 @@ impl CertDir {
 
     /// Returns the environment variables that configure kvctl and kvtop.
     pub(super) fn list_client_variables(&self) -> impl Iterator<Item = (&'static str, PathBuf)> {
-        ["KVCTL_TLS_CA", "KVCTL_TLS_CERT", "KVCTL_TLS_KEY"].into_iter().zip(self.list_files(ADMIN))
+        CLIENT_VARIABLES.into_iter().zip(self.list_files(ADMIN))
     }
 
     /// Generates a node's certificate if it is missing, and returns the node's TLS flags.

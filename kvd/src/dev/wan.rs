@@ -159,7 +159,7 @@ impl Route {
         }
     }
 
-    /// Carries one direction of a connection between regions until it ends.
+    /// Forwards the traffic in one direction of a connection between regions until it ends.
     async fn carry(
         mut self,
         mut source: ReadHalf<'_>,

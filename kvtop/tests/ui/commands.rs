@@ -35,7 +35,10 @@ fn typed_command_runs_and_shows_its_output() {
     let mut app = app_with_samples(&Scene::new(3, &[]), 5);
     type_keys(&mut app, ":nodes list -q");
     assert!(render_frame(&app).contains(" :nodes list -q_"), "{}", render_frame(&app));
-    assert_eq!(type_keys(&mut app, "\n"), Effect::Run(1, to_strings(&["--from-kvtop=read-only", "nodes", "list", "-q"])));
+    assert_eq!(
+        type_keys(&mut app, "\n"),
+        Effect::Run(1, to_strings(&["--from-kvtop=read-only", "nodes", "list", "-q"]))
+    );
     assert!(render_frame(&app).contains("kvctl nodes list -q  running"), "{}", render_frame(&app));
     let lines = (0..100).map(|line| format!("line {line} {}end", "x".repeat(90))).collect();
     app.update(Event::CommandOutput(1, lines), app.now);

@@ -12,8 +12,12 @@ const COLOR: Theme = Theme { palette: Palette::Rgb, background: Background::Dark
 
 /// Returns the text inside the first pane, which contains the ring, and the positions of its cells.
 fn find_ring(buf: &Buffer) -> (String, Vec<(u16, u16)>) {
-    let top = (0..buf.area.height).find(|y| "╭+".contains(buf[(0, *y)].symbol())).unwrap();
-    let right = (1..buf.area.width).find(|x| "┬+".contains(buf[(*x, top)].symbol())).unwrap();
+    let top = (0..buf.area.height)
+        .find(|y| "╭+".contains(buf[(0, *y)].symbol()))
+        .expect("the ring has a border");
+    let right = (1..buf.area.width)
+        .find(|x| "┬+".contains(buf[(*x, top)].symbol()))
+        .expect("the ring has a border");
     let rows = (top + 1..buf.area.height).take_while(|y| "│|".contains(buf[(0, *y)].symbol()));
     let cells = Vec::from_iter(rows.flat_map(|y| (1..right).map(move |x| (x, y))));
     (cells.iter().map(|position| buf[*position].symbol()).collect(), cells)

@@ -52,10 +52,7 @@ pub(super) fn describe_lower_minimum(now: u32, least: u32) -> String {
 }
 
 fn describe_tolerance(before: u32, after: u32, is_per_region: bool) -> String {
-    let failures = match after {
-        0 => "no node failure".to_owned(),
-        count => counted(count.into(), "node failure"),
-    };
+    let failures = counted(after.into(), "node failure");
     let scope = if is_per_region && after > 0 { " per region" } else { "" };
     if before == after {
         return format!("still tolerate {failures}{scope}");

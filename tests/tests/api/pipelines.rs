@@ -1,5 +1,6 @@
 //! Tests that a script can repeat kvctl commands, and can rely on their output.
 
+use crate::docs::help::{list_commands, read_help};
 use proto::v1::{LayoutView, OpsAction};
 use serde_json::{Value, json};
 use std::fs;
@@ -198,7 +199,8 @@ fn truncated_listing_is_marked_in_json_and_on_stderr() {
     for line in ["put a 1", "put a 2 --blind", "put b 1", "put b 2 --blind"] {
         expect_exit(&cluster, 0, line);
     }
-    for listing in ["ls", "siblings list", "smembers -k sets tags", "nodes list"] {
+    let long_listings = ["ls", "siblings list", "smembers -k sets tags", "nodes list"];
+    for listing in long_listings {
         for (limit, is_truncated) in [(1, true), (2, false)] {
             let output = expect_exit(&cluster, 0, &format!("{listing} --limit {limit} -q -o json"));
             let document = parse_json_output(&output.stdout);
@@ -210,9 +212,19 @@ fn truncated_listing_is_marked_in_json_and_on_stderr() {
             }
         }
     }
-    for listing in ["lost-keys", "events", "clients --limit 100"] {
-        assert_eq!(run_json(&cluster, listing)["truncated"], false);
+    // Any other command with a limit, including a future one, must have the field too.
+    let has_limit = |command: &String| read_help(command).contains("  --limit <");
+    for command in list_commands("kvctl").iter().filter(|command| has_limit(command)) {
+        let listing = command.trim_start_matches("kvctl ");
+        if !long_listings.iter().any(|tested| tested.starts_with(listing)) {
+            assert_eq!(
+                run_json(&cluster, &format!("{listing} --limit 100"))["truncated"],
+                false,
+                "{command}"
+            );
+        }
     }
+    assert_eq!(run_json(&cluster, "events")["truncated"], false);
 }
 
 #[test]

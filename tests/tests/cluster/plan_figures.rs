@@ -149,7 +149,8 @@ fn assert_fault_tolerance(
         let write = |key: &String| {
             put(cluster, &client, keyspace, &format!("{key}-{failures}"), vec![1], None).is_ok()
         };
-        let requests: [(&str, &dyn Fn(&String) -> bool); 2] =
+        type Request<'a> = &'a dyn Fn(&String) -> bool;
+        let requests: [(&str, Request<'_>); 2] =
             [("gets_survive", &read), ("puts_survive", &write)];
         for (field, request) in requests {
             let claim = format!("{field} of {keyspace} to hold with {failures} down: {quorum}");
@@ -248,7 +249,25 @@ fn regional_quorum_plan_limits_its_guarantees_to_one_region() {
     let plan = kvctl(&cluster, command);
     assert_contains(&plan, "now see the last write in their region, but can miss one from another");
     assert_contains(&plan, "reads    in keyspace default now tolerate 1 node failure per region");
-    assert_contains(&plan, "tolerate no node failure");
+    assert_contains(&plan, "tolerate 0 node failures");
+}
+
+#[test]
+fn lowering_n_below_the_quorums_suggests_a_command_that_works() {
+    let cluster = Cluster::start(3);
+    kvctl(&cluster, "keyspaces create locks --mode linearizable");
+    assert_eq!(kvctl_json(&cluster, "-k locks quorum")["now"]["mode"], "linearizable");
+
+    let rejected = run(cluster.kvctl(&["quorum", "set", "--n", "1", "--yes"]));
+    let error = to_string_lossy(&rejected.stderr);
+    let (_, command) = error.trim_end().split_once("try    kvctl ").expect(&error);
+    kvctl(&cluster, &format!("{command} --yes"));
+    let layout = wait_until_settled(&cluster, "N=1", |layout| {
+        layout.keyspaces.iter().any(|keyspace| keyspace.n == 1)
+    });
+    assert!(
+        layout.keyspaces.iter().all(|keyspace| (keyspace.n == 1) == (keyspace.name == "default"))
+    );
 }
 
 #[test]

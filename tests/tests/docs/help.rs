@@ -252,7 +252,7 @@ impl Shell {
 }
 
 /// Returns the help of a command such as `kvctl nodes add`, without line wrapping.
-pub(super) fn read_help(command: &str) -> String {
+pub(crate) fn read_help(command: &str) -> String {
     let mut words = command.split(' ');
     let mut program = Command::new(binary_path(words.next().unwrap()));
     let output =
@@ -262,7 +262,7 @@ pub(super) fn read_help(command: &str) -> String {
 }
 
 /// Returns a kvctl command followed by all its subcommands.
-pub(super) fn list_commands(command: &str) -> Vec<String> {
+pub(crate) fn list_commands(command: &str) -> Vec<String> {
     let help = read_help(command);
     // The top-level help lists its commands under topic headings.
     let lines = help.lines().skip_while(|line| command != "kvctl" && *line != "Commands:");

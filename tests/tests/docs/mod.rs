@@ -4,7 +4,7 @@ mod clients;
 mod containers;
 mod debian;
 mod examples;
-mod help;
+pub(crate) mod help;
 mod local_cluster;
 mod references;
 mod tiers;

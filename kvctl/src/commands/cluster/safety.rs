@@ -159,8 +159,17 @@ pub(crate) async fn fetch_with_view(
     keyspace: &str,
     flags: QuorumFlags,
 ) -> Result<(ClusterView, SafetyReply), Failure> {
-    let reply = fetch_quorum_safety(connection, keyspace, flags).await?;
-    Ok((connection.fetch_metadata().await?, reply))
+    let mut reply = fetch_quorum_safety(connection, keyspace, flags).await?;
+    let view = connection.fetch_metadata().await?;
+
+    // The reply describes the strict quorums that a linearizable keyspace is built on.
+    let mut keyspaces = view.keyspaces.iter().flat_map(|view| &view.keyspace);
+    if keyspaces.any(|other| other.name == keyspace && other.mode() == Mode::Linearizable) {
+        for quorum in [&mut reply.now, &mut reply.then].into_iter().flatten() {
+            quorum.set_mode(Mode::Linearizable);
+        }
+    }
+    Ok((view, reply))
 }
 
 pub(crate) async fn fetch_safety_report(

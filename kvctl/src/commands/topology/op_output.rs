@@ -76,7 +76,7 @@ pub(crate) fn build_op_table(settings: &Settings, ops: &[Op]) -> Table {
         table.add_row(vec![
             op.id.as_str().into(),
             format_state_cell(settings, op),
-            summarize_changes(op).into(),
+            Cell::abbreviated(&op.lines.join("; "), summarize_changes(op)),
             if is_aborted {
                 "-".into()
             } else {

@@ -48,7 +48,7 @@ fn damaged_keys_runs_and_headers_heal_without_a_wrong_answer() {
         fixture.assert_right_answers_without_n2();
         operator::start(&mut fixture.cluster.nodes[1]);
         fixture.assert_recovers_fully();
-        assert_eq!(list_files(&dir, "damaged-"), [Path::new(""); 0]);
+        assert_eq!(list_files(&dir, "damaged-"), [] as [&Path; 0]);
     }
     assert!(!fixture.cluster.nodes[2].log().contains("\nkvd: "), "n3 needed an operator");
 
