@@ -19,7 +19,6 @@ use crate::server::Server;
 use crate::transaction::{Transaction, Watches};
 use crate::{policy, script};
 use bytes::{Bytes, BytesMut};
-use kvd_runtime::clock;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -349,7 +348,7 @@ impl<B: Backend> Session<B> {
                 Reply::Integer(0),
                 Reply::Array(Vec::new()),
             ])),
-            "time" => Ok(script::time_reply(clock::now_ms())),
+            "time" => Ok(script::time_reply()),
             "scan" => self.executor()?.scan(&arguments).await,
             "keys" => self.executor()?.keys(&arguments[0]).await,
             "dbsize" => self.executor()?.count_keys().await,

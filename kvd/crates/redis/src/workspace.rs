@@ -99,10 +99,6 @@ impl Workspace {
         workspace
     }
 
-    pub(crate) fn now_ms(&self) -> u64 {
-        self.now_ms
-    }
-
     /// Applies an operation and returns its reply. An `Err` result stops the script.
     pub(crate) fn apply(&mut self, key: &Bytes, operation: &Operation) -> Result<Reply, Error> {
         let linearizable = Database { is_linearizable: true, ..Database::default() };

@@ -22,8 +22,25 @@ struct RandomBuffer {
 /// The time from which [`sleep_until_tick`] counts its periods.
 static FIRST_TICK: LazyLock<Instant> = LazyLock::new(now);
 
-/// The value of [`set_wall_clock_base`], or 0 if it is not set.
-static WALL_CLOCK_BASE_US: AtomicU64 = AtomicU64::new(0);
+/// How far [`unique_time_us`] may be ahead of the wall clock.
+const UNIQUE_TIME_LEAD_MAX_US: u64 = 60_000_000;
+
+/// The state of a process's wall clock.
+#[derive(Debug)]
+pub(crate) struct WallClock {
+    /// The value of [`set_wall_clock_base`], or 0 if it is not set.
+    base_us: AtomicU64,
+    /// The latest result of [`unique_time_us`].
+    last_unique_us: AtomicU64,
+}
+
+impl WallClock {
+    pub(crate) const fn new() -> Self {
+        Self { base_us: AtomicU64::new(0), last_unique_us: AtomicU64::new(0) }
+    }
+}
+
+static WALL_CLOCK: WallClock = WallClock::new();
 
 thread_local! {
     static RANDOM_BUFFER: RefCell<RandomBuffer> =
@@ -33,22 +50,47 @@ thread_local! {
 /// Returns the wall-clock time in Unix milliseconds. Wall-clock time may be used only for display,
 /// the counters in version vector dots, last-write-wins ordering and TTL expiry.
 pub fn now_ms() -> u64 {
-    match with_wall_clock_base(|base| base.load(Ordering::Relaxed)) {
-        0 => system_time().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64),
-        base_us => base_us.saturating_add(monotonic_us()) / 1000,
+    now_us() / 1000
+}
+
+fn now_us() -> u64 {
+    match with_wall_clock(|clock| clock.base_us.load(Ordering::Relaxed)) {
+        0 => system_time().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64),
+        base_us => base_us.saturating_add(monotonic_us()),
     }
+}
+
+/// Returns the wall-clock time in Unix microseconds. Each result exceeds all earlier ones in this
+/// process, unless the clock has been set back by more than a minute.
+pub fn unique_time_us() -> u64 {
+    let now_us = now_us();
+    let advance = |last_us| compute_unique_time(last_us, now_us);
+    let previous = with_wall_clock(|clock| {
+        clock
+            .last_unique_us
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last_us| Some(advance(last_us)))
+    });
+    previous.map_or(now_us, advance)
+}
+
+fn compute_unique_time(last_us: u64, now_us: u64) -> u64 {
+    // Otherwise, time would stand still for as long as a faulty clock had been ahead.
+    if last_us.saturating_sub(now_us) > UNIQUE_TIME_LEAD_MAX_US {
+        return now_us;
+    }
+    now_us.max(last_us + 1)
 }
 
 /// Makes [`now_ms`] return the sum of `base_us` and [`monotonic_us`], so that it ignores steps of the
 /// system clock. `None` makes it follow the system clock again.
 pub fn set_wall_clock_base(base_us: Option<u64>) {
-    with_wall_clock_base(|base| base.store(base_us.unwrap_or(0), Ordering::Relaxed));
+    with_wall_clock(|clock| clock.base_us.store(base_us.unwrap_or(0), Ordering::Relaxed));
 }
 
-fn with_wall_clock_base<T>(access: impl FnOnce(&AtomicU64) -> T) -> T {
+fn with_wall_clock<T>(access: impl FnOnce(&WallClock) -> T) -> T {
     match Process::current() {
-        None => access(&WALL_CLOCK_BASE_US),
-        Some(process) => process.with_wall_clock_base(access),
+        None => access(&WALL_CLOCK),
+        Some(process) => process.with_wall_clock(access),
     }
 }
 
@@ -117,4 +159,18 @@ fn take_random_bytes<const N: usize>() -> [u8; N] {
 /// Returns a random duration of at most `max`.
 pub fn jitter(max: Duration) -> Duration {
     Duration::from_millis(random_u64() % (max.as_millis() as u64 + 1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unique_time_increases_unless_the_clock_is_set_far_back() {
+        const NOW_US: u64 = 1 << 50;
+        assert_eq!(compute_unique_time(NOW_US - 5, NOW_US), NOW_US);
+        assert_eq!(compute_unique_time(NOW_US, NOW_US), NOW_US + 1);
+        assert_eq!(compute_unique_time(NOW_US + 1_000_000, NOW_US), NOW_US + 1_000_001);
+        assert_eq!(compute_unique_time(NOW_US + 3_600_000_000, NOW_US), NOW_US);
+    }
 }

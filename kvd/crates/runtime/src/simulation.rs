@@ -3,11 +3,12 @@
 //! Every task belongs to the process that spawned it. A process has its own random numbers, wall
 //! clock and disk latency, and can be paused or killed. The daemon never creates one.
 
+use crate::clock::WallClock;
 use crate::sync::{Mutex, MutexGuard};
 use std::cell::RefCell;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::task::{AbortHandle, JoinHandle};
@@ -36,7 +37,7 @@ struct State {
     simulation_start: Instant,
     random: u64,
     clock_offset_ms: i64,
-    wall_clock_base_us: AtomicU64,
+    wall_clock: WallClock,
     disk_latency_max: Duration,
     is_disk_hung: bool,
     status: Status,
@@ -77,7 +78,7 @@ impl Process {
             simulation_start,
             random: seed,
             clock_offset_ms: 0,
-            wall_clock_base_us: AtomicU64::new(0),
+            wall_clock: WallClock::new(),
             disk_latency_max: Duration::ZERO,
             is_disk_hung: false,
             status: Status::Running,
@@ -157,8 +158,8 @@ impl Process {
         UNIX_EPOCH + start + state.simulation_start.elapsed()
     }
 
-    pub(crate) fn with_wall_clock_base<T>(&self, access: impl FnOnce(&AtomicU64) -> T) -> T {
-        access(&self.lock().wall_clock_base_us)
+    pub(crate) fn with_wall_clock<T>(&self, access: impl FnOnce(&WallClock) -> T) -> T {
+        access(&self.lock().wall_clock)
     }
 
     pub(crate) fn random_u64(&self) -> u64 {

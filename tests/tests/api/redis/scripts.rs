@@ -93,3 +93,54 @@ fn scripts_are_confined() {
     client.pipeline(&Vec::from_iter(others.iter().map(|it| vec!["SCRIPT", "LOAD", it])));
     client.check_error(&format!("EVALSHA {digest} 0"), "NOSCRIPT");
 }
+
+#[test]
+fn sliding_window_that_names_requests_by_their_time_admits_only_its_limit() {
+    const LIMITER: &str = "local time = redis.call('time') \
+        if redis.call('zcard', KEYS[1]) >= 100 then return 0 end \
+        redis.call('zadd', KEYS[1], time[1], time[1] .. '.' .. time[2]) return 1";
+    let cluster = Cluster::start_with(1, enable_redis);
+    create_database(&cluster, 0, &format!("{LINEARIZABLE} --n 1"), "--scripts");
+    let mut client = RedisClient::select(&cluster.nodes[0], 0);
+    // Concurrent scripts for one key are executed in batches.
+    let count_admitted = || {
+        let mut client = RedisClient::select(&cluster.nodes[0], 0);
+        (0..20).filter(|_| client.call(&["EVAL", LIMITER, "1", "window"]).text() == "1").count()
+    };
+    let admitted: usize = std::thread::scope(|scope| {
+        let clients = [(); 16].map(|()| scope.spawn(count_admitted));
+        clients.into_iter().map(|client| client.join().unwrap()).sum()
+    });
+    assert_eq!(admitted, 100);
+
+    let to_micros = |reply: Reply| {
+        let parts = reply.into_items();
+        parts.iter().fold(0, |sum, part| sum * 1_000_000 + part.text().parse::<u64>().unwrap())
+    };
+    let before_us = tests::time::now_ms() * 1000;
+    let times =
+        Vec::from_iter(client.pipeline(&vec![vec!["TIME"]; 300]).into_iter().map(to_micros));
+    assert!(times.is_sorted_by(|earlier, later| earlier < later), "{times:?}");
+    assert!((before_us..(tests::time::now_ms() + 2) * 1000).contains(&times[0]), "{times:?}");
+}
+
+#[test]
+fn each_script_has_its_own_random_numbers() {
+    let cluster = Cluster::start_with(2, enable_redis);
+    create_database(&cluster, 0, &format!("{LINEARIZABLE} --n 1"), "--scripts");
+    let mut clients = [0, 1].map(|node| RedisClient::select(&cluster.nodes[node], 0));
+    let mut run =
+        |script: &str| clients.each_mut().map(|client| client.call(&["EVAL", script, "0"]).text());
+
+    let [first, second] = run("return tostring(math.random())");
+    assert_ne!(first, second);
+    let [first, second] = run("math.randomseed(7) return tostring(math.random())");
+    assert_eq!(first, second);
+    let [first, second] = run("return tostring(math.random())");
+    assert_ne!(first, second, "a seed must not affect later scripts");
+
+    let counts = "local seen = {} for _ = 1, 500 do \
+        seen[math.random(3)], seen[math.random(4, 5)] = 1, 1 end return {#seen, seen[0] or 0}";
+    assert_eq!(run(counts), ["[5, 0]", "[5, 0]"]);
+    assert!(run("return math.random(0)")[0].contains("interval is empty"));
+}

@@ -1,8 +1,8 @@
 -- Prepares the global environment of a script, and returns the function that runs it.
 --
 -- `execute` runs a Redis command. `check` raises an error if the script has exceeded a limit.
--- `load_matcher` compiles matcher.lua, which few scripts need.
-local execute, check, sha1, load_matcher = ...
+-- `load_matcher` compiles matcher.lua, which few scripts need. `random` is described in sandbox.rs.
+local execute, check, sha1, load_matcher, random = ...
 local _G, error, rawget, tonumber, tostring, type = _G, error, rawget, tonumber, tostring, type
 local protected_call, select, string, table = pcall, select, string, table
 
@@ -132,6 +132,26 @@ function table.sort(list, is_less)
     if is_less then return (is_less(a, b)) end
     return a < b
   end)
+end
+
+-- Random numbers
+
+local function to_integer(value)
+  local number = tonumber(value)
+  if not number then error("bad argument (number expected, got " .. type(value) .. ")", 3) end
+  return (math.modf(number))
+end
+
+function math.randomseed(seed) random(to_integer(seed)) end
+
+function math.random(...)
+  local count, low, high = select("#", ...), ...
+  if count == 0 then return random() end
+  if count > 2 then error("wrong number of arguments", 2) end
+  if count == 1 then low, high = 1, low end
+  low, high = to_integer(low), to_integer(high)
+  if low > high then error("bad argument to 'random' (interval is empty)", 2) end
+  return math.floor(random() * (high - low + 1)) + low
 end
 
 -- The Redis API

@@ -136,9 +136,12 @@ pub(super) fn sha1_hex(bytes: &[u8]) -> String {
     digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref().iter().map(|it| format!("{it:02x}")).collect()
 }
 
-/// Returns the reply of `TIME`.
-pub(crate) fn time_reply(now_ms: u64) -> Reply {
-    Reply::Array([now_ms / 1000, now_ms % 1000 * 1000].map(|it| Reply::text(it.to_string())).into())
+/// Returns the reply of `TIME`. Rate limiters use it as the name of a request, so it never repeats.
+pub(crate) fn time_reply() -> Reply {
+    let now_us = clock::unique_time_us();
+    Reply::Array(
+        [now_us / 1_000_000, now_us % 1_000_000].map(|part| Reply::text(part.to_string())).into(),
+    )
 }
 
 fn create_state() -> Result<Lua, Error> {
@@ -196,13 +199,27 @@ fn call_script(
     let load_matcher = lua
         .create_function(|lua, (): ()| load_text(lua, "@matcher", include_bytes!("matcher.lua")))?;
     let prelude = lua.load(include_str!("prelude.lua")).set_name("@prelude");
-    let run: Function = prelude.call((call, check, sha1, load_matcher))?;
+    let run: Function = prelude.call((call, check, sha1, load_matcher, create_random(lua)?))?;
     let shared = Rc::clone(execution);
     lua.set_hook(HookTriggers::new().every_nth_instruction(CHECK_INTERVAL), move |_, _| {
         shared.instructions.set(shared.instructions.get().saturating_add(CHECK_INTERVAL));
         shared.check_limits().map(|()| VmState::Continue)
     })?;
     run.call(script)
+}
+
+/// Creates a script's own random number generator (SplitMix64). The function sets the seed if it gets one,
+/// and returns a number from 0 to 1. Lua's generator would be shared by all scripts of the process.
+fn create_random(lua: &Lua) -> mlua::Result<Function> {
+    let state = Cell::new(None);
+    lua.create_function(move |_, seed: Option<f64>| {
+        let previous = seed.map(f64::to_bits).or(state.get()).unwrap_or_else(clock::random_u64);
+        let mut bits = previous.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        state.set(Some(bits));
+        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        Ok(((bits ^ (bits >> 31)) >> 11) as f64 / (1_u64 << 53) as f64)
+    })
 }
 
 impl Execution {
@@ -237,7 +254,7 @@ fn execute(workspace: &mut Workspace, command: Command) -> Result<Reply, Error> 
         }
         Command::Constant(reply) => Ok(reply),
         Command::Rejected(error) => Err(error),
-        Command::Other { name: "time", .. } => Ok(time_reply(workspace.now_ms())),
+        Command::Other { name: "time", .. } => Ok(time_reply()),
         Command::Other { name: name @ ("rename" | "renamenx"), arguments } => {
             let (source, target) = (&arguments[0], &arguments[1]);
             if !workspace.exists(source)? {
