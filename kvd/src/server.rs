@@ -63,7 +63,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
@@ -105,6 +105,15 @@ type PortHandler = Either<<MemoryLayer as Layer<HttpHandler>>::Service, HttpHand
 
 type HttpHandler = <HttpLayer as Layer<Routes>>::Service;
 
+/// Listens with the largest backlog that the system allows. With the default of 128, most clients in a
+/// burst of connections would wait a second for a retransmission.
+fn listen(address: std::net::SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(u16::MAX.into())
+}
+
 /// Runs a node until shutdown is requested.
 pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     // Load the TLS and access files first, so that errors in them are reported before anything is
@@ -114,7 +123,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     raise_open_file_limit(config.limits());
     // Bind the port before opening the data directory, so that nothing on disk changes if the port
     // is in use.
-    let listener = TcpListener::bind(config.listen.0).await.with_context(|| {
+    let listener = listen(config.listen.0).with_context(|| {
         format!(
             "cannot listen on {}: is another kvd running? Choose another address with --listen",
             config.listen.0
@@ -125,7 +134,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         None => listener.local_addr()?.to_string(),
     };
     let metrics_listener = match config.metrics_listen.map(|it| it.0) {
-        Some(address) => Some(TcpListener::bind(address).await.with_context(|| {
+        Some(address) => Some(listen(address).with_context(|| {
             format!(
                 "cannot serve metrics on {address}: choose another address with --metrics-listen"
             )
@@ -133,7 +142,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         None => None,
     };
     let redis_listener = match config.redis_listen.map(|it| it.0) {
-        Some(address) => Some(TcpListener::bind(address).await.with_context(|| {
+        Some(address) => Some(listen(address).with_context(|| {
             format!("cannot listen on {address}: choose another address with --redis-listen")
         })?),
         None => None,

@@ -8,7 +8,7 @@ use crate::glob::Glob;
 use crate::reply::{Protocol, Reply};
 use crate::server::Server;
 use bytes::Bytes;
-use kvd_runtime::clock;
+use kvd_runtime::{clock, platform};
 use std::time::Duration;
 
 /// The Redis version whose behavior kvd follows. Clients use it to decide which commands to send.
@@ -52,6 +52,8 @@ pub(crate) async fn describe_server(
 ) -> Reply {
     let (version, uptime) = (env!("CARGO_PKG_VERSION"), server.started_at.elapsed().as_secs());
     let (commands, errors) = (server.commands.get(), server.errors.get());
+    let (connections, memory) =
+        (server.total_connections(), platform::resident_bytes().unwrap_or(0));
     let sections = [
         (
             "Server",
@@ -60,10 +62,16 @@ pub(crate) async fn describe_server(
                  uptime_in_seconds:{uptime}"
             ),
         ),
-        ("Clients", format!("connected_clients:{}", server.connections())),
-        ("Memory", "maxmemory:0 maxmemory_policy:noeviction".into()),
+        ("Clients", format!("connected_clients:{} blocked_clients:0", server.connections())),
+        ("Memory", format!("used_memory:{memory} maxmemory:0 maxmemory_policy:noeviction")),
         ("Persistence", "loading:0".into()),
-        ("Stats", format!("total_commands_processed:{commands} total_error_replies:{errors}")),
+        (
+            "Stats",
+            format!(
+                "total_connections_received:{connections} total_commands_processed:{commands} \
+                 total_error_replies:{errors}"
+            ),
+        ),
         ("Replication", "role:master connected_slaves:0".into()),
         ("Cluster", "cluster_enabled:0".into()),
     ];

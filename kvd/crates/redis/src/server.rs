@@ -50,6 +50,11 @@ impl Server {
         self.connections.load(Ordering::Relaxed)
     }
 
+    /// Returns the number of connections that have been opened since the start.
+    pub(crate) fn total_connections(&self) -> u64 {
+        self.last_connection_id.load(Ordering::Relaxed)
+    }
+
     /// Caches a script that another node has loaded.
     pub fn store_script(&self, keyspace: &str, source: &[u8]) {
         let _ = self.scripts.insert(keyspace, source); // the sender has checked the size

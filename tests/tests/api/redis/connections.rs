@@ -2,9 +2,13 @@
 
 use super::super::tokens::Tokens;
 use proto::tls::{client_config, roots};
+use rustix::process::Signal;
 use rustls::pki_types::ServerName;
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::time::Duration;
 use tests::eventually;
 use tests::http::{connect, send_request};
 use tests::process::{Cluster, run_ok, to_string_lossy};
@@ -185,4 +189,38 @@ fn client_cannot_flush_or_evict_the_scripts_of_another_keyspace() {
     app.check(&format!("EVALSHA {kept} 0"), "1");
     admin.check("SCRIPT FLUSH", "OK");
     app.check(&format!("SCRIPT EXISTS {kept}"), "[0]");
+}
+
+#[test]
+fn burst_of_connections_is_queued_while_the_node_is_busy() {
+    let cluster = Cluster::start_with(1, enable_redis);
+    let node = &cluster.nodes[0];
+    let system_max = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
+    let burst = system_max.trim().parse::<usize>().unwrap().min(300);
+
+    node.signal(Signal::STOP);
+    let connected = [&node.address, redis_address(node)].map(|address| {
+        let connect =
+            |_| TcpStream::connect_timeout(&address.parse().unwrap(), Duration::from_secs(5));
+        (0..burst).map(connect).map_while(Result::ok).collect::<Vec<_>>().len()
+    });
+    node.signal(Signal::CONT);
+    assert_eq!(connected, [burst; 2]);
+}
+
+#[test(needs(REDIS))]
+fn redis_cli_stat_finds_every_field() {
+    let cluster = Cluster::start_with(1, enable_redis);
+    create_database(&cluster, 0, ONE_REPLICA, "");
+    let url = format!("redis://{}", redis_address(&cluster.nodes[0]));
+    // The output is line-buffered only on request, and the program runs until it is killed.
+    let mut command = Command::new("stdbuf");
+    command.args(["-oL", "redis-cli", "-u", &url, "--stat"]).stdout(Stdio::piped());
+    let mut stat = command.spawn().unwrap();
+    let row = BufReader::new(stat.stdout.take().unwrap()).lines().nth(2);
+    stat.kill().and_then(|()| stat.wait()).unwrap();
+
+    let row = row.unwrap().unwrap();
+    let cells = Vec::from_iter(row.split_whitespace());
+    assert!(cells[1].ends_with('M') && cells[2..4] == ["1", "0"] && !row.contains('-'), "{row}");
 }
