@@ -2,6 +2,7 @@
 
 import asyncio
 import dataclasses
+import functools
 import logging
 import math
 import os
@@ -9,8 +10,9 @@ import socket
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from . import _operations
 from ._call import Backoff, Scope
@@ -28,6 +30,7 @@ from ._errors import (
     mark_unknown,
 )
 from ._process import rng
+from ._queue import Ticket
 from ._runtime import Interrupt, Join
 from ._runtime_blocking import run_blocking
 from ._watch import WAIT_S, AsyncWatch
@@ -64,6 +67,9 @@ class _Lease:
     ) -> None:
         self.token = 0
         self.pid = os.getpid()
+        self.block: weakref.ref[Any] | None = None
+        """Dies when the `with` statement that acquired this lease ends. See _ExitMethod."""
+        self._is_abandoned = False
         self._stop = Interrupt(scope.runtime)
         self._scope = dataclasses.replace(scope, interrupt=self._stop)
         self._key, self._value, self._ttl = key, value, ttl
@@ -110,8 +116,17 @@ class _Lease:
         self._jobs.append(self._scope.runtime.spawn(self._monitor, "kvd-lock-monitor"))
         self._jobs.append(self._scope.runtime.spawn(self._renew, "kvd-lock-renewal"))
 
+    def abandon(self) -> None:
+        """Lets the lease expire. The interrupted caller may have left a request half finished."""
+        if self.is_valid():  # an earlier loss must still be reported
+            self._is_abandoned = True
+
+    def is_abandoned(self) -> bool:
+        block = self.block
+        return self._is_abandoned or (block is not None and block() is None)
+
     def is_valid(self) -> bool:
-        if self.pid != os.getpid() or self._scope.cluster.is_closed:
+        if self.pid != os.getpid() or self._scope.cluster.is_closed or self.is_abandoned():
             return False
         with self._mutex:
             return _now() < self._valid_until
@@ -120,7 +135,7 @@ class _Lease:
         """Deletes the key if it has this lease's value. Returns whether the lease was intact."""
         with self._mutex:
             was_valid, self._valid_until = self.is_valid(), -math.inf
-            self._is_released = was_valid
+            self._is_released, self.block = was_valid, None
         self._stop.trigger()
         if not was_valid:
             return False
@@ -197,7 +212,7 @@ class _Lease:
                 await self._stop.wait(min(1.0, max(0.0, self._valid_until - _now())))
         finally:  # closing an asyncio client cancels this job
             self._invalidate()
-            if not self._is_released:
+            if not self._is_released and not self.is_abandoned():
                 self._report_loss()
 
     def _invalidate(self) -> None:
@@ -243,31 +258,53 @@ class _BaseLock(Generic[E]):
             raise LockLost(f"lock {self._key!r} is not held; another client may have acquired it")
 
     async def _acquire(self, wait: Duration | None) -> bool:
-        if self._lease is not None and self._lease.pid == os.getpid():
+        earlier = self._lease
+        if earlier is not None and earlier.pid == os.getpid() and not earlier.is_abandoned():
             raise RuntimeError("the lock is already acquired; release it first")
         seconds = self._wait if wait is None else to_seconds(wait, "wait", allow_zero=True)
         deadline = time.monotonic() + seconds
         owner = self._owner or f"{socket.gethostname()}:{os.getpid()}"
         value = f"{owner} {os.urandom(16).hex()}".encode()
         lease = _Lease(self._scope, self._key, value, self._ttl, lambda: self._report_loss(lease))
-        scope = self._scope
         # Only this client's first waiter sends requests. Otherwise each release would wake all.
-        with scope.cluster.queues.create_ticket(("lock", scope.keyspace, self._key)) as ticket:
-            await ticket.wait(deadline)  # even a waiter that times out makes one attempt
-            try:
-                # An abandoned attempt could leave the key locked for a whole TTL.
-                while not await scope.runtime.shield(lease.try_acquire(), undo=lease.release):
-                    if not (
-                        await ticket.wait(deadline) and await self._wait_until_free(value, deadline)
-                    ):
-                        return False
-            except Error:
-                ticket.dismiss_waiters()  # so that they do not time out one after another
-                raise
+        ticket = self._scope.cluster.queues.create_ticket(("lock", self._scope.keyspace, self._key))
+        try:
+            with ticket:
+                if not await self._compete(lease, value, ticket, deadline):
+                    return False
+        except BaseException:
+            ticket.__exit__()  # an interrupted exit would block the other waiters forever
+            raise
+
         self.lost.clear()
         self._lease = lease
         lease.start()
         return True
+
+    async def _compete(self, lease: _Lease, value: bytes, ticket: Ticket, deadline: float) -> bool:
+        """Returns False if another client still holds the lock at the deadline."""
+        await ticket.wait(deadline)  # even a waiter that times out makes one attempt
+        try:
+            # An abandoned attempt could leave the key locked for a whole TTL.
+            while not await self._scope.runtime.shield(lease.try_acquire(), undo=lease.release):
+                if not (
+                    await ticket.wait(deadline) and await self._wait_until_free(value, deadline)
+                ):
+                    return False
+        except Error:
+            ticket.dismiss_waiters()  # so that they do not time out one after another
+            raise
+        return True
+
+    def _abandon_unless(self, earlier: _Lease | None) -> None:
+        """Undoes an interrupted acquisition. `earlier` is the lease from before that call."""
+        if self._lease is not None and self._lease is not earlier:
+            self._abandon(self._lease)
+
+    def _abandon(self, lease: _Lease | None) -> None:
+        if lease is not None:
+            lease.abandon()
+        self._lease = None
 
     async def _release(self) -> None:
         lease, self._lease = self._lease, None
@@ -325,16 +362,45 @@ class _BaseLock(Generic[E]):
         return False
 
 
+class _ExitMethod:
+    """Provides `Lock.__exit__` as an object whose lifetime is that of the `with` statement.
+
+    A signal handler can raise before the first statement of `__exit__`, where no `try` catches it.
+    The `with` statement holds the only reference to the bound method, so a weak reference to that
+    method tells the lease that the statement has ended.
+    """
+
+    def __init__(self, method: Callable[..., None]) -> None:
+        self._method = method
+
+    def __get__(self, lock: "Lock | None", _owner: object = None) -> Callable[..., None]:
+        if lock is None:
+            return self._method
+        # The interpreter would drop an ordinary bound method before the call, not after it.
+        bound = functools.partial(self._method, lock)
+        lock._next_block = weakref.ref(bound)
+        return bound
+
+
 class Lock(_BaseLock[threading.Event]):
     """A distributed lock, which is renewed in the background until it is released or lost.
 
     The lock is not reentrant, and each thread needs its own object. A child process does not hold
     its parent's locks.
 
+    If a signal handler raises an exception during the acquisition or the release, the lock is no
+    longer renewed and expires after its TTL. Use a `with` statement for this guarantee, because a
+    handler can also raise between `acquire` and the caller's `try`.
+
     Attributes:
         lost: An event that is set if the lock is lost. Unless the process is paused, it is set
             before the lease can expire on the server. Each acquisition clears it.
     """
+
+    _next_block: weakref.ref[Any] | None = None
+
+    # A context manager cannot replace the `try` statements, because its own entry and exit can be
+    # interrupted.
 
     def acquire(self, wait: Duration | None = None) -> bool:
         """Waits for the lock. Returns False if another client still holds it after `wait`.
@@ -342,21 +408,47 @@ class Lock(_BaseLock[threading.Event]):
         `wait` defaults to the value that the lock was created with. If the cluster is unavailable
         for longer than the client's timeout, the error is raised.
         """
-        return run_blocking(self._acquire(wait))
+        earlier = self._lease
+        try:
+            return run_blocking(self._acquire(wait))
+        except BaseException:
+            self._abandon_unless(earlier)
+            raise
 
     def release(self) -> None:
         """Releases the lock. Raises LockLost if it was lost while it was acquired.
 
         If the cluster is unavailable, the failure is logged and the lock expires after its TTL.
         """
-        run_blocking(self._release())
+        lease = self._lease
+        try:
+            run_blocking(self._release())
+        except BaseException:
+            self._abandon(lease)
+            raise
 
     def __enter__(self) -> "Lock":
-        run_blocking(self._enter())
-        return self
+        earlier, block = self._lease, self._next_block
+        try:
+            is_with_statement = block is not None and block() is not None
+            run_blocking(self._enter())
+            if is_with_statement and self._lease is not None:
+                self._lease.block = block
+            return self
+        except BaseException:
+            self._abandon_unless(earlier)
+            raise
 
     def __exit__(self, kind: type[BaseException] | None, *_exception: object) -> None:
-        run_blocking(self._exit(kind))
+        lease = self._lease
+        try:
+            run_blocking(self._exit(kind))
+        except BaseException:
+            self._abandon(lease)
+            raise
+
+    if not TYPE_CHECKING:  # type checkers should see the signature of the method
+        __exit__ = _ExitMethod(__exit__)
 
 
 class AsyncLock(_BaseLock[asyncio.Event]):
@@ -367,15 +459,25 @@ class AsyncLock(_BaseLock[asyncio.Event]):
 
     async def acquire(self, wait: Duration | None = None) -> bool:
         """Waits for the lock. See `Lock.acquire`."""
-        return await self._acquire(wait)
+        earlier = self._lease
+        try:
+            return await self._acquire(wait)
+        except BaseException:
+            self._abandon_unless(earlier)
+            raise
 
     async def release(self) -> None:
         """Releases the lock. See `Lock.release`."""
         await self._release()
 
     async def __aenter__(self) -> "AsyncLock":
-        await self._enter()
-        return self
+        earlier = self._lease
+        try:
+            await self._enter()
+            return self
+        except BaseException:
+            self._abandon_unless(earlier)
+            raise
 
     async def __aexit__(self, kind: type[BaseException] | None, *_exception: object) -> None:
         await self._exit(kind)

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import itertools
 import threading
 import unittest
 from unittest import mock
@@ -132,6 +133,26 @@ class CancellationTest(FakeClusterTest, unittest.IsolatedAsyncioTestCase):
             await self.cancel_in_flight(lock.acquire(), granted(7))
         self.assertEqual([it.method for it in self.requests], ["PUT", "DELETE"])
         self.assertEqual(self.sent("If-Match"), [None, '"kvc1.7"'])
+
+    async def test_cancellation_at_any_step_releases_the_lock(self):
+        async def hold(lock):
+            async with lock:
+                await asyncio.sleep(0)
+
+        nodes = self.start_nodes(1, granted(7))
+        for steps in itertools.count():
+            self.requests.clear()
+            async with self.connect(nodes) as client:
+                lock = client.lock("k", 600)
+                task = asyncio.create_task(hold(lock))
+                for _ in range(steps):
+                    await asyncio.sleep(0)
+                was_running = task.cancel()
+                await asyncio.wait([task])
+                self.assertFalse(lock.held)
+            self.assertIn([request.method for request in self.requests], ([], ["PUT", "DELETE"]))
+            if not was_running:
+                break
 
     async def test_cancelled_release_is_completed(self):
         async def hold():
