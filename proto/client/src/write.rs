@@ -74,6 +74,9 @@ impl Write {
     /// A key that was never written has an empty context. A delete with that context fails with
     /// [`InvalidArgument`](crate::ErrorKind::InvalidArgument), because a node would remove values
     /// that the caller has not read. A last-write-wins keyspace ignores contexts.
+    ///
+    /// Do not pass the context of a failed condition. It is empty if the key has no value, which
+    /// makes a put unconditional. Use [`Self::if_unchanged_since`] instead.
     pub fn context(self, context: Bytes) -> Self {
         Self { context: Some(context), ..self }
     }
@@ -97,6 +100,15 @@ impl Write {
     /// keyspace.
     pub fn if_unchanged(self, context: Bytes) -> Self {
         Self { only_if: OnlyIf::Unchanged, context: Some(context), ..self }
+    }
+
+    /// Writes only if the key still has the state that the failed condition `error` reported: the
+    /// same version, or no value. With any other error, writes only if the key has no value.
+    pub fn if_unchanged_since(self, error: &Error) -> Self {
+        match error.detail().filter(|detail| detail.current.is_some()) {
+            Some(detail) => self.if_unchanged(detail.context.clone()),
+            None => Self { context: None, ..self.if_absent() },
+        }
     }
 
     /// Sets the request ID, so that the application can repeat the write after an error. Set

@@ -19,6 +19,9 @@ Parameters: TypeAlias = Mapping[str, str | bytes | int | None]
 MALFORMED = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
 """The exceptions that result from parsing a response of the wrong shape."""
 
+ABSENT = "absent"
+"""The `if_match` argument that requires the key to have no value. It is not a valid context."""
+
 
 def to_bytes(data: Data) -> bytes:
     if isinstance(data, str):

@@ -3,7 +3,7 @@
 import enum
 from collections.abc import Sequence
 
-from ._encoding import Json, decode_field
+from ._encoding import ABSENT, Json, decode_field
 
 
 class Outcome(enum.Enum):
@@ -76,9 +76,21 @@ class ConditionFailed(Conflict):
 
     @property
     def context(self) -> str | None:
-        """The context of the key's current value, or None if the key has no value."""
+        """The context of the key's current value, or None if the key has no value.
+
+        Do not pass it to `if_match` or `context`, where None makes the write unconditional. Pass
+        `condition` to `if_match` instead.
+        """
         context: str | None = self.details.get("context")
         return context
+
+    @property
+    def condition(self) -> str:
+        """The `if_match` argument for a retry, which is never None.
+
+        It requires the key to have the same version as now, or still to have no value.
+        """
+        return self.context or ABSENT
 
 
 class SiblingsError(Conflict):

@@ -121,7 +121,9 @@ class AsyncKeyspace(Handle):
         """Replaces the current values of a key, or only those that `context` covers.
 
         The conditions require a linearizable keyspace, and raise ConditionFailed if they are not
-        met. `if_match` is the context of the version that the key must still have.
+        met. `if_match` is the context of the version that the key must still have, or the
+        `condition` of a ConditionFailed. None means no condition, so never pass the `context` of a
+        ConditionFailed, which is None if the key has no value.
         """
         return await _operations.write(
             self._scope,

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from ._call import Call, Request, Scope
 from ._connection import Response
 from ._encoding import (
+    ABSENT,
     Duration,
     Json,
     Parameters,
@@ -72,7 +73,7 @@ async def write(
         headers["Kvd-Value-Type"] = quote_segment(value_type)
     if context is not None:
         headers["Kvd-Context"] = check_context(context)
-    elif if_absent:
+    elif if_absent or if_match == ABSENT:
         headers["If-None-Match"] = "*"
     elif if_present:
         headers["If-Match"] = "*"

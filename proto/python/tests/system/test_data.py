@@ -50,6 +50,28 @@ class DataTest(ClusterTest):
         client.update("cart", lambda _: None)
         self.assertIsNone(client.get("cart"))
 
+    def test_retry_with_the_condition_of_a_failure_stays_conditional(self):
+        client = self.connect(keyspace="locks")
+
+        def fail(write, *arguments, **options):
+            with self.assertRaises(kvd.ConditionFailed) as raised:
+                write("swapped", *arguments, **options)
+            return raised.exception
+
+        stale = client.put("swapped", "first").context
+        client.delete("swapped")
+        deleted = fail(client.put, "mine", if_match=stale)
+        self.assertIsNone(deleted.context)
+
+        client.put("swapped", bytes(2000))
+        fail(client.delete, if_match=deleted.condition)
+        overwritten = fail(client.put, "mine", if_match=deleted.condition)
+        self.assertEqual(client.get("swapped"), bytes(2000))
+
+        client.delete("swapped", if_match=overwritten.condition)
+        client.put("swapped", "mine", if_match=deleted.condition)
+        self.assertEqual(client.get("swapped"), b"mine")
+
     def test_update_can_keep_the_ttl(self):
         def update(client, **options):
             client.update("session", lambda _: "v", **options)

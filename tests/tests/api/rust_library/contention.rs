@@ -3,7 +3,7 @@
 use super::routing::count_requests;
 use super::{connect, create_keyspaces};
 use futures_util::future::join_all;
-use kvd_client::{Bytes, Client, Outcome};
+use kvd_client::{Bytes, Client, ErrorKind, Outcome, Write};
 use rustix::process::Signal;
 use std::cell::Cell;
 use std::time::Duration;
@@ -39,6 +39,29 @@ fn callers_of_one_client_do_not_compete_for_a_key() {
     });
     let requests: u64 = count_requests(&cluster, "locks").into_iter().sum();
     assert!(requests <= 8 * CALLERS as u64, "{requests} requests");
+}
+
+#[test]
+fn retry_after_a_failed_condition_stays_conditional() {
+    let cluster = Cluster::start(3);
+    create_keyspaces(&cluster, &["values --mode linearizable"]);
+    let values = connect(&cluster, 0).keyspace("values");
+    let write = |write: Write| cluster.block_on(values.write(write));
+    let read = || cluster.block_on(values.get("k")).unwrap();
+    let mine = || Write::put("k", "mine");
+
+    let stale = write(Write::put("k", "first")).unwrap().context;
+    write(Write::delete("k")).unwrap();
+    let deleted = write(mine().if_unchanged(stale)).unwrap_err();
+
+    write(Write::put("k", "theirs")).unwrap();
+    let overwritten = write(mine().if_unchanged_since(&deleted)).unwrap_err();
+    assert_eq!(overwritten.kind(), ErrorKind::ConditionFailed);
+    assert_eq!(read().values(), ["theirs"]);
+
+    write(Write::delete("k").if_unchanged_since(&overwritten)).unwrap();
+    write(mine().if_unchanged_since(&deleted)).unwrap();
+    assert_eq!(read().values(), ["mine"]);
 }
 
 #[test]
