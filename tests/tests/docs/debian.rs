@@ -66,6 +66,13 @@ check 2>&1 | grep 'warning: data_dir in /etc/kvd/kvd.toml is ignored'
 if command -v systemd-analyze; then systemd-analyze verify $unit; fi
 dpkg -L kvd kvctl | grep -E '/man8/kvd\.8|/man1/kvctl-nodes-add\.1|/man1/kvtop\.1' | wc -l | grep -x 3
 bash -c '. /usr/share/bash-completion/completions/kvctl; complete -p kvctl'
+# needrestart evaluates its configuration as Perl, and matches each service against the patterns.
+overrides() {
+    perl -e 'use strict; our %nrconf = (override_rc => {qr(^dbus) => 0});
+        do "/etc/needrestart/conf.d/kvd.conf"; die $@ if $@;
+        print map { $nrconf{override_rc}{$_} } grep { $ARGV[0] =~ /$_/ } keys %{$nrconf{override_rc}}' $1
+}
+test "$(overrides kvd.service),$(overrides dbus.service),$(overrides kvd-other.service)" = 0,0,
 
 start cluster init --name packaged n1=127.0.0.1:7400 --yes
 kvctl put cart apples
@@ -89,6 +96,7 @@ test -s /etc/kvd/kvd.toml
 dpkg -P kvd kvctl | tee /tmp/said
 grep -F 'rm -r /var/lib/kvd && deluser --system kvd' /tmp/said
 test ! -e /etc/kvd
+test ! -e /etc/needrestart/conf.d/kvd.conf
 test ! -L $timer
 test ! -e /usr/bin/kvctl
 test -d /var/lib/kvd/store
@@ -99,7 +107,7 @@ const INSTALLATION: Requirement = Requirement {
     name: "an overlay of the root file system",
     probe: || {
         require_root()?;
-        require_tools(&["dpkg-deb", "objdump", "adduser", "unshare", "ip"])?;
+        require_tools(&["dpkg-deb", "objdump", "adduser", "unshare", "ip", "perl"])?;
         let empty = tempfile::tempdir().unwrap();
         let output = run_isolated("true", empty.path());
         if output.status.success() {
