@@ -359,9 +359,12 @@ FILE can be in the format that dump prints: JSON lines, or a JSON array, of
 FILE can also be a CSV or TSV table whose first line names the columns. Select the key column with
 --key and the value column with --value. Without --value, each value is the whole row as JSON.
 
+With --from, FILE is an export of etcd, Consul or DynamoDB. Any input file may be compressed with
+gzip.
+
 FILE can also be a URL of the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss://
 for TLS. Strings are loaded with their TTLs. A linearizable keyspace also receives hashes, sets and
-sorted sets. Other keys are counted and skipped. The password can also be given in REDISCLI_AUTH.
+sorted sets. Other keys are skipped and reported. The password can also be given in REDISCLI_AUTH.
 
 A line may set \"ttl\" (such as \"30m\", or \"0\" for no expiry) or \"expires_at_ms\". Without
 either, a line with a context never expires, and any other line gets the keyspace's default TTL.
@@ -374,6 +377,7 @@ some failed.
 Examples:
   kvctl load backup.jsonl
   kvctl load users.csv --key id --value name
+  kvctl load export-dir --from dynamodb --key customer --sort-key order
   kvctl dump | kvctl --endpoint other:7400 load -
   kvctl load --tree /srv/www --prefix www/")]
 pub(crate) struct LoadArgs {
@@ -386,6 +390,24 @@ pub(crate) struct LoadArgs {
     /// Column or JSON field that contains the values [default: the whole row as JSON]
     #[arg(long, value_name = "COLUMN", requires = "key", conflicts_with = "tree")]
     pub value: Option<String>,
+    /// Decode FILE as an export of this store
+    #[arg(long, value_enum, value_name = "STORE", conflicts_with = "tree")]
+    pub from: Option<ExportFormat>,
+    /// DynamoDB sort key attribute, which is appended to the partition key given in --key
+    #[arg(long, value_name = "ATTRIBUTE", requires_all = ["from", "key"], conflicts_with_all = ["tree", "literal"])]
+    pub sort_key: Option<String>,
+    /// Text between the partition key and the sort key [default: /]
+    #[arg(
+        long,
+        value_name = "TEXT",
+        requires = "sort_key",
+        conflicts_with_all = ["tree", "literal"],
+        value_parser = clap::builder::NonEmptyStringValueParser::new()
+    )]
+    pub separator: Option<String>,
+    /// Load FILE as ordinary JSON, even if it looks like an export of another store
+    #[arg(long, conflicts_with_all = ["from", "tree"])]
+    pub literal: bool,
     /// Load every regular file under DIR, using the file's relative path as its key. Symbolic links
     /// are not followed
     #[arg(long, value_name = "DIR")]
@@ -410,6 +432,18 @@ pub(crate) struct LoadArgs {
     pub integers: IntegerOptions,
     #[command(flatten)]
     pub quorum: WriteQuorum,
+}
+
+/// A store whose exports `load` can decode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ExportFormat {
+    /// The output of `etcdctl get --prefix '' -w json`
+    Etcd,
+    /// The output of `consul kv export`
+    Consul,
+    /// The output of `aws dynamodb scan`, or a file or directory of a DYNAMODB_JSON export.
+    /// Requires --key
+    Dynamodb,
 }
 
 // How `load` and `backup restore` treat integers, which may be the parts of a counter.

@@ -10,6 +10,7 @@ mod bulk;
 mod conflicts;
 mod deletes;
 mod endpoints;
+mod imports;
 mod plans;
 mod s3;
 mod spellings;

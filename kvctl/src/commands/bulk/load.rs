@@ -1,7 +1,9 @@
-//! `load`: imports values from JSON, a table, a directory tree or Redis.
+//! `load`: imports values from JSON, a table, a directory tree, Redis or another store's export.
 
 mod batcher;
 mod expiry;
+mod export;
+mod input;
 mod item;
 mod json;
 mod padding;
@@ -9,6 +11,7 @@ mod preview;
 mod puts;
 mod queues;
 mod redis;
+mod repeats;
 mod report;
 mod source;
 mod table;
@@ -16,7 +19,7 @@ mod target;
 mod unsettled;
 
 use super::tree::TreeFile;
-use crate::args::{IntegerOptions, LoadArgs, OnConflict, WriteQuorum};
+use crate::args::{ExportFormat, IntegerOptions, LoadArgs, OnConflict, WriteQuorum};
 use crate::commands::data::get::fetch_key;
 use crate::commands::data::put::{PutParams, read_current_values, send_put, strict_override};
 use crate::config::Settings;
@@ -46,10 +49,10 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 pub(crate) use expiry::Expiry;
-pub(crate) use item::{ItemValues, LoadItem, LoadValue, SourcePosition};
+pub(crate) use item::{ItemValues, Items, LoadItem, LoadValue, SourcePosition};
 pub(crate) use preview::{LoadEffect, predict_effect};
 pub(crate) use report::{LoadCounts, LoadReport, ReportFile};
-pub(crate) use source::{Items, Source};
+pub(crate) use source::Source;
 pub(crate) use target::TargetKeyspace;
 
 /// Memory budget for values that have been read but not yet stored, in KiB. Reading pauses while
@@ -137,6 +140,8 @@ enum KeyOutcome {
     /// Contains the total size of the values.
     Unchanged(u64),
     Skipped,
+    /// The keyspace cannot store the key, so it was not read from the source.
+    Unsupported,
     /// All of the key's values in the source have expired.
     Expired,
 }
@@ -182,12 +187,21 @@ async fn open_and_load(
     let asked = Arc::clone(&args);
     let omissions = redis::Omissions::default();
     let reported = omissions.clone();
+    let dropped = export::DroppedMetadata::default();
+    let counted = dropped.clone();
     let opened = tokio::task::spawn_blocking(move || {
-        redis::open_source(&asked, reported).unwrap_or_else(|| source::open_source(&asked))
+        redis::open_source(&asked, reported).unwrap_or_else(|| source::open_source(&asked, counted))
     })
     .await;
-    let source = opened.map_err(|error| Failure::internal(error.to_string())).flatten()?;
+    let mut source = opened.map_err(|error| Failure::internal(error.to_string())).flatten()?;
     omissions.adapt_to_target(connection, &settings.keyspace).await?;
+
+    let repeats = repeats::Repeats::default();
+    // A tree has no repeats, and those of a Redis scan are harmless.
+    if args.tree.is_none() && !omissions.is_redis_source() {
+        source.items = repeats.track(source.items, args.from == Some(ExportFormat::Dynamodb));
+    }
+
     let options = LoadOptions {
         parallel: args.parallel.map(usize::from),
         on_conflict: args.on_conflict,
@@ -197,7 +211,12 @@ async fn open_and_load(
         warns_about_padded_keys: args.key.is_some(),
     };
     let exit = load_source(settings, connection, &options, source, counts).await;
+
+    repeats.report(settings, counts);
     omissions.print(settings);
+    if let Some(format) = args.from {
+        dropped.print(format);
+    }
     exit
 }
 
@@ -464,7 +483,7 @@ impl Loader<'_> {
             );
             output::print_note(self.settings, &warning);
         }
-        let done = keys + skipped;
+        let done = keys + skipped - totals.unsupported;
         match stopped {
             Some(failure) if done == 0 => Err(failure),
             Some(failure) => {
@@ -492,6 +511,7 @@ impl Loader<'_> {
                 ItemValues::InMemory(values) => values,
                 ItemValues::File(file) => vec![read_file(&file).await?.into()],
                 ItemValues::Invalid(failure) => return Err(failure),
+                ItemValues::Unsupported => return Ok(KeyOutcome::Unsupported),
             };
             is_capped = self.options.prepare_values(self.target, &mut values)?;
             if values.is_empty() {
@@ -755,6 +775,8 @@ struct LoadTotals {
     tally: ProgressTotals,
     /// Number of keys skipped because all their values had expired.
     expired: u64,
+    /// Number of keys skipped because the keyspace cannot store them.
+    unsupported: u64,
     /// Number of keys whose TTL was reduced to the keyspace's maximum.
     capped: u64,
     /// Number of keys written without a prior read because no replica could serve the read.
@@ -780,6 +802,10 @@ impl LoadTotals {
         self.tally.source_bytes += loaded.source_bytes;
         match &loaded.outcome {
             Ok(KeyOutcome::Skipped) => self.tally.skipped += 1,
+            Ok(KeyOutcome::Unsupported) => {
+                self.tally.skipped += 1;
+                self.unsupported += 1;
+            }
             Ok(KeyOutcome::Expired) => {
                 self.tally.skipped += 1;
                 self.expired += 1;

@@ -38,6 +38,15 @@ fn load_imports_strings_with_their_ttls() {
     assert_exit_code(&output, 0);
     let report = to_string_lossy(&output.stderr);
     assert!(report.contains("loaded 701 keys") && report.contains("2 hash, 1 list"), "{report}");
+    assert!(report.contains("0 failed, 3 skipped"), "{report}");
+
+    let url = format!("redis://:p%40ss@{}/2", redis.address);
+    let quiet = run(cluster.kvctl(&["load", "-q", "-k", "db0", &url]));
+    assert_exit_code(&quiet, 0);
+    let warnings = to_string_lossy(&quiet.stderr);
+    for expected in ["h1", "h2", "list: l\n", "not loaded: db0 (1 key);"] {
+        assert!(warnings.contains(expected), "{warnings}");
+    }
 
     let mut client = RedisClient::select(&cluster.nodes[0], 0);
     client.check("DBSIZE", "701");

@@ -13,6 +13,9 @@ use std::path::PathBuf;
 /// maximum-size value in base64, together with its key and causal context.
 pub(super) const TEXT_BYTES_MAX: usize = (SENDABLE_BYTES_MAX / 3 + 1) * 4 + 64 * 1024;
 
+/// An iterator over the items to load, which ends at the first error.
+pub(crate) type Items = Box<dyn Iterator<Item = Result<LoadItem, Failure>> + Send>;
+
 /// A key read from the input, together with the values to store under it.
 #[derive(Debug)]
 pub(crate) struct LoadItem {
@@ -35,6 +38,8 @@ pub(crate) enum ItemValues {
     InMemory(Vec<LoadValue>),
     File(TreeFile),
     Invalid(Failure),
+    /// A Redis value that the keyspace cannot store.
+    Unsupported,
 }
 
 /// One value of a key. Siblings expire independently of each other.

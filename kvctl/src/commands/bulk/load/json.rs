@@ -68,6 +68,40 @@ impl<R: BufRead> ObjectReader<R> {
         Ok(Some(piece))
     }
 
+    /// Skips whitespace and commas, and returns the next byte without consuming it.
+    pub(super) fn peek_token(&mut self) -> io::Result<Option<u8>> {
+        loop {
+            match self.peek()? {
+                Some(byte @ (b' ' | b'\t' | b'\r' | b'\n' | b',')) => self.skip_byte(byte),
+                next => return Ok(next),
+            }
+        }
+    }
+
+    /// Reads one JSON value of any type inside an object or array. Unlike `next`, this does not
+    /// recover from a syntax error.
+    pub(super) fn read_value(&mut self) -> io::Result<ObjectText> {
+        let malformed = || io::Error::other("the input is truncated or is not valid JSON");
+        let mut value = ObjectText { text: Vec::new(), line: self.line };
+        let mut depth = 0_u32;
+        loop {
+            let byte = self.peek()?.ok_or_else(malformed)?;
+            if depth == 0 && matches!(byte, b',' | b':' | b'}' | b']') {
+                return if value.text.is_empty() { Err(malformed()) } else { Ok(value) };
+            }
+            self.consume_byte(byte, &mut value.text)?;
+            match byte {
+                b'{' | b'[' => depth += 1,
+                b'}' | b']' => depth -= 1,
+                b'"' if !self.read_string(&mut value.text)? => return Err(malformed()),
+                _ => {}
+            }
+            if depth == 0 && matches!(byte, b'"' | b'}' | b']') {
+                return Ok(value);
+            }
+        }
+    }
+
     /// Skips the separators between objects and returns the next byte without consuming it.
     fn skip_separators(&mut self) -> io::Result<Option<u8>> {
         loop {
@@ -190,7 +224,7 @@ impl<R: BufRead> ObjectReader<R> {
         check_length(text)
     }
 
-    fn skip_byte(&mut self, byte: u8) {
+    pub(super) fn skip_byte(&mut self, byte: u8) {
         self.source.consume(1);
         self.is_at_line_start = byte == b'\n';
         self.line += u64::from(self.is_at_line_start);
@@ -199,7 +233,7 @@ impl<R: BufRead> ObjectReader<R> {
 
 /// Fails if the text is longer than any valid value could be, which usually indicates an
 /// unterminated object.
-fn check_length(text: &[u8]) -> io::Result<()> {
+pub(super) fn check_length(text: &[u8]) -> io::Result<()> {
     match text.len() {
         0..=TEXT_BYTES_MAX => Ok(()),
         _ => Err(io::Error::other("the JSON object exceeds the maximum value size")),

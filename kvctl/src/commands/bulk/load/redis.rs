@@ -16,6 +16,7 @@ use bytes::Bytes;
 use client::{Client, Reply};
 use parking_lot::{Mutex, MutexGuard};
 use proto::collection::{COLLECTION_BYTES_MAX, Collection, ELEMENTS_MAX, Edits};
+use proto::format::counted;
 use proto::value_type::ValueType;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,17 +25,28 @@ use url::RedisUrl;
 /// The number of keys to request in each `SCAN`. Redis buffers the values of a whole page.
 const PAGE_KEYS: &[u8] = b"256";
 
+/// Maximum number of skipped keys of each type that are named in the warning.
+const NAMED_KEYS_MAX: usize = 100;
+
 /// The data that a load from Redis left out, shared between the reader thread and the command.
 #[derive(Clone, Default)]
 pub(super) struct Omissions(Arc<Mutex<OmittedData>>);
 
 #[derive(Default)]
 struct OmittedData {
-    keys_by_type: BTreeMap<String, u64>,
+    keys_by_type: BTreeMap<String, SkippedKeys>,
+    /// The other databases that contain keys, such as `db1 (5 keys)`.
+    other_databases: Vec<String>,
     is_cluster: bool,
     is_redis_source: bool,
     /// The size limit for collections, or `None` if the keyspace cannot store them.
     collection_bytes_max: Option<usize>,
+}
+
+#[derive(Default)]
+struct SkippedKeys {
+    count: usize,
+    names: Vec<String>,
 }
 
 struct RedisItems {
@@ -43,6 +55,8 @@ struct RedisItems {
     cursor: Option<Vec<u8>>,
     /// The keys whose values and TTLs have been requested but not yet received.
     requested: VecDeque<(Vec<u8>, ValueType)>,
+    /// The skipped keys that have not yet been passed to the loader, which counts them.
+    skipped: Vec<Bytes>,
     omissions: Omissions,
 }
 
@@ -56,26 +70,54 @@ pub(super) fn open_source(
         if args.key.is_some() {
             return Err(Failure::usage("--key and --value do not apply to a Redis source"));
         }
+        if args.from.is_some() || args.literal {
+            return Err(Failure::usage("--from and --literal do not apply to a Redis source"));
+        }
         let mut client = Client::connect(&url)?;
         omissions.lock().is_redis_source = true;
-        client.send(&[&[b"INFO", b"cluster"]])?;
-        // The user may lack the permission for INFO, which the load does not need.
-        omissions.lock().is_cluster = matches!(client.receive()?, Reply::Text(info)
-            if String::from_utf8_lossy(&info).contains("cluster_enabled:1"));
+        omissions.lock().is_cluster =
+            read_info(&mut client, b"cluster")?.contains("cluster_enabled:1");
+        omissions.lock().other_databases =
+            list_other_databases(&read_info(&mut client, b"keyspace")?, url.database);
         let (cursor, requested) = (Some(b"0".to_vec()), VecDeque::new());
-        let items = RedisItems { client, cursor, requested, omissions };
+        let items = RedisItems { client, cursor, requested, skipped: Vec::new(), omissions };
         Ok(Source { items: Box::new(items), total: None })
     }))
 }
 
+/// Returns a section of `INFO`. It is empty if the user lacks the permission for that command,
+/// which the load does not need.
+fn read_info(client: &mut Client, section: &[u8]) -> Result<String, Failure> {
+    client.send(&[&[b"INFO", section]])?;
+    Ok(match client.receive()? {
+        Reply::Text(info) => String::from_utf8_lossy(&info).into_owned(),
+        _ => String::new(),
+    })
+}
+
+/// Describes the databases in lines such as `db1:keys=5,expires=0`, except for `selected`.
+fn list_other_databases(info: &str, selected: u32) -> Vec<String> {
+    let describe = |line: &str| {
+        let (database, statistics) = line.strip_prefix("db")?.split_once(":keys=")?;
+        let keys: u64 = statistics.split(',').next()?.parse().ok()?;
+        (keys > 0 && database.parse() != Ok(selected))
+            .then(|| format!("db{database} ({})", counted(keys, "key")))
+    };
+    info.lines().filter_map(describe).collect()
+}
+
 impl Omissions {
+    pub(super) fn is_redis_source(&self) -> bool {
+        self.lock().is_redis_source
+    }
+
     /// Determines which collections the keyspace can store. This must precede the first read from the source.
     pub(super) async fn adapt_to_target(
         &self,
         connection: &Connection,
         keyspace: &str,
     ) -> Result<(), Failure> {
-        if self.lock().is_redis_source {
+        if self.is_redis_source() {
             let target = TargetKeyspace::fetch(connection, keyspace).await?;
             self.lock().collection_bytes_max =
                 target.stores_collections().then_some(target.keyspace.value_bytes_max as usize);
@@ -83,31 +125,35 @@ impl Omissions {
         Ok(())
     }
 
-    fn count(&self, description: String) {
-        *self.lock().keys_by_type.entry(description).or_default() += 1;
-    }
-
-    fn count_oversized(&self, value_type: ValueType) {
-        self.count(format!("{} above the size limits", value_type.name()));
-    }
-
-    /// Prints a warning for each kind of data that was left out.
+    /// Prints a warning for each kind of data that was left out, even with `--quiet`.
     pub(super) fn print(&self, settings: &Settings) {
         let omitted = self.lock();
-        let types = omitted.keys_by_type.iter().map(|(name, count)| format!("{count} {name}"));
-        let types = Vec::from_iter(types).join(", ");
+        let types = omitted.keys_by_type.iter();
+        let types = Vec::from_iter(types.map(|(name, keys)| format!("{} {name}", keys.count)));
         if !types.is_empty() {
-            output::print_note(
-                settings,
-                &format!("warning: skipped keys that the keyspace cannot store: {types}"),
-            );
+            let types = types.join(", ");
+            output::warn_incomplete(&format!(
+                "warning: skipped keys that the keyspace cannot store: {types}"
+            ));
+        }
+        for (name, keys) in &omitted.keys_by_type {
+            let unnamed = keys.count - keys.names.len();
+            let rest = if unnamed > 0 { format!(" and {unnamed} more") } else { String::new() };
+            output::warn_incomplete(&format!("  {name}: {}{rest}", keys.names.join(", ")));
         }
         if omitted.keys_by_type.keys().any(|name| name.parse::<ValueType>().is_ok()) {
             output::print_note(settings, &format!("note: {COLLECTION_REQUIREMENTS}"));
         }
         if omitted.is_cluster {
             let warning = "warning: the source is one node of a Redis Cluster; load every master";
-            output::print_note(settings, warning);
+            output::warn_incomplete(warning);
+        }
+        if !omitted.other_databases.is_empty() {
+            output::warn_incomplete(&format!(
+                "warning: other databases were not loaded: {}; to load one, end the URL with its \
+                 number",
+                omitted.other_databases.join(", ")
+            ));
         }
     }
 
@@ -121,6 +167,9 @@ impl Iterator for RedisItems {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
+            if let Some(key) = self.skipped.pop() {
+                return Some(Ok(make_item(key, ItemValues::Unsupported, 0)));
+            }
             let item = match self.requested.pop_front() {
                 Some((key, value_type)) => self.receive_item(key, value_type),
                 None => {
@@ -135,6 +184,21 @@ impl Iterator for RedisItems {
 }
 
 impl RedisItems {
+    fn skip(&mut self, key: &[u8], description: String) {
+        self.skipped.push(Bytes::copy_from_slice(key));
+
+        let mut omitted = self.omissions.lock();
+        let keys = omitted.keys_by_type.entry(description).or_default();
+        keys.count += 1;
+        if keys.names.len() < NAMED_KEYS_MAX {
+            keys.names.push(key::to_display_string(key));
+        }
+    }
+
+    fn skip_oversized(&mut self, key: &[u8], value_type: ValueType) {
+        self.skip(key, format!("{} above the size limits", value_type.name()));
+    }
+
     /// Lists one page of keys, and requests the values and TTLs of those that kvd can store.
     fn request_page(&mut self, cursor: &[u8]) -> Result<(), Failure> {
         self.client.send(&[&[b"SCAN", cursor, b"COUNT", PAGE_KEYS]])?;
@@ -152,7 +216,7 @@ impl RedisItems {
                 Ok(ValueType::String) => self.requested.push_back((key, ValueType::String)),
                 Ok(value_type) if stores_collections => collections.push((key, value_type)),
                 _ if name == "none" => {} // deleted since it was listed
-                _ => self.omissions.count(name),
+                _ => self.skip(&key, name),
             }
         }
         // Reading a huge collection would block the source.
@@ -161,7 +225,7 @@ impl RedisItems {
         for (key, value_type) in collections {
             match self.client.receive()? {
                 Reply::Integer(size) if size > ELEMENTS_MAX as i64 => {
-                    self.omissions.count_oversized(value_type)
+                    self.skip_oversized(&key, value_type)
                 }
                 _ => self.requested.push_back((key, value_type)),
             }
@@ -177,6 +241,7 @@ impl RedisItems {
     /// Receives the `items` of an array, and returns the encoded collection. Returns null to skip the key.
     fn receive_collection(
         &mut self,
+        key: &[u8],
         value_type: ValueType,
         items: usize,
     ) -> Result<Reply, Failure> {
@@ -198,7 +263,7 @@ impl RedisItems {
         let (mut collection, bytes_max) =
             (Collection::new(value_type), self.omissions.lock().collection_bytes_max.unwrap_or(0));
         if received.len() < items || collection.apply(edits, bytes_max).is_err() {
-            self.omissions.count_oversized(value_type);
+            self.skip_oversized(key, value_type);
         }
         Ok(if collection.elements().is_empty() {
             Reply::Null
@@ -214,7 +279,7 @@ impl RedisItems {
         value_type: ValueType,
     ) -> Result<Option<LoadItem>, Failure> {
         let value = match self.client.receive()? {
-            Reply::Array(items) => self.receive_collection(value_type, items)?,
+            Reply::Array(items) => self.receive_collection(&key, value_type, items)?,
             other => other,
         };
         let ttl = self.client.receive()?;
@@ -236,15 +301,19 @@ impl RedisItems {
             Ok(value) => ItemValues::InMemory(vec![value]),
             Err(failure) => ItemValues::Invalid(failure),
         };
-        Ok(Some(LoadItem {
-            key: key.into(),
-            values,
-            is_complete: true,
-            context: None,
-            position: SourcePosition::Server,
-            source_bytes,
-            unknown_fields: Vec::new(),
-        }))
+        Ok(Some(make_item(key.into(), values, source_bytes)))
+    }
+}
+
+fn make_item(key: Bytes, values: ItemValues, source_bytes: u64) -> LoadItem {
+    LoadItem {
+        key,
+        values,
+        is_complete: true,
+        context: None,
+        position: SourcePosition::Server,
+        source_bytes,
+        unknown_fields: Vec::new(),
     }
 }
 

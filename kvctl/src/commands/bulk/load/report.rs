@@ -28,7 +28,7 @@ pub(crate) struct LoadCounts {
     pub loaded: u64,
     /// Number of keys that already had the values of the input.
     pub unchanged: u64,
-    /// Number of keys that were skipped, including the expired keys.
+    /// Number of keys that were skipped, including expired keys and unsupported Redis keys.
     pub skipped: u64,
     /// Number of keys whose values had all expired.
     pub expired: u64,
@@ -38,6 +38,10 @@ pub(crate) struct LoadCounts {
     pub deleted: u64,
     /// Number of failed keys, which are listed on stdout.
     pub failed: u64,
+    /// Number of input rows that repeated the key of an earlier row.
+    pub repeated: u64,
+    /// Whether the input had too many distinct keys for all repeats to be detected.
+    pub repeated_is_lower_bound: bool,
     /// Total size of the values of the loaded keys.
     pub bytes: u64,
     /// The code of the error that ended a partly successful load.

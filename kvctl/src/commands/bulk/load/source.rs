@@ -1,13 +1,16 @@
-//! Input sources of `load`: JSON, a table or a directory tree.
+//! Input sources of `load`: JSON, a table, a directory tree or another store's export.
 
 use super::expiry::Expiry;
-use super::item::{Columns, ItemValues, LoadItem, LoadValue, SourcePosition, TEXT_BYTES_MAX};
+use super::export::{self, DroppedMetadata, reject_if_export};
+use super::input::{STDIN, decode_input, open_input};
+use super::item::{
+    Columns, ItemValues, Items, LoadItem, LoadValue, SourcePosition, TEXT_BYTES_MAX,
+};
 use super::json::{ObjectReader, ObjectText};
 use super::table::{TableReader, parse_declared_separator, parse_header_columns};
 use crate::args::LoadArgs;
 use crate::commands::bulk::tree::{self, TreeFile};
 use crate::error::Failure;
-use crate::text::decode_source;
 use crate::value::from_base64;
 use crate::{context, key};
 use bytes::Bytes;
@@ -18,7 +21,6 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::{self, BufRead, Cursor, Read};
 use std::path::Path;
 
@@ -26,8 +28,6 @@ use std::path::Path;
 /// higher than what any keyspace accepts.
 const SIBLINGS_MAX: usize = 1024;
 const SIBLINGS_BYTES_MAX: u64 = TEXT_BYTES_MAX as u64;
-
-const STDIN: &str = "standard input";
 
 /// Maximum number of bytes inspected to detect the input format.
 const HEAD_BYTES_MAX: u64 = 64 * 1024;
@@ -39,12 +39,12 @@ pub(crate) struct Source {
     pub total: Option<u64>,
 }
 
-/// An iterator over the items to load, which ends at the first error.
-pub(crate) type Items = Box<dyn Iterator<Item = Result<LoadItem, Failure>> + Send>;
-
 /// Opens the input source selected by the arguments. This may block on a pipe, because it reads the
 /// first bytes to detect the format.
-pub(super) fn open_source(args: &LoadArgs) -> Result<Source, Failure> {
+pub(super) fn open_source(args: &LoadArgs, dropped: DroppedMetadata) -> Result<Source, Failure> {
+    if let Some(format) = args.from {
+        return Ok(Source { items: export::open_items(args, format, dropped)?, total: None });
+    }
     if let Some(folder) = &args.tree {
         let prefix = key::parse_prefix(args.prefix.clone());
         let files = tree::list_files(folder)?;
@@ -54,18 +54,9 @@ pub(super) fn open_source(args: &LoadArgs) -> Result<Source, Failure> {
     }
     let path = args.file.as_deref().unwrap_or(Path::new("-"));
     let columns = args.key.clone().map(|key| Columns::new(key, args.value.clone())).transpose()?;
-    if path.as_os_str() == "-" {
-        let (items, _) = parse_items(STDIN, io::stdin(), columns)?;
-        return Ok(Source { items, total: None });
-    }
-    let name = path.display().to_string();
-    let unusable = |error| Failure::usage(format!("{name}: {error}"));
-    let file = File::open(path).map_err(unusable)?;
-    let metadata = file.metadata().map_err(unusable)?;
-    let (items, is_as_long) = parse_items(&name, file, columns)?;
-    // A pipe has no meaningful size.
-    let total = (metadata.is_file() && is_as_long).then_some(metadata.len());
-    Ok(Source { items, total })
+    let input = open_input(path)?;
+    let (items, is_as_long) = parse_items(&input.name, input.reader, columns, args.literal)?;
+    Ok(Source { items, total: input.length.filter(|_| is_as_long) })
 }
 
 fn make_tree_item(prefix: &Bytes, file: TreeFile) -> LoadItem {
@@ -88,21 +79,20 @@ fn make_tree_item(prefix: &Bytes, file: TreeFile) -> LoadItem {
 }
 
 /// Parses text input into items to load. Also returns whether the decoded text has the same length
-/// in bytes as the input, which is false for UTF-16 input.
+/// in bytes as the input, which is false for UTF-16 or compressed input.
 fn parse_items(
     name: &str,
     source: impl Read + Send + 'static,
     columns: Option<Columns>,
+    is_literal: bool,
 ) -> Result<(Items, bool), Failure> {
     let unusable = |error: io::Error| Failure::usage(format!("{name}: {error}"));
-    let mut text = decode_source(source).map_err(unusable)?;
+    let mut text = decode_input(name, source)?;
     let mut head = Vec::new();
     let first = read_non_blank_line(&mut text.reader, &mut head).map_err(unusable)?;
-    if let Some((_, decompressor)) =
-        COMPRESSED_FORMATS.iter().find(|(magic, _)| first.starts_with(magic))
-    {
+    if first.starts_with(ZSTD_MAGIC) {
         return Err(Failure::usage(format!("{name} is compressed"))
-            .advice(format!("{decompressor} {} | kvctl load -", quoted(name))));
+            .advice(format!("zstd -dc {} | kvctl load -", quoted(name))));
     }
     if first.starts_with(WORKBOOK_MAGIC) {
         return Err(Failure::usage(format!("{name} is a spreadsheet workbook or an archive"))
@@ -124,15 +114,13 @@ fn parse_items(
     let whole = Cursor::new(head).chain(text.reader);
     let items: Items = match columns {
         Some(columns) if !is_json => Box::new(TableReader::new(whole, &columns)?),
-        columns => Box::new(JsonItems::new(whole, columns)),
+        columns if is_literal => Box::new(JsonItems::new(whole, columns)),
+        columns => Box::new(JsonItems::new(whole, columns).reject_export(name)?),
     };
     Ok((items, text.has_source_length))
 }
 
-/// Signatures (magic bytes) of common compression formats, each paired with the command that
-/// decompresses the format.
-const COMPRESSED_FORMATS: [(&[u8], &str); 2] =
-    [(b"\x1f\x8b", "gunzip -c"), (b"\x28\xb5\x2f\xfd", "zstd -dc")];
+const ZSTD_MAGIC: &[u8] = b"\x28\xb5\x2f\xfd";
 
 /// The magic bytes of Excel workbooks.
 const WORKBOOK_MAGIC: &[u8] = b"PK\x03\x04";
@@ -181,6 +169,21 @@ struct JsonItems<R> {
 impl<R: BufRead> JsonItems<R> {
     fn new(source: R, columns: Option<Columns>) -> Self {
         Self { objects: ObjectReader::new(source), columns, ahead: None, invalid_key: None }
+    }
+
+    /// Reads the first object ahead, and fails if it belongs to another store's export.
+    fn reject_export(mut self, name: &str) -> Result<Self, Failure> {
+        // A large export is a single object that exceeds the size limit.
+        let first = self.objects.next().map_err(|error| {
+            Failure::usage(format!("line {}: {error}", self.objects.line))
+                .state("nothing was loaded")
+                .advice("if the input is an export, add --from etcd or --from dynamodb")
+        })?;
+        if let Some(first) = first {
+            reject_if_export(name, &first.text)?;
+            self.ahead = Some(Ok(parse_item(&first, self.columns.as_ref())));
+        }
+        Ok(self)
     }
 
     fn read_item(&mut self) -> Option<Result<LoadItem, Failure>> {
@@ -438,7 +441,7 @@ mod tests {
 
     fn read_items(text: impl AsRef<[u8]>, columns: Option<Columns>) -> Vec<LoadItem> {
         let source = Cursor::new(text.as_ref().to_vec());
-        let (items, _) = parse_items("f", source, columns).unwrap();
+        let (items, _) = parse_items("f", source, columns, false).unwrap();
         items.map(Result::unwrap).collect()
     }
 
@@ -453,7 +456,7 @@ mod tests {
                 format!("{}={}{more}", key::to_display_string(&item.key), values.join("+"))
             }
             ItemValues::Invalid(_) => "bad".to_owned(),
-            ItemValues::File(file) => panic!("{file:?}"),
+            other => panic!("{other:?}"),
         };
         items.iter().map(shown).collect()
     }
@@ -551,13 +554,14 @@ mod tests {
     #[test]
     fn unsupported_input_is_rejected_with_a_suggested_command() {
         let refused = |text: &[u8]| {
-            let failure = parse_items("my file", Cursor::new(text.to_vec()), None).err().unwrap();
+            let failure =
+                parse_items("my file", Cursor::new(text.to_vec()), None, false).err().unwrap();
             let explained = serde_json::to_value(failure.details()).unwrap();
             explained["try"].as_str().unwrap().to_owned()
         };
         assert_eq!(refused(b"sep=;\nid no;name\n1;Ann\n"), "kvctl load 'my file' --key 'id no'");
         assert_eq!(refused(b"id,name\n1,Ann\n"), "kvctl load 'my file' --key id");
-        assert_eq!(refused(b"\x1f\x8b\x08"), "gunzip -c 'my file' | kvctl load -");
+        assert_eq!(refused(ZSTD_MAGIC), "zstd -dc 'my file' | kvctl load -");
         assert_eq!(refused(b"PK\x03\x04"), "");
     }
 }

@@ -1,0 +1,244 @@
+//! The `--from` source of `load`, which reads the exports of etcd, Consul and DynamoDB.
+
+mod dynamodb;
+mod records;
+
+use super::input::{decode_input, open_input};
+use super::item::{ItemValues, Items, LoadItem, SourcePosition};
+use super::json::ObjectText;
+use crate::args::{ExportFormat, LoadArgs};
+use crate::commands::bulk::tree;
+use crate::error::Failure;
+use crate::value::from_base64;
+use crate::{key, output};
+use bytes::Bytes;
+use dynamodb::KeySchema;
+use proto::format::counted;
+use records::RecordReader;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The fields of a JSON object, with their values unparsed.
+type Fields<'a> = BTreeMap<String, &'a RawValue>;
+
+/// The number of keys that had an etcd lease or Consul flags, neither of which can be imported.
+#[derive(Clone, Default)]
+pub(super) struct DroppedMetadata(Arc<AtomicU64>);
+
+impl DroppedMetadata {
+    pub(super) fn print(&self, format: ExportFormat) {
+        let count = self.0.load(Ordering::Relaxed);
+        if count == 0 {
+            return;
+        }
+        let keys = counted(count, "key");
+        output::warn_incomplete(&if format == ExportFormat::Etcd {
+            format!(
+                "warning: {keys} had a lease, whose TTL is not in the export; such keys get the \
+                 keyspace's default TTL, or never expire if it has none"
+            )
+        } else {
+            format!("warning: {keys} had Consul flags, which kvd does not store")
+        });
+    }
+}
+
+/// Converts the records of one export format to keys and values.
+#[derive(Clone)]
+enum Decoder {
+    Etcd,
+    Consul,
+    Dynamodb(KeySchema),
+}
+
+struct Entry {
+    key: Vec<u8>,
+    value: Result<Vec<u8>, Failure>,
+    has_metadata: bool,
+}
+
+/// An element of `kvs` in the output of `etcdctl get -w json`, which omits empty fields.
+#[derive(Deserialize)]
+struct EtcdRecord {
+    key: String,
+    #[serde(default)]
+    value: String,
+    #[serde(default)]
+    lease: i64,
+    /// Required, so that the plain-text keys of another format are never decoded as Base64.
+    #[serde(rename = "mod_revision")]
+    _mod_revision: i64,
+}
+
+/// An element of the output of `consul kv export`.
+#[derive(Deserialize)]
+struct ConsulRecord {
+    key: String,
+    flags: u64,
+    value: String,
+}
+
+pub(super) fn open_items(
+    args: &LoadArgs,
+    format: ExportFormat,
+    dropped: DroppedMetadata,
+) -> Result<Items, Failure> {
+    let decoder = Decoder::new(args, format)?;
+    let path = args.file.as_deref().unwrap_or(Path::new("-"));
+    if format != ExportFormat::Dynamodb || !path.is_dir() {
+        return read_file(path, format, decoder, dropped);
+    }
+
+    let items = list_data_files(path)?.into_iter().flat_map(move |path| {
+        let items = read_file(&path, format, decoder.clone(), dropped.clone())
+            .unwrap_or_else(|failure| Box::new(std::iter::once(Err(failure))));
+        items
+            .map(move |item| Ok(LoadItem { position: SourcePosition::File(path.clone()), ..item? }))
+    });
+    Ok(Box::new(items))
+}
+
+/// Lists the data files of a DynamoDB export, without its manifests and checksums.
+fn list_data_files(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let files = tree::list_files(folder)?.into_iter();
+    let data_files = files.filter(|file| file.relative_path.ends_with(b".json.gz"));
+    let paths: Vec<PathBuf> = data_files.map(|file| file.path).collect();
+    if paths.is_empty() {
+        return Err(Failure::usage(format!("{} contains no .json.gz files", folder.display()))
+            .state("nothing was loaded")
+            .advice("download a full export in the DYNAMODB_JSON format"));
+    }
+    Ok(paths)
+}
+
+fn read_file(
+    path: &Path,
+    format: ExportFormat,
+    decoder: Decoder,
+    dropped: DroppedMetadata,
+) -> Result<Items, Failure> {
+    let input = open_input(path)?;
+    let text = decode_input(&input.name, input.reader)?;
+    let mut records = RecordReader::new(text.reader, format);
+    Ok(Box::new(std::iter::from_fn(move || {
+        let record = records.next().map_err(|error| {
+            Failure::usage(format!("{}: line {}: {error}", input.name, records.line()))
+                .state("only the records before this point were loaded")
+                .advice(format!("load the complete output of {}", describe_origin(format)))
+        });
+        record.map(|record| Some(decoder.make_item(&record?, &dropped))).transpose()
+    })))
+}
+
+impl Decoder {
+    fn new(args: &LoadArgs, format: ExportFormat) -> Result<Self, Failure> {
+        match format {
+            ExportFormat::Dynamodb => KeySchema::new(args).map(Self::Dynamodb),
+            _ if args.key.is_some() => {
+                Err(Failure::usage("--key, --sort-key and --value do not apply to etcd or Consul")
+                    .why("their exports already consist of keys and values")
+                    .state("nothing was loaded"))
+            }
+            ExportFormat::Etcd => Ok(Self::Etcd),
+            ExportFormat::Consul => Ok(Self::Consul),
+        }
+    }
+
+    fn make_item(&self, record: &ObjectText, dropped: &DroppedMetadata) -> LoadItem {
+        let (key, value) = match self.decode(&record.text) {
+            Ok(Entry { key, value, has_metadata }) => {
+                dropped.0.fetch_add(u64::from(has_metadata), Ordering::Relaxed);
+                (Bytes::from(key.clone()), key::validate(key).and(value))
+            }
+            Err(failure) => (Bytes::new(), Err(failure)),
+        };
+        LoadItem {
+            key,
+            values: value.map_or_else(ItemValues::Invalid, |value| {
+                ItemValues::InMemory(vec![Bytes::from(value).into()])
+            }),
+            is_complete: true,
+            context: None,
+            position: SourcePosition::Line(record.line),
+            source_bytes: record.text.len() as u64,
+            unknown_fields: Vec::new(),
+        }
+    }
+
+    fn decode(&self, text: &[u8]) -> Result<Entry, Failure> {
+        match self {
+            Self::Etcd => {
+                let EtcdRecord { key, value, lease, .. } = parse_record(text, ExportFormat::Etcd)?;
+                let (key, value) = (from_base64(&key)?, from_base64(&value));
+                Ok(Entry { key, value, has_metadata: lease != 0 })
+            }
+            Self::Consul => {
+                let ConsulRecord { key, flags, value } = parse_record(text, ExportFormat::Consul)?;
+                Ok(Entry { key: key.into(), value: from_base64(&value), has_metadata: flags != 0 })
+            }
+            Self::Dynamodb(schema) => {
+                let item = parse_record(text, ExportFormat::Dynamodb)?;
+                let (key, value) = (schema.build_key(&item)?, schema.build_value(&item));
+                Ok(Entry { key, value, has_metadata: false })
+            }
+        }
+    }
+}
+
+fn parse_record<'a, T: Deserialize<'a>>(
+    text: &'a [u8],
+    format: ExportFormat,
+) -> Result<T, Failure> {
+    serde_json::from_slice(text).map_err(|error| {
+        Failure::usage(format!("the record is not from {}", describe_origin(format)))
+            .why(error.to_string())
+    })
+}
+
+fn describe_origin(format: ExportFormat) -> &'static str {
+    match format {
+        ExportFormat::Etcd => "`etcdctl get -w json`",
+        ExportFormat::Consul => "`consul kv export`",
+        ExportFormat::Dynamodb => "a DynamoDB export or `aws dynamodb scan`",
+    }
+}
+
+/// Fails if the first object of a JSON input belongs to another store's export.
+pub(super) fn reject_if_export(name: &str, first_object: &[u8]) -> Result<(), Failure> {
+    let Some(format) = detect_format(first_object) else { return Ok(()) };
+    let flags = match format {
+        ExportFormat::Etcd => "--from etcd",
+        ExportFormat::Consul => "--from consul",
+        ExportFormat::Dynamodb => "--from dynamodb --key PARTITION_KEY",
+    };
+    Err(Failure::usage(format!("{name} looks like the output of {}", describe_origin(format)))
+        .why("its data would be stored without being decoded")
+        .state("nothing was loaded")
+        .advice(format!("decode it with {flags}\nto load it as ordinary JSON, add --literal")))
+}
+
+/// Recognizes a whole export, or a record that a tool such as jq extracted from one.
+fn detect_format(object: &[u8]) -> Option<ExportFormat> {
+    let fields: Fields = serde_json::from_slice(object).ok()?;
+    let nested = |name: &str| serde_json::from_str::<Fields>(fields.get(name)?.get()).ok();
+
+    let has_etcd_header = nested("header").is_some_and(|header| header.contains_key("raft_term"));
+    if has_etcd_header || serde_json::from_slice::<EtcdRecord>(object).is_ok() {
+        return Some(ExportFormat::Etcd);
+    }
+
+    let consul_record = serde_json::from_slice::<ConsulRecord>(object);
+    if consul_record.is_ok_and(|record| from_base64(&record.value).is_ok()) {
+        return Some(ExportFormat::Consul);
+    }
+
+    let is_scan = fields.contains_key("Items") && fields.contains_key("ScannedCount");
+    // The records of an incremental export have `Keys` instead of `Item`.
+    let item = nested("Item").or_else(|| nested("Keys"));
+    (is_scan || dynamodb::is_item(item.as_ref().unwrap_or(&fields)))
+        .then_some(ExportFormat::Dynamodb)
+}
