@@ -2,6 +2,7 @@
 
 mod catalog;
 mod create;
+mod dating;
 mod diff;
 mod files;
 mod manifest;
@@ -126,7 +127,7 @@ async fn list_backups(settings: &Settings, dir: &Path) -> Result<Exit, Failure> 
 fn print_catalog(settings: &Settings, catalog: &Catalog) -> Result<Exit, Failure> {
     let keyspace = settings.has_keyspace_flag.then_some(settings.keyspace.as_str());
     let (mut listed, mut unreadable) = (Vec::new(), Vec::new());
-    for id in catalog.list_ids()? {
+    for id in catalog.read_history()?.ids {
         match catalog.inspect(&id)? {
             Entry::Committed(stored) => {
                 stored.print_warnings(settings);
@@ -176,12 +177,7 @@ fn build_backup_table(listed: &[ListedBackup]) -> Table {
             id.clone().into(),
             manifest.cluster.clone().into(),
             names.join(", ").into(),
-            keyspaces
-                .iter()
-                .map(manifest::KeyspaceBackup::key_count)
-                .sum::<u64>()
-                .to_string()
-                .into(),
+            manifest.key_count().to_string().into(),
             size(keyspaces.iter().map(manifest::KeyspaceBackup::value_bytes).sum()).into(),
             size(manifest.file_bytes()).into(),
             match manifest.coverage() {

@@ -5,7 +5,8 @@ use super::{run_kvctl, run_kvctl_ok};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
-use tests::process::Cluster;
+use tests::faults::Shim;
+use tests::process::{Cluster, run_ok, to_string_lossy};
 use tests::topology::{assert_exit_code, parse_json_output};
 
 fn list_existing(backups: &[PathBuf]) -> Vec<usize> {
@@ -116,4 +117,57 @@ fn partly_copied_backups_do_not_displace_intact_ones() {
     assert_eq!(deleted, [leftovers[0].clone(), backups[0].clone()]);
     assert_eq!(list_existing(&backups), [1, 2]);
     assert_eq!(list_existing(&leftovers), [1], "no backup supersedes the other keyspace");
+}
+
+#[test(needs(PRELOAD))]
+fn backup_from_a_wrong_clock_does_not_affect_later_backups() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let (shim, at) = (Shim::build(cluster.dir()), dir.path().display());
+    let run_on_day = |day: i64, line: &str| {
+        let mut command = cluster.kvctl(&Vec::from_iter(line.split(' ')));
+        for (name, value) in shim.clock_offset_seconds_env(day * 86_400) {
+            command = command.with_env(name, &value);
+        }
+        to_string_lossy(&run_ok(command))
+    };
+    let back_up = |day: i64| {
+        run_kvctl_ok(&cluster, &format!("put k day{day}"));
+        dir.path().join(run_on_day(day, &format!("backup create {at} -o name")).trim())
+    };
+    let assert_restores = |day: i64, options: &str, expected: &str| {
+        run_on_day(day, &format!("backup restore {at} --yes{options}"));
+        assert_stored_values(&cluster, "default", "k", &[(expected, 0)]);
+    };
+    let prune = |days: u32| run_on_day(4, &format!("backup prune {at} --keep-daily {days} --yes"));
+
+    let mut backups = Vec::from([0, 365].map(back_up));
+    assert_restores(0, "", "day365");
+    let by_time = run_kvctl(&cluster, &format!("backup restore {at} --yes -q --at 0s"));
+    assert_stored_values(&cluster, "default", "k", &[("day0", 0)]);
+
+    backups.extend([1, 2, 3].map(back_up));
+    prune(4);
+    assert_eq!(list_existing(&backups), [0, 1, 2, 3, 4]);
+    assert_restores(4, " --at 36h", "day2");
+    assert_restores(4, "", "day3");
+    assert_restores(400, "", "day3");
+    assert_contains(&by_time.stderr, "is dated in the future");
+    prune(3);
+    assert_eq!(list_existing(&backups), [2, 3, 4]);
+}
+
+#[test(needs(PRELOAD))]
+fn backup_from_a_clock_that_is_behind_gets_the_date_of_the_cluster() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    create_backup(&cluster, dir.path(), &[]);
+    let mut create =
+        cluster.kvctl(&["backup", "create", dir.path().to_str().unwrap(), "-o", "name"]);
+    for (name, value) in Shim::build(cluster.dir()).clock_offset_seconds_env(-365 * 86_400) {
+        create = create.with_env(name, &value);
+    }
+    let started_ms = super::now_ms();
+    let backup = dir.path().join(to_string_lossy(&run_ok(create)).trim());
+    let manifest = parse_json_output(&fs::read(backup.join("manifest.json")).unwrap());
+    let made_at_ms = manifest["made_at_ms"].as_u64().unwrap();
+    assert!((started_ms..=super::now_ms()).contains(&made_at_ms), "{manifest}");
 }

@@ -279,3 +279,72 @@ fn restore_warns_about_locks_and_deleted_keys_before_asking() {
     assert_contains(lock.as_bytes(), "locks (leader); any lock among them returns to its previous");
     assert_stored_values(&cluster, "locks", "leader", &[("cy", 0)]);
 }
+
+#[test]
+fn empty_backup_of_a_rebuilt_cluster_is_not_selected_implicitly() {
+    let ([lost, rebuilt], dir) = ([1, 1].map(Cluster::start), tempfile::tempdir().unwrap());
+    let restore = format!("backup restore {} --yes -q", dir.path().display());
+    run_kvctl_ok(&lost, "put k v");
+    let [full, empty] = [&lost, &rebuilt].map(|cluster| create_backup(cluster, dir.path(), &[]));
+    let [full, empty] = [&full, &empty].map(|path| path.file_name().unwrap().display());
+    for options in ["", " --exact", " --at 0s", " -k default", " --dry-run"] {
+        let refused = run_kvctl(&rebuilt, &format!("{restore}{options}"));
+        assert_exit_code(&refused, 8);
+        assert_contains(&refused.stderr, &format!("--backup {full}"));
+    }
+    run_kvctl_ok(&rebuilt, &format!("{restore} --backup {empty}"));
+    run_kvctl_ok(&rebuilt, &format!("{restore} --backup {full}"));
+    assert_eq!(describe_keyspace(&rebuilt, "default"), "k=v");
+
+    create_backup(&rebuilt, dir.path(), &[]);
+    let restored = run_kvctl(&rebuilt, &restore);
+    assert_exit_code(&restored, 0);
+    assert_contains(&restored.stderr, "holds backups of several clusters");
+    assert_contains(&restored.stderr, &format!("--backup {full}"));
+}
+
+#[test]
+fn restore_warns_about_different_settings_with_commands_that_resolve_them() {
+    let (cluster, dir) = (Cluster::start(3), tempfile::tempdir().unwrap());
+    run_all(&cluster, "keyspaces create locks --mode linearizable --ttl-max 1d; -k locks put k v");
+    run_kvctl_ok(
+        &cluster,
+        "keyspaces create tuned --n 2 --r 1 --w 2 --mode strict --ttl 90m --compression zstd \
+         --value-bytes-max 999 --rate-max 5000 --size-max 1GiB",
+    );
+    create_backup(&cluster, dir.path(), &[]);
+    let read_settings = |name: &str| {
+        let shown = run_kvctl_ok(&cluster, &format!("keyspaces show {name} -o json"));
+        let shown = parse_json_output(shown.as_bytes());
+        let fields =
+            "n r w mode ttl_ms ttl_max_ms compression value_bytes_max rate_max size_max_bytes";
+        Vec::from_iter(fields.split(' ').map(|field| shown["data"][field].clone()))
+    };
+    let restore_into_default = |source: &str| {
+        let at = dir.path().display();
+        let output = run_kvctl(
+            &cluster,
+            &format!("backup restore {at} -k {source} --into default --yes -q"),
+        );
+        assert_exit_code(&output, 0);
+        to_string_lossy(&output.stderr)
+    };
+    let follow_advice = |warnings: &str| {
+        for (_, command) in warnings.lines().filter_map(|line| line.split_once(": kvctl ")) {
+            run_kvctl_ok(&cluster, &format!("{command} --yes"));
+        }
+    };
+
+    let original = read_settings("default");
+    let warnings = restore_into_default("locks");
+    assert_contains(warnings.as_bytes(), "mode is sloppy, but linearizable in the backup");
+    assert_contains(warnings.as_bytes(), "--mode linearizable --ttl-max 1d");
+    follow_advice(&warnings);
+    assert_eq!(read_settings("default-restored"), read_settings("locks"));
+
+    let warnings = restore_into_default("tuned");
+    assert_eq!(read_settings("default"), original);
+    follow_advice(&warnings);
+    assert_eq!(read_settings("default"), read_settings("tuned"));
+    assert!(!restore_into_default("tuned").contains("warning"));
+}

@@ -1,5 +1,6 @@
 //! Lists the backups in a storage location, and selects the one that a command uses.
 
+use super::dating::History;
 use super::files::BackupFiles;
 use super::manifest::{self, CorruptFile, Coverage, Manifest};
 use super::storage::{
@@ -11,8 +12,9 @@ use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::print_note;
-use crate::time::{format_rfc3339, now_ms};
+use crate::time::format_rfc3339;
 use proto::shell::quoted;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A backup in storage, with its parsed manifest.
@@ -40,6 +42,15 @@ pub(super) enum Entry {
 pub(super) fn warn_about_unfinished(settings: &Settings, id: &str) {
     let cause = "it is still being written or copied, or a command was interrupted";
     print_note(settings, &format!("warning: ignoring unfinished backup {id}: {cause}"));
+}
+
+/// Warns, even with `--quiet`, about backups that are dated in the future.
+pub(super) fn warn_about_future(settings: &Settings, ids: &[String]) {
+    let unmuted = Settings { quiet: false, ..settings.clone() };
+    for id in ids {
+        let effect = "--at cannot select it; check the clock of the machine that created it";
+        print_note(&unmuted, &format!("warning: backup {id} is dated in the future, so {effect}"));
+    }
 }
 
 impl StoredBackup {
@@ -145,8 +156,27 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    /// Returns the names of all backups, including unfinished ones, oldest first.
-    pub(super) fn list_ids(&self) -> Result<Vec<String>, Failure> {
+    /// Reads every manifest to determine the order in which the backups were created.
+    pub(super) fn read_history(&self) -> Result<History, Failure> {
+        let ids = self.list_ids()?;
+        let (mut dates, mut predecessors) = (BTreeMap::new(), BTreeMap::new());
+        for id in &ids {
+            match self.inspect(id)? {
+                Entry::Committed(stored) => {
+                    dates.insert(id.clone(), stored.manifest.made_at_ms);
+                    predecessors.insert(id.clone(), stored.manifest.misdated_backups);
+                }
+                Entry::Archived(_) => {
+                    dates.extend(parse_backup_id(id).map(|date| (id.clone(), date)));
+                }
+                Entry::Unfinished(_) | Entry::Unreadable(_) => {}
+            }
+        }
+        Ok(History::new(&ids, dates, &predecessors))
+    }
+
+    /// Returns the names of all backups, including unfinished ones, sorted by recorded date.
+    fn list_ids(&self) -> Result<Vec<String>, Failure> {
         let mut ids = Vec::new();
         for name in self.storage.list_directories()? {
             // Checking the name ensures that a backup is still recognized after losing its
@@ -192,8 +222,12 @@ impl Catalog {
     }
 
     /// Returns the newest backup of a cluster, skipping unreadable and archived backups.
-    pub(super) fn find_newest(&self, cluster_id: &str) -> Result<Option<StoredBackup>, Failure> {
-        for id in self.list_ids()?.iter().rev() {
+    pub(super) fn find_newest(
+        &self,
+        history: &History,
+        cluster_id: &str,
+    ) -> Result<Option<StoredBackup>, Failure> {
+        for id in history.ids.iter().rev() {
             if let Entry::Committed(found) = self.inspect(id)?
                 && found.manifest.cluster_id == cluster_id
             {
@@ -203,20 +237,25 @@ impl Catalog {
         Ok(None)
     }
 
-    /// Returns the timestamp for a new backup. The timestamp is later than that of every existing
-    /// backup, even if the system clock has moved backwards.
-    pub(super) fn next_timestamp_ms(&self) -> Result<u64, Failure> {
-        for id in self.list_ids()?.iter().rev() {
-            let made_at_ms = match self.inspect(id)? {
-                Entry::Committed(newest) => Some(newest.manifest.made_at_ms),
-                Entry::Archived(_) => parse_backup_id(id),
-                _ => None,
-            };
-            if let Some(made_at_ms) = made_at_ms {
-                return Ok(now_ms().max(made_at_ms + 1));
+    /// Returns the newest backup with any keys that matches `query`, for each cluster other than
+    /// `cluster_id`. The newest backup is first.
+    pub(super) fn find_alternatives(
+        &self,
+        history: &History,
+        query: &BackupQuery,
+        cluster_id: &str,
+    ) -> Result<Vec<StoredBackup>, Failure> {
+        let mut found: Vec<StoredBackup> = Vec::new();
+        for id in history.ids.iter().rev() {
+            let Entry::Committed(stored) = self.inspect(id)? else { continue };
+            let Some(stored) = query.apply(*stored) else { continue };
+            let cluster = &stored.manifest.cluster_id;
+            let is_new = found.iter().all(|other| other.manifest.cluster_id != *cluster);
+            if is_new && cluster != cluster_id && stored.manifest.key_count() > 0 {
+                found.push(stored);
             }
         }
-        Ok(now_ms())
+        Ok(found)
     }
 
     /// Returns whether the location is the directory of one backup rather than a directory of
@@ -229,13 +268,26 @@ impl Catalog {
     /// Selects a backup. An unreadable manifest ends the search with an error, because skipping it
     /// could silently select older data than the user expects.
     pub(super) fn find(&self, query: &BackupQuery) -> Result<StoredBackup, Failure> {
-        if query.name.is_none() && self.is_single_backup()? {
+        if let Some(name) = &query.name {
+            let mut ids = self.list_ids()?;
+            ids.retain(|id| id == name);
+            return self.find_in(&History::new(&ids, BTreeMap::new(), &BTreeMap::new()), query);
+        }
+        if self.is_single_backup()? {
             let id = self.location_name();
             let stored = StoredBackup::read(id.clone(), BackupFiles::new(&self.storage, ""))?;
             return query.apply(stored).ok_or_else(|| self.no_match_error(query, &[id]));
         }
-        let mut ids = self.list_ids()?;
-        ids.retain(|id| query.name.as_ref().is_none_or(|name| name == id));
+        self.find_in(&self.read_history()?, query)
+    }
+
+    /// Selects one of the backups in `history`, as [`Self::find`] does.
+    pub(super) fn find_in(
+        &self,
+        history: &History,
+        query: &BackupQuery,
+    ) -> Result<StoredBackup, Failure> {
+        let mut ids = history.ids.clone();
         let is_preferred = |stored: &StoredBackup| {
             query.preferred_cluster.as_ref().is_none_or(|id| *id == stored.manifest.cluster_id)
         };
@@ -256,7 +308,7 @@ impl Catalog {
             }
         }
         if let (Some(stored), Some(preferred)) = (foreign, &query.preferred_cluster)
-            && self.find_newest(preferred)?.is_none()
+            && self.find_newest(history, preferred)?.is_none()
         {
             return Ok(stored);
         }
@@ -371,8 +423,9 @@ mod tests {
         assert_eq!(find(BackupQuery { skips_incomplete: false, ..at(99, "c1") }), Ok(40));
         assert_eq!(find(at(19, "c1")), Err("BACKUP_UNKNOWN"), "c1 has backups of its own");
         assert_eq!(find(at(99, "new")), Ok(50));
-        assert_eq!(catalog.find_newest("c1").unwrap().unwrap().manifest.made_at_ms, 40);
-        assert!(catalog.find_newest("new").unwrap().is_none());
+        let history = catalog.read_history().unwrap();
+        assert_eq!(catalog.find_newest(&history, "c1").unwrap().unwrap().manifest.made_at_ms, 40);
+        assert!(catalog.find_newest(&history, "new").unwrap().is_none());
         let single = open_catalog(&dir.path().join(format_backup_id(30)));
         assert_eq!(single.find(&any()).unwrap().id, format_backup_id(30));
 

@@ -2,7 +2,8 @@
 //! partition that exists in an earlier backup is backed up incrementally.
 
 use super::ListedBackup;
-use super::catalog::StoredBackup;
+use super::catalog::{StoredBackup, warn_about_future};
+use super::dating::SKEW_MAX_MS;
 use super::diff::{FileKeys, PartitionDiff};
 use super::files::BackupFiles;
 use super::manifest::{
@@ -22,7 +23,7 @@ use crate::exit::Exit;
 use crate::key;
 use crate::output::print_note;
 use crate::output::progress::{Progress, ProgressTotals};
-use crate::time::now_ms;
+use crate::time::{format_rfc3339, now_ms};
 use crate::value::verify_checksum;
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -60,19 +61,26 @@ pub(super) async fn run(
 ) -> Result<Exit, Failure> {
     let catalog = super::open_catalog(settings, dir)?;
     let view = connection.fetch_overview().await?;
+    let (local_ms, cluster_ms) = (now_ms(), view.observed_at_ms);
+    warn_about_clock_skew(settings, local_ms, cluster_ms);
     let keyspaces = select_keyspaces(settings, &view)?;
     let layout = fetch_layout(connection).await?;
     let sources = sources::plan(settings, connection, &view, &layout, keyspaces).await?;
     let (storage, cluster_id) = (Arc::clone(&catalog.storage), hex(&view.id));
     let begin = run_blocking(move || {
         let writer = catalog.storage.open_writer()?;
-        let previous = if is_full { None } else { catalog.find_newest(&cluster_id)? };
-        let new = writer.begin_backup(catalog.next_timestamp_ms()?)?;
-        Ok((writer, previous, new))
+        let history = catalog.read_history()?;
+        let previous = if is_full { None } else { catalog.find_newest(&history, &cluster_id)? };
+        let now_ms = now_ms();
+        let date = history.date_new_backup(now_ms, cluster_ms + now_ms.saturating_sub(local_ms));
+        let new = writer.begin_backup(date.made_at_ms)?;
+        Ok((writer, previous, new, date))
     });
     // The writer holds the directory's lock until the backup is finished.
-    let (_writer, previous, new) = begin.await.map_err(mark_not_created)?;
+    let (_writer, previous, new, date) = begin.await.map_err(mark_not_created)?;
     let mut manifest = Manifest::new(view.name.clone(), hex(&view.id), new.made_at_ms());
+    warn_about_future(settings, &date.misdated);
+    manifest.misdated_backups = date.misdated;
     let (pages, throttle) = (FullScan::new(connection), Throttle::new(&view));
     let (mut progress, mut tally) =
         (Progress::new(settings, "backup", None), ProgressTotals::default());
@@ -145,7 +153,7 @@ pub(super) async fn run(
     manifest.update_format();
     manifest.missing = missing.into_iter().collect();
     manifest.complete = manifest.coverage() == Coverage::Complete;
-    manifest.finished_at_ms = Some(now_ms().max(manifest.made_at_ms));
+    manifest.finished_at_ms = Some((now_ms() + date.clock_lag_ms).max(manifest.made_at_ms));
     let manifest = run_blocking(move || new.commit(&manifest).map(|()| manifest)).await?;
     if view.protocol_level >= RECORD_LEVEL {
         record_backup(settings, connection, &manifest).await;
@@ -171,12 +179,24 @@ pub(super) async fn run(
     Ok(failures.iter().map(|it| it.report(settings.error_format())).max().unwrap_or(Exit::Ok))
 }
 
+fn warn_about_clock_skew(settings: &Settings, local_ms: u64, cluster_ms: u64) {
+    if local_ms.abs_diff(cluster_ms) <= SKEW_MAX_MS {
+        return;
+    }
+    let [local, cluster] = [local_ms, cluster_ms].map(format_rfc3339);
+    let warning = format!(
+        "warning: the time is {local} on this machine, but {cluster} in the cluster; correct the \
+         wrong clock, because retention and --at depend on the backup's date"
+    );
+    print_note(&Settings { quiet: false, ..settings.clone() }, &warning);
+}
+
 /// Reports the completely covered keyspaces to the cluster. The backup is valid even if this fails.
 async fn record_backup(settings: &Settings, connection: &Connection, manifest: &Manifest) {
     let complete = manifest.keyspaces.iter().filter(|it| it.coverage == Some(Coverage::Complete));
     let request = proto::v1::RecordBackupRequest {
         keyspaces: complete.map(|it| it.policy.name.clone()).collect(),
-        duration_ms: now_ms().saturating_sub(manifest.made_at_ms),
+        duration_ms: now_ms().max(manifest.end_ms()).saturating_sub(manifest.made_at_ms),
     };
     if !request.keyspaces.is_empty()
         && let Err(failure) =

@@ -33,6 +33,9 @@ pub(super) struct Manifest {
     /// The time at which the last key had been read. Backups from earlier releases lack this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finished_at_ms: Option<u64>,
+    /// The backups that already existed with a date in the future. They are older than this one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub misdated_backups: Vec<String>,
     /// Whether all data was read from enough replicas.
     pub complete: bool,
     /// Nodes that were unavailable while some of the data was read.
@@ -164,6 +167,7 @@ impl Manifest {
             cluster_id,
             made_at_ms,
             finished_at_ms: None,
+            misdated_backups: Vec::new(),
             complete: true,
             missing: Vec::new(),
             keyspaces: Vec::new(),
@@ -240,6 +244,10 @@ impl Manifest {
             .iter()
             .flat_map(|keyspace_backup| &keyspace_backup.partitions)
             .flat_map(|part| &part.files)
+    }
+
+    pub(super) fn key_count(&self) -> u64 {
+        self.keyspaces.iter().map(KeyspaceBackup::key_count).sum()
     }
 
     pub(super) fn file_bytes(&self) -> u64 {

@@ -154,15 +154,17 @@ fn build_plan(
     }
     let (mut decisions, mut unreadable, mut readable) = (Vec::new(), Vec::new(), Vec::new());
     let mut unfinished = Vec::new();
-    for backup in catalog.list_ids()? {
+    let history = catalog.read_history()?;
+    for backup in history.ids.iter().cloned() {
         let (cluster, reason) = match catalog.inspect(&backup)? {
             Entry::Committed(stored) => {
                 let manifest = stored.manifest;
                 let keyspaces = manifest.keyspaces.iter();
                 let keyspaces =
                     keyspaces.map(|it| (it.policy.name.clone(), manifest.coverage_of(it)));
-                let candidate =
-                    Candidate { made_at_ms: manifest.made_at_ms, keyspaces: keyspaces.collect() };
+                let is_dated = !history.is_misdated(&backup, now_ms());
+                let made_at_ms = is_dated.then_some(manifest.made_at_ms);
+                let candidate = Candidate { made_at_ms, keyspaces: keyspaces.collect() };
                 let is_renamed = !is_backup_id(&backup);
                 readable.extend((!is_renamed).then_some((decisions.len(), candidate)));
                 let cluster = ClusterName { name: manifest.cluster, id: manifest.cluster_id };

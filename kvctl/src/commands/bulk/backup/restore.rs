@@ -7,16 +7,16 @@
 mod changes;
 mod compare;
 mod delete;
+mod differences;
 mod limits;
 mod mappings;
 mod selection;
+mod source;
 mod spool;
 
-use super::catalog::{BackupQuery, StoredBackup};
+use super::catalog::StoredBackup;
 use super::manifest::{Coverage, KeyspaceBackup};
 use super::records::BackupItems;
-use super::storage::run_blocking;
-use super::verify;
 use crate::advice;
 use crate::args::{BackupCheck, OnConflict, RestoreArgs};
 use crate::commands::bulk::load::{
@@ -51,6 +51,8 @@ struct Restore<'a> {
     settings: &'a Settings,
     connection: &'a Connection,
     stored: StoredBackup,
+    /// The arguments that select the backup in a suggested command.
+    selector: String,
     options: LoadOptions,
     selection: KeySelection,
     is_exact: bool,
@@ -64,6 +66,8 @@ struct RestoreTarget {
     exists: bool,
     comparison: Option<Comparison>,
     mappings: MappingPlan,
+    /// Warnings about the settings in which an existing destination differs from the backup.
+    differences: Vec<String>,
 }
 
 impl RestoreTarget {
@@ -99,7 +103,7 @@ async fn restore_backup(
 ) -> Result<Exit, Failure> {
     validate_args(settings, &args)?;
     let selection = KeySelection::new(args.key.clone(), args.prefix.clone())?;
-    let stored = select_backup(settings, connection, &args).await?;
+    let (stored, selector) = source::select_backup(settings, connection, &args).await?;
     let RestoreArgs { into, on_conflict, cap_ttl, integers, quorum, exact, dry_run, at, .. } = args;
     let options = LoadOptions {
         parallel: None,
@@ -109,7 +113,8 @@ async fn restore_backup(
         quorum,
         warns_about_padded_keys: false,
     };
-    let restore = Restore { settings, connection, stored, options, selection, is_exact: exact };
+    let restore =
+        Restore { settings, connection, stored, selector, options, selection, is_exact: exact };
     let databases = fetch_layout(connection).await?.redis_databases;
     let requested_ms = now_ms();
     let view = connection.fetch_overview().await?;
@@ -122,6 +127,9 @@ async fn restore_backup(
         restore.require_all_regions(&targets)?;
     }
     restore.stored.warn_about_omitted_regions(&unmuted);
+    for warning in targets.iter().flat_map(|target| &target.differences) {
+        print_note(&unmuted, &format!("warning: {warning}"));
+    }
     let notes = if settings.yes || dry_run { settings } else { &unmuted };
     for target in &mut targets {
         // An ordinary restore of a whole keyspace needs the comparison only for its warnings.
@@ -194,47 +202,6 @@ fn validate_args(settings: &Settings, args: &RestoreArgs) -> Result<(), Failure>
     Err(failure.state("nothing was changed"))
 }
 
-/// Finds the backup to restore, and checks that it is complete and intact.
-async fn select_backup(
-    settings: &Settings,
-    connection: &Connection,
-    args: &RestoreArgs,
-) -> Result<StoredBackup, Failure> {
-    let catalog = super::open_catalog(settings, &args.which.dir)?;
-    let is_forced = args.which.force == Some(BackupCheck::Incomplete);
-    let mut query = BackupQuery::new(settings, args.which.backup.clone());
-    query.finished_by_ms = args.at;
-    query.skips_incomplete = args.at.is_some() && !is_forced;
-    if query.name.is_none() && (args.exact || args.at.is_some()) {
-        query.preferred_cluster = Some(hex(&connection.fetch_overview().await?.id));
-    }
-    let required_cluster = query.preferred_cluster.clone().filter(|_| args.exact);
-    let stored = run_blocking(move || {
-        let stored = catalog.find(&query)?;
-        let is_foreign = required_cluster.is_some_and(|id| id != stored.manifest.cluster_id);
-        match is_foreign && !catalog.is_single_backup()? {
-            true => Err(foreign_backup_error(&stored)),
-            false => Ok(stored),
-        }
-    })
-    .await?;
-    stored.print_warnings(settings);
-    if !is_forced {
-        stored.check_complete(Exit::Refused, !args.exact)?;
-    }
-    let advice = "choose an earlier backup with --backup, or an intact keyspace with --keyspace";
-    verify::require_intact(&stored, advice).await?;
-    Ok(stored)
-}
-
-fn foreign_backup_error(StoredBackup { id, manifest, .. }: &StoredBackup) -> Failure {
-    let cluster = format!("{} ({})", manifest.cluster, manifest.cluster_id);
-    Failure::new(Exit::Refused, "BACKUP_AMBIGUOUS", format!("backup {id} is of another cluster"))
-        .why(format!("--exact would replace this cluster's data with that of cluster {cluster}"))
-        .state("nothing was changed")
-        .advice(format!("if that is intended, select the backup with --backup {id}"))
-}
-
 /// Warns about the keyspaces that keep their current contents. The selected backup may cover a
 /// single keyspace although the user expects the whole cluster to be rolled back.
 fn warn_about_uncovered_keyspaces(
@@ -295,7 +262,11 @@ impl Restore<'_> {
             if self.settings.has_keyspace_flag {
                 self.settings.locality.check_keyspace(&keyspace)?;
             }
+            let differences = existing.map(|existing| {
+                differences::list_warnings(&backup.policy, existing, view, &self.selector)
+            });
             targets.push(RestoreTarget {
+                differences: differences.unwrap_or_default(),
                 backup: backup.clone(),
                 destination: TargetKeyspace::new(keyspace, view.observed_at_ms, requested_ms),
                 exists: existing.is_some(),
@@ -380,7 +351,7 @@ impl Restore<'_> {
                 &self.stored.id,
                 target.name(),
                 !target.exists,
-                target.list_warnings(),
+                [target.differences.clone(), target.list_warnings()].concat(),
             )
         }));
         let answer = CommandResult {

@@ -19,7 +19,8 @@ pub(super) struct Retention {
 /// The properties of a backup that affect its retention.
 #[derive(Clone)]
 pub(super) struct Candidate {
-    pub made_at_ms: u64,
+    /// The creation time, or `None` if the recorded time is known to be wrong.
+    pub made_at_ms: Option<u64>,
     /// The name and the coverage of each keyspace.
     pub keyspaces: Vec<(String, Coverage)>,
 }
@@ -74,7 +75,9 @@ pub(super) fn apply(retention: Retention, backups: &[Candidate]) -> Vec<Option<K
                 } else if rank < retention.last {
                     keep(index, KeepReason::Last);
                 }
-                if days.len() < retention.daily && days.insert(backups[index].made_at_ms / DAY_MS) {
+                // A backup without a date may be the only one of its day, but must not displace a day.
+                let day = backups[index].made_at_ms.map(|made_at_ms| made_at_ms / DAY_MS);
+                if days.len() < retention.daily && day.is_none_or(|day| days.insert(day)) {
                     keep(index, KeepReason::Daily);
                 }
             }
@@ -102,7 +105,8 @@ pub(super) fn is_abandoned(
     let names = files.iter().filter_map(|it| it.name.strip_suffix(".jsonl.zst"));
     let names = BTreeSet::from_iter(names.filter_map(|it| it.rsplitn(3, '.').nth(2)));
     let keyspaces = names.into_iter().map(|name| (name.to_owned(), Coverage::Complete)).collect();
-    let index = backups.partition_point(|it| it.made_at_ms < made_at_ms);
+    let made_at_ms = Some(made_at_ms);
+    let index = backups.iter().take_while(|backup| backup.made_at_ms < made_at_ms).count();
     let mut backups = backups.to_vec();
     backups.insert(index, Candidate { made_at_ms, keyspaces });
     apply(retention, &backups)[index].is_none()
@@ -122,7 +126,7 @@ mod tests {
             region => ("a".to_owned(), Coverage::Local(region.to_string())),
         };
         let backups = Vec::from_iter(backups.iter().map(|(hour, names)| Candidate {
-            made_at_ms: hour * 3_600_000,
+            made_at_ms: Some(hour * 3_600_000),
             keyspaces: names.chars().map(keyspace).collect(),
         }));
         let reasons = apply(Retention { last, daily }, &backups);

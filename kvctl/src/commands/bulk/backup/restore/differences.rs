@@ -1,0 +1,176 @@
+//! Compares the settings of an existing keyspace with those in the backup. A restore never changes
+//! them, so each warning includes the command that resolves the difference.
+
+use super::check_regions;
+use crate::advice::add_current_flags;
+use crate::commands::bulk::backup::manifest::KeyspaceSettings;
+use crate::config::DEFAULT_KEYSPACE;
+use crate::connection::views::count_nodes;
+use crate::keyspace::{compression_name, conflicts_name, max_value_bytes, mode_name};
+use proto::format::{rate_limit, size_limit};
+use proto::region::{format_counts, scope_name};
+use proto::shell::quoted;
+use proto::ttl;
+use proto::v1::{ClusterView, Keyspace, Mode, Scope};
+
+/// The action that changes a setting.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Remedy {
+    Recreate,
+    QuorumSet,
+    KeyspacesSet,
+}
+
+/// A setting, named after its flag. The values are `None` if the setting is unset.
+struct Setting {
+    flag: &'static str,
+    remedy: Remedy,
+    existing: Option<String>,
+    wanted: Option<String>,
+}
+
+impl Setting {
+    fn differs(&self) -> bool {
+        self.existing != self.wanted
+    }
+
+    fn describe(&self) -> String {
+        let [existing, wanted] =
+            [&self.existing, &self.wanted].map(|value| value.as_deref().unwrap_or("unset"));
+        format!("{} is {existing}, but {wanted} in the backup", self.flag)
+    }
+}
+
+/// Returns one warning for each command that is needed to give `existing` the settings of `backup`.
+/// `selector` has the arguments that select the backup.
+pub(super) fn list_warnings(
+    backup: &KeyspaceSettings,
+    existing: &Keyspace,
+    view: &ClusterView,
+    selector: &str,
+) -> Vec<String> {
+    let name = &existing.name;
+    let Some(wanted) = build_wanted(backup, existing) else {
+        let advice = "to compare them, use a newer release";
+        return vec![format!("keyspace {name} has unknown settings in the backup; {advice}")];
+    };
+    let settings = list_settings(existing, &wanted);
+
+    let mut warnings = Vec::new();
+    for remedy in [Remedy::Recreate, Remedy::QuorumSet, Remedy::KeyspacesSet] {
+        let group = || settings.iter().filter(|setting| setting.remedy == remedy);
+        let differing = || group().filter(|setting| setting.differs());
+        let differences = Vec::from_iter(differing().map(Setting::describe)).join("; ");
+        if differences.is_empty() {
+            continue;
+        }
+        let advice = match remedy {
+            Remedy::Recreate => advise_recreating(name, &format_flags(group()), backup, selector),
+            Remedy::QuorumSet => {
+                let fits =
+                    count_nodes(view) >= wanted.n as usize && check_regions(&wanted, view).is_ok();
+                let first = if fits { "" } else { ", add the missing nodes and run" };
+                // N, R and W are validated together, so the command sets all of them.
+                let (keyspace, flags) = (format!("--keyspace {name}"), format_flags(group()));
+                format!(
+                    "To match the backup{first}: {}",
+                    format_command("quorum set", &keyspace, &flags)
+                )
+            }
+            Remedy::KeyspacesSet => {
+                let flags = format_flags(differing());
+                format!("To match the backup: {}", format_command("keyspaces set", name, &flags))
+            }
+        };
+        let advice = add_current_flags(&advice);
+        warnings.push(format!("keyspace {name} keeps its settings: {differences}. {advice}"));
+    }
+    warnings
+}
+
+/// Returns the backup's settings, or `None` if a newer kvctl wrote values that this one lacks.
+fn build_wanted(backup: &KeyspaceSettings, existing: &Keyspace) -> Option<Keyspace> {
+    let mut wanted = backup.to_keyspace(&existing.name, u32::MAX).ok()?;
+    wanted.rate_max = backup.rate_max.unwrap_or(0);
+    wanted.size_max_bytes = backup.size_max_bytes.unwrap_or(0);
+    if wanted.regions.is_empty() {
+        // A backup of a cluster without regions specifies only the size of a quorum's replica set.
+        wanted.regions.clone_from(&existing.regions);
+        wanted.regions.iter_mut().for_each(|region| region.n = backup.n);
+        if existing.scope() == Scope::Global {
+            wanted.regions.truncate(1);
+        } else {
+            wanted.scope = existing.scope;
+        }
+    }
+    Some(wanted)
+}
+
+fn list_settings(existing: &Keyspace, wanted: &Keyspace) -> Vec<Setting> {
+    let setting = |flag, remedy, read: fn(&Keyspace) -> Option<String>| Setting {
+        flag,
+        remedy,
+        existing: read(existing),
+        wanted: read(wanted),
+    };
+    // The immutable settings restrict the quorums and the default TTL.
+    let is_linearizable = |keyspace: &Keyspace| keyspace.mode() == Mode::Linearizable;
+    let can_set_quorum = is_linearizable(existing) == is_linearizable(wanted);
+    let quorum = if can_set_quorum { Remedy::QuorumSet } else { Remedy::Recreate };
+    let can_set_ttl = existing.ttl_max_ms == 0 || wanted.ttl_ms <= existing.ttl_max_ms;
+    let default_ttl = if can_set_ttl { Remedy::KeyspacesSet } else { Remedy::Recreate };
+    let (fixed, mutable) = (Remedy::Recreate, Remedy::KeyspacesSet);
+    vec![
+        setting("n", quorum, |keyspace| {
+            keyspace.regions.is_empty().then(|| keyspace.n.to_string())
+        }),
+        setting("regions", quorum, |keyspace| {
+            (!keyspace.regions.is_empty()).then(|| format_counts(&keyspace.regions))
+        }),
+        setting("scope", quorum, |keyspace| scope_name(keyspace.scope()).map(str::to_owned)),
+        setting("r", quorum, |keyspace| Some(keyspace.r.to_string())),
+        setting("w", quorum, |keyspace| Some(keyspace.w.to_string())),
+        setting("mode", quorum, |keyspace| Some(mode_name(keyspace.mode()).to_owned())),
+        setting("ttl-max", fixed, |keyspace| {
+            (keyspace.ttl_max_ms > 0).then(|| ttl::text(keyspace.ttl_max_ms))
+        }),
+        setting("conflicts", fixed, |keyspace| {
+            Some(conflicts_name(keyspace.conflicts()).to_owned())
+        }),
+        setting("group-by", fixed, |keyspace| {
+            (!keyspace.group_by.is_empty()).then(|| keyspace.group_by.clone())
+        }),
+        setting("ttl", default_ttl, |keyspace| Some(ttl::text(keyspace.ttl_ms))),
+        setting("compression", mutable, |keyspace| {
+            Some(compression_name(keyspace.compression()).to_owned())
+        }),
+        setting("value-bytes-max", mutable, |keyspace| Some(max_value_bytes(keyspace).to_string())),
+        setting("rate-max", mutable, |keyspace| Some(rate_limit(keyspace.rate_max))),
+        setting("size-max", mutable, |keyspace| Some(size_limit(keyspace.size_max_bytes))),
+    ]
+}
+
+fn format_command(subcommand: &str, keyspace: &str, flags: &str) -> String {
+    ["kvctl", subcommand, keyspace, flags].join(" ")
+}
+
+fn format_flags<'a>(settings: impl Iterator<Item = &'a Setting>) -> String {
+    let flags = settings.filter_map(|setting| {
+        Some(format!("--{} {}", setting.flag, quoted(setting.wanted.as_ref()?)))
+    });
+    Vec::from_iter(flags).join(" ")
+}
+
+fn advise_recreating(name: &str, flags: &str, backup: &KeyspaceSettings, selector: &str) -> String {
+    // The default keyspace cannot be deleted, and gets its settings when the cluster is created.
+    let recreate = if name == DEFAULT_KEYSPACE {
+        format!("create a new cluster by passing {flags} to `cluster init`")
+    } else {
+        format!("delete the keyspace and its data with `kvctl keyspaces delete {name}`")
+    };
+    format!(
+        "This cannot be changed. Either {recreate} and repeat the restore, or restore into a new \
+         keyspace: kvctl backup restore {selector} --keyspace {} --into {name}-restored",
+        backup.name
+    )
+}
