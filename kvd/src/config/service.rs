@@ -17,6 +17,9 @@ const UNIT_DIRS: [&str; 3] =
 const HIDDEN_DIRS: [(&str, &[&str]); 2] =
     [("ProtectHome", &["/home", "/root", "/run/user"]), ("PrivateTmp", &["/tmp", "/var/tmp"])];
 
+/// A list setting: each assignment adds to it, and an empty one resets it.
+const READ_WRITE_PATHS: &str = "ReadWritePaths";
+
 /// The last value of each setting and environment variable of `kvd.service`.
 struct Unit(BTreeMap<String, String>);
 
@@ -83,7 +86,12 @@ impl Unit {
                 None => vec![line.to_owned()],
             };
             let pairs = assignments.iter().filter_map(|assignment| assignment.split_once('='));
-            settings.extend(pairs.map(|(key, value)| (key.trim().into(), value.trim().into())));
+            for (key, value) in pairs.map(|(key, value)| (key.trim(), value.trim())) {
+                let setting: &mut String = settings.entry(key.to_owned()).or_default();
+                let is_appended = key == READ_WRITE_PATHS && !value.is_empty();
+                *setting =
+                    if is_appended { format!("{setting} {value}") } else { value.to_owned() };
+            }
         }
         Self(settings)
     }
@@ -99,14 +107,10 @@ impl Unit {
                 "{problem}, because the service's working directory is /. Use an absolute path"
             ));
         }
-        let target = path.canonicalize().unwrap_or_default();
-        let is_inside = |dir: &&str| path.starts_with(dir) || target.starts_with(dir);
-        for (setting, dirs) in HIDDEN_DIRS {
-            if self.get(setting) == Some("yes") && dirs.iter().any(is_inside) {
-                return Some(format!(
-                    "{problem}, because the unit sets {setting}. Move the file to /etc/kvd"
-                ));
-            }
+        if let Some(setting) = self.find_hiding_setting(path) {
+            return Some(format!(
+                "{problem}, because the unit sets {setting}. Move the file to /etc/kvd"
+            ));
         }
         let user = self.find_denied_user("-r", path)?;
         Some(format!(
@@ -123,13 +127,39 @@ impl Unit {
             return None;
         }
         let problem = format!("kvd.service cannot write to {}", dir.display());
-        if self.get("ProtectSystem") == Some("strict") && self.get("ReadWritePaths").is_none() {
+        if let Some(setting) = self.find_hiding_setting(dir) {
+            return Some(format!(
+                "{problem}, because the unit sets {setting}. Choose another directory"
+            ));
+        }
+        if self.get("ProtectSystem") == Some("strict") && !self.is_in_read_write_paths(dir) {
             return Some(format!(
                 "{problem}, because the unit sets ProtectSystem. Add it to ReadWritePaths"
             ));
         }
         let user = self.find_denied_user("-w", dir.ancestors().find(|path| path.exists())?)?;
         Some(format!("{problem} as user {user}. Create the directory and make that user its owner"))
+    }
+
+    /// Returns the unit setting that hides `path` from the service, if any.
+    fn find_hiding_setting(&self, path: &Path) -> Option<&'static str> {
+        let target = path.canonicalize().unwrap_or_default();
+        let is_inside = |dir: &&str| path.starts_with(dir) || target.starts_with(dir);
+        let hides = |(setting, dirs): &(&str, &[&str])| {
+            self.get(setting) == Some("yes") && dirs.iter().any(is_inside)
+        };
+        HIDDEN_DIRS.into_iter().find(hides).map(|(setting, _)| setting)
+    }
+
+    fn is_in_read_write_paths(&self, dir: &Path) -> bool {
+        let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let paths = proto::shell::split(self.get(READ_WRITE_PATHS).unwrap_or_default());
+        // The prefixes mark a path as optional, or as relative to the unit's root directory.
+        paths
+            .unwrap_or_default()
+            .iter()
+            .map(|path| Path::new(path.trim_start_matches(['-', '+'])))
+            .any(|path| dir.starts_with(path) || resolve(dir).starts_with(resolve(path)))
     }
 
     /// Returns the service's user if `test OPERATOR PATH` fails for it. Only root can switch to that user.
@@ -144,6 +174,24 @@ impl Unit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn data_directory_must_be_visible_and_among_the_writable_paths() {
+        let packaged = include_str!("../../packaging/systemd/kvd.service");
+        let is_denied_by = |setting: &str, dir: &str, drop_in: &str| {
+            let warning =
+                Unit::parse(&format!("{packaged}{drop_in}")).describe_unwritable(dir.as_ref());
+            warning.is_some_and(|warning| warning.contains(setting))
+        };
+        assert!(is_denied_by("ProtectHome", "/home/kvd", "ReadWritePaths=/home/kvd"));
+        for (drop_in, is_denied) in [
+            ("ReadWritePaths=/srv/other", true),
+            ("ReadWritePaths=/srv/kvd\nReadWritePaths=", true),
+            ("ReadWritePaths=/opt -/srv\nReadWritePaths=/mnt", false),
+        ] {
+            assert_eq!(is_denied_by("ProtectSystem", "/srv/kvd", drop_in), is_denied, "{drop_in}");
+        }
+    }
 
     #[test]
     fn drop_ins_override_the_packaged_unit() {
