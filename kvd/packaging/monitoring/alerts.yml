@@ -1,4 +1,5 @@
-# Prometheus alerting rules. They assume a scrape job named kvd.
+# Prometheus alerting rules. They assume a scrape job named kvd. Clusters are told apart by their job and
+# namespace labels.
 groups:
   - name: kvd
     rules:
@@ -9,15 +10,23 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is down or cannot be scraped"
           description: "kvctl status"
+      - alert: KvdNodeUnreachable
+        # A node that Prometheus no longer discovers, such as a pending pod, has no `up` series.
+        expr: avg by (job, namespace, peer) (kvd_peer_up) < 0.5
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Most nodes report that {{ $labels.peer }} is down"
+          description: "kvctl status"
       - alert: KvdNodeOut
-        expr: max by (job) (kvd_nodes_out) > 0
+        expr: max by (job, namespace) (kvd_nodes_out) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "A node is marked out, and blocks tombstone collection until it returns or is removed"
           description: "kvctl status"
       - alert: KvdRereplicationBlocked
-        expr: max by (job) (kvd_rereplication_blocked) > 0
+        expr: max by (job, namespace) (kvd_rereplication_blocked) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -31,7 +40,7 @@ groups:
           summary: "{{ $labels.instance }} restarted with an empty data directory and no longer holds its replicas"
           description: "Restore its volume, or run: kvctl nodes replace NODE --dead --with NODE=HOST:PORT"
       - alert: KvdDuplicateNode
-        expr: max(kvd_duplicate_nodes) > 0
+        expr: max by (job, namespace) (kvd_duplicate_nodes) > 0
         for: 30s
         labels: { severity: warning }
         annotations:
@@ -52,7 +61,7 @@ groups:
           summary: "{{ $labels.instance }} is running but not ready"
           description: "GET /readyz on the node returns the reason."
       - alert: KvdRequestsCannotBeServed
-        expr: max(kvd_cluster_level) >= 3
+        expr: max by (job, namespace) (kvd_cluster_level) >= 3
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -60,14 +69,14 @@ groups:
           description: "kvctl status"
       - alert: KvdRequestsFail
         expr: >-
-          sum(rate(kvd_requests_total{code=~"QUORUM_UNMET|STORAGE_FAILED|INTERNAL|OVERLOADED"}[5m]))
-          / sum(rate(kvd_requests_total[5m])) > 0.01
+          sum by (job, namespace) (rate(kvd_requests_total{code=~"QUORUM_UNMET|STORAGE_FAILED|INTERNAL|OVERLOADED"}[5m]))
+          / sum by (job, namespace) (rate(kvd_requests_total[5m])) > 0.01
         for: 5m
         labels: { severity: critical }
         annotations:
           summary: "{{ $value | humanizePercentage }} of client requests are failing"
       - alert: KvdOverloaded
-        expr: sum by (instance) (rate(kvd_requests_refused_total[5m])) > 1
+        expr: sum by (job, namespace, instance) (rate(kvd_requests_refused_total[5m])) > 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -75,7 +84,7 @@ groups:
       - alert: KvdSlow
         expr: >-
           histogram_quantile(0.99,
-          sum by (kind, le) (rate(kvd_request_duration_seconds_bucket{kind!="scan"}[5m]))) > 0.5
+          sum by (job, namespace, kind, le) (rate(kvd_request_duration_seconds_bucket{kind!="scan"}[5m]))) > 0.5
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -99,14 +108,14 @@ groups:
           summary: "{{ $labels.instance }} has a replication lag of {{ $value | humanizeDuration }}"
           description: "Run kvctl status and kvctl hints list to find the cause."
       - alert: KvdRegionUnreachable
-        expr: min by (region) (kvd_region_nodes_up) == 0
+        expr: min by (job, namespace, region) (kvd_region_nodes_up) == 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "Some nodes cannot reach region {{ $labels.region }}"
           description: "kvctl regions list"
       - alert: KvdRegionBehind
-        expr: max by (region) (kvd_region_lag_seconds) > 300
+        expr: max by (job, namespace, region) (kvd_region_lag_seconds) > 300
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -139,7 +148,7 @@ groups:
           summary: "{{ $labels.instance }} has detected corrupt records; check its disk"
           description: "kvctl scrub status"
       - alert: KvdKeysLost
-        expr: max by (job) (kvd_lost_keys) > 0
+        expr: max by (job, namespace) (kvd_lost_keys) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -153,25 +162,32 @@ groups:
           summary: "Rebalancing is stalled on {{ $labels.instance }}"
           description: "kvctl ops list"
       - alert: KvdCertificateEnds
-        expr: kvd_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        # A short-lived certificate is overdue only in the last quarter of its lifetime.
+        expr: >-
+          kvd_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+          unless kvd_certificate_expiry_timestamp_seconds - time() > kvd_certificate_lifetime_seconds / 4
         labels: { severity: warning }
         annotations:
           summary: "The TLS certificate chain of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "kvctl certs list"
       - alert: KvdTrustDiffers
-        expr: max by (file) (kvd_trust_differing_nodes) > 0
+        expr: max by (job, namespace, file) (kvd_trust_differing_nodes) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "Nodes have loaded different {{ $labels.file }} files, so a revoked credential may still work"
           description: "kvctl certs list"
       - alert: KvdBackupOverdue
-        # The second part covers a keyspace that has existed for 36 hours without any backup.
-        expr: >
-          time() - max by (job, keyspace) (kvd_keyspace_backup_timestamp_seconds) > 36 * 3600
-          or min by (job, keyspace) (kvd_keyspace_backup_missing) == 1
-          and min by (job, keyspace) (kvd_keyspace_backup_missing offset 36h) == 1
+        expr: time() - max by (job, namespace, keyspace) (kvd_keyspace_backup_timestamp_seconds) > 36 * 3600
         labels: { severity: warning }
         annotations:
-          summary: "{{ if eq $value 1.0 }}No complete backup of keyspace {{ $labels.keyspace }} has been recorded{{ else }}The last complete backup of keyspace {{ $labels.keyspace }} is {{ $value | humanizeDuration }} old{{ end }}"
+          summary: "The last complete backup of keyspace {{ $labels.keyspace }} is {{ $value | humanizeDuration }} old"
+          description: "kvctl doctor"
+      - alert: KvdBackupOverdue
+        # Unlike an offset, `for` does not depend on how long Prometheus retains samples.
+        expr: min by (job, namespace, keyspace) (kvd_keyspace_backup_missing) == 1
+        for: 36h
+        labels: { severity: warning, backup: missing }
+        annotations:
+          summary: "No complete backup of keyspace {{ $labels.keyspace }} has been recorded"
           description: "kvctl doctor"

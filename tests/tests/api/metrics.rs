@@ -120,23 +120,68 @@ fn keyspace_without_any_backup_raises_an_alert() {
         serde_json::json!({ "series": series, "values": values })
     };
     let alert = serde_json::json!({
-        "exp_labels": { "job": "kvd", "keyspace": "never", "severity": "warning" },
+        "exp_labels": { "job": "kvd", "keyspace": "never", "severity": "warning", "backup": "missing" },
         "exp_annotations": {
             "summary": "No complete backup of keyspace never has been recorded",
             "description": "kvctl doctor",
         },
     });
+    run_rule_test(serde_json::json!({
+        "interval": "1h",
+        "input_series": [series("never", "1x40"), series("new", "_x30 1x10"), series("late", "1x30 0x10")],
+        "alert_rule_test": [
+            { "alertname": "KvdBackupOverdue", "eval_time": "35h", "exp_alerts": [] },
+            { "alertname": "KvdBackupOverdue", "eval_time": "37h", "exp_alerts": [alert] },
+        ],
+    }));
+}
+
+#[test(needs(PROMTOOL))]
+fn backups_in_one_namespace_do_not_silence_another() {
+    let series = |namespace: &str, values: &str| {
+        let labels = format!("job=\"kvd\",namespace=\"{namespace}\",keyspace=\"default\"");
+        serde_json::json!({ "series": format!("kvd_keyspace_backup_timestamp_seconds{{{labels}}}"), "values": values })
+    };
+    let alert = serde_json::json!({
+        "exp_labels": { "job": "kvd", "namespace": "production", "keyspace": "default", "severity": "warning" },
+        "exp_annotations": {
+            "summary": "The last complete backup of keyspace default is 1d 13h 0m 0s old",
+            "description": "kvctl doctor",
+        },
+    });
+    run_rule_test(serde_json::json!({
+        "interval": "1h",
+        "input_series": [series("production", "0x40"), series("staging", "0+3600x40")],
+        "alert_rule_test": [{ "alertname": "KvdBackupOverdue", "eval_time": "37h", "exp_alerts": [alert] }],
+    }));
+}
+
+#[test(needs(PROMTOOL))]
+fn short_lived_certificate_raises_an_alert_only_if_its_renewal_is_overdue() {
+    let one_day = |name: &str| serde_json::json!({ "series": format!("{name}{{instance=\"n1\"}}"), "values": "86400x24" });
+    let alert = serde_json::json!({
+        "exp_labels": { "instance": "n1", "severity": "warning" },
+        "exp_annotations": {
+            "summary": "The TLS certificate chain of n1 expires in 5h 0m 0s",
+            "description": "kvctl certs list",
+        },
+    });
+    run_rule_test(serde_json::json!({
+        "interval": "1h",
+        "input_series": [one_day("kvd_certificate_expiry_timestamp_seconds"), one_day("kvd_certificate_lifetime_seconds")],
+        "alert_rule_test": [
+            { "alertname": "KvdCertificateEnds", "eval_time": "17h", "exp_alerts": [] },
+            { "alertname": "KvdCertificateEnds", "eval_time": "19h", "exp_alerts": [alert] },
+        ],
+    }));
+}
+
+/// Runs a promtool unit test of the alerting rules.
+fn run_rule_test(test: serde_json::Value) {
     let test = serde_json::json!({
         "rule_files": [workspace_root().join("kvd/packaging/monitoring/alerts.yml")],
         "evaluation_interval": "1h",
-        "tests": [{
-            "interval": "1h",
-            "input_series": [series("never", "1x40"), series("new", "_x30 1x10"), series("late", "1x30 0x10")],
-            "alert_rule_test": [
-                { "alertname": "KvdBackupOverdue", "eval_time": "35h", "exp_alerts": [] },
-                { "alertname": "KvdBackupOverdue", "eval_time": "37h", "exp_alerts": [alert] },
-            ],
-        }],
+        "tests": [test],
     });
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, test.to_string()).unwrap();

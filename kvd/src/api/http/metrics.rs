@@ -365,9 +365,19 @@ impl MetricsCollector {
                 .map(|(file, nodes)| ([("file", file)], nodes.len() as f64)),
         )?;
         if let Some(tls) = &node.security.tls {
-            let expires_at = tls.current().facts.not_after as f64;
+            let current = tls.current();
+            let expires_at = current.facts.not_after as f64;
             let help = "Earliest expiry in the node's TLS certificate chain, in Unix seconds";
             writer.write_gauge("kvd_certificate_expiry_timestamp_seconds", help, expires_at)?;
+            if current.expiring_ca.is_none() {
+                let help =
+                    "Validity period of the node's TLS certificate; absent if a CA expires first";
+                writer.write_gauge(
+                    "kvd_certificate_lifetime_seconds",
+                    help,
+                    expires_at - current.facts.not_before as f64,
+                )?;
+            }
         }
         Ok(())
     }

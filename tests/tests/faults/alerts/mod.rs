@@ -116,6 +116,7 @@ fn lost_quorum_raises_alerts() {
     cluster.nodes[1].kill();
     let expected = [
         ("KvdNodeDown", cluster.nodes[1].address.as_str()),
+        ("KvdNodeUnreachable", "n2 is down"),
         ("KvdRequestsCannotBeServed", "too few live replicas"),
         ("KvdRequestsFail", "100% of client requests"),
     ];
@@ -243,7 +244,9 @@ fn expiring_certificate_raises_an_alert() {
     let prometheus = Prometheus::watch_targets(std::slice::from_ref(&metrics), Disk::Shared);
     let (ca, certs) = (Ca::new("short-lived"), cluster.dir().join("certs"));
     fs::write(certs.join("ca.pem"), ca.pem()).unwrap();
-    ca.issue_certificate(&certs, "n1", &CertSpec::node("n1"));
+    let mut spec = CertSpec::node("n1");
+    spec.not_before -= Duration::from_secs(86_400);
+    ca.issue_certificate(&certs, "n1", &spec);
     cluster.nodes[0].signal(Signal::HUP);
     prometheus.expect(&[("KvdCertificateEnds", &metrics)]);
 }
@@ -294,7 +297,7 @@ fn old_backup_raises_an_alert_until_the_next_one() {
         duration_ms: 48 * 3_600_000,
     };
     cluster.block_on(cluster.client(0).call(old, None)).unwrap();
-    prometheus.expect(&[("KvdBackupOverdue", "keyspace default")]);
+    prometheus.expect(&[("KvdBackupOverdue", "last complete backup of keyspace default")]);
     run_ok(cluster.kvctl(&["backup", "create", dir.path().to_str().unwrap()]));
     prometheus.wait_until_quiet();
 }

@@ -80,7 +80,10 @@ impl Prometheus {
             let scraped = self.get("query?query=sum_over_time(up%5B10s%5D)%3E=2")?;
             let is_scraped = scraped["result"].as_array()?.len() == self.targets;
             let is_ignored = |alert: &Value| {
-                self.disk == Disk::Shared && alert["labels"]["alertname"] == "KvdDiskFillsUp"
+                // A new cluster has 36 hours to make its first backup.
+                (alert["labels"]["backup"] == "missing" && alert["state"] == "pending")
+                    || (self.disk == Disk::Shared
+                        && alert["labels"]["alertname"] == "KvdDiskFillsUp")
             };
             (is_scraped && self.get("alerts")?["alerts"].as_array()?.iter().all(is_ignored))
                 .then_some(())
