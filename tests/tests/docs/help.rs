@@ -37,7 +37,8 @@ echo page > srv/www/index.html
 printf '\177' > photo.jpg
 echo '{"key":"user:42","value":"1"}' > backup.jsonl
 printf 'id,name\n1,Ann\n' > users.csv
-printf '[[keyspaces]]\nname = "default"\nw = 3\n' > topology.toml
+mkdir export-dir
+echo '{"Item":{"customer":{"S":"ann"},"order":{"N":"1"}}}' | gzip > export-dir/data.json.gz
 kvctl put user:42 '{"cart":[]}'
 kvctl put session:42 v
 kvctl keyspaces create counters --mode linearizable
@@ -62,6 +63,10 @@ const SETUP: &[(&str, &str)] = &[
         "kvctl keyspaces create default-before",
     ),
     ("kvctl nodes remove n4", "kvctl nodes add n4=10.0.1.4 --yes --op-id deploy-812"),
+    (
+        "kvctl plan create -f",
+        r#"printf '[[keyspaces]]\nname = "default"\nw = 3\n' > topology.toml"#,
+    ),
     ("kvctl nodes wait n4 --for left", "kvctl nodes remove n4 --yes"),
     ("kvctl keyspaces create events", "kvctl keyspaces delete events --yes --force=data-loss"),
 ];
