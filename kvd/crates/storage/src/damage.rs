@@ -29,7 +29,7 @@ const REPORT_FILE: &str = "damaged-report";
 const UNCONFIRMED_FILE: &str = "damaged-unconfirmed";
 const UNRECOVERED_FILE: &str = "damaged-unrecovered";
 
-/// The number of times that a shard is rebuilt automatically within [`REBUILD_WINDOW_MS`], and the
+/// The number of times that a shard is rebuilt automatically within 24 hours, and the
 /// number of its damaged originals that are retained. Further damage indicates failing hardware.
 pub const REBUILDS_MAX: usize = 3;
 const REBUILD_WINDOW_MS: u64 = 24 * 3600 * 1000;
