@@ -65,7 +65,7 @@ const SETUP: &[(&str, &str)] = &[
     ("kvctl nodes remove n4", "kvctl nodes add n4=10.0.1.4 --yes --op-id deploy-812"),
     (
         "kvctl plan create -f",
-        r#"printf '[[keyspaces]]\nname = "default"\nw = 3\n' > topology.toml"#,
+        r#"printf '[[keyspaces]]\nname = "default"\nw = 3\n' > topology.toml; kvctl plan diff -f topology.toml"#,
     ),
     ("kvctl nodes wait n4 --for left", "kvctl nodes remove n4 --yes"),
     ("kvctl keyspaces create events", "kvctl keyspaces delete events --yes --force=data-loss"),
