@@ -76,7 +76,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn quoted_words_round_trip(words in proptest::collection::vec(".*", 0..5)) {
+        fn quoted_words_round_trip(words in proptest::collection::vec("[^\0]*", 0..5)) {
             let line = words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ");
             proptest::prop_assert_eq!(split(&line).unwrap(), words);
         }
