@@ -130,8 +130,11 @@ impl Collector {
         let dead_in =
             |(segment, bytes): (&u64, &u64)| bytes.saturating_sub(live.get(*segment).unwrap_or(0));
         store.dead_log_bytes.store(written.0.iter().map(dead_in).sum(), Ordering::Relaxed);
-        // Rewritten records use disk space before the old segments are recycled.
-        let plan = plan_gc(&written, &live, segment_bytes, reason, store.free_bytes());
+        // Rewritten records use disk space before the old segments are recycled. A spare segment is
+        // already allocated, and may hold all the space that the previous round reclaimed.
+        let usable_bytes =
+            store.free_bytes().saturating_add(store.spares.bytes().min(segment_bytes));
+        let plan = plan_gc(&written, &live, segment_bytes, reason, usable_bytes);
         if plan.segments.is_empty() {
             store.reclaim_all.store(false, Ordering::Relaxed);
             return Ok(());
