@@ -162,7 +162,7 @@ fn node_with_a_corrupt_wal_is_excluded_from_reads_until_in_sync() {
         // Corrupt every commit group with a new value, so that no intact group may follow them.
         let new: Vec<usize> = memchr::memmem::find_iter(&bytes, b"new").collect();
         for at in new {
-            bytes[at] ^= 1;
+            bytes[at] ^= 3; // a single flipped bit would be corrected
             damaged += 1;
         }
         std::fs::write(&path, bytes).unwrap();
