@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from . import _operations
@@ -239,6 +239,7 @@ class _BaseLock(Generic[E]):
         self._ttl = to_seconds(ttl, "ttl")
         self._wait = math.inf if wait is None else to_seconds(wait, "wait", allow_zero=True)
         self._lease: _Lease | None = None
+        self._next_block: weakref.ref[Any] | None = None
 
     @property
     def token(self) -> int:
@@ -304,7 +305,8 @@ class _BaseLock(Generic[E]):
     def _abandon(self, lease: _Lease | None) -> None:
         if lease is not None:
             lease.abandon()
-        self._lease = None
+        if self._lease is lease:
+            self._lease = None
 
     async def _release(self) -> None:
         lease, self._lease = self._lease, None
@@ -315,9 +317,13 @@ class _BaseLock(Generic[E]):
             raise LockLost(f"lock {self._key!r} was lost before it was released")
 
     async def _enter(self) -> None:
+        block = self._next_block
+        is_with_statement = block is not None and block() is not None
         if not await self._acquire(None):
             message = f"lock {self._key!r} is still held by another client after {self._wait} s"
             raise LockTimeout(message, outcome=Outcome.NOT_APPLIED)
+        if is_with_statement and self._lease is not None:
+            self._lease.block = block
 
     async def _exit(self, kind: type[BaseException] | None) -> None:
         try:
@@ -363,17 +369,17 @@ class _BaseLock(Generic[E]):
 
 
 class _ExitMethod:
-    """Provides `Lock.__exit__` as an object whose lifetime is that of the `with` statement.
+    """Provides a lock's exit method as an object whose lifetime is that of the `with` statement.
 
     A signal handler can raise before the first statement of `__exit__`, where no `try` catches it.
     The `with` statement holds the only reference to the bound method, so a weak reference to that
     method tells the lease that the statement has ended.
     """
 
-    def __init__(self, method: Callable[..., None]) -> None:
+    def __init__(self, method: Callable[..., Any]) -> None:
         self._method = method
 
-    def __get__(self, lock: "Lock | None", _owner: object = None) -> Callable[..., None]:
+    def __get__(self, lock: _BaseLock[Any] | None, _owner: object = None) -> Callable[..., Any]:
         if lock is None:
             return self._method
         # The interpreter would drop an ordinary bound method before the call, not after it.
@@ -390,14 +396,13 @@ class Lock(_BaseLock[threading.Event]):
 
     If a signal handler raises an exception during the acquisition or the release, the lock is no
     longer renewed and expires after its TTL. Use a `with` statement for this guarantee, because a
-    handler can also raise between `acquire` and the caller's `try`.
+    handler can also raise between `acquire` and the caller's `try`, before the first statement of
+    `release`, or inside an `ExitStack`. The lock is then still held.
 
     Attributes:
         lost: An event that is set if the lock is lost. Unless the process is paused, it is set
             before the lease can expire on the server. Each acquisition clears it.
     """
-
-    _next_block: weakref.ref[Any] | None = None
 
     # A context manager cannot replace the `try` statements, because its own entry and exit can be
     # interrupted.
@@ -428,12 +433,9 @@ class Lock(_BaseLock[threading.Event]):
             raise
 
     def __enter__(self) -> "Lock":
-        earlier, block = self._lease, self._next_block
+        earlier = self._lease
         try:
-            is_with_statement = block is not None and block() is not None
             run_blocking(self._enter())
-            if is_with_statement and self._lease is not None:
-                self._lease.block = block
             return self
         except BaseException:
             self._abandon_unless(earlier)
@@ -468,7 +470,14 @@ class AsyncLock(_BaseLock[asyncio.Event]):
 
     async def release(self) -> None:
         """Releases the lock. See `Lock.release`."""
-        await self._release()
+        lease = self._lease
+        try:
+            await self._release()
+        except asyncio.CancelledError:
+            raise  # the release continues in the background
+        except BaseException:
+            self._abandon(lease)
+            raise
 
     async def __aenter__(self) -> "AsyncLock":
         earlier = self._lease
@@ -479,5 +488,20 @@ class AsyncLock(_BaseLock[asyncio.Event]):
             self._abandon_unless(earlier)
             raise
 
-    async def __aexit__(self, kind: type[BaseException] | None, *_exception: object) -> None:
-        await self._exit(kind)
+    def __aexit__(
+        self, kind: type[BaseException] | None, *_exception: object
+    ) -> Coroutine[Any, Any, None]:
+        lease = self._lease
+        try:
+            # The statement drops the exit method before it awaits the result, so the coroutine
+            # takes over as the object whose lifetime the lease follows.
+            exiting = self._exit(kind)
+            if lease is not None:
+                lease.block = weakref.ref(exiting)
+            return exiting
+        except BaseException:
+            self._abandon(lease)
+            raise
+
+    if not TYPE_CHECKING:
+        __aexit__ = _ExitMethod(__aexit__)
