@@ -3,7 +3,9 @@
 use tests::eventually;
 use tests::http::send_request;
 use tests::process::{Cluster, run, run_ok, to_string_lossy};
-use tests::topology::{assert_exit_code, parse_json_output, wait_until_protocol_level_active};
+use tests::topology::{
+    assert_exit_code, parse_json_output, wait_until_all_up, wait_until_protocol_level_active,
+};
 
 fn wait_for_findings(cluster: &Cluster, via: usize, expected: &[&str]) {
     eventually(&format!("the findings {expected:?}"), || {
@@ -55,6 +57,27 @@ fn findings_clear_when_they_are_fixed_and_only_complete_backups_count() {
     assert_eq!(metrics.matches("kvd_keyspace_backup_timestamp_seconds{").count(), 2);
     assert!(metrics.contains("kvd_keyspace_backup_missing{keyspace=\"new\"} 1"), "{metrics}");
     assert!(metrics.contains("kvd_keyspace_backup_missing{keyspace=\"all\"} 0"), "{metrics}");
+}
+
+#[test]
+fn protocol_cap_on_every_node_is_reported_until_it_is_removed() {
+    let mut cluster =
+        Cluster::start_with(2, |node| node.env.push(("KVD_PROTOCOL_LEVEL_MAX", "11".into())));
+    let check = ["check", "--require", "same-version"];
+    for index in 0..2 {
+        wait_until_all_up(&cluster);
+        let output = run(cluster.kvctl_via(index, &check));
+        assert_exit_code(&output, 11);
+        let report = to_string_lossy(&output.stdout);
+        let expected = format!("n{} is capped at protocol level 11", index + 1);
+        assert!(report.contains(&expected), "{report}");
+
+        let node = &mut cluster.nodes[index];
+        node.kill();
+        node.env.retain(|(name, _)| *name != "KVD_PROTOCOL_LEVEL_MAX");
+        node.start();
+    }
+    run_ok(cluster.kvctl(&[&check[..], &["--wait"]].concat()));
 }
 
 #[test]

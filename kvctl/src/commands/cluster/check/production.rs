@@ -5,11 +5,18 @@ use crate::args::rule::ProductionRule;
 use crate::commands::cluster::ring::fetch_layout;
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
+use proto::build;
 use proto::duration::format_seconds;
 use proto::format::counted;
 use proto::v1::{CertsRequest, CertsView, ClusterView, GcRequest, GcView, NodeState, NodeView};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+/// A major and a minor version number.
+type Release = (u32, u32);
+
+/// The protocol levels of the earlier releases that can be capped.
+const EARLIER_RELEASES: [(Release, u32); 3] = [((0, 8), 9), ((0, 9), 10), ((0, 10), 11)];
 
 /// Fetches the data for `rule`, and returns its finding, if any.
 pub(super) async fn review(
@@ -191,6 +198,13 @@ fn review_versions(view: &ClusterView) -> Option<Finding> {
             "upgrade the older nodes, which this command shows: kvctl nodes list -o wide",
         );
     }
+    let capped = live_nodes(view).filter_map(describe_protocol_cap);
+    let fix = "unless you may still roll back, unset KVD_PROTOCOL_LEVEL_MAX or --protocol-level-max \
+               and restart the nodes one at a time: kvctl nodes list -o wide";
+    if let Some(finding) = Finding::from_problems(capped, fix) {
+        return Some(finding);
+    }
+
     let supported =
         live_nodes(view).map(|it| it.protocol_level).max().filter(|it| *it > view.protocol_level);
     let problem = supported.map(|level| {
@@ -203,6 +217,30 @@ fn review_versions(view: &ClusterView) -> Option<Finding> {
         problem,
         "start the nodes that are down, and unset --protocol-level-max: kvctl nodes list -o wide",
     )
+}
+
+/// A node reports only its capped level, so the cap is inferred from its version.
+fn describe_protocol_cap(node: &NodeView) -> Option<String> {
+    let (reported, supported) = (node.protocol_level, find_supported_level(&node.version)?);
+    (reported > 0 && reported < supported).then(|| {
+        format!(
+            "{} is capped at protocol level {reported}, but version {} supports {supported}",
+            node.name, node.version
+        )
+    })
+}
+
+/// Returns the protocol level of a version. For a version newer than kvctl, this is a lower bound.
+fn find_supported_level(version: &str) -> Option<u32> {
+    let version = parse_release(version)?;
+    let current = (parse_release(build::VERSION)?, build::PROTOCOL_LEVEL);
+    let releases = EARLIER_RELEASES.into_iter().chain([current]);
+    releases.filter(|(release, _)| *release <= version).map(|(_, level)| level).max()
+}
+
+fn parse_release(version: &str) -> Option<Release> {
+    let mut numbers = version.split('.').map(|number| number.parse().ok());
+    Some((numbers.next()??, numbers.next()??))
 }
 
 fn review_collection(view: &ClusterView, passes: &[GcView]) -> Option<Finding> {
@@ -242,6 +280,26 @@ fn review_backups(view: &ClusterView, limit: Duration) -> Option<Finding> {
 mod tests {
     use super::*;
     use proto::v1::{NodeStats, StorageStats};
+
+    #[test]
+    fn cap_is_detected_in_every_documented_release() {
+        let is_capped = |version: &str, protocol_level| {
+            let node = NodeView { version: version.into(), protocol_level, ..Default::default() };
+            describe_protocol_cap(&node).is_some()
+        };
+        let page = include_str!("../../../../../docs/operations/upgrades.md");
+        let releases = Vec::from_iter(page.lines().filter_map(|row| {
+            let mut cells = row.strip_prefix("| ")?.split([' ', ',', '|']);
+            let level: u32 = cells.next()?.parse().ok()?;
+            Some((cells.find(|cell| !cell.is_empty())?, level))
+        }));
+        assert_eq!(releases.last().unwrap().1, build::PROTOCOL_LEVEL);
+        for (version, level) in releases {
+            assert!(!is_capped(version, level) && !is_capped(version, 0), "{version}");
+            assert_eq!(is_capped(version, level - 1), level > 2, "{version}");
+        }
+        assert!(is_capped("99.0.0", build::PROTOCOL_LEVEL - 1));
+    }
 
     #[test]
     fn findings_name_the_node_and_the_amount() {
