@@ -35,6 +35,7 @@ use crate::error::{ErrorFormat, Failure};
 use crate::exit::Exit;
 use crate::help_groups::ParseError;
 use clap::CommandFactory;
+use proto_base::shutdown::shut_down_runtime;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
@@ -67,7 +68,7 @@ fn main() -> ExitCode {
         Ok(runtime) => {
             let exit = run(&runtime, settings.clone(), cli.command);
             // A pending read from stdin must not keep the process alive.
-            runtime.shutdown_timeout(STOP_TIMEOUT);
+            shut_down_runtime(runtime, STOP_TIMEOUT);
             exit
         }
         Err(error) => Err(Failure::internal(format!("failed to start the async runtime: {error}"))),

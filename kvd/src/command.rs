@@ -4,10 +4,14 @@ use crate::config::{
     CertsCommand, Cli, Command, Config, ConfigError, Flags, TokenCommand, inspect, service,
 };
 use crate::{certs, dev, exit, fork, salvage, server, token};
-use kvd_runtime::threads::worker_count;
+use kvd_runtime::threads::{shut_down_runtime, worker_count};
 use kvd_runtime::{logging, preemption, stderr};
 use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
+use std::time::Duration;
+
+/// Maximum wait for the runtime's threads, because one that is reading standard input never exits.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Parses the command line and runs the selected command. Returns exit code 0 on success or clean
 /// shutdown, 2 for an error that needs an operator, and 1 for any other failure.
@@ -83,9 +87,7 @@ fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<
     threads.on_thread_unpark(preemption::apply_policy);
     let runtime = threads.enable_all().worker_threads(worker_count()).build()?;
     let outcome = runtime.block_on(work);
-    // Do not wait for the runtime's threads, because one that is reading standard input never
-    // exits.
-    runtime.shutdown_background();
+    shut_down_runtime(runtime, SHUTDOWN_TIMEOUT);
     outcome
 }
 

@@ -14,6 +14,7 @@ use kvtop::terminal::TerminalSession;
 use kvtop::view::ClickMap;
 use kvtop::view::theme::Theme;
 use kvtop::{feed, once, terminal, view};
+use proto_base::shutdown::shut_down_runtime;
 use std::fs::File;
 use std::io::{ErrorKind, IsTerminal, Write, stderr, stdout};
 use std::process::ExitCode;
@@ -26,6 +27,9 @@ const TICK: Duration = Duration::from_secs(1);
 
 /// Maximum time that a redraw is deferred in order to batch queued events.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(50);
+
+/// Maximum wait for the runtime's threads, so that a slow DNS lookup does not delay the exit.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
 const EXIT_USAGE: u8 = 2;
 const EXIT_UNREACHABLE: u8 = 6;
@@ -66,8 +70,7 @@ fn run(args: Args) -> Result<u8> {
     } else {
         runtime.block_on(run_dashboard(args, options, theme))
     };
-    // A slow DNS lookup must not delay the exit.
-    runtime.shutdown_background();
+    shut_down_runtime(runtime, SHUTDOWN_TIMEOUT);
     code
 }
 

@@ -47,7 +47,7 @@ pub fn start_replay(path: &Path, speed: f64) -> io::Result<(FeedHandle, ReplayCl
     let (sender, events) = mpsc::channel(super::EVENTS_MAX);
     let answers = sender.downgrade();
     // Use a thread, because file reads block and playback mostly sleeps.
-    thread::spawn(move || {
+    let playback = thread::spawn(move || {
         let mut next = Some(first);
         while let Some((at, feed)) = next {
             thread::sleep(clock.delay_until(at));
@@ -63,6 +63,8 @@ pub fn start_replay(path: &Path, speed: f64) -> io::Result<(FeedHandle, ReplayCl
             thread::sleep(Duration::from_millis(100));
         }
     });
+    // Detaching a thread that is exiting can crash the process (glibc bug 19951).
+    std::mem::forget(playback);
     let handle = FeedHandle {
         events,
         interval: watch::channel(0).0,

@@ -9,6 +9,7 @@ pub mod collection;
 pub mod context;
 pub mod duration;
 pub mod session;
+pub mod shutdown;
 pub mod token;
 pub mod ttl;
 pub mod value_type;

@@ -69,6 +69,27 @@ fn only_the_runtime_crate_spawns_tasks_and_threads() {
     assert_no_offenders("tasks that a simulation cannot control", find_words(&daemon, &spawns));
 }
 
+/// Dropping a `JoinHandle` detaches its thread, which can crash the process if that thread is
+/// exiting (glibc bug 19951). Join the thread, or pass its handle to `mem::forget`. Shut down a
+/// runtime by dropping it, or with `shut_down_runtime`.
+#[test]
+fn programs_never_detach_a_thread_that_may_be_exiting() {
+    let mut programs = read_all_sources();
+    programs.retain(|(path, _)| path.contains("/src/") && !path.contains("tests"));
+    let mut found = find_words(&programs, &["shutdown_background", "shutdown_timeout"]);
+    for (path, text) in &programs {
+        for lines in extract_production_lines(text).windows(2) {
+            let [(_, previous), (at, line)] = *lines else { unreachable!() };
+            let code = line.trim_start().trim_start_matches("std::");
+            let is_spawn = code.starts_with("thread::spawn(") || code.starts_with("thread.spawn(");
+            if is_spawn && !previous.ends_with(['=', '(']) {
+                found.push(format!("{path}:{at}: the handle of a thread is dropped"));
+            }
+        }
+    }
+    assert_no_offenders("detached threads", found);
+}
+
 #[test]
 fn no_unfinished_code_markers_remain() {
     // Each marker is split in two, so that this file does not match itself.

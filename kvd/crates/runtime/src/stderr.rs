@@ -52,7 +52,7 @@ pub enum LogFormat {
 pub fn start() -> FlushGuard {
     let thread = std::thread::Builder::new().name("kvd-stderr".into());
     let work = || LINES.write_all_to(Output::new(io::stderr()));
-    thread.spawn(work).expect("failed to spawn the stderr thread");
+    std::mem::forget(thread.spawn(work).expect("failed to spawn the stderr thread"));
     // The default panic hook would block if standard error is not being read.
     std::panic::set_hook(Box::new(|info| print_line(&format_panic(info))));
     FlushGuard

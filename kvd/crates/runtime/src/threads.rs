@@ -10,7 +10,10 @@ use rustix::process::getpriority_process;
 use std::cell::Cell;
 use std::io;
 use std::num::NonZero;
+use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
+
+pub use proto_base::shutdown::shut_down_runtime;
 
 /// The amount added to the nice value of client threads. On a contended core, a client thread gets
 /// one third as much CPU time as a peer thread.
@@ -79,7 +82,7 @@ impl Drop for ClientThreads {
     fn drop(&mut self) {
         // The caller must not block, and has already drained all requests that matter.
         if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
+            shut_down_runtime(runtime, Duration::ZERO);
         }
     }
 }

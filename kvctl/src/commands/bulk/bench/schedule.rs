@@ -43,7 +43,10 @@ impl Schedule {
             let given = Arc::clone(&due);
             // Use a thread because runtime timers fire a millisecond late, which is longer than
             // many requests take.
-            std::thread::spawn(move || release_due_requests(&given, started, until, rate));
+            let timer =
+                std::thread::spawn(move || release_due_requests(&given, started, until, rate));
+            // Detaching a thread that is exiting can crash the process (glibc bug 19951).
+            std::mem::forget(timer);
             FixedRate { rate, due, taken: AtomicU64::new(0) }
         });
         Self { started, measurement_start: counted_from, until, fixed }

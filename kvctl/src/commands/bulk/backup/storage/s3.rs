@@ -97,8 +97,11 @@ impl S3Storage {
                     objects.iter().try_for_each(|it| self.client.delete(&self.key_of(id, &it.name)))
                 })
             }));
-            workers.into_iter().try_for_each(|worker| {
-                worker.join().unwrap_or_else(|_| Err(Failure::internal("a delete thread panicked")))
+            // Join every thread even after a failure, because detaching one that is exiting can
+            // crash the process (glibc bug 19951).
+            let outcomes = Vec::from_iter(workers.into_iter().map(|worker| worker.join()));
+            outcomes.into_iter().try_for_each(|outcome| {
+                outcome.unwrap_or_else(|_| Err(Failure::internal("a delete thread panicked")))
             })
         })
     }
