@@ -3,7 +3,9 @@
 use crate::stub::*;
 use flate2::{Compression, write::GzEncoder};
 use std::io::Write;
+use std::path::Path;
 use std::process::Output;
+use tempfile::TempDir;
 
 const ETCD: &str = concat!(
     r#"{"header":{"cluster_id":3,"member_id":15887847318388426271,"revision":5,"raft_term":2},"#,
@@ -32,6 +34,36 @@ fn export_file(item: &str) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
     writeln!(encoder, "{{\"Item\":{item}}}").unwrap();
     encoder.finish().unwrap()
+}
+
+fn summary_manifest(format: &str, export_type: &str) -> String {
+    format!(r#"{{"itemCount":2,"outputFormat":"{format}","exportType":"{export_type}"}}"#)
+}
+
+fn manifest_line(name: &str, items: u64) -> String {
+    let key = format!("prefix/AWSDynamoDB/01693685827463-2d8752fd/data/{name}.json.gz");
+    format!("{{\"itemCount\":{items},\"etag\":\"0-1\",\"dataFileS3Key\":\"{key}\"}}\n")
+}
+
+/// Creates a downloaded DynamoDB export of `ITEMS`.
+fn export_folder() -> TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::create_dir(folder.path().join("data")).unwrap();
+    let files = [manifest_line("a", 1), manifest_line("empty", 0), manifest_line("b", 1)];
+    for (name, contents) in [
+        ("manifest-summary.json", summary_manifest("DYNAMODB_JSON", "FULL_EXPORT").into()),
+        ("manifest-files.json", files.concat().into()),
+        ("data/a.json.gz", export_file(ITEMS[0])),
+        ("data/b.json.gz", export_file(ITEMS[1])),
+        ("data/empty.json.gz", Vec::new()),
+    ] {
+        std::fs::write(folder.path().join(name), contents).unwrap();
+    }
+    folder
+}
+
+fn load_folder(node: &StubNode, folder: &Path) -> Output {
+    run_kvctl(&node.address, &[&["load", folder.to_str().unwrap()], &DYNAMODB_FLAGS[..]].concat())
 }
 
 fn load(node: &StubNode, flags: &[&str], input: impl AsRef<[u8]>) -> Output {
@@ -65,19 +97,10 @@ fn etcd_and_consul_exports_are_decoded() {
 
 #[test]
 fn dynamodb_scans_and_exports_become_plain_json() {
-    let export = tempfile::tempdir().unwrap();
-    let data = export.path().join("data");
-    std::fs::create_dir(&data).unwrap();
-    std::fs::write(export.path().join("manifest-summary.json"), "{}").unwrap();
-    std::fs::write(data.join("a.json.gz"), export_file(ITEMS[0])).unwrap();
-    std::fs::write(data.join("b.json.gz"), export_file(ITEMS[1])).unwrap();
-    std::fs::write(data.join("empty.json.gz"), "").unwrap();
-
     let nodes = [1, 2, 3].map(StubNode::start);
     assert_exit(&load(&nodes[0], &DYNAMODB_FLAGS, scan_output()), 0);
     assert_exit(&load(&nodes[1], &DYNAMODB_FLAGS, ITEMS.map(export_file).concat()), 0);
-    let load_folder = [&["load", export.path().to_str().unwrap()], &DYNAMODB_FLAGS[..]].concat();
-    assert_exit(&run_kvctl(&nodes[2].address, &load_folder), 0);
+    assert_exit(&load_folder(&nodes[2], export_folder().path()), 0);
 
     for node in &nodes {
         assert_eq!(as_utf8(&get(node, "user#1/1")), r#"{"photo":"/wA=","pk":"user#1","sk":1}"#);
@@ -89,6 +112,49 @@ fn dynamodb_scans_and_exports_become_plain_json() {
             )
         );
     }
+}
+
+#[test]
+fn dynamodb_export_that_differs_from_its_manifests_loads_nothing() {
+    let node = StubNode::start(1);
+    let gzip = export_file(ITEMS[1]);
+    let ion = summary_manifest("ION", "FULL_EXPORT");
+    let incremental = summary_manifest("DYNAMODB_JSON", "INCREMENTAL_EXPORT");
+    for (name, contents, expected) in [
+        ("data/b.json.gz", None, "b.json.gz"),
+        ("data/b.json.gz", Some(Vec::new()), "b.json.gz has 0 items"),
+        ("data/b.json.gz", Some(gzip[..gzip.len() - 4].to_vec()), "b.json.gz"),
+        ("data/b.json.gz", Some(gzip.repeat(2)), "b.json.gz has 2 items"),
+        ("manifest-files.json", None, "manifest-files.json"),
+        ("manifest-files.json", Some(manifest_line("a", 1).into()), "lists 1 item"),
+        ("manifest-summary.json", None, "manifest-summary.json"),
+        ("manifest-summary.json", Some(ion.into()), "ION"),
+        ("manifest-summary.json", Some(incremental.into()), "incremental"),
+    ] {
+        let export = export_folder();
+        let path = export.path().join(name);
+        match contents {
+            Some(contents) => std::fs::write(path, contents).unwrap(),
+            None => std::fs::remove_file(path).unwrap(),
+        }
+        assert_reports(&load_folder(&node, export.path()), 2, expected);
+        assert!(run_kvctl(&node.address, &["dump"]).stdout.is_empty(), "{expected}");
+    }
+}
+
+#[test]
+fn data_files_of_another_dynamodb_export_are_not_loaded() {
+    let (node, export) = (StubNode::start(1), export_folder());
+    let stale = export_file(r#"{"pk":{"S":"deleted"},"sk":{"N":"1"}}"#);
+    std::fs::write(export.path().join("data/stale.json.gz"), stale).unwrap();
+    assert_reports(&load_folder(&node, export.path()), 0, "loaded 2 keys");
+}
+
+#[test]
+fn one_key_is_reported_in_the_singular() {
+    let node = StubNode::start(1);
+    assert_reports(&load(&node, &["--from", "consul"], CONSUL), 0, "loaded 1 key, ");
+    assert_reports(&run_kvctl(&node.address, &["dump"]), 0, "dumped 1 key, ");
 }
 
 #[test]

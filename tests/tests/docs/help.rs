@@ -37,8 +37,10 @@ echo page > srv/www/index.html
 printf '\177' > photo.jpg
 echo '{"key":"user:42","value":"1"}' > backup.jsonl
 printf 'id,name\n1,Ann\n' > users.csv
-mkdir export-dir
-echo '{"Item":{"customer":{"S":"ann"},"order":{"N":"1"}}}' | gzip > export-dir/data.json.gz
+mkdir -p export-dir/data
+echo '{"itemCount":1,"outputFormat":"DYNAMODB_JSON"}' > export-dir/manifest-summary.json
+echo '{"itemCount":1,"dataFileS3Key":"data/a.json.gz"}' > export-dir/manifest-files.json
+echo '{"Item":{"customer":{"S":"ann"},"order":{"N":"1"}}}' | gzip > export-dir/data/a.json.gz
 kvctl put user:42 '{"cart":[]}'
 kvctl put session:42 v
 kvctl keyspaces create counters --mode linearizable

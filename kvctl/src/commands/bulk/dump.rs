@@ -199,7 +199,8 @@ impl Dumper<'_> {
         let seconds = progress.finish().as_secs_f64();
         let ProgressTotals { keys, bytes, failed, .. } = self.tally;
         let text = format!(
-            "dumped {keys} keys, {} in {seconds:.1} s, {failed} failed",
+            "dumped {}, {} in {seconds:.1} s, {failed} failed",
+            proto::format::counted(keys, "key"),
             proto::format::size(bytes)
         );
         output::print_note(self.settings, &text);

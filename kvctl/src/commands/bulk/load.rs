@@ -461,7 +461,8 @@ impl Loader<'_> {
         let seconds = progress.finish().as_secs_f64();
         let ProgressTotals { keys, unchanged, skipped, failed, bytes, .. } = totals.tally;
         let size = proto::format::size(bytes);
-        let mut text = format!("loaded {keys} keys, {size} in {seconds:.1} s, {failed} failed");
+        let loaded = proto::format::counted(keys, "key");
+        let mut text = format!("loaded {loaded}, {size} in {seconds:.1} s, {failed} failed");
         if unchanged > 0 {
             text += &format!(", {unchanged} unchanged");
         }

@@ -1,13 +1,13 @@
 //! The `--from` source of `load`, which reads the exports of etcd, Consul and DynamoDB.
 
 mod dynamodb;
+mod manifest;
 mod records;
 
 use super::input::{decode_input, open_input};
 use super::item::{ItemValues, Items, LoadItem, SourcePosition};
 use super::json::ObjectText;
 use crate::args::{ExportFormat, LoadArgs};
-use crate::commands::bulk::tree;
 use crate::error::Failure;
 use crate::value::from_base64;
 use crate::{key, output};
@@ -18,7 +18,7 @@ use records::RecordReader;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -93,26 +93,13 @@ pub(super) fn open_items(
         return read_file(path, format, decoder, dropped);
     }
 
-    let items = list_data_files(path)?.into_iter().flat_map(move |path| {
+    let items = manifest::list_verified_files(path)?.into_iter().flat_map(move |path| {
         let items = read_file(&path, format, decoder.clone(), dropped.clone())
             .unwrap_or_else(|failure| Box::new(std::iter::once(Err(failure))));
         items
             .map(move |item| Ok(LoadItem { position: SourcePosition::File(path.clone()), ..item? }))
     });
     Ok(Box::new(items))
-}
-
-/// Lists the data files of a DynamoDB export, without its manifests and checksums.
-fn list_data_files(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let files = tree::list_files(folder)?.into_iter();
-    let data_files = files.filter(|file| file.relative_path.ends_with(b".json.gz"));
-    let paths: Vec<PathBuf> = data_files.map(|file| file.path).collect();
-    if paths.is_empty() {
-        return Err(Failure::usage(format!("{} contains no .json.gz files", folder.display()))
-            .state("nothing was loaded")
-            .advice("download a full export in the DYNAMODB_JSON format"));
-    }
-    Ok(paths)
 }
 
 fn read_file(
