@@ -50,6 +50,8 @@ pub enum ErrorKind {
     ReadMemory,
     /// The key's value is lost on every replica.
     KeyLost,
+    /// The node cannot serve a Sentinel client. The session closes the connection instead of replying.
+    FailOver,
 }
 
 impl Error {
@@ -144,7 +146,10 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let code = match self.kind {
             ErrorKind::Invalid | ErrorKind::Unsupported | ErrorKind::KeyLost => "ERR",
-            ErrorKind::TryAgain | ErrorKind::ReplyMemory(_) | ErrorKind::ReadMemory => "TRYAGAIN",
+            ErrorKind::TryAgain
+            | ErrorKind::FailOver
+            | ErrorKind::ReplyMemory(_)
+            | ErrorKind::ReadMemory => "TRYAGAIN",
             ErrorKind::WrongType => "WRONGTYPE",
             ErrorKind::OutOfMemory => "OOM",
             ErrorKind::OutcomeUnknown => "OUTCOMEUNKNOWN",

@@ -1,12 +1,15 @@
 //! The Sentinel discovery commands, with which clients fail over to another node.
 //!
 //! Each mapped keyspace is a Sentinel service. A node names itself as the master if it can serve the
-//! keyspace, and otherwise makes the client try its next sentinel. The nodes need not agree, because
-//! any number of them can accept writes.
+//! keyspace. The nodes need not agree, because any number of them can accept writes.
+//!
+//! Otherwise, the node closes the connection, because no reply makes every client try its next
+//! sentinel: redis-rb raises any error, Predis raises a null, and node-redis stops at `s_down`.
+//! `SUBSCRIBE` must remain unsupported, because Jedis repeats its discovery only when that fails.
 
 use crate::argument::is_word;
 use crate::backend::{Backend, Database};
-use crate::error::{Error, quote};
+use crate::error::{Error, ErrorKind, quote};
 use crate::introspection::unknown_subcommand_error;
 use crate::reply::Reply;
 use bytes::Bytes;
@@ -26,7 +29,7 @@ const READINESS_AGE_MAX: Duration = Duration::from_millis(500);
 /// A node's role as a sentinel.
 #[derive(Default)]
 pub(crate) struct Sentinel {
-    /// Whether a client has discovered this node.
+    /// Whether a client has used this node as a sentinel.
     has_clients: AtomicBool,
     /// The time and the result of the last readiness check for each database.
     readiness: Mutex<BTreeMap<u8, (Instant, bool)>>,
@@ -36,32 +39,35 @@ impl Sentinel {
     /// Returns whether the connections to a database must be closed, so that their clients discover
     /// another node. Without Sentinel clients, an error reply is more useful.
     pub(crate) fn must_fail_over(&self, backend: &impl Backend, number: u8) -> bool {
-        self.has_clients.load(Ordering::Relaxed)
-            && matches!(backend.database(number), Ok(Some(it)) if !self.is_ready(backend, &it))
+        if !self.has_clients.load(Ordering::Relaxed) {
+            return false;
+        }
+        match backend.database(number) {
+            Ok(Some(database)) => !self.is_ready(backend, &database),
+            Ok(None) => false,
+            Err(_) => true, // the node does not belong to a cluster
+        }
     }
 
-    /// Executes `SENTINEL`.
+    /// Executes `SENTINEL`. Fails with [`ErrorKind::FailOver`] if the client must try another node.
     pub(crate) fn run(&self, backend: &impl Backend, arguments: &[Bytes]) -> Result<Reply, Error> {
+        self.has_clients.store(true, Ordering::Relaxed);
         let addresses = backend.list_addresses();
         let (Some((own, peers)), Ok(services)) = (addresses.split_first(), list_services(backend))
         else {
-            return Ok(unavailable_reply());
-        };
-        let describe_master = |name: &str, database: &Database| {
-            let flags =
-                if self.offer(backend, database) { "master" } else { "master,s_down,o_down" };
-            describe_node(name, own, flags, peers.len())
+            return Err(report_failover(backend, 0));
         };
         let is = |word: &str| is_word(&arguments[0], word);
         let is_lookup = is("get-master-addr-by-name");
         let service = match &arguments[1..] {
+            // This reply covers every keyspace, so closing the connection would hide the ready ones.
             [] if is("masters") => {
-                return Ok(Reply::Array(
-                    services
-                        .iter()
-                        .map(|(name, database)| describe_master(name, database))
-                        .collect(),
-                ));
+                let masters = services.iter().map(|(name, database)| {
+                    let is_ready = self.is_ready(backend, database);
+                    let flags = if is_ready { "master" } else { "master,s_down,o_down" };
+                    describe_node(name, own, flags, peers.len())
+                });
+                return Ok(Reply::Array(masters.collect()));
             }
             [service]
                 if is_lookup
@@ -86,12 +92,13 @@ impl Sentinel {
             backend.report(0, &error);
             return Ok(Reply::NullArray);
         };
-        Ok(if is_lookup && self.offer(backend, database) {
+        if (is_lookup || is("master")) && !self.is_ready(backend, database) {
+            return Err(report_failover(backend, database.number));
+        }
+        Ok(if is_lookup {
             Reply::Array(split_address(own).into())
-        } else if is_lookup {
-            unavailable_reply()
         } else if is("master") {
-            describe_master(name, database)
+            describe_node(name, own, "master", peers.len())
         } else {
             // Clients expect replicas to be read-only, so only the other sentinels are listed.
             let peers = if is("sentinels") { peers } else { &[] };
@@ -100,11 +107,6 @@ impl Sentinel {
     }
 
     /// Returns whether this node can act as the master of `database`.
-    fn offer(&self, backend: &impl Backend, database: &Database) -> bool {
-        self.has_clients.store(true, Ordering::Relaxed);
-        self.is_ready(backend, database)
-    }
-
     fn is_ready(&self, backend: &impl Backend, database: &Database) -> bool {
         let last = self.readiness.lock().get(&database.number).copied();
         if let Some((_, is_ready)) = last.filter(|(at, _)| at.elapsed() < READINESS_AGE_MAX) {
@@ -150,7 +152,10 @@ fn split_address(address: &str) -> [Reply; 2] {
     [host.trim_matches(['[', ']']), port].map(Reply::text)
 }
 
-/// Returns the error after which clients try their next sentinel.
-fn unavailable_reply() -> Reply {
-    Reply::Error("IDONTKNOW this node cannot serve the keyspace now; try another node".into())
+/// Records why a connection is closed, because its client receives no reply. Returns the error.
+pub(crate) fn report_failover(backend: &impl Backend, database: u8) -> Error {
+    let message = "the connection was closed, because the node cannot serve the keyspace";
+    let error = Error::new(ErrorKind::FailOver, message);
+    backend.report(database, &error);
+    error
 }

@@ -15,6 +15,7 @@ use crate::number::parse_integer;
 use crate::program::Step;
 use crate::reply::{OVERHEAD_BYTES, Protocol, Reply};
 use crate::request::{Decoder, FrameError};
+use crate::sentinel::report_failover;
 use crate::server::Server;
 use crate::transaction::{Transaction, Watches};
 use crate::{policy, script};
@@ -150,9 +151,7 @@ impl<B: Backend> Session<B> {
                 && self.server.sentinel.must_fail_over(&self.backend, self.selected)
             {
                 // Clients pass an error reply to the application, but handle a disconnection.
-                let message =
-                    "the connection was closed, because the node cannot serve the keyspace";
-                self.backend.report(self.selected, &Error::new(ErrorKind::TryAgain, message));
+                report_failover(&self.backend, self.selected);
                 self.is_closed = true;
                 return;
             }
@@ -178,6 +177,10 @@ impl<B: Backend> Session<B> {
             let is_immediate = matches!(command, Command::Constant(_) | Command::Rejected(_))
                 || (self.transaction.is_some() && !matches!(command, Command::Other { .. }));
             let result = self.dispatch(command, bytes).await;
+            if result.as_ref().is_err_and(|error| error.kind == ErrorKind::FailOver) {
+                self.is_closed = true;
+                return;
+            }
             self.finish_command(result, output);
             if !is_immediate {
                 return;
@@ -315,6 +318,8 @@ impl<B: Backend> Session<B> {
                 self.backend.check_authenticated()?;
                 return self.server.sentinel.run(&self.backend, &arguments);
             }
+            // redis-rb names its connection to a sentinel, and raises an error reply.
+            "client" if is_word(&arguments[0], "setname") => self.backend.check_authenticated()?,
             _ => self.check_access()?,
         }
         match name {

@@ -1,10 +1,10 @@
-//! Tests `kvctl redis create`, `INFO`, `CONFIG`, Sentinel, rejections, shared scripts, and `FLUSHDB` under load.
+//! Tests `kvctl redis create`, `INFO`, `CONFIG`, rejections, shared scripts, and `FLUSHDB` under load.
 
 use super::{LAST_WRITE_WINS, LINEARIZABLE, start_cluster};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tests::eventually;
 use tests::process::{run, run_ok, to_string_lossy};
-use tests::redis::{RedisClient, Reply, redis_address};
+use tests::redis::{RedisClient, Reply};
 use tests::topology::assert_exit_code;
 
 #[test]
@@ -111,30 +111,4 @@ fn every_kind_of_rejection_is_reported() {
         assert!(report().contains(expected), "{commands}: {}", report());
     }
     assert_eq!(report().matches("elements exceed").count(), 1, "{}", report());
-}
-
-#[test]
-fn node_without_a_quorum_sends_sentinel_clients_elsewhere() {
-    let mut cluster = start_cluster(&[(LINEARIZABLE, "")]);
-    let [mut sentinel, mut client] = [(); 2].map(|()| RedisClient::select(&cluster.nodes[0], 0));
-    let master = format!("[{}]", redis_address(&cluster.nodes[0]).replace(':', ", "));
-    for service in ["db0", "mymaster"] {
-        let lookup = format!("SENTINEL get-master-addr-by-name {service}");
-        eventually("the node to be ready", || (sentinel.run(&lookup) == master).then_some(()));
-    }
-    sentinel.check("SENTINEL get-master-addr-by-name other", "(nil)");
-    sentinel.check("SENTINEL replicas db0", "[]");
-    eventually("the other sentinels", || {
-        let listed = sentinel.run("SENTINEL sentinels db0");
-        cluster.nodes[1..].iter().all(|it| listed.contains(redis_address(it))).then_some(())
-    });
-    client.check("ROLE", "[master, 0, []]");
-    client.check("SET k v", "OK");
-    cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
-    eventually("the master to be down", || {
-        sentinel.run("SENTINEL masters").contains("s_down").then_some(())
-    });
-    sentinel.check_error("SENTINEL get-master-addr-by-name db0", "IDONTKNOW");
-    client.send_raw(b"GET k\r\n").unwrap();
-    assert_eq!(client.receive(), None);
 }

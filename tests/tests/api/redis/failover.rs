@@ -3,6 +3,7 @@
 //! Each client is a program that increments ten keys for each line of input, and then prints `ok`
 //! or the error. Run the tests with `--nocapture` to see the recovery times.
 
+use super::NEEDS_EVERY_NODE;
 use super::frameworks::create_app_database;
 use rustix::process::Signal;
 use std::io::{BufRead, BufReader, Write};
@@ -11,13 +12,18 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command};
 use std::time::Instant;
-use std::{fs, thread};
+use std::{fs, mem, thread};
 use tests::net::{Net, node_ip, with_private_network};
-use tests::process::{Cluster, reserve_ports};
+use tests::process::{Cluster, reserve_ports, run_ok};
 use tests::readme::parse_code_blocks;
+use tests::redis::create_database;
 use tests::requirements::python_interpreter;
 use tests::sources::read_workspace_file;
 use tests::{WAIT_TIMEOUT, eventually};
+
+/// The clients for which the guide has an example.
+const SENTINEL_CLIENTS: [&str; 6] =
+    ["redis-py", "ioredis", "node-redis", "redis-rb", "Predis", "phpredis"];
 
 const PYTHON_PROGRAM: &str = "import sys, redis
 SETUP
@@ -33,7 +39,7 @@ const NODE_PROGRAM: &str = "SETUP
 client.on('error', () => {});
 require('node:readline').createInterface(process.stdin).on('line', async () => {
   try {
-    for (let key = 0; key < 10; key++) await client.incr(key);
+    for (let key = 0; key < 10; key++) await client.incr(String(key));
     console.log('ok');
   } catch (error) {
     console.log(error.message);
@@ -53,6 +59,15 @@ while (fgets(STDIN)) {
         echo $error->getMessage(), "\n";
     }
 }"#;
+
+const RUBY_PROGRAM: &str = "SETUP
+$stdout.sync = true
+$stdin.each_line do
+  10.times { |key| client.incr(key) }
+  puts 'ok'
+rescue Redis::BaseError => error
+  puts error.inspect
+end";
 
 /// A child process that is killed on drop.
 struct Process(Child);
@@ -78,6 +93,7 @@ impl Client {
             "python" => (python_interpreter(), "-c", PYTHON_PROGRAM),
             "js" => ("node".into(), "-e", NODE_PROGRAM),
             "php" => ("php".into(), "-r", PHP_PROGRAM),
+            "ruby" => ("ruby".into(), "-e", RUBY_PROGRAM),
             _ => panic!("unknown language {language}"),
         };
         let (socket, remote) = UnixStream::pair().unwrap();
@@ -102,13 +118,15 @@ impl Client {
     }
 }
 
-/// Starts three nodes whose Redis ports have the number `port`.
+/// Starts three nodes whose Redis ports have the number `port`. No node is ready for the second
+/// keyspace while any node is down, which must not affect the clients of `app`.
 fn start_nodes(net: &Net, port: u16) -> Cluster {
     let cluster = net.start_cluster_with(3, |node| {
         let (host, _) = node.address.split_once(':').unwrap();
         node.env.push(("KVD_REDIS_LISTEN", format!("{host}:{port}")));
     });
     create_app_database(&cluster, &[]);
+    create_database(&cluster, 1, NEEDS_EVERY_NODE, "");
     cluster
 }
 
@@ -118,55 +136,100 @@ fn replace_addresses(text: &str, port: u16) -> String {
     (0..3).fold(text, |text, node| text.replace(&format!("10.0.0.{}", node + 1), &node_ip(node)))
 }
 
-/// Applies each fault to each node in turn, so that it hits every client's node at least once.
-fn fail_every_node(net: &Net, mut cluster: Cluster, clients: &mut [Client]) {
-    let mut wait_for_clients = |situation: &str| {
-        thread::scope(|scope| {
-            for client in &mut *clients {
-                scope.spawn(|| client.wait_for_success(situation));
+/// A way in which a node can be unable to serve.
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Killed,
+    Frozen,
+    Isolated,
+    Drained,
+    /// The node runs without its data directory, so it does not belong to the cluster.
+    Blank,
+}
+
+impl Fault {
+    const ALL: [Self; 5] = [Self::Killed, Self::Frozen, Self::Isolated, Self::Drained, Self::Blank];
+
+    /// Runs `check` while the node at `position` has this fault.
+    fn apply_during(self, net: &Net, cluster: &mut Cluster, position: usize, check: impl FnOnce()) {
+        let node = &mut cluster.nodes[position];
+        match self {
+            Self::Killed => {
+                node.kill();
+                check();
+                node.start();
             }
-        });
-    };
-    for fault in ["killed", "frozen", "isolated"] {
-        for node in 0..3 {
-            (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
-            wait_for_clients("without a fault");
-            let situation = format!("with n{} {fault}", node + 1);
-            match fault {
-                "killed" => {
-                    cluster.nodes[node].kill();
-                    wait_for_clients(&situation);
-                    cluster.nodes[node].start();
-                }
-                "frozen" => {
-                    cluster.nodes[node].signal(Signal::STOP);
-                    wait_for_clients(&situation);
-                    cluster.nodes[node].signal(Signal::CONT);
-                }
-                _ => {
-                    net.split(&[node], &[(node + 1) % 3, (node + 2) % 3]);
-                    wait_for_clients(&situation);
-                    net.heal();
-                }
+            Self::Frozen => {
+                node.signal(Signal::STOP);
+                check();
+                node.signal(Signal::CONT);
+            }
+            Self::Isolated => {
+                net.split(&[position], &[(position + 1) % 3, (position + 2) % 3]);
+                check();
+                net.heal();
+            }
+            Self::Drained => {
+                let name = node.name.clone();
+                run_ok(cluster.kvctl(&["nodes", "drain", &name, "--yes"]));
+                check();
+                run_ok(cluster.kvctl(&["nodes", "undrain", &name, "--yes"]));
+            }
+            Self::Blank => {
+                let empty_dir = node.data_dir.with_extension("blank");
+                node.kill();
+                let data_dir = mem::replace(&mut node.data_dir, empty_dir);
+                node.start();
+                check();
+                node.kill();
+                node.data_dir = data_dir;
+                node.start();
             }
         }
     }
 }
 
+fn wait_for_clients(clients: &mut [Client], situation: &str) {
+    thread::scope(|scope| {
+        for client in clients {
+            scope.spawn(|| client.wait_for_success(situation));
+        }
+    });
+}
+
+/// Applies each fault to each node in turn, so that it hits every client's node at least once. New
+/// clients must also get past a fault of the first node in their list.
+fn fail_every_node(net: &Net, mut cluster: Cluster, start_clients: impl Fn() -> Vec<Client>) {
+    let mut clients = start_clients();
+    for fault in Fault::ALL {
+        for node in 0..3 {
+            (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
+            wait_for_clients(&mut clients, "without a fault");
+            let situation = format!("with n{} {fault:?}", node + 1);
+            fault.apply_during(net, &mut cluster, node, || {
+                wait_for_clients(&mut clients, &situation);
+                if node == 0 {
+                    wait_for_clients(&mut start_clients(), &format!("starting {situation}"));
+                }
+            });
+        }
+    }
+}
+
 #[test(long, needs(NETWORK))]
-#[ignore = "requires redis-py, ioredis, Predis and phpredis; .ci/release runs this test"]
+#[ignore = "requires the guide's six Redis clients; .ci/release runs this test"]
 fn sentinel_clients_in_the_guide_recover_from_every_fault() {
     with_private_network(|net| {
         let port = reserve_ports(1);
         let cluster = start_nodes(net, port);
         let guide = replace_addresses(&read_workspace_file("docs/guides/redis.md"), port);
         let examples = parse_code_blocks(&guide);
-        let mut clients = ["redis-py", "ioredis", "Predis", "phpredis"].map(|name| {
+        let start_client = |name: &'static str| {
             let example = examples.iter().find(|(_, lines)| lines[0].ends_with(name));
             let (language, lines) = example.expect(name);
             Client::start(name, language, &lines.join("\n"))
-        });
-        fail_every_node(net, cluster, &mut clients);
+        };
+        fail_every_node(net, cluster, || SENTINEL_CLIENTS.map(start_client).into());
     });
 }
 
@@ -183,6 +246,6 @@ fn packaged_haproxy_configuration_recovers_from_every_fault() {
         eventually("HAProxy to listen", || TcpStream::connect(("127.0.0.1", port)).ok());
         // Without a timeout, the client leaves a frozen node only if HAProxy disconnects it.
         let setup = format!("client = redis.Redis('127.0.0.1', {port}, socket_timeout=None)");
-        fail_every_node(net, cluster, &mut [Client::start("HAProxy", "python", &setup)]);
+        fail_every_node(net, cluster, || vec![Client::start("HAProxy", "python", &setup)]);
     });
 }

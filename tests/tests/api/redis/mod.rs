@@ -14,12 +14,14 @@ mod frameworks;
 mod load;
 mod multi_key;
 mod scripts;
+mod sentinel;
 
 use tests::process::Cluster;
 use tests::redis::{create_database, enable_redis};
 
 const LINEARIZABLE: &str = "--mode linearizable";
 const LAST_WRITE_WINS: &str = "--conflicts newest";
+const NEEDS_EVERY_NODE: &str = "--conflicts newest --mode strict --r 3 --w 3";
 
 /// Starts three nodes with one database for each pair of keyspace flags and mapping flags.
 fn start_cluster(databases: &[(&str, &str)]) -> Cluster {
