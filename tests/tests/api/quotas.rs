@@ -100,6 +100,51 @@ fn full_keyspace_rejects_only_new_data_and_can_be_restored() {
 }
 
 #[test]
+fn size_limit_counts_the_bytes_of_rare_large_values() {
+    let mut cluster = Cluster::start(1);
+    wait_until_protocol_level_active(&cluster);
+    run_ok(kvctl(&cluster, "keyspaces set default --size-max 1GiB --yes"));
+    let rows = cluster.dir().join("rows.csv");
+    std::fs::write(&rows, String::from_iter((0..=20_000).map(|key| format!("k{key},v\n"))))
+        .unwrap();
+    run_ok(kvctl(&cluster, &format!("load {} --key k0", rows.display())));
+
+    const LARGE: usize = 900_000;
+    let put = |cluster: &Cluster, key: &str, ttl: &str| {
+        run_ok(
+            kvctl(cluster, &format!("put {key} --value-file - --ttl {ttl}"))
+                .stdin(&vec![b'x'; LARGE]),
+        );
+    };
+    let live_bytes = |cluster: &Cluster| {
+        show(cluster, "default")["usage"]["live_bytes"].as_str()?.parse::<usize>().ok()
+    };
+    let expect_bytes = |cluster: &Cluster, expected: usize| {
+        eventually(&format!("the keyspace to have about {expected} bytes"), || {
+            (live_bytes(cluster)?.abs_diff(expected) < LARGE / 10).then_some(())
+        });
+    };
+    let small = eventually("the small values to be counted", || {
+        let keys =
+            show(&cluster, "default")["usage"]["live_keys"].as_str()?.parse::<u32>().unwrap();
+        live_bytes(&cluster).filter(|_| keys.abs_diff(20_000) < 2000)
+    });
+    assert!((20_000 * 30..20_000 * 200).contains(&small), "{small}");
+
+    ["a", "b", "c"].iter().for_each(|key| put(&cluster, key, "0"));
+    put(&cluster, "d", "1h");
+    expect_bytes(&cluster, small + 4 * LARGE);
+
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start();
+    expect_bytes(&cluster, small + 4 * LARGE);
+
+    run_ok(kvctl(&cluster, "delete a"));
+    put(&cluster, "b", "1s");
+    expect_bytes(&cluster, small + 2 * LARGE);
+}
+
+#[test]
 fn rate_limit_rejects_excess_requests_and_slows_down_bulk_commands() {
     let cluster = Cluster::start_with(3, enable_redis);
     wait_until_protocol_level_active(&cluster);

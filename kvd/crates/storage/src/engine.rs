@@ -36,6 +36,7 @@ mod tests;
 mod throttle;
 mod unreadable;
 mod usage;
+mod usage_counts;
 mod value_log_gc;
 mod verify;
 mod writer;

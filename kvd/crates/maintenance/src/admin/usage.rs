@@ -1,12 +1,13 @@
 //! Reports the live keys, bytes and request rates of each keyspace.
 //!
-//! Keys are counted on demand from a sample of bounded size, so the write path does no extra work.
+//! Most keyspaces are sampled on demand, so the write path does no extra work. A few large values
+//! make a sample arbitrarily inaccurate, so the store counts the keyspaces that have a size limit.
 
 use kvd_cluster::node::quotas::QuotaStatus;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::health::usage::{Usage, fraction_through};
 use kvd_core::id::{KeyspaceId, Uid};
-use kvd_core::placement::layout::{Keyspace, Quota};
+use kvd_core::placement::layout::Keyspace;
 use kvd_net::errors::{self, Failure};
 use kvd_net::stats::requests::{NAMED_MAX, RequestKind};
 use kvd_runtime::sync::Mutex;
@@ -14,7 +15,7 @@ use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::StoreError;
 use proto::v1::{GetKeyspaceUsageRequest, KeyspaceUsage, KeyspaceUsageReply, answer, call};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -25,46 +26,23 @@ const RATE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between updates of the rate shares and size estimates of keyspaces with limits.
 const QUOTA_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of storage pages that the samples of the keyspaces without a size limit share. The
-/// keyspaces with a size limit share an additional quarter. Each sample has at least two pages.
+/// The time per [`QUOTA_INTERVAL`] for counting the existing records of keyspaces with a size limit.
+const COUNTING_TIME: Duration = Duration::from_millis(250);
+
+/// The number of storage pages that the samples of all keyspaces share. Each sample has at least two.
 const SAMPLED_PAGES: usize = 256;
 
 /// The approximate number of nodes that a sparse cluster polls. The results are extrapolated.
 const POLLED_NODES: usize = 256;
 
 /// A sample is cached for this multiple of the sampling time, which limits sampling to 2% of a core
-/// regardless of the polling rate. Keyspaces with a size limit are nevertheless sampled at least
-/// every 5 seconds.
+/// regardless of the polling rate.
 const REUSE_FACTOR: u32 = 50;
 
 /// The numbers of reads and writes in each keyspace at one point in time.
 type RequestCounts = (Instant, BTreeMap<String, [u64; 2]>);
 
-/// The cost and freshness of the samples of a set of keyspaces.
-struct SamplePolicy {
-    includes: fn(&Keyspace) -> bool,
-    pages: usize,
-    reuse_factor: u32,
-    reuse_max: Duration,
-}
-
-const UNLIMITED: SamplePolicy = SamplePolicy {
-    includes: |it| it.quota.size_max_bytes == 0,
-    pages: SAMPLED_PAGES,
-    reuse_factor: REUSE_FACTOR,
-    reuse_max: Duration::MAX,
-};
-
-/// A size limit needs recent figures, so these keyspaces get smaller and more frequent samples.
-const SIZE_LIMITED: SamplePolicy = SamplePolicy {
-    includes: |it| it.quota.size_max_bytes > 0,
-    pages: SAMPLED_PAGES / 4,
-    reuse_factor: 10,
-    reuse_max: Duration::from_secs(5),
-};
-
 struct SampleCache {
-    policy: SamplePolicy,
     expires_at: Instant,
     usage: BTreeMap<KeyspaceId, Usage>,
 }
@@ -72,8 +50,7 @@ struct SampleCache {
 /// Measures the usage of each keyspace on one node, and combines the reports of all nodes.
 pub struct UsageTracker {
     node: Arc<Node>,
-    unlimited: Mutex<SampleCache>,
-    size_limited: Mutex<SampleCache>,
+    samples: Mutex<SampleCache>,
     /// The last two snapshots, oldest first.
     request_counts: Mutex<[RequestCounts; 2]>,
 }
@@ -82,13 +59,9 @@ impl UsageTracker {
     /// Creates the tracker for a node.
     pub fn new(node: &Arc<Node>) -> Arc<Self> {
         let counts = count_requests(node);
-        let cache = |policy| {
-            Mutex::new(SampleCache { policy, expires_at: clock::now(), usage: BTreeMap::new() })
-        };
         Arc::new(Self {
             node: Arc::clone(node),
-            unlimited: cache(UNLIMITED),
-            size_limited: cache(SIZE_LIMITED),
+            samples: Mutex::new(SampleCache { expires_at: clock::now(), usage: BTreeMap::new() }),
             request_counts: Mutex::new([counts.clone(), counts]),
         })
     }
@@ -107,26 +80,69 @@ impl UsageTracker {
     /// Keeps the state of the keyspaces' limits up to date until the node stops.
     #[boxed]
     pub async fn run_quotas(self: Arc<Self>) {
-        let mut changes = self.node.layouts.subscribe();
+        let (mut changes, mut was_counting) = (self.node.layouts.subscribe(), false);
         loop {
             let mut is_limited = false;
             if let Ok(cluster) = self.node.cluster() {
-                let quotas = || cluster.layout.keyspaces().values().map(|it| it.quota);
-                is_limited = quotas().any(Quota::is_limited);
+                let keyspaces = cluster.layout.keyspaces();
+                is_limited = keyspaces.values().any(|keyspace| keyspace.quota.is_limited());
+                let size_limited =
+                    keyspaces.iter().filter(|(_, keyspace)| keyspace.quota.size_max_bytes > 0);
+                let size_limited = BTreeSet::from_iter(size_limited.map(|(id, _)| *id));
+                let is_counting = !size_limited.is_empty();
                 let mut local = BTreeMap::new();
-                if quotas().any(|it| it.size_max_bytes > 0) {
-                    let (this, cluster) = (Arc::clone(&self), Arc::clone(&cluster));
-                    local = blocking::spawn(move || this.sample_all(&cluster, &this.size_limited))
-                        .await
-                        .unwrap_or_default();
+                if std::mem::replace(&mut was_counting, is_counting) || is_counting {
+                    local = self.count(size_limited).await;
                 }
                 self.node.quotas.refresh(&cluster, self.node.uid, &local);
             }
-            match is_limited {
-                true => clock::sleep_until_tick(QUOTA_INTERVAL).await,
-                false => _ = changes.changed().await,
+            if is_limited {
+                clock::sleep_until_tick(QUOTA_INTERVAL).await;
+            } else {
+                let _ = changes.changed().await;
             }
         }
+    }
+
+    /// Continues to count the given keyspaces, and returns the usage of those that are fully counted.
+    async fn count(
+        self: &Arc<Self>,
+        keyspaces: BTreeSet<KeyspaceId>,
+    ) -> BTreeMap<KeyspaceId, Usage> {
+        let mut unfinished = VecDeque::from_iter(keyspaces.iter().copied());
+        let this = Arc::clone(self);
+        let counted = blocking::spawn(move || {
+            this.node.store.select_counted_keyspaces(&keyspaces);
+            this.counted_usage()
+        });
+        let counted = counted.await.unwrap_or_default();
+        unfinished.retain(|id| !counted.contains_key(id));
+        if unfinished.is_empty() {
+            return counted;
+        }
+
+        // The keyspaces take turns, so that a large one does not delay the others. Each step is a
+        // task of its own, which lets the writer thread commit between steps.
+        let deadline = clock::now() + COUNTING_TIME;
+        while clock::now() < deadline
+            && let Some(id) = unfinished.pop_front()
+        {
+            let node = Arc::clone(&self.node);
+            if let Ok(Ok(true)) = blocking::spawn(move || node.store.count_next_records(id)).await {
+                unfinished.push_back(id);
+            }
+        }
+        let this = Arc::clone(self);
+        blocking::spawn(move || this.counted_usage()).await.unwrap_or_default()
+    }
+
+    /// Returns the usage of the fully counted keyspaces. The call may wait for a disk read.
+    fn counted_usage(&self) -> BTreeMap<KeyspaceId, Usage> {
+        // A node that lost data would understate the size of the keyspace.
+        if !self.node.read_eligibility.is_eligible() {
+            return BTreeMap::new();
+        }
+        self.node.store.counted_usage(clock::now_ms())
     }
 
     /// Polls the nodes, and returns the usage of one copy of each keyspace.
@@ -171,34 +187,33 @@ impl UsageTracker {
         Ok(KeyspaceUsageReply { keyspaces })
     }
 
-    fn sample_all(
-        &self,
-        cluster: &Cluster,
-        cache: &Mutex<SampleCache>,
-    ) -> BTreeMap<KeyspaceId, Usage> {
-        // A node that lost data would understate the size of the keyspace.
+    /// Returns the counted usage of each keyspace that has one, and the sampled usage of the others.
+    fn count_or_sample_all(&self, cluster: &Cluster) -> BTreeMap<KeyspaceId, Usage> {
         if !self.node.read_eligibility.is_eligible() {
             return BTreeMap::new();
         }
-        let SampleCache { policy, expires_at, usage } = &mut *cache.lock();
-        let keyspaces = cluster.layout.keyspaces().iter().filter(|(_, it)| (policy.includes)(it));
+        let mut all = self.counted_usage();
+        let sampled = cluster.layout.keyspaces().iter().filter(|(id, _)| !all.contains_key(id));
+
+        let SampleCache { expires_at, usage } = &mut *self.samples.lock();
         let started = clock::now();
-        if started >= *expires_at || !usage.keys().eq(keyspaces.clone().map(|(id, _)| id)) {
-            let pages = (policy.pages / keyspaces.clone().count().max(4)).max(2);
-            *usage = keyspaces
-                .filter_map(|(id, it)| Some((*id, self.sample(cluster, it, pages).ok()?)))
+        if started >= *expires_at || !usage.keys().eq(sampled.clone().map(|(id, _)| id)) {
+            let pages = (SAMPLED_PAGES / sampled.clone().count().max(4)).max(2);
+            *usage = sampled
+                .filter_map(|(id, keyspace)| {
+                    Some((*id, self.sample(cluster, keyspace, pages).ok()?))
+                })
                 .collect();
-            *expires_at =
-                clock::now() + (started.elapsed() * policy.reuse_factor).min(policy.reuse_max);
+            *expires_at = clock::now() + started.elapsed() * REUSE_FACTOR;
         }
-        usage.clone()
+        all.extend(usage.iter());
+        all
     }
 
     /// Returns the usage of each keyspace on this node. The call may block on disk reads.
     pub fn measure(&self, cluster: &Cluster) -> Vec<KeyspaceUsage> {
         let keyspaces = cluster.layout.keyspaces();
-        let mut samples = self.sample_all(cluster, &self.unlimited);
-        samples.extend(self.sample_all(cluster, &self.size_limited));
+        let samples = self.count_or_sample_all(cluster);
         let (now, current) = count_requests(&self.node);
         let (then, earlier) = self.request_counts.lock()[0].clone();
         let seconds = (now - then).as_secs_f64().max(1.0);

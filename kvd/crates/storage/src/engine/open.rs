@@ -296,6 +296,7 @@ impl Store {
             retirement_candidates: Mutex::default(),
             opened_at: clock::now(),
             arcs: Mutex::new(ArcCounts::from_totals(&hints)),
+            usage_counts: Mutex::default(),
             hints: Mutex::new(hints),
             ballots: Mutex::new(BallotBounds::from_entry(ballots)),
             incarnation: RwLock::new(directory.incarnation()),

@@ -106,6 +106,8 @@ pub(super) struct StoreInner {
     /// The hint counts for each arc (token range) of the ring. Code that locks both `hints` and
     /// `arcs` must lock `hints` first.
     pub(super) arcs: Mutex<ArcCounts>,
+    /// Code that locks both `usage_counts` and `memtables` must lock `usage_counts` first.
+    pub(super) usage_counts: Mutex<super::usage_counts::UsageCounts>,
     pub(super) ballots: Mutex<BallotBounds>,
     /// The node incarnation that the writer thread uses in the dots of new writes. It is updated
     /// when peers confirm or reject the incarnation from before the restart.

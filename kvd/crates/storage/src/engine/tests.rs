@@ -7,6 +7,7 @@ mod opening;
 mod run_merger;
 mod scans;
 mod stats;
+mod usage_counts;
 mod value_log;
 mod verify;
 

@@ -1,5 +1,5 @@
-//! Counts a keyspace's live keys in a sample of bounded size. The count reads no values from the
-//! value log.
+//! Measures a keyspace's live keys, either in a sample of bounded size or with a
+//! [running count](super::usage_counts). Neither reads values from the value log.
 
 use super::store::Store;
 use crate::error::StoreError;
@@ -10,12 +10,16 @@ use kvd_core::id::KeyspaceId;
 use kvd_core::repair::merkle::{LEAVES, Span};
 use kvd_runtime::panics::enter_fail_stop;
 use proto_base::token::Token;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of records after which a sample ends. The size of a larger keyspace is extrapolated.
 const SAMPLED_RECORDS_MAX: u64 = 4096;
 
 /// The maximum number of records in one page of a sample.
 const PAGE_RECORDS: usize = 1024;
+
+/// The maximum number of records that are counted in one step. Commits wait for the step.
+const COUNT_STEP_RECORDS: usize = if cfg!(test) { 16 } else { 512 };
 
 /// The first records of a keyspace, in token order.
 #[derive(Clone, Copy, Debug, Default)]
@@ -64,6 +68,28 @@ impl Store {
             }
         }
         Ok(sample)
+    }
+
+    /// Selects the keyspaces whose usage is counted, and discards all other counts.
+    pub fn select_counted_keyspaces(&self, selected: &BTreeSet<KeyspaceId>) {
+        let _fail_stop = enter_fail_stop();
+        self.inner.usage_counts.lock().select(selected);
+    }
+
+    /// Counts the next records of a selected keyspace, and returns whether any remain.
+    pub fn count_next_records(&self, keyspace: KeyspaceId) -> Result<bool, StoreError> {
+        let _fail_stop = enter_fail_stop();
+        self.inner.check_running()?;
+        let (last, filter) = (Token(u128::MAX), ScanFilter::Prefix(keyspace, b""));
+        let scan = |start: &[u8]| self.inner.scan_stored(start, last, filter, COUNT_STEP_RECORDS);
+        let has_more = self.inner.usage_counts.lock().continue_scan(keyspace, scan);
+        has_more.map_err(|error| self.inner.stop(&error))
+    }
+
+    /// Returns the usage of the selected keyspaces that have been counted completely.
+    pub fn counted_usage(&self, now_ms: u64) -> BTreeMap<KeyspaceId, Usage> {
+        let _fail_stop = enter_fail_stop();
+        self.inner.usage_counts.lock().advance_to(now_ms)
     }
 
     /// Returns the number of records in a keyspace's Merkle tree, which omits recent writes.

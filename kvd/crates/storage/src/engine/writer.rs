@@ -363,9 +363,12 @@ impl Writer {
             entry.into_database_entry(LogLocation { segment, offset: offset + within })
         });
         let written: Vec<Entry> = written.collect();
+        let mut usage_counts = store.usage_counts.lock();
+        let read_old = |key: &[u8]| store.stored_entry(Namespace::Records, key);
+        usage_counts.apply(&batch.memtable, read_old).map_err(|error| store.stop(&error))?;
         let mut memtables = store.memtables.write();
         written.into_iter().for_each(|entry| memtables.active.insert(entry));
-        drop(memtables);
+        drop((memtables, usage_counts));
         store.changes.report(&mut batch.changed);
         if let Some(observer) = &*store.write_observer.read() {
             let records = batch.memtable.records.iter().filter(|(_, record)| !record.is_empty());

@@ -1,0 +1,117 @@
+//! Counts the live keys and bytes of selected keyspaces, which their size limits require.
+//!
+//! The counts are not persisted. A scan counts the existing records in key order, and the writer
+//! thread updates the count whenever it changes a record that the scan has passed.
+
+use crate::memtable::Memtable;
+use crate::record;
+use crate::scan_chunk::ScanChunk;
+use crate::shards::DatabaseError;
+use bytes::Bytes;
+use kvd_core::health::usage::{RecordSize, Usage, UsageTally};
+use kvd_core::id::KeyspaceId;
+use kvd_runtime::clock;
+use proto_base::token::Token;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// If the clock is set back by more than this, records that had expired are counted again.
+const CLOCK_SETBACK_MAX_MS: u64 = 10_000;
+
+/// The counts of the selected keyspaces.
+///
+/// The writer thread holds the lock on this value while it makes a commit group visible, so a step
+/// of a scan sees each group either entirely or not at all.
+#[derive(Default)]
+pub(super) struct UsageCounts {
+    keyspaces: BTreeMap<KeyspaceId, Count>,
+    /// The time at which expired records were last discarded from the counts.
+    advanced_to_ms: u64,
+}
+
+struct Count {
+    tally: UsageTally,
+    /// The stored key at which the scan continues, or `None` if it has finished.
+    next_key: Option<Vec<u8>>,
+}
+
+impl Count {
+    fn new() -> Self {
+        Self { tally: UsageTally::default(), next_key: Some(Token(0).to_bytes().to_vec()) }
+    }
+
+    fn covers(&self, stored_key: &[u8]) -> bool {
+        self.next_key.as_deref().is_none_or(|next_key| stored_key < next_key)
+    }
+}
+
+impl UsageCounts {
+    pub(super) fn select(&mut self, selected: &BTreeSet<KeyspaceId>) {
+        self.keyspaces.retain(|keyspace, _| selected.contains(keyspace));
+        for keyspace in selected {
+            self.keyspaces.entry(*keyspace).or_insert_with(Count::new);
+        }
+    }
+
+    /// Counts the records that `scan` returns from a given key on, and returns whether any remain.
+    pub(super) fn continue_scan(
+        &mut self,
+        keyspace: KeyspaceId,
+        scan: impl FnOnce(&[u8]) -> Result<ScanChunk, DatabaseError>,
+    ) -> Result<bool, DatabaseError> {
+        let Some(count) = self.keyspaces.get_mut(&keyspace) else { return Ok(false) };
+        let Some(start) = &count.next_key else { return Ok(false) };
+
+        let (page, now_ms) = (scan(start)?, clock::now_ms());
+        for size in page.records.iter().filter_map(|(key, entry)| measure(key, entry)) {
+            count.tally.add(size, now_ms);
+        }
+        count.next_key = page.next_start();
+        Ok(count.next_key.is_some())
+    }
+
+    /// Returns the usage of the keyspaces whose scans have finished.
+    pub(super) fn advance_to(&mut self, now_ms: u64) -> BTreeMap<KeyspaceId, Usage> {
+        if now_ms + CLOCK_SETBACK_MAX_MS < self.advanced_to_ms {
+            self.keyspaces.values_mut().for_each(|count| *count = Count::new());
+        }
+        self.advanced_to_ms = now_ms;
+
+        let finished = self.keyspaces.iter_mut().filter(|(_, count)| count.next_key.is_none());
+        finished.map(|(keyspace, count)| (*keyspace, count.tally.advance_to(now_ms))).collect()
+    }
+
+    /// Applies a commit group that is not visible yet. `read_old` returns the entry that a key has now.
+    pub(super) fn apply(
+        &mut self,
+        group: &Memtable,
+        read_old: impl Fn(&[u8]) -> Result<Option<Bytes>, DatabaseError>,
+    ) -> Result<(), DatabaseError> {
+        if self.keyspaces.is_empty() {
+            return Ok(());
+        }
+        let now_ms = clock::now_ms();
+        for (key, new) in group.records.iter() {
+            let Some((_, keyspace, _)) = record::parse_key(key) else { continue };
+            let count = self.keyspaces.get_mut(&keyspace).filter(|count| count.covers(key));
+            let Some(Count { tally, .. }) = count else { continue };
+
+            if let Some(size) = read_old(key)?.and_then(|old| measure(key, &old)) {
+                tally.remove(size, now_ms);
+            }
+            if let Some(size) = measure(key, new) {
+                tally.add(size, now_ms);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the size of a database entry, or `None` for a removal or a tombstone.
+fn measure(stored_key: &[u8], entry: &Bytes) -> Option<RecordSize> {
+    if entry.is_empty() {
+        return None;
+    }
+    let summary = record::summarize(stored_key, entry);
+    let bytes = (stored_key.len() + record::full_record_length(stored_key, entry)) as u64;
+    (!summary.is_tombstone).then_some(RecordSize { bytes, expiry_ms: summary.expiry_ms })
+}
