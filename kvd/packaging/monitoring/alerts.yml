@@ -37,8 +37,8 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} restarted with an empty data directory and no longer holds its replicas"
-          description: "Restore its volume, or run: kvctl nodes replace NODE --dead --with NODE=HOST:PORT"
+          summary: "{{ $labels.instance }} runs at a member's address with an empty data directory"
+          description: "Start the member with its original volume. If that has been lost, run: kvctl nodes replace NODE --dead --with NODE=HOST:PORT"
       - alert: KvdDuplicateNode
         expr: max by (job, namespace) (kvd_duplicate_nodes) > 0
         for: 30s

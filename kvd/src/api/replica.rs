@@ -69,6 +69,7 @@ impl Replica for ReplicaService {
             protocol_level: node.features.supported.0,
             process_id: node.process.id,
             is_copy: claims::build_claim(node).is_copy,
+            address: node.address.clone(),
         }))
     }
 

@@ -1,8 +1,12 @@
 //! Tests the advice for a member that restarts with an empty data directory.
 
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
+use std::thread;
 use tests::eventually;
 use tests::http::send_request;
-use tests::process::{Cluster, Kvctl, run, run_ok, to_string_lossy};
+use tests::process::{Cluster, Kvctl, Node, run, run_ok, to_string_lossy};
 
 #[test]
 fn node_with_an_empty_volume_suggests_a_replace_command_that_works() {
@@ -49,6 +53,47 @@ fn node_with_an_empty_volume_suggests_a_replace_command_that_works() {
     run_ok(through_n3(&words));
     eventually("n3 to be ready", || (probe().status == 200).then_some(()));
     assert!(cluster.read_copy(2, "n3", b"k").present);
+}
+
+/// Forwards connections from `from` to `to`, and records the bytes that are sent to `to`.
+fn record_traffic(from: &str, to: String) -> Arc<Mutex<Vec<u8>>> {
+    let listener = TcpListener::bind(from).unwrap();
+    let traffic = Arc::new(Mutex::new(Vec::new()));
+    let recorded = Arc::clone(&traffic);
+    let forward = |mut source: TcpStream, mut target: TcpStream, copy: Arc<Mutex<Vec<u8>>>| {
+        thread::spawn(move || {
+            let mut buffer = [0; 4096];
+            while let Ok(length @ 1..) = source.read(&mut buffer) {
+                copy.lock().unwrap().extend(&buffer[..length]);
+                let _ = target.write_all(&buffer[..length]);
+            }
+            let _ = target.shutdown(Shutdown::Both);
+        })
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let Ok(server) = TcpStream::connect(&to) else { return };
+            forward(server.try_clone().unwrap(), client.try_clone().unwrap(), Arc::default());
+            forward(client, server, Arc::clone(&recorded));
+        }
+    });
+    traffic
+}
+
+#[test]
+fn blank_node_at_a_member_address_is_not_sent_the_cluster_secret() {
+    let mut cluster = Cluster::start(3);
+    cluster.nodes[2].kill();
+    let mut stranger = Node::new(cluster.dir(), "stranger");
+    stranger.start();
+    let traffic = record_traffic(&cluster.nodes[2].address, stranger.address.clone());
+
+    eventually("the node to be invited", || stranger.log().contains("replace n3").then_some(()));
+    // In an encoded `AdoptRequest`, the cluster's name is followed by the secret or by the history.
+    let contains = |bytes: &[u8]| memchr::memmem::find(&traffic.lock().unwrap(), bytes).is_some();
+    assert!(!contains(b"\x12\x04test\x1a\x10"), "the invitation contains the secret");
+    assert!(contains(b"\x12\x04test\x22"));
+    assert!(stranger.log().contains("only if that volume has been lost"), "{}", stranger.log());
 }
 
 #[test]

@@ -82,6 +82,40 @@ fn nodes_reconnect_while_dns_is_slow_or_failing() {
     wait_for_status(&cluster, 0, "n1 cannot resolve localhost:");
 }
 
+#[test(long, needs(PRELOAD, LOCALHOST))]
+fn unrelated_blank_node_at_a_last_known_address_does_not_make_the_member_look_lost() {
+    let dir = tempfile::tempdir().unwrap();
+    let shim = Shim::build(dir.path());
+    let mut cluster = start_cluster_with_host_names(&shim.adjustable_delays_env());
+    cluster.wait_until_up(0, &["n1", "n2", "n3"]);
+    cluster.nodes[2].kill();
+
+    // In the first case, DNS has no record of n3. In the second, it still has the outdated one.
+    let address = cluster.nodes[2].address.clone();
+    for (lookup_ms, advertised) in [(-1, address.as_str()), (0, "other.invalid:7400")] {
+        shim.set_delays(Delays { lookup_ms, ..Delays::default() });
+        let wait_for_reason = |reason: &str| {
+            eventually(&format!("n1 to report {reason:?}"), || {
+                let shown = run(cluster.kvctl_via(0, &["nodes", "show", "n3", "-o", "json"]));
+                let shown = to_string_lossy(&shown.stdout);
+                assert!(!shown.contains("--dead --with n3=localhost"), "{shown}");
+                shown.contains(reason).then_some(())
+            });
+        };
+        wait_for_reason("refused");
+
+        let mut stranger = Node::new(dir.path(), &format!("stranger{lookup_ms}"));
+        stranger.address = address.clone();
+        stranger.env.push(("KVD_ADVERTISE", advertised.into()));
+        stranger.start();
+        wait_for_reason("belongs to an unrelated node");
+        assert!(!stranger.log().contains("replace n3"), "{}", stranger.log());
+    }
+
+    cluster.nodes[2].start();
+    cluster.wait_until_up(0, &["n1", "n2", "n3"]);
+}
+
 /// Restarts n2, and fails its reads of the log segment that contains `value`. Also returns the name of
 /// the segment.
 fn make_unreadable(cluster: &mut Cluster, value: &str) -> (SyscallFault, String) {

@@ -24,6 +24,7 @@ use proto::v1::{
     Outcome,
 };
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::transport::Channel;
@@ -283,7 +284,10 @@ async fn connect_replica_client(
 }
 
 pub(super) async fn request_identity(node: &Node, address: &str) -> Result<IdentifyReply, String> {
-    let mut client = connect_replica_client(node, address).await?;
+    identify(&mut connect_replica_client(node, address).await?).await
+}
+
+async fn identify(client: &mut ReplicaClient<Channel>) -> Result<IdentifyReply, String> {
     let reply = client.identify(IdentifyRequest {}).await;
     Ok(reply.map_err(|status| status.message().to_owned())?.into_inner())
 }
@@ -301,10 +305,9 @@ pub(crate) fn spawn_introduction(node: &Arc<Node>, uid: Uid, address: String) {
     let this = Arc::clone(node);
     node.spawn(async move {
         let Some(_introducing) = this.invitations.try_start_introduction() else { return };
-        // The snapshot contains the cluster secret, and the address may have been reassigned.
-        let is_member = |it: IdentifyReply| {
-            it.uid[..] == uid.to_bytes()
-                && this.cluster().is_ok_and(|ours| it.cluster_id[..] == ours.id.to_bytes())
+        let is_member = |identity: IdentifyReply| {
+            identity.uid[..] == uid.to_bytes()
+                && this.cluster().is_ok_and(|ours| identity.cluster_id[..] == ours.id.to_bytes())
         };
         if this.has_feature(feature::Feature::OrderedLayouts)
             && request_identity(&this, &address).await.is_ok_and(is_member)
@@ -336,23 +339,46 @@ fn build_invitation(
     }
 }
 
+/// Sends the cluster's history and secret to the member `uid`.
 async fn send_snapshot(node: &Arc<Node>, uid: Uid, address: &str) -> Result<(), String> {
     let _permit = node.invitations.acquire().await;
     let cluster = node.cluster().map_err(|blank| blank.what)?;
-    let request = build_invitation(node, cluster.id, cluster.secret, &cluster.decided, uid);
     let mut client = connect_replica_client(node, address).await?;
-    let adopted = client.adopt(request).await;
-    adopted.map_err(|status| match proto::error::detail(&status) {
-        Some(detail) if detail.code() == ErrorCode::Stranger => {
-            let name = cluster.name_of(uid);
-            format!(
-                "the node at {address} is blank, so the data of {name} has been lost; try kvctl \
-                 nodes replace {name} --dead --with {name}={address}"
-            )
-        }
-        _ => status.message().to_owned(),
-    })?;
-    Ok(())
+    let invitation = || build_invitation(node, cluster.id, cluster.secret, &cluster.decided, uid);
+
+    // The address may have been reassigned, and only the member itself may learn the secret.
+    let identity = identify(&mut client).await?;
+    if identity.uid[..] == uid.to_bytes() {
+        let adopted = client.adopt(invitation()).await;
+        return adopted.map(drop).map_err(|status| status.message().to_owned());
+    }
+
+    let is_dns_failing = node.resolver.get(address).error.is_some();
+    if !identity.cluster_id.is_empty() || is_unrelated(&identity.address, address, is_dns_failing) {
+        return Err(format!(
+            "is not running at the last known IP address of {address}, which now belongs to an \
+             unrelated node"
+        ));
+    }
+
+    // The node rejects this invitation, but learns from it which member it can replace.
+    let _ = client.adopt(AdoptRequest { secret: Default::default(), ..invitation() }).await;
+    let name = cluster.name_of(uid);
+    Err(format!(
+        "the node at {address} is blank; start {name} with its data directory, or if that has been \
+         lost, run kvctl nodes replace {name} --dead --with {name}={address}"
+    ))
+}
+
+/// Returns whether a blank node that advertises `advertised` was reached at `member_address` only
+/// because the member's host name maps to an outdated IP address. If the member is registered by IP
+/// address, a reused address cannot be distinguished from a lost data directory.
+fn is_unrelated(advertised: &str, member_address: &str, is_dns_failing: bool) -> bool {
+    let is_host_name =
+        |address: &str| !address.is_empty() && address.parse::<SocketAddr>().is_err();
+    is_host_name(member_address)
+        && advertised != member_address
+        && (is_dns_failing || is_host_name(advertised))
 }
 
 /// Handles an invitation to join a cluster. An uninitialized node becomes a member of the sender's
@@ -362,7 +388,6 @@ pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Resul
     let malformed = |message| errors::invalid_argument("malformed join request", message);
     let id = ClusterId::from_slice(&request.cluster_id)
         .ok_or_else(|| malformed("invalid cluster ID"))?;
-    let secret = request.secret[..].try_into().map_err(|_| malformed("invalid cluster secret"))?;
     let history = request.history.ok_or_else(|| malformed("missing layout history"))?;
     let history = match documents::from_wire(&history, |_| None) {
         Ok(DecodedHistory::Complete(history)) => history,
@@ -382,6 +407,8 @@ pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Resul
             "node ID mismatch: the join request is for another node",
         ));
     }
+    let secret = request.secret[..].try_into().map_err(|_| malformed("invalid cluster secret"))?;
+
     let _changing = node.layouts.changing.lock().await;
     if let Ok(cluster) = node.cluster() {
         if (cluster.id, cluster.secret) == (id, secret) {

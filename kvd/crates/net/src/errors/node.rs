@@ -25,10 +25,11 @@ pub fn node_not_initialized() -> Failure {
 pub fn node_lost_its_data(name: &str, cluster: &str, replace: String) -> Failure {
     let mut blank = new_failure(
         ErrorCode::Blank,
-        format!("this node has lost the data directory of {name}"),
+        format!("this node runs at the address of {name}, but does not have its data"),
         format!(
             "cluster {cluster} expects {name} at this address, but the node started with an empty \
-             data directory; restart it with the original volume, or replace {name}"
+             data directory; start {name} with its original volume, at this or any other address, \
+             and replace {name} only if that volume has been lost"
         ),
     );
     blank.advice = replace;
