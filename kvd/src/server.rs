@@ -56,9 +56,10 @@ use proto::v1::admin_server::AdminServer;
 use proto::v1::kv_server::KvServer;
 use proto::v1::replica_server::ReplicaServer;
 use proto::v1::usage_server::UsageServer;
+use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,8 +108,17 @@ type HttpHandler = <HttpLayer as Layer<Routes>>::Service;
 
 /// Listens with the largest backlog that the system allows. With the default of 128, most clients in a
 /// burst of connections would wait a second for a retransmission.
-fn listen(address: std::net::SocketAddr) -> std::io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+///
+/// If the kernel has no IPv6, `[::]` falls back to `0.0.0.0`, so that one container image suits every host.
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
+    let is_unsupported =
+        socket.as_ref().is_err_and(|error| Errno::from_io_error(error) == Some(Errno::AFNOSUPPORT));
+    if is_unsupported && address.ip() == Ipv6Addr::UNSPECIFIED {
+        return listen((Ipv4Addr::UNSPECIFIED, address.port()).into());
+    }
+
+    let socket = socket?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(u16::MAX.into())

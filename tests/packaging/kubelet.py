@@ -14,6 +14,7 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
+from iam import inject_identity
 from sandbox import run
 
 API_SERVER = "https://127.0.0.1:6443"
@@ -77,6 +78,11 @@ def start_container(pod, name):
     [container] = spec["containers"]
     env = resolve_env(pod, container)
     flags = [f"--env={key}={value}" for key, value in env.items()]
+    # Podman's DNS server reloads when a container starts or stops, and can then drop a query. The
+    # resolver must repeat it before kvctl's connect timeout.
+    flags += ["--dns-option=timeout:1", "--dns-option=attempts:5"]
+    account = call(f"namespaces/{namespace}/serviceaccounts/{spec['serviceAccountName']}")
+    flags += inject_identity(account["metadata"])
     volumes = {volume["name"]: volume for volume in spec.get("volumes", [])}
     for mount in container.get("volumeMounts", []):
         flags += ["-v", f"{prepare_volume(pod, volumes[mount['name']])}:{mount['mountPath']}"]
@@ -93,6 +99,16 @@ def start_container(pod, name):
     arguments = [expand(word, env) for word in container.get("args", [])]
     # The locally built image stands in for every tag and registry.
     run("podman", "run", "--replace", "-d", "--name", name, "--net=pods", *flags, "kvd", *arguments)
+
+
+def inspect(name):
+    return json.loads(subprocess.check_output(["podman", "container", "inspect", name]))[0]
+
+
+def find_address(container):
+    """Returns the IP address of a container, in the form that a URL needs."""
+    network = container["NetworkSettings"]["Networks"]["pods"]
+    return network["IPAddress"] or f"[{network['GlobalIPv6Address']}]"
 
 
 def passes(container, probe, address):
@@ -113,6 +129,7 @@ class Kubelet(threading.Thread):
         super().__init__(daemon=True)
         self.stopping = threading.Event()
         self.started = set()
+        self.passing_since = {}
 
     def stop(self):
         self.stopping.set()
@@ -125,6 +142,15 @@ class Kubelet(threading.Thread):
                     self.reconcile(pod)
                 except urllib.error.HTTPError as error:
                     assert error.code in (404, 409), error  # the pod was deleted or replaced
+
+    def meets_success_threshold(self, uid, probe, is_passing):
+        """Returns whether a probe has passed for as long as its consecutive successes take."""
+        if not is_passing:
+            self.passing_since.pop(uid, None)
+            return False
+        now = time.monotonic()
+        seconds = (probe["successThreshold"] - 1) * probe["periodSeconds"] if probe else 0
+        return now - self.passing_since.setdefault(uid, now) >= seconds
 
     def reconcile(self, pod):
         metadata, spec = pod["metadata"], pod["spec"]
@@ -140,7 +166,7 @@ class Kubelet(threading.Thread):
         if metadata["uid"] not in self.started:
             start_container(pod, name)
             self.started.add(metadata["uid"])
-        [found] = json.loads(subprocess.check_output(["podman", "container", "inspect", name]))
+        found = inspect(name)
         phase = "Running"
         if not found["State"]["Running"]:
             phase = "Failed" if found["State"]["ExitCode"] else "Succeeded"
@@ -151,9 +177,11 @@ class Kubelet(threading.Thread):
                 run("podman", "start", name)
                 phase = "Running"
         [container] = spec["containers"]
-        address = found["NetworkSettings"]["Networks"]["pods"]["IPAddress"]
+        address = find_address(found)
         is_started = found["State"]["Running"] and passes(container, "startupProbe", address)
-        is_ready = is_started and passes(container, "readinessProbe", address)
+        is_passing = is_started and passes(container, "readinessProbe", address)
+        probe = container.get("readinessProbe")
+        is_ready = self.meets_success_threshold(metadata["uid"], probe, is_passing)
         old = pod["status"].get("containerStatuses", [{}])[0]
         if (pod["status"]["phase"], old.get("started"), old.get("ready")) == (
             phase,

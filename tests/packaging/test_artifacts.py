@@ -37,7 +37,8 @@ class ArtifactTest(SandboxTest):
         wait_for(" is up", "podman logs root")
 
         def shell(command):
-            command = command.replace("curl ", "curl -sS ")
+            # Podman forwards the two streams separately, which can reorder their lines.
+            command = "exec 2>&1; " + command.replace("curl ", "curl -sS ")
             return run("podman", "exec", "root", "bash", "-c", command, check=False)
 
         self.assertEqual(shell("type -P cargo rustc cc"), "")

@@ -1,11 +1,39 @@
 """Runs the Compose file, and the manual's production setup on machines with systemd."""
 
+import errno
+import json
+import socket
 from pathlib import Path
 
 from sandbox import ARTIFACTS, REPOSITORY, VERSION, SandboxTest, read_commands, run, sh, wait_for
 
 
 class DeploymentTest(SandboxTest):
+    def test_image_accepts_ipv4_and_ipv6_clients(self):
+        sh("podman run -d --name node --network host kvd --insecure --advertise 127.0.0.1:7400")
+        wait_for("ok", "curl -fsS 127.0.0.1:7400/healthz && echo ok")
+        sh("""
+            kvctl cluster init --name dual n1=127.0.0.1:7400 --yes
+            kvctl check --require healthy --wait
+            kvctl --endpoint [::1]:7400 keyspaces create carts --n 1
+        """)
+        audit = sh("podman exec node cat /data/audit.jsonl").splitlines()
+        clients = {json.loads(line)["from"].rpartition(":")[0] for line in audit}
+        self.assertEqual(clients, {"127.0.0.1", "[::1]"})
+
+    def test_image_listens_on_ipv4_if_the_kernel_has_no_ipv6(self):
+        # This is how a kernel that was booted with ipv6.disable=1 responds.
+        rule = {"names": ["socket"], "action": "SCMP_ACT_ERRNO", "errnoRet": errno.EAFNOSUPPORT}
+        rule["args"] = [{"index": 0, "value": socket.AF_INET6, "op": "SCMP_CMP_EQ"}]
+        profile = {"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [rule]}
+        Path("seccomp.json").write_text(json.dumps(profile))
+        sh("""
+            podman run -d --name node --network host --security-opt seccomp=seccomp.json \\
+                kvd --insecure --advertise 127.0.0.1:7400
+        """)
+        self.assertNotIn("cannot listen", wait_for("listen", "podman logs node"))
+        wait_for("ok", "curl -fsS 127.0.0.1:7400/healthz && echo ok")
+
     def test_compose_cluster_is_backed_up_over_https(self):
         settings = self.start_s3()
         sh(f"podman tag kvd kvd:{VERSION}")

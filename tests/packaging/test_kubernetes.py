@@ -2,13 +2,17 @@
 
 import json
 import os
+from datetime import datetime
+from itertools import pairwise
 from pathlib import Path
 
-from kubelet import API_SERVER, TOKEN, Kubelet, call
+from iam import ROLE_ANNOTATION, start_sts
+from kubelet import API_SERVER, TOKEN, Kubelet, call, find_address, inspect
 from sandbox import ARTIFACTS, REPOSITORY, VERSION, SandboxTest, read_commands, run, sh, wait_for
 
 MANIFESTS = REPOSITORY / "kvd/packaging/containers"
 CHART = f"kvd-{VERSION}-chart.tgz"
+HELM_3 = REPOSITORY / "target/helm3/bin/helm"
 ZONES = {"m1": "a", "m2": "a", "m3": "b", "m4": "b", "m5": "c"}
 RESTRICT = "kubectl label namespace kvd pod-security.kubernetes.io/enforce=restricted\n"
 SECURED = "--set tlsSecret=kvd-tls --set accessSecret=kvd-access"
@@ -30,6 +34,20 @@ def section(heading):
 
 def with_functions(script):
     return sh(EXEC + read_commands("kubernetes.md", "Install the chart")[1] + script)
+
+
+def extract_released_chart():
+    sh(f"git -C {REPOSITORY} archive 61de8400:kvd/packaging helm monitoring | tar -x")
+    return "helm/kvd"
+
+
+def list_init_objects():
+    return sh("kubectl get job,pod -l app=kvd-init -o name").split()
+
+
+def write_backup_settings(settings):
+    settings = settings | {"AWS_CA_BUNDLE": "/etc/kvd/ca.crt"}
+    Path("backup.env").write_text("".join(f"{k}={v}\n" for k, v in settings.items()))
 
 
 def define_monitoring_resource(kind):
@@ -55,6 +73,18 @@ class ChartTest(SandboxTest):
         for name in ["kubernetes.yaml", "backup-cronjob.yaml"]:
             self.assertEqual(Path(name).read_text(), (MANIFESTS / name).read_text())
 
+    def test_rendered_manifests_create_a_cluster_only_on_request(self):
+        for helm in ["helm", HELM_3]:
+            render = f"{helm} template kvd {ARTIFACTS / CHART} --set insecure=true"
+            self.assertNotIn("cluster init", sh(render))
+            self.assertIn("cluster init", sh(f"{render} --set render.initPod=true"))
+
+    def test_readiness_is_not_delayed_if_kvctl_restarts_the_pods(self):
+        # kvctl does not wait for the probe, so a delay would remove every pod from the Service.
+        values = "insecure=true,updateStrategy=OnDelete"
+        manifests = sh(f"helm template {ARTIFACTS / CHART} --set {values}")
+        self.assertNotIn("successThreshold", manifests)
+
     def test_invalid_values_are_rejected(self):
         for values, message in [
             ("replicas=3", "set either tlsSecret"),
@@ -62,6 +92,7 @@ class ChartTest(SandboxTest):
             ("insecure=true,accessSecret=a", "accessSecret requires tlsSecret"),
             ("insecure=true,env.KVD_LISTEN=a", "the chart manages"),
             ("insecure=true,backup.keep=3", "keep"),
+            ("insecure=true,zones=true,render.initPod=true", "cannot assign zones"),
         ]:
             self.assertIn(message, sh(f"! helm template {ARTIFACTS / CHART} --set {values}"))
 
@@ -72,7 +103,7 @@ class ClusterTest(SandboxTest):
         os.environ["KUBECONFIG"] = str(Path("kubeconfig").resolve())
         sh(f"""
             cp {ARTIFACTS / CHART} .
-            podman network exists pods || podman network create pods
+            podman network rm --force pods && podman network create pods
             openssl genrsa -out accounts.key 2048
             echo {TOKEN},admin,admin,system:masters > tokens.csv
             kubectl config set-cluster test --server {API_SERVER} --insecure-skip-tls-verify
@@ -112,8 +143,7 @@ class ClusterTest(SandboxTest):
         wait_for("serviceaccount/default", "kubectl get serviceaccounts -o name")
 
     def test_manual_installs_backs_up_and_scales_a_cluster_with_zones(self):
-        settings = self.start_s3() | {"AWS_CA_BUNDLE": "/etc/kvd/ca.crt"}
-        Path("backup.env").write_text("".join(f"{k}={v}\n" for k, v in settings.items()))
+        write_backup_settings(self.start_s3())
         sh(RESTRICT + section("Install the chart"))
         with_functions(section("Create the cluster") + "kvctl put cart apples")
         with_functions(section("Enable backups and monitoring"))
@@ -141,13 +171,12 @@ class ClusterTest(SandboxTest):
             define_monitoring_resource(kind)
         sh(RESTRICT + "kubectl wait crd --all --for condition=Established")
         values = "--set monitoring.enabled=true --set env.KVD_HINT_MIB=2000000"
-        sh(f"helm install kvd {CHART} {SECURED} {values}")
-        sh("kubectl wait pod -l app=kvd-init --for jsonpath=.status.phase=Succeeded --timeout 5m")
+        sh(f"helm install kvd {CHART} {SECURED} {values} --wait --wait-for-jobs")
         with_functions("kvctl put cart apples")
         self.assertIn("hint_mib = 2000000 ", sh("podman exec kvd-kvd-0 kvd config show"))
-        address = sh("podman inspect -f '{{.NetworkSettings.Networks.pods.IPAddress}}' kvd-kvd-0")
-        self.assertIn("kvd_requests_total", sh(f"curl -fsS {address.strip()}:7401/metrics"))
-        self.assertIn("CERTIFICATE_WANTED", sh(f"curl -ksS https://{address.strip()}:7400/metrics"))
+        address = find_address(inspect("kvd-kvd-0"))
+        self.assertIn("kvd_requests_total", sh(f"curl -fsS {address}:7401/metrics"))
+        self.assertIn("CERTIFICATE_WANTED", sh(f"curl -ksS https://{address}:7400/metrics"))
         self.assertIn("KvdNodeDown", sh("kubectl get prometheusrule kvd -o yaml"))
 
         sh(f"""
@@ -159,6 +188,76 @@ class ClusterTest(SandboxTest):
         logs = sh("podman logs $(podman ps -aq --filter name=kvd-local | head -n 1)")
         self.assertIn("deleted with the pod", logs)
         wait_for("No resources found", "kubectl get pod -l app=kvd-init")
+
+    def test_helm_3_waits_for_a_new_cluster(self):
+        sh(RESTRICT + f"{HELM_3} install kvd {CHART} {SECURED} --wait --timeout 4m")
+        with_functions("kvctl put cart apples --w 3")
+
+    def test_chart_runs_on_a_network_without_ipv4(self):
+        sh("podman network rm pods && podman network create pods --subnet fd00:7::/64")
+        for kind in ["PodMonitor", "PrometheusRule"]:
+            define_monitoring_resource(kind)
+        sh("kubectl wait crd --all --for condition=Established")
+        values = "insecure=true,monitoring.enabled=true"
+        sh(f"helm install kvd {CHART} --set {values} --wait --timeout 4m")
+        with_functions("kvctl put cart apples --w 3")
+        address = find_address(inspect("kvd-kvd-0"))
+        self.assertIn("[fd00:7::", address)
+        self.assertIn("kvd_requests_total", sh(f"curl -fsS {address}:7401/metrics"))
+        sh(f": </dev/tcp/{address.strip('[]')}/6379")
+
+    def test_manual_restores_a_backup_with_an_iam_role(self):
+        settings = self.start_s3() | {"AWS_ENDPOINT_URL_STS": start_sts(self)}
+        del settings["AWS_ACCESS_KEY_ID"], settings["AWS_SECRET_ACCESS_KEY"]
+        write_backup_settings(settings)
+        sh(f"""{RESTRICT}
+            kubectl create serviceaccount backups
+            kubectl annotate serviceaccount backups {ROLE_ANNOTATION}=backup-role
+            helm install kvd {CHART} {SECURED} --set backup.serviceAccountName=backups --wait
+        """)
+        with_functions("kvctl put cart apples\n" + section("Enable backups and monitoring"))
+        with_functions("kvctl delete cart\n" + section("Restore with an IAM role"))
+        self.assertEqual(with_functions("kvctl get cart"), "apples")
+        self.assertNotIn("AWS_ROLE_ARN", sh("podman exec kvd-kvd-0 env"))
+
+    def test_released_chart_is_upgraded_with_a_pause_after_each_pod(self):
+        sh(RESTRICT + f"{HELM_3} install kvd {extract_released_chart()} {SECURED}")
+        sh("kubectl wait pod -l app=kvd-init --for jsonpath=.status.phase=Succeeded --timeout 5m")
+        with_functions("kvctl check --require healthy --wait && kvctl put cart apples")
+
+        # With this flag, the values that the released chart lacks have no defaults.
+        sh(f"{HELM_3} upgrade kvd {CHART} --reuse-values --wait --timeout 8m")
+        self.assertEqual(with_functions("kvctl get cart --r 3"), "apples")
+        self.assertEqual(list_init_objects(), [])
+        pods = call("namespaces/kvd/pods?labelSelector=app%3Dkvd")["items"]
+        created = [datetime.fromisoformat(pod["metadata"]["creationTimestamp"]) for pod in pods]
+        pauses = [(later - earlier).total_seconds() for later, earlier in pairwise(created)]
+        self.assertGreaterEqual(min(pauses), 30, pauses)
+
+    def test_upgrade_creates_the_cluster_only_if_the_installation_did_not(self):
+        upgrade = f"helm upgrade kvd {CHART} --reset-then-reuse-values"
+        sh(f"helm install kvd {extract_released_chart()} --set tlsSecret=absent")
+        sh(f"{upgrade} --set tlsSecret=misspelled && {upgrade} --set tlsSecret=kvd-tls")
+        sh("kubectl delete pod -l app=kvd")
+        sh("kubectl wait job -l app=kvd-init --for condition=Complete --timeout 5m")
+        with_functions("kvctl put cart apples")
+
+        sh("kubectl delete pvc --all --wait=false && kubectl delete pod -l app=kvd")
+        sh(f"{upgrade} --set image=kvd:next")
+        wait_for("No resources found", "kubectl get job,pod -l app=kvd-init")
+        for options in ["", "--dry-run=server"]:
+            manifests = sh(f"helm template kvd {CHART} --set tlsSecret=kvd-tls {options}")
+            self.assertNotIn("cluster init", manifests)
+
+    def test_plain_manifests_create_a_cluster_and_upgrade_it(self):
+        sh(RESTRICT + f"cp {MANIFESTS}/kubernetes.yaml . && kubectl apply -f kubernetes.yaml")
+        sh("kubectl rollout status statefulset kvd --timeout 5m")
+        with_functions("kvctl put cart apples --w 3")
+
+        sh("kubectl delete pod -l app=kvd-init")
+        sh(f"sed -i 's/kvd:{VERSION}/kvd:next/' kubernetes.yaml")
+        self.assertIn("statefulset.apps/kvd configured", sh(section("Use plain manifests")))
+        self.assertEqual(list_init_objects(), [])
 
     def test_released_manifest_is_upgraded_and_then_adopted_by_helm(self):
         released = "e236d8dc:kvd/packaging/containers/kubernetes.yaml"

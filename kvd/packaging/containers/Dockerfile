@@ -15,7 +15,8 @@ RUN useradd --system --uid 7400 kvd && install -d -o kvd -m 0700 /data
 COPY --from=build /src/target/dist/kvd /src/target/dist/kvctl /src/target/dist/kvtop /usr/local/bin/
 # Kubernetes can verify runAsNonRoot only for a numeric user.
 USER 7400
-ENV KVD_DATA_DIR=/data KVD_LISTEN=0.0.0.0:7400
+# This address accepts both IPv6 and IPv4 connections.
+ENV KVD_DATA_DIR=/data KVD_LISTEN=[::]:7400
 VOLUME /data
 # The Redis port is served only if KVD_REDIS_LISTEN is set.
 EXPOSE 7400 6379

@@ -14,16 +14,16 @@ services:
     <<: *node
     # Only this service builds the image, which all services share.
     build: { context: ../../.., dockerfile: kvd/packaging/containers/Dockerfile }
-    environment: { KVD_ADVERTISE: "n1:7400", KVD_REDIS_LISTEN: "0.0.0.0:6379", KVD_INSECURE: "true" }
+    environment: { KVD_ADVERTISE: "n1:7400", KVD_REDIS_LISTEN: "[::]:6379", KVD_INSECURE: "true" }
     volumes: ["n1:/data"]
     ports: ["127.0.0.1:7400:7400", "127.0.0.1:6379:6379"]
   n2:
     <<: *node
-    environment: { KVD_ADVERTISE: "n2:7400", KVD_REDIS_LISTEN: "0.0.0.0:6379", KVD_INSECURE: "true" }
+    environment: { KVD_ADVERTISE: "n2:7400", KVD_REDIS_LISTEN: "[::]:6379", KVD_INSECURE: "true" }
     volumes: ["n2:/data"]
   n3:
     <<: *node
-    environment: { KVD_ADVERTISE: "n3:7400", KVD_REDIS_LISTEN: "0.0.0.0:6379", KVD_INSECURE: "true" }
+    environment: { KVD_ADVERTISE: "n3:7400", KVD_REDIS_LISTEN: "[::]:6379", KVD_INSECURE: "true" }
     volumes: ["n3:/data"]
 
   # Creates the cluster on the first run, and exits without changes if it already exists.

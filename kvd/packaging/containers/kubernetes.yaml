@@ -32,7 +32,7 @@ spec:
 apiVersion: v1
 kind: Pod
 metadata:
-  name: kvd-init-6e20597b
+  name: kvd-init-180233a3
   labels: { app: kvd-init }
 spec:
   restartPolicy: OnFailure
@@ -70,8 +70,6 @@ spec:
   replicas: 3
   # A node needs a peer to become ready, so starting the pods one by one would never finish.
   podManagementPolicy: Parallel
-  # Gives a restarted node time to receive its hints before a rollout stops the next one.
-  minReadySeconds: 30
   updateStrategy: { type: RollingUpdate }
   selector: { matchLabels: { app: kvd } }
   template:
@@ -105,12 +103,17 @@ spec:
             # Client libraries connect to this name, so it must resolve in every namespace.
             - { name: KVD_ADVERTISE, value: "$(POD).kvd.$(NAMESPACE).svc:7400" }
             - { name: KVCTL_ENDPOINTS, value: "$(KVD_ADVERTISE)" }
-            - { name: KVD_REDIS_LISTEN, value: "0.0.0.0:6379" }
+            - { name: KVD_REDIS_LISTEN, value: "[::]:6379" }
             - { name: KVD_INSECURE, value: "true" }
           ports:
             - { name: kvd, containerPort: 7400 }
             - { name: redis, containerPort: 6379 }
-          readinessProbe: { httpGet: { path: /readyz, port: kvd, scheme: HTTP }, periodSeconds: 2 }
+          readinessProbe:
+            httpGet: { path: /readyz, port: kvd, scheme: HTTP }
+            periodSeconds: 2
+            # Gives a restarted node 30 seconds to receive its hints before a rollout stops the next one.
+            # Kubernetes 1.33 and earlier ignore minReadySeconds if podManagementPolicy is Parallel.
+            successThreshold: 16
           livenessProbe: { httpGet: { path: /healthz, port: kvd, scheme: HTTP }, failureThreshold: 6 }
           # Recovery after a crash may have to read a large database file in full.
           startupProbe: { httpGet: { path: /healthz, port: kvd, scheme: HTTP }, failureThreshold: 360 }

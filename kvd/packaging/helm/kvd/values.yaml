@@ -11,7 +11,8 @@ clusterName: prod
 # The number of pods. Start with at least 3, or the default keyspace gets fewer than three replicas.
 # Changing this value does not add or remove cluster members: use kvctl for that.
 replicas: 3
-# With OnDelete, pods are updated only when they are deleted, for example by `kvctl nodes restart`.
+# With RollingUpdate, a pod becomes ready 30 seconds after its node, which paces a rollout. With OnDelete,
+# pods are updated only when they are deleted. `kvctl nodes restart` requires OnDelete.
 updateStrategy: RollingUpdate
 
 # A secret with tls.crt, tls.key and ca.crt. It is required unless insecure is true.
@@ -55,3 +56,11 @@ monitoring:
   enabled: false
   # Labels that Prometheus uses to select the PodMonitor and the PrometheusRule.
   labels: {}
+
+# Additional pods for the output of `helm template`. Do not set these for `helm install` or `helm upgrade`.
+render:
+  # A pod that creates the cluster. Include it only in the first deployment, because it would also create
+  # an empty cluster after the loss of all volumes.
+  initPod: false
+  # An idle pod with the admin token and backup.serviceAccountName, in which to run a restore.
+  restorePod: false

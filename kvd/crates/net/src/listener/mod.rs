@@ -353,7 +353,9 @@ impl Listener {
                     continue;
                 }
             };
+            // A dual-stack socket reports IPv4 clients with IPv4-mapped IPv6 addresses.
             let address = from.ip().to_canonical();
+            let from = SocketAddr::new(address, from.port());
             let is_member = !is_redis && self.members.is_member(address);
             // Member addresses are exempt from the rate limit, so clients on the same host cannot
             // delay peer links.
@@ -562,7 +564,7 @@ impl Listener {
             Reservation::Connection(slot) => slot,
             Reservation::Handshake(handshake_slot) => {
                 drop(handshake_slot);
-                self.reserve_any_slot(from.ip().to_canonical(), is_node, port)?
+                self.reserve_any_slot(from.ip(), is_node, port)?
             }
         };
         if matches!(slot, ConnectionSlot::Overflow { .. }) {

@@ -25,8 +25,6 @@ spec:
   replicas: {{ .Values.replicas }}
   # A node needs a peer to become ready, so starting the pods one by one would never finish.
   podManagementPolicy: Parallel
-  # Gives a restarted node time to receive its hints before a rollout stops the next one.
-  minReadySeconds: 30
   updateStrategy: { type: {{ .Values.updateStrategy }} }
   selector: { matchLabels: { app: kvd } }
   template:
@@ -58,7 +56,7 @@ spec:
             # Client libraries connect to this name, so it must resolve in every namespace.
             - { name: KVD_ADVERTISE, value: "$(POD).kvd.$(NAMESPACE).svc:7400" }
             - { name: KVCTL_ENDPOINTS, value: "$(KVD_ADVERTISE)" }
-            - { name: KVD_REDIS_LISTEN, value: "0.0.0.0:6379" }
+            - { name: KVD_REDIS_LISTEN, value: "[::]:6379" }
             {{- if .Values.insecure }}
             - { name: KVD_INSECURE, value: "true" }
             {{- else }}
@@ -70,7 +68,7 @@ spec:
             - { name: KVD_ACCESS, value: /etc/kvd/access.toml }
             {{- end }}
             {{- if .Values.monitoring.enabled }}
-            - { name: KVD_METRICS_LISTEN, value: "0.0.0.0:7401" }
+            - { name: KVD_METRICS_LISTEN, value: "[::]:7401" }
             {{- end }}
             {{- range $name, $value := .Values.env }}
             - { name: {{ quote $name }}, value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }} }
@@ -81,7 +79,14 @@ spec:
             {{- if .Values.monitoring.enabled }}
             - { name: metrics, containerPort: 7401 }
             {{- end }}
-          readinessProbe: { httpGet: { path: /readyz, port: kvd, scheme: {{ $scheme }} }, periodSeconds: 2 }
+          readinessProbe:
+            httpGet: { path: /readyz, port: kvd, scheme: {{ $scheme }} }
+            periodSeconds: 2
+            {{- if eq .Values.updateStrategy "RollingUpdate" }}
+            # Gives a restarted node 30 seconds to receive its hints before a rollout stops the next one.
+            # Kubernetes 1.33 and earlier ignore minReadySeconds if podManagementPolicy is Parallel.
+            successThreshold: 16
+            {{- end }}
           livenessProbe: { httpGet: { path: /healthz, port: kvd, scheme: {{ $scheme }} }, failureThreshold: 6 }
           # Recovery after a crash may have to read a large database file in full.
           startupProbe: { httpGet: { path: /healthz, port: kvd, scheme: {{ $scheme }} }, failureThreshold: 360 }
