@@ -7,17 +7,34 @@ use clap::{CommandFactory, Parser};
 use proto::shell::quoted;
 use std::path::Path;
 
-/// Adds the connection flags of the current invocation to a suggested command. `text` is either a
-/// kvctl command or a sentence that ends with a colon followed by a kvctl command.
+/// The text that separates a suggested command from what precedes it. Elsewhere, `kvctl` is prose.
+const COMMAND_INTRODUCERS: [&str; 5] = [": ", "; ", " | ", "`", "\n"];
+
+/// Adds the connection flags of the current invocation to every kvctl command in `text`. A command
+/// either starts the text or follows one of [`COMMAND_INTRODUCERS`].
 pub(crate) fn add_current_flags(text: &str) -> String {
-    let at = match text.find(": kvctl ") {
-        _ if text.starts_with("kvctl ") => 0,
-        Some(colon) => colon + 2,
-        None => return text.to_owned(),
+    if !text.contains("kvctl ") {
+        return text.to_owned();
+    }
+    add_flags_to_commands(text, &parse_global_args().unwrap_or_default())
+}
+
+fn add_flags_to_commands(text: &str, global_args: &GlobalArgs) -> String {
+    let is_command = |start: &usize| {
+        *start == 0 || COMMAND_INTRODUCERS.iter().any(|mark| text[..*start].ends_with(mark))
     };
-    let global_args = parse_global_args();
-    let (words, command) = text.split_at(at);
-    words.to_owned() + &add_global_flags(command, &global_args.unwrap_or_default())
+    let starts = text.match_indices("kvctl ").map(|(start, _)| start).filter(is_command);
+    let bounds = Vec::from_iter(starts.chain([text.len()]));
+
+    let mut result = text[..bounds[0]].to_owned();
+    for pair in bounds.windows(2) {
+        let part = &text[pair[0]..pair[1]];
+        let terminator = if result.ends_with('`') { '`' } else { '\n' };
+        let (command, prose) = part.split_at(part.find(terminator).unwrap_or(part.len()));
+        result += &add_global_flags(command, global_args);
+        result += prose;
+    }
+    result
 }
 
 /// Returns the global flags of the current invocation, even if the rest of it is invalid.
@@ -109,6 +126,21 @@ mod tests {
             add_current_flags("to wait for it: kvctl ops wait op-1"),
             "to wait for it: kvctl ops wait op-1"
         );
+    }
+
+    #[test]
+    fn every_command_in_a_message_gets_the_flags_once() {
+        let flags = Cli::try_parse_from(["kvctl", "status", "--endpoint", "a:1"]).unwrap().global;
+        for expected in [
+            "run `kvctl --endpoint a:1 keyspaces delete a`, or: kvctl --endpoint a:1 status",
+            "collect again: kvctl --endpoint a:1 repair start; kvctl --endpoint a:1 gc run",
+            "zstd -dc a | kvctl --endpoint a:1 load -\nkvctl --endpoint a:1 status",
+            "written by a newer kvctl version",
+        ] {
+            let bare = expected.replace("--endpoint a:1 ", "");
+            assert_eq!(add_flags_to_commands(&bare, &flags), expected);
+            assert_eq!(add_flags_to_commands(expected, &flags), expected);
+        }
     }
 
     #[test]

@@ -359,7 +359,7 @@ FILE can be in the format that dump prints: JSON lines, or a JSON array, of
 FILE can also be a CSV or TSV table whose first line names the columns. Select the key column with
 --key and the value column with --value. Without --value, each value is the whole row as JSON.
 
-With --from, FILE is an export of etcd, Consul or DynamoDB. Any input file may be compressed with
+With --from, FILE is an export from etcd, Consul or DynamoDB. Any input file may be compressed with
 gzip.
 
 FILE can also be a URL of the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss://
@@ -390,7 +390,7 @@ pub(crate) struct LoadArgs {
     /// Column or JSON field that contains the values [default: the whole row as JSON]
     #[arg(long, value_name = "COLUMN", requires = "key", conflicts_with = "tree")]
     pub value: Option<String>,
-    /// Decode FILE as an export of this store
+    /// Decode FILE as an export from this store
     #[arg(long, value_enum, value_name = "STORE", conflicts_with = "tree")]
     pub from: Option<ExportFormat>,
     /// DynamoDB sort key attribute, which is appended to the partition key given in --key
@@ -405,7 +405,7 @@ pub(crate) struct LoadArgs {
         value_parser = clap::builder::NonEmptyStringValueParser::new()
     )]
     pub separator: Option<String>,
-    /// Load FILE as ordinary JSON, even if it looks like an export of another store
+    /// Load FILE as ordinary JSON, even if it looks like an export from another store
     #[arg(long, conflicts_with_all = ["from", "tree"])]
     pub literal: bool,
     /// Load every regular file under DIR, using the file's relative path as its key. Symbolic links
@@ -439,7 +439,7 @@ pub(crate) struct LoadArgs {
 pub(crate) enum ExportFormat {
     /// The output of `etcdctl get --prefix '' -w json`
     Etcd,
-    /// The output of `consul kv export`
+    /// The output of `consul kv export` or Consul's HTTP API
     Consul,
     /// The output of `aws dynamodb scan`, or a file or directory of a DYNAMODB_JSON export.
     /// Requires --key

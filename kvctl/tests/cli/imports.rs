@@ -1,4 +1,4 @@
-//! Tests for loading the exports of other stores, and for the count of repeated keys.
+//! Tests for loading exports from other stores, and for the count of repeated keys.
 
 use crate::stub::*;
 use flate2::{Compression, write::GzEncoder};
@@ -15,6 +15,11 @@ const ETCD: &str = concat!(
 
 const CONSUL: &str =
     "[\n\t{\n\t\t\"key\": \"app/port\",\n\t\t\"flags\": 7,\n\t\t\"value\": \"ODA4MA==\"\n\t}\n]\n";
+
+const CONSUL_API: &str = concat!(
+    r#"[{"LockIndex":0,"Key":"a/","Flags":0,"Value":null,"CreateIndex":7,"ModifyIndex":7},"#,
+    r#"{"LockIndex":0,"Key":"a/c","Flags":0,"Value":"aGk=","CreateIndex":8,"ModifyIndex":8}]"#,
+);
 
 const ITEMS: [&str; 2] = [
     r#"{"pk":{"S":"user#1"},"sk":{"N":"1"},"photo":{"B":"/wA="}}"#,
@@ -93,6 +98,19 @@ fn etcd_and_consul_exports_are_decoded() {
     assert_eq!(get(&node, "/a/b"), b"\xff\0");
     assert_eq!(get(&node, "empty"), b"");
     assert_eq!(get(&node, "app/port"), b"8080");
+
+    assert_exit(&load(&node, &["--from", "consul"], CONSUL_API), 0);
+    assert_eq!(get(&node, "a/"), b"");
+    assert_eq!(get(&node, "a/c"), b"hi");
+}
+
+#[test]
+fn etcd_export_without_values_causes_a_warning() {
+    let (node, flags) = (StubNode::start(1), ["--from", "etcd", "-q"]);
+    assert_reports(&load(&node, &flags, ETCD.replace(r#","value":"/wA=""#, "")), 0, "--keys-only");
+    for export in [ETCD, r#"{"header":{"raft_term":2}}"#] {
+        assert!(!as_utf8(&load(&node, &flags, export).stderr).contains("--keys-only"));
+    }
 }
 
 #[test]
@@ -176,7 +194,10 @@ fn exports_require_from_or_literal() {
     let etcd_records = parse_json(ETCD.as_bytes())["kvs"].to_string();
     for (input, flags, advice) in [
         (Vec::from(CONSUL), &[][..], "--from consul"),
+        (CONSUL_API.into(), &[], "--from consul"),
         (ETCD.into(), &[], "--from etcd"),
+        (ETCD.into(), &["--from", "consul"], "--from etcd"),
+        (scan_output().into(), &[], "looks like a DynamoDB export or the output of `aws"),
         (etcd_records.into(), &[], "--from etcd"),
         (scan_output().into(), &[], "--from dynamodb"),
         (export_file(ITEMS[0]), &[], "--from dynamodb"),
@@ -208,7 +229,7 @@ fn incomplete_or_mismatched_exports_fail() {
 #[test]
 fn rows_that_repeat_a_key_are_counted() {
     let (node, report) = (StubNode::start(1), tempfile::NamedTempFile::new().unwrap());
-    let flags = ["--key", "id", "--value", "n", "--report", report.path().to_str().unwrap()];
+    let flags = ["-q", "--key", "id", "--value", "n", "--report", report.path().to_str().unwrap()];
     let output = load(&node, &flags, "id,n\na,1\nb,2\na,3\na,4\n");
     assert_reports(&output, 0, "2 rows repeated the key of an earlier row, such as a");
     assert_eq!(parse_json(&std::fs::read(&report).unwrap())["data"]["repeated"], 2);

@@ -13,12 +13,17 @@ use std::process::{Command, Stdio};
 const UNIT_DIRS: [&str; 3] =
     ["/etc/systemd/system", "/usr/local/lib/systemd/system", "/usr/lib/systemd/system"];
 
-/// The unit settings that hide directories from the service.
-const HIDDEN_DIRS: [(&str, &[&str]); 2] =
-    [("ProtectHome", &["/home", "/root", "/run/user"]), ("PrivateTmp", &["/tmp", "/var/tmp"])];
+/// The directories that `ProtectHome` applies to.
+const HOME_DIRS: &[&str] = &["/home", "/root", "/run/user"];
 
-/// A list setting: each assignment adds to it, and an empty one resets it.
-const READ_WRITE_PATHS: &str = "ReadWritePaths";
+/// The directories that `PrivateTmp` applies to.
+const TMP_DIRS: &[&str] = &["/tmp", "/var/tmp"];
+
+/// The spellings of a true boolean, which systemd compares case-insensitively.
+const TRUE_VALUES: [&str; 6] = ["1", "yes", "y", "true", "t", "on"];
+
+/// The list settings: each assignment adds to the list, and an empty one resets it.
+const LIST_SETTINGS: [&str; 3] = ["ReadWritePaths", "BindPaths", "BindReadOnlyPaths"];
 
 /// The last value of each setting and environment variable of `kvd.service`.
 struct Unit(BTreeMap<String, String>);
@@ -88,7 +93,7 @@ impl Unit {
             let pairs = assignments.iter().filter_map(|assignment| assignment.split_once('='));
             for (key, value) in pairs.map(|(key, value)| (key.trim(), value.trim())) {
                 let setting: &mut String = settings.entry(key.to_owned()).or_default();
-                let is_appended = key == READ_WRITE_PATHS && !value.is_empty();
+                let is_appended = LIST_SETTINGS.contains(&key) && !value.is_empty();
                 *setting =
                     if is_appended { format!("{setting} {value}") } else { value.to_owned() };
             }
@@ -98,6 +103,10 @@ impl Unit {
 
     fn get(&self, key: &str) -> Option<&str> {
         self.0.get(key).map(String::as_str)
+    }
+
+    fn is_true(&self, key: &str) -> bool {
+        self.get(key).is_some_and(|value| TRUE_VALUES.contains(&value.to_lowercase().as_str()))
     }
 
     fn describe_unreadable(&self, path: &Path) -> Option<String> {
@@ -132,9 +141,9 @@ impl Unit {
                 "{problem}, because the unit sets {setting}. Choose another directory"
             ));
         }
-        if self.get("ProtectSystem") == Some("strict") && !self.is_in_read_write_paths(dir) {
+        if let Some(setting) = self.find_read_only_setting(dir) {
             return Some(format!(
-                "{problem}, because the unit sets ProtectSystem. Add it to ReadWritePaths"
+                "{problem}, because the unit sets {setting}. Add it to ReadWritePaths"
             ));
         }
         let user = self.find_denied_user("-w", dir.ancestors().find(|path| path.exists())?)?;
@@ -143,21 +152,43 @@ impl Unit {
 
     /// Returns the unit setting that hides `path` from the service, if any.
     fn find_hiding_setting(&self, path: &Path) -> Option<&'static str> {
-        let target = path.canonicalize().unwrap_or_default();
-        let is_inside = |dir: &&str| path.starts_with(dir) || target.starts_with(dir);
-        let hides = |(setting, dirs): &(&str, &[&str])| {
-            self.get(setting) == Some("yes") && dirs.iter().any(is_inside)
-        };
-        HIDDEN_DIRS.into_iter().find(hides).map(|(setting, _)| setting)
+        let is_bound = self.lists("BindPaths", path) || self.lists("BindReadOnlyPaths", path);
+        let hides_home =
+            self.is_true("ProtectHome") || self.get("ProtectHome") == Some("tmpfs") && !is_bound;
+        if hides_home && is_inside(path, HOME_DIRS) {
+            return Some("ProtectHome");
+        }
+        let hides_tmp =
+            self.is_true("PrivateTmp") || self.get("PrivateTmp") == Some("disconnected");
+        (hides_tmp && is_inside(path, TMP_DIRS)).then_some("PrivateTmp")
     }
 
-    fn is_in_read_write_paths(&self, dir: &Path) -> bool {
+    /// Returns the unit setting that makes `dir` read-only for the service, if any.
+    fn find_read_only_setting(&self, dir: &Path) -> Option<&'static str> {
+        if self.lists("ReadWritePaths", dir) || self.lists("BindPaths", dir) {
+            return None;
+        }
+        if self.get("ProtectHome") == Some("read-only") && is_inside(dir, HOME_DIRS) {
+            return Some("ProtectHome");
+        }
+        let is_protected = match self.get("ProtectSystem") {
+            Some("strict") => true,
+            Some("full") => is_inside(dir, &["/usr", "/boot", "/efi", "/etc"]),
+            _ => self.is_true("ProtectSystem") && is_inside(dir, &["/usr", "/boot", "/efi"]),
+        };
+        is_protected.then_some("ProtectSystem")
+    }
+
+    /// Returns whether `dir` is inside one of the paths of a list setting.
+    fn lists(&self, setting: &str, dir: &Path) -> bool {
         let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        let paths = proto::shell::split(self.get(READ_WRITE_PATHS).unwrap_or_default());
+        let paths = proto::shell::split(self.get(setting).unwrap_or_default());
         // The prefixes mark a path as optional, or as relative to the unit's root directory.
         paths
             .unwrap_or_default()
             .iter()
+            // A bind mount has the form SOURCE[:DESTINATION[:OPTIONS]].
+            .map(|entry| entry.split(':').nth(1).unwrap_or(entry))
             .map(|path| Path::new(path.trim_start_matches(['-', '+'])))
             .any(|path| dir.starts_with(path) || resolve(dir).starts_with(resolve(path)))
     }
@@ -169,6 +200,12 @@ impl Unit {
         test.args(["-u", user, "--", "/usr/bin/test", operator]).arg(path).stderr(Stdio::null());
         (!test.status().ok()?.success()).then_some(user)
     }
+}
+
+/// Returns whether `path`, or the file that it links to, is inside one of `dirs`.
+fn is_inside(path: &Path, dirs: &[&str]) -> bool {
+    let target = path.canonicalize().unwrap_or_default();
+    dirs.iter().any(|dir| path.starts_with(dir) || target.starts_with(dir))
 }
 
 #[cfg(test)]
@@ -184,6 +221,11 @@ mod tests {
             warning.is_some_and(|warning| warning.contains(setting))
         };
         assert!(is_denied_by("ProtectHome", "/home/kvd", "ReadWritePaths=/home/kvd"));
+        let read_only = "ProtectHome=read-only\nReadWritePaths=";
+        assert!(is_denied_by("ProtectHome", "/home/kvd", read_only));
+        assert!(!is_denied_by("Protect", "/home/kvd", &format!("{read_only}/home/kvd")));
+        assert!(is_denied_by("PrivateTmp", "/tmp/kvd", "PrivateTmp=true"));
+        assert!(is_denied_by("ProtectSystem", "/usr/kvd", "ProtectSystem=on"));
         for (drop_in, is_denied) in [
             ("ReadWritePaths=/srv/other", true),
             ("ReadWritePaths=/srv/kvd\nReadWritePaths=", true),
@@ -210,5 +252,13 @@ mod tests {
         let unit = Unit::parse(&format!("{packaged}{drop_in}"));
         assert_eq!((unit.get("User"), unit.get("KVD_DATA_DIR")), (Some("kvd"), Some("/a b")));
         assert!(!hidden(&unit));
+
+        let is_hidden_by = |value| hidden(&Unit::parse(&format!("{packaged}ProtectHome={value}")));
+        for value in ["1", "true", "On", "Y", "t", "tmpfs"] {
+            assert!(is_hidden_by(value), "{value}");
+        }
+        for value in ["0", "off", "read-only", "tmpfs\nBindReadOnlyPaths=/home/me"] {
+            assert!(!is_hidden_by(value), "{value}");
+        }
     }
 }

@@ -212,7 +212,7 @@ async fn open_and_load(
     };
     let exit = load_source(settings, connection, &options, source, counts).await;
 
-    repeats.report(settings, counts);
+    repeats.report(counts);
     omissions.print(settings);
     if let Some(format) = args.from {
         dropped.print(format);

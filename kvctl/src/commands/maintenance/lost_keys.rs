@@ -47,7 +47,7 @@ pub(crate) async fn run(
     if !reply.incomplete_nodes.is_empty() {
         let nodes = reply.incomplete_nodes.join(", ");
         let note = format!(
-            "the list may be incomplete; these nodes are down, recovering or unable to identify their missing keys: {nodes}; see kvctl status"
+            "the list may be incomplete; these nodes are down, recovering or unable to identify their missing keys: {nodes}; see `kvctl status`"
         );
         warn_incomplete(&note);
     }

@@ -11,8 +11,8 @@ clusterName: prod
 # The number of pods. Start with at least 3, or the default keyspace gets fewer than three replicas.
 # Changing this value does not add or remove cluster members: use kvctl for that.
 replicas: 3
-# With RollingUpdate, a pod becomes ready 30 seconds after its node, which paces a rollout. With OnDelete,
-# pods are updated only when they are deleted. `kvctl nodes restart` requires OnDelete.
+# With RollingUpdate, a pod becomes ready 30 seconds after its kvd node is ready, which paces a rollout.
+# With OnDelete, pods are updated only when they are deleted. `kvctl nodes restart` requires OnDelete.
 updateStrategy: RollingUpdate
 
 # A secret with tls.crt, tls.key and ca.crt. It is required unless insecure is true.

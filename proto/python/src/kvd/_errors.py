@@ -88,7 +88,8 @@ class ConditionFailed(Conflict):
     def condition(self) -> str:
         """The `if_match` argument for a retry, which is never None.
 
-        It requires the key to have the same version as now, or still to have no value.
+        It requires the key to have the same version as now, or, if it had no value, to still have
+        none.
         """
         return self.context or ABSENT
 

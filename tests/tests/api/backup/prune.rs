@@ -142,6 +142,8 @@ fn backup_from_a_wrong_clock_does_not_affect_later_backups() {
 
     let mut backups = Vec::from([0, 365].map(back_up));
     assert_restores(0, "", "day365");
+    let plan = run_kvctl(&cluster, &format!("backup restore {at} --dry-run"));
+    assert_contains(&plan.stderr, ", dated in the future, into cluster");
     let by_time = run_kvctl(&cluster, &format!("backup restore {at} --yes -q --at 0s"));
     assert_stored_values(&cluster, "default", "k", &[("day0", 0)]);
 

@@ -347,4 +347,19 @@ fn restore_warns_about_different_settings_with_commands_that_resolve_them() {
     follow_advice(&warnings);
     assert_eq!(read_settings("default"), read_settings("tuned"));
     assert!(!restore_into_default("tuned").contains("warning"));
+
+    let restore = format!("backup restore {} --yes", dir.path().display());
+    let endpoint = cluster.nodes[0].address.to_string();
+    let output =
+        run_kvctl(&cluster, &format!("{restore} -k locks --into tuned --endpoint {endpoint}"));
+    let warnings = to_string_lossy(&output.stderr);
+    assert_contains(&output.stderr, "`kvctl --endpoint ");
+    assert_eq!(warnings.matches("kvctl ").count(), warnings.matches("kvctl --endpoint ").count());
+    assert_contains(&output.stderr, "1 key into keyspace tuned");
+    let output = run_kvctl(&cluster, &format!("{restore} -k default --into tuned --dry-run"));
+    assert_contains(&output.stderr, "ttl is 90m, but none in the backup");
+
+    let output = run_kvctl(&Cluster::start(1), &format!("{restore} -k locks -q"));
+    assert_exit_code(&output, 0);
+    assert_contains(&output.stderr, "locks gets N1 R1 W1 instead of the backup's N3 R2 W2");
 }

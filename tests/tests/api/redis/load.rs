@@ -37,7 +37,7 @@ fn load_imports_strings_with_their_ttls() {
     let output = load(":p%40ss@");
     assert_exit_code(&output, 0);
     let report = to_string_lossy(&output.stderr);
-    assert!(report.contains("loaded 701 keys") && report.contains("2 hash, 1 list"), "{report}");
+    assert!(report.contains("loaded 701 keys") && report.contains("2 hashes, 1 list"), "{report}");
     assert!(report.contains("0 failed, 3 skipped"), "{report}");
 
     let url = format!("redis://:p%40ss@{}/2", redis.address);

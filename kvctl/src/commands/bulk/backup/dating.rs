@@ -1,4 +1,4 @@
-//! Dates and orders backups although some clocks may be wrong. This module performs no I/O.
+//! Dates and orders backups even if some clocks are wrong. This module performs no I/O.
 //!
 //! A new backup never inherits a date in the future. Instead, its manifest lists the backups that
 //! have such a date, so their order remains known on every machine and after that date has passed.
@@ -69,7 +69,8 @@ impl History {
         let latest_ms = local_ms.max(cluster_ms);
         let plausible = self.dates.values().filter(|date| !is_future(**date, latest_ms));
         let earliest_ms = plausible.max().map_or(0, |newest| newest + 1);
-        // If both the cluster and an earlier backup are ahead of the local clock, it is wrong.
+        // If both the cluster and an earlier backup are ahead of the local clock, the local clock
+        // is wrong.
         let now_ms = if is_future(earliest_ms, local_ms) { latest_ms } else { local_ms };
         NewDate {
             made_at_ms: now_ms.max(earliest_ms),

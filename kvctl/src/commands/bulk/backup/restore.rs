@@ -15,6 +15,7 @@ mod source;
 mod spool;
 
 use super::catalog::StoredBackup;
+use super::dating::is_future;
 use super::manifest::{Coverage, KeyspaceBackup};
 use super::records::BackupItems;
 use crate::advice;
@@ -66,7 +67,7 @@ struct RestoreTarget {
     exists: bool,
     comparison: Option<Comparison>,
     mappings: MappingPlan,
-    /// Warnings about the settings in which an existing destination differs from the backup.
+    /// Warnings about the settings in which the destination differs from the backup.
     differences: Vec<String>,
 }
 
@@ -262,11 +263,14 @@ impl Restore<'_> {
             if self.settings.has_keyspace_flag {
                 self.settings.locality.check_keyspace(&keyspace)?;
             }
-            let differences = existing.map(|existing| {
-                differences::list_warnings(&backup.policy, existing, view, &self.selector)
-            });
+            let differences = match existing {
+                Some(existing) => {
+                    differences::list_warnings(&backup.policy, existing, view, &self.selector)
+                }
+                None => Vec::from_iter(differences::describe_reduction(&backup.policy, &keyspace)),
+            };
             targets.push(RestoreTarget {
-                differences: differences.unwrap_or_default(),
+                differences,
                 backup: backup.clone(),
                 destination: TargetKeyspace::new(keyspace, view.observed_at_ms, requested_ms),
                 exists: existing.is_some(),
@@ -387,7 +391,7 @@ impl Restore<'_> {
         }
         for target in targets {
             let keys = match self.selection {
-                KeySelection::All => format!("{} keys", target.backup.key_count()),
+                KeySelection::All => counted(target.backup.key_count(), "key"),
                 _ => "the selected keys".to_owned(),
             };
             let mut line = format!("  {keys} into keyspace {}", target.name());
@@ -497,7 +501,12 @@ fn describe_definition(keyspace: &Keyspace) -> String {
 /// Formats a line of output that identifies the backup, the source cluster and the destination
 /// cluster. Cluster IDs are included because cluster names may not be unique.
 fn describe_source(StoredBackup { id, manifest, .. }: &StoredBackup, view: &ClusterView) -> String {
-    let age = duration::format(Duration::from_millis(now_ms().saturating_sub(manifest.made_at_ms)));
+    let age = if is_future(manifest.made_at_ms, now_ms()) {
+        "dated in the future".to_owned()
+    } else {
+        let age = Duration::from_millis(now_ms().saturating_sub(manifest.made_at_ms));
+        format!("{} old", duration::format(age))
+    };
     let from = format!("cluster {} ({})", manifest.cluster, manifest.cluster_id);
-    format!("backup {id} of {from}, {age} old, into cluster {} ({})", view.name, hex(&view.id))
+    format!("backup {id} of {from}, {age}, into cluster {} ({})", view.name, hex(&view.id))
 }

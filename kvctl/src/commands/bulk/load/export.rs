@@ -1,4 +1,4 @@
-//! The `--from` source of `load`, which reads the exports of etcd, Consul and DynamoDB.
+//! The `--from` source of `load`, which reads exports from etcd, Consul and DynamoDB.
 
 mod dynamodb;
 mod manifest;
@@ -25,13 +25,37 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// The fields of a JSON object, with their values unparsed.
 type Fields<'a> = BTreeMap<String, &'a RawValue>;
 
-/// The number of keys that had an etcd lease or Consul flags, neither of which can be imported.
+/// Counts what an export could not carry over, shared between the reader thread and the command.
 #[derive(Clone, Default)]
-pub(super) struct DroppedMetadata(Arc<AtomicU64>);
+pub(super) struct DroppedMetadata(Arc<RecordCounts>);
+
+#[derive(Default)]
+struct RecordCounts {
+    decoded: AtomicU64,
+    with_value: AtomicU64,
+    /// The records that had an etcd lease or Consul flags, neither of which can be imported.
+    with_metadata: AtomicU64,
+}
 
 impl DroppedMetadata {
+    fn record(&self, entry: &Entry) {
+        let has_value = !entry.value.as_ref().is_ok_and(Vec::is_empty);
+        self.0.decoded.fetch_add(1, Ordering::Relaxed);
+        self.0.with_value.fetch_add(u64::from(has_value), Ordering::Relaxed);
+        self.0.with_metadata.fetch_add(u64::from(entry.has_metadata), Ordering::Relaxed);
+    }
+
     pub(super) fn print(&self, format: ExportFormat) {
-        let count = self.0.load(Ordering::Relaxed);
+        let has_only_keys = self.0.decoded.load(Ordering::Relaxed) > 0
+            && self.0.with_value.load(Ordering::Relaxed) == 0;
+        if format == ExportFormat::Etcd && has_only_keys {
+            output::warn_incomplete(
+                "warning: no record in the export has a value, so the loaded keys are empty; if \
+                 it was created with --keys-only, export again without that flag and repeat the load",
+            );
+        }
+
+        let count = self.0.with_metadata.load(Ordering::Relaxed);
         if count == 0 {
             return;
         }
@@ -74,12 +98,23 @@ struct EtcdRecord {
     _mod_revision: i64,
 }
 
-/// An element of the output of `consul kv export`.
+/// An element of the output of `consul kv export`, or of Consul's HTTP API, which capitalizes the
+/// field names.
 #[derive(Deserialize)]
 struct ConsulRecord {
+    #[serde(alias = "Key")]
     key: String,
+    #[serde(alias = "Flags")]
     flags: u64,
-    value: String,
+    /// The HTTP API returns null for an empty value. `deserialize_with` keeps the field required.
+    #[serde(alias = "Value", deserialize_with = "Option::deserialize")]
+    value: Option<String>,
+}
+
+impl ConsulRecord {
+    fn decode_value(&self) -> Result<Vec<u8>, Failure> {
+        from_base64(self.value.as_deref().unwrap_or_default())
+    }
 }
 
 pub(super) fn open_items(
@@ -115,7 +150,7 @@ fn read_file(
         let record = records.next().map_err(|error| {
             Failure::usage(format!("{}: line {}: {error}", input.name, records.line()))
                 .state("only the records before this point were loaded")
-                .advice(format!("load the complete output of {}", describe_origin(format)))
+                .advice(format!("load {}", describe_complete_input(format)))
         });
         record.map(|record| Some(decoder.make_item(&record?, &dropped))).transpose()
     })))
@@ -137,9 +172,9 @@ impl Decoder {
 
     fn make_item(&self, record: &ObjectText, dropped: &DroppedMetadata) -> LoadItem {
         let (key, value) = match self.decode(&record.text) {
-            Ok(Entry { key, value, has_metadata }) => {
-                dropped.0.fetch_add(u64::from(has_metadata), Ordering::Relaxed);
-                (Bytes::from(key.clone()), key::validate(key).and(value))
+            Ok(entry) => {
+                dropped.record(&entry);
+                (Bytes::from(entry.key.clone()), key::validate(entry.key).and(entry.value))
             }
             Err(failure) => (Bytes::new(), Err(failure)),
         };
@@ -164,8 +199,9 @@ impl Decoder {
                 Ok(Entry { key, value, has_metadata: lease != 0 })
             }
             Self::Consul => {
-                let ConsulRecord { key, flags, value } = parse_record(text, ExportFormat::Consul)?;
-                Ok(Entry { key: key.into(), value: from_base64(&value), has_metadata: flags != 0 })
+                let record: ConsulRecord = parse_record(text, ExportFormat::Consul)?;
+                let value = record.decode_value();
+                Ok(Entry { key: record.key.into(), value, has_metadata: record.flags != 0 })
             }
             Self::Dynamodb(schema) => {
                 let item = parse_record(text, ExportFormat::Dynamodb)?;
@@ -181,8 +217,12 @@ fn parse_record<'a, T: Deserialize<'a>>(
     format: ExportFormat,
 ) -> Result<T, Failure> {
     serde_json::from_slice(text).map_err(|error| {
-        Failure::usage(format!("the record is not from {}", describe_origin(format)))
-            .why(error.to_string())
+        let failure = Failure::usage(format!("the record is not from {}", describe_origin(format)))
+            .why(error.to_string());
+        match detect_format(text).filter(|detected| *detected != format) {
+            Some(detected) => failure.advice(format!("decode it with {}", format_flags(detected))),
+            None => failure,
+        }
     })
 }
 
@@ -194,15 +234,34 @@ fn describe_origin(format: ExportFormat) -> &'static str {
     }
 }
 
-/// Fails if the first object of a JSON input belongs to another store's export.
-pub(super) fn reject_if_export(name: &str, first_object: &[u8]) -> Result<(), Failure> {
-    let Some(format) = detect_format(first_object) else { return Ok(()) };
-    let flags = match format {
+fn describe_input(format: ExportFormat) -> &'static str {
+    match format {
+        ExportFormat::Etcd => "the output of `etcdctl get -w json`",
+        ExportFormat::Consul => "the output of `consul kv export` or Consul's HTTP API",
+        ExportFormat::Dynamodb => "a DynamoDB export or the output of `aws dynamodb scan`",
+    }
+}
+
+fn describe_complete_input(format: ExportFormat) -> String {
+    if format == ExportFormat::Dynamodb {
+        return "a complete DynamoDB export or the complete output of `aws dynamodb scan`".into();
+    }
+    format!("the complete output of {}", describe_origin(format))
+}
+
+fn format_flags(format: ExportFormat) -> &'static str {
+    match format {
         ExportFormat::Etcd => "--from etcd",
         ExportFormat::Consul => "--from consul",
         ExportFormat::Dynamodb => "--from dynamodb --key PARTITION_KEY",
-    };
-    Err(Failure::usage(format!("{name} looks like the output of {}", describe_origin(format)))
+    }
+}
+
+/// Fails if the first object of a JSON input belongs to another store's export.
+pub(super) fn reject_if_export(name: &str, first_object: &[u8]) -> Result<(), Failure> {
+    let Some(format) = detect_format(first_object) else { return Ok(()) };
+    let flags = format_flags(format);
+    Err(Failure::usage(format!("{name} looks like {}", describe_input(format)))
         .why("its data would be stored without being decoded")
         .state("nothing was loaded")
         .advice(format!("decode it with {flags}\nto load it as ordinary JSON, add --literal")))
@@ -219,7 +278,7 @@ fn detect_format(object: &[u8]) -> Option<ExportFormat> {
     }
 
     let consul_record = serde_json::from_slice::<ConsulRecord>(object);
-    if consul_record.is_ok_and(|record| from_base64(&record.value).is_ok()) {
+    if consul_record.is_ok_and(|record| record.decode_value().is_ok()) {
         return Some(ExportFormat::Consul);
     }
 

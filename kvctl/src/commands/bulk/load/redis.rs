@@ -106,6 +106,17 @@ fn list_other_databases(info: &str, selected: u32) -> Vec<String> {
     info.lines().filter_map(describe).collect()
 }
 
+/// Formats a count such as `2 lists` or `2 hashes above the size limits`.
+fn count_type(count: usize, description: &str) -> String {
+    let (name, rest) = description.split_at(description.find(' ').unwrap_or(description.len()));
+    let plural = match name {
+        _ if count == 1 => "",
+        "hash" => "es",
+        _ => "s",
+    };
+    format!("{count} {name}{plural}{rest}")
+}
+
 impl Omissions {
     pub(super) fn is_redis_source(&self) -> bool {
         self.lock().is_redis_source
@@ -129,7 +140,7 @@ impl Omissions {
     pub(super) fn print(&self, settings: &Settings) {
         let omitted = self.lock();
         let types = omitted.keys_by_type.iter();
-        let types = Vec::from_iter(types.map(|(name, keys)| format!("{} {name}", keys.count)));
+        let types = Vec::from_iter(types.map(|(name, keys)| count_type(keys.count, name)));
         if !types.is_empty() {
             let types = types.join(", ");
             output::warn_incomplete(&format!(

@@ -2,7 +2,6 @@
 
 use super::item::{ItemValues, Items, LoadItem};
 use super::report::LoadCounts;
-use crate::config::Settings;
 use crate::error::Failure;
 use crate::{key, output};
 use bytes::Bytes;
@@ -43,8 +42,8 @@ impl Repeats {
         }))
     }
 
-    /// Adds the result to `counts`, and prints a warning if any key was repeated.
-    pub(super) fn report(&self, settings: &Settings, counts: &mut LoadCounts) {
+    /// Adds the result to `counts`, and prints a warning if any key was repeated, even with `--quiet`.
+    pub(super) fn report(&self, counts: &mut LoadCounts) {
         let counter = self.0.lock();
         counts.repeated = counter.count;
         counts.repeated_is_lower_bound = counter.is_lower_bound;
@@ -56,7 +55,7 @@ impl Repeats {
             counted(counter.count, "row"),
             key::to_display_string(first)
         );
-        output::print_note(settings, &warning);
+        output::warn_incomplete(&warning);
     }
 }
 

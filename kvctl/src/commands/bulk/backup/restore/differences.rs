@@ -36,7 +36,11 @@ impl Setting {
 
     fn describe(&self) -> String {
         let [existing, wanted] =
-            [&self.existing, &self.wanted].map(|value| value.as_deref().unwrap_or("unset"));
+            [&self.existing, &self.wanted].map(|value| match value.as_deref() {
+                // The flag's value for no TTL is 0.
+                Some("0") if self.flag == "ttl" => "none",
+                value => value.unwrap_or("unset"),
+            });
         format!("{} is {existing}, but {wanted} in the backup", self.flag)
     }
 }
@@ -86,6 +90,19 @@ pub(super) fn list_warnings(
         warnings.push(format!("keyspace {name} keeps its settings: {differences}. {advice}"));
     }
     warnings
+}
+
+/// Returns a warning if `created` has fewer replicas than `backup`, because the cluster is smaller.
+pub(super) fn describe_reduction(backup: &KeyspaceSettings, created: &Keyspace) -> Option<String> {
+    let (KeyspaceSettings { n, r, w, .. }, name) = (backup, &created.name);
+    (created.n < *n).then(|| {
+        add_current_flags(&format!(
+            "keyspace {name} gets N{} R{} W{} instead of the backup's N{n} R{r} W{w}, because the \
+             cluster has too few nodes. To match the backup, add the missing nodes and run: \
+             kvctl quorum set --keyspace {name} --n {n} --r {r} --w {w}",
+            created.n, created.r, created.w
+        ))
+    })
 }
 
 /// Returns the backup's settings, or `None` if a newer kvctl wrote values that this one lacks.
@@ -169,8 +186,9 @@ fn advise_recreating(name: &str, flags: &str, backup: &KeyspaceSettings, selecto
         format!("delete the keyspace and its data with `kvctl keyspaces delete {name}`")
     };
     format!(
-        "This cannot be changed. Either {recreate} and repeat the restore, or restore into a new \
-         keyspace: kvctl backup restore {selector} --keyspace {} --into {name}-restored",
+        "At least one of these settings cannot be changed. Either {recreate} and repeat the \
+         restore, or restore into a new keyspace: \
+         kvctl backup restore {selector} --keyspace {} --into {name}-restored",
         backup.name
     )
 }

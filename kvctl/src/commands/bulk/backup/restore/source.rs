@@ -97,7 +97,7 @@ fn describe_cluster(StoredBackup { manifest, .. }: &StoredBackup) -> String {
 
 fn describe_choice(stored: &StoredBackup) -> String {
     let (keys, cluster) = (counted(stored.manifest.key_count(), "key"), describe_cluster(stored));
-    format!("to restore {keys} of {cluster}, pass --backup {}", quoted(&stored.id))
+    format!("to restore {keys} from {cluster}, pass --backup {}", quoted(&stored.id))
 }
 
 fn empty_backup_error(stored: &StoredBackup, choices: &[String]) -> Failure {
@@ -110,8 +110,12 @@ fn empty_backup_error(stored: &StoredBackup, choices: &[String]) -> Failure {
 
 fn foreign_backup_error(stored: &StoredBackup) -> Failure {
     let (id, cluster) = (&stored.id, describe_cluster(stored));
-    Failure::new(Exit::Refused, "BACKUP_AMBIGUOUS", format!("backup {id} is of another cluster"))
-        .why(format!("--exact would replace this cluster's data with that of {cluster}"))
-        .state("nothing was changed")
-        .advice(format!("if that is intended, select the backup with --backup {id}"))
+    Failure::new(
+        Exit::Refused,
+        "BACKUP_AMBIGUOUS",
+        format!("backup {id} belongs to another cluster"),
+    )
+    .why(format!("--exact would replace this cluster's data with that of {cluster}"))
+    .state("nothing was changed")
+    .advice(format!("if that is intended, select the backup with --backup {id}"))
 }

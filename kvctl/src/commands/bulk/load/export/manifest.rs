@@ -70,7 +70,7 @@ fn read_manifest(path: &Path) -> Result<String, Failure> {
     crate::text::read(path).map_err(|error| {
         unreadable(path, error).advice(
             "download and load the whole directory AWSDynamoDB/EXPORT_ID\n\
-             to load data files without verifying them, pipe them to kvctl load -",
+             to load data files without verifying them, pipe them to `kvctl load -`",
         )
     })
 }
