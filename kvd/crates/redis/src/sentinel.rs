@@ -3,8 +3,10 @@
 //! Each mapped keyspace is a Sentinel service. A node names itself as the master if it can serve the
 //! keyspace. The nodes need not agree, because any number of them can accept writes.
 //!
-//! Otherwise, the node closes the connection, because no reply makes every client try its next
-//! sentinel: redis-rb raises any error, Predis raises a null, and node-redis stops at `s_down`.
+//! Otherwise, the node closes the connection, because there is no single reply that makes every client
+//! try its next sentinel. redis-rb raises an exception on any error reply, Predis throws on a null
+//! reply, and node-redis stops at `s_down`.
+//!
 //! `SUBSCRIBE` must remain unsupported, because Jedis repeats its discovery only when that fails.
 
 use crate::argument::is_word;

@@ -318,7 +318,7 @@ impl<B: Backend> Session<B> {
                 self.backend.check_authenticated()?;
                 return self.server.sentinel.run(&self.backend, &arguments);
             }
-            // redis-rb names its connection to a sentinel, and raises an error reply.
+            // redis-rb sends this command to a sentinel, and raises an exception on an error reply.
             "client" if is_word(&arguments[0], "setname") => self.backend.check_authenticated()?,
             _ => self.check_access()?,
         }

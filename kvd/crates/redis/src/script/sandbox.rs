@@ -136,7 +136,7 @@ pub(super) fn sha1_hex(bytes: &[u8]) -> String {
     digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref().iter().map(|it| format!("{it:02x}")).collect()
 }
 
-/// Returns the reply of `TIME`. Rate limiters use it as the name of a request, so it never repeats.
+/// Returns the reply to `TIME`. It must never repeat, because rate limiters use it as a request ID.
 pub(crate) fn time_reply() -> Reply {
     let now_us = clock::unique_time_us();
     Reply::Array(

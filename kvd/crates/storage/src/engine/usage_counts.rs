@@ -52,7 +52,7 @@ impl UsageCounts {
         }
     }
 
-    /// Counts the records that `scan` returns from a given key on, and returns whether any remain.
+    /// Counts the records that `scan` returns, starting at a given key. Returns whether any remain.
     pub(super) fn continue_scan(
         &mut self,
         keyspace: KeyspaceId,

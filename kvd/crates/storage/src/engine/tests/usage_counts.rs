@@ -12,7 +12,12 @@ fn count_matches_a_full_scan_if_records_change_while_they_are_counted() {
     let mut request = 0;
     let mut write = |key: usize| {
         request += 1;
-        put(&store, &key.to_string(), &"v".repeat(if key % 9 == 0 { 5000 } else { 9 }), request);
+        put(
+            &store,
+            &key.to_string(),
+            &"v".repeat(if key.is_multiple_of(9) { 5000 } else { 9 }),
+            request,
+        );
     };
     (0..100).for_each(&mut write);
     store.inner.request_checkpoint().blocking_recv().unwrap().unwrap();
