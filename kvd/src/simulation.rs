@@ -12,12 +12,17 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-pub use kvd_cluster::node::Node;
+pub use kvd_cluster::node::{Cluster, Node};
+pub use kvd_cluster::observed::{
+    Acknowledgement, CallFault, LayoutVote, PaxosVote, PeerCall, ReadVote, VotedCopy,
+};
 pub use kvd_cluster::replica::{ReplicaTarget, merge_remote};
 pub use kvd_net::listener::Pipe;
 pub use kvd_runtime::clock::{now_ms, random_u64};
-pub use kvd_runtime::simulation::Process;
+pub use kvd_runtime::simulation::{Process, observe, set_observer};
 pub use kvd_storage::disk::{Disk, DiskFile, DiskSpace};
+pub use kvd_storage::observed::Commit;
+pub use kvd_storage::{record, wal};
 
 /// The WAL segment size of a simulated node. It is small so that many nodes fit in memory.
 const SEGMENT_BYTES: u64 = 256 * 1024;
@@ -29,6 +34,9 @@ pub struct Ports {
     /// The Redis port.
     pub redis: mpsc::Receiver<(Pipe, SocketAddr)>,
 }
+
+/// The event that a node has restored its state, and has not yet started any task.
+pub struct Recovery(pub Arc<Node>);
 
 /// A node that has started to serve requests.
 pub struct StartedNode {
@@ -66,6 +74,7 @@ pub async fn start_node(
     let security = Security::new(None, Default::default(), None, directory.path(), age, source);
     let address = config.listen.0.to_string();
     let node = server::restore_node(&config, directory, store, address, security)?;
+    observe(|| Recovery(Arc::clone(&node)));
     let runtime = Handle::current();
     let main = ConnectionSource::Pipes(ports.main);
     let mut services = server::start_services(&node, &config, main, &runtime).await?;

@@ -14,6 +14,7 @@
 pub mod link;
 pub mod membership;
 pub mod node;
+pub mod observed;
 pub mod proposer;
 pub mod replica;
 pub mod store_errors;

@@ -13,6 +13,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvd_cluster::membership::exchange::catch_up_layouts;
 use kvd_cluster::node::lane::CallError;
 use kvd_cluster::node::{Cluster, KnownLayouts, Node};
+use kvd_cluster::observed::Acknowledgement;
 use kvd_cluster::replica::relay::{RegionWrite, WriteResponse, send_to_region};
 use kvd_cluster::replica::{
     ReplicaTarget, WritePayload, build_merge_call, build_merge_many_call, is_layout_error,
@@ -27,7 +28,7 @@ use kvd_core::quorum::write::{Write, WriteStep};
 use kvd_core::small_map::SmallMap;
 use kvd_core::version::object::{Object, Rank};
 use kvd_net::errors::{self, Failure, UnmetQuorum};
-use kvd_runtime::{backoff, clock};
+use kvd_runtime::{backoff, clock, simulation};
 use kvd_storage::{Completion, PrepareResult, PreparedWrite};
 use proto::v1::relay_call;
 use proto::v1::{self, MergeCall, Outcome, ReplicaAnswer, WriteReply, replica_answer};
@@ -118,7 +119,10 @@ pub(crate) fn replicate(
     (this.object, this.outline) = (mem::take(&mut prepared.encoded), prepared.outline.take());
     async move {
         let result = match this.reach_quorum(local).await {
-            Ok(()) => Ok(this.build_reply(&prepared)),
+            Ok(()) => {
+                observe_acknowledgement(&this.write, &this.object);
+                Ok(this.build_reply(&prepared))
+            }
             Err(failure) if failure.outcome() == Outcome::Unknown => Err(failure),
             // The write is already stored on this node, whatever caused the failure.
             Err(failure) => Err(errors::mark_outcome_unknown(failure)),
@@ -203,11 +207,21 @@ pub(crate) async fn replicate_batch(
     let results =
         results.map(|(((plan, prepared), is_acknowledged), rank)| match is_acknowledged {
             true => {
+                observe_acknowledgement(&plan.write, &prepared.encoded);
                 BatchedWriteResult::Acknowledged(build_minimal_reply(&plan.write, &prepared, rank))
             }
             false => BatchedWriteResult::Unfinished(Box::new((plan, prepared, local.clone()))),
         });
     results.collect()
+}
+
+fn observe_acknowledgement(write: &ValidatedWrite, object: &Bytes) {
+    let needed = write.quorum.needed;
+    simulation::observe(|| Acknowledgement {
+        key: write.key.clone(),
+        object: object.clone(),
+        needed,
+    });
 }
 
 /// Returns the replicas that `steps` send the object to. The replicas in each other region form one

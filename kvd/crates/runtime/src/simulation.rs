@@ -5,10 +5,11 @@
 
 use crate::clock::WallClock;
 use crate::sync::{Mutex, MutexGuard};
+use std::any::Any;
 use std::cell::RefCell;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::task::{AbortHandle, JoinHandle};
@@ -22,11 +23,16 @@ const YIELD_ONE_IN: u64 = 16;
 
 static IS_ACTIVE: AtomicBool = AtomicBool::new(false);
 
+static OBSERVER: OnceLock<Observer> = OnceLock::new();
+
 thread_local! {
     static CURRENT: RefCell<Option<Process>> = const { RefCell::new(None) };
 }
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// A test's function that receives the events of all processes, in the process that reports them.
+pub type Observer = fn(&mut dyn Any);
 
 /// A handle to a simulated process.
 #[derive(Clone)]
@@ -55,6 +61,21 @@ enum Status {
 #[inline]
 pub fn is_active() -> bool {
     IS_ACTIVE.load(Ordering::Relaxed)
+}
+
+/// Installs the observer of this simulation. Only the first call has an effect.
+pub fn set_observer(observer: Observer) {
+    OBSERVER.get_or_init(|| observer);
+}
+
+/// Builds an event and passes it to the observer, which may modify it. Returns `None` without building
+/// the event if there is no observer, as in the daemon.
+#[inline]
+pub fn observe<Event: Any>(build: impl FnOnce() -> Event) -> Option<Event> {
+    let observer = OBSERVER.get()?;
+    let mut event = build();
+    observer(&mut event);
+    Some(event)
 }
 
 impl Process {

@@ -42,6 +42,7 @@ pub mod identity;
 pub mod memtable;
 #[cfg(test)]
 mod mutation;
+pub mod observed;
 mod page;
 pub mod record;
 pub mod reserve;

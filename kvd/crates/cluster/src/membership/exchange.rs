@@ -92,6 +92,7 @@ pub(super) async fn persist_and_install(
     secret: [u8; 16],
     history: History,
 ) -> Result<(), Failure> {
+    debug_assert!(node.layouts.changing.try_lock().is_err(), "a concurrent change could be lost");
     let mut cluster = id.to_bytes().to_vec();
     cluster.extend(secret);
     let before = node.cluster().ok();

@@ -42,6 +42,7 @@ pub async fn fork_cluster(
     }
     let forked = layout.fork(name, addresses).map_err(|error| error.to_string())?;
     let persist = async {
+        let _changing = node.layouts.changing.lock().await;
         for entry in [own_address::ADDRESS_HISTORY_ENTRY, unknown_layouts::ENTRY] {
             exchange::put_metadata(node, entry, Vec::new()).await?;
         }

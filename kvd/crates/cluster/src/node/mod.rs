@@ -1,6 +1,7 @@
 //! The shared state of this node: its identity, its store and its view of the cluster. The other
 //! modules of this crate build on it.
 
+mod call_faults;
 pub mod call_flow;
 pub mod clock_monitor;
 mod cluster;

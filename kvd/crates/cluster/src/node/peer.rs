@@ -5,6 +5,7 @@
 //! In a sparse cluster, a peer may also be *dormant*: this node has neither a working link nor a
 //! failed one. An RPC to a dormant peer waits for a link, unless other nodes report the peer as down.
 
+use super::call_faults;
 use super::fence;
 use super::lane::{CallError, Lane};
 use super::latency::LatencyTracker;
@@ -562,6 +563,10 @@ impl Peer {
                 "was not contacted, because this node is checking its records".into(),
             ));
         }
+        let fault = call_faults::choose(self.uid, &body);
+        if let Some(fault) = fault {
+            call_faults::affect_request(fault, deadline).await?;
+        }
         // Other call types are either instantaneous or long-running, so they do not reflect the
         // peer's request latency. Neither does a call that has to wait for a connection.
         let is_latency_sample = is_request
@@ -576,6 +581,9 @@ impl Peer {
         }
         let started = clock::now();
         let outcome = queue.call(body, bytes, deadline).await;
+        if let Some(fault) = fault {
+            call_faults::affect_response(fault, deadline).await?;
+        }
         if is_latency_sample && matches!(outcome, Ok(_) | Err(CallError::Refused(_))) {
             self.latency.record(started.elapsed());
         }

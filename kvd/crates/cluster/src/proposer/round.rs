@@ -5,6 +5,7 @@ use crate::node::lane::{CallError, Lane};
 use crate::node::peer::Peer;
 use crate::node::proposals::{Proposal, QueuedProposal, QuorumRequirement};
 use crate::node::{Cluster, KnownLayouts, Node};
+use crate::observed::Acknowledgement;
 use crate::replica::acceptor::{AcceptorCall, AcceptorResponse, Promises, call_acceptor};
 use crate::replica::selection::{compute_hedge_delay, mark_late, rank_node};
 use crate::replica::{ReplicaTarget, is_layout_error, merge_local, merge_remote};
@@ -18,6 +19,7 @@ use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, LostRegister, Reg
 use kvd_core::placement::preference::{self, ReplicaSets};
 use kvd_net::errors::{self, Failure, UnmetQuorum};
 use kvd_runtime::clock;
+use kvd_runtime::simulation;
 use proto::v1::{Outcome as WriteOutcome, ReplicaAnswer, replica_answer};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -191,6 +193,18 @@ impl RoundAttempt {
         if !is_decided {
             return None;
         }
+        debug_assert!(
+            self.replica_sets.write.iter().all(|set| {
+                let accepted = set.members.iter().filter(|uid| holders.contains(uid));
+                accepted.count() >= set.needed.into()
+            }),
+            "a decision needs a quorum of every replica set"
+        );
+        simulation::observe(|| Acknowledgement {
+            key: self.scope.key.clone(),
+            object: register.object().encode().into(),
+            needed: self.replica_sets.w,
+        });
         self.propagate_decision(&register, behind);
         Some(DecidedRound { holders, last: self.take_promises(register, next) })
     }

@@ -6,6 +6,7 @@ use crate::membership::exchange;
 use crate::node::lane::{CallError, Lane};
 use crate::node::wire::{ballot_from_wire, ballot_to_wire, key_from_peer, parse_layout_id};
 use crate::node::{Cluster, KnownLayouts, Node};
+use crate::observed::PaxosVote;
 use crate::store_errors::store_error_to_failure;
 use bytes::Bytes;
 use kvd_core::id::Uid;
@@ -16,6 +17,7 @@ use kvd_core::paxos::{AcceptorRequest, Ballot, BallotRejected, LostRegister, Reg
 use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::simulation;
 use kvd_storage::StoreError;
 use proto::v1::{DecideAnswer, DecideCall, Promise, answer, call};
 use std::collections::BTreeMap;
@@ -225,7 +227,18 @@ async fn apply_local(
     check_layout(node, from, key, known).await?;
     let collected = node.store.max_collected_ballot_time(key);
     let decided = decided.map(|before| if taken.is_some() { Register::default() } else { before });
+    if let Ok(register) = &decided {
+        simulation::observe(|| describe_vote(key, request, register));
+    }
     Ok(decided.map(|register| AcceptorResponse { register, starts, collected }))
+}
+
+fn describe_vote(key: &Key, request: &AcceptorRequest, reported: &Register) -> PaxosVote {
+    let (ballot, reported) = match request {
+        AcceptorRequest::Promise(ballot) => (*ballot, Some(reported.object().clone())),
+        AcceptorRequest::Accept { ballot, .. } => (*ballot, None),
+    };
+    PaxosVote { key: key.clone(), ballot, reported }
 }
 
 /// Checks that this node is a replica of the key, and that the proposer's layouts include all of

@@ -5,6 +5,7 @@ use crate::membership::exchange;
 use crate::node::lane::Lane;
 use crate::node::wire::{key_from_peer, parse_layout_id};
 use crate::node::{Cluster, KnownLayouts, Node};
+use crate::observed::{ReadVote, VotedCopy};
 use crate::store_errors::store_error_to_failure;
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::Key;
@@ -12,6 +13,7 @@ use kvd_core::paxos::{Register, deadlines};
 use kvd_core::placement::history::ConfigCoverage;
 use kvd_core::version::object::{Object, Outline};
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::simulation;
 use kvd_storage::{Bounded, Completion, EncodedCopy, StoreError};
 use proto::v1::{
     ErrorCode, HintAnswer, HintCall, MergeAnswer, MergeCall, ReadAnswer, ReadCall, answer,
@@ -87,6 +89,9 @@ pub fn read_fast_path(
         Some(ConfigCoverage::Ahead) => return None,
     }
     answer.no_vote = no_vote || !node.read_eligibility.covers(&key) || answer.partial;
+    if !answer.no_vote {
+        simulation::observe(|| ReadVote { key, copy: VotedCopy::Remote(answer.clone()) });
+    }
     Some(Ok(answer::Body::Read(answer)))
 }
 

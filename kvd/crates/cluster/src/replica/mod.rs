@@ -19,6 +19,7 @@ pub mod selection;
 use crate::node::lane::{CallError, Lane};
 use crate::node::peer::Peer;
 use crate::node::{Cluster, KnownLayouts, Node};
+use crate::observed::{ReadVote, VotedCopy};
 use crate::store_errors::store_error_to_failure;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -34,6 +35,7 @@ use kvd_core::version::object::{DecodeError, Object, Outline, Rank};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::read_memory;
 use kvd_runtime::clock;
+use kvd_runtime::simulation;
 use kvd_storage::{Bounded, CopyPriority, EncodedCopy, StoreError};
 use proto::v1::{
     ErrorCode, HintCall, MergeAnswer, MergeCall, MergeManyCall, ReadAnswer, ReadCall, ReadManyCall,
@@ -129,6 +131,12 @@ pub async fn read_copy(
         let object = object.unwrap_or_default();
         let counts_for_quorum =
             was_eligible && node.read_eligibility.covers(key) && !object.is_partial();
+        if counts_for_quorum {
+            simulation::observe(|| ReadVote {
+                key: key.clone(),
+                copy: VotedCopy::Local(object.clone()),
+            });
+        }
         return Ok(ReplicaCopy { object, counts_for_quorum });
     }
     // Boxed to keep the future of a local read small.

@@ -160,6 +160,10 @@ pub(super) fn apply_paxos_request(
         Ok(next) => next,
         Err(refused) => return Ok(Err(refused)),
     };
+    debug_assert!(
+        next.promised_ballot() >= register_before.promised_ballot(),
+        "an acceptor must never withdraw a promise"
+    );
     let metadata_entry = ballots.record_promise(next.promised_ballot().time);
     drop(ballots);
     if let Some(metadata_entry) = metadata_entry {

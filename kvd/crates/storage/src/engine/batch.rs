@@ -134,6 +134,7 @@ impl Batch {
 
     /// Writes a record whose change is invisible to clients, so that watches ignore it.
     pub(super) fn put_unreported(&mut self, key: Bytes, value: Bytes, is_new: bool) {
+        assert!(!value.is_empty(), "an empty record would remove its key");
         if is_new {
             let keys = &mut self.keys[shard_index(Namespace::Records, &key)];
             *keys = keys.wrapping_add(1);

@@ -262,6 +262,8 @@ fn recycle_segments(
     through: u64,
     closed: &[u64],
 ) -> Result<(), StoreError> {
+    let first_active = store.first_active_segment.load(Ordering::Acquire);
+    assert!(through < first_active, "recycling a segment with unflushed entries would lose writes");
     let live_bytes = store.shards.live_bytes_by_segment().map_err(|error| store.stop(&error))?;
     let flushed_segments = store.segments.written_bytes(through).0.into_keys();
     let dead: Vec<u64> =

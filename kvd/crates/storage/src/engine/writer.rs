@@ -12,6 +12,7 @@ use super::state::StoreInner;
 use super::{hint_totals, retire, throttle};
 use crate::activity::Operation;
 use crate::error::StoreError;
+use crate::observed;
 use crate::record::{self, LogLocation, PointerRecord};
 use crate::scan_chunk::ScanDetail;
 use crate::wal::{CommitGroup, Entry, Log, Namespace};
@@ -357,7 +358,13 @@ impl Writer {
         self.linger = throttle::compute_linger_time(batch.written.len(), elapsed);
         store.metrics.writes.increment_by(batch.written.len() as u64);
         drop(writing);
-        store.position.store(self.log.position(), Ordering::Release);
+        let previous = store.position.swap(self.log.position(), Ordering::AcqRel);
+        debug_assert!(previous <= self.log.position(), "peers would take this for a rollback");
+        simulation::observe(|| observed::Commit {
+            entries: batch.written.iter().map(|(entry, _)| entry.clone()).collect(),
+            ballot_floor: store.ballots.lock().floor,
+        });
+
         let written = std::mem::take(&mut batch.written).into_iter();
         let written = written.map(|(entry, within)| {
             entry.into_database_entry(LogLocation { segment, offset: offset + within })
@@ -525,6 +532,10 @@ impl Writer {
             Ok(segments) => {
                 (self.buffer_usage, self.checkpoint_began) = (0, clock::now());
                 let mut memtables = store.memtables.write();
+                assert!(
+                    memtables.frozen.is_none(),
+                    "replacing an unflushed memtable would lose writes"
+                );
                 memtables.frozen = Some(Arc::new(std::mem::take(&mut memtables.active)));
                 drop(memtables);
                 store.first_active_segment.store(self.log.active_segment(), Ordering::Release);

@@ -100,6 +100,7 @@ impl Log {
             self.begin_next_segment(needed)?;
         }
         let bytes = group.seal(self.salt, self.number, self.index);
+        debug_assert_eq!(bytes.len() as u64, needed, "the next group would overlap this one");
         self.reserve.retry_if_full(|| self.file.write_at(self.offset, bytes))?;
         self.file.sync()?;
         let location = LogLocation { segment: self.number, offset: self.offset };

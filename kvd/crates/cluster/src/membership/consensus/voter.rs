@@ -3,11 +3,13 @@
 use crate::membership::exchange;
 use crate::node::wire::{ballot_from_wire, ballot_to_wire, parse_layout_id};
 use crate::node::{Node, Voter};
+use crate::observed::LayoutVote;
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::paxos::BallotRejected;
 use kvd_core::paxos::layouts::{Proposal, Vote, VoteRequest, VoterState};
 use kvd_net::errors::{self, Failure};
+use kvd_runtime::simulation;
 use kvd_runtime::task::boxed;
 use prost::Message;
 use proto::v1::{self, VoteAnswer, VoteCall};
@@ -57,6 +59,10 @@ pub(super) async fn persist(
     node: &Node,
     Voter { parent, state, .. }: &Voter,
 ) -> Result<(), Failure> {
+    debug_assert!(
+        parent.is_some(),
+        "a vote without its layout would be discarded at the next start"
+    );
     let stored = StoredVoter {
         parent: parent.map(|id| id.to_bytes().to_vec()).unwrap_or_default(),
         promised: Some(ballot_to_wire(state.promised)),
@@ -112,17 +118,16 @@ pub async fn handle_vote_call(
         return Ok(VoteAnswer { is_superseded: true, ..VoteAnswer::default() });
     }
     let proposal = proposal_from_wire(call.ballot, call.layout);
-    let request = if call.is_accept {
-        VoteRequest::Accept(proposal)
-    } else {
-        VoteRequest::Prepare(proposal.ballot)
-    };
+    let ballot = proposal.ballot;
+    let request =
+        if call.is_accept { VoteRequest::Accept(proposal) } else { VoteRequest::Prepare(ballot) };
     Ok(match voter.state.vote(request) {
         Err(BallotRejected(by)) => {
             VoteAnswer { rejected_by: Some(ballot_to_wire(by)), ..VoteAnswer::default() }
         }
         Ok(Vote { accepted, has_lost_votes }) => {
             persist(node, &voter).await?;
+            simulation::observe(|| LayoutVote { parent, ballot });
             let (layout, accepted) =
                 (accepted.layout.unwrap_or_default(), Some(ballot_to_wire(accepted.ballot)));
             VoteAnswer { accepted, layout, has_lost_votes, ..VoteAnswer::default() }
