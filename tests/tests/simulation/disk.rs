@@ -27,6 +27,7 @@ struct File {
     synced: Contents,
     /// The numbers of the pages that have changed since the last sync.
     dirty: Vec<u64>,
+    has_unsynced_writes: bool,
 }
 
 #[derive(Default, Debug)]
@@ -60,7 +61,7 @@ impl File {
                 }
             }
         }
-        Self { current: synced.clone(), synced, dirty: Vec::new() }
+        Self { current: synced.clone(), synced, ..Self::default() }
     }
 }
 
@@ -88,6 +89,31 @@ impl SimulatedDisk {
     /// Makes the reads of single values from the log fail. Reads of whole segments still succeed.
     pub(super) fn set_values_unreadable(&self, are_unreadable: bool) {
         self.faults.lock().are_values_unreadable = are_unreadable;
+    }
+
+    /// Returns whether a power failure could lose a write to the WAL.
+    pub(super) fn has_unsynced_log_writes(&self) -> bool {
+        let files = self.files.lock();
+        files.iter().any(|(name, file)| name.starts_with("log-") && file.lock().has_unsynced_writes)
+    }
+
+    /// Flips one bit in the last byte of `needle`, in every page of the database files that contains
+    /// it. Returns whether there was any. No daemon may be using the disk.
+    pub(super) fn flip_bit_in_tables(&self, needle: &[u8]) -> bool {
+        let mut is_found = false;
+        for (_, file) in self.files.lock().iter().filter(|(name, _)| name.starts_with("shard-")) {
+            let File { current, synced, .. } = &mut *file.lock();
+            for page in current.pages.values_mut() {
+                let mut bytes = [0; PAGE_BYTES as usize];
+                page.read(0, &mut bytes);
+                let Some(start) = memchr::memmem::find(&bytes, needle) else { continue };
+                let last = start + needle.len() - 1;
+                *page = Arc::new(Page::patch(Some(page), last, &[bytes[last] ^ 1]));
+                is_found = true;
+            }
+            synced.clone_from(current);
+        }
+        is_found
     }
 
     pub(super) fn fail_after_syncs(&self, syncs: u32) {
@@ -184,7 +210,8 @@ impl DiskFile for SimulatedFile {
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         trace::record(format_args!("disk {offset}"), data);
-        let File { current: contents, dirty, .. } = &mut *self.file.lock();
+        let File { current: contents, dirty, has_unsynced_writes, .. } = &mut *self.file.lock();
+        *has_unsynced_writes = true;
         contents.len = contents.len.max(offset + data.len() as u64);
         for (page, start, range) in split_into_pages(offset, data.len()) {
             let base = contents.pages.get(&page).map(Arc::as_ref);
@@ -210,7 +237,8 @@ impl DiskFile for SimulatedFile {
         if let Some(left) = &mut self.faults.lock().syncs_left {
             *left = left.checked_sub(1).ok_or(io::Error::other(INJECTED_ERROR))?;
         }
-        let File { current, synced, dirty } = &mut *self.file.lock();
+        let File { current, synced, dirty, has_unsynced_writes } = &mut *self.file.lock();
+        *has_unsynced_writes = false;
         synced.len = current.len;
         for number in dirty.drain(..) {
             match current.pages.get(&number) {

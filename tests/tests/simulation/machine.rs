@@ -3,7 +3,7 @@
 use super::disk::SimulatedDisk;
 use super::network::Network;
 use futures_util::FutureExt;
-use kvd::simulation::{Node, Process, start_node};
+use kvd::simulation::{Node, Process, observe, start_node};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -28,6 +28,9 @@ impl Storage {
         Self { disk: Arc::new(self.disk.after_crash()), dir }
     }
 }
+
+/// The event that a daemon is about to open this disk.
+pub(super) struct DiskAttached(pub(super) Arc<SimulatedDisk>);
 
 /// One run of the daemon.
 #[derive(Clone)]
@@ -74,7 +77,10 @@ impl Machine {
         let disk = Arc::clone(&self.storage.disk);
         let ports = network.listen(address.ip());
         process.set_clock_offset(self.clock_offset_ms);
-        let starting = async move { start_node(&flags, disk, ports).await };
+        let starting = async move {
+            observe(|| DiskAttached(Arc::clone(&disk)));
+            start_node(&flags, disk, ports).await
+        };
         let started = process.spawn(starting.boxed()).await.unwrap().unwrap();
         let node = Arc::clone(&started.node);
         let daemon = Daemon {

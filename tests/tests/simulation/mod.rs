@@ -337,6 +337,10 @@ fn name_of(index: usize) -> String {
     format!("n{}", index + 1)
 }
 
+fn index_of_name(name: &str) -> Option<usize> {
+    Some(name.strip_prefix('n')?.parse::<usize>().ok()? - 1)
+}
+
 fn ip_of(index: usize) -> IpAddr {
     IpAddr::from([127, 1, (index / 200) as u8, (index % 200) as u8 + 1])
 }

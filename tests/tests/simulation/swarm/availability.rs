@@ -1,7 +1,7 @@
 //! Checks that a request succeeds, without a client retry, if its node and a quorum are stable. The
 //! other nodes may fail in any way, before or during the request.
 
-use super::plan::{RUN_MS, Workload, WorkloadKind};
+use super::plan::{Workload, WorkloadKind};
 use super::report::{self, Milestone, now_ms};
 use super::world::{World, sleep_ms};
 use crate::simulation::{address_of, name_of};
@@ -46,7 +46,7 @@ struct Probe {
 pub(super) async fn run(world: Arc<World>, mut rng: Rng) {
     let plan = &world.plan;
     let interval_ms = if plan.has_busy_keys { INTERVAL_MS / 16 } else { INTERVAL_MS };
-    let mut times_ms = Vec::from_iter((0..RUN_MS).step_by(interval_ms));
+    let mut times_ms = Vec::from_iter((0..plan.run_ms).step_by(interval_ms));
     let starts_ms = BTreeSet::from_iter(plan.faults().map(|(at_ms, _)| at_ms));
     times_ms.extend(starts_ms.into_iter().flat_map(|at_ms| [at_ms; PROBES_PER_FAULT]));
     times_ms.sort_unstable();

@@ -1,12 +1,13 @@
 //! Runs many seeds, each in its own process, and reduces the schedule of a failure.
 
-use super::generate::generate_plan;
+use super::generate::{Family, generate_plan};
 use super::report::{Milestone, REACHED_PREFIX, VIOLATION_PREFIX};
 use crate::simulation::trace;
 use parking_lot::Mutex;
 use std::fs::{self, File};
 use std::ops::Range;
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tests::runner::IN_PROCESS_FLAG;
@@ -14,12 +15,15 @@ use tests::runner::IN_PROCESS_FLAG;
 /// The environment variable that lists the events to keep in a schedule.
 pub(super) const EVENTS_VARIABLE: &str = "KVD_EVENTS";
 
+/// The environment variable that ends a campaign at its first failure, without reducing it.
+const FIRST_FAILURE_VARIABLE: &str = "KVD_FIRST_FAILURE";
+
 const ONE_SEED_TEST: &str = "simulation::swarm::one_seed";
 
 /// The real time after which a run is considered to be in an endless loop.
 const RUN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A campaign with at least this many seeds that are not disasters must reach every milestone.
+/// A campaign with at least this many random schedules must reach every milestone.
 const COVERAGE_SEEDS_MIN: usize = 100;
 
 /// The output of one run.
@@ -72,17 +76,24 @@ pub(super) fn select_seeds(default: Range<u64>) -> Range<u64> {
 
 pub(super) fn check_seeds(seeds: Range<u64>) {
     let started = Instant::now();
+    let stops_early = std::env::var_os(FIRST_FAILURE_VARIABLE).is_some();
+    let has_failed = AtomicBool::new(false);
+    let seeds = seeds.take_while(|_| !(stops_early && has_failed.load(Ordering::Relaxed)));
     let runs = map_in_parallel(seeds, |seed| {
         let run = Run::execute(seed, &[]);
-        run.violation.iter().for_each(|violation| eprintln!("seed {seed}: {violation}"));
+        if let Some(violation) = &run.violation {
+            eprintln!("seed {seed}: {violation}");
+            has_failed.store(true, Ordering::Relaxed);
+        }
         run
     });
     let failures = Vec::from_iter(runs.iter().filter(|(_, run)| run.violation.is_some()));
     eprintln!("{} of {} seeds failed in {:.0?}", failures.len(), runs.len(), started.elapsed());
     if let Some((seed, run)) = failures.first() {
+        assert!(!stops_early, "the first failure is seed {seed}");
         panic!("{}", reduce(*seed, run));
     }
-    let scheduled = runs.iter().filter(|(seed, _)| !generate_plan(*seed).is_disaster).count();
+    let scheduled = runs.iter().filter(|(seed, _)| Family::of(*seed) == Family::Random).count();
     for milestone in Milestone::ALL {
         let line = format!("{REACHED_PREFIX}{milestone:?}\n");
         let count = runs.iter().filter(|(_, run)| run.output.contains(&line)).count();
@@ -134,7 +145,10 @@ pub(super) fn check_replay(seeds: Range<u64>) {
 }
 
 /// Calls `run` for each seed, with one thread per CPU, and returns the results in seed order.
-fn map_in_parallel<T: Send>(seeds: Range<u64>, run: impl Fn(u64) -> T + Sync) -> Vec<(u64, T)> {
+fn map_in_parallel<T: Send>(
+    seeds: impl Iterator<Item = u64> + Send,
+    run: impl Fn(u64) -> T + Sync,
+) -> Vec<(u64, T)> {
     let seeds = Mutex::new(seeds);
     let work =
         || Vec::from_iter(std::iter::from_fn(|| seeds.lock().next()).map(|it| (it, run(it))));

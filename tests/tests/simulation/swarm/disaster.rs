@@ -5,12 +5,13 @@ use super::plan::Plan;
 use super::report::{self, Milestone, now_ms};
 use super::responder::Responder;
 use super::run::start_cluster;
+use super::shadow;
 use crate::simulation::admin::wrap;
 use crate::simulation::machine::Storage;
-use crate::simulation::{Simulation, address_of, name_of, trace};
+use crate::simulation::{Simulation, address_of, make_keyspace, name_of, trace};
 use kvd_core::key::Key;
 use proto::v1::change::Change;
-use proto::v1::{Level, NewMember, SetKeyspace};
+use proto::v1::{CreateKeyspaceRequest, Keyspace, Level, Mode, NewMember, SetKeyspace};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +21,9 @@ use tests::time;
 /// The time that the advice has to restore service.
 const RECOVERY_MS: u64 = 180_000;
 const KEYS_PER_ROUND: usize = 12;
+
+const RECREATED_KEYSPACE: &str = "recreated";
+const ABANDONED_KEY: &str = "abandoned";
 
 /// The node that the operator connects to. It is never lost and never loses data.
 const SURVIVOR: usize = 0;
@@ -80,6 +84,7 @@ pub(super) fn run(plan: &Plan) {
                 NodeLoss,
                 MajorityLoss,
                 RegionLoss,
+                StaleSurvivor,
                 StaleSurvivor,
                 Wipe,
                 Wipe,
@@ -146,7 +151,8 @@ impl Run<'_> {
             }
             Disaster::StaleSurvivor => self.recover_through_stale_node(&victims),
             Disaster::Wipe | Disaster::Restore => {
-                self.simulation.crash(victim);
+                self.crash(victim);
+                shadow::lock().record_loss(victim);
                 // The user accepts the loss of a write whose only copy is wiped.
                 let nodes = self.simulation.running_nodes();
                 let intact =
@@ -170,9 +176,14 @@ impl Run<'_> {
         }
     }
 
+    fn crash(&mut self, node: usize) {
+        self.simulation.crash(node);
+        shadow::lock().record_crash(node);
+    }
+
     /// Stops `nodes` permanently.
     fn lose(&mut self, nodes: &[usize]) {
-        nodes.iter().for_each(|node| self.simulation.crash(*node));
+        nodes.iter().for_each(|node| self.crash(*node));
         self.responder.lost.extend(nodes);
         let survivors = self.simulation.running_nodes();
         for write in &mut self.writes {
@@ -195,7 +206,7 @@ impl Run<'_> {
         {
             return;
         }
-        self.simulation.crash(SURVIVOR);
+        self.crash(SURVIVOR);
         let r = self.simulation.node(*returning).cluster().unwrap().keyspace("").unwrap().r;
         let set = SetKeyspace {
             name: "default".into(),
@@ -204,12 +215,14 @@ impl Run<'_> {
         };
         let outcome =
             self.simulation.apply_via(*returning, vec![wrap(Change::SetKeyspace(set))], &[]);
+        let has_abandoned_keyspace =
+            self.rng.percent_chance(50) && self.abandon_keyspace(*returning);
         time::sleep(Duration::from_millis(self.rng.pick(&[0, 3000])));
         self.simulation.isolate(&[SURVIVOR]);
         self.simulation.restart(SURVIVOR);
         self.write_keys(*returning);
         self.lose(lost);
-        self.simulation.crash(*returning);
+        self.crash(*returning);
         self.simulation.network.heal();
         let until_ms = now_ms() + RECOVERY_MS;
         while !self.responder.follow_advice(&self.simulation, SURVIVOR) {
@@ -221,8 +234,52 @@ impl Run<'_> {
         if outcome.is_ok() {
             Milestone::AbandonedBranch.reach();
         }
-        self.simulation.restart(*returning);
+        if has_abandoned_keyspace {
+            self.check_abandoned_keyspace(*returning);
+        } else {
+            self.simulation.restart(*returning);
+        }
         self.recover();
+    }
+
+    /// Creates and fills a keyspace that the survivor does not know of, and returns whether that worked.
+    fn abandon_keyspace(&mut self, via: usize) -> bool {
+        let was_created = self.create_keyspace(via);
+        time::sleep(Duration::from_secs(1));
+        was_created && self.simulation.put(via, RECREATED_KEYSPACE, ABANDONED_KEY, None).is_ok()
+    }
+
+    /// Creates the abandoned keyspace again, and checks that the returning node does not bring its key.
+    /// That node must stay out of the cluster, so the operator gives it up.
+    fn check_abandoned_keyspace(&mut self, returning: usize) {
+        let is_recreated = self.create_keyspace(SURVIVOR);
+        self.simulation.restart(returning);
+        time::sleep(Duration::from_secs(15));
+        if is_recreated {
+            let exists = self.simulation.exists(SURVIVOR, RECREATED_KEYSPACE, ABANDONED_KEY, None);
+            if exists.is_ok_and(|exists| exists) {
+                report::fail(
+                    "abandoned data",
+                    "a key has reappeared in a new keyspace of the same name",
+                );
+            }
+            Milestone::KeyspaceRecreated.reach();
+        }
+        self.lose(&[returning]);
+    }
+
+    fn create_keyspace(&self, via: usize) -> bool {
+        let keyspace =
+            Keyspace { n: 0, r: 0, w: 0, ..make_keyspace(RECREATED_KEYSPACE, Mode::Strict) };
+        let request = CreateKeyspaceRequest { keyspace: Some(keyspace) };
+        let created =
+            self.simulation.block_on(self.simulation.client(via).admin().create_keyspace(request));
+        report::log(format_args!(
+            "{} creates a keyspace: {:?}",
+            name_of(via),
+            created.as_ref().err()
+        ));
+        created.is_ok()
     }
 
     fn list_removed(&self) -> BTreeSet<usize> {
@@ -235,7 +292,10 @@ impl Run<'_> {
     fn recover(&mut self) {
         let until_ms = now_ms() + RECOVERY_MS;
         loop {
-            time::sleep(Duration::from_secs(6));
+            for _ in 0..12 {
+                time::sleep(Duration::from_millis(500));
+                shadow::lock().check_step();
+            }
             if self.responder.follow_advice(&self.simulation, SURVIVOR) {
                 continue;
             }

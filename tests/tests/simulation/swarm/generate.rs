@@ -3,14 +3,18 @@
 //!
 //! Plans stay within the assumptions in `docs/reference/guarantees.md`.
 
+use super::directed;
 use super::plan::{
-    ADMIN_NODE, Action, Change, ClusterPlan, Event, Fault, FaultKind, Plan, Quorum, RUN_MS,
-    Workload, WorkloadKind,
+    ADMIN_NODE, Action, Change, ClusterPlan, Event, Fault, FaultKind, Plan, Quorum, Workload,
+    WorkloadKind,
 };
 use crate::simulation::{Simulation, make_keyspace, parse_regions};
 use kvd_core::placement::layout::Quota;
 use proto::v1::{Compression, Conflicts, Consistency, Mode, Scope};
 use tests::rng::Rng;
+
+/// The duration of the workloads of a random schedule.
+const RUN_MS: u64 = 60_000;
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -38,7 +42,40 @@ struct Generator {
     plan: Plan,
 }
 
+/// The kind of schedule that a seed runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Family {
+    /// Random faults and changes on a cluster of any size.
+    Random,
+    /// A series of permanent faults.
+    Disaster,
+    /// A short schedule that is aimed at one protocol, on a small cluster.
+    Directed,
+}
+
+impl Family {
+    pub(super) fn of(seed: u64) -> Self {
+        match seed % 8 {
+            _ if std::env::var_os("KVD_DISASTERS").is_some() => Self::Disaster,
+            0 => Self::Random,
+            1 => Self::Disaster,
+            _ => Self::Directed,
+        }
+    }
+}
+
 pub(super) fn generate_plan(seed: u64) -> Plan {
+    let mut plan = match Family::of(seed) {
+        Family::Directed => directed::generate_plan(seed),
+        Family::Random | Family::Disaster => generate_random_plan(seed),
+    };
+    postpone_undetectable_rollbacks(&mut plan);
+    plan.events.sort_by_key(|event| event.at_ms);
+    plan.events.iter_mut().enumerate().for_each(|(id, event)| event.id = id);
+    plan
+}
+
+fn generate_random_plan(seed: u64) -> Plan {
     let mut rng = Rng::new(seed).fork();
     let cluster = generate_cluster(&mut rng);
     let mut generator = Generator {
@@ -47,11 +84,12 @@ pub(super) fn generate_plan(seed: u64) -> Plan {
         incidents_ms: [(); 3].map(|()| 1000 + rng.below(45_000) as u64),
         plan: Plan {
             seed,
+            run_ms: RUN_MS,
             cluster,
             workloads: Vec::new(),
             events: Vec::new(),
             has_busy_keys: false,
-            is_disaster: seed % 4 == 1 || std::env::var_os("KVD_DISASTERS").is_some(),
+            is_disaster: Family::of(seed) == Family::Disaster,
         },
         rng,
     };
@@ -76,19 +114,19 @@ pub(super) fn generate_plan(seed: u64) -> Plan {
     }
     let mut plan = generator.plan;
     plan.events.retain(|_| !plan.is_disaster);
-    postpone_undetectable_rollbacks(&mut plan);
-    plan.events.sort_by_key(|event| event.at_ms);
-    plan.events.iter_mut().enumerate().for_each(|(id, event)| event.id = id);
     plan
 }
 
 /// The guarantees assume that a restored node can reach a neighbor with a later record of it. A
 /// snapshot is therefore restored only while the node exchanges heartbeats with the admin node.
 fn postpone_undetectable_rollbacks(plan: &mut Plan) {
-    use FaultKind::{CutRequests, CutResponses, FullDisk, Lag, RollBack};
+    use FaultKind::{BlockCalls, Calls, CutRequests, CutResponses, FullDisk, Lag, RollBack};
     let mut outages = Vec::from_iter(plan.faults().map(|(at_ms, fault)| (at_ms, fault.clone())));
     outages.retain(|(_, it)| {
-        !matches!(it.kind, CutRequests | CutResponses | FullDisk | Lag | RollBack)
+        !matches!(
+            it.kind,
+            BlockCalls(_) | Calls { .. } | CutRequests | CutResponses | FullDisk | Lag | RollBack
+        )
     });
     outages.sort_by_key(|(at_ms, _)| *at_ms);
     for event in &mut plan.events {

@@ -3,10 +3,12 @@
 use super::plan::{Fault, FaultKind};
 use super::report::{self, Milestone, now_ms};
 use super::world::World;
+use super::{calls, shadow};
 use crate::simulation::disk::INJECTED_ERROR;
 use crate::simulation::machine::Storage;
 use crate::simulation::network::CLIENT;
 use crate::simulation::{Simulation, ip_of, name_of};
+use kvd::simulation::record;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,6 +67,11 @@ impl<'a> Injector<'a> {
         if has_changed {
             simulation.network.heal();
             self.active.iter().for_each(|it| disrupt_network(simulation, it.fault));
+            calls::set_active(self.active.iter().map(|active| active.fault.clone()).collect());
+        }
+        for index in calls::take_triggered() {
+            Milestone::CrashAtStep.reach();
+            self.crash(simulation, index);
         }
         for index in 0..simulation.machines.len() {
             let faults = self.active.iter().filter(|it| it.fault.nodes.contains(&index));
@@ -82,7 +89,7 @@ impl<'a> Injector<'a> {
             let machine = &simulation.machines[index];
             match fault.kind {
                 FaultKind::Crash => self.crash(simulation, index),
-                FaultKind::Stop if let Some(daemon) = machine.running() => {
+                FaultKind::Stop | FaultKind::FlipBits if let Some(daemon) = machine.running() => {
                     daemon.terminate();
                     self.stopping.insert(index);
                 }
@@ -93,7 +100,9 @@ impl<'a> Injector<'a> {
                     self.crash(simulation, index);
                     simulation.machines[index].storage.disk = Arc::default();
                     self.world.state().nodes[index].has_lost_data = true;
+                    shadow::lock().record_loss(index);
                 }
+                FaultKind::ReadErrors => shadow::lock().record_read_errors(index),
                 FaultKind::RollBack => snapshot = Some(machine.storage.snapshot()),
                 FaultKind::ResetConnections => {
                     let peers = (0..simulation.machines.len()).map(ip_of).chain([CLIENT]);
@@ -116,7 +125,11 @@ impl<'a> Injector<'a> {
                 self.crash(simulation, index);
             }
         }
+        if fault.kind == FaultKind::FlipBits {
+            flip_bits(simulation, fault.nodes[0]);
+        }
         if let Some(snapshot) = snapshot {
+            shadow::lock().record_loss(fault.nodes[0]);
             simulation.machines[fault.nodes[0]].storage = snapshot;
             let mut state = self.world.state();
             state.nodes[fault.nodes[0]].has_lost_data = true;
@@ -126,6 +139,7 @@ impl<'a> Injector<'a> {
 
     fn crash(&mut self, simulation: &mut Simulation, index: usize) {
         simulation.crash(index);
+        shadow::lock().record_crash(index);
         self.stopping.remove(&index);
         self.down_since_ms.entry(index).or_insert(now_ms());
         self.world.state().nodes[index].disturbed_at_ms = Some(now_ms());
@@ -164,6 +178,7 @@ impl<'a> Injector<'a> {
                 FaultKind::Crash
                 | FaultKind::Stop
                 | FaultKind::Wipe
+                | FaultKind::FlipBits
                 | FaultKind::DiskError { .. } => may_start = false,
                 _ => {}
             }
@@ -228,7 +243,32 @@ impl<'a> Injector<'a> {
         if !is_stable {
             state.nodes[index].disturbed_at_ms = Some(now_ms());
         }
-        state.nodes[index].running = node;
+
+        let has_fault = |kind| faults.contains(&kind);
+        let is_down = node.is_none() || has_fault(FaultKind::Pause);
+        let is_recovering = node.as_ref().is_some_and(|node| !node.read_eligibility.is_eligible());
+        let is_impaired = is_down || is_recovering || has_fault(FaultKind::Isolate);
+        let state = &mut state.nodes[index];
+        state.down_since_ms = is_down.then(|| state.down_since_ms.unwrap_or(now_ms()));
+        state.impaired_since_ms = is_impaired.then(|| state.impaired_since_ms.unwrap_or(now_ms()));
+        if is_down {
+            state.last_down_ms = now_ms();
+        }
+        state.running = node;
+    }
+}
+
+/// Damages one key on a stopped node, whose latest write it shares with at most one other node.
+fn flip_bits(simulation: &Simulation, index: usize) {
+    let machine = &simulation.machines[index];
+    if machine.daemon.is_some() {
+        return; // another fault has delayed the shutdown
+    }
+    // A second flip in a page could not be corrected, so the node would have to rebuild the shard.
+    let keys = shadow::lock().find_scarce_keys(index);
+    let flip = |key| machine.storage.disk.flip_bit_in_tables(&record::build_stored_key(key));
+    if keys.iter().any(flip) {
+        Milestone::BitFlipped.reach();
     }
 }
 

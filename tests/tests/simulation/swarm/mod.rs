@@ -3,18 +3,22 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`plan`], [`generate`] | What a seed runs |
+//! | [`plan`], [`generate`], [`directed`] | What a seed runs |
 //! | [`run`] | The phases of one run |
-//! | [`injector`], [`operator`] | Faults and cluster changes |
+//! | [`injector`], [`calls`], [`operator`] | Faults and cluster changes |
 //! | [`disaster`], [`responder`] | Permanent faults, and an operator who follows the advice |
 //! | [`world`] | The true state of the cluster, for the checkers |
 //! | [`workloads`] | Clients, and the checkers of their results |
 //! | [`availability`], [`replicas`] | The checkers that apply to every keyspace |
+//! | [`shadow`] | Invariants over the durable state of all nodes |
+//! | [`status`] | The checker of the reports that operators act on |
 //! | [`report`] | The output of a run |
 //! | [`campaign`] | Many seeds, each in its own process, and the reduction of failures |
 
 mod availability;
+mod calls;
 mod campaign;
+mod directed;
 mod disaster;
 mod generate;
 mod injector;
@@ -24,6 +28,8 @@ mod replicas;
 mod report;
 mod responder;
 mod run;
+mod shadow;
+mod status;
 mod workloads;
 mod world;
 
@@ -31,8 +37,8 @@ use test_support::tier::by_tier;
 
 #[test(quick, long)]
 fn guarantees_hold_under_overlapping_faults() {
-    // Seeds 2 and 3 generate the smallest clusters.
-    campaign::check_seeds(campaign::select_seeds(by_tier(2..4, 0..8)));
+    // Seeds 6 and 7 generate short schedules.
+    campaign::check_seeds(campaign::select_seeds(by_tier(6..8, 0..16)));
 }
 
 #[test(long)]

@@ -3,7 +3,7 @@
 
 use super::plan::{ADMIN_NODE, Change};
 use super::report::{self, Milestone, now_ms};
-use super::world::{Truncation, World, is_running, sleep_ms};
+use super::world::{Truncation, World, sleep_ms};
 use crate::simulation::{address_of, name_of};
 use kvd_core::placement::layout::Quota;
 use proto::client::Client;
@@ -43,10 +43,10 @@ struct Operator {
 pub(super) async fn run(world: Arc<World>) {
     let mut operator =
         Operator { world: Arc::clone(&world), cancellable: None, quorums: BTreeMap::new() };
-    let backup = tokio::spawn(record_backup());
+    let backup = tokio::spawn(record_backup(world.plan.run_ms / 2));
     for (at_ms, change) in Vec::from_iter(world.plan.changes()) {
         sleep_ms(at_ms.saturating_sub(now_ms())).await;
-        if is_running() {
+        if world.is_running() {
             operator.apply(change).await;
             world.changed.notify_waiters();
         }
@@ -171,7 +171,7 @@ impl Operator {
 
     /// Lets the nodes restart whose replacement was not applied.
     async fn revive_members(&self) {
-        while is_running() || self.world.state().nodes[ADMIN_NODE].running.is_none() {
+        while self.world.is_running() || self.world.state().nodes[ADMIN_NODE].running.is_none() {
             sleep_ms(500).await;
         }
         let mut state = self.world.state();
@@ -202,8 +202,8 @@ impl Operator {
 }
 
 /// Records a backup during the faults, and retries until a node has accepted the record.
-async fn record_backup() {
-    sleep_ms(super::plan::RUN_MS / 2).await;
+async fn record_backup(at_ms: u64) {
+    sleep_ms(at_ms).await;
     let request = v1::RecordBackupRequest { keyspaces: vec!["default".into()], duration_ms: 0 };
     loop {
         if let Some(client) = connect(ADMIN_NODE).await
@@ -251,7 +251,7 @@ async fn truncate(world: &Arc<World>, keyspace: String) {
     });
 }
 
-async fn connect(node: usize) -> Option<Client> {
+pub(super) async fn connect(node: usize) -> Option<Client> {
     Client::connect(&[address_of(node).to_string()], CONNECT_TIMEOUT).await.ok()
 }
 

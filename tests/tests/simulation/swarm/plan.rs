@@ -4,14 +4,13 @@ use kvd_core::placement::layout::Quota;
 use proto::v1::{Conflicts, Consistency, Keyspace, Mode, Scope};
 use std::fmt;
 
-/// The duration of the workloads. Only a rollback can happen later.
-pub(super) const RUN_MS: u64 = 60_000;
-
 /// The node through which cluster changes are made. It is never removed and never loses data.
 pub(super) const ADMIN_NODE: usize = 0;
 
 pub(super) struct Plan {
     pub seed: u64,
+    /// The duration of the workloads. Only a rollback can happen later.
+    pub run_ms: u64,
     pub cluster: ClusterPlan,
     pub workloads: Vec<Workload>,
     pub events: Vec<Event>,
@@ -119,6 +118,33 @@ pub(super) enum FaultKind {
     Wipe,
     /// Takes a snapshot of the disk, and restores it when the fault ends.
     RollBack,
+    /// Shuts the node down, and flips a bit in the stored key of a write that few nodes have.
+    FlipBits,
+    /// Delays or loses some of the calls of one type that the nodes send or receive.
+    Calls {
+        of: CallType,
+        percent: u8,
+    },
+    /// Loses all requests of one type that the nodes send or receive.
+    BlockCalls(CallType),
+    /// Crashes and restarts the nodes at some of the calls of one type.
+    CrashAt(CallType),
+}
+
+/// The peer calls that make up one step of a protocol.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum CallType {
+    Forward,
+    Merge,
+    Hint,
+    Read,
+    Paxos,
+    AntiEntropy,
+    Transfer,
+    Verify,
+    Collect,
+    Vote,
+    Layout,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -180,6 +206,10 @@ impl Plan {
         }) || self
             .changes()
             .any(|(_, it)| matches!(it, Change::ReplaceDead { .. } | Change::Cancel))
+    }
+
+    pub(super) fn has_wrong_clock(&self) -> bool {
+        self.faults().any(|(_, fault)| matches!(fault.kind, FaultKind::ClockStep { .. }))
     }
 
     pub(super) fn changes(&self) -> impl Iterator<Item = (u64, Change)> {

@@ -39,10 +39,16 @@ pub(super) enum Milestone {
     AbandonedBranch,
     RunsMerged,
     MultiKeyScript,
+    RecoveryVerified,
+    OperationVerified,
+    LagVerified,
+    BitFlipped,
+    CrashAtStep,
+    KeyspaceRecreated,
 }
 
 impl Milestone {
-    pub(super) const ALL: [Self; 19] = [
+    pub(super) const ALL: [Self; 25] = [
         Self::UnknownOutcome,
         Self::Hint,
         Self::TombstoneCollected,
@@ -62,6 +68,12 @@ impl Milestone {
         Self::AbandonedBranch,
         Self::RunsMerged,
         Self::MultiKeyScript,
+        Self::RecoveryVerified,
+        Self::OperationVerified,
+        Self::LagVerified,
+        Self::BitFlipped,
+        Self::CrashAtStep,
+        Self::KeyspaceRecreated,
     ];
 
     pub(super) fn reach(self) {

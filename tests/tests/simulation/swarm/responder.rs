@@ -25,6 +25,13 @@ impl Responder {
     pub(super) fn follow_advice(&mut self, simulation: &Simulation, via: usize) -> bool {
         let verdict = simulation.view(via).verdict.unwrap();
         report::log(format_args!("{} reports {verdict:?}", name_of(via)));
+        if verdict.next.contains("remove its nodes with --dead") {
+            let other_side = self.lost.iter().map(|node| name_of(*node));
+            let named = other_side
+                .filter(|name| verdict.headline.split([' ', ',', ';']).any(|word| word == name));
+            let changes = Vec::from_iter(named.map(|name| make_remove_change(&name, true)));
+            return !changes.is_empty() && self.apply(simulation, via, changes);
+        }
         let Some((_, arguments)) = verdict.next.split_once("kvctl nodes remove ") else {
             return false;
         };

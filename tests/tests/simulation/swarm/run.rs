@@ -2,15 +2,16 @@
 //! for the checkers.
 
 use super::injector::Injector;
-use super::plan::{Plan, RUN_MS};
+use super::plan::Plan;
 use super::replicas::{Canaries, KeyLog, check_healed, log_layouts};
 use super::report::{self, now_ms};
 use super::world::{NodeState, State, World};
-use super::{availability, operator, workloads};
+use super::{availability, calls, operator, shadow, status, workloads};
 use crate::simulation::{Simulation, trace};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use proto::v1::{Change, ClusterSettings, RedisDatabase, change};
+use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 use tests::eventually;
@@ -43,11 +44,13 @@ pub(super) fn run(plan: Plan) {
         }),
     });
     drop(nodes);
+    calls::install(world.plan.seed, world.uids.clone());
 
     let mut rng = Rng::new(world.plan.seed);
     let mut clients = vec![
         operator::run(Arc::clone(&world)).boxed(),
         availability::run(Arc::clone(&world), rng.fork()).boxed(),
+        status::run(Arc::clone(&world), rng.fork()).boxed(),
     ];
     for workload in &world.plan.workloads {
         clients.push(workloads::run(Arc::clone(&world), workload.clone(), rng.fork()).boxed());
@@ -57,12 +60,16 @@ pub(super) fn run(plan: Plan) {
 
     let mut injector = Injector::new(&world);
     let mut key_log = KeyLog::from_env(&simulation);
-    let end_ms =
-        world.plan.faults().map(|(at_ms, fault)| at_ms + fault.duration_ms).fold(RUN_MS, u64::max);
+    let end_ms = world
+        .plan
+        .faults()
+        .map(|(at_ms, fault)| at_ms + fault.duration_ms)
+        .fold(world.plan.run_ms, u64::max);
     let mut next_check_ms = end_ms + RETRANSMIT_MS;
     let mut problem = String::from("a client is still waiting for a response");
     while !clients.iter().all(|client| client.is_finished()) {
         injector.advance(&mut simulation, || canaries.check(&world));
+        shadow::lock().check_step();
         if let Some(key_log) = &mut key_log {
             key_log.log_changes(&world);
         }
@@ -87,7 +94,15 @@ pub(super) fn run(plan: Plan) {
     trace::flush();
 }
 
+fn observe(event: &mut dyn Any) {
+    match event.downcast_mut() {
+        Some(call) => calls::intercept(call),
+        None => shadow::lock().observe(event),
+    }
+}
+
 pub(super) fn start_cluster(plan: &Plan) -> Simulation {
+    kvd::simulation::set_observer(observe);
     let cluster = &plan.cluster;
     let gc_after = format!("{}s", cluster.gc_after_ms / 1000);
     let flags = ["--gc-after", &gc_after, "--repair-every", "30s"];

@@ -1,6 +1,6 @@
 //! The true state of the cluster. Checkers use it to decide which guarantees apply to a request.
 
-use super::plan::{Plan, RUN_MS};
+use super::plan::Plan;
 use super::report::now_ms;
 use kvd::simulation::Node;
 use kvd_core::id::Uid;
@@ -44,6 +44,12 @@ pub(super) struct NodeState {
     pub running: Option<Arc<Node>>,
     /// The last time at which the node was affected by a fault, or was recovering from data loss.
     pub disturbed_at_ms: Option<u64>,
+    /// The time since which the node has been stopped or paused without interruption.
+    pub down_since_ms: Option<u64>,
+    /// The last time at which the node was stopped or paused.
+    pub last_down_ms: u64,
+    /// The time since which the node has been down, isolated or recovering without interruption.
+    pub impaired_since_ms: Option<u64>,
     pub has_restarted: bool,
     /// Whether the node's disk has been wiped or rolled back.
     pub has_lost_data: bool,
@@ -68,6 +74,11 @@ impl NodeState {
 impl World {
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
+    }
+
+    /// Returns whether the workloads are still sending requests.
+    pub(super) fn is_running(&self) -> bool {
+        now_ms() < self.plan.run_ms
     }
 
     pub(super) fn index_of(&self, uid: Uid) -> usize {
@@ -95,10 +106,6 @@ impl World {
         self.state().active_clients -= 1;
         self.is_healed.subscribe().wait_for(|is_healed| *is_healed).await.unwrap();
     }
-}
-
-pub(super) fn is_running() -> bool {
-    now_ms() < RUN_MS
 }
 
 pub(super) async fn sleep_ms(duration_ms: u64) {

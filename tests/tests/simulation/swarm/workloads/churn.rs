@@ -3,7 +3,7 @@
 
 use super::session::Clients;
 use crate::simulation::swarm::report::now_ms;
-use crate::simulation::swarm::world::{is_running, sleep_ms};
+use crate::simulation::swarm::world::sleep_ms;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvd_client::Write;
@@ -26,7 +26,7 @@ pub(super) async fn run(mut clients: Clients<'_>) {
             let _ = session.classify(format_args!("put {KEY}"), result); // fails the run on a rejection
         }
         sleep_ms(10).await;
-        if !is_running() {
+        if !session.world.is_running() {
             break;
         }
     }

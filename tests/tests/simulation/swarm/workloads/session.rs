@@ -3,7 +3,7 @@
 use crate::simulation::address_of;
 use crate::simulation::swarm::plan::{ADMIN_NODE, Workload};
 use crate::simulation::swarm::report::{self, Milestone, now_ms};
-use crate::simulation::swarm::world::{World, is_running};
+use crate::simulation::swarm::world::World;
 use kvd_client::{Client, Consistency, Entry, Error, ErrorCode, Keyspace, Outcome};
 use std::fmt::{Debug, Display};
 use std::time::Duration;
@@ -100,7 +100,7 @@ impl Session<'_> {
         let pause_ms = self.rng.pick(&[1, 4 * self.workload.pause_ms as usize]);
         self.world.pause(self.rng.below(pause_ms) as u64).await;
         self.switch_client();
-        is_running()
+        self.world.is_running()
     }
 
     pub(super) fn switch_client(&mut self) {

@@ -1,0 +1,313 @@
+//! Generates short schedules for small clusters, each aimed at one protocol.
+//!
+//! Random faults rarely leave one node as the only witness of a write, or strike at the right step of
+//! a transition. Each theme here sets up such a situation, and leaves the details to the seed.
+
+use super::plan::{
+    ADMIN_NODE, Action, CallType, Change, ClusterPlan, Event, Fault, FaultKind, Plan, Quorum,
+    Workload, WorkloadKind,
+};
+use crate::simulation::make_keyspace;
+use proto::v1::{Conflicts, Consistency, Mode};
+use tests::rng::Rng;
+
+/// The shortest grace period that exceeds the workloads' timeout with a margin.
+const GC_AFTER_MS: u64 = 4000;
+const TIMEOUT_MS: u64 = 2000;
+
+/// The time for which the workloads continue after the last fault has ended.
+const TAIL_MS: u64 = 2000;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Theme {
+    /// A quorum is handed over, so that one node is the only witness of a write when it fails.
+    Handover,
+    /// The steps of a layout transition are delayed, lost or interrupted.
+    Transition,
+    /// A coordinator misses a layout change.
+    StaleCoordinator,
+    /// The calls of client requests are delayed and lost.
+    Requests,
+    /// Tombstones are collected while hints are pending and nodes restart.
+    Collection,
+    /// A node recovers from a loss in a partitioned cluster, whose other side collects tombstones.
+    Recovery,
+}
+
+struct Generator {
+    rng: Rng,
+    /// The members other than the admin node, in random order.
+    others: Vec<usize>,
+    plan: Plan,
+}
+
+pub(super) fn generate_plan(seed: u64) -> Plan {
+    use Theme::{Collection, Handover, Recovery, Requests, StaleCoordinator, Transition};
+    let mut rng = Rng::new(seed).fork();
+    let theme = rng.pick(&[
+        Handover,
+        Handover,
+        Handover,
+        Transition,
+        Transition,
+        StaleCoordinator,
+        StaleCoordinator,
+        Requests,
+        Collection,
+        Recovery,
+    ]);
+    let members = match theme {
+        Handover => 3,
+        Recovery => 5,
+        _ => rng.pick(&[3, 3, 4, 5]),
+    };
+    let cluster = ClusterPlan {
+        regions: vec![""; members + 1],
+        members,
+        round_trip_ms: 0,
+        fallbacks_max: rng.percent_chance(15).then_some(1),
+        is_sparse: false,
+        marks_out: false,
+        gc_after_ms: GC_AFTER_MS,
+        disk_latency_ms: rng.pick(&[0, 1, 8, 30]),
+    };
+    let mut others = Vec::from_iter(ADMIN_NODE + 1..members);
+    rng.shuffle(&mut others);
+    let (workloads, events) = Default::default();
+    let plan = Plan {
+        seed,
+        run_ms: 0,
+        cluster,
+        workloads,
+        events,
+        has_busy_keys: false,
+        is_disaster: false,
+    };
+
+    let mut generator = Generator { rng, others, plan };
+    match theme {
+        Handover => generator.hand_over_quorum(),
+        Transition => generator.disrupt_transition(),
+        StaleCoordinator => generator.hide_layout_change(),
+        Requests => generator.disrupt_requests(),
+        Collection => generator.disrupt_collection(),
+        Recovery => generator.partition_recovery(),
+    }
+
+    let mut plan = generator.plan;
+    let ends_ms = plan.faults().map(|(at_ms, fault)| at_ms + fault.duration_ms);
+    plan.run_ms = ends_ms.max().unwrap() + TAIL_MS;
+    plan
+}
+
+impl Generator {
+    /// One replica misses writes. When it returns, a second one fails and the third is unavailable.
+    fn hand_over_quorum(&mut self) {
+        self.add_quorum_workloads();
+        let (witness, other) = (self.others[0], self.others[1]);
+        let (absent, bystander) = self.rng.pick(&[(ADMIN_NODE, other), (other, ADMIN_NODE)]);
+        let absence = self.rng.pick(&[FaultKind::Isolate, FaultKind::Crash, FaultKind::Pause]);
+        let returns_ms = self.time(4000);
+        self.add_fault(1000, returns_ms, absence, &[absent]);
+
+        use FaultKind::{Crash, FlipBits, ReadErrors, RollBack, Wipe};
+        let kind = self
+            .rng
+            .pick(&[Wipe, Wipe, Wipe, RollBack, Crash, FlipBits, FlipBits, ReadErrors, ReadErrors]);
+        match kind {
+            RollBack => self.add_fault(500, returns_ms, kind, &[witness]),
+            // The repair of a record must overlap with the next write to it.
+            ReadErrors => {
+                self.add_fault(returns_ms - 2000, returns_ms + 3000, kind, &[witness]);
+                self.add_call_faults(
+                    returns_ms - 2000,
+                    returns_ms + 3000,
+                    &[CallType::Read],
+                    &[witness],
+                );
+            }
+            _ => self.add_fault(returns_ms - 500, returns_ms, kind, &[witness]),
+        }
+
+        // A restored node must be able to reach a node that knows better.
+        let outage =
+            if kind == RollBack { FaultKind::BlockCalls(CallType::AntiEntropy) } else { Crash };
+        let back_ms = returns_ms + self.time(3000);
+        self.add_fault(returns_ms, back_ms, outage, &[bystander]);
+        let step = self.rng.pick(&[CallType::AntiEntropy, CallType::Transfer, CallType::Merge]);
+        if kind != RollBack && self.rng.percent_chance(40) {
+            self.add_fault(back_ms, back_ms + 1500, FaultKind::CrashAt(step), &[witness]);
+        }
+    }
+
+    /// A replica has missed writes when a change begins, and the change's own calls then fail.
+    fn disrupt_transition(&mut self) {
+        use CallType::{AntiEntropy, Hint, Layout, Merge, Paxos, Transfer, Verify, Vote};
+        self.add_quorum_workloads();
+        let (starts_ms, laggard) = (self.time(3000), self.others[0]);
+        let ends_ms = starts_ms + self.time(5000);
+        self.add_fault(200, ends_ms, FaultKind::BlockCalls(Merge), &[laggard]);
+        self.add_change(starts_ms);
+
+        let everyone = self.everyone();
+        for _ in 0..self.rng.between(1, 3) {
+            let step = self.rng.pick(&[
+                AntiEntropy,
+                AntiEntropy,
+                Transfer,
+                Verify,
+                Vote,
+                Layout,
+                Paxos,
+                Hint,
+            ]);
+            let node = self.rng.pick(&everyone);
+            match self.rng.below(4) {
+                0 => self.add_fault(starts_ms, starts_ms + 2000, FaultKind::CrashAt(step), &[node]),
+                1 => self.add_fault(starts_ms, ends_ms, FaultKind::BlockCalls(step), &[node]),
+                _ => self.add_call_faults(starts_ms, ends_ms, &[step], &everyone),
+            }
+        }
+    }
+
+    /// One node keeps coordinating requests under the old layout while the others complete a change.
+    fn hide_layout_change(&mut self) {
+        self.add_quorum_workloads();
+        let (starts_ms, stale) = (self.time(1500), self.others[0]);
+        let ends_ms = starts_ms + self.time(6000);
+        for call_type in [CallType::Layout, CallType::Vote] {
+            self.add_fault(starts_ms, ends_ms, FaultKind::BlockCalls(call_type), &[stale]);
+        }
+        self.add_change(starts_ms + 100);
+        if self.rng.percent_chance(50) {
+            let everyone = self.everyone();
+            self.add_call_faults(
+                starts_ms,
+                ends_ms,
+                &[CallType::Merge, CallType::Paxos],
+                &everyone,
+            );
+        }
+    }
+
+    fn disrupt_requests(&mut self) {
+        use CallType::{Forward, Hint, Merge, Paxos, Read};
+        use WorkloadKind::{Counters, Expiry, OwnedValues, Registers, SharedValues};
+        for _ in 0..2 {
+            let kind = self.rng.pick(&[SharedValues, OwnedValues, Registers, Counters, Expiry]);
+            self.add_workload(kind);
+        }
+        let (ends_ms, everyone) = (self.time(8000), self.everyone());
+        let types = [Forward, self.rng.pick(&[Merge, Paxos, Read, Hint])];
+        self.add_call_faults(500, ends_ms, &types, &everyone);
+        if self.rng.percent_chance(50) {
+            let (step, node) = (self.rng.pick(&types), self.rng.pick(&everyone));
+            self.add_fault(ends_ms / 2, ends_ms / 2 + 1000, FaultKind::CrashAt(step), &[node]);
+        }
+    }
+
+    /// A replica misses writes, whose hints are delivered slowly or not before the keys are deleted.
+    fn disrupt_collection(&mut self) {
+        self.add_workload(WorkloadKind::SharedValues);
+        let second = self.rng.pick(&[WorkloadKind::Registers, WorkloadKind::Expiry]);
+        self.add_workload(second);
+        let (absent, everyone) = (self.others[0], self.everyone());
+        let returns_ms = self.time(2500);
+        self.add_fault(300, returns_ms, FaultKind::Isolate, &[absent]);
+
+        let ends_ms = returns_ms + 3 * GC_AFTER_MS;
+        let holder = self.others[1];
+        if self.rng.percent_chance(50) {
+            self.add_fault(returns_ms, ends_ms, FaultKind::BlockCalls(CallType::Merge), &[holder]);
+        } else {
+            self.add_call_faults(returns_ms, ends_ms, &[CallType::Merge], &everyone);
+        }
+        let node = self.rng.pick(&everyone);
+        self.add_fault(ends_ms, ends_ms + 2000, FaultKind::CrashAt(CallType::Collect), &[node]);
+    }
+
+    /// A wiped node recovers partially while one node is down. It then acknowledges writes on the
+    /// minority side of a partition, and screens its records again when it meets the missing node.
+    fn partition_recovery(&mut self) {
+        self.add_workload(WorkloadKind::Registers);
+        let second = self.rng.pick(&[WorkloadKind::Locks, WorkloadKind::SharedValues]);
+        self.add_workload(second);
+        let [wiped, partner, absent] = [self.others[0], self.others[1], self.others[2]];
+        let splits_ms = 2000 + self.time(5000);
+        self.add_fault(500, splits_ms, FaultKind::Crash, &[absent]);
+        self.add_fault(1000, 1200, FaultKind::Wipe, &[wiped]);
+
+        let heals_ms = splits_ms + 3 * GC_AFTER_MS + self.time(4000);
+        self.add_fault(splits_ms - 100, heals_ms, FaultKind::Isolate, &[wiped, partner]);
+        let back_ms = heals_ms + self.time(4000);
+        self.add_fault(heals_ms - 200, back_ms, FaultKind::Crash, &[partner]);
+    }
+
+    /// Adds a strict and a linearizable workload, whose reads must reflect every write.
+    fn add_quorum_workloads(&mut self) {
+        use WorkloadKind::{Counters, Locks, OwnedValues, Registers, SharedValues};
+        let strict = self.rng.pick(&[SharedValues, SharedValues, OwnedValues]);
+        self.add_workload(strict);
+        self.plan.workloads[0].keyspace.set_mode(Mode::Strict);
+        let other = self.rng.pick(&[Registers, Registers, Registers, Locks, Counters]);
+        self.add_workload(other);
+    }
+
+    fn add_workload(&mut self, kind: WorkloadKind) {
+        let mode = match kind {
+            WorkloadKind::Registers | WorkloadKind::Locks => Mode::Linearizable,
+            WorkloadKind::SharedValues | WorkloadKind::OwnedValues => {
+                self.rng.pick(&[Mode::Sloppy, Mode::Strict])
+            }
+            _ => self.rng.pick(&[Mode::Sloppy, Mode::Strict, Mode::Linearizable]),
+        };
+        let index = self.plan.workloads.len();
+        let mut keyspace = make_keyspace(&format!("k{index}"), mode);
+        let is_last_write_wins = mode != Mode::Linearizable
+            && kind != WorkloadKind::Counters
+            && self.rng.percent_chance(30);
+        if is_last_write_wins {
+            keyspace.set_conflicts(Conflicts::Newest);
+        }
+        self.plan.workloads.push(Workload {
+            kind,
+            keyspace,
+            consistency: Consistency::Unspecified,
+            database: (is_last_write_wins || mode == Mode::Linearizable).then_some(index as u32),
+            pause_ms: self.rng.pick(&[100, 300]),
+            timeout_ms: TIMEOUT_MS,
+        });
+    }
+
+    fn add_change(&mut self, at_ms: u64) {
+        let (members, last) = (self.plan.cluster.members, *self.others.last().unwrap());
+        let change = match self.rng.below(if members == 3 { 1 } else { 4 }) {
+            0 => Change::Add(members),
+            1 => Change::Remove(last),
+            2 => Change::Reweight { node: last, weight: 2 },
+            _ => Change::SetQuorum { workload: 0, quorum: Quorum { n: 4, r: 2, w: 3 } },
+        };
+        self.plan.events.push(Event { id: 0, at_ms, action: Action::Change(change) });
+    }
+
+    fn add_call_faults(&mut self, from_ms: u64, to_ms: u64, types: &[CallType], nodes: &[usize]) {
+        for &of in types {
+            let percent = self.rng.pick(&[10, 30, 60]);
+            self.add_fault(from_ms, to_ms, FaultKind::Calls { of, percent }, nodes);
+        }
+    }
+
+    fn add_fault(&mut self, from_ms: u64, to_ms: u64, kind: FaultKind, nodes: &[usize]) {
+        let fault = Fault { kind, nodes: nodes.to_vec(), duration_ms: to_ms - from_ms };
+        self.plan.events.push(Event { id: 0, at_ms: from_ms, action: Action::Fault(fault) });
+    }
+
+    fn everyone(&self) -> Vec<usize> {
+        (0..self.plan.cluster.regions.len()).collect()
+    }
+
+    /// Returns a time within 25% of `typical_ms`.
+    fn time(&mut self, typical_ms: u64) -> u64 {
+        typical_ms * 3 / 4 + self.rng.below_u64(typical_ms / 2)
+    }
+}
