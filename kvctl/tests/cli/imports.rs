@@ -105,9 +105,19 @@ fn etcd_and_consul_exports_are_decoded() {
 }
 
 #[test]
-fn etcd_export_without_values_causes_a_warning() {
+fn etcd_export_without_values_is_rejected_before_it_overwrites_any() {
     let (node, flags) = (StubNode::start(1), ["--from", "etcd", "-q"]);
-    assert_reports(&load(&node, &flags, ETCD.replace(r#","value":"/wA=""#, "")), 0, "--keys-only");
+    let export = |value: &str| {
+        format!(
+            r#"{{"header":{{"raft_term":2}},"kvs":[{{"key":"aw==","mod_revision":1{value}}}]}}"#
+        )
+    };
+    assert_exit(&load(&node, &flags, export(r#","value":"dg==""#)), 0);
+    assert_reports(&load(&node, &flags, export("")), 2, "--keys-only");
+    assert_eq!(as_utf8(&get(&node, "k")), "v");
+    assert_exit(&load(&node, &flags, export(r#","value":"""#)), 0);
+    assert_eq!(as_utf8(&get(&node, "k")), "");
+
     for export in [ETCD, r#"{"header":{"raft_term":2}}"#] {
         assert!(!as_utf8(&load(&node, &flags, export).stderr).contains("--keys-only"));
     }

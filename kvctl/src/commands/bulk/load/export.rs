@@ -22,6 +22,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// The number of leading records without a value after which an etcd export is rejected.
+const KEYS_WITHOUT_VALUE_MAX: usize = 10_000;
+
 /// The fields of a JSON object, with their values unparsed.
 type Fields<'a> = BTreeMap<String, &'a RawValue>;
 
@@ -39,22 +42,16 @@ struct RecordCounts {
 
 impl DroppedMetadata {
     fn record(&self, entry: &Entry) {
-        let has_value = !entry.value.as_ref().is_ok_and(Vec::is_empty);
         self.0.decoded.fetch_add(1, Ordering::Relaxed);
-        self.0.with_value.fetch_add(u64::from(has_value), Ordering::Relaxed);
+        self.0.with_value.fetch_add(u64::from(entry.has_value), Ordering::Relaxed);
         self.0.with_metadata.fetch_add(u64::from(entry.has_metadata), Ordering::Relaxed);
     }
 
-    pub(super) fn print(&self, format: ExportFormat) {
-        let has_only_keys = self.0.decoded.load(Ordering::Relaxed) > 0
-            && self.0.with_value.load(Ordering::Relaxed) == 0;
-        if format == ExportFormat::Etcd && has_only_keys {
-            output::warn_incomplete(
-                "warning: no record in the export has a value, so the loaded keys are empty; if \
-                 it was created with --keys-only, export again without that flag and repeat the load",
-            );
-        }
+    fn has_only_keys(&self) -> bool {
+        self.0.decoded.load(Ordering::Relaxed) > 0 && self.0.with_value.load(Ordering::Relaxed) == 0
+    }
 
+    pub(super) fn print(&self, format: ExportFormat) {
         let count = self.0.with_metadata.load(Ordering::Relaxed);
         if count == 0 {
             return;
@@ -82,6 +79,8 @@ enum Decoder {
 struct Entry {
     key: Vec<u8>,
     value: Result<Vec<u8>, Failure>,
+    /// Whether the record has a value field. etcd omits it for an empty value, and with `--keys-only`.
+    has_value: bool,
     has_metadata: bool,
 }
 
@@ -89,8 +88,7 @@ struct Entry {
 #[derive(Deserialize)]
 struct EtcdRecord {
     key: String,
-    #[serde(default)]
-    value: String,
+    value: Option<String>,
     #[serde(default)]
     lease: i64,
     /// Required, so that the plain-text keys of another format are never decoded as Base64.
@@ -124,6 +122,9 @@ pub(super) fn open_items(
 ) -> Result<Items, Failure> {
     let decoder = Decoder::new(args, format)?;
     let path = args.file.as_deref().unwrap_or(Path::new("-"));
+    if format == ExportFormat::Etcd {
+        return reject_if_keys_only(read_file(path, format, decoder, dropped.clone())?, &dropped);
+    }
     if format != ExportFormat::Dynamodb || !path.is_dir() {
         return read_file(path, format, decoder, dropped);
     }
@@ -135,6 +136,28 @@ pub(super) fn open_items(
             .map(move |item| Ok(LoadItem { position: SourcePosition::File(path.clone()), ..item? }))
     });
     Ok(Box::new(items))
+}
+
+/// Reads ahead to the first value of an etcd export. An export without values would overwrite existing
+/// keys with empty values.
+fn reject_if_keys_only(mut items: Items, counts: &DroppedMetadata) -> Result<Items, Failure> {
+    let mut leading = Vec::new();
+    for item in items.by_ref().take(KEYS_WITHOUT_VALUE_MAX) {
+        leading.push(item);
+        if !counts.has_only_keys() || leading.last().is_some_and(Result::is_err) {
+            break;
+        }
+    }
+    if counts.has_only_keys() {
+        return Err(Failure::usage("the etcd export appears to contain only keys")
+            .why(format!("no value was found after reading {}", counted(leading.len() as u64, "record")))
+            .state("nothing was loaded")
+            .advice(
+                "export again without --keys-only\n\
+                 if the values are really empty, make them explicit with jq '.kvs[].value //= \"\"'",
+            ));
+    }
+    Ok(Box::new(leading.into_iter().chain(items)))
 }
 
 fn read_file(
@@ -195,18 +218,24 @@ impl Decoder {
         match self {
             Self::Etcd => {
                 let EtcdRecord { key, value, lease, .. } = parse_record(text, ExportFormat::Etcd)?;
-                let (key, value) = (from_base64(&key)?, from_base64(&value));
-                Ok(Entry { key, value, has_metadata: lease != 0 })
+                let (key, has_value) = (from_base64(&key)?, value.is_some());
+                let value = from_base64(&value.unwrap_or_default());
+                Ok(Entry { key, value, has_value, has_metadata: lease != 0 })
             }
             Self::Consul => {
                 let record: ConsulRecord = parse_record(text, ExportFormat::Consul)?;
                 let value = record.decode_value();
-                Ok(Entry { key: record.key.into(), value, has_metadata: record.flags != 0 })
+                Ok(Entry {
+                    key: record.key.into(),
+                    value,
+                    has_value: true,
+                    has_metadata: record.flags != 0,
+                })
             }
             Self::Dynamodb(schema) => {
                 let item = parse_record(text, ExportFormat::Dynamodb)?;
                 let (key, value) = (schema.build_key(&item)?, schema.build_value(&item));
-                Ok(Entry { key, value, has_metadata: false })
+                Ok(Entry { key, value, has_value: true, has_metadata: false })
             }
         }
     }
