@@ -11,7 +11,7 @@ use crate::simulation::machine::Storage;
 use crate::simulation::{Simulation, address_of, make_keyspace, name_of, trace};
 use kvd_core::key::Key;
 use proto::v1::change::Change;
-use proto::v1::{CreateKeyspaceRequest, Keyspace, Level, Mode, NewMember, SetKeyspace};
+use proto::v1::{Keyspace, Level, Mode, NewMember, SetKeyspace};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,8 @@ const RECOVERY_MS: u64 = 180_000;
 const KEYS_PER_ROUND: usize = 12;
 
 const RECREATED_KEYSPACE: &str = "recreated";
-const ABANDONED_KEY: &str = "abandoned";
+/// There are several keys, so that the returning node is likely to be a replica of one.
+const ABANDONED_KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 /// The node that the operator connects to. It is never lost and never loses data.
 const SURVIVOR: usize = 0;
@@ -246,7 +247,9 @@ impl Run<'_> {
     fn abandon_keyspace(&mut self, via: usize) -> bool {
         let was_created = self.create_keyspace(via);
         time::sleep(Duration::from_secs(1));
-        was_created && self.simulation.put(via, RECREATED_KEYSPACE, ABANDONED_KEY, None).is_ok()
+        let is_stored =
+            |key: &&str| self.simulation.put(via, RECREATED_KEYSPACE, key, None).is_ok();
+        was_created && ABANDONED_KEYS.into_iter().filter(is_stored).count() > 0
     }
 
     /// Creates the abandoned keyspace again, and checks that the returning node does not bring its key.
@@ -256,8 +259,8 @@ impl Run<'_> {
         self.simulation.restart(returning);
         time::sleep(Duration::from_secs(15));
         if is_recreated {
-            let exists = self.simulation.exists(SURVIVOR, RECREATED_KEYSPACE, ABANDONED_KEY, None);
-            if exists.is_ok_and(|exists| exists) {
+            let exists = |key| self.simulation.exists(SURVIVOR, RECREATED_KEYSPACE, key, None);
+            if ABANDONED_KEYS.into_iter().any(|key| exists(key).is_ok_and(|exists| exists)) {
                 report::fail(
                     "abandoned data",
                     "a key has reappeared in a new keyspace of the same name",
@@ -269,11 +272,13 @@ impl Run<'_> {
     }
 
     fn create_keyspace(&self, via: usize) -> bool {
+        // A forced recovery can leave only two members.
         let keyspace =
-            Keyspace { n: 0, r: 0, w: 0, ..make_keyspace(RECREATED_KEYSPACE, Mode::Strict) };
-        let request = CreateKeyspaceRequest { keyspace: Some(keyspace) };
-        let created =
-            self.simulation.block_on(self.simulation.client(via).admin().create_keyspace(request));
+            Keyspace { n: 2, r: 2, w: 1, ..make_keyspace(RECREATED_KEYSPACE, Mode::Strict) };
+        let changes = vec![wrap(Change::CreateKeyspace(keyspace))];
+        // Only a decided change can be abandoned. A provisional one is merged with the recovery.
+        let force: &[&str] = if via == SURVIVOR { &["minority"] } else { &[] };
+        let created = self.simulation.apply_via(via, changes, force);
         report::log(format_args!(
             "{} creates a keyspace: {:?}",
             name_of(via),
