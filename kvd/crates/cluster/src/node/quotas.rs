@@ -3,7 +3,7 @@
 
 use super::cluster::Cluster;
 use kvd_core::admission::quota::{RateLimiter, fair_share};
-use kvd_core::health::usage::Usage;
+use kvd_core::health::usage::{CountedUsage, Usage};
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::placement::layout::Keyspace;
 use kvd_net::errors::{self, Failure};
@@ -83,7 +83,7 @@ impl Quotas {
 
     /// Recomputes the rate shares and the size estimates. `own` is this node's UID, and `local` is its
     /// usage.
-    pub fn refresh(&self, cluster: &Cluster, own: Uid, local: &BTreeMap<KeyspaceId, Usage>) {
+    pub fn refresh(&self, cluster: &Cluster, own: Uid, local: &CountedUsage) {
         let layout = &cluster.layout;
         self.lock()
             .retain(|id, _| layout.keyspace_by_id(*id).is_some_and(|it| it.quota.is_limited()));
@@ -104,7 +104,7 @@ impl Quotas {
                 .map(|(_, it)| it)
                 .filter(|it| it.total_bytes.is_some() && it.hops < HOPS_MAX);
             let nearest = estimates.min_by_key(|it| it.hops).unwrap_or_default();
-            let own_bytes = local.get(id).map(|it| it.bytes);
+            let own_bytes = local.complete.get(id).map(|it| it.bytes);
             let sizes = reports.map(|(uid, it)| (uid, it.live_bytes)).chain([(own, own_bytes)]);
             let sizes = Vec::from_iter(sizes.filter_map(|(uid, bytes)| {
                 let usage = Usage { bytes: bytes?, ..Usage::default() };
@@ -117,6 +117,14 @@ impl Quotas {
             // In a sparse cluster, no neighbor may be a replica.
             let total_bytes = usage.map(|it| it.bytes).or(nearest.total_bytes);
             let hops = if usage.is_some() { 0 } else { nearest.hops + 1 };
+            // Until a replica has finished counting, the limit applies to this node's partial count.
+            let lower_bound =
+                local.partial.get(id).zip(layout.slot(own)).and_then(|(usage, slot)| {
+                    let copies = layout.copies_by_slot(&keyspace.table())[usize::from(slot)];
+                    Some(
+                        Usage::combine(&[(*usage, copies)], layout.partitions(), keyspace.n)?.bytes,
+                    )
+                });
             self.update(keyspace, |state| {
                 let demand = state.limiter.adjust(share, state.created_at.elapsed());
                 state.report = QuotaReport {
@@ -126,7 +134,7 @@ impl Quotas {
                     total_bytes,
                     hops,
                 };
-                state.live_bytes = total_bytes.unwrap_or(0);
+                state.live_bytes = total_bytes.or(lower_bound).unwrap_or(0);
             });
         }
     }

@@ -1,5 +1,6 @@
 //! Counts or estimates the number and size of a keyspace's live keys.
 
+use crate::id::KeyspaceId;
 use proto_base::token::Token;
 use std::collections::BTreeMap;
 
@@ -53,6 +54,15 @@ impl Usage {
             sum.is_estimate || !(is_complete && is_consistent && sum.keys.is_multiple_of(n.into()));
         Some(Self { is_estimate, ..sum.extrapolate(copies as f64 / f64::from(partitions)) })
     }
+}
+
+/// One node's usage of the keyspaces whose records it counts.
+#[derive(Default, Debug)]
+pub struct CountedUsage {
+    /// The keyspaces that have been counted completely.
+    pub complete: BTreeMap<KeyspaceId, Usage>,
+    /// The keyspaces that are still being counted, for which the usage is a lower bound.
+    pub partial: BTreeMap<KeyspaceId, Usage>,
 }
 
 /// The size and expiry time of a record that is not a tombstone.

@@ -5,7 +5,7 @@
 
 use kvd_cluster::node::quotas::QuotaStatus;
 use kvd_cluster::node::{Cluster, Node, survey};
-use kvd_core::health::usage::{Usage, fraction_through};
+use kvd_core::health::usage::{CountedUsage, Usage, fraction_through};
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::placement::layout::Keyspace;
 use kvd_net::errors::{self, Failure};
@@ -90,7 +90,7 @@ impl UsageTracker {
                     keyspaces.iter().filter(|(_, keyspace)| keyspace.quota.size_max_bytes > 0);
                 let size_limited = BTreeSet::from_iter(size_limited.map(|(id, _)| *id));
                 let is_counting = !size_limited.is_empty();
-                let mut local = BTreeMap::new();
+                let mut local = CountedUsage::default();
                 if std::mem::replace(&mut was_counting, is_counting) || is_counting {
                     local = self.count(size_limited).await;
                 }
@@ -104,11 +104,8 @@ impl UsageTracker {
         }
     }
 
-    /// Continues to count the given keyspaces, and returns the usage of those that are fully counted.
-    async fn count(
-        self: &Arc<Self>,
-        keyspaces: BTreeSet<KeyspaceId>,
-    ) -> BTreeMap<KeyspaceId, Usage> {
+    /// Continues to count the given keyspaces, and returns their usage.
+    async fn count(self: &Arc<Self>, keyspaces: BTreeSet<KeyspaceId>) -> CountedUsage {
         let mut unfinished = VecDeque::from_iter(keyspaces.iter().copied());
         let this = Arc::clone(self);
         let counted = blocking::spawn(move || {
@@ -116,7 +113,7 @@ impl UsageTracker {
             this.counted_usage()
         });
         let counted = counted.await.unwrap_or_default();
-        unfinished.retain(|id| !counted.contains_key(id));
+        unfinished.retain(|id| !counted.complete.contains_key(id));
         if unfinished.is_empty() {
             return counted;
         }
@@ -136,11 +133,11 @@ impl UsageTracker {
         blocking::spawn(move || this.counted_usage()).await.unwrap_or_default()
     }
 
-    /// Returns the usage of the fully counted keyspaces. The call may wait for a disk read.
-    fn counted_usage(&self) -> BTreeMap<KeyspaceId, Usage> {
+    /// Returns the usage of the counted keyspaces. The call may wait for a disk read.
+    fn counted_usage(&self) -> CountedUsage {
         // A node that lost data would understate the size of the keyspace.
         if !self.node.read_eligibility.is_eligible() {
-            return BTreeMap::new();
+            return CountedUsage::default();
         }
         self.node.store.counted_usage(clock::now_ms())
     }
@@ -192,7 +189,7 @@ impl UsageTracker {
         if !self.node.read_eligibility.is_eligible() {
             return BTreeMap::new();
         }
-        let mut all = self.counted_usage();
+        let mut all = self.counted_usage().complete;
         let sampled = cluster.layout.keyspaces().iter().filter(|(id, _)| !all.contains_key(id));
 
         let SampleCache { expires_at, usage } = &mut *self.samples.lock();

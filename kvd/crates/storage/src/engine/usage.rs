@@ -5,12 +5,12 @@ use super::store::Store;
 use crate::error::StoreError;
 use crate::record;
 use crate::scan_chunk::ScanFilter;
-use kvd_core::health::usage::Usage;
+use kvd_core::health::usage::{CountedUsage, Usage};
 use kvd_core::id::KeyspaceId;
 use kvd_core::repair::merkle::{LEAVES, Span};
 use kvd_runtime::panics::enter_fail_stop;
 use proto_base::token::Token;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// The number of records after which a sample ends. The size of a larger keyspace is extrapolated.
 const SAMPLED_RECORDS_MAX: u64 = 4096;
@@ -86,8 +86,8 @@ impl Store {
         has_more.map_err(|error| self.inner.stop(&error))
     }
 
-    /// Returns the usage of the selected keyspaces that have been counted completely.
-    pub fn counted_usage(&self, now_ms: u64) -> BTreeMap<KeyspaceId, Usage> {
+    /// Returns the usage of the selected keyspaces.
+    pub fn counted_usage(&self, now_ms: u64) -> CountedUsage {
         let _fail_stop = enter_fail_stop();
         self.inner.usage_counts.lock().advance_to(now_ms)
     }

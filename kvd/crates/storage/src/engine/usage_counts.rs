@@ -8,7 +8,7 @@ use crate::record;
 use crate::scan_chunk::ScanChunk;
 use crate::shards::DatabaseError;
 use bytes::Bytes;
-use kvd_core::health::usage::{RecordSize, Usage, UsageTally};
+use kvd_core::health::usage::{CountedUsage, RecordSize, UsageTally};
 use kvd_core::id::KeyspaceId;
 use kvd_runtime::clock;
 use proto_base::token::Token;
@@ -69,15 +69,19 @@ impl UsageCounts {
         Ok(count.next_key.is_some())
     }
 
-    /// Returns the usage of the keyspaces whose scans have finished.
-    pub(super) fn advance_to(&mut self, now_ms: u64) -> BTreeMap<KeyspaceId, Usage> {
+    pub(super) fn advance_to(&mut self, now_ms: u64) -> CountedUsage {
         if now_ms + CLOCK_SETBACK_MAX_MS < self.advanced_to_ms {
             self.keyspaces.values_mut().for_each(|count| *count = Count::new());
         }
         self.advanced_to_ms = now_ms;
 
-        let finished = self.keyspaces.iter_mut().filter(|(_, count)| count.next_key.is_none());
-        finished.map(|(keyspace, count)| (*keyspace, count.tally.advance_to(now_ms))).collect()
+        let mut counted = CountedUsage::default();
+        for (keyspace, count) in &mut self.keyspaces {
+            let group =
+                if count.next_key.is_none() { &mut counted.complete } else { &mut counted.partial };
+            group.insert(*keyspace, count.tally.advance_to(now_ms));
+        }
+        counted
     }
 
     /// Applies a commit group that is not visible yet. `read_old` returns the entry that a key has now.

@@ -25,7 +25,10 @@ fn count_matches_a_full_scan_if_records_change_while_they_are_counted() {
     store.select_counted_keyspaces(&[keyspace].into());
     let mut keys = (0..).map(|step| step * 7 % 150);
     while store.count_next_records(keyspace).unwrap() {
-        assert!(store.counted_usage(clock::now_ms()).is_empty());
+        let counted = store.counted_usage(clock::now_ms());
+        let scanned = store.sample_keyspace(keyspace, usize::MAX, clock::now_ms()).unwrap();
+        assert!(counted.complete.is_empty());
+        assert!((1..=scanned.usage.bytes).contains(&counted.partial[&keyspace].bytes));
         keys.by_ref().take(10).for_each(&mut write);
     }
     keys.take(20).for_each(&mut write);
@@ -35,5 +38,5 @@ fn count_matches_a_full_scan_if_records_change_while_they_are_counted() {
 
     let scanned = store.sample_keyspace(keyspace, usize::MAX, clock::now_ms()).unwrap();
     assert!(scanned.through.is_none() && scanned.usage.keys > 100);
-    assert_eq!(store.counted_usage(clock::now_ms())[&keyspace], scanned.usage);
+    assert_eq!(store.counted_usage(clock::now_ms()).complete[&keyspace], scanned.usage);
 }
