@@ -395,7 +395,8 @@ impl Daemon {
                     peer.record_wal_position(count, position);
                     levels::on_heartbeat(&node, peer, count, &beat);
                     let (id, depth) = (stamp.layout_id.clone(), stamp.layout_depth);
-                    peer.record_heartbeat(*beat, LayoutRef { id, depth });
+                    let sent_at = estimate_send_time(&node, stamp);
+                    peer.record_heartbeat(*beat, LayoutRef { id, depth }, sent_at);
                 }
                 link.respond(id, Ok(answer::Body::Beat(node.clock.build_report()))).await;
             }

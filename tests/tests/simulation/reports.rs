@@ -253,3 +253,43 @@ fn lag_matches_the_writes_that_are_missing() {
     eventually("the lag to clear", || lagging(&simulation).is_empty().then_some(()));
     assert!(missing.iter().all(|key| simulation.node(DOWN).store.read(key).unwrap().is_some()));
 }
+
+/// n1 learns through n2 that n3 is up, but not that its disk is full.
+#[test]
+fn restarted_node_does_not_report_ok_before_every_member_has_reported() {
+    let mut simulation = Simulation::start(3, choose_test_seed(), &[]);
+    simulation.crash(0);
+    simulation.machines[2].storage.disk.set_full(true);
+    eventually("n2 to report the full disk", || {
+        let _ = simulation.put(2, "default", "key", None);
+        simulation.view(1).verdict.unwrap().headline.contains("disk is full").then_some(())
+    });
+    simulation.cut_one_way(&[0], &[2]);
+    simulation.cut_one_way(&[2], &[0]);
+    simulation.restart(0);
+    tests::assert_throughout(Duration::from_secs(15), || {
+        let verdict = simulation.view(0).verdict.unwrap();
+        assert_ne!(verdict.level(), Level::Ok, "{verdict:?}");
+    });
+}
+
+/// The last heartbeats of the other nodes wait in n1's sockets until it resumes.
+#[test]
+fn node_that_resumes_does_not_mistake_old_heartbeats_for_new_ones() {
+    let simulation = Simulation::start(3, choose_test_seed(), &["--repair-every", "5s"]);
+    let process = |index: usize| simulation.machines[index].running().unwrap().process.clone();
+    time::sleep(Duration::from_secs(10));
+    process(0).pause();
+    time::sleep(Duration::from_secs(2));
+    (1..3).for_each(|index| process(index).pause());
+    let paused_at_ms = time::now_ms();
+    time::sleep(Duration::from_secs(20));
+
+    process(0).resume();
+    let view = simulation.view(0);
+    assert_ne!(view.verdict.unwrap().level(), Level::Ok);
+    for node in &view.nodes[1..] {
+        assert!(node.stats_at_ms <= paused_at_ms, "{} has new statistics", node.name);
+        assert!(node.lag.as_ref().unwrap().checked_at_ms <= paused_at_ms);
+    }
+}

@@ -1,9 +1,11 @@
 //! Tests automatic re-replication.
 
 use super::admin::wrap;
-use super::{Simulation, name_of};
+use super::{Simulation, make_keyspace, name_of, parse_regions};
+use kvd::simulation::Node;
 use proto::v1::change::Change as Kind;
-use proto::v1::{ClusterSettings, HoldNode, OpState, Outage};
+use proto::v1::{ClusterSettings, HoldNode, Mode, OpState, Outage, Scope};
+use std::sync::Arc;
 use std::time::Duration;
 use tests::rng::choose_test_seed;
 use tests::topology::make_weight_change;
@@ -57,6 +59,34 @@ fn redundancy_is_restored_and_the_node_gets_its_share_and_its_writes_back() {
     wait_for_outage(&simulation, |it| it.out);
     simulation.restart(VICTIM);
     assert!(wait_for_outage(&simulation, |it| it.due_in_ms.is_some()).due_in_ms > Some(15_000));
+}
+
+/// A region's only replica of a partition cannot move while its node is down.
+#[test]
+fn node_that_is_out_gets_the_hints_for_the_partitions_that_it_kept() {
+    let (regions, flags) = (["eu", "eu", "eu", "us", "us", "us", "us"], ["--repair-every", "off"]);
+    let mut simulation =
+        Simulation::start_in_regions(&regions, Duration::ZERO, choose_test_seed(), &flags);
+    let mut keyspace = make_keyspace("global", Mode::Strict);
+    (keyspace.n, keyspace.regions) = (0, parse_regions("eu=2,us=1"));
+    keyspace.set_scope(Scope::Global);
+    simulation.create_keyspaces([keyspace]);
+    let mut keys = (0..).map(|number| format!("key{number}"));
+    let is_replica =
+        |key: &String| simulation.preference_list("global", key)[..3].contains(&VICTIM);
+    let key = keys.find(is_replica).unwrap();
+
+    simulation.crash_until_out(VICTIM);
+    assert!(simulation.preference_list("global", &key)[..3].contains(&VICTIM));
+    simulation.put(0, "global", &key, None).unwrap();
+    time::sleep(Duration::from_secs(30));
+    let count_hints =
+        |node: &Arc<Node>| node.store.hint_totals().values().map(|it| it.keys).sum::<u64>();
+    assert_eq!(simulation.running_nodes().iter().map(count_hints).sum::<u64>(), 1);
+
+    simulation.restart(VICTIM);
+    simulation.wait_until_healed();
+    assert_eq!(simulation.count_copies(&simulation.stored_key("global", &key)), 3);
 }
 
 #[test]

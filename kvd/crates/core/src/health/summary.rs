@@ -38,6 +38,8 @@ pub struct MemberHealth {
     pub missing: Vec<MissingMember>,
     /// The members that no other member can reach, but that have not been declared down.
     pub suspect: Vec<String>,
+    /// The members that are up, but whose status is unknown because they have not reported recently.
+    pub stale: Vec<String>,
     /// The live members that lost data and are not in sync yet.
     pub lost_data: Vec<String>,
     /// The members that reject puts because their disks are full.
@@ -140,7 +142,7 @@ pub fn summarize_health(
 ) -> HealthSummary {
     let MemberHealth { missing, lost_data, full, drained, .. } = members;
     let is_critical = keyspaces.iter().any(|(_, m)| m.gets_fail + m.puts_fail > 0);
-    let is_reachable = missing.is_empty() && members.suspect.is_empty();
+    let is_reachable = missing.is_empty() && members.suspect.is_empty() && members.stale.is_empty();
     let is_healthy = is_reachable && lost_data.is_empty() && full.is_empty();
     let level = match is_healthy && drained.is_empty() {
         _ if is_critical => Severity::Critical,
@@ -172,6 +174,11 @@ fn format_headline(members: &MemberHealth) -> String {
             &members.suspect,
             " is suspect because no member can reach it",
             " are suspect because no member can reach them",
+        ),
+        format_names(
+            &members.stale,
+            " has not reported its status recently",
+            " have not reported their status recently",
         ),
         (!lost_data.is_empty()).then(|| format!("{} {lost}", lost_data.join(", "))),
         format_names(
@@ -345,6 +352,7 @@ fn suggest_next_command(members: &MemberHealth) -> String {
         ([], [one, ..], _) => format!("kvctl nodes undrain {one}"),
         ([], [], [one, ..]) => format!("kvctl nodes show {one}"),
         ([], [], []) if !lost_data.is_empty() => "kvctl repair status".into(),
+        ([], [], []) if let Some(one) = members.stale.first() => format!("kvctl nodes show {one}"),
         ([], [], []) => String::new(),
     }
 }

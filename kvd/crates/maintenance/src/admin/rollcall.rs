@@ -12,7 +12,7 @@ use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::Uid;
 use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
-use proto::v1::{ClusterView, LinkFault, NodePage, StatsCall, answer, call};
+use proto::v1::{ClusterView, LinkFault, NodePage};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -167,14 +167,10 @@ async fn poll_peer(peer: &Peer, until: Instant) -> Option<String> {
     if until <= clock::now() {
         return Some("was not polled because the request ran out of time".into());
     }
-    match peer.call(call::Body::Stats(StatsCall {}), 0, until).await {
-        Ok(answer::Body::Stats(beat)) => {
-            peer.record_polled_heartbeat(*beat);
-            None
-        }
+    match peer.poll_stats(until).await {
         // An older release rejects this call. The rejection proves that the node is alive, and its
         // last heartbeat is at most a second old.
-        Ok(_) | Err(CallError::Refused(_)) => None,
+        Ok(()) | Err(CallError::Refused(_)) => None,
         Err(error) => Some(error.describe()),
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the nodes that no member can reach, although the failure detector still considers them up.
+//! Finds the nodes that are unreachable or have not reported, although the failure detector still considers them up.
 
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, presence};
@@ -37,4 +37,13 @@ pub(super) fn list_suspects(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
 
     reports.retain(|_, links| links.is_suspect(cluster.is_sparse));
     reports.into_keys().collect()
+}
+
+/// Returns the names of the neighbors in `up` that have sent no recent heartbeat, as after this node
+/// has been restarted or paused. They may have lost data or run out of disk space in the meantime.
+pub(super) fn list_stale_neighbors(cluster: &Cluster, up: &BTreeSet<Uid>) -> Vec<String> {
+    let is_established = |uid| cluster.history.layouts().iter().all(|it| it.member(uid).is_some());
+    let stale = cluster.neighbor_peers().filter(|peer| !peer.has_recent_heartbeat());
+    let stale = stale.filter(|peer| up.contains(&peer.uid) && is_established(peer.uid));
+    stale.map(|peer| cluster.name_of(peer.uid)).collect()
 }

@@ -103,7 +103,10 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     let stuck = nodes.iter().filter_map(|n| n.stats.as_ref()?.stuck.as_ref());
     let ops = ops::summarize_operations(node, cluster, stuck.min_by_key(|stuck| stuck.since_ms));
     let regions = build_region_views(cluster, &nodes, &serving, detail);
-    let members = collect_member_health(&nodes, &regions, &present, cluster.is_sparse);
+    let mut members = collect_member_health(&nodes, &regions, &present, cluster.is_sparse);
+    if detail == Detail::Status {
+        members.stale = suspects::list_stale_neighbors(cluster, &present.up);
+    }
     let verdict = health_summary_to_wire(summary::summarize_health(&members, &keyspaces));
     let verdict = warnings::add_node_warnings(
         add_unreachable_regions(verdict, &regions),
@@ -425,6 +428,7 @@ fn collect_member_health(
             .map(|n| to_missing_member(n, is_sparse))
             .collect(),
         suspect: nodes.iter().filter(|node| node.suspect).map(|node| node.name.clone()).collect(),
+        stale: Vec::new(),
         lost_data: names_where(&|_, uid| !present.read_eligible.contains(&uid)),
         full: names_where(&|_, uid| present.full.contains(&uid)),
         drained: names_where(&|node, uid| {

@@ -10,7 +10,7 @@ use kvd_core::placement::history::{FetchReport, History, TransitionProgress, Vol
 use kvd_core::placement::layout::Layout;
 use kvd_runtime::clock;
 use proto::v1::{
-    MoveNode, MovePair, MovesCall, Moving, NodeMoves, Op, OpState, StatsCall, Stuck, answer, call,
+    MoveNode, MovePair, MovesCall, Moving, NodeMoves, Op, OpState, Stuck, answer, call,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,12 +39,7 @@ pub(super) async fn collect_transfer_status(
         selected.iter().filter(|uid| progress.iter().any(|it| it.by_node.contains_key(uid)));
     let refreshes =
         Vec::from_iter(receivers.filter_map(|uid| cluster.peers.get(uid)).map(|peer| async {
-            let deadline = compute_deadline(clock::now(), 0);
-            if let Ok(answer::Body::Stats(beat)) =
-                peer.call(call::Body::Stats(StatsCall {}), 0, deadline).await
-            {
-                peer.record_polled_heartbeat(*beat);
-            }
+            let _ = peer.poll_stats(compute_deadline(clock::now(), 0)).await;
         }));
     let statuses = survey::call_selected(node, cluster, &selected, body, local, extract);
     tokio::join!(statuses, join_all(refreshes)).0

@@ -20,8 +20,7 @@ use kvd_runtime::{blocking, clock};
 use kvd_storage::{HintTotals, record};
 use proto::format::counted;
 use proto::v1::{
-    HintAction, HintView, HintsCall, HintsReply, HintsRequest, Level, NodeHints, StatsCall, answer,
-    call,
+    HintAction, HintView, HintsCall, HintsReply, HintsRequest, Level, NodeHints, answer, call,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -56,6 +55,9 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// neighbor.
 const CHECKS_PER_STATS_POLL: u64 = 30;
 
+/// The interval between scans of the hints for a node that is out but has kept some partitions.
+const REDIRECT_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The hinted handoff service of a node.
 pub struct HintedHandoff {
     node: Arc<Node>,
@@ -64,6 +66,8 @@ pub struct HintedHandoff {
     delivering_to: Mutex<BTreeSet<Uid>>,
     /// The recovering targets that have received their hints, with the times at which they connected.
     awaiting_recovery: Mutex<BTreeMap<Uid, u64>>,
+    /// The times of the recent scans of the hints for nodes that are out but have kept partitions.
+    last_redirect_at: Mutex<BTreeMap<Uid, Instant>>,
     wakeup: Notify,
     /// The last error from handing off hints while this node is leaving the cluster.
     handoff_error: Mutex<Option<String>>,
@@ -77,6 +81,7 @@ impl HintedHandoff {
             paused: AtomicBool::new(false),
             delivering_to: Mutex::default(),
             awaiting_recovery: Mutex::default(),
+            last_redirect_at: Mutex::default(),
             wakeup: Notify::new(),
             handoff_error: Mutex::default(),
         })
@@ -96,6 +101,7 @@ impl HintedHandoff {
                 () = clock::sleep_until_tick(POLL_INTERVAL) => {}
             }
             let Ok(cluster) = node.cluster() else { continue };
+            self.last_redirect_at.lock().retain(|_, at| at.elapsed() < REDIRECT_INTERVAL);
             self.awaiting_recovery.lock().retain(|target, connected_ms| {
                 let peer = cluster.peers.get(target);
                 peer.is_some_and(|peer| {
@@ -111,14 +117,20 @@ impl HintedHandoff {
                 if totals.overflowed && !cluster.neighbors.contains(&target) {
                     poll_occasionally(node, &cluster, target);
                 }
-                let member = cluster.peers.contains_key(&target) && !is_vacated(&cluster, target);
                 let usable = cluster.peers.get(&target).is_some_and(|peer| peer.accepts_puts());
+                let is_member = cluster.peers.contains_key(&target);
+                let delivers_directly =
+                    usable || (is_member && !is_out_in_all_layouts(&cluster, target));
                 let is_delivered = self.awaiting_recovery.lock().contains_key(&target);
-                let ready = !member || (usable && !is_delivered && !self.is_paused());
+                let ready = if delivers_directly {
+                    usable && !is_delivered && !self.is_paused()
+                } else {
+                    !is_member || !self.last_redirect_at.lock().contains_key(&target)
+                };
                 if ready && self.delivering_to.lock().insert(target) {
                     let (this, cluster) = (Arc::clone(&self), Arc::clone(&cluster));
                     node.spawn(async move {
-                        if member {
+                        if delivers_directly {
                             this.deliver_pending_hints(&cluster, target).await;
                         } else {
                             this.redirect_to_replicas(&cluster, target).await;
@@ -178,19 +190,28 @@ impl HintedHandoff {
     }
 
     /// Redirects the hints that are addressed to a node that is removed or out. Each hint is written
-    /// to the current replicas of its key.
+    /// to the current replicas of its key. A node that is out remains a replica of the partitions that
+    /// cannot move without it, so their hints are kept.
     async fn redirect_to_replicas(&self, cluster: &Arc<Cluster>, target: Uid) {
         let node = &self.node;
-        let mut handed = 0_u64;
+        let is_replica = |key: &Key| {
+            cluster.layout.member(target).is_some()
+                && !cluster.history.is_foreign_key(target, key.keyspace(), key.token())
+        };
+        let (mut handed, mut has_kept) = (0_u64, cluster.layout.outage(target).has_deferred_moves);
         let mut after = None::<Key>;
         while let Some(page) = read_hint_page(node, target, after.take()).await
             && let Some((last, _)) = page.last()
         {
             after = Some(last.clone());
             for (key, object) in &page {
+                if is_replica(key) {
+                    has_kept = true;
+                    continue;
+                }
                 let until = clock::now() + DELIVERY_TIMEOUT;
                 if write_to_replicas(node, cluster, key, object, until).await.is_err() {
-                    continue; // retried on the next check
+                    continue; // retried on the next scan
                 }
                 let digest = Digest::from_object(&record::build_stored_key(key), object);
                 let dropped = node.store.drop_hint(target, key.clone(), Some(digest)).await;
@@ -200,7 +221,11 @@ impl HintedHandoff {
                 break;
             }
         }
-        let _ = node.store.clear_overflow(target).await; // retried on the next check if it fails
+        if has_kept {
+            self.last_redirect_at.lock().insert(target, clock::now());
+        } else {
+            let _ = node.store.clear_overflow(target).await; // retried on the next check if it fails
+        }
         if handed > 0 {
             let name = cluster.name_of(target);
             let hints = counted(handed, "hint");
@@ -342,8 +367,8 @@ impl HintedHandoff {
     }
 }
 
-/// Returns whether `target` is out and its partitions have moved.
-fn is_vacated(cluster: &Cluster, target: Uid) -> bool {
+/// Returns whether `target` is out, and the transition that moves its partitions has completed.
+fn is_out_in_all_layouts(cluster: &Cluster, target: Uid) -> bool {
     cluster.history.layouts().iter().all(|layout| layout.outage(target).is_out)
 }
 
@@ -362,10 +387,7 @@ fn poll_occasionally(node: &Node, cluster: &Cluster, target: Uid) {
     let is_due = clock::random_u64().is_multiple_of(CHECKS_PER_STATS_POLL);
     let Some(peer) = cluster.peers.get(&target).filter(|_| is_due).cloned() else { return };
     node.spawn(async move {
-        let poll = peer.call(call::Body::Stats(StatsCall {}), 0, clock::now() + DELIVERY_TIMEOUT);
-        if let Ok(answer::Body::Stats(beat)) = poll.await {
-            peer.record_polled_heartbeat(*beat);
-        }
+        let _ = peer.poll_stats(clock::now() + DELIVERY_TIMEOUT).await; // repeated on a later check
     });
 }
 
