@@ -3,8 +3,9 @@
 use super::Simulation;
 use proto::client::Client;
 use proto::v1::{
-    ApplyPlanRequest, Change, ClusterView, GetClusterRequest, GetRequest, MakePlanRequest,
-    NewMember, Op, OpState, OpsRequest, Plan, PutRequest, ReplaceNode, change,
+    ApplyPlanRequest, Change, ClusterView, DeleteRequest, GetClusterRequest, GetRequest,
+    MakePlanRequest, NewMember, OnlyIf, Op, OpState, OpsRequest, Plan, PutRequest, ReplaceNode,
+    change,
 };
 use std::time::Duration;
 use tests::{eventually, time};
@@ -111,6 +112,24 @@ impl Simulation {
         let (keyspace, key) = (keyspace.into(), key.to_owned().into());
         let put = PutRequest { keyspace, key, value: "value".into(), w, ..Default::default() };
         self.block_on(self.client(via).kv().put(put)).map(drop)
+    }
+
+    /// Acquires a lock, which is a put that fails if the key exists.
+    pub(super) fn acquire(&self, via: usize, keyspace: &str, key: &str) -> Result<(), Status> {
+        let put = PutRequest {
+            keyspace: keyspace.into(),
+            key: key.to_owned().into(),
+            value: "holder".into(),
+            only_if: OnlyIf::Absent.into(),
+            ..Default::default()
+        };
+        self.block_on(self.client(via).kv().put(put)).map(drop)
+    }
+
+    pub(super) fn delete(&self, via: usize, keyspace: &str, key: &str) -> Result<(), Status> {
+        let (keyspace, key) = (keyspace.into(), key.to_owned().into());
+        let delete = DeleteRequest { keyspace, key, ..Default::default() };
+        self.block_on(self.client(via).kv().delete(delete)).map(drop)
     }
 
     pub(super) fn exists(

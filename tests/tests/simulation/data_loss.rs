@@ -3,13 +3,12 @@
 use super::machine::Storage;
 use super::{Simulation, make_keyspace};
 use kvd_core::key::Key;
-use proto::v1::{DeleteRequest, ErrorCode, Mode, OnlyIf, PutRequest};
+use proto::v1::{ErrorCode, Mode};
 use std::sync::Arc;
 use std::time::Duration;
 use tests::rng::choose_test_seed;
 use tests::topology::extract_error_code;
 use tests::{eventually, time};
-use tonic::Status;
 
 const N1: usize = 0;
 const N2: usize = 1;
@@ -74,25 +73,9 @@ impl Simulation {
             .is_some_and(|copy| copy.siblings().values().any(|record| record.value.is_some()))
     }
 
-    fn acquire(&self, via: usize, key: &str) -> Result<(), Status> {
-        let put = PutRequest {
-            keyspace: "locks".into(),
-            key: key.to_owned().into(),
-            value: "holder".into(),
-            only_if: OnlyIf::Absent.into(),
-            ..Default::default()
-        };
-        self.block_on(self.client(via).kv().put(put)).map(drop)
-    }
-
     /// Deletes a key through n1, and waits until its tombstone has been collected.
     fn delete_and_collect(&self, keyspace: &str, key: &str) {
-        let delete = DeleteRequest {
-            keyspace: keyspace.into(),
-            key: key.to_owned().into(),
-            ..Default::default()
-        };
-        eventually("a delete", || self.block_on(self.client(N1).kv().delete(delete.clone())).ok());
+        eventually("a delete", || self.delete(N1, keyspace, key).ok());
         let key = self.stored_key(keyspace, key);
         eventually("the tombstone to be collected", || {
             (self.count_copies(&key) == 0).then_some(())
@@ -147,7 +130,7 @@ fn check_acknowledged_writes_survive(clock_error_ms: i64, disturb: impl FnOnce(&
     simulation.split(&[N2, N3]);
     simulation.restart(N5);
     for key in &locks {
-        simulation.acquire(N3, key).unwrap();
+        simulation.acquire(N3, "locks", key).unwrap();
     }
     for key in &values {
         simulation.put(N3, "strict", key, None).unwrap();
@@ -165,7 +148,7 @@ fn check_acknowledged_writes_survive(clock_error_ms: i64, disturb: impl FnOnce(&
     simulation.restart(N3);
     for key in &locks {
         eventually("the lock to be refused", || {
-            let code = extract_error_code(&simulation.acquire(N1, key).unwrap_err());
+            let code = extract_error_code(&simulation.acquire(N1, "locks", key).unwrap_err());
             (code == ErrorCode::ConditionFailed).then_some(())
         });
     }
@@ -209,6 +192,22 @@ fn node_that_quarantines_a_copy_does_not_count_until_it_has_synchronized_again()
     simulation.restart(N3);
     simulation.wait_until_recovered(N2);
     assert!(simulation.stores_value(N2, "strict", key));
+}
+
+/// n2 cannot recover while n3 is down, so no partition has a read quorum.
+#[test]
+fn status_does_not_count_a_peer_that_lost_data() {
+    let mut simulation = start(3);
+    simulation.crash(N3);
+    simulation.wipe(N2);
+    simulation.restart(N2);
+    time::sleep(GRACE);
+    assert!(simulation.exists(N1, "strict", "key", None).is_err());
+
+    let view = simulation.view(N1);
+    let strict =
+        view.keyspaces.iter().find(|view| view.keyspace.as_ref().unwrap().name == "strict");
+    assert_eq!(strict.unwrap().gets_fail, strict.unwrap().partitions);
 }
 
 /// The write exists only as a hint, and is older than the loss.

@@ -108,6 +108,13 @@ fn crashes_do_not_renew_a_ttl() {
 }
 
 #[test]
+fn fast_clocks_do_not_shorten_a_ttl() {
+    check_expiry(2, |simulation| {
+        simulation.machines.iter_mut().for_each(|machine| machine.set_clock_offset(3_600_000));
+    });
+}
+
+#[test]
 fn moving_every_replica_does_not_renew_a_ttl() {
     check_expiry(1, |simulation| {
         let add = |member| Change { change: Some(change::Change::Add(member)) };

@@ -29,6 +29,7 @@ mod network;
 mod node_down;
 mod page;
 mod pipe;
+mod promises;
 mod provisional;
 mod quotas;
 mod ranks;

@@ -34,6 +34,8 @@ pub enum VotedCopy {
 pub struct PaxosVote {
     pub key: Key,
     pub ballot: Ballot,
+    /// The proposer's newest layout.
+    pub layout: LayoutId,
     /// For a prepare request, the state that the acceptor reports as accepted.
     pub reported: Option<Object>,
 }

@@ -73,6 +73,7 @@ pub(super) fn intercept(call: &mut PeerCall) {
 fn classify(body: &Body) -> Option<CallType> {
     Some(match body {
         Body::Coordinate(_) | Body::CoordinateMany(_) | Body::Script(_) => CallType::Forward,
+        Body::Merge(merge) if merge.layout_id.is_empty() => CallType::Repair,
         Body::Merge(_) | Body::MergeMany(_) | Body::Relay(_) => CallType::Merge,
         Body::Hint(_) => CallType::Hint,
         Body::Read(_) | Body::ReadMany(_) => CallType::Read,

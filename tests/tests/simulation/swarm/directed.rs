@@ -7,8 +7,8 @@ use super::plan::{
     ADMIN_NODE, Action, CallType, Change, ClusterPlan, Event, Fault, FaultKind, Plan, Quorum,
     Workload, WorkloadKind,
 };
-use crate::simulation::make_keyspace;
-use proto::v1::{Conflicts, Consistency, Mode};
+use crate::simulation::{make_keyspace, parse_regions};
+use proto::v1::{Conflicts, Consistency, Mode, Scope};
 use tests::rng::Rng;
 
 /// The shortest grace period that exceeds the workloads' timeout with a margin.
@@ -22,8 +22,14 @@ const TAIL_MS: u64 = 2000;
 enum Theme {
     /// A quorum is handed over, so that one node is the only witness of a write when it fails.
     Handover,
+    /// A replica repairs unreadable records while it receives new writes.
+    Corruption,
     /// The steps of a layout transition are delayed, lost or interrupted.
     Transition,
+    /// A former replica hands its partitions off while it has writes that the new replicas lack.
+    Handoff,
+    /// A region is removed while the regions have different writes.
+    Regions,
     /// A coordinator misses a layout change.
     StaleCoordinator,
     /// The calls of client requests are delayed and lost.
@@ -41,28 +47,39 @@ struct Generator {
     plan: Plan,
 }
 
-pub(super) fn generate_plan(seed: u64) -> Plan {
-    use Theme::{Collection, Handover, Recovery, Requests, StaleCoordinator, Transition};
+/// The themes are selected round-robin, so that every hundred seeds cover each of them several times.
+const THEMES: [Theme; 13] = [
+    Theme::Handover,
+    Theme::Transition,
+    Theme::StaleCoordinator,
+    Theme::Requests,
+    Theme::Collection,
+    Theme::Corruption,
+    Theme::Handover,
+    Theme::Handoff,
+    Theme::Recovery,
+    Theme::Transition,
+    Theme::StaleCoordinator,
+    Theme::Regions,
+    Theme::Handover,
+];
+
+pub(super) fn generate_plan(seed: u64, number: u64) -> Plan {
     let mut rng = Rng::new(seed).fork();
-    let theme = rng.pick(&[
-        Handover,
-        Handover,
-        Handover,
-        Transition,
-        Transition,
-        StaleCoordinator,
-        StaleCoordinator,
-        Requests,
-        Collection,
-        Recovery,
-    ]);
+    let theme = THEMES[number as usize % THEMES.len()];
     let members = match theme {
-        Handover => 3,
-        Recovery => 5,
+        Theme::Handover | Theme::Corruption => 3,
+        Theme::Regions => 4,
+        Theme::Requests | Theme::Handoff => rng.pick(&[4, 5]),
+        Theme::Recovery => 5,
         _ => rng.pick(&[3, 3, 4, 5]),
     };
+    let regions = match theme {
+        Theme::Regions => vec!["eu", "eu", "us", "us", "eu"],
+        _ => vec![""; members + 1],
+    };
     let cluster = ClusterPlan {
-        regions: vec![""; members + 1],
+        regions,
         members,
         round_trip_ms: 0,
         fallbacks_max: rng.percent_chance(15).then_some(1),
@@ -86,12 +103,15 @@ pub(super) fn generate_plan(seed: u64) -> Plan {
 
     let mut generator = Generator { rng, others, plan };
     match theme {
-        Handover => generator.hand_over_quorum(),
-        Transition => generator.disrupt_transition(),
-        StaleCoordinator => generator.hide_layout_change(),
-        Requests => generator.disrupt_requests(),
-        Collection => generator.disrupt_collection(),
-        Recovery => generator.partition_recovery(),
+        Theme::Handover => generator.hand_over_quorum(),
+        Theme::Corruption => generator.disrupt_record_repair(),
+        Theme::Transition => generator.disrupt_transition(),
+        Theme::Handoff => generator.disrupt_handoff(),
+        Theme::Regions => generator.change_regions(),
+        Theme::StaleCoordinator => generator.hide_layout_change(),
+        Theme::Requests => generator.disrupt_requests(),
+        Theme::Collection => generator.disrupt_collection(),
+        Theme::Recovery => generator.partition_recovery(),
     }
 
     let mut plan = generator.plan;
@@ -103,7 +123,10 @@ pub(super) fn generate_plan(seed: u64) -> Plan {
 impl Generator {
     /// One replica misses writes. When it returns, a second one fails and the third is unavailable.
     fn hand_over_quorum(&mut self) {
-        self.add_quorum_workloads();
+        use WorkloadKind::{OwnedValues, SharedValues};
+        let values = self.rng.pick(&[SharedValues, SharedValues, OwnedValues]);
+        self.add_workload_in(values, Mode::Strict);
+        self.add_ordered_workload();
         let (witness, other) = (self.others[0], self.others[1]);
         let (absent, bystander) = self.rng.pick(&[(ADMIN_NODE, other), (other, ADMIN_NODE)]);
         let absence = self.rng.pick(&[FaultKind::Isolate, FaultKind::Crash, FaultKind::Pause]);
@@ -111,21 +134,11 @@ impl Generator {
         self.add_fault(1000, returns_ms, absence, &[absent]);
 
         use FaultKind::{Crash, FlipBits, ReadErrors, RollBack, Wipe};
-        let kind = self
-            .rng
-            .pick(&[Wipe, Wipe, Wipe, RollBack, Crash, FlipBits, FlipBits, ReadErrors, ReadErrors]);
+        let kind =
+            self.rng.pick(&[Wipe, Wipe, Wipe, RollBack, Crash, FlipBits, FlipBits, ReadErrors]);
         match kind {
             RollBack => self.add_fault(500, returns_ms, kind, &[witness]),
-            // The repair of a record must overlap with the next write to it.
-            ReadErrors => {
-                self.add_fault(returns_ms - 2000, returns_ms + 3000, kind, &[witness]);
-                self.add_call_faults(
-                    returns_ms - 2000,
-                    returns_ms + 3000,
-                    &[CallType::Read],
-                    &[witness],
-                );
-            }
+            ReadErrors => self.add_fault(returns_ms - 2000, returns_ms + 3000, kind, &[witness]),
             _ => self.add_fault(returns_ms - 500, returns_ms, kind, &[witness]),
         }
 
@@ -140,14 +153,39 @@ impl Generator {
         }
     }
 
+    /// A replica's values are unreadable, and its repairs are slow enough to overlap with writes.
+    fn disrupt_record_repair(&mut self) {
+        self.add_workload_in(WorkloadKind::SharedValues, Mode::Strict);
+        let workload = &mut self.plan.workloads[0];
+        (workload.keyspace.r, workload.keyspace.w) = self.rng.pick(&[(1, 3), (2, 2)]);
+        workload.pause_ms = 100;
+
+        let (damaged, ends_ms) = (self.others[0], self.time(8000));
+        self.add_fault(500, ends_ms, FaultKind::ReadErrors, &[damaged]);
+        self.add_fault(500, ends_ms, FaultKind::Lag, &[damaged]);
+        if self.rng.percent_chance(50) {
+            self.add_call_faults(500, ends_ms, &[CallType::Read, CallType::Merge], &[damaged]);
+        }
+    }
+
     /// A replica has missed writes when a change begins, and the change's own calls then fail.
     fn disrupt_transition(&mut self) {
-        use CallType::{AntiEntropy, Hint, Layout, Merge, Paxos, Transfer, Verify, Vote};
-        self.add_quorum_workloads();
+        use CallType::{AntiEntropy, Hint, Layout, Paxos, Transfer, Verify, Vote};
+        self.add_workload_in(WorkloadKind::Inserts, Mode::Strict);
+        self.add_ordered_workload();
         let (starts_ms, laggard) = (self.time(3000), self.others[0]);
         let ends_ms = starts_ms + self.time(5000);
-        self.add_fault(200, ends_ms, FaultKind::BlockCalls(Merge), &[laggard]);
+        self.block_replication(200, ends_ms, &[laggard]);
         self.add_change(starts_ms);
+
+        if self.rng.percent_chance(50) {
+            self.add_fault(
+                starts_ms,
+                starts_ms + 2000,
+                FaultKind::CrashAt(AntiEntropy),
+                &[laggard],
+            );
+        }
 
         let everyone = self.everyone();
         for _ in 0..self.rng.between(1, 3) {
@@ -170,15 +208,45 @@ impl Generator {
         }
     }
 
+    /// Replication fails during a change, so that the former replicas have writes that arrived after
+    /// the new replicas had synchronized.
+    fn disrupt_handoff(&mut self) {
+        self.add_workload_in(WorkloadKind::Inserts, Mode::Strict);
+        let (starts_ms, everyone) = (self.time(1000), self.everyone());
+        let ends_ms = starts_ms + self.time(8000);
+        self.add_change(starts_ms);
+        self.add_fault(starts_ms, ends_ms, FaultKind::BlockCalls(CallType::Merge), &everyone);
+        self.add_call_faults(starts_ms, ends_ms, &[CallType::Repair], &everyone);
+    }
+
+    /// The regions stop exchanging writes before one of them is removed from a keyspace.
+    fn change_regions(&mut self) {
+        self.add_workload_in(WorkloadKind::Inserts, Mode::Strict);
+        let keyspace = &mut self.plan.workloads[0].keyspace;
+        (keyspace.n, keyspace.r, keyspace.w) = (0, 2, 1);
+        keyspace.regions = parse_regions("eu=2,us=2");
+        keyspace.set_scope(Scope::Regional);
+
+        let (starts_ms, everyone) = (self.time(2000), self.everyone());
+        let ends_ms = starts_ms + self.time(4000);
+        self.block_replication(200, ends_ms, &everyone);
+        let regions = self.rng.pick(&["eu=2", "us=2"]);
+        let action = Action::Change(Change::SetRegions { workload: 0, regions });
+        self.plan.events.push(Event { id: 0, at_ms: starts_ms, action });
+    }
+
     /// One node keeps coordinating requests under the old layout while the others complete a change.
     fn hide_layout_change(&mut self) {
-        self.add_quorum_workloads();
+        self.add_workload_in(WorkloadKind::Inserts, Mode::Strict);
+        self.add_ordered_workload();
         let (starts_ms, stale) = (self.time(1500), self.others[0]);
         let ends_ms = starts_ms + self.time(6000);
         for call_type in [CallType::Layout, CallType::Vote] {
             self.add_fault(starts_ms, ends_ms, FaultKind::BlockCalls(call_type), &[stale]);
         }
         self.add_change(starts_ms + 100);
+        // A replica can then learn of the change while it is storing a write.
+        self.plan.cluster.disk_latency_ms = self.rng.pick(&[8, 30, 60]);
         if self.rng.percent_chance(50) {
             let everyone = self.everyone();
             self.add_call_faults(
@@ -192,11 +260,10 @@ impl Generator {
 
     fn disrupt_requests(&mut self) {
         use CallType::{Forward, Hint, Merge, Paxos, Read};
-        use WorkloadKind::{Counters, Expiry, OwnedValues, Registers, SharedValues};
-        for _ in 0..2 {
-            let kind = self.rng.pick(&[SharedValues, OwnedValues, Registers, Counters, Expiry]);
-            self.add_workload(kind);
-        }
+        use WorkloadKind::{Counters, Expiry, Inserts, OwnedValues, Registers, SharedValues};
+        self.add_workload(Inserts);
+        let kind = self.rng.pick(&[SharedValues, OwnedValues, Registers, Counters, Expiry]);
+        self.add_workload(kind);
         let (ends_ms, everyone) = (self.time(8000), self.everyone());
         let types = [Forward, self.rng.pick(&[Merge, Paxos, Read, Hint])];
         self.add_call_faults(500, ends_ms, &types, &everyone);
@@ -213,15 +280,12 @@ impl Generator {
         self.add_workload(second);
         let (absent, everyone) = (self.others[0], self.everyone());
         let returns_ms = self.time(2500);
-        self.add_fault(300, returns_ms, FaultKind::Isolate, &[absent]);
+        self.add_fault(300, returns_ms, FaultKind::BlockCalls(CallType::Merge), &[absent]);
 
         let ends_ms = returns_ms + 3 * GC_AFTER_MS;
         let holder = self.others[1];
-        if self.rng.percent_chance(50) {
-            self.add_fault(returns_ms, ends_ms, FaultKind::BlockCalls(CallType::Merge), &[holder]);
-        } else {
-            self.add_call_faults(returns_ms, ends_ms, &[CallType::Merge], &everyone);
-        }
+        self.add_fault(300, ends_ms, FaultKind::BlockCalls(CallType::Repair), &[holder]);
+        self.add_call_faults(300, ends_ms, &[CallType::Repair], &everyone);
         let node = self.rng.pick(&everyone);
         self.add_fault(ends_ms, ends_ms + 2000, FaultKind::CrashAt(CallType::Collect), &[node]);
     }
@@ -229,7 +293,7 @@ impl Generator {
     /// A wiped node recovers partially while one node is down. It then acknowledges writes on the
     /// minority side of a partition, and screens its records again when it meets the missing node.
     fn partition_recovery(&mut self) {
-        self.add_workload(WorkloadKind::Registers);
+        self.add_workload_in(WorkloadKind::Inserts, Mode::Linearizable);
         let second = self.rng.pick(&[WorkloadKind::Locks, WorkloadKind::SharedValues]);
         self.add_workload(second);
         let [wiped, partner, absent] = [self.others[0], self.others[1], self.others[2]];
@@ -243,14 +307,11 @@ impl Generator {
         self.add_fault(heals_ms - 200, back_ms, FaultKind::Crash, &[partner]);
     }
 
-    /// Adds a strict and a linearizable workload, whose reads must reflect every write.
-    fn add_quorum_workloads(&mut self) {
-        use WorkloadKind::{Counters, Locks, OwnedValues, Registers, SharedValues};
-        let strict = self.rng.pick(&[SharedValues, SharedValues, OwnedValues]);
-        self.add_workload(strict);
-        self.plan.workloads[0].keyspace.set_mode(Mode::Strict);
-        let other = self.rng.pick(&[Registers, Registers, Registers, Locks, Counters]);
-        self.add_workload(other);
+    /// Adds a workload whose checker depends on the order of the writes.
+    fn add_ordered_workload(&mut self) {
+        use WorkloadKind::{Counters, Locks, Registers};
+        let kind = self.rng.pick(&[Registers, Registers, Registers, Locks, Counters]);
+        self.add_workload(kind);
     }
 
     fn add_workload(&mut self, kind: WorkloadKind) {
@@ -261,6 +322,10 @@ impl Generator {
             }
             _ => self.rng.pick(&[Mode::Sloppy, Mode::Strict, Mode::Linearizable]),
         };
+        self.add_workload_in(kind, mode);
+    }
+
+    fn add_workload_in(&mut self, kind: WorkloadKind, mode: Mode) {
         let index = self.plan.workloads.len();
         let mut keyspace = make_keyspace(&format!("k{index}"), mode);
         let is_last_write_wins = mode != Mode::Linearizable
@@ -290,9 +355,16 @@ impl Generator {
         self.plan.events.push(Event { id: 0, at_ms, action: Action::Change(change) });
     }
 
+    /// Stops the writes, hints and repairs that `nodes` send or receive.
+    fn block_replication(&mut self, from_ms: u64, to_ms: u64, nodes: &[usize]) {
+        for call_type in [CallType::Merge, CallType::Repair] {
+            self.add_fault(from_ms, to_ms, FaultKind::BlockCalls(call_type), nodes);
+        }
+    }
+
     fn add_call_faults(&mut self, from_ms: u64, to_ms: u64, types: &[CallType], nodes: &[usize]) {
         for &of in types {
-            let percent = self.rng.pick(&[10, 30, 60]);
+            let percent = self.rng.pick(&[10, 30, 60, 90]);
             self.add_fault(from_ms, to_ms, FaultKind::Calls { of, percent }, nodes);
         }
     }

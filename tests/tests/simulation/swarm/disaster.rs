@@ -1,6 +1,8 @@
-//! Runs a series of permanent faults. After each one, the [`Responder`] must restore service, every
-//! surviving node must rejoin, and no key may be lost that a plan did not announce.
+//! Runs a series of permanent faults, mixed with network partitions and tombstone collection. After
+//! each one, the [`Responder`] must restore service, every surviving node must rejoin, and no key or
+//! lock may be lost that a plan did not announce.
 
+use super::ledger::Ledger;
 use super::plan::Plan;
 use super::report::{self, Milestone, now_ms};
 use super::responder::Responder;
@@ -9,7 +11,6 @@ use super::shadow;
 use crate::simulation::admin::wrap;
 use crate::simulation::machine::Storage;
 use crate::simulation::{Simulation, address_of, make_keyspace, name_of, trace};
-use kvd_core::key::Key;
 use proto::v1::change::Change;
 use proto::v1::{Keyspace, Level, Mode, NewMember, SetKeyspace};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +21,13 @@ use tests::time;
 
 /// The time that the advice has to restore service.
 const RECOVERY_MS: u64 = 180_000;
-const KEYS_PER_ROUND: usize = 12;
+/// The time for the nodes to detect a failure, or the end of one.
+const DETECTION_MS: u64 = 6000;
+const STEP_MS: u64 = 500;
+const PROBES_PER_KEYSPACE: usize = 12;
+
+/// The longest tombstone grace period that a run waits for.
+const COLLECTION_MS_MAX: u64 = 20_000;
 
 const RECREATED_KEYSPACE: &str = "recreated";
 /// There are several keys, so that the returning node is likely to be a replica of one.
@@ -34,20 +41,13 @@ enum Disaster {
     NodeLoss,
     MajorityLoss,
     RegionLoss,
-    /// The survivor misses a change. The others are lost, except for one that returns after the recovery.
+    /// The survivor misses a change. Most others are lost, and one returns after the recovery.
     StaleSurvivor,
     Wipe,
     Restore,
     FullDisk,
-}
-
-/// An acknowledged write.
-struct Write {
-    keyspace: String,
-    name: String,
-    key: Key,
-    /// Whether every copy was on a node that is lost.
-    has_no_copy: bool,
+    /// Both sides of a partition accept writes. It lasts until the operator starts the recovery.
+    Partition,
 }
 
 struct Run<'a> {
@@ -55,7 +55,7 @@ struct Run<'a> {
     simulation: Simulation,
     rng: Rng,
     responder: Responder,
-    writes: Vec<Write>,
+    ledger: Ledger,
     full: BTreeSet<usize>,
     /// A copy of each member's disk from before the first disaster.
     snapshots: BTreeMap<usize, Storage>,
@@ -67,17 +67,21 @@ pub(super) fn run(plan: &Plan) {
     report::install();
     let (simulation, rng) = (start_cluster(plan), Rng::new(plan.seed));
     report::start_clock();
-    let (responder, writes, full, snapshots) = Default::default();
-    let mut run = Run { plan, simulation, rng, responder, writes, full, snapshots };
+    let (responder, ledger, full, snapshots) = Default::default();
+    let mut run = Run { plan, simulation, rng, responder, ledger, full, snapshots };
     run.write_keys(SURVIVOR);
     for node in run.list_victims() {
         run.snapshots.insert(node, run.simulation.machines[node].storage.snapshot());
     }
     for _ in 0..2 + run.rng.below(2) {
         run.write_keys(SURVIVOR);
+        run.delete_keys();
         run.responder.plans = 0;
         if run.rng.percent_chance(25) {
             run.start_join();
+        }
+        if run.rng.percent_chance(40) {
+            run.inject(Disaster::Partition);
         }
         for _ in 0..1 + run.rng.below(2) {
             let all = [
@@ -115,16 +119,22 @@ impl Run<'_> {
     }
 
     fn write_keys(&mut self, via: usize) {
-        // Values with a maximum TTL disappear anyway.
-        for workload in self.plan.workloads.iter().filter(|it| it.keyspace.ttl_max_ms == 0) {
-            for _ in 0..KEYS_PER_ROUND {
-                let (keyspace, name) =
-                    (workload.keyspace.name.clone(), format!("{}/", self.rng.below(1 << 30)));
-                if self.simulation.put(via, &keyspace, &name, None).is_ok() {
-                    let key = self.simulation.stored_key(&keyspace, &name);
-                    self.writes.push(Write { keyspace, name, key, has_no_copy: false });
-                }
-            }
+        self.ledger.write_keys(&self.simulation, via, &self.plan.workloads, &mut self.rng);
+    }
+
+    /// Deletes some keys, and sometimes waits until their tombstones can be collected.
+    fn delete_keys(&mut self) {
+        self.ledger.delete_keys(&self.simulation, SURVIVOR, &mut self.rng);
+        let grace_period_ms = self.plan.cluster.gc_after_ms;
+        if grace_period_ms <= COLLECTION_MS_MAX && self.rng.percent_chance(50) {
+            self.wait(2 * grace_period_ms);
+        }
+    }
+
+    fn wait(&self, duration_ms: u64) {
+        for _ in 0..duration_ms.div_ceil(STEP_MS) {
+            time::sleep(Duration::from_millis(STEP_MS));
+            shadow::lock().check_step();
         }
     }
 
@@ -142,6 +152,7 @@ impl Run<'_> {
         victims.sort_by_cached_key(|_| self.rng.below(1 << 30));
         let Some(&victim) = victims.first() else { return };
         eprintln!("{:6} {disaster:?}, starting with {}", now_ms(), name_of(victim));
+        shadow::lock().record_outage();
         let regions = &self.plan.cluster.regions;
         match disaster {
             Disaster::NodeLoss => self.lose(&[victim]),
@@ -154,14 +165,7 @@ impl Run<'_> {
             Disaster::Wipe | Disaster::Restore => {
                 self.crash(victim);
                 shadow::lock().record_loss(victim);
-                // The user accepts the loss of a write whose only copy is wiped.
-                let nodes = self.simulation.running_nodes();
-                let intact =
-                    Vec::from_iter(nodes.iter().filter(|it| it.read_eligibility.is_eligible()));
-                self.writes.retain(|write| {
-                    write.has_no_copy
-                        || intact.iter().any(|it| it.store.read(&write.key).unwrap().is_some())
-                });
+                self.ledger.record_wipe(&self.simulation);
                 let storage = &mut self.simulation.machines[victim].storage;
                 match self.snapshots.get(&victim).filter(|_| disaster == Disaster::Restore) {
                     Some(snapshot) => *storage = snapshot.snapshot(),
@@ -173,6 +177,12 @@ impl Run<'_> {
             Disaster::FullDisk => {
                 self.simulation.machines[victim].storage.disk.set_full(true);
                 self.full.insert(victim);
+            }
+            Disaster::Partition => {
+                self.simulation.isolate(&victims[..victims.len().min(2)]);
+                self.wait(DETECTION_MS);
+                [victim, SURVIVOR].into_iter().for_each(|via| self.write_keys(via));
+                self.delete_keys();
             }
         }
     }
@@ -186,13 +196,7 @@ impl Run<'_> {
     fn lose(&mut self, nodes: &[usize]) {
         nodes.iter().for_each(|node| self.crash(*node));
         self.responder.lost.extend(nodes);
-        let survivors = self.simulation.running_nodes();
-        for write in &mut self.writes {
-            // A node that lost data may quarantine its copy, and a plan does not count it.
-            let mut intact =
-                survivors.iter().filter(|node| node.read_eligibility.covers(&write.key));
-            write.has_no_copy |= intact.all(|node| node.store.read(&write.key).unwrap().is_none());
-        }
+        self.ledger.record_loss(&self.simulation);
     }
 
     fn recover_through_stale_node(&mut self, victims: &[usize]) {
@@ -200,14 +204,17 @@ impl Run<'_> {
         self.recover();
         let victims =
             Vec::from_iter(self.list_victims().into_iter().filter(|it| victims.contains(it)));
-        let [returning, lost @ ..] = &victims[..] else { return };
+        let [returning, others @ ..] = &victims[..] else { return };
+        // With a second stale node, the recovered side has a majority without the returning one.
+        let (also_stale, lost) = others.split_at(usize::from(others.len() >= 3));
+        let stale = [&[SURVIVOR], also_stale].concat();
         if lost.is_empty()
             || !self.responder.lost.is_subset(&self.list_removed())
             || !self.full.is_empty()
         {
             return;
         }
-        self.crash(SURVIVOR);
+        stale.iter().for_each(|node| self.crash(*node));
         let r = self.simulation.node(*returning).cluster().unwrap().keyspace("").unwrap().r;
         let set = SetKeyspace {
             name: "default".into(),
@@ -219,8 +226,8 @@ impl Run<'_> {
         let has_abandoned_keyspace =
             self.rng.percent_chance(50) && self.abandon_keyspace(*returning);
         time::sleep(Duration::from_millis(self.rng.pick(&[0, 3000])));
-        self.simulation.isolate(&[SURVIVOR]);
-        self.simulation.restart(SURVIVOR);
+        self.simulation.isolate(&stale);
+        stale.iter().for_each(|node| self.simulation.restart(*node));
         self.write_keys(*returning);
         self.lose(lost);
         self.crash(*returning);
@@ -255,6 +262,7 @@ impl Run<'_> {
     /// Creates the abandoned keyspace again, and checks that the returning node does not bring its key.
     /// That node must stay out of the cluster, so the operator gives it up.
     fn check_abandoned_keyspace(&mut self, returning: usize) {
+        self.wait(DETECTION_MS);
         let is_recreated = self.create_keyspace(SURVIVOR);
         self.simulation.restart(returning);
         time::sleep(Duration::from_secs(15));
@@ -295,12 +303,10 @@ impl Run<'_> {
 
     /// Follows the advice until the cluster serves requests, and then checks the keys.
     fn recover(&mut self) {
+        self.simulation.network.heal();
         let until_ms = now_ms() + RECOVERY_MS;
         loop {
-            for _ in 0..12 {
-                time::sleep(Duration::from_millis(500));
-                shadow::lock().check_step();
-            }
+            self.wait(DETECTION_MS);
             if self.responder.follow_advice(&self.simulation, SURVIVOR) {
                 continue;
             }
@@ -345,7 +351,7 @@ impl Run<'_> {
             return Err("the cluster is critical, or an operation is in progress".into());
         }
         for keyspace in cluster.layout.keyspaces().values() {
-            for number in 0..KEYS_PER_ROUND {
+            for number in 0..PROBES_PER_KEYSPACE {
                 let key = format!("probe{}-{number}/", now_ms());
                 let put = self.simulation.put(SURVIVOR, &keyspace.name, &key, None);
                 put.map_err(|status| {
@@ -358,23 +364,11 @@ impl Run<'_> {
 
     /// Checks that a key is missing only if a plan announced the loss of its only copies.
     fn check_keys(&mut self) -> Result<(), String> {
-        let layout = Arc::clone(&self.simulation.node(SURVIVOR).cluster().unwrap().layout);
-        let mut lost = BTreeMap::<&str, BTreeSet<u32>>::new();
-        for Write { keyspace, name, key, has_no_copy } in &self.writes {
-            match self.simulation.exists(SURVIVOR, keyspace, name, None) {
-                Ok(true) => {}
-                Ok(false) if *has_no_copy => {
-                    _ = lost.entry(keyspace).or_default().insert(layout.partition_of(key.token()))
-                }
-                outcome => {
-                    return Err(format!("the get of {keyspace} {name} returned {outcome:?}"));
-                }
-            }
-        }
+        let lost = self.ledger.check(&self.simulation, SURVIVOR)?;
         // A lost node that is still a member has not been given up yet.
         if self.responder.lost.is_subset(&self.list_removed()) {
             for (keyspace, partitions) in lost {
-                let announced = self.responder.announced.get(keyspace).copied().unwrap_or(0);
+                let announced = self.responder.announced.get(&keyspace).copied().unwrap_or(0);
                 if partitions.len() > announced as usize {
                     let count = partitions.len();
                     return Err(format!(

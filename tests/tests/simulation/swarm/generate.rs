@@ -49,8 +49,9 @@ pub(super) enum Family {
     Random,
     /// A series of permanent faults.
     Disaster,
-    /// A short schedule that is aimed at one protocol, on a small cluster.
-    Directed,
+    /// A short schedule that is aimed at one protocol, on a small cluster. `number` counts the
+    /// lower seeds of this family.
+    Directed { number: u64 },
 }
 
 impl Family {
@@ -59,14 +60,14 @@ impl Family {
             _ if std::env::var_os("KVD_DISASTERS").is_some() => Self::Disaster,
             0 => Self::Random,
             1 => Self::Disaster,
-            _ => Self::Directed,
+            offset => Self::Directed { number: seed / 8 * 6 + offset - 2 },
         }
     }
 }
 
 pub(super) fn generate_plan(seed: u64) -> Plan {
     let mut plan = match Family::of(seed) {
-        Family::Directed => directed::generate_plan(seed),
+        Family::Directed { number } => directed::generate_plan(seed, number),
         Family::Random | Family::Disaster => generate_random_plan(seed),
     };
     postpone_undetectable_rollbacks(&mut plan);
@@ -174,6 +175,7 @@ impl Generator {
         };
         let rng = &mut self.rng;
         let kind = match rng.below(32) {
+            _ if self.plan.is_disaster && self.plan.workloads.is_empty() => Locks,
             _ if self.hazard == Hazard::WrongClock && self.plan.workloads.is_empty() => Expiry,
             0..8 => SharedValues,
             8..13 => OwnedValues,

@@ -3,8 +3,9 @@
 
 use super::plan::{ADMIN_NODE, Change};
 use super::report::{self, Milestone, now_ms};
+use super::shadow;
 use super::world::{Truncation, World, sleep_ms};
-use crate::simulation::{address_of, name_of};
+use crate::simulation::{address_of, name_of, parse_regions};
 use kvd_core::placement::layout::Quota;
 use proto::client::Client;
 use proto::v1::change::Change as Request;
@@ -88,6 +89,7 @@ impl Operator {
             }
             Change::ReplaceDead { node, with } => {
                 world.state().nodes[node].is_condemned = true;
+                shadow::lock().record_outage();
                 sleep_ms(DETECTION_MS).await;
                 let replace =
                     ReplaceNode { node: name_of(node), with: Some(member(with)), dead: true };
@@ -113,6 +115,10 @@ impl Operator {
                     Submission::Unknown => _ = self.quorums.remove(&set.name),
                     Submission::Refused => {}
                 }
+            }
+            Change::SetRegions { workload, regions } => {
+                let set = SetKeyspace { regions: parse_regions(regions), ..keyspace(workload) };
+                self.rebalance(Request::SetKeyspace(set)).await;
             }
             Change::RaceQuorums { workload } => {
                 let r = Request::SetKeyspace(SetKeyspace { r: Some(3), ..keyspace(workload) });

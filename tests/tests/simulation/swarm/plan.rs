@@ -54,6 +54,7 @@ pub(super) enum WorkloadKind {
     OwnedValues,
     Registers,
     Counters,
+    Inserts,
     Locks,
     Expiry,
     Churn,
@@ -135,7 +136,10 @@ pub(super) enum FaultKind {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum CallType {
     Forward,
+    /// The replication of a client's write.
     Merge,
+    /// The delivery of a hint, or of a copy that a replica lacks.
+    Repair,
     Hint,
     Read,
     Paxos,
@@ -165,6 +169,11 @@ pub(super) enum Change {
     SetQuorum {
         workload: usize,
         quorum: Quorum,
+    },
+    /// Sets the replica counts of a regional keyspace, such as `eu=2,us=2`.
+    SetRegions {
+        workload: usize,
+        regions: &'static str,
     },
     /// Makes a node change its own weight, provisionally if it has no majority.
     ForceWeight {
@@ -217,6 +226,23 @@ impl Plan {
             Action::Change(change) => Some((event.at_ms, change)),
             Action::Fault(_) => None,
         })
+    }
+}
+
+impl FaultKind {
+    /// Returns whether the fault can make a node appear to be down for a long time.
+    pub(super) fn may_cause_outage(self) -> bool {
+        use FaultKind::{BlockCalls, Calls, ClockStep, CrashAt, CutRequests, CutResponses, Lag};
+        !matches!(
+            self,
+            BlockCalls(_)
+                | Calls { .. }
+                | ClockStep { .. }
+                | CrashAt(_)
+                | CutRequests
+                | CutResponses
+                | Lag
+        )
     }
 }
 

@@ -34,7 +34,10 @@ impl Canaries {
         let (mut live, mut deleted) = (Vec::new(), Vec::new());
         let mut kv = simulation.client(ADMIN_NODE).kv();
         for workload in workloads {
-            if workload.kind == WorkloadKind::Truncation || workload.keyspace.ttl_max_ms > 0 {
+            // Inserted keys are never accessed again either.
+            let is_exempt =
+                matches!(workload.kind, WorkloadKind::Truncation | WorkloadKind::Inserts);
+            if is_exempt || workload.keyspace.ttl_max_ms > 0 {
                 continue;
             }
             let name = &workload.keyspace.name;

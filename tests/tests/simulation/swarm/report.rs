@@ -45,10 +45,12 @@ pub(super) enum Milestone {
     BitFlipped,
     CrashAtStep,
     KeyspaceRecreated,
+    RejectionVerified,
+    LockVerified,
 }
 
 impl Milestone {
-    pub(super) const ALL: [Self; 25] = [
+    pub(super) const ALL: [Self; 27] = [
         Self::UnknownOutcome,
         Self::Hint,
         Self::TombstoneCollected,
@@ -74,6 +76,8 @@ impl Milestone {
         Self::BitFlipped,
         Self::CrashAtStep,
         Self::KeyspaceRecreated,
+        Self::RejectionVerified,
+        Self::LockVerified,
     ];
 
     pub(super) fn reach(self) {

@@ -12,8 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tests::rng::Rng;
 
-/// The time after which the reports must reflect a failure. If the reporting node has been down since
-/// the failure, the time starts when it runs again.
+/// The time after which the reports must reflect a failure.
 const DETECTION_MS: u64 = 8000;
 
 /// The maximum time by which a reported anti-entropy round can be later than the state that it compared.
@@ -27,15 +26,13 @@ struct Poll {
     world: Arc<World>,
     via: usize,
     started_ms: u64,
-    up_since_ms: u64,
 }
 
 pub(super) async fn run(world: Arc<World>, mut rng: Rng) {
     while world.is_running() {
         sleep_ms(rng.below(INTERVAL_MS) as u64).await;
         let via = rng.below(world.plan.cluster.members);
-        let up_since_ms = world.state().nodes[via].last_down_ms;
-        let poll = Poll { world: Arc::clone(&world), via, started_ms: now_ms(), up_since_ms };
+        let poll = Poll { world: Arc::clone(&world), via, started_ms: now_ms() };
         // A node that does not respond makes no claim.
         let _ = tokio::time::timeout(TIMEOUT, poll.run()).await;
     }
@@ -138,8 +135,7 @@ impl Poll {
     }
 
     fn is_detectable(&self, since_ms: Option<u64>) -> bool {
-        since_ms
-            .is_some_and(|since_ms| since_ms.max(self.up_since_ms) + DETECTION_MS < self.started_ms)
+        since_ms.is_some_and(|since_ms| since_ms + DETECTION_MS < self.started_ms)
     }
 
     fn cluster(&self) -> Option<Arc<Cluster>> {

@@ -1,9 +1,10 @@
 //! The true state of the cluster. Checkers use it to decide which guarantees apply to a request.
 
-use super::plan::Plan;
+use super::plan::{ADMIN_NODE, Plan, Workload};
 use super::report::now_ms;
 use kvd::simulation::Node;
 use kvd_core::id::Uid;
+use kvd_core::key::Key;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -46,8 +47,6 @@ pub(super) struct NodeState {
     pub disturbed_at_ms: Option<u64>,
     /// The time since which the node has been stopped or paused without interruption.
     pub down_since_ms: Option<u64>,
-    /// The last time at which the node was stopped or paused.
-    pub last_down_ms: u64,
     /// The time since which the node has been down, isolated or recovering without interruption.
     pub impaired_since_ms: Option<u64>,
     pub has_restarted: bool,
@@ -83,6 +82,12 @@ impl World {
 
     pub(super) fn index_of(&self, uid: Uid) -> usize {
         self.uids.iter().position(|it| *it == uid).unwrap()
+    }
+
+    pub(super) fn stored_key(&self, workload: &Workload, key: &str) -> Key {
+        let cluster = self.state().nodes[ADMIN_NODE].running.as_ref().unwrap().cluster().unwrap();
+        let keyspace = cluster.keyspace(&workload.keyspace.name).unwrap().id();
+        Key::new(keyspace, key.to_owned().into()).unwrap()
     }
 
     /// Pauses a client for up to `pause_ms`. Clients send bursts around the start and the end of each

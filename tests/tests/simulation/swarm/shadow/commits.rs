@@ -82,18 +82,30 @@ impl Shadow {
     }
 
     fn store_record(&mut self, node: usize, key: &Key, mut new: Version) {
+        let epoch = self.find_replica_set_epoch(node, key);
+        let is_replica = self.is_replica(node, key);
         let state = self.keys.entry(key.clone()).or_default();
+        state.has_had_value |= new.is_live(0);
+        state.records_by_epoch.insert((node, epoch), new.clone());
+        if is_replica {
+            state.records_as_replica.insert(node, new.clone());
+        }
         let Some(old) = state.records.remove(&node) else {
             state.records.insert(node, new);
             return;
         };
         new.promised = new.promised.or(old.promised);
         state.records.insert(node, new.clone());
-        if old.is_partial {
+        // A repair cannot restore a write whose only copy is unreadable.
+        let is_rebuilt =
+            self.replicas[node].has_had_read_errors && !new.includes(&old, &state.retired);
+        if old.is_partial || new.is_partial || is_rebuilt {
+            state.former.push((node, old));
+            if !new.is_partial && !self.replicas[node].is_recovering {
+                // A repaired record counts toward read quorums again.
+                self.check_voted_copy(node, key, &new);
+            }
             return;
-        }
-        if new.is_partial {
-            return state.former.push((node, old));
         }
 
         state.retired.extend(old.find_retired_actors(&new));
@@ -107,6 +119,14 @@ impl Shadow {
         if key.keyspace().is_linearizable() && new.highest_ballot() < old.highest_ballot() {
             fail("monotonic promises", node, format_args!("forgot a promise for {key:?}"));
         }
+    }
+
+    /// Returns the epoch of the layout that introduced the newest replica set that a node knows for `key`.
+    fn find_replica_set_epoch(&self, node: usize, key: &Key) -> u64 {
+        let Some(view) = self.view_of(node) else { return 0 };
+        let newest = view.history.configs(key.keyspace(), key.token()).pop();
+        let Some(origin) = newest.map(|config| config.origin) else { return 0 };
+        view.history.layouts().iter().find(|layout| layout.id() == origin).unwrap().depth()
     }
 
     fn remove_record(&mut self, node: usize, key: &Key) -> Option<Version> {
@@ -127,6 +147,7 @@ impl Shadow {
 
     fn store_hint(&mut self, node: usize, target: Uid, key: &Key, new: Option<Version>) {
         let state = self.keys.entry(key.clone()).or_default();
+        state.has_had_value |= new.as_ref().is_some_and(|hint| hint.is_live(0));
         let is_removal = new.is_none();
         let old = match new {
             Some(new) => state.hints.insert((node, target), new),
@@ -177,9 +198,16 @@ impl Shadow {
         }
     }
 
-    /// Checks that a Paxos promise or acceptance is durable when it is granted.
+    /// Checks that a Paxos promise or acceptance is durable when it is granted, and that the proposer
+    /// knows every replica set that the acceptor does.
     pub(super) fn check_paxos_vote(&mut self, node: usize, vote: &PaxosVote) {
-        let PaxosVote { key, ballot, reported } = vote;
+        let PaxosVote { key, ballot, layout, reported } = vote;
+        let view = self.view_of(node).unwrap();
+        let known = view.history.layouts().iter().find(|known| known.id() == *layout);
+        if known.is_none_or(|known| known.depth() < self.find_replica_set_epoch(node, key)) {
+            fail("fenced writes", node, format_args!("voted on {key:?} under an outdated layout"));
+        }
+
         let record = self.keys.get(key).and_then(|state| state.records.get(&node));
         let durable = match (record, reported) {
             (Some(record), _) if record.is_partial => *ballot,

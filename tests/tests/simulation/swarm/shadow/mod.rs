@@ -40,6 +40,8 @@ pub(super) struct Shadow {
     keys: BTreeMap<Key, KeyState>,
     /// A reading of the correct wall clock, because the clock of the running node may be wrong.
     clock: Option<(Instant, u64)>,
+    /// Whether a fault may have made a node appear dead, so that a transition could complete without it.
+    has_had_outage: bool,
 }
 
 /// The state of one node that is not specific to a key.
@@ -70,6 +72,11 @@ struct KeyState {
     hints: BTreeMap<(usize, Uid), Version>,
     /// The copies that each node has removed or lost.
     former: Vec<(usize, Version)>,
+    /// The last record that each node stored while the key's newest replica set had a given epoch.
+    records_by_epoch: BTreeMap<(usize, u64), Version>,
+    /// The last record that each node stored while it was a replica. It does not acknowledge later ones.
+    records_as_replica: BTreeMap<usize, Version>,
+    has_had_value: bool,
     retired: BTreeSet<Actor>,
     /// The acknowledged writes that have not been collected.
     writes: Vec<Write>,
@@ -117,6 +124,15 @@ impl Shadow {
         self.replicas[node].node = None;
     }
 
+    pub(super) fn record_outage(&mut self) {
+        self.has_had_outage = true;
+    }
+
+    /// Returns whether any node has ever stored a value for the key.
+    pub(super) fn has_stored_value(&self, key: &Key) -> bool {
+        self.keys.get(key).is_some_and(|state| state.has_had_value)
+    }
+
     pub(super) fn record_read_errors(&mut self, node: usize) {
         self.replicas[node].has_had_read_errors = true;
     }
@@ -127,6 +143,7 @@ impl Shadow {
         self.replicas[node] =
             Replica { uid, losses: losses + 1, is_recovering: true, ..Replica::default() };
         for state in self.keys.values_mut() {
+            state.records_as_replica.remove(&node);
             let hints = state.hints.extract_if(.., |(holder, _), _| *holder == node);
             let lost = hints.map(|(_, hint)| hint).chain(state.records.remove(&node));
             state.former.extend(lost.map(|version| (node, version)));
@@ -150,6 +167,12 @@ impl Shadow {
         self.replicas[node].node.clone().unwrap()
     }
 
+    /// Returns whether a running node is a replica of the key in its own view.
+    fn is_replica(&self, node: usize, key: &Key) -> bool {
+        let (view, uid) = (self.view_of(node), self.replicas[node].uid.unwrap());
+        view.is_some_and(|view| !view.history.is_foreign_key(uid, key.keyspace(), key.token()))
+    }
+
     fn index_of(&self, uid: Uid) -> usize {
         self.replicas.iter().position(|replica| replica.uid == Some(uid)).unwrap()
     }
@@ -165,6 +188,17 @@ impl KeyState {
         let former = self.former.iter().map(|(holder, version)| (*holder, version));
         let mut all = self.copies().chain(former);
         all.any(|(holder, version)| holder == node && version.includes(write, &self.retired))
+    }
+
+    /// Returns whether the node had learned of a replica set that is newer than `epoch` before it stored
+    /// `write`. A new replica may have synchronized with the node in between.
+    fn is_late(&self, node: usize, write: &Version, epoch: u64) -> bool {
+        let mut records = self.records_by_epoch.range((node, 0)..(node + 1, 0));
+        let first = records.find(|(_, record)| record.includes(write, &self.retired));
+        // A fallback counts because of its hint, whichever layouts it knows.
+        let mut hints = self.hints.iter().filter(|((holder, _), _)| *holder == node);
+        let has_hint = hints.any(|(_, hint)| hint.includes(write, &self.retired));
+        !has_hint && first.is_some_and(|((_, stored_under), _)| *stored_under > epoch)
     }
 
     /// Returns all records and hints, with the nodes that store them.

@@ -9,6 +9,7 @@ use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::placement::history::ReplicaConfig;
 use kvd_core::placement::layout::Mode;
+use kvd_core::placement::region::RegionId;
 use kvd_core::version::object::{Object, Outline};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,8 +23,27 @@ pub(super) struct Write {
     /// The epoch of the coordinator's newest layout, and the key's replicas in its active layouts.
     epoch: u64,
     replicas: Vec<Uid>,
-    /// Whether the write's quorum overlaps every read quorum.
+    /// Whether the write's quorum overlaps every read quorum in its region.
     must_be_read: bool,
+    /// In a regional keyspace, the coordinator's region and all regions that had replicas.
+    regions: Option<(RegionId, Vec<RegionId>)>,
+}
+
+impl Write {
+    /// Returns whether a member of a later replica set must fetch this write. A region needs its own
+    /// writes only if it has a new replica, and those of another region only if it is new or the other
+    /// one has been removed.
+    fn is_needed_by(&self, uid: Uid, config: &ReplicaConfig) -> bool {
+        let Some((origin, regions)) = &self.regions else { return true };
+        let Some(group) = config.group_of(uid) else { return false };
+        match group.region {
+            Some(region) if region == origin => {
+                group.members.iter().any(|member| !self.replicas.contains(member))
+            }
+            Some(region) => !regions.contains(region) || !config.has_group(origin),
+            None => true,
+        }
+    }
 }
 
 impl Shadow {
@@ -42,21 +62,34 @@ impl Shadow {
         }
 
         let cluster = self.replicas[node].node.as_ref().unwrap().cluster().unwrap();
+        let is_late = |holder: &usize| state.is_late(*holder, &version, cluster.layout.depth());
+        let late = nodes.clone().filter(is_late).count();
+        if copies < usize::from(*needed) + late {
+            fail(
+                "fenced writes",
+                node,
+                format_args!("acknowledged {key:?} with replicas that knew a newer replica set"),
+            );
+        }
+
         let Some(keyspace) = cluster.layout.keyspace_by_id(key.keyspace()) else { return };
         let configs = cluster.history.configs(key.keyspace(), key.token());
         let holders = nodes.filter(|holder| state.has_record(*holder, &version));
         let holders =
             BTreeMap::from_iter(holders.map(|holder| (holder, self.replicas[holder].losses)));
+        let groups = configs.iter().flat_map(ReplicaConfig::groups);
         let write = Write {
             at_ms: report::now_ms(),
             epoch: cluster.layout.depth(),
             replicas: configs.iter().flat_map(|config| config.members.clone()).collect(),
             must_be_read: keyspace.mode != Mode::Sloppy
-                && !keyspace.is_regional()
                 && holders.len() >= usize::from(*needed)
-                && configs
-                    .iter()
-                    .all(|config| config.w <= *needed && config.r + config.w > config.n()),
+                && groups.clone().all(|group| {
+                    group.w() <= *needed && usize::from(group.r() + group.w()) > group.members.len()
+                }),
+            regions: keyspace.is_regional().then(|| {
+                (cluster.region.clone(), groups.filter_map(|group| group.region.cloned()).collect())
+            }),
             holders,
             version,
         };
@@ -97,7 +130,8 @@ impl Shadow {
     pub(super) fn check_voted_copy(&self, node: usize, key: &Key, copy: &Version) {
         let Some(state) = self.keys.get(key) else { return };
         for write in state.writes.iter().filter(|write| write.holders.contains_key(&node)) {
-            if !copy.includes(&write.version, &state.retired) && self.is_owed(node, key, write) {
+            if !copy.includes(&write.version, &state.retired) && self.is_required(node, key, write)
+            {
                 let write = &write.version;
                 fail(
                     "complete votes",
@@ -110,14 +144,19 @@ impl Shadow {
 
     /// Returns whether a holder of `write` must have it. After a loss, that requires another replica
     /// from which it can be recovered.
-    fn is_owed(&self, node: usize, key: &Key, write: &Write) -> bool {
+    fn is_required(&self, node: usize, key: &Key, write: &Write) -> bool {
         if self.is_intact_holder(node, write) && !self.replicas[node].has_had_read_errors {
             return true;
         }
         let Some(view) = self.view_of(node) else { return false };
+        if view.layout.keyspace_by_id(key.keyspace()).is_none() {
+            return false;
+        }
         let uid = self.replicas[node].uid.unwrap();
         let configs = view.history.configs(key.keyspace(), key.token());
-        let groups = configs.iter().filter_map(|config| config.group_of(uid));
+        // A node that has become a replica again receives the write in that transition.
+        let complete = configs.iter().filter(|config| config.has_complete_copy(uid));
+        let groups = complete.filter_map(|config| config.group_of(uid));
         let mut sources = groups.flat_map(|group| group.readable_members().collect::<Vec<_>>());
         sources.any(|source| source != uid && self.is_intact_holder(self.index_of(source), write))
     }
@@ -162,12 +201,15 @@ impl Shadow {
     }
 
     /// Checks that a node is marked as synchronized for a new replica set only if it has every write
-    /// that was acknowledged without that set.
+    /// that was acknowledged without that set. That includes a write with a smaller W, unless a fault
+    /// may have made any node appear dead.
     fn check_replica_sets(&self, node: usize, view: &Cluster, key: &Key) {
         let (state, uid) = (&self.keys[key], self.replicas[node].uid.unwrap());
         let is_earlier = |write: &&Write| write.epoch < view.layout.depth();
         for write in state.writes.iter().filter(is_earlier) {
-            if !self.lacks(node, state, write) || !self.must_be_read(view, write) {
+            let has_live_holder = !self.has_had_outage && !write.holders.is_empty();
+            let is_required = has_live_holder || self.must_be_read(view, write);
+            if !is_required || !self.lacks(node, state, write) {
                 continue;
             }
             let claims_write = |config: &ReplicaConfig| {
@@ -175,6 +217,7 @@ impl Shadow {
                 let mut later = layouts.filter(|layout| layout.depth() > write.epoch);
                 let is_new = config.members.contains(&uid) && !write.replicas.contains(&uid);
                 later.any(|layout| layout.id() == config.origin)
+                    && write.is_needed_by(uid, config)
                     && (config.synced.contains(&uid) || is_new && config.has_complete_copy(uid))
             };
             if view.history.configs(key.keyspace(), key.token()).iter().any(claims_write) {
@@ -243,6 +286,7 @@ impl Shadow {
             let lacking =
                 config.members.iter().filter(|uid| self.lacks(self.index_of(**uid), state, write));
             write.at_ms < at_ms
+                && write.regions.is_none()
                 && write.epoch <= view.layout.depth()
                 && self.must_be_read(&view, write)
                 && lacking.count() >= config.r.into()
@@ -264,7 +308,7 @@ impl Shadow {
         self.keys.iter().filter(|(_, state)| is_scarce(state)).map(|(key, _)| key.clone()).collect()
     }
 
-    fn view_of(&self, node: usize) -> Option<Arc<Cluster>> {
+    pub(super) fn view_of(&self, node: usize) -> Option<Arc<Cluster>> {
         self.replicas[node].node.as_ref()?.cluster().ok()
     }
 }

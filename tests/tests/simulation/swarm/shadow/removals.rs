@@ -16,10 +16,12 @@ impl Shadow {
             return self.keys.get_mut(key).unwrap().writes.clear();
         }
 
-        if cluster.history.is_foreign_key(daemon.uid, key.keyspace(), key.token()) {
-            if old.is_live(self.unix_ms()) && !old.is_partial && !self.replicas[node].is_recovering
-            {
-                self.check_handoff(node, &cluster, key, old);
+        let record = self.keys.get_mut(key).unwrap().records_as_replica.remove(&node);
+        if !self.is_replica(node, key) {
+            let record =
+                record.filter(|record| record.is_live(self.unix_ms()) && !record.is_partial);
+            if let Some(record) = record.filter(|_| !self.replicas[node].is_recovering) {
+                self.check_handoff(node, &cluster, key, &record);
             }
             self.release_from_writes(node, key);
         } else if self.replicas[node].is_recovering && old.is_live(self.unix_ms()) {
@@ -29,7 +31,7 @@ impl Shadow {
         }
     }
 
-    /// A former replica may drop its copy once the new replicas and a write quorum have stored it.
+    /// A former replica may drop its copy once a write quorum of the new replicas has stored it.
     fn check_handoff(&self, node: usize, cluster: &Cluster, key: &Key, old: &Version) {
         let config = cluster.history.configs(key.keyspace(), key.token()).pop().unwrap();
         let has_stored = |uid: &&Uid| self.keys[key].has_stored(self.index_of(**uid), old);

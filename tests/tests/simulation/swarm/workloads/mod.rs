@@ -4,6 +4,7 @@
 mod churn;
 mod counters;
 mod expiry;
+mod inserts;
 mod locks;
 mod redis;
 mod registers;
@@ -24,6 +25,7 @@ pub(super) async fn run(world: Arc<World>, workload: Workload, rng: Rng) {
         WorkloadKind::SharedValues | WorkloadKind::OwnedValues => values::run(clients).await,
         WorkloadKind::Registers => registers::run(clients).await,
         WorkloadKind::Counters => counters::run(clients).await,
+        WorkloadKind::Inserts => inserts::run(clients).await,
         WorkloadKind::Locks => locks::run(clients).await,
         WorkloadKind::Expiry => expiry::run(clients).await,
         WorkloadKind::Churn => churn::run(clients).await,

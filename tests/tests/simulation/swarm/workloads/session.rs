@@ -177,6 +177,13 @@ impl Auditor {
             .unwrap_or_else(|error| report::fail("final read", format!("{key}: {error}")))
     }
 
+    pub(super) async fn get_many(&self, keys: Vec<String>) -> Vec<Entry> {
+        let results = self.0.get_many(keys).await.into_iter();
+        results
+            .map(|entry| entry.unwrap_or_else(|error| report::fail("final read", error)))
+            .collect()
+    }
+
     /// Returns the final state of a key, and checks that the key is still writable.
     pub(super) async fn audit(&self, key: &str) -> Entry {
         let entry = self.get(key).await;
