@@ -8,6 +8,9 @@ import os
 import re
 import subprocess
 import sys
+import tempfile
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,12 +20,14 @@ CATALOGUE = Path(__file__).resolve().parent
 ROOT = CATALOGUE.parent.parent
 SOURCE = ROOT / "target/mutants/source"
 GROUPS = ["study", "transitions", "integrity", "blind"]
-SWARM_TEST = "guarantees_hold_under_overlapping_faults"
+ONE_SEED_TEST = "simulation::swarm::one_seed"
+SEED_TIMEOUT_SECONDS = 600
 
-# The expression that replaces the token PLANTED in an edit.
+# The expression that replaces the token PLANTED in an edit. It reports its first evaluation.
 SWITCH = (
-    "({{ static IS_PLANTED: std::sync::LazyLock<bool> = std::sync::LazyLock::new("
-    '|| std::env::var("KVD_PLANTED").is_ok_and(|name| name == "{name}")); *IS_PLANTED }})'
+    "({{ static IS_PLANTED: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {{"
+    'if std::env::var_os("KVD_SEED").is_some() {{ eprintln!("reached the site of {name}"); }}'
+    'std::env::var("KVD_PLANTED").is_ok_and(|name| name == "{name}") }}); *IS_PLANTED }})'
 )
 
 
@@ -40,6 +45,17 @@ class Bug:
     edits: list[Edit]
     # The tests outside the swarm that should detect the bug, as TARGET::FILTER.
     tests: list[str]
+
+
+@dataclass
+class Run:
+    """The result of one seed of the swarm test."""
+
+    seed: int
+    # The name of the checker that failed.
+    violated: str | None
+    # The bugs whose PLANTED expression was evaluated.
+    reached: set[str]
 
 
 def load_catalogue() -> list[Bug]:
@@ -93,27 +109,63 @@ def cargo_test(arguments: list[str], **variables: str) -> subprocess.CompletedPr
     )
 
 
-def build(targets: list[str]) -> None:
+def build(targets: list[str]) -> str:
+    """Builds the tests, and returns Cargo's output."""
     result = cargo_test([*targets, "--no-run"])
     if result.returncode != 0:
         sys.exit(f"{result.stdout}\nthe source with the planted bugs does not compile")
+    return result.stdout
 
 
-def run_swarm(name: str, seeds: range) -> str | None:
-    """Describes the first seed that fails with the bug `name`, if there is one."""
-    result = cargo_test(
-        ["--test", "suite", "--", "--nocapture", SWARM_TEST],
-        KVD_PLANTED=name,
-        KVD_SEEDS=f"{seeds.start}..{seeds.stop}",
-        KVD_FIRST_FAILURE="1",
-    )
-    failures = re.findall(r"^seed (\d+): ([^:]+):", result.stdout, re.MULTILINE)
-    if not failures and result.returncode != 0:
-        sys.exit(f"{result.stdout}\nthe swarm test failed, but not in a seed")
-    if not failures:
-        return None
-    seed, checker = min((int(seed), checker) for seed, checker in failures)
-    return f"swarm after {seed - seeds.start + 1} seeds ({checker})"
+def build_suite() -> Path:
+    paths = re.findall(r"Executable .* \((.*)\)", build(["--test", "suite"]))
+    return SOURCE / str(paths[0])
+
+
+def run_seed(suite: Path, seed: int, planted: str = "") -> Run:
+    # A failed run does not remove its files.
+    with tempfile.TemporaryDirectory() as directory:
+        variables = {"KVD_SEED": str(seed), "KVD_PLANTED": planted, "TMPDIR": directory}
+        try:
+            result = subprocess.run(
+                [suite, "--in-process", ONE_SEED_TEST],
+                cwd=SOURCE / "tests",
+                env=os.environ | {"MIMALLOC_ALLOW_THP": "1"} | variables,
+                capture_output=True,
+                text=True,
+                timeout=SEED_TIMEOUT_SECONDS,
+                check=False,
+            )
+        except subprocess.TimeoutExpired:
+            return Run(seed, "termination", set())
+
+    reached = set(re.findall(r"^reached the site of (\S+)$", result.stderr, re.MULTILINE))
+    if result.returncode == 0:
+        return Run(seed, None, reached)
+    checker = re.search(r"^violation of ([^:]+):", result.stderr, re.MULTILINE)
+    return Run(seed, checker[1] if checker else "termination", reached)
+
+
+def run_until_failure(suite: Path, seeds: Iterable[int], planted: str = "") -> list[Run]:
+    """Runs the seeds in order on all CPUs. Only the last run that is returned can have failed."""
+    runs = []
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        for run in pool.map(lambda seed: run_seed(suite, seed, planted), seeds):
+            runs.append(run)
+            if run.violated:
+                pool.shutdown(cancel_futures=True)
+                break
+    return runs
+
+
+def run_swarm(suite: Path, bug: Bug, controls: list[Run]) -> str | None:
+    """Describes the first seed that fails with the bug, if there is one."""
+    # The simulation is deterministic, so a seed that never reaches the bug would pass again.
+    seeds = [control.seed for control in controls if bug.name in control.reached]
+    for run in run_until_failure(suite, seeds, bug.name):
+        if run.violated:
+            return f"swarm after {run.seed - controls[0].seed + 1} seeds ({run.violated})"
+    return None
 
 
 def run_listed_tests(bug: Bug) -> str | None:
@@ -146,17 +198,18 @@ def main() -> int:
     if unknown := set(options.names) - {bug.name for bug in bugs} - set(GROUPS):
         parser.error(f"no bug or group is named {', '.join(sorted(unknown))}")
     copy_source(changed)
-    build(["--test", "suite"])
+    suite = build_suite()
 
     seeds = range(options.first_seed, options.first_seed + options.seeds)
-    if failure := run_swarm("", seeds):
-        sys.exit(f"the {failure} fails without any planted bug, so a score would mean nothing")
+    controls = run_until_failure(suite, seeds)
+    if controls[-1].violated:
+        sys.exit(f"seed {controls[-1].seed} fails without a planted bug, so there is no score")
 
     missed = 0
     for bug in bugs:
         if options.names and not {bug.name, bug.group} & set(options.names):
             continue
-        detector = run_swarm(bug.name, seeds) or run_listed_tests(bug)
+        detector = run_swarm(suite, bug, controls) or run_listed_tests(bug)
         missed += detector is None
         print(f"{bug.group:12} {bug.name:44} {detector or 'NOT DETECTED'}", flush=True)
     return 1 if missed else 0
