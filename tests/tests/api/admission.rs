@@ -24,6 +24,7 @@ fn count_open_files(node: &Node) -> usize {
 }
 
 #[test(long, needs(PROCFS))]
+#[ignore = "slow; .ci/release runs this test"]
 fn abusive_traffic_does_not_fail_normal_requests_or_leak_resources() {
     let cluster = Cluster::start(3);
     for via in 0..3 {
@@ -113,6 +114,7 @@ fn read_client_thread_stats(node: &Node) -> Vec<(i32, u64)> {
 }
 
 #[test(needs(PROCFS))]
+#[ignore = "slow; .ci/release runs this test"]
 fn client_threads_have_lower_priority_than_peer_threads() {
     let tls_cluster = Cluster::start_tls_with(2, |_| {});
     // Without TLS, peers are recognized by their addresses.

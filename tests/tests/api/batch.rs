@@ -219,6 +219,7 @@ fn batch_put_with_replace_does_not_wait_for_a_paused_node() {
 /// paused node also applies the put when it resumes. The two attempts must result in a single
 /// write.
 #[test(long)]
+#[ignore = "slow; .ci/release runs this test"]
 fn batch_forwarded_to_a_paused_or_killed_node_is_written_once() {
     let mut cluster = Cluster::start(5);
     let mut load = Load::start(

@@ -89,6 +89,7 @@ fn busiest_key_group_is_listed_first() {
 }
 
 #[test(needs(TASKSET))]
+#[ignore = "slow; .ci/release runs this test"]
 fn status_warns_about_a_node_saturated_by_one_key_group() {
     let cluster = Cluster::start(1);
     // Pin the node to one CPU, so that a single client saturates it.

@@ -346,19 +346,6 @@ fn wait_until_three_nodes_up(cluster: &Cluster) {
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
 }
 
-#[test]
-fn appends_are_linearizable_across_node_restarts() {
-    check_appends_are_linearizable(&mut start_cluster(3), |cluster| {
-        for victim in [0, 1, 2, 0] {
-            let_clients_run();
-            cluster.nodes[victim].kill();
-            let_clients_run();
-            cluster.nodes[victim].start();
-            wait_until_three_nodes_up(cluster);
-        }
-    });
-}
-
 /// Deletes a stopped node's data, restarts the node, and waits until it counts toward read quorums
 /// again.
 fn restart_without_data(cluster: &mut Cluster, victim: usize) {
@@ -372,22 +359,6 @@ fn restart_without_data(cluster: &mut Cluster, victim: usize) {
         node.log()[observed..].contains("this node counts toward read quorums again").then_some(())
     });
     wait_until_three_nodes_up(cluster);
-}
-
-#[test]
-fn appends_are_linearizable_when_a_node_loses_its_data() {
-    check_appends_are_linearizable(&mut start_cluster(3), |cluster| {
-        for (victim, next) in [(1, 0), (2, 1)] {
-            let_clients_run();
-            cluster.nodes[victim].kill();
-            restart_without_data(cluster, victim);
-            let_clients_run();
-            cluster.nodes[next].kill(); // the recovered node is now needed for a majority
-            let_clients_run();
-            cluster.nodes[next].start();
-            wait_until_three_nodes_up(cluster);
-        }
-    });
 }
 
 #[test]

@@ -32,6 +32,7 @@ fn fill(path: &Path, percent: u64) {
 }
 
 #[test(long, needs(TMPFS))]
+#[ignore = "slow; .ci/release runs this test"]
 fn rereplication_pauses_on_a_full_disk_and_resumes_after_deletes() {
     let (small, large) = (Mount::tmpfs(512), Mount::tmpfs(4096));
     let mut cluster = Cluster::start_with(3, |node| {

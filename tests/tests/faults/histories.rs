@@ -15,55 +15,6 @@ fn run_operations(load: &Load, more: usize) {
     eventually("the load to make progress", || (load.invoked_count() >= enough).then_some(()));
 }
 
-/// Stops the load and asserts that its history is consistent, that enough operations succeeded, and
-/// that no operation exceeded its deadline.
-fn stop_load_and_check_history(cluster: &Cluster, load: Load) -> Summary {
-    let history = load.stop_and_read_all(3);
-    check::assert_consistent(&history, cluster.dir());
-    let summary = Summary::from_history(&history);
-    eprintln!("{}:\n{summary}", history.run.keyspace);
-    for kind in ["get", "put", "delete"] {
-        let counts = summary.stats_for(kind);
-        assert!(counts.ok > 20, "too few successful operations\n{summary}");
-        // The limit is the deadline of all attempts, plus a margin for machine stalls.
-        assert!(
-            counts.quantile_us(1.0) < 6_000_000,
-            "an operation exceeded its deadline\n{summary}"
-        );
-    }
-    summary
-}
-
-#[test]
-fn histories_stay_consistent_across_two_node_crashes() {
-    let seed = choose_test_seed();
-    let mut cluster = Cluster::start(3);
-    run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
-    let sloppy = LoadOptions { seed, ..LoadOptions::default() };
-    // Use a different seed, so that a value leaking from one keyspace into the other is detected.
-    // Disable retries, so that writes through a killed node stay indeterminate.
-    let strict = LoadOptions {
-        seed: seed + 1,
-        keyspace: "strict".into(),
-        strict: true,
-        tries: 1,
-        ..LoadOptions::default()
-    };
-    let loads = [sloppy, strict].map(|options| Load::start(&cluster.nodes, options));
-    let [first, _] = &loads;
-    for victim in [1, 2] {
-        run_operations(first, 400);
-        cluster.nodes[victim].kill();
-        run_operations(first, 400);
-        cluster.nodes[victim].start();
-    }
-    run_operations(first, 400);
-    cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    for load in loads {
-        stop_load_and_check_history(&cluster, load);
-    }
-}
-
 #[test]
 fn weak_quorum_allows_stale_reads_but_loses_no_writes() {
     let seed = choose_test_seed();

@@ -204,6 +204,7 @@ fn read_error_stops_the_node_and_is_never_reported_as_not_found() {
 }
 
 #[test(long, needs(PRELOAD))]
+#[ignore = "slow; .ci/release runs this test"]
 fn acknowledged_writes_survive_a_torn_write_at_any_point() {
     // Preallocating a WAL segment takes 4096 writes, followed by its header and its commit groups.
     // A shard is written when it is opened, and then by checkpoints.

@@ -20,6 +20,7 @@ use tests::topology::{wait_until_healed, wait_until_protocol_level_active};
 const TIMEOUT_MS: u64 = 1500;
 
 #[test(long, needs(NETWORK, PYTHON))]
+#[ignore = "slow; .ci/release runs this test"]
 fn python_library_keeps_the_guarantees_under_faults() {
     tests::net::with_private_network(|net| {
         let mut cluster = net.start_cluster(5);

@@ -30,6 +30,7 @@ const LIMITER_KEYSPACES: [(&str, &str); 2] =
 const PHASE_DURATION: Duration = Duration::from_secs(2);
 
 #[test(long, needs(NGINX))]
+#[ignore = "slow; .ci/release runs this test"]
 fn sessions_and_rate_limits_keep_their_guarantees_behind_nginx() {
     let mut cluster = start_cluster(5);
     let nginx = Nginx::start(&cluster);
