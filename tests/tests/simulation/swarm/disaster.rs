@@ -171,6 +171,10 @@ impl Run<'_> {
                     Some(snapshot) => *storage = snapshot.snapshot(),
                     None => storage.disk = Arc::default(),
                 }
+                if disaster == Disaster::Restore {
+                    // The guarantees assume that a restored node can reach a node that knows better.
+                    self.simulation.network.heal();
+                }
                 self.full.remove(&victim);
                 self.simulation.restart(victim);
             }
