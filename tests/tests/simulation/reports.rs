@@ -4,8 +4,8 @@ use super::admin::wrap;
 use super::{Simulation, make_keyspace, name_of, parse_regions};
 use proto::v1::change::Change;
 use proto::v1::{
-    Keyspace, Level, MakePlanRequest, Mode, NodeState, Op, OpState, OpsAction, OpsRequest,
-    PutManyRequest, PutRequest,
+    GetSafetyRequest, Keyspace, Level, MakePlanRequest, Mode, NodeState, Op, OpState, OpsAction,
+    OpsRequest, PutManyRequest, PutRequest,
 };
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -292,4 +292,29 @@ fn node_that_resumes_does_not_mistake_old_heartbeats_for_new_ones() {
         assert!(node.stats_at_ms <= paused_at_ms, "{} has new statistics", node.name);
         assert!(node.lag.as_ref().unwrap().checked_at_ms <= paused_at_ms);
     }
+}
+
+/// In a sparse cluster, a starting node assumes that all members are up.
+#[test]
+fn restarted_node_does_not_report_nodes_as_safe_to_stop_before_it_knows_of_failures() {
+    let mut simulation = Simulation::start(10, choose_test_seed(), &[]);
+    simulation.create_keyspaces([make_keyspace("strict", Mode::Strict)]);
+    simulation.make_sparse();
+    let list_safe = |simulation: &Simulation, via: usize| {
+        let request = GetSafetyRequest::default();
+        let reply = simulation.block_on(simulation.client(via).admin().get_safety(request));
+        let safe = reply.unwrap().into_inner().nodes.into_iter().filter(|node| node.safe);
+        BTreeSet::from_iter(safe.map(|node| node.node))
+    };
+    simulation.crash(9);
+    time::sleep(Duration::from_secs(15));
+    let expected = list_safe(&simulation, 1);
+
+    simulation.crash(0);
+    simulation.restart(0);
+    tests::assert_throughout(Duration::from_secs(15), || {
+        let mut safe = list_safe(&simulation, 0);
+        safe.remove("n10"); // it has stopped already
+        assert!(safe.is_subset(&expected), "{safe:?} is not within {expected:?}");
+    });
 }

@@ -23,6 +23,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// others count as stopped.
 const FLAGGED_POLLS_MAX: usize = 32;
 
+/// The time that a starting node needs to learn through gossip which members are down. Until then, the
+/// members that have not responded to it count as stopped.
+const GOSSIP_DELAY_MS: u64 = 10_000;
+
 /// Reports which nodes are safe to stop. If the request names a keyspace, also compares its current
 /// and proposed quorum settings.
 #[boxed]
@@ -107,7 +111,8 @@ fn observe(node: &Node, cluster: &Cluster, polled: &mut PolledFaults, uid: Uid) 
     let faults = match cluster.peers.get(&uid) {
         Some(peer) => polled.remove(&uid).unwrap_or_else(|| {
             let reported = peer.stats().map(|(stats, _)| stats.link_faults);
-            reported.or_else(|| (!peer.has_link_faults()).then(Vec::new))
+            let is_known = peer.has_ever_responded() || node.process.uptime_ms() > GOSSIP_DELAY_MS;
+            reported.or_else(|| (is_known && !peer.has_link_faults()).then(Vec::new))
         }),
         None => Some(list_link_faults(node, cluster)),
     };
