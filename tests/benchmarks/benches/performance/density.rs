@@ -5,7 +5,7 @@
 
 pub(crate) mod churn;
 pub(crate) mod uncached;
-mod workload;
+pub(crate) mod workload;
 
 use crate::measure::{
     Build, CONCURRENCY, KEYSPACE_KINDS, ResourceUsage, disk_bytes, print_header, settle,

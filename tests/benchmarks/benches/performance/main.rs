@@ -13,7 +13,7 @@
 //! | Variable | Meaning | Default |
 //! |---|---|---|
 //! | `KVD_BENCH_SECONDS` | Number of one-second rounds per row in the sections that alternate workloads | 5 |
-//! | `KVD_BENCH_BESIDE` | Other kvd binaries for `comparison`, `keyspaces`, `density` and `uncached`, separated by colons | None |
+//! | `KVD_BENCH_BESIDE` | Other kvd binaries for `comparison`, `keyspaces`, `multicore`, `density` and `uncached`, separated by colons | None |
 //! | `KVD_BENCH_FAULT` | Limits `sick-node` to the faults whose name contains this text | All |
 //! | `KVD_BENCH_ROWS` | Number of rows in `bulk` | 50000 |
 //! | `KVD_BENCH_KEYS` | Approximate number of keys in `data-size`, `density` and `uncached` | 250000 |
@@ -31,6 +31,7 @@ mod hot_key;
 mod load;
 mod many_clients;
 mod measure;
+mod multicore;
 mod open_loop;
 mod redis;
 mod regions;
@@ -42,13 +43,14 @@ use std::time::Instant;
 use tests::host::describe_machine;
 use tests::requirements::{NETWORK, PRELOAD, declare_requirements};
 
-const SECTIONS: [(&str, fn()); 14] = [
+const SECTIONS: [(&str, fn()); 15] = [
     ("comparison", comparison::compare_stores),
     ("keyspaces", comparison::compare_keyspace_kinds),
     ("redis", redis::run),
     ("redis-hashes", redis::run_hashes),
     ("hot-key", hot_key::run),
     ("bulk", bulk::run),
+    ("multicore", multicore::run),
     ("sick-node", sick_node::run),
     ("many-clients", many_clients::run),
     ("noisy-neighbors", many_clients::run_noisy_neighbors),

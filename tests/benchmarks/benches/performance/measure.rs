@@ -47,9 +47,15 @@ impl Build {
 
     /// Starts nodes whose IP addresses differ from the clients', as on separate machines.
     pub(crate) fn start_cluster(&self) -> Cluster {
+        self.start_cluster_with(|_| ())
+    }
+
+    /// Like [`Self::start_cluster`], but also applies `configure` to each node.
+    pub(crate) fn start_cluster_with(&self, configure: impl Fn(&mut Node)) -> Cluster {
         Cluster::start_with(3, |node| {
             assign_own_address(node);
             node.program = Some(self.program.clone());
+            configure(node);
         })
     }
 }

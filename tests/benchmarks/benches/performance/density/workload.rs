@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use proto::v1::{GetManyRequest, GetRequest, PutManyRequest, PutRequest, get_outcome, put_outcome};
 use std::cell::RefCell;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 use tests::process::{Cluster, Node, start_all};
 use tests::rng::Rng;
@@ -16,28 +17,28 @@ const BATCH_KEYS: u64 = 100;
 const BATCH_CONCURRENCY: usize = 8;
 
 /// The files that hold the index and the small values.
-pub(super) const DATABASE_FILES: [&str; 2] = ["shard", "run"];
-pub(super) const DATA_FILES: [&str; 4] = ["shard", "run", "log", "spare"];
+pub(crate) const DATABASE_FILES: [&str; 2] = ["shard", "run"];
+pub(crate) const DATA_FILES: [&str; 4] = ["shard", "run", "log", "spare"];
 
 /// A keyspace with numbered keys.
 #[derive(Clone, Copy)]
-pub(super) struct DataSet<'a> {
-    pub(super) keyspace: &'a str,
-    pub(super) keys: u64,
-    pub(super) value_bytes: usize,
+pub(crate) struct DataSet<'a> {
+    pub(crate) keyspace: &'a str,
+    pub(crate) keys: u64,
+    pub(crate) value_bytes: usize,
     /// The number of key groups, or 0 for none.
-    pub(super) groups: u64,
+    pub(crate) groups: u64,
 }
 
 /// The outcome of a series of batches.
 #[derive(Default)]
-pub(super) struct BatchReport {
-    pub(super) failed_puts: u64,
-    pub(super) slowest: Duration,
+pub(crate) struct BatchReport {
+    pub(crate) failed_puts: u64,
+    pub(crate) slowest: Duration,
 }
 
 impl<'a> DataSet<'a> {
-    pub(super) fn new(keyspace: &'a str, keys: u64) -> Self {
+    pub(crate) fn new(keyspace: &'a str, keys: u64) -> Self {
         Self { keyspace, keys, value_bytes: 100, groups: 0 }
     }
 
@@ -55,12 +56,12 @@ impl<'a> DataSet<'a> {
             .collect()
     }
 
-    pub(super) fn put(self, number: u64) -> PutRequest {
+    pub(crate) fn put(self, number: u64) -> PutRequest {
         let (key, value) = (self.key(number), self.value(number));
         PutRequest { keyspace: self.keyspace.into(), key, value, ..PutRequest::default() }
     }
 
-    pub(super) fn get(self, number: u64) -> GetRequest {
+    pub(crate) fn get(self, number: u64) -> GetRequest {
         GetRequest {
             keyspace: self.keyspace.into(),
             key: self.key(number),
@@ -69,14 +70,19 @@ impl<'a> DataSet<'a> {
     }
 
     /// Writes every key once.
-    pub(super) fn load(self, cluster: &Cluster) {
-        let puts = (0..self.keys).map(|number| self.put(number));
+    pub(crate) fn load(self, cluster: &Cluster) {
+        self.load_range(cluster, 0..self.keys);
+    }
+
+    /// Writes the keys with the given numbers once.
+    pub(crate) fn load_range(self, cluster: &Cluster, numbers: Range<u64>) {
+        let puts = numbers.map(|number| self.put(number));
         assert_eq!(send_batches(cluster, puts, None, LONG_TIMEOUT_MS).failed_puts, 0);
     }
 
     /// Overwrites `count` random keys with the default timeout, at up to `per_second` puts per
     /// second.
-    pub(super) fn overwrite(
+    pub(crate) fn overwrite(
         self,
         cluster: &Cluster,
         count: u64,
@@ -88,7 +94,7 @@ impl<'a> DataSet<'a> {
     }
 
     /// Checks the value of every key.
-    pub(super) fn verify(self, cluster: &Cluster) {
+    pub(crate) fn verify(self, cluster: &Cluster) {
         let client = &cluster.client(0);
         let verify = |first: u64| async move {
             let mut numbers = first..self.keys.min(first + BATCH_KEYS);
@@ -139,7 +145,7 @@ fn send_batches(
 
 /// Runs `clients` closed loops of `request` for `duration`, and returns the number of successful
 /// requests per second. `request` receives a random number.
-pub(super) fn measure_rate(
+pub(crate) fn measure_rate(
     cluster: &Cluster,
     clients: u64,
     duration: Duration,
@@ -158,7 +164,7 @@ pub(super) fn measure_rate(
 }
 
 /// Drops the files of `nodes` from the operating system's cache.
-pub(super) fn evict(nodes: &[Node]) {
+pub(crate) fn evict(nodes: &[Node]) {
     for _file in open_store_files(nodes, "") {
         #[cfg(target_os = "linux")]
         rustix::fs::fadvise(_file, 0, None, rustix::fs::Advice::DontNeed).expect("fadvise failed");
@@ -166,7 +172,7 @@ pub(super) fn evict(nodes: &[Node]) {
 }
 
 /// Restarts all nodes after applying `configure` to each.
-pub(super) fn restart(cluster: &mut Cluster, configure: impl Fn(&mut Node)) {
+pub(crate) fn restart(cluster: &mut Cluster, configure: impl Fn(&mut Node)) {
     for node in &mut cluster.nodes {
         assert!(node.stop().success());
         configure(node);
@@ -178,7 +184,7 @@ pub(super) fn restart(cluster: &mut Cluster, configure: impl Fn(&mut Node)) {
 
 /// Gives a node 1/32 of the default memory, so that its data behaves as if it were 32 times as
 /// large.
-pub(super) fn scale_down(node: &mut Node) {
+pub(crate) fn scale_down(node: &mut Node) {
     node.cache_mib = 8;
     node.env.push(("KVD_WRITE_BUFFER_MIB", "1".into()));
 }
