@@ -4,8 +4,8 @@ use crate::config::{
     CertsCommand, Cli, Command, Config, ConfigError, Flags, TokenCommand, inspect, service,
 };
 use crate::{certs, dev, exit, fork, salvage, server, token};
-use kvd_runtime::threads::{shut_down_runtime, worker_count};
-use kvd_runtime::{logging, preemption, stderr};
+use kvd_runtime::threads::{peer_worker_count, set_parallelism, shut_down_runtime};
+use kvd_runtime::{lock_times, logging, preemption, stderr};
 use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -59,7 +59,12 @@ fn run_node(flags: Flags) -> ExitCode {
     {
         tracing::warn!("{warning}");
     }
-    match block_on(server::run(config)) {
+    if let Some(threads) = config.threads {
+        set_parallelism(threads.get() as usize);
+    }
+    let outcome = block_on(server::run(config));
+    lock_times::write_report();
+    match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<exit::DamageFound>() => restart(&error),
         Err(error) => report_error(&format!("{error:#}"), exit::classify(&error)),
@@ -85,7 +90,7 @@ fn restart(cause: &anyhow::Error) -> ExitCode {
 fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let mut threads = tokio::runtime::Builder::new_multi_thread();
     threads.on_thread_unpark(preemption::apply_policy);
-    let runtime = threads.enable_all().worker_threads(worker_count()).build()?;
+    let runtime = threads.enable_all().worker_threads(peer_worker_count()).build()?;
     let outcome = runtime.block_on(work);
     shut_down_runtime(runtime, SHUTDOWN_TIMEOUT);
     outcome

@@ -26,7 +26,7 @@ use kvd_maintenance::admin::usage::UsageTracker;
 use kvd_maintenance::admin::{certs, compact, disk, status};
 use kvd_maintenance::change::{Planner, automatic, ratification};
 use kvd_maintenance::rebalance::{self, Rebalancer};
-use kvd_maintenance::repair::gc::{DEFAULT_GRACE_PERIOD, TombstoneCollector};
+use kvd_maintenance::repair::gc::{DEFAULT_GRACE_PERIOD, GraceLogOptions, TombstoneCollector};
 use kvd_maintenance::repair::hints::HintedHandoff;
 use kvd_maintenance::repair::horizon::CollectionHorizon;
 use kvd_maintenance::repair::merkle_tree::MerkleTree;
@@ -301,6 +301,7 @@ pub(crate) fn restore_node(
         start,
         protocol_level = config.protocol_level().0,
         platform = platform::NAME,
+        threads = kvd_runtime::threads::parallelism(),
         data_dir = %config.data_dir.display(),
         "kvd {} listening", env!("CARGO_PKG_VERSION"),
     );
@@ -518,7 +519,10 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     node.spawn(Arc::clone(&hints).run());
     node.spawn(Arc::clone(&repair).run());
     node.spawn(Arc::clone(&scrub).run());
-    node.spawn(Arc::clone(&gc).run());
+    node.spawn(Arc::clone(&gc).run(GraceLogOptions {
+        directory: config.data_dir.clone(),
+        memory_bytes: config.write_buffer_mib.bytes() as usize,
+    }));
     let quarantine = Arc::new(QuarantineFiles::new(&config.data_dir));
     node.spawn(
         Screener { node: Arc::clone(node), tree: Arc::clone(&tree), horizon, quarantine }.run(),

@@ -21,7 +21,7 @@ pub use kvd_net::listener::Pipe;
 pub use kvd_runtime::clock::{now_ms, random_u64};
 pub use kvd_runtime::simulation::{Process, observe, set_observer};
 pub use kvd_storage::disk::{Disk, DiskFile, DiskSpace};
-pub use kvd_storage::observed::Commit;
+pub use kvd_storage::observed::{Commit, Publication};
 pub use kvd_storage::{record, wal};
 
 /// The WAL segment size of a simulated node. It is small so that many nodes fit in memory.

@@ -9,6 +9,7 @@ mod daemon;
 mod http;
 mod interpreter;
 mod kv;
+mod peer_reads;
 mod redis;
 mod reflection;
 mod replica;

@@ -3,18 +3,19 @@
 use super::caller::get_session;
 use super::daemon::Daemon;
 use super::interpreter::create_interpreter;
+use super::peer_reads::{self, PeerRead};
 use super::reply::respond;
 use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::future::BoxFuture;
-use kvd_cluster::link::inbound::{self, CallHandler, InboundConnection, record_peer_call};
+use kvd_cluster::link::inbound::{self, CallHandler, InboundConnection};
 use kvd_cluster::link::messages::{LinkReceiver, LinkSender};
 use kvd_cluster::membership::{claims, consensus, exchange, forming, levels};
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::wire::{kvd_version, parse_layout_id};
 use kvd_cluster::node::{Cluster, Node};
 use kvd_cluster::proposer;
-use kvd_cluster::replica::{acceptor, corrupt, handlers, many};
+use kvd_cluster::replica::{acceptor, handlers, many};
 use kvd_coordinator::{put, scan};
 use kvd_core::admission::SMALL_BYTES_MAX;
 use kvd_core::id::KeyspaceId;
@@ -31,8 +32,8 @@ use kvd_runtime::{clock, panics};
 use proto::v1::replica_server::Replica;
 use proto::v1::{
     AdoptReply, AdoptRequest, Call, CoordinateCall, GossipAnswer, GossipCall, IdentifyReply,
-    IdentifyRequest, LayoutRef, LinkReply, LinkRequest, MergeCall, ReadCall, ScanCall, Stamp,
-    answer, call, coordinate_call,
+    IdentifyRequest, LayoutRef, LinkReply, LinkRequest, MergeCall, ScanCall, Stamp, answer, call,
+    coordinate_call,
 };
 use std::pin::Pin;
 use std::sync::Arc;
@@ -110,7 +111,7 @@ impl CallHandler for Daemon {
         calls: Vec<Call>,
     ) {
         let received_at = clock::now();
-        let (mut merges, mut timeout_ms) = (Vec::new(), 0);
+        let (mut reads, mut merges, mut timeout_ms) = (Vec::new(), Vec::new(), 0);
         for mut call in calls {
             record_key_accesses(&call, link.is_bulk);
             if let Some(trace) = call.trace.take() {
@@ -129,19 +130,14 @@ impl CallHandler for Daemon {
                     timeout_ms = deadline_ms.max(timeout_ms);
                 }
                 Call { id, deadline_ms, body: Some(call::Body::Read(request)), .. } => {
-                    match self.try_read_inline(link, cluster, &request, received_at) {
-                        Some(outcome) => link.respond(id, outcome).await,
-                        None => {
-                            Box::pin(self.spawn_read(link, id, deadline_ms, request, received_at))
-                                .await
-                        }
-                    }
+                    reads.push(PeerRead { id, deadline_ms, request, received_at });
                 }
                 // Box these large futures so that they do not enlarge the future used for every
                 // read.
                 call => Box::pin(self.handle_call(link, cluster, stamp, received_at, call)).await,
             }
         }
+        peer_reads::handle_all(link, cluster, reads).await;
         if !merges.is_empty() {
             self.handle_merge_calls(link, merges, timeout_ms, received_at).await;
         }
@@ -179,57 +175,6 @@ impl Daemon {
         link.spawn_calls(calls, Duration::from_millis(timeout_ms.into()), part, work).await;
     }
 
-    /// Reads a key from the local replica without spawning a task. Returns `None` if the read must
-    /// take the slow path, for example because the record is corrupt.
-    fn try_read_inline(
-        &self,
-        link: &InboundConnection,
-        cluster: &Cluster,
-        request: &ReadCall,
-        received_at: Instant,
-    ) -> Option<Result<answer::Body, Failure>> {
-        if self.node.store.disk_activity().has_slow_reads() {
-            return None; // a disk read would delay all other calls on this link
-        }
-        let began = clock::now();
-        let outcome = panics::contain_sync(|| {
-            panics::inject_test_panic("replica", &request.key);
-            handlers::read_fast_path(&self.node, cluster, request)
-        });
-        let outcome = outcome.unwrap_or_else(|_| {
-            Some(Err(errors::into_read_failure(failures::handler_panicked())))
-        })?;
-        if !link.is_bulk && (self.node.admission.slow.is_slow(received_at) || Trace::is_exported())
-        {
-            let failed = outcome.as_ref().map(drop).map_err(|failure| failure.code());
-            record_peer_call(
-                &self.node,
-                link.from,
-                &describe_read(request, received_at),
-                began,
-                Some(failed),
-            );
-        }
-        Some(outcome)
-    }
-
-    async fn spawn_read(
-        &self,
-        link: &InboundConnection,
-        id: u64,
-        deadline_ms: u32,
-        request: ReadCall,
-        received_at: Instant,
-    ) {
-        let part = (!link.is_bulk).then(|| describe_read(&request, received_at));
-        let (node, from) = (Arc::clone(&self.node), link.from);
-        let timeout = Duration::from_millis(deadline_ms.into());
-        let lane = if link.is_bulk { Lane::Bulk } else { Lane::Requests };
-        let until = corrupt::compute_repair_deadline(clock::now() + timeout);
-        let work = async move { handlers::read_slow_path(&node, from, request, lane, until).await };
-        link.spawn_tracked_call(id, timeout, part, catch_panic(work)).await;
-    }
-
     /// Handles one RPC from a peer. RPCs that complete quickly are handled inline. RPCs that wait
     /// for disk I/O or for another node run in their own task.
     async fn handle_call(
@@ -247,10 +192,7 @@ impl Daemon {
         let node = Arc::clone(&self.node);
         match body {
             Some(call::Body::Read(request)) => {
-                match self.try_read_inline(link, cluster, &request, received_at) {
-                    Some(outcome) => link.respond(id, outcome).await,
-                    None => self.spawn_read(link, id, deadline_ms, request, received_at).await,
-                }
+                PeerRead { id, deadline_ms, request, received_at }.handle(link, cluster).await;
             }
             Some(call::Body::Hints(request)) => {
                 link.respond(id, Ok(answer::Body::Hints(self.hints.handle_local_call(&request))))
@@ -504,16 +446,6 @@ impl Daemon {
                 .await
             }
         }
-    }
-}
-
-fn describe_read(request: &ReadCall, received_at: Instant) -> PeerCallSummary {
-    PeerCallSummary {
-        kind: PeerCallKind::Read,
-        keyspace: request.keyspace,
-        key: request.key.clone(),
-        keys: 1,
-        since: received_at,
     }
 }
 

@@ -95,6 +95,11 @@ fn render_config(config: &Config, matches: &ArgMatches, file: Option<&Path>) -> 
                 let mib = config.hint_total_mib.map_or(0, Bounded::get);
                 (format!("{key} = {mib}"), "default, derived from hint_mib".to_owned())
             }
+            // In a file, this default would override the number of cores on another machine.
+            (None, _, None) if key == "threads" => {
+                let cores = kvd_runtime::threads::cpu_count();
+                (format!("# {key} = {cores}"), "default, the number of cores".to_owned())
+            }
             (None, _, None) => match extract_default_from_help(arg) {
                 // In a file, this default would be an explicit setting, and so apply to Redis connections.
                 Some(word) if key == "connection_age" => {

@@ -83,6 +83,10 @@ settings! {
     /// Data directory, created if it does not exist.
     #[arg(env = "KVD_DATA_DIR", value_name = "DIR")]
     data_dir: PathBuf = "kvd-data";
+    /// Number of cores, from 1 to 1024, used to size the thread pools and concurrency limits. This does
+    /// not limit CPU usage. By default, it is the number of cores that the process can use.
+    #[arg(env = "KVD_THREADS", value_name = "COUNT")]
+    threads: Bounded<1, 1024>;
     /// Size of the database page cache, in MiB.
     #[arg(env = "KVD_CACHE_MIB", value_name = "MIB")]
     cache_mib: Bounded<1, 1_048_576> = "256";

@@ -52,15 +52,16 @@ pub fn has_queue_space(item_kib: usize, free_kib: usize, capacity_kib: usize) ->
 /// Tracks a node's recent throughput and derives its concurrency limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Admission {
+    min_limit: usize,
     max_limit: usize,
     per_second: u64,
     network_ms: u64,
 }
 
 impl Admission {
-    /// Creates a limiter with no throughput history. The limit never exceeds `max_limit`.
-    pub fn new(max_limit: usize) -> Self {
-        Self { max_limit, per_second: 0, network_ms: 0 }
+    /// Creates a limiter with no throughput history, and with the given bounds on its limit.
+    pub fn new(min_limit: usize, max_limit: usize) -> Self {
+        Self { min_limit, max_limit, per_second: 0, network_ms: 0 }
     }
 
     /// Records that the node completed `requests` requests in the last `ms` milliseconds.
@@ -83,7 +84,7 @@ impl Admission {
     /// Returns the maximum number of in-flight requests.
     pub fn limit(&self) -> usize {
         let by_rate = self.per_second.saturating_mul(TARGET_LATENCY_MS + self.network_ms) / 1000;
-        usize::try_from(by_rate).unwrap_or(usize::MAX).max(MIN_LIMIT).min(self.max_limit)
+        usize::try_from(by_rate).unwrap_or(usize::MAX).max(self.min_limit).min(self.max_limit)
     }
 }
 
@@ -114,7 +115,7 @@ mod tests {
 
     #[test]
     fn limit_equals_throughput_times_target_latency() {
-        let mut admission = Admission::new(4096);
+        let mut admission = Admission::new(MIN_LIMIT, 4096);
         assert_eq!(admission.limit(), MIN_LIMIT, "an idle node should admit a burst");
         for _ in 0..40 {
             admission.record_completed(2000, 250);

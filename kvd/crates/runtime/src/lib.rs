@@ -9,10 +9,12 @@
 //! | [`metrics`] | Counters and latency histograms |
 //! | [`panics`] | The panic policy |
 //! | [`sync`] | Locks that follow the panic policy |
+//! | [`lock_times`] | The time for which those locks are held, for benchmarks |
 //! | [`weak_map`] | Per-key state that exists only while it is in use |
-//! | [`threads`] | The thread pool for client requests |
+//! | [`threads`] | The number of threads, and the runtime for client requests |
 //! | [`task`] | Task spawning |
 //! | [`worker`] | Dedicated threads |
+//! | [`pool`] | Pools of reusable threads |
 //! | [`blocking`] | Blocking work |
 //! | [`preemption`] | Batch scheduling under load |
 //! | [`permissions`] | Owner-only file modes |
@@ -23,11 +25,13 @@
 pub mod backoff;
 pub mod blocking;
 pub mod clock;
+pub mod lock_times;
 pub mod logging;
 pub mod metrics;
 pub mod panics;
 pub mod permissions;
 pub mod platform;
+pub mod pool;
 pub mod preemption;
 pub mod simulation;
 pub mod stderr;

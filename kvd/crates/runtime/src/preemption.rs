@@ -42,3 +42,11 @@ pub fn apply_policy() {
         platform::set_batch_scheduling(policy == BATCH);
     }
 }
+
+/// Lets the threads that are waiting for this core run first, if the node is under load. They often
+/// add work to the caller's batch. The call returns immediately if the core is not contended.
+pub fn yield_if_loaded() {
+    if APPLIED_POLICY.get() == BATCH && !simulation::is_active() {
+        std::thread::yield_now();
+    }
+}

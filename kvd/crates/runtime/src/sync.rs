@@ -1,7 +1,9 @@
 //! The daemon's locks. A panic aborts the process while one is held exclusively, so no thread can
 //! observe a partial update. See [`panics`](crate::panics).
 
+use crate::lock_times::HoldTimer;
 use crate::panics::{FailStopGuard, enter_fail_stop};
+use std::any::type_name;
 use std::ops::{Deref, DerefMut};
 
 pub use parking_lot::RwLockReadGuard;
@@ -23,6 +25,7 @@ pub struct RwLock<T>(parking_lot::RwLock<T>);
 /// A lock guard that makes panics fatal.
 #[must_use]
 pub struct Exclusive<G> {
+    _timer: Option<Box<HoldTimer>>,
     guard: G,
     _fail_stop: FailStopGuard,
 }
@@ -63,7 +66,7 @@ impl<T> RwLock<T> {
 
 impl<G> Exclusive<G> {
     fn new(guard: G) -> Self {
-        Self { guard, _fail_stop: enter_fail_stop() }
+        Self { guard, _fail_stop: enter_fail_stop(), _timer: HoldTimer::start(type_name::<G>()) }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The dedicated thread pool for client requests.
+//! The number of cores that a node is sized for, and the dedicated runtime for client requests.
 //!
 //! Peer traffic runs on separate threads, which have a higher CPU priority. A node therefore keeps
 //! responding to its peers regardless of client load. If the threads were shared, an overload would
@@ -10,6 +10,7 @@ use rustix::process::getpriority_process;
 use std::cell::Cell;
 use std::io;
 use std::num::NonZero;
+use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 
@@ -18,6 +19,11 @@ pub use proto_base::shutdown::shut_down_runtime;
 /// The amount added to the nice value of client threads. On a contended core, a client thread gets
 /// one third as much CPU time as a peer thread.
 const CLIENT_NICENESS_OFFSET: i32 = 5;
+
+/// The number of cores up to which the limits on concurrent work have their base values.
+const BASE_LIMIT_CORES: usize = 8;
+
+static PARALLELISM: OnceLock<usize> = OnceLock::new();
 
 thread_local! {
     static IS_CLIENT_THREAD: Cell<bool> = const { Cell::new(false) };
@@ -28,11 +34,35 @@ pub fn is_client_thread() -> bool {
     IS_CLIENT_THREAD.get()
 }
 
-/// Returns the number of worker threads for each tokio runtime: half the number of CPUs, rounded
-/// up. The client and peer runtimes together therefore have about one thread per CPU. Using twice
-/// as many threads increases CPU time per request by about 17% because of more frequent wakeups.
-pub fn worker_count() -> usize {
-    cpu_count().div_ceil(2)
+/// Overrides the number of cores that the process is sized for. Has no effect once [`parallelism`]
+/// has been called.
+pub fn set_parallelism(cores: usize) {
+    PARALLELISM.get_or_init(|| cores);
+}
+
+/// Returns the number of cores that the runtimes, pools and admission limits are sized for.
+pub fn parallelism() -> usize {
+    if simulation::is_active() { cpu_count() } else { *PARALLELISM.get_or_init(cpu_count) }
+}
+
+/// Returns a limit on concurrent work that is `base` on up to eight cores, and proportionally higher
+/// on more.
+pub fn scale_limit(base: usize) -> usize {
+    base * parallelism().max(BASE_LIMIT_CORES) / BASE_LIMIT_CORES
+}
+
+/// Returns the number of worker threads for peer connections and background work. Half of the cores
+/// are enough, because a replica's part of a request costs less than the coordinator's.
+pub fn peer_worker_count() -> usize {
+    parallelism().div_ceil(2)
+}
+
+/// Returns the number of worker threads for client requests.
+///
+/// On two cores, the peer and storage threads already keep the second core busy, and another worker
+/// would only add wakeups.
+pub fn client_worker_count() -> usize {
+    if parallelism() <= 2 { 1 } else { parallelism() }
 }
 
 /// Returns the number of CPUs that the process can use.
@@ -58,7 +88,7 @@ impl ClientThreads {
         let mut threads = Builder::new_multi_thread();
         threads
             .enable_all()
-            .worker_threads(worker_count())
+            .worker_threads(client_worker_count())
             .thread_name("kvd-clients")
             .on_thread_start(move || {
                 IS_CLIENT_THREAD.set(true);

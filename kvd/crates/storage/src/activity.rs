@@ -2,12 +2,11 @@
 //! overlaps reads while they are waiting for the disk.
 
 use kvd_core::membership::sickness::DiskSample;
+use kvd_runtime::pool::{DEFAULT_STACK_BYTES, Helpers, Pool, PoolOptions};
 use kvd_runtime::sync::Mutex;
-use kvd_runtime::{blocking, clock};
+use kvd_runtime::{blocking, clock, threads};
 use std::cell::Cell;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -22,24 +21,20 @@ const SLOW_READ: Duration = Duration::from_micros(50);
 const SLOW_READS_EXPECTED_FOR: Duration = Duration::from_secs(1);
 
 /// The maximum number of concurrent reads in one batch.
-const READ_THREADS_MAX: usize = 32;
+const BATCH_READS_MAX: usize = 32;
 
-/// The approximate CPU time needed to start and join a thread.
-const THREAD_COST: Duration = Duration::from_micros(100);
+/// The maximum number of read threads at each priority, on a node with up to eight cores.
+const READ_THREADS_MAX: usize = 64;
 
 thread_local! {
-    /// The total time that this thread has spent in slow reads.
-    static DISK_WAIT: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    /// The helpers of the batch that this thread is reading, until its first cache miss.
+    static UNSTARTED_HELPERS: Cell<Option<Helpers>> = const { Cell::new(None) };
+    static THREAD_DISK_READS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// The policy for starting the threads of a batch of reads.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FanOut {
-    /// Start the threads before the first read, which minimizes latency.
-    Immediate,
-    /// Spend at most as much time on starting threads as the caller has waited for the disk. A
-    /// batch of cached reads therefore does not start any threads.
-    OnCacheMiss,
+/// Returns the number of reads by the calling thread that have missed the cache.
+pub fn count_thread_disk_reads() -> u64 {
+    THREAD_DISK_READS.get()
 }
 
 /// The kind of a disk operation.
@@ -54,11 +49,13 @@ pub enum Operation {
 }
 
 /// The unfinished operations of one disk, and the latency of those completed since the last sample.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct DiskActivity {
     state: Mutex<State>,
     /// Whether [`State::last_slow_read`] is set. It saves cached reads from taking the lock.
     has_slow_reads: AtomicBool,
+    unfinished_reads: AtomicUsize,
+    readers: Pool,
 }
 
 #[derive(Debug, Default)]
@@ -85,9 +82,32 @@ pub struct Unfinished<'a> {
     due: Instant,
 }
 
+impl Default for DiskActivity {
+    fn default() -> Self {
+        Self {
+            state: Mutex::default(),
+            has_slow_reads: AtomicBool::default(),
+            unfinished_reads: AtomicUsize::default(),
+            readers: Pool::new(PoolOptions {
+                name: "kvd-read",
+                threads_max: threads::scale_limit(READ_THREADS_MAX),
+                stack_bytes: DEFAULT_STACK_BYTES,
+            }),
+        }
+    }
+}
+
 impl DiskActivity {
     /// Records the start of an operation that transfers `bytes` bytes.
     pub fn begin(&self, operation: Operation, bytes: usize) -> Unfinished<'_> {
+        if operation == Operation::Read {
+            self.unfinished_reads.fetch_add(1, Ordering::Relaxed);
+            THREAD_DISK_READS.set(THREAD_DISK_READS.get() + 1);
+            if let Some(helpers) = UNSTARTED_HELPERS.take() {
+                helpers.start(BATCH_READS_MAX - 1);
+            }
+        }
+
         let began = clock::now();
         let due = began + Duration::from_nanos(bytes as u64 * TRANSFER_NS_PER_BYTE);
         self.state.lock().unfinished.push((operation, due));
@@ -104,64 +124,25 @@ impl DiskActivity {
         }
     }
 
-    /// Warms the caches by calling `read` concurrently for each index below `count`. Does nothing
-    /// unless reads are slow.
-    pub fn prefetch(&self, count: usize, fan_out: FanOut, read: &(dyn Fn(usize) + Sync)) {
-        if count < 2 || !self.has_slow_reads() {
-            return;
-        }
-        // Adjacent keys often share a page, so each thread claims a contiguous range of keys.
-        let step = count.div_ceil(4 * READ_THREADS_MAX);
-        let next = AtomicUsize::new(0);
-        let claim = || {
-            let starts = std::iter::repeat_with(|| next.fetch_add(step, Ordering::Relaxed));
-            starts
-                .take_while(|start| *start < count)
-                .flat_map(|start| start..count.min(start + step))
-        };
-        let waited_before = DISK_WAIT.get();
-        let needs_thread = |started: usize| {
-            let waited = DISK_WAIT.get() - waited_before;
-            started + 1 < READ_THREADS_MAX.min(count)
-                && next.load(Ordering::Relaxed) < count
-                && (fan_out == FanOut::Immediate || waited >= THREAD_COST * (started as u32 + 1))
-        };
-        blocking::run_in_place(|| {
-            thread::scope(|scope| {
-                let spawn = || {
-                    let builder = thread::Builder::new().name("kvd-read".into());
-                    builder.spawn_scoped(scope, || claim().for_each(read))
-                };
-                let mut threads = Vec::new();
-                for index in claim() {
-                    // If no thread can be created, the calling thread performs the reads.
-                    while needs_thread(threads.len())
-                        && let Ok(thread) = spawn()
-                    {
-                        threads.push(thread);
-                    }
-                    read(index);
-                }
-                // Dropping a handle would detach its thread, which can crash the process if that
-                // thread is exiting (glibc bug 19951).
-                for thread in threads {
-                    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-                }
-            });
-        });
+    /// Returns whether a read is waiting for the disk, or has done so recently.
+    pub fn may_read_slowly(&self) -> bool {
+        self.unfinished_reads.load(Ordering::Relaxed) > 0 || self.has_slow_reads()
     }
 
-    /// Returns the result of `read` for each index below `count`. The calls run concurrently if
-    /// reads are slow.
-    pub fn read_all<T: Send + Sync>(
+    /// Returns the result of `read` for each item. After the first cache miss, the remaining reads
+    /// run concurrently. Cached reads involve no other thread, because waking one costs more than
+    /// the read.
+    pub fn read_all<Item: Send + 'static, Output: Send + 'static>(
         &self,
-        count: usize,
-        read: impl Fn(usize) -> T + Sync,
-    ) -> Vec<T> {
-        let results = Vec::from_iter((0..count).map(|_| OnceLock::new()));
-        self.prefetch(count, FanOut::OnCacheMiss, &|index| _ = results[index].set(read(index)));
-        let results = results.into_iter().enumerate();
-        results.map(|(index, result)| result.into_inner().unwrap_or_else(|| read(index))).collect()
+        items: Vec<Item>,
+        read: impl Fn(Item) -> Output + Send + Sync + 'static,
+    ) -> Vec<Output> {
+        blocking::run_in_place(|| {
+            let results =
+                self.readers.map(items, read, |helpers| UNSTARTED_HELPERS.set(Some(helpers)));
+            UNSTARTED_HELPERS.take();
+            results
+        })
     }
 
     /// Returns whether no commit is in progress.
@@ -195,13 +176,15 @@ impl Drop for Unfinished<'_> {
             state.unfinished.swap_remove(index);
         }
         if self.operation == Operation::Read && self.began.elapsed() >= SLOW_READ {
-            DISK_WAIT.set(DISK_WAIT.get() + self.began.elapsed());
             state.last_slow_read = Some(clock::now());
             self.activity.has_slow_reads.store(true, Ordering::Relaxed);
         }
         let latencies = match self.operation {
             Operation::Commit => &mut state.commits,
-            Operation::Read => &mut state.reads,
+            Operation::Read => {
+                self.activity.unfinished_reads.fetch_sub(1, Ordering::Relaxed);
+                &mut state.reads
+            }
             Operation::Background => return,
         };
         latencies.count = latencies.count.saturating_add(1);
@@ -213,50 +196,22 @@ impl Drop for Unfinished<'_> {
 mod tests {
     use super::*;
     use std::sync::{Arc, Barrier};
-
-    fn record_read(activity: &DiskActivity, latency: Duration) {
-        activity.begin(Operation::Read, 0).began -= latency;
-    }
-
-    fn with_slow_reads() -> DiskActivity {
-        let activity = DiskActivity::default();
-        record_read(&activity, SLOW_READ);
-        *activity.state.lock().last_slow_read.as_mut().unwrap() += Duration::from_secs(3600);
-        activity
-    }
+    use std::thread;
 
     #[test]
-    fn reads_overlap_only_while_they_are_slow() {
-        let caller = thread::current().id();
-        assert_eq!(DiskActivity::default().read_all(2, |_| thread::current().id()), [caller; 2]);
-        let activity = with_slow_reads();
-        let is_caller = activity.read_all(100_000, |_| thread::current().id() == caller);
-        assert!(!is_caller.contains(&false), "cached reads should start no thread");
-        // After a cache miss, each read returns only once all of them have started.
-        let all_started = Barrier::new(8);
-        let read = |index| {
-            if index == 0 {
-                record_read(&activity, 8 * THREAD_COST);
-            } else {
-                all_started.wait();
-            }
+    fn reads_overlap_only_after_a_cache_miss() {
+        let (activity, caller) = (Arc::new(DiskActivity::default()), thread::current().id());
+        let threads = activity.read_all(vec![(); 100_000], |()| thread::current().id());
+        assert!(threads.iter().all(|thread| *thread == caller));
+
+        // Each read returns only once all of them have started.
+        let (all_started, disk) = (Barrier::new(8), Arc::clone(&activity));
+        let read = move |index| {
+            let _reading = disk.begin(Operation::Read, 0);
+            assert!(disk.may_read_slowly());
+            all_started.wait();
             index
         };
-        assert_eq!(activity.read_all(9, read), Vec::from_iter(0..9));
-    }
-
-    #[test]
-    fn read_threads_are_joined_instead_of_detached() {
-        // Only a join waits for a thread to drop its thread-local values.
-        thread_local!(static HELD: Cell<Option<Arc<()>>> = const { Cell::new(None) });
-        let (activity, all_started, shared) = (with_slow_reads(), Barrier::new(4), Arc::new(()));
-        for _ in 0..200 {
-            activity.prefetch(4, FanOut::Immediate, &|_| {
-                HELD.set(Some(Arc::clone(&shared)));
-                all_started.wait();
-            });
-            HELD.take();
-            assert_eq!(Arc::strong_count(&shared), 1);
-        }
+        assert_eq!(activity.read_all((0..8).collect(), read), Vec::from_iter(0..8));
     }
 }

@@ -1,14 +1,17 @@
 //! The storage engine: the read path, group commit and the background threads.
 //!
-//! The writer thread dequeues all pending writes as one commit group. It merges each write with the
-//! stored record, appends the group to the WAL with a single sync, inserts the records into the
-//! active memtable, and then acknowledges the writes. When the store is idle, a single write
-//! commits immediately. Under load, the writer waits briefly to batch more writes.
+//! The writer thread dequeues all pending writes as one commit group. Each write is merged with the
+//! stored record. The group is appended to the WAL with a single sync and inserted into the active
+//! memtable, and then its writes are acknowledged. When the store is idle, a single write commits
+//! immediately. Under load, the writer waits briefly to batch more writes, and builds one group while
+//! the previous one is being synced.
 //!
 //! When the active memtable is large or old enough, it is frozen and the checkpoint thread flushes
 //! it to the database while writes continue. WAL segments without live records are then recycled. A
 //! read checks the active memtable, the frozen memtable and the database, in that order.
 
+mod appender;
+mod applier;
 mod apply;
 mod ballots;
 mod batch;
@@ -18,12 +21,19 @@ mod checkpoint;
 mod commit_queue;
 mod compaction;
 mod compactor;
+mod early_read;
+mod freezer;
+mod group;
 mod hint_arcs;
 mod hint_totals;
 mod hints;
 mod job;
+mod job_queue;
+mod merge;
 mod merkle;
 mod open;
+mod pending;
+mod publish;
 mod recovery;
 mod repair;
 mod retire;

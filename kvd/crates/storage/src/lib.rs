@@ -18,6 +18,7 @@
 //! | [`damage`] | The durable record of damage to the store |
 //! | [`reserve`] | Disk space reserved for when the disk is full |
 //! | [`deadline_file`] | A temporary file of lease deadlines, which is separate from the store |
+//! | [`spool_file`] | A temporary append-only file, which is separate from the store |
 //! | [`activity`] | The latency and the age of disk operations, and concurrent reads |
 //! | [`disk`] | The file interface, which tests replace with a simulated disk |
 //!
@@ -51,6 +52,7 @@ pub mod scan_chunk;
 pub mod segments;
 pub mod shards;
 pub mod sorted_map;
+pub mod spool_file;
 pub mod wal;
 
 pub use engine::{

@@ -2,10 +2,14 @@
 
 use crate::wal::Entry;
 
-/// A commit group is about to become visible, and its writes are about to be acknowledged.
+/// A commit group has become durable. It is not visible or acknowledged yet.
+#[derive(Clone)]
 pub struct Commit {
-    /// The entries of the group, in order.
+    /// The records and hints of the group in order, followed by its node metadata entries.
     pub entries: Vec<Entry>,
     /// The ballot floor that the store enforces.
     pub ballot_floor: u64,
 }
+
+/// The oldest durable commit group that is not visible yet is about to become visible.
+pub struct Publication;

@@ -26,6 +26,10 @@
 //! - 4: the record is a pointer (formats 3 and 4).
 //! - 8: the pointer is amended (format 4).
 
+mod log_record;
+
+pub use log_record::LogRecord;
+
 use bytes::{Buf, BufMut, Bytes};
 use kvd_core::id::{Incarnation, KeyspaceId};
 use kvd_core::key::Key;
@@ -293,10 +297,10 @@ impl PointerRecord {
     /// Encodes this pointer record in the amended format, in which the pointer's metadata overrides
     /// the metadata stored in the value log.
     pub fn encode_amended(&self, stored_key: &[u8]) -> Bytes {
-        self.encode(stored_key, FORMAT_AMENDED)
+        write_checksum(stored_key, self.encode_without_checksum(FORMAT_AMENDED)).into()
     }
 
-    fn encode(&self, stored_key: &[u8], format: u8) -> Bytes {
+    fn encode_without_checksum(&self, format: u8) -> Vec<u8> {
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         let mut out = Vec::with_capacity(
             VALUE_LOG_RECORD_BYTES_MIN / 2 + self.outline.metadata().encoded_len(),
@@ -314,7 +318,7 @@ impl PointerRecord {
         out.put_u32(self.location.full_length);
         put_local_actor(&mut out, self.local_actor);
         self.outline.encode_into(&mut out);
-        write_checksum(stored_key, out).into()
+        out
     }
 
     fn with_local_state(&self, copy: Object) -> Object {
@@ -351,16 +355,7 @@ impl RecordSummary {
 /// Returns the database entry for a record that was written to the log at `location`. The entry is
 /// the record itself if it is small, and otherwise a pointer record.
 pub fn to_database_entry(stored_key: &[u8], record: &Bytes, location: LogLocation) -> Bytes {
-    let LogLocation { segment, offset } = location;
-    let is_small = record.len() < VALUE_LOG_RECORD_BYTES_MIN;
-    let (Ok(offset), false) = (u32::try_from(offset), is_small) else { return record.clone() };
-    let Ok(object) = decode(stored_key, record.clone()) else { return record.clone() };
-    let location = ValuePointer { segment, offset, full_length: record.len() as u32 };
-    let (local_actor, is_partial, outline) =
-        (object.local_actor(), object.is_partial(), Outline::from_object(&object));
-    let pointer = PointerRecord { location, local_actor, is_partial, outline }
-        .encode(stored_key, FORMAT_POINTER);
-    if 2 * pointer.len() <= record.len() { pointer } else { record.clone() }
+    LogRecord::from_bytes(stored_key, record.clone()).into_database_entry(stored_key, location)
 }
 
 /// Returns whether a metadata-only change to `object` should be stored and replicated without its

@@ -66,26 +66,38 @@ pub struct ScanChunk {
     pub through: Option<Bytes>,
 }
 
-impl ScanChunk {
-    /// Collects up to `limit` records that match the filter from an ordered iterator.
-    pub fn from_records<'a>(
-        records: impl Iterator<Item = (&'a Bytes, &'a Bytes)>,
-        filter: ScanFilter<'_>,
-        limit: usize,
-    ) -> Self {
-        let mut found = Self::default();
-        for (examined, (key, value)) in (1..).zip(records) {
-            if filter.matches(key) {
-                found.records.push((key.clone(), value.clone()));
-            }
-            if found.records.len() >= limit || examined >= EXAMINED_RECORDS_MAX {
-                found.through = Some(key.clone());
-                break;
-            }
-        }
-        found
+/// A chunk that is being collected from several consecutive sources.
+pub struct ChunkBuilder<'a> {
+    /// The records found so far.
+    pub chunk: ScanChunk,
+    filter: ScanFilter<'a>,
+    limit: usize,
+    examined: usize,
+}
+
+impl<'a> ChunkBuilder<'a> {
+    /// Begins a chunk of up to `limit` records that match `filter`.
+    pub fn new(filter: ScanFilter<'a>, limit: usize) -> Self {
+        Self { chunk: ScanChunk::default(), filter, limit, examined: 0 }
     }
 
+    /// Examines the next records in scan order, and returns whether the chunk is complete.
+    pub fn examine<'r>(&mut self, records: impl Iterator<Item = (&'r Bytes, &'r Bytes)>) -> bool {
+        for (key, value) in records {
+            self.examined += 1;
+            if self.filter.matches(key) {
+                self.chunk.records.push((key.clone(), value.clone()));
+            }
+            if self.chunk.records.len() >= self.limit || self.examined >= EXAMINED_RECORDS_MAX {
+                self.chunk.through = Some(key.clone());
+                return true;
+            }
+        }
+        false
+    }
+}
+
+impl ScanChunk {
     /// Truncates the chunk after the first record that brings its total size to `bytes_max` or
     /// more. `length` returns the size of a record.
     pub fn truncate_to_bytes(&mut self, bytes_max: usize, length: impl Fn(&[u8], &[u8]) -> usize) {
@@ -136,13 +148,23 @@ mod tests {
     use super::*;
     use std::collections::BTreeMap;
 
+    fn collect_chunk(
+        records: &BTreeMap<Bytes, Bytes>,
+        filter: ScanFilter<'_>,
+        limit: usize,
+    ) -> ScanChunk {
+        let mut builder = ChunkBuilder::new(filter, limit);
+        builder.examine(records.iter());
+        builder.chunk
+    }
+
     fn make_chunk(names: &str, limit: usize) -> ScanChunk {
         let records: BTreeMap<Bytes, Bytes> = names
             .split_whitespace()
             .map(|name| name.split_at(1))
             .map(|(key, value)| (key.to_owned().into(), value.to_owned().into()))
             .collect();
-        ScanChunk::from_records(records.iter(), ScanFilter::All, limit)
+        collect_chunk(&records, ScanFilter::All, limit)
     }
 
     #[test]
@@ -193,8 +215,7 @@ mod tests {
             (0..EXAMINED_RECORDS_MAX as u32 - 2).map(|number| of(2, &number.to_be_bytes()));
         let records: BTreeMap<Bytes, Bytes> =
             others.chain(ours.clone()).chain([of(3, b"order/1"), of(4, b"user/3")]).collect();
-        let found =
-            ScanChunk::from_records(records.iter(), ScanFilter::Prefix(KeyspaceId(3), b"user/"), 9);
+        let found = collect_chunk(&records, ScanFilter::Prefix(KeyspaceId(3), b"user/"), 9);
         assert_eq!(found.records, ours[..1]);
         assert_eq!(found.through.as_ref(), Some(&ours[0].0));
     }

@@ -48,7 +48,9 @@ use super::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::quorum::scan::Order;
 use kvd_core::repair::merkle::Span;
+use kvd_runtime::pool::{DEFAULT_STACK_BYTES, Pool, PoolOptions};
 use kvd_runtime::sync::{Mutex, RwLock};
+use kvd_runtime::threads;
 use proto_base::token::Token;
 use redb::{ReadableDatabase, ReadableTable, Table, TableDefinition};
 use std::cell::Cell;
@@ -89,6 +91,8 @@ pub struct Shards {
     files: ShardFiles,
     /// The cache lookups of the files that compaction has replaced.
     replaced_lookups: Mutex<CacheLookups>,
+    /// The threads that help the checkpoint thread to flush and merge.
+    writers: Pool,
 }
 
 /// The number of page lookups in the database's cache since the store was opened.
@@ -212,7 +216,12 @@ impl Shards {
         if mode == OpenMode::Create {
             files.disk.sync_directory()?;
         }
-        Ok(Self { databases, files, replaced_lookups: Mutex::default() })
+        let writers = Pool::new(PoolOptions {
+            name: "kvd-checkpoint",
+            threads_max: SHARDS - 1,
+            stack_bytes: DEFAULT_STACK_BYTES,
+        });
+        Ok(Self { databases, files, replaced_lookups: Mutex::default(), writers })
     }
 
     /// Returns the damage that has been found in the database.
@@ -548,42 +557,52 @@ impl Shards {
         Ok(records)
     }
 
-    /// Flushes a memtable that covers the log up to and including segment `through`. The flush is
-    /// split into small transactions, so that a concurrent log sync is delayed by at most one
-    /// transaction's disk writes. `committed` receives the shard index and the changes of each
-    /// transaction.
+    /// Flushes a memtable that covers the log up to and including segment `through`. The shards are
+    /// flushed in parallel. Each uses small transactions, so that its disk writes delay a concurrent
+    /// log sync only briefly. Returns the changes to the shard `copied`, in order.
     ///
     /// A crash during the flush can leave the memtable partially applied. This is safe because log
     /// segments are recycled only after all shards have been flushed, so recovery replays the
     /// segments and writes the same records again.
     pub fn checkpoint(
         &self,
-        memtable: &Memtable,
+        memtable: &Arc<Memtable>,
         through: u64,
-        committed: &mut dyn FnMut(usize, Changes),
-    ) -> Result<(), DatabaseError> {
-        catch_redb_panic(|| {
-            self.all_shards().enumerate().try_for_each(|(index, shard)| {
-                shard.flush(memtable, index, through, &mut |changes| committed(index, changes))
-            })
-        })
+        copied: Option<usize>,
+    ) -> Result<Vec<Changes>, DatabaseError> {
+        let memtable = Arc::clone(memtable);
+        let flush = move |(index, shard): (usize, Arc<Shard>)| {
+            let mut kept = Vec::new();
+            let mut committed = |changes| kept.extend((Some(index) == copied).then_some(changes));
+            catch_redb_panic(|| shard.flush(&memtable, index, through, &mut committed))?;
+            Ok(kept)
+        };
+        let flushed = self.run_in_parallel(self.all_shards().enumerate().collect(), flush);
+        let flushed: Result<Vec<Vec<Changes>>, DatabaseError> = flushed.into_iter().collect();
+        Ok(flushed?.into_iter().flatten().collect())
+    }
+
+    /// Applies `write` to each item concurrently. The items must concern different shards.
+    fn run_in_parallel<Item: Send + 'static, Output: Send + 'static>(
+        &self,
+        items: Vec<Item>,
+        write: impl Fn(Item) -> Output + Send + Sync + 'static,
+    ) -> Vec<Output> {
+        let helper_count =
+            if threads::parallelism() > 1 { items.len().saturating_sub(1) } else { 0 };
+        self.writers.map(items, write, |helpers| helpers.start(helper_count))
     }
 }
 
-/// Iterates over the entries of a memtable that belong to one namespace and shard.
-fn iter_shard_entries(
-    memtable: &Memtable,
-    space: Namespace,
-    index: usize,
-) -> impl Iterator<Item = entries::Entry> {
-    let is_ours = move |key: &[u8]| shard_index(space, key) == index;
+/// Returns the entries of a memtable that belong to one namespace and shard.
+fn list_shard_entries(memtable: &Memtable, space: Namespace, index: usize) -> Vec<entries::Entry> {
     // A shard's records are contiguous, but hints are sorted by target node first.
-    let first = [(index << SHARD_SHIFT) as u8];
-    let start: &[u8] = if space == Namespace::Records && index > 0 { &first } else { &[] };
-    let records = memtable.entries(space).range(start, Bound::Unbounded);
-    let records = records.take_while(move |(key, _)| space == Namespace::Hints || is_ours(key));
-    let records = records.filter(move |(key, _)| is_ours(key));
-    records.map(|(key, value)| (key.clone(), value.clone()))
+    let (first, next) = ([(index << SHARD_SHIFT) as u8], [((index + 1) << SHARD_SHIFT) as u8]);
+    let is_contiguous = space == Namespace::Records;
+    let start: &[u8] = if is_contiguous && index > 0 { &first } else { &[] };
+    let has_end = is_contiguous && index + 1 < SHARDS;
+    let end = if has_end { Bound::Excluded(&next[..]) } else { Bound::Unbounded };
+    memtable.list(space, start, end, |key| shard_index(space, key) == index)
 }
 
 thread_local! {

@@ -14,7 +14,7 @@ use kvd_net::errors::{self, Failure};
 use kvd_net::listener::Stream;
 use kvd_net::listener::session::InboundLink;
 use kvd_net::listener::slow::PeerCallSummary;
-use kvd_runtime::clock;
+use kvd_runtime::{clock, threads};
 use prost::Message;
 use proto::v1::{Answer, Call, ErrorCode, LinkReply, LinkRequest, Stamp, answer, call};
 use std::sync::Arc;
@@ -109,7 +109,7 @@ pub async fn serve(
     let Some(first) = calls.next().await.map(Box::new) else { return };
     let from = first.stamp.as_ref().and_then(|stamp| Uid::from_slice(&stamp.uid)).unwrap_or(Uid(0));
     let (calls_max, answers_kib) = match first.bulk {
-        false => (CALLS_MAX, RESPONSES_KIB_MAX),
+        false => (threads::scale_limit(CALLS_MAX), RESPONSES_KIB_MAX),
         true => (BULK_CALLS_MAX, BULK_RESPONSES_KIB_MAX),
     };
     let (answers, waiting) = mpsc::channel(calls_max);
@@ -125,7 +125,8 @@ pub async fn serve(
         }),
         calls_max,
         call_permits: Arc::new(Semaphore::new(calls_max)),
-        coordinating: Arc::new(Semaphore::new(COORDINATED_MAX)),
+        coordinating: Arc::new(Semaphore::new(threads::scale_limit(COORDINATED_MAX))),
+        helper_permits: Arc::new(Semaphore::new(threads::peer_worker_count() - 1)),
     };
     match link.check_first_message(&first).await {
         Err(rejection) => return reject_peer(rejection, &mut replies).await,
@@ -247,6 +248,7 @@ async fn send_responses(
 }
 
 /// The inbound side of one peer link.
+#[derive(Clone)]
 pub struct InboundConnection {
     /// The local node.
     pub node: Arc<Node>,
@@ -259,6 +261,8 @@ pub struct InboundConnection {
     responses: Arc<ResponseQueue>,
     calls_max: usize,
     call_permits: Arc<Semaphore>,
+    /// Permits for the tasks that take over calls from the link's own task.
+    helper_permits: Arc<Semaphore>,
 }
 
 impl InboundConnection {
@@ -360,6 +364,12 @@ impl InboundConnection {
     /// Sends the response to a call.
     pub async fn respond(&self, id: u64, outcome: Result<answer::Body, Failure>) {
         self.responses.push(id, outcome).await;
+    }
+
+    /// Reserves a further task for handling fast calls, so that one busy link can use several cores.
+    /// Returns `None` if the link already has a task for each worker thread.
+    pub fn try_reserve_helper(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.helper_permits).try_acquire_owned().ok()
     }
 
     /// Runs a call in its own task and sends its response. The work is cancelled after `timeout`.

@@ -54,11 +54,14 @@ struct LaneLimits {
 }
 
 impl Lane {
-    const fn limits(self) -> LaneLimits {
+    fn limits(self) -> LaneLimits {
         match self {
-            Self::Requests => {
-                LaneLimits { calls: 4096, kib: 128 * 1024, pending: 16 * 1024, waits: false }
-            }
+            Self::Requests => LaneLimits {
+                calls: threads::scale_limit(4096),
+                kib: 128 * 1024,
+                pending: threads::scale_limit(16 * 1024),
+                waits: false,
+            },
             // No client waits for this lane and a few large objects can fill it, so calls wait
             // instead of failing.
             Self::Bulk => LaneLimits { calls: 256, kib: 16 * 1024, pending: 1024, waits: true },

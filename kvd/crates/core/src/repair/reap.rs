@@ -171,50 +171,32 @@ pub fn removal_cutoff_ms(ttl_max_ms: u64, now_ms: u64) -> Option<u64> {
     since.checked_sub(ttl_max_ms + max_clock_skew_ms(ttl_max_ms))
 }
 
-/// The approximate memory use of one tracked key, in bytes.
-const ENTRY_BYTES: usize = 48;
-
-/// Tracks the tombstones that are in their grace period, between the first and second confirmation
-/// by all members.
+/// The first confirmation of a tombstone by all holders, which starts its grace period.
 ///
-/// The tracker must hold every key that is deleted during one grace period, so it stores hashes
-/// instead of keys. Two keys with the same hash restart each other's grace period, which is safe.
-#[derive(Debug)]
-pub struct GracePeriodTracker {
-    capacity: usize,
-    /// The keys that the current scan has not visited yet, by hash.
-    unvisited: BTreeMap<u64, PendingTombstone>,
-    visited: BTreeMap<u64, PendingTombstone>,
+/// There is one for every key that is deleted during a grace period, so it stores a hash instead of
+/// the key. Two keys with the same hash restart each other's grace period, which is safe.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Confirmation {
+    /// The result of [`hash_key`].
+    pub key_hash: u64,
+    /// The low half of the tombstone's digest.
+    pub digest: u64,
+    /// The monotonic time of the confirmation.
+    pub since_ms: u64,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct PendingTombstone {
-    /// The low half of the tombstone's digest.
-    digest: u64,
-    since_ms: u64,
+/// Tracks a bounded set of tombstones between their first and second confirmation.
+#[derive(Default, Debug)]
+pub struct GracePeriodTracker {
+    by_hash: BTreeMap<u64, Confirmation>,
 }
 
 impl GracePeriodTracker {
-    /// Creates an empty tracker that uses at most about `bytes_max` bytes of memory. When the
-    /// tracker is full, new tombstones are ignored until a later scan finds free capacity.
-    pub fn new(bytes_max: usize) -> Self {
-        let (unvisited, visited) = Default::default();
-        Self { capacity: bytes_max / ENTRY_BYTES, unvisited, visited }
-    }
-
-    /// Starts a scan over all tombstones.
-    pub fn begin_scan(&mut self) {
-        self.unvisited.append(&mut self.visited);
-    }
-
-    /// Marks the key as visited by the current scan, and returns whether the members should be
-    /// queried about it. A query is useless if the key's grace period of `after_ms` is still running,
-    /// or if the key is untracked and the tracker is full.
-    pub fn needs_query(&mut self, key: &Key, now_ms: u64, after_ms: u64) -> bool {
-        match self.visit(hash_key(key)) {
-            Some(pending) => now_ms.saturating_sub(pending.since_ms) >= after_ms,
-            None => self.len() < self.capacity,
-        }
+    /// Returns whether the holders should be queried about a key. A query is useless while the key's
+    /// grace period of `after_ms` is running.
+    pub fn needs_query(&self, key: &Key, now_ms: u64, after_ms: u64) -> bool {
+        let first = self.by_hash.get(&hash_key(key));
+        first.is_none_or(|first| now_ms.saturating_sub(first.since_ms) >= after_ms)
     }
 
     /// Records that all members confirmed the tombstone with the given digest at monotonic time
@@ -227,48 +209,40 @@ impl GracePeriodTracker {
         now_ms: u64,
         after_ms: u64,
     ) -> bool {
-        let (hash, digest) = (hash_key(key), digest.0 as u64);
-        let known = self.visit(hash);
-        if let Some(pending) = known.filter(|pending| pending.digest == digest) {
-            return now_ms.saturating_sub(pending.since_ms) >= after_ms;
+        let (key_hash, digest) = (hash_key(key), digest.0 as u64);
+        if let Some(first) = self.by_hash.get(&key_hash).filter(|first| first.digest == digest) {
+            return now_ms.saturating_sub(first.since_ms) >= after_ms;
         }
-        if known.is_some() || self.len() < self.capacity {
-            self.visited.insert(hash, PendingTombstone { digest, since_ms: now_ms });
-        }
+        self.by_hash.insert(key_hash, Confirmation { key_hash, digest, since_ms: now_ms });
         false
     }
 
     /// Stops tracking a key, either because its tombstone was collected or because it must be kept.
     /// The next confirmation starts a new grace period.
     pub fn remove(&mut self, key: &Key) {
-        let hash = hash_key(key);
-        self.unvisited.remove(&hash);
-        self.visited.remove(&hash);
+        self.by_hash.remove(&hash_key(key));
     }
 
-    /// Ends a tombstone scan and stops tracking the keys that it did not visit, because those keys
-    /// no longer have tombstones.
-    pub fn end_scan(&mut self) {
-        self.unvisited.clear();
+    /// Stops tracking all keys other than `keys`.
+    pub fn retain(&mut self, keys: &[Key]) {
+        let hashes = BTreeSet::from_iter(keys.iter().map(hash_key));
+        self.by_hash.retain(|hash, _| hashes.contains(hash));
     }
 
-    /// Returns the number of tombstones in their grace period.
-    pub fn len(&self) -> usize {
-        self.unvisited.len() + self.visited.len()
-    }
-
-    /// Returns whether no tombstones are in their grace period.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
-    fn visit(&mut self, hash: u64) -> Option<PendingTombstone> {
-        self.visited.extend(self.unvisited.remove_entry(&hash));
-        self.visited.get(&hash).copied()
+    /// Returns the confirmations of the tracked keys.
+    pub fn into_confirmations(self) -> Vec<Confirmation> {
+        self.by_hash.into_values().collect()
     }
 }
 
-fn hash_key(key: &Key) -> u64 {
+impl FromIterator<Confirmation> for GracePeriodTracker {
+    fn from_iter<I: IntoIterator<Item = Confirmation>>(confirmations: I) -> Self {
+        Self { by_hash: confirmations.into_iter().map(|first| (first.key_hash, first)).collect() }
+    }
+}
+
+/// Returns the hash that identifies a key in a [`Confirmation`].
+pub fn hash_key(key: &Key) -> u64 {
     SipHasher13::new_with_keys(key.keyspace().0, 0).hash(key.bytes())
 }
 
@@ -288,7 +262,7 @@ mod tests {
     #[test]
     fn grace_period_restarts_if_the_holders_change() {
         let key = Key::new(crate::id::KeyspaceId(1), "key".into()).unwrap();
-        let mut tracker = GracePeriodTracker::new(1024);
+        let mut tracker = GracePeriodTracker::default();
         let mut confirm = |holders: [u128; 2], now_ms| {
             let digest = bind_to_holders(Digest(7), &holders.map(Uid).into());
             tracker.record_confirmation(&key, digest, now_ms, 10)
@@ -402,7 +376,7 @@ mod tests {
 
     #[test]
     fn collection_needs_two_confirmations_of_the_same_tombstone() {
-        let mut tracker = GracePeriodTracker::new(1000);
+        let mut tracker = GracePeriodTracker::default();
         let (k, one, other) = (make_key("k"), Digest(1), Digest(2));
         assert!(
             !tracker.record_confirmation(&k, one, 1_000, 500),
@@ -425,27 +399,17 @@ mod tests {
             !tracker.record_confirmation(&k, other, 9_000, 500),
             "removing the key should restart the grace period"
         );
-        tracker.begin_scan();
-        tracker.end_scan();
-        assert!(tracker.is_empty());
+        tracker.retain(&[make_key("other")]);
+        assert_eq!(tracker.into_confirmations(), []);
     }
 
     #[test]
-    fn tracker_memory_is_bounded_and_excess_keys_are_deferred() {
-        let mut tracker = GracePeriodTracker::new(2 * ENTRY_BYTES);
-        for name in ["a", "b", "c"] {
-            assert!(!tracker.record_confirmation(&make_key(name), Digest(7), 0, 10));
-        }
-        assert_eq!((tracker.len(), tracker.needs_query(&make_key("a"), 10, 10)), (2, true));
-        assert!(!tracker.needs_query(&make_key("a"), 9, 10), "the grace period has not elapsed");
-        assert!(!tracker.needs_query(&make_key("c"), 10, 10), "the tracker should be full");
-        assert!(tracker.record_confirmation(&make_key("a"), Digest(7), 10, 10));
-        assert!(
-            !tracker.record_confirmation(&make_key("c"), Digest(7), 10, 10),
-            "the key should not have been tracked"
-        );
-        tracker.remove(&make_key("a"));
-        assert!(!tracker.record_confirmation(&make_key("c"), Digest(7), 20, 10));
-        assert!(tracker.record_confirmation(&make_key("c"), Digest(7), 30, 10));
+    fn holders_are_not_queried_during_the_grace_period() {
+        let (mut tracker, key) = (GracePeriodTracker::default(), make_key("k"));
+        assert!(tracker.needs_query(&key, 0, 10));
+        tracker.record_confirmation(&key, Digest(7), 0, 10);
+
+        let restored = GracePeriodTracker::from_iter(tracker.into_confirmations());
+        assert_eq!([9, 10].map(|now_ms| restored.needs_query(&key, now_ms, 10)), [false, true]);
     }
 }

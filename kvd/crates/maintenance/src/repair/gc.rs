@@ -6,13 +6,17 @@
 //! queries their holders in batches. After every holder has confirmed twice that it stores
 //! no other data for the key, the coordinator instructs all primaries to remove the tombstone.
 
+mod grace_log;
 mod retire;
+
+pub use grace_log::GraceLogOptions;
 
 use super::horizon::CollectionHorizon;
 use super::merkle_tree::MerkleTree;
 use super::ttl_purge;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
+use grace_log::{GraceLog, ScanPosition};
 use kvd_cluster::membership::unknown_layouts;
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::wire::key_from_peer;
@@ -28,7 +32,7 @@ use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::task::boxed;
-use kvd_storage::{RecordState, Store};
+use kvd_storage::{CopyPriority, RecordState, Store};
 use proto::format::counted;
 use proto::v1::{
     GcCall, GcReply, GcRequest, GcView, Level, ReapAnswer, ReapCall, ReapSay, Tombstone, answer,
@@ -38,6 +42,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// The default tombstone grace period: how long all replicas must have held a tombstone before it
 /// is removed.
@@ -47,12 +52,6 @@ pub const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// length.
 pub const BATCH_MAX: usize = 512;
 const _: () = assert!(ttl_purge::CALL_KEYS_MAX <= BATCH_MAX);
-
-/// Approximate memory limit for tracking tombstones during their grace period, in bytes. At the
-/// limit, additional tombstones are not tracked until the tracked ones have been collected. The
-/// memory holds about two million keys, which limits a node to collecting about 2,300 tombstones
-/// per second with the default grace period.
-const GRACE_TRACKER_BYTES: usize = 96 * 1024 * 1024;
 
 /// The number of keys that are read from the tombstone or expiry index at a time. Most of them need
 /// no query, because another replica coordinates them or their grace period is still running.
@@ -109,11 +108,10 @@ impl TombstoneCollector {
 
     /// Runs tombstone collection passes until the node stops.
     #[boxed]
-    pub async fn run(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>, options: GraceLogOptions) {
         let period = self.grace_period.unwrap_or(PASS_INTERVAL_MAX) / 4;
         let period = period.clamp(PASS_INTERVAL_MIN, PASS_INTERVAL_MAX);
-        let mut grace_tracker = GracePeriodTracker::new(GRACE_TRACKER_BYTES);
-        let mut retiring = GracePeriodTracker::new(GRACE_TRACKER_BYTES);
+        let (mut grace_log, mut retiring) = (GraceLog::new(options), GracePeriodTracker::default());
         loop {
             let is_requested = tokio::select! {
                 () = self.wakeup.notified() => true,
@@ -131,21 +129,24 @@ impl TombstoneCollector {
                 holders: BTreeMap::new(),
                 in_transition: 0,
                 grace_period: self.grace_period.unwrap_or(DEFAULT_GRACE_PERIOD),
-                grace_tracker: &mut grace_tracker,
+                grace_tracker: GracePeriodTracker::default(),
+                paced_until: clock::now() + period,
                 blocked: BTreeMap::new(),
                 collected: 0,
                 subject: CollectionTarget::Tombstones,
             };
-            let outcome = walk.run(is_requested).await;
+            let outcome = walk.run(&mut grace_log, is_requested).await;
             walk.publish_backlog().await;
             let (reaped, waiting, stays) =
-                (walk.collected, walk.grace_tracker.len(), walk.describe_blocked());
+                (walk.collected, grace_log.count(), walk.describe_blocked());
+
             let mut walk = CollectionPass {
-                grace_tracker: &mut retiring,
+                grace_tracker: retiring,
                 subject: CollectionTarget::Actors,
                 ..walk
             };
             let outcome = outcome.and(walk.retire_actors().await);
+            retiring = walk.grace_tracker;
             {
                 let mut view = self.lock_view();
                 (view.running, view.ended_at_ms) = (false, clock::now_ms());
@@ -293,7 +294,11 @@ struct CollectionPass<'a> {
     /// The number of tombstones that were skipped because their partitions are being rebalanced.
     in_transition: u64,
     grace_period: Duration,
-    grace_tracker: &'a mut GracePeriodTracker,
+    /// The keys of the current index page, or all candidates for actor retirement.
+    grace_tracker: GracePeriodTracker,
+    /// The time until which the pass yields to client requests. A pass that takes longer is falling
+    /// behind the deletes, so it continues at full speed.
+    paced_until: Instant,
     /// The number of tombstones that cannot be collected yet, keyed by the blocking node and the
     /// reason.
     blocked: BTreeMap<(Uid, &'static str), u64>,
@@ -327,12 +332,12 @@ struct TombstoneCandidate {
 }
 
 impl CollectionPass<'_> {
-    async fn run(&mut self, is_requested: bool) -> Result<(), String> {
+    async fn run(&mut self, grace_log: &mut GraceLog, is_requested: bool) -> Result<(), String> {
         if is_requested {
             // Checkpoint first, because recent deletes are not in the tombstone index yet.
             self.gc.tree.refresh().await.map_err(|failure| failure.what)?;
         }
-        self.grace_tracker.begin_scan();
+        grace_log.begin_pass();
         let mut after: Option<Key> = None;
         loop {
             self.yield_and_check_members().await?;
@@ -341,7 +346,8 @@ impl CollectionPass<'_> {
                 self.gc.tree.run_blocking_read(read).await.map_err(|failure| failure.what)?;
             let Some(last) = page.last() else { break };
             after = Some(last.clone());
-            self.collect_page(page).await?;
+            let last = ScanPosition::new(None, last);
+            self.collect_page(grace_log, page, last).await?;
         }
         let now_ms = clock::now_ms();
         let mut after: Option<(u64, Key)> = None;
@@ -353,7 +359,7 @@ impl CollectionPass<'_> {
                 self.gc.tree.run_blocking_read(read).await.map_err(|failure| failure.what)?;
             let Some(last) = page.last() else { break };
             after = Some(last.clone());
-            let layout = &self.cluster.layout;
+            let (last, layout) = (ScanPosition::new(Some(last.0), &last.1), &self.cluster.layout);
             let needs_query = |(ends_ms, key): &(u64, Key)| {
                 let keyspace = layout.keyspace_by_id(key.keyspace());
                 keyspace.is_some_and(|it| {
@@ -361,32 +367,55 @@ impl CollectionPass<'_> {
                 })
             };
             let keys = page.into_iter().filter(needs_query).map(|(_, key)| key).collect();
-            self.collect_page(keys).await?;
+            self.collect_page(grace_log, keys, last).await?;
         }
-        self.grace_tracker.end_scan();
+        grace_log.end_pass();
         Ok(())
     }
 
     async fn yield_and_check_members(&self) -> Result<(), String> {
-        self.node.admission.yield_to_requests().await;
+        if clock::now() < self.paced_until {
+            self.node.admission.yield_to_requests().await;
+        }
         self.check_all_members_available()
     }
 
-    /// Removes the tombstones in `keys` whose grace period has elapsed. Skips any key for which
-    /// another node coordinates tombstone collection.
-    async fn collect_page(&mut self, keys: Vec<Key>) -> Result<(), String> {
+    /// Processes the index page that ends at `last`. Skips any key for which another node coordinates
+    /// tombstone collection.
+    async fn collect_page(
+        &mut self,
+        grace_log: &mut GraceLog,
+        keys: Vec<Key>,
+        last: ScanPosition,
+    ) -> Result<(), String> {
+        let mut ours = Vec::new();
+        for key in keys {
+            tokio::task::consume_budget().await; // a full page takes several milliseconds
+            ours.extend(self.find_primaries_if_coordinator(&key).map(|primaries| (key, primaries)));
+        }
+
+        self.grace_tracker = grace_log.take_page(ours.iter().map(|(key, _)| key), &last).await;
+        let outcome = self.collect_keys(ours).await;
+        let has_disk_space = self.node.store.has_space_for(CopyPriority::Background);
+        grace_log.put_page(std::mem::take(&mut self.grace_tracker), last, has_disk_space).await;
+        outcome
+    }
+
+    /// Starts the grace period of new tombstones, and removes those whose grace period has elapsed. Each
+    /// key is given with its primary replicas.
+    async fn collect_keys(&mut self, keys: Vec<(Key, BTreeSet<Uid>)>) -> Result<(), String> {
         let (now_ms, grace_period_ms) =
             (self.node.process.uptime_ms(), self.grace_period.as_millis() as u64);
         let mut due = Vec::new();
-        for key in keys {
-            tokio::task::consume_budget().await; // a full page takes several milliseconds
-            if let Some(primaries) = self.find_primaries_if_coordinator(&key)
-                && self.grace_tracker.needs_query(&key, now_ms, grace_period_ms)
+        for (key, primaries) in keys {
+            tokio::task::consume_budget().await;
+            if self.grace_tracker.needs_query(&key, now_ms, grace_period_ms)
                 && let Some(holders) = self.find_available_holders(&key)
             {
                 due.push((key, Participants { primaries, holders }));
             }
         }
+
         for batch in due.chunks(BATCH_MAX) {
             self.check_all_members_available()?;
             let candidates = self.load_candidates(batch.to_vec()).await;
@@ -394,7 +423,9 @@ impl CollectionPass<'_> {
             if !candidates.is_empty() {
                 let confirmed = self.confirm_candidates(candidates).await;
                 self.remove_tombstones(confirmed).await?;
-                tokio::time::sleep(BATCH_PAUSE).await;
+                if clock::now() < self.paced_until {
+                    tokio::time::sleep(BATCH_PAUSE).await;
+                }
             }
         }
         Ok(())

@@ -13,6 +13,7 @@ use super::slow::SlowRequestLog;
 use crate::errors::{self, Failure};
 use arc_swap::ArcSwapOption;
 use kvd_core::admission::{self, Admission, InFlight};
+use kvd_runtime::threads::scale_limit;
 use kvd_runtime::{clock, preemption};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -20,11 +21,9 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-/// Upper bound on the adaptive concurrency limit.
+/// Upper bound on the adaptive concurrency limit. Like the lower bound and [`REQUESTS_BUSY`], it
+/// [grows with the number of cores](scale_limit).
 const REQUESTS_MAX: usize = 4096;
-
-/// Hard upper bound on the in-flight requests of all clients together.
-const PERMITS: usize = InFlight::capacity(REQUESTS_MAX);
 
 /// Number of in-flight client requests at which the node is considered busy. Background work backs
 /// off while the node is busy.
@@ -97,10 +96,10 @@ impl Drop for AdmissionPermit<'_> {
 impl Default for AdmissionControl {
     fn default() -> Self {
         Self {
-            permits: Semaphore::new(PERMITS),
+            permits: Semaphore::new(total_permits()),
             flows: FlowCounts::new(),
             large_writes: LargeWrites::new(),
-            limit: AtomicUsize::new(admission::MIN_LIMIT),
+            limit: AtomicUsize::new(scale_limit(admission::MIN_LIMIT)),
             completed: AtomicU64::new(0),
             contended: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
@@ -155,7 +154,7 @@ impl AdmissionControl {
 
     /// Returns the number of in-flight requests.
     pub fn in_flight(&self) -> u32 {
-        (PERMITS - self.permits.available_permits()) as u32
+        (total_permits() - self.permits.available_permits()) as u32
     }
 
     /// Returns whether the node is shutting down.
@@ -198,7 +197,7 @@ impl AdmissionControl {
 
     /// Waits up to `timeout` for in-flight requests to finish.
     pub async fn wait_for_in_flight(&self, timeout: Duration) {
-        let all = self.permits.acquire_many(PERMITS as u32);
+        let all = self.permits.acquire_many(total_permits() as u32);
         if tokio::time::timeout(timeout, all).await.is_err() {
             tracing::warn!("timed out waiting for in-flight requests; aborting them");
         }
@@ -206,7 +205,7 @@ impl AdmissionControl {
 
     /// Returns whether enough requests are in flight that background work should yield.
     pub fn is_busy(&self) -> bool {
-        self.in_flight() as usize >= REQUESTS_BUSY
+        self.in_flight() as usize >= scale_limit(REQUESTS_BUSY)
     }
 
     /// Delays background work while the node is busy with client requests. Waits at most 500 ms.
@@ -220,7 +219,8 @@ impl AdmissionControl {
     /// Periodically adjusts the concurrency limit to the measured throughput. Runs until the node
     /// stops. `round_trip` returns the round-trip time to the most distant peer.
     pub async fn run_limit_adjustment(self: Arc<Self>, round_trip: impl Fn() -> Duration) {
-        let mut admission = Admission::new(REQUESTS_MAX);
+        let mut admission =
+            Admission::new(scale_limit(admission::MIN_LIMIT), scale_limit(REQUESTS_MAX));
         let (mut before, mut last_tick) = (0, clock::now());
         for ticks in 1.. {
             clock::sleep_until_tick(ADJUST_EVERY).await;
@@ -239,6 +239,11 @@ impl AdmissionControl {
             (before, last_tick) = (now, clock::now());
         }
     }
+}
+
+/// Returns the hard upper bound on the in-flight requests of all clients together.
+fn total_permits() -> usize {
+    InFlight::capacity(scale_limit(REQUESTS_MAX))
 }
 
 fn overload_error() -> Failure {

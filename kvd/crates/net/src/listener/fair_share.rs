@@ -57,9 +57,9 @@ pub struct ConnectionShare {
 
 impl FairShare {
     /// Creates the fair-share scheduler. The per-connection concurrency limit is derived from the
-    /// number of CPUs.
+    /// number of cores.
     pub fn new() -> Arc<Self> {
-        let processors = kvd_runtime::threads::cpu_count();
+        let processors = kvd_runtime::threads::parallelism();
         Self::with_limits(CONCURRENCY_MIN.max(CONCURRENCY_PER_CPU * processors), ACTIVITY_WINDOW)
     }
 

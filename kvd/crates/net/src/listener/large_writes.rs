@@ -35,7 +35,7 @@ pub struct WritePermit<'a> {
 
 impl LargeWrites {
     pub(super) fn new() -> Self {
-        let cpus = threads::cpu_count();
+        let cpus = threads::parallelism();
         let state =
             State { gates: BTreeMap::new(), bytes_max: write_gate::bytes_max(cpus, 0), ticks: 0 };
         Self { cpus, state: Mutex::new(state) }

@@ -15,10 +15,10 @@ use crate::error::{Error, ErrorKind};
 use crate::policy;
 use bytes::Bytes;
 use cache::Cache;
-use kvd_runtime::panics;
+use kvd_runtime::pool::{Pool, PoolOptions};
 use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::weak_map::WeakMap;
-use kvd_runtime::worker::Worker;
+use kvd_runtime::{panics, threads};
 use queue::{Queue, QueueId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use tokio::sync::{Semaphore, oneshot};
 /// The maximum size of a script, in bytes.
 const SCRIPT_BYTES_MAX: usize = 64 * 1024;
 
-/// The maximum number of scripts that run concurrently on a node.
+/// The maximum number of scripts that run concurrently on a node with up to eight cores.
 const RUNNING_SCRIPTS_MAX: usize = 4;
 
 /// The maximum time that a script waits for a permit.
@@ -40,13 +40,23 @@ const STACK_BYTES: usize = 8 * 1024 * 1024;
 pub(crate) struct Scripts {
     cache: Mutex<Cache>,
     permits: Arc<Semaphore>,
+    pool: Pool,
     pub(crate) queues: WeakMap<QueueId, Queue>,
 }
 
 impl Default for Scripts {
     fn default() -> Self {
-        let permits = Arc::new(Semaphore::new(RUNNING_SCRIPTS_MAX));
-        Self { cache: Mutex::default(), permits, queues: WeakMap::default() }
+        let threads_max = threads::scale_limit(RUNNING_SCRIPTS_MAX);
+        Self {
+            cache: Mutex::default(),
+            permits: Arc::new(Semaphore::new(threads_max)),
+            pool: Pool::new(PoolOptions {
+                name: "kvd-script",
+                threads_max,
+                stack_bytes: STACK_BYTES,
+            }),
+            queues: WeakMap::default(),
+        }
     }
 }
 
@@ -138,7 +148,7 @@ impl Scripts {
         self.lock().flush(kept);
     }
 
-    /// Runs `work` on a thread of its own, so that a slow script does not delay other requests.
+    /// Runs `work` on a script thread, so that a slow script does not delay other requests.
     /// Fails with [`ErrorKind::TryAgain`] if no thread is available within `wait_max`.
     pub(crate) async fn run_on_thread<T: Send + 'static>(
         &self,
@@ -150,8 +160,7 @@ impl Scripts {
         let permit = tokio::time::timeout(wait_max, Arc::clone(&self.permits).acquire_owned());
         let permit = permit.await.ok().and_then(Result::ok).ok_or_else(busy)?;
         let (sender, result) = oneshot::channel();
-        let thread = std::thread::Builder::new().name("kvd-script".into()).stack_size(STACK_BYTES);
-        let spawned = Worker::spawn(thread, async move {
+        let spawned = self.pool.spawn(move || {
             if let Ok(result) = panics::contain_sync(work) {
                 let _ = sender.send(result); // the client may have disconnected
             }

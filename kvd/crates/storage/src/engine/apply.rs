@@ -1,77 +1,31 @@
-//! Applies replicated writes, Paxos requests, removals and hint updates to a commit group. Unlike
-//! coordinated writes, these operations never create a new version (dot).
+//! Applies repairs, Paxos requests, removals and hint updates to a commit group. Unlike coordinated
+//! writes, these operations never create a new version (dot).
 
 use super::ballots::BALLOTS_ENTRY;
-use super::batch::Batch;
+use super::batch::{Batch, load_object};
+use super::early_read::EarlyRead;
 use super::hint_arcs::HintChange;
 use super::hint_totals::encode_hint_key;
-use super::job::{MergeKind, PaxosResult, Relocation, RemovalReason};
+use super::job::{PaxosResult, Relocation, RemovalReason};
+use super::pending::Change;
 use super::retire;
 use super::state::StoreInner;
 use super::unreadable::RepairTicket;
 use crate::error::StoreError;
-use crate::record::{self, BadRecord, PointerRecord};
+use crate::record::{self, BadRecord, LogRecord};
 use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::paxos::{AcceptorRequest, Ballot, LostRegister, Register};
 use kvd_core::repair::merkle::Digest;
-use kvd_core::version::object::{LocalActor, Object, Outline};
+use kvd_core::version::object::{LocalActor, Object};
 use kvd_runtime::clock;
 use std::sync::atomic::Ordering;
 
-pub(super) fn merge_object(
-    store: &StoreInner,
-    batch: &mut Batch,
-    key: &Key,
-    object: &Object,
-    kind: MergeKind,
-) -> Result<(), StoreError> {
-    if let MergeKind::Repair(ticket) = kind {
-        return repair_object(store, batch, key, object, ticket);
-    }
-    let stored_key = Bytes::from(record::build_stored_key(key));
-    // A register that is merely being marked partial is read in full, because it is rewritten and
-    // its outline lacks the request history.
-    let needs_record = object.is_partial() && key.keyspace().is_linearizable();
-    let without_values = |pointer_record: &PointerRecord| {
-        pointer_record.base_for_merge(object).filter(|_| !needs_record)
-    };
-    let local = batch.current_object(store, &stored_key, without_values)?;
-    let is_new = local.is_none();
-    let was_partial = local.as_ref().is_some_and(Object::is_partial);
-    let is_partial = was_partial || object.is_partial();
-    let mut copy = local.unwrap_or_default().with_partial(is_partial);
-    let has_changed = if key.keyspace().is_linearizable() {
-        let mut register = Register::from_object(copy);
-        let has_changed = register.adopt_if_newer(&Register::from_object(object.clone()));
-        copy = register.into_object();
-        has_changed
-    } else {
-        copy.merge(object)
-    };
-    if !has_changed && is_partial == was_partial {
-        return Ok(()); // already stored, for example by a concurrent repair
-    }
-    if copy.clock().is_empty() && !is_partial {
-        batch.changed.push(stored_key.clone());
-        batch.remove(stored_key);
-        return Ok(());
-    }
-    batch.retirement_candidates.extend(retire::find_candidate(key, &copy));
-    let amendment = match was_partial {
-        true => None, // the value in the log may be the corrupt one
-        false => batch.build_amendment(store, Namespace::Records, &stored_key, &copy)?,
-    };
-    let bytes = amendment.unwrap_or_else(|| record::encode(&stored_key, &copy).into());
-    batch.put_record(stored_key, bytes, is_new);
-    Ok(())
-}
-
 /// Completes a corrupt or partial record with `merged`, unless the record has lost another write since
 /// the other replicas were read.
-fn repair_object(
+pub(super) fn repair_object(
     store: &StoreInner,
     batch: &mut Batch,
     key: &Key,
@@ -79,8 +33,8 @@ fn repair_object(
     ticket: RepairTicket,
 ) -> Result<(), StoreError> {
     let stored_key = Bytes::from(record::build_stored_key(key));
-    let local = batch.current_object(store, &stored_key, |_| None)?;
-    if !store.unreadable.lock().try_resolve(&stored_key, ticket) {
+    let local = batch.current_object(store, &stored_key)?;
+    if !store.corruption.unreadable.lock().try_resolve(&stored_key, ticket) {
         return Ok(());
     }
     // The record may have been dropped or repaired in the meantime.
@@ -98,48 +52,25 @@ fn repair_object(
         }
     }
     if copy.clock().is_empty() {
-        batch.changed.push(stored_key.clone());
-        batch.remove(stored_key);
+        batch.remove_record(stored_key, Change::Reported);
         return Ok(());
     }
-    batch.retirement_candidates.extend(retire::find_candidate(key, &copy));
-    let bytes = record::encode(&stored_key, &copy).into();
-    batch.put_record(stored_key, bytes, false);
+    batch.group.retirement_candidates.extend(retire::find_candidate(key, &copy));
+    let record = LogRecord::encode(&stored_key, &copy);
+    batch.put_record(stored_key, record, false, Change::Reported);
     Ok(())
-}
-
-/// Merges object metadata received from another replica into a record whose values are stored in
-/// the value log. Returns `false` and changes nothing if the merge also needs the other replica's
-/// values.
-pub(super) fn merge_outline(
-    store: &StoreInner,
-    batch: &mut Batch,
-    key: &Key,
-    outline: &Outline,
-) -> Result<bool, StoreError> {
-    let stored_key = Bytes::from(record::build_stored_key(key));
-    let stored = batch.stored_entry(store, Namespace::Records, &stored_key)?;
-    let Some(local) = stored.and_then(|it| record::decode_pointer_record(&stored_key, &it)) else {
-        return Ok(false);
-    };
-    let Some(merged) = local.merged_with(outline) else { return Ok(false) };
-    if merged != local {
-        let pointer = merged.encode_amended(&stored_key);
-        batch.put_record(stored_key, pointer, false);
-    }
-    Ok(true)
 }
 
 /// Applies a Paxos prepare or accept request to the local replica of a linearizable key.
 pub(super) fn apply_paxos_request(
     store: &StoreInner,
     batch: &mut Batch,
-    key: &Key,
+    read: EarlyRead,
     request: AcceptorRequest,
     if_lost: LostRegister,
 ) -> Result<PaxosResult, StoreError> {
-    let stored_key = Bytes::from(record::build_stored_key(key));
-    let local = batch.current_object(store, &stored_key, |_| None)?;
+    let (stored_key, entry) = batch.complete_read(store, read)?;
+    let local = load_object(store, &stored_key, entry.as_ref(), |_| None)?;
     let is_new = local.is_none();
     let local = local.unwrap_or_default();
     let is_lost = local.is_partial();
@@ -151,8 +82,8 @@ pub(super) fn apply_paxos_request(
         // Storing the bound lets a retry succeed even while the ballots of other keys keep rising.
         let promised = Ballot { time: store.ballots.lock().max_promised, tag: u64::MAX };
         register_before = register_before.with_promise(promised);
-        let bytes = record::encode(&stored_key, register_before.object()).into();
-        batch.put_unreported(stored_key.clone(), bytes, false);
+        let record = LogRecord::encode(&stored_key, register_before.object());
+        batch.put_record(stored_key.clone(), record, false, Change::Unreported);
     }
     let is_promise = matches!(request, AcceptorRequest::Promise(_));
     let mut ballots = store.ballots.lock();
@@ -169,11 +100,9 @@ pub(super) fn apply_paxos_request(
     if let Some(metadata_entry) = metadata_entry {
         batch.put_node_metadata(BALLOTS_ENTRY, metadata_entry);
     }
-    let bytes = record::encode(&stored_key, next.object()).into();
-    match is_promise {
-        true => batch.put_unreported(stored_key, bytes, is_new),
-        false => batch.put_record(stored_key, bytes, is_new),
-    }
+    let record = LogRecord::encode(&stored_key, next.object());
+    let change = if is_promise { Change::Unreported } else { Change::Reported };
+    batch.put_record(stored_key, record, is_new, change);
     Ok(Ok(if is_lost { Register::default() } else { register_before }))
 }
 
@@ -190,15 +119,15 @@ pub(super) fn raise_ballot_floor(store: &StoreInner, batch: &mut Batch, through:
 pub(super) fn relocate_record(
     store: &StoreInner,
     batch: &mut Batch,
-    it: Relocation,
+    relocation: Relocation,
 ) -> Result<(), StoreError> {
-    let Relocation { space, key, location, record, flush_count: as_of } = it;
-    let is_in_memtable = batch.memtable.entries(space).contains_key(&key)
-        || store.memtables.read().record(space, &key).is_some();
+    let Relocation { space, key, location, record, flush_count: as_of } = relocation;
+    let is_in_memtable = batch.pending.get(space, &key).is_some()
+        || store.memtables.load().record(space, &key).is_some();
     // A newer write that is no longer in a memtable must have been flushed, which would have
     // changed the flush count.
-    if !is_in_memtable && as_of == Some(store.flush_count.load(Ordering::Acquire)) {
-        batch.write(space, key, record);
+    if !is_in_memtable && as_of == Some(store.checkpoints.flush_count.load(Ordering::Acquire)) {
+        batch.rewrite(space, key, record);
         return Ok(());
     }
     // An amendment does not change the record's location, and must be carried over to the rewritten
@@ -208,7 +137,7 @@ pub(super) fn relocate_record(
         stored.filter(|stored| record::parse_value_pointer(&key, stored) == Some(location))
     {
         let record = record::resolve_pointer(&key, pointer, Some(record));
-        batch.write(space, key, record);
+        batch.rewrite(space, key, record);
     }
     Ok(())
 }
@@ -229,7 +158,7 @@ pub(super) fn expose_corruption_to_anti_entropy(
     if verified.is_err()
         && let Some(entry) = batch.stored_entry(store, Namespace::Records, &stored_key)?
     {
-        store.unreadable.lock().record(&stored_key, &entry);
+        store.corruption.unreadable.lock().record(&stored_key, &entry);
     }
     match verified {
         Ok(_) => {} // repaired or overwritten in the meantime
@@ -238,9 +167,9 @@ pub(super) fn expose_corruption_to_anti_entropy(
             if record::parse_value_pointer(&stored_key, &found)
                 .is_some_and(|pointer| store.segments.is_unreadable(pointer)) => {}
         Err(BadRecord::Missing) => {
-            batch.write(Namespace::Records, stored_key, Bytes::from_static(record::LOST_RECORD));
+            batch.rewrite(Namespace::Records, stored_key, Bytes::from_static(record::LOST_RECORD));
         }
-        Err(_) => batch.write(Namespace::Records, stored_key, found),
+        Err(_) => batch.rewrite(Namespace::Records, stored_key, found),
     }
     Ok(())
 }
@@ -267,7 +196,7 @@ pub(super) fn remove_if_unchanged(
         && summary.digest == digest
     {
         if key.keyspace().is_linearizable()
-            && let Some(copy) = batch.current_object(store, &stored_key, |_| None)?
+            && let Some(copy) = batch.current_object(store, &stored_key)?
         {
             // Reject older proposals, which would otherwise see the key as never written.
             let register = Register::from_object(copy);
@@ -278,11 +207,12 @@ pub(super) fn remove_if_unchanged(
                 batch.put_node_metadata(BALLOTS_ENTRY, metadata_entry);
             }
         }
-        if only_tombstone && !summary.is_tombstone {
-            // A watch that resumes later can no longer find the expired value in a listing.
-            batch.changed.push(stored_key.clone());
-        }
-        batch.remove(stored_key);
+        // A watch that resumes later can no longer find an expired value in a listing.
+        let is_expiry = only_tombstone && !summary.is_tombstone;
+        batch.remove_record(
+            stored_key,
+            if is_expiry { Change::Reported } else { Change::Unreported },
+        );
     }
     Ok(())
 }
@@ -299,7 +229,8 @@ pub(super) fn store_hint(
     now_ms: u64,
 ) -> Result<(), StoreError> {
     let hint_key = encode_hint_key(target, &record::build_stored_key(key));
-    let bytes_before = stored_hint_size(store, batch, &hint_key)?;
+    let entry = batch.stored_entry(store, Namespace::Hints, &hint_key)?;
+    let bytes_before = stored_hint_size(&hint_key, entry.as_ref());
     let before = batch.latest_record(store, Namespace::Hints, &hint_key)?;
     let mut hint =
         before.map(|bytes| store.decode_or_empty_partial(&hint_key, bytes)).unwrap_or_default();
@@ -309,17 +240,17 @@ pub(super) fn store_hint(
     if local_actor.is_some() {
         hint = hint.with_local_actor(local_actor);
     }
-    let amendment = batch.build_amendment(store, Namespace::Hints, &hint_key, &hint)?;
+    let amendment = LogRecord::amend(&hint_key, entry.as_ref(), &hint);
     if hint.is_partial() {
         record_lost_hint(store, batch, target);
         hint = hint.with_partial(false);
     }
-    let bytes = amendment.unwrap_or_else(|| record::encode(&hint_key, &hint).into());
-    let bytes_now = hint_key.len() + record::full_record_length(&hint_key, &bytes);
+    let record = amendment.unwrap_or_else(|| LogRecord::encode(&hint_key, &hint));
+    let bytes_now = stored_hint_size(&hint_key, Some(record.bytes()));
     // The subtractions saturate because the totals can be lost while the hints survive.
     let resize = |total: u64| (total + bytes_now as u64).saturating_sub(bytes_before as u64);
-    let all_after = resize(*batch.all_hint_bytes(store));
-    let totals = batch.hint_totals(store, target);
+    let all_after = resize(*batch.all_hint_bytes());
+    let totals = batch.hint_totals(target);
     let after = resize(totals.bytes);
     let is_target_full = after > store.options.hint_bytes_max;
     if is_target_full || all_after > store.options.hint_total_bytes_max {
@@ -331,33 +262,34 @@ pub(super) fn store_hint(
     }
     totals.keys += u64::from(bytes_before == 0);
     totals.bytes = after;
-    *batch.all_hint_bytes(store) = all_after;
-    batch.hint_changes.push(HintChange {
+    *batch.all_hint_bytes() = all_after;
+    batch.group.hint_changes.push(HintChange {
         hint_key: hint_key.clone(),
         keys: i64::from(bytes_before == 0),
         bytes: bytes_now as i64 - bytes_before as i64,
         now_ms,
     });
-    batch.write(Namespace::Hints, hint_key, bytes);
+    batch.put_hint(hint_key, record);
     Ok(())
 }
 
 /// Returns the size of a stored hint in bytes, as counted in the per-node hint totals, or 0 if the
 /// hint does not exist. Metadata-only updates to the hint's value pointer do not change this size.
-fn stored_hint_size(
-    store: &StoreInner,
-    batch: &Batch,
-    hint_key: &Bytes,
-) -> Result<usize, StoreError> {
-    let stored = batch.stored_entry(store, Namespace::Hints, hint_key)?;
-    Ok(stored.map_or(0, |stored| hint_key.len() + record::full_record_length(hint_key, &stored)))
+fn stored_hint_size(hint_key: &[u8], entry: Option<&Bytes>) -> usize {
+    entry.map_or(0, |entry| hint_key.len() + record::full_record_length(hint_key, entry))
 }
 
-/// Records that a hint for the node `target` was rejected or corrupt. Sets that node's overflow
-/// flag, which indicates that anti-entropy must repair the missing write.
+/// Sets or clears the overflow flag of the node `target`. The flag indicates that a hint was rejected
+/// or corrupt, so that anti-entropy must repair the missing write.
+pub(super) fn set_overflow(store: &StoreInner, batch: &mut Batch, target: Uid, overflowed: bool) {
+    batch.hint_totals(target).overflowed = overflowed;
+    if overflowed {
+        store.hints.overflows.lock().insert(target, clock::now());
+    }
+}
+
 fn record_lost_hint(store: &StoreInner, batch: &mut Batch, target: Uid) {
-    batch.hint_totals(store, target).overflowed = true;
-    store.overflows.lock().insert(target, clock::now());
+    set_overflow(store, batch, target, true);
 }
 
 pub(super) fn drop_hint(
@@ -372,7 +304,8 @@ pub(super) fn drop_hint(
     let Some(bytes) = batch.latest_record(store, Namespace::Hints, &hint_key)? else {
         return Ok(());
     };
-    let length = stored_hint_size(store, batch, &hint_key)? as u64;
+    let entry = batch.stored_entry(store, Namespace::Hints, &hint_key)?;
+    let length = stored_hint_size(&hint_key, entry.as_ref()) as u64;
     if let Some(digest) = digest {
         match store.decode_or_empty_partial(&hint_key, bytes) {
             hint if hint.is_partial() => record_lost_hint(store, batch, target),
@@ -380,14 +313,14 @@ pub(super) fn drop_hint(
             _ => {}
         }
     }
-    let totals = batch.hint_totals(store, target);
+    let totals = batch.hint_totals(target);
     totals.keys = totals.keys.saturating_sub(1);
     totals.bytes = totals.bytes.saturating_sub(length);
-    let all_bytes = batch.all_hint_bytes(store);
+    let all_bytes = batch.all_hint_bytes();
     *all_bytes = all_bytes.saturating_sub(length);
     let removal =
         HintChange { hint_key: hint_key.clone(), keys: -1, bytes: -(length as i64), now_ms: 0 };
-    batch.hint_changes.push(removal);
-    batch.write(Namespace::Hints, hint_key, Bytes::new());
+    batch.group.hint_changes.push(removal);
+    batch.put_hint(hint_key, LogRecord::default());
     Ok(())
 }

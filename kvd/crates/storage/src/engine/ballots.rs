@@ -2,6 +2,7 @@
 //! every ballot that this node has promised. The floor is a lower bound: promises for ballots at or
 //! below it may have been discarded.
 
+use super::early_read::EarlyRead;
 use super::job::{Completion, Job, PaxosResult};
 use super::store::Store;
 use bytes::{Buf, BufMut, Bytes};
@@ -139,13 +140,15 @@ impl Store {
     ) -> (Completion<PaxosResult>, Completion<()>) {
         let _fail_stop = enter_fail_stop();
         let (decided, when_decided) = oneshot::channel();
-        let (synced, when_synced) = oneshot::channel();
         let bytes = match &request {
             AcceptorRequest::Promise(_) => 0,
             AcceptorRequest::Accept { register, .. } => register.object().encoded_len(),
         };
-        self.inner.submit(Job::Paxos { key, request, if_lost, decided, synced }, bytes);
-        (when_decided, when_synced)
+        let read = EarlyRead::new(&self.inner, &key);
+        (
+            when_decided,
+            self.inner.submit(Job::Paxos { key, read, request, if_lost, decided }, bytes),
+        )
     }
 
     /// Returns an upper bound on the timestamp of every ballot that this node has promised,
@@ -164,10 +167,7 @@ impl Store {
     /// Raises the ballot floor so that this node rejects all ballots with a timestamp at or below
     /// `through`.
     pub fn raise_ballot_floor(&self, through: u64) -> Completion<()> {
-        let _fail_stop = enter_fail_stop();
-        let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::RaiseBallotFloor { through, synced }, 0);
-        when_synced
+        self.inner.submit(Job::RaiseBallotFloor { through }, 0)
     }
 }
 

@@ -1,84 +1,76 @@
-//! A commit group under construction. Each write in the group sees the effects of the earlier ones.
-//! Readers do not see any of the writes until the group is durable.
+//! The writer's view of the store, which includes the writes that have not been published. Each job
+//! sees the effects of all earlier jobs, and adds its own to the open commit group.
 
-use super::hint_arcs::HintChange;
-use super::hint_totals::HintTotals;
-use super::job::CompletionSender;
+use super::early_read::{EarlyRead, StoredEntry};
+use super::group::Group;
+use super::hint_totals::{self, HintTotals};
+use super::pending::{Change, PendingWrites, Write};
 use super::state::StoreInner;
 use crate::error::StoreError;
-use crate::memtable::Memtable;
-use crate::record::{self, PointerRecord};
-use crate::shards::{SHARDS, shard_index};
+use crate::observed;
+use crate::record::{self, LogRecord, PointerRecord};
+use crate::shards::shard_index;
 use crate::wal::{CommitGroup, Entry, Namespace};
 use bytes::Bytes;
 use kvd_core::id::Uid;
-use kvd_core::key::Key;
 use kvd_core::version::object::Object;
-use std::collections::BTreeMap;
-use tokio::sync::oneshot;
+use kvd_runtime::simulation;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// A commit group under construction: its log entries, the resulting key states, and the callers to
-/// notify.
-#[derive(Default)]
 pub(super) struct Batch {
-    pub(super) log: CommitGroup,
-    pub(super) memtable: Memtable,
-    /// The committed records that were read ahead for the jobs. An empty record means an absent
-    /// key.
+    /// The open commit group.
+    pub(super) group: Group,
+    /// The writes of the open group, and of the sealed groups that have not been published.
+    pub(super) pending: PendingWrites,
+    /// The published records that were read ahead for the current jobs. An empty record means an
+    /// absent key.
     pub(super) prefetched: BTreeMap<Bytes, Bytes>,
-    /// All entries in write order, each with the offset of its value within the group.
-    pub(super) written: Vec<(Entry, u64)>,
-    /// The stored keys of the records whose values may have changed, to be reported to watches.
-    pub(super) changed: Vec<Bytes>,
-    /// The keys to queue for actor retirement after this group commits.
-    pub(super) retirement_candidates: Vec<Key>,
-    /// The change in the number of records in each database shard. Negative changes are represented
-    /// with wrapping arithmetic.
-    pub(super) keys: [u64; SHARDS],
-    /// The hint totals that each affected target node will have after this group commits.
-    pub(super) hints: BTreeMap<Uid, HintTotals>,
-    /// The size of the hints for all target nodes after this group commits, computed on first use.
-    pub(super) all_hint_bytes: Option<u64>,
-    /// The changes to individual hints in this commit group. They are used to update the hint
-    /// counts for each token range (arc).
-    pub(super) hint_changes: Vec<HintChange>,
-    pub(super) synced: Vec<CompletionSender>,
-    /// Callers waiting for this commit group to add a page of stored hints to the hint counts.
-    pub(super) hint_count_waiters: Vec<oneshot::Sender<Result<bool, StoreError>>>,
-    pub(super) checkpoints: Vec<CompletionSender>,
+    hint_totals: BTreeMap<Uid, HintTotals>,
+    /// The target nodes whose hint totals the open group may have changed.
+    changed_targets: BTreeSet<Uid>,
+    /// The sum of the sizes in `hint_totals`, computed when a group first needs it.
+    all_hint_bytes: Option<u64>,
 }
 
 impl Batch {
-    /// Returns the latest object for a key, including uncommitted writes in this commit group.
-    ///
-    /// If the record is stored in the value log, `without_values` is called first to try to build
-    /// the object from the pointer record alone, which avoids reading the values.
-    ///
-    /// A corrupt record is returned as an empty object that is marked as partial. A write applied
-    /// to that object uses a new actor ID, and its result is also marked as partial.
-    pub(super) fn current_object(
-        &self,
-        store: &StoreInner,
-        key: &Bytes,
-        without_values: impl FnOnce(&PointerRecord) -> Option<Object>,
-    ) -> Result<Option<Object>, StoreError> {
-        let Some(stored) = self.stored_entry(store, Namespace::Records, key)? else {
-            return Ok(None);
-        };
-        let mut found = stored.clone();
-        if let Some(pointer_record) = record::decode_pointer_record(key, &stored) {
-            if !self.memtable.records.contains_key(key)
-                && let Some(enough) = without_values(&pointer_record)
-            {
-                return Ok(Some(enough));
-            }
-            found = self.latest_record(store, Namespace::Records, key)?.unwrap_or_default();
+    pub(super) fn new(hint_totals: BTreeMap<Uid, HintTotals>) -> Self {
+        Self {
+            group: Group::default(),
+            pending: PendingWrites::new(),
+            prefetched: BTreeMap::new(),
+            hint_totals,
+            changed_targets: BTreeSet::new(),
+            all_hint_bytes: None,
         }
-        Ok(Some(record::decode(key, found).unwrap_or_else(|reason| {
-            store.report_corrupt_record(key, &reason);
-            store.unreadable.lock().record(key, &stored);
-            Object::corrupt()
-        })))
+    }
+
+    /// Completes and returns the open group. The next group uses the empty `buffer`.
+    pub(super) fn seal(&mut self, store: &StoreInner, buffer: CommitGroup) -> Group {
+        for target in std::mem::take(&mut self.changed_targets) {
+            let totals = self.hint_totals[&target];
+            let (name, value) = hint_totals::encode_entry(target, totals);
+            self.put_node_metadata(&name, value);
+            self.group.hint_totals.insert(target, totals);
+            if totals.is_empty() {
+                self.hint_totals.remove(&target);
+            }
+        }
+        self.all_hint_bytes = None;
+
+        self.group.observed = simulation::is_active().then(|| self.describe_group(store));
+        std::mem::replace(&mut self.group, Group { log: buffer, ..Group::default() })
+    }
+
+    fn describe_group(&self, store: &StoreInner) -> observed::Commit {
+        let records = self.pending.newest(self.group.writes).map(|write| Entry::Record {
+            space: write.space,
+            key: write.key.clone(),
+            value: write.record.bytes().clone(),
+        });
+        observed::Commit {
+            entries: records.chain(self.group.node_metadata.iter().cloned()).collect(),
+            ballot_floor: store.ballots.lock().floor,
+        }
     }
 
     /// Returns the latest entry for a key in stored form: the record itself, or a pointer into the
@@ -88,12 +80,23 @@ impl Batch {
         store: &StoreInner,
         space: Namespace,
         key: &Bytes,
-    ) -> Result<Option<Bytes>, StoreError> {
+    ) -> Result<StoredEntry, StoreError> {
         let prefetched = || self.prefetched.get(key).filter(|_| space == Namespace::Records);
-        match self.memtable.entries(space).get(key).or_else(prefetched) {
+        match self.pending.get(space, key).or_else(prefetched) {
             Some(bytes) => Ok(Some(bytes.clone()).filter(|bytes| !bytes.is_empty())),
             None => store.stored_entry(space, key).map_err(|error| store.stop(&error)),
         }
+    }
+
+    /// Returns a record's stored key and latest entry. Reads the entry again if `read` is outdated.
+    pub(super) fn complete_read(
+        &self,
+        store: &StoreInner,
+        read: EarlyRead,
+    ) -> Result<(Bytes, StoredEntry), StoreError> {
+        let (key, entry) = read.validate(&self.pending);
+        let entry = entry.map_or_else(|| self.stored_entry(store, Namespace::Records, &key), Ok)?;
+        Ok((key, entry))
     }
 
     pub(super) fn latest_record(
@@ -108,69 +111,99 @@ impl Batch {
         record.transpose().map_err(|error| store.stop(&error))
     }
 
-    /// Builds a metadata-only update to a key's value-log pointer record, which avoids rewriting
-    /// the values in `copy`. Returns `None` unless the stored record has the same siblings as
-    /// `copy`. The caller must already have verified the stored record's integrity.
-    pub(super) fn build_amendment(
+    /// Returns the latest object for a key, with its values. See [`load_object`].
+    pub(super) fn current_object(
         &self,
         store: &StoreInner,
-        space: Namespace,
         key: &Bytes,
-        copy: &Object,
-    ) -> Result<Option<Bytes>, StoreError> {
-        if !record::is_worth_amending(copy) {
-            return Ok(None);
-        }
-        let stored = self.stored_entry(store, space, key)?;
-        Ok(stored.and_then(|stored| {
-            record::decode_pointer_record(key, &stored)?.encode_amendment_for(key, copy)
-        }))
+    ) -> Result<Option<Object>, StoreError> {
+        load_object(store, key, self.stored_entry(store, Namespace::Records, key)?.as_ref(), |_| {
+            None
+        })
     }
 
-    pub(super) fn put_record(&mut self, key: Bytes, value: Bytes, is_new: bool) {
-        self.changed.push(key.clone());
-        self.put_unreported(key, value, is_new);
-    }
-
-    /// Writes a record whose change is invisible to clients, so that watches ignore it.
-    pub(super) fn put_unreported(&mut self, key: Bytes, value: Bytes, is_new: bool) {
-        assert!(!value.is_empty(), "an empty record would remove its key");
+    pub(super) fn put_record(
+        &mut self,
+        key: Bytes,
+        record: LogRecord,
+        is_new: bool,
+        change: Change,
+    ) {
+        assert!(!record.bytes().is_empty(), "an empty record would remove its key");
         if is_new {
-            let keys = &mut self.keys[shard_index(Namespace::Records, &key)];
+            let keys = &mut self.group.key_changes[shard_index(Namespace::Records, &key)];
             *keys = keys.wrapping_add(1);
         }
-        self.write(Namespace::Records, key, value);
+        self.push(Namespace::Records, key, record, change);
     }
 
-    /// Adds the removal of `key` to this commit group. The record must exist.
-    pub(super) fn remove(&mut self, key: Bytes) {
-        let keys = &mut self.keys[shard_index(Namespace::Records, &key)];
+    /// Removes the record of `key`, which must exist.
+    pub(super) fn remove_record(&mut self, key: Bytes, change: Change) {
+        let keys = &mut self.group.key_changes[shard_index(Namespace::Records, &key)];
         *keys = keys.wrapping_sub(1);
-        self.write(Namespace::Records, key, Bytes::new());
+        self.push(Namespace::Records, key, LogRecord::default(), change);
     }
 
-    pub(super) fn write(&mut self, space: Namespace, key: Bytes, value: Bytes) {
-        let value_offset = self.log.push_record(space, &key, &value);
-        let entry = Entry::Record { space, key, value };
-        self.written.push((entry.clone(), value_offset));
-        self.memtable.insert(entry);
+    /// Writes a hint, or removes it if `record` is empty.
+    pub(super) fn put_hint(&mut self, key: Bytes, record: LogRecord) {
+        self.push(Namespace::Hints, key, record, Change::Unreported);
     }
 
-    /// Returns the hint totals for `target`, including the changes made by this group.
-    pub(super) fn hint_totals(&mut self, store: &StoreInner, target: Uid) -> &mut HintTotals {
-        let before = || store.hints.lock().get(&target).copied().unwrap_or_default();
-        self.hints.entry(target).or_insert_with(before)
+    /// Appends an existing record or hint to the log again.
+    pub(super) fn rewrite(&mut self, space: Namespace, key: Bytes, bytes: Bytes) {
+        let record = LogRecord::from_bytes(&key, bytes);
+        self.push(space, key, record, Change::Unreported);
+    }
+
+    fn push(&mut self, space: Namespace, key: Bytes, record: LogRecord, change: Change) {
+        let offset = self.group.log.push_record(space, &key, record.bytes());
+        self.group.writes += 1;
+        self.pending.push(Write { space, key, record, offset, change });
+    }
+
+    pub(super) fn put_node_metadata(&mut self, name: &str, value: Bytes) {
+        self.group.log.push_node_metadata(name, &value);
+        self.group.node_metadata.push(Entry::NodeMetadata { name: name.to_owned(), value });
+    }
+
+    /// Returns the hint totals for `target`, which the open group will persist.
+    pub(super) fn hint_totals(&mut self, target: Uid) -> &mut HintTotals {
+        self.changed_targets.insert(target);
+        self.hint_totals.entry(target).or_default()
     }
 
     /// Returns the size of the hints for all target nodes. Every change to a target's size must
     /// also be applied to this sum.
-    pub(super) fn all_hint_bytes(&mut self, store: &StoreInner) -> &mut u64 {
-        let before = || store.hints.lock().values().map(|totals| totals.bytes).sum::<u64>();
-        self.all_hint_bytes.get_or_insert_with(before)
+    pub(super) fn all_hint_bytes(&mut self) -> &mut u64 {
+        let sum = || self.hint_totals.values().map(|totals| totals.bytes).sum::<u64>();
+        self.all_hint_bytes.get_or_insert_with(sum)
+    }
+}
+
+/// Decodes the object of a key's latest entry. The entry is live, so its log segment cannot be recycled.
+///
+/// If the record is stored in the value log, `without_values` is called first to try to build the
+/// object from the pointer record alone, which avoids reading the values.
+///
+/// A corrupt record is returned as an empty object that is marked as partial. A write applied to that
+/// object uses a new actor ID, and its result is also marked as partial.
+pub(super) fn load_object(
+    store: &StoreInner,
+    key: &Bytes,
+    entry: Option<&Bytes>,
+    without_values: impl FnOnce(&PointerRecord) -> Option<Object>,
+) -> Result<Option<Object>, StoreError> {
+    let Some(entry) = entry else { return Ok(None) };
+    if let Some(object) =
+        record::decode_pointer_record(key, entry).as_ref().and_then(without_values)
+    {
+        return Ok(Some(object));
     }
 
-    pub(super) fn put_node_metadata(&mut self, name: &str, value: Bytes) {
-        self.log.push_node_metadata(name, &value);
-        self.written.push((Entry::NodeMetadata { name: name.to_owned(), value }, 0));
-    }
+    let found = store.resolve_entry(key, entry.clone()).map_err(|error| store.stop(&error))?;
+    Ok(Some(record::decode(key, found).unwrap_or_else(|reason| {
+        store.report_corrupt_record(key, &reason);
+        store.corruption.unreadable.lock().record(key, entry);
+        Object::corrupt()
+    })))
 }

@@ -64,24 +64,23 @@ impl ChangeQueue {
         (queued.len() <= QUEUED_CHANGES_MAX).then(|| queued.iter().filter_map(to_key).collect())
     }
 
-    /// Queues the watched records among `changed`, which must already be durable and readable.
-    pub(super) fn report(&self, changed: &mut Vec<Bytes>) {
+    /// Queues a changed record if its token is watched. The record must be durable and readable.
+    pub(super) fn report(&self, token: Token, stored_key: Bytes) {
         if self.watched.load(Ordering::SeqCst) == 0 {
             return;
         }
         let Some(filter) = self.filter.get() else { return };
-        let is_watched =
-            |token| select_counters(filter, token).iter().all(|it| it.load(Ordering::SeqCst) > 0);
-        changed.retain(|stored| {
-            record::parse_key(stored).is_some_and(|(token, ..)| is_watched(token))
-        });
-        if !changed.is_empty() {
-            let mut queued = self.queued.lock();
-            let capacity = QUEUED_CHANGES_MAX + 1 - queued.len();
-            queued.extend(changed.drain(..).take(capacity));
-            drop(queued);
-            self.ready.notify_one();
+        if select_counters(filter, token).iter().any(|counter| counter.load(Ordering::SeqCst) == 0)
+        {
+            return;
         }
+
+        let mut queued = self.queued.lock();
+        if queued.len() <= QUEUED_CHANGES_MAX {
+            queued.push(stored_key);
+        }
+        drop(queued);
+        self.ready.notify_one();
     }
 }
 

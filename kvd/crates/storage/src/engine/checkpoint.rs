@@ -6,9 +6,9 @@ use super::job::{Job, notify_all};
 use super::state::{CheckpointState, StoreInner};
 use super::value_log_gc::GcReason;
 use crate::error::StoreError;
-use crate::memtable::Memtable;
+use crate::memtable::{Memtable, Memtables};
 use crate::reserve;
-use crate::run::policy::MergeSpace;
+use crate::run::policy::{MergeDemand, MergeSpace};
 use crate::shards::Merges;
 use crate::wal::SparePool;
 use kvd_runtime::{clock, platform, simulation, worker};
@@ -91,14 +91,14 @@ pub(super) async fn run_checkpoint_thread(
         if !is_flush && outcome.is_ok() {
             continue;
         }
-        let mut checkpoint = store.checkpoint.lock();
+        let mut checkpoint = store.checkpoints.state.lock();
         checkpoint.segments = None;
         notify_all(std::mem::take(&mut checkpoint.waiting), &outcome);
         let next = std::mem::take(&mut checkpoint.next_waiters);
         // The lock was held until here, so no caller can have started waiting unnoticed.
         drop(checkpoint);
-        store.checkpoint_changed.notify_waiters();
-        next.into_iter().for_each(|done| store.submit(Job::Checkpoint { done }, 0));
+        store.checkpoints.changed.notify_waiters();
+        next.into_iter().for_each(|done| store.submit_for(done, Job::Checkpoint, 0));
         if outcome.is_err() {
             return;
         }
@@ -126,15 +126,14 @@ struct Merger {
 
 impl Merger {
     fn step(&mut self, store: &StoreInner) -> Result<(), StoreError> {
-        let Some(demand) = self.merges.next_demand() else { return Ok(()) };
-        let has_space = store.reserve.can_allocate(demand.trial_bytes());
-        if !has_space.map_err(|error| store.stop(&error))? {
+        let count = count_affordable(store, &self.merges.next_demands())?;
+        if count == 0 {
             self.merges.postpone();
             return Ok(());
         }
 
         let (_writing, began) = (store.reserve.lock_database(), clock::now());
-        let step = self.merges.step(&store.shards).map_err(|error| store.stop(&error))?;
+        let step = self.merges.step(&store.shards, count).map_err(|error| store.stop(&error))?;
         store.metrics.merged_bytes.increment_by(step.bytes);
         self.entries = self.entries - self.entries / 8 + step.entries;
         self.elapsed = self.elapsed - self.elapsed / 8 + began.elapsed();
@@ -149,19 +148,35 @@ impl Merger {
             headroom_bytes: store.reserve.measure_headroom(),
         };
         self.merges.update(&store.shards, space).map_err(|error| store.stop(&error))?;
-        let debt = store.memtables.read().frozen.as_ref().map_or(0, |_| self.merges.debt());
+        let debt = store.memtables.load().frozen.as_ref().map_or(0, |_| self.merges.debt());
         let ms = self.elapsed.as_millis() as u64 * debt / self.entries.max(1);
-        store.merge_backlog_ms.store(ms, Ordering::Relaxed);
+        store.checkpoints.merge_backlog_ms.store(ms, Ordering::Relaxed);
         Ok(())
     }
+}
+
+/// Returns how many of the next merge steps the disk has space for: all, only the most urgent, or none.
+fn count_affordable(store: &StoreInner, demands: &[MergeDemand]) -> Result<usize, StoreError> {
+    let Some((urgent, others)) = demands.split_first() else { return Ok(0) };
+    let can_allocate =
+        |bytes| store.reserve.can_allocate(bytes).map_err(|error| store.stop(&error));
+
+    let all_bytes = urgent.step_bytes + others.iter().map(|other| other.step_bytes).sum::<u64>();
+    if !others.is_empty()
+        && all_bytes <= store.reserve.measure_headroom()
+        && can_allocate(all_bytes + reserve::MARGIN_BYTES)?
+    {
+        return Ok(demands.len());
+    }
+    Ok(usize::from(can_allocate(urgent.trial_bytes())?))
 }
 
 /// Waits until the checkpoint thread may have work. If a compaction is running, `due` is the time of
 /// its next step.
 async fn wait_while_idle(store: &StoreInner, due: Option<Instant>) {
-    let changed = store.checkpoint_changed.notified();
+    let changed = store.checkpoints.changed.notified();
     let is_idle = {
-        let checkpoint = store.checkpoint.lock();
+        let checkpoint = store.checkpoints.state.lock();
         checkpoint.segments.is_none() && !checkpoint.closing && !is_compaction_due(&checkpoint, due)
     };
     if is_idle && store.check_running().is_ok() {
@@ -185,15 +200,15 @@ fn choose_task(
     due: Option<Instant>,
     merges: &Merges,
 ) -> CheckpointTask {
-    let is_closing = store.jobs.lock().is_none();
-    let checkpoint = store.checkpoint.lock();
+    let is_closing = store.queue.is_closed();
+    let checkpoint = store.checkpoints.state.lock();
     let stopped = store.stopped.borrow().clone();
     if let Some(reason) = stopped {
         return CheckpointTask::Stop(reason);
     }
     // A flush waits for merges that have fallen behind, except during shutdown.
     if let Some(segments) = checkpoint.segments.clone()
-        && let Some(memtable) = store.memtables.read().frozen.clone()
+        && let Some(memtable) = store.memtables.load().frozen.clone()
         && (merges.debt() == 0 || is_closing)
     {
         return CheckpointTask::Flush(memtable, segments);
@@ -219,7 +234,7 @@ fn choose_task(
 /// applied to the compaction's output file.
 fn flush_memtable(
     store: &StoreInner,
-    memtable: &Memtable,
+    memtable: &Arc<Memtable>,
     through: u64,
     compactor: &mut Option<Compactor>,
 ) -> Result<(), StoreError> {
@@ -227,29 +242,29 @@ fn flush_memtable(
     let _writing = store.reserve.lock_database();
     let (shards, began, stop) = (&store.shards, clock::now(), |error| store.stop(&error));
     // A blank node keeps the old format, because it may still join a cluster at a lower level.
-    if store.may_use_run_files.load(Ordering::Relaxed)
+    if store.checkpoints.may_use_run_files.load(Ordering::Relaxed)
         && compactor.is_none()
-        && !memtable.records.is_empty()
+        && memtable.has_records()
     {
         shards.enable_run_files().map_err(stop)?;
     }
     let before = shards.record_counts().map_err(stop)?;
-    let (copied_shard, mut copied) = (compactor.as_ref().and_then(Compactor::shard), Vec::new());
-    let mut committed =
-        |index, changes| copied.extend((Some(index) == copied_shard).then_some(changes));
-    shards.checkpoint(memtable, through, &mut committed).map_err(stop)?;
-    if !store.is_replay_counted.swap(true, Ordering::Relaxed) {
+    let copied_shard = compactor.as_ref().and_then(Compactor::shard);
+    let copied = shards.checkpoint(memtable, through, copied_shard).map_err(stop)?;
+    if !store.progress.is_replay_counted.swap(true, Ordering::Relaxed) {
         for (index, after) in shards.record_counts().map_err(stop)?.into_iter().enumerate() {
             // The addition wraps if the memtable removed more records than it added.
-            store.keys[index].fetch_add(after.wrapping_sub(before[index]), Ordering::Relaxed);
+            store.progress.keys[index]
+                .fetch_add(after.wrapping_sub(before[index]), Ordering::Relaxed);
         }
     }
     store.metrics.checkpoints.record(began.elapsed());
     if let Some(before) = compactor.take() {
         *compactor = before.apply_flush(store, &copied)?;
     }
-    store.flush_count.fetch_add(1, Ordering::Release);
-    store.memtables.write().frozen = None;
+    store.checkpoints.flush_count.fetch_add(1, Ordering::Release);
+    let active = Arc::clone(&store.memtables.load().active);
+    store.memtables.store(Arc::new(Memtables { active, frozen: None }));
     Ok(())
 }
 
@@ -262,7 +277,7 @@ fn recycle_segments(
     through: u64,
     closed: &[u64],
 ) -> Result<(), StoreError> {
-    let first_active = store.first_active_segment.load(Ordering::Acquire);
+    let first_active = store.checkpoints.first_active_segment.load(Ordering::Acquire);
     assert!(through < first_active, "recycling a segment with unflushed entries would lose writes");
     let live_bytes = store.shards.live_bytes_by_segment().map_err(|error| store.stop(&error))?;
     let flushed_segments = store.segments.written_bytes(through).0.into_keys();

@@ -54,6 +54,16 @@ impl CommitQueue {
         !self.scheduled.is_empty()
     }
 
+    /// Waits for a new job and schedules it. Never completes if the queue is closed or the schedule is full.
+    pub(super) async fn wait_for_arrival(&mut self) {
+        if self.scheduled.len() < SCHEDULED_MAX
+            && let Some(job) = self.arrivals.recv().await
+        {
+            return self.schedule(job);
+        }
+        std::future::pending().await
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.scheduled.is_empty() && self.arrivals.is_empty()
     }
@@ -77,7 +87,7 @@ impl CommitQueue {
                 if space.large_bytes == 0 {
                     return;
                 }
-                space.large_bytes = space.large_bytes.saturating_sub(size(next));
+                space.large_bytes = space.large_bytes.saturating_sub(next.bytes);
             }
             space.jobs -= 1;
             group.extend(self.scheduled.pop());
@@ -95,17 +105,13 @@ impl CommitQueue {
     fn schedule(&mut self, queued: QueuedJob) {
         let keyspace = queued.job.keys().next().map(|key| key.keyspace().0);
         self.has_new_small_write |= keyspace.is_some() && !is_large(&queued);
-        let flow = FlowId(keyspace.unwrap_or(0)).for_size(size(&queued));
-        self.scheduled.push_ordered(flow, size(&queued), queued, |a, b| conflicts(&a.job, &b.job));
+        let flow = FlowId(keyspace.unwrap_or(0)).for_size(queued.bytes);
+        self.scheduled.push_ordered(flow, queued.bytes, queued, |a, b| conflicts(&a.job, &b.job));
     }
 }
 
-fn size(job: &QueuedJob) -> usize {
-    job.permit.num_permits() * 1024
-}
-
 fn is_large(job: &QueuedJob) -> bool {
-    size(job) > SMALL_BYTES_MAX
+    job.bytes > SMALL_BYTES_MAX
 }
 
 /// Returns whether two jobs must keep their order. A job without keys, such as a checkpoint, is a barrier.
@@ -122,6 +128,7 @@ fn conflicts(a: &Job, b: &Job) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::merge::Merge;
     use kvd_core::id::KeyspaceId;
     use kvd_core::key::Key;
     use kvd_core::version::object::Object;
@@ -129,24 +136,21 @@ mod tests {
     use tokio::sync::{Semaphore, oneshot};
 
     /// Queues one merge for each entry, with one key per letter. Returns the sizes in each group, in KiB.
-    fn form_groups(jobs: &[(&str, u32)]) -> Vec<Vec<usize>> {
+    fn form_groups(jobs: &[(&str, usize)]) -> Vec<Vec<usize>> {
         let (sender, arrivals) = mpsc::channel(jobs.len());
         for (keys, kib) in jobs {
-            let object =
-                |byte| (Key::new(KeyspaceId(1), vec![byte].into()).unwrap(), Object::default());
-            let job = Job::Merge {
-                objects: keys.bytes().map(object).collect(),
-                kind: crate::engine::job::MergeKind::Replication,
-                synced: oneshot::channel().0,
-            };
-            let permit = Arc::new(Semaphore::new(1024)).try_acquire_many_owned(*kib).unwrap();
-            assert!(sender.try_send(QueuedJob { job, permit }).is_ok());
+            let make_key = |byte| Key::new(KeyspaceId(1), vec![byte].into()).unwrap();
+            let merge = |byte| Merge::unprepared(make_key(byte), Object::default());
+            let job = Job::Merge { merges: keys.bytes().map(merge).collect() };
+            let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
+            let queued = QueuedJob { job, synced: oneshot::channel().0, bytes: kib * 1024, permit };
+            assert!(sender.try_send(queued).is_ok());
         }
         let (mut queue, mut groups) = (CommitQueue::new(arrivals), Vec::new());
         while !queue.is_empty() {
             let mut group = Vec::new();
             queue.fill(&mut group, &mut GroupSpace { jobs: 9, large_bytes: 1 });
-            groups.push(group.iter().map(|job| size(job) / 1024).collect());
+            groups.push(group.iter().map(|job| job.bytes / 1024).collect());
         }
         groups
     }

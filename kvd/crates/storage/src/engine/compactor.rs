@@ -52,7 +52,7 @@ impl CompactionTrigger {
         // Wait for the end of a mass removal, or its last part would be too small to be reclaimed.
         let is_shrinking = keys < self.keys - self.keys / 100;
         *self = Self { checked_at: clock::now(), keys };
-        let last = store.compaction.borrow().clone();
+        let last = store.reclamation.compaction.borrow().clone();
         let may_retry = last.error.is_empty()
             || clock::now_ms() > last.ended_at_ms + backoff::COMPACTION.as_millis() as u64;
         let usage = store.database_usage();
@@ -168,7 +168,7 @@ impl Compactor {
             Ok(bytes) => {
                 let pause = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND as f64);
                 let ratio = (copy.index() as f64 + copy.progress_ratio()) / SHARDS as f64;
-                store.compaction.send_modify(|compaction| compaction.ratio = ratio);
+                store.reclamation.compaction.send_modify(|compaction| compaction.ratio = ratio);
                 Ok(Self::Copy(copy, clock::now() + pause))
             }
             Err(failure) => {
@@ -188,7 +188,7 @@ impl Compactor {
         let before = store.shards.usage(index)?.bytes;
         copy.finish(&store.shards)?;
         let after = store.shards.usage(index)?.bytes;
-        store.compaction.send_modify(|compaction| {
+        store.reclamation.compaction.send_modify(|compaction| {
             compaction.files_done += 1;
             compaction.bytes_before += before;
             compaction.bytes_after += after;
@@ -239,9 +239,9 @@ impl Compactor {
 /// success.
 fn mark_ended(store: &StoreInner, error: String) {
     // Hold the lock so that a concurrent request starts a new compaction.
-    let mut checkpoint = store.checkpoint.lock();
+    let mut checkpoint = store.checkpoints.state.lock();
     checkpoint.compact = false;
-    store.compaction.send_modify(|compaction| {
+    store.reclamation.compaction.send_modify(|compaction| {
         if error.is_empty() {
             compaction.ratio = 1.0;
         }

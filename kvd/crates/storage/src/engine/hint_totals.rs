@@ -4,7 +4,7 @@ use crate::memtable::Memtable;
 use crate::record;
 use crate::scan_chunk::{ScanFilter, ScanLimits};
 use crate::shards::{DatabaseError, Shards, UID_BYTES};
-use crate::wal::Namespace;
+use crate::wal::{Entry, Namespace};
 use bytes::{Buf, BufMut, Bytes};
 use kvd_core::id::Uid;
 use proto_base::token::Token;
@@ -68,14 +68,13 @@ pub(super) fn load_totals(
 ) -> Result<BTreeMap<Uid, HintTotals>, DatabaseError> {
     let mut entries: BTreeMap<String, Bytes> =
         shards.node_metadata_with_prefix(ENTRY_PREFIX)?.into_iter().collect();
-    let newer = newer.node_metadata.iter().filter(|(name, _)| name.starts_with(ENTRY_PREFIX));
-    entries.extend(newer.map(|(name, value)| (name.clone(), value.clone())));
+    entries.extend(newer.list_node_metadata());
     Ok(entries.iter().filter_map(|(name, value)| parse_entry(name, value)).collect())
 }
 
 /// Corrects the totals after hints may have been lost, by adding entries to the replayed memtable
 /// `newer`. A target that has lost hints is flagged for anti-entropy.
-pub(super) fn recount(shards: &Shards, newer: &mut Memtable) -> Result<(), DatabaseError> {
+pub(super) fn recount(shards: &Shards, newer: &Memtable) -> Result<(), DatabaseError> {
     const LIMITS: ScanLimits = ScanLimits { records: 4096, bytes: usize::MAX };
     for (target, stored) in load_totals(shards, newer)? {
         let start = target.to_bytes();
@@ -87,19 +86,20 @@ pub(super) fn recount(shards: &Shards, newer: &mut Memtable) -> Result<(), Datab
             totals.bytes += (key.len() + record::full_record_length(key, hint)) as u64;
         };
 
-        let recent = newer.hints.range(&start, end).filter(|(_, hint)| !hint.is_empty());
-        recent.for_each(|(key, hint)| count(key, hint));
+        let recent = newer.list(Namespace::Hints, &start, end, |_| true);
+        recent.iter().filter(|(_, hint)| !hint.is_empty()).for_each(|(key, hint)| count(key, hint));
         let mut next = Some(start.to_vec());
         while let Some(from) = next {
             let chunk = shards.scan_chunk(Namespace::Hints, &from, end, ScanFilter::All, LIMITS)?;
-            let current = chunk.records.iter().filter(|(key, _)| !newer.hints.contains_key(key));
+            let current =
+                chunk.records.iter().filter(|(key, _)| newer.get(Namespace::Hints, key).is_none());
             current.for_each(|(key, hint)| count(key, hint));
             next = chunk.next_start();
         }
 
         if totals != stored {
             let (name, value) = encode_entry(target, HintTotals { overflowed: true, ..totals });
-            newer.node_metadata.insert(name, value);
+            newer.insert(Entry::NodeMetadata { name, value });
         }
     }
     Ok(())

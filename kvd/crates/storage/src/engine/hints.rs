@@ -32,20 +32,14 @@ impl Store {
     /// Completes when the hint is durable. If hint storage is full, records an overflow for the
     /// target and fails with [`StoreError::HintsFull`] or [`StoreError::AllHintsFull`].
     pub fn store_hint(&self, target: Uid, key: Key, object: Object, now_ms: u64) -> Completion<()> {
-        let _fail_stop = enter_fail_stop();
-        let (synced, when_synced) = oneshot::channel();
         let bytes = object.encoded_len();
-        self.inner.submit(Job::StoreHint { target, key, object, now_ms, synced }, bytes);
-        when_synced
+        self.inner.submit(Job::StoreHint { target, key, object, now_ms }, bytes)
     }
 
     /// Drops the hint for `target` and `key` after it has been delivered. If `digest` is given, the
     /// hint is dropped only if it still matches the digest.
     pub fn drop_hint(&self, target: Uid, key: Key, digest: Option<Digest>) -> Completion<()> {
-        let _fail_stop = enter_fail_stop();
-        let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::DropHint { target, key, digest, synced }, 0);
-        when_synced
+        self.inner.submit(Job::DropHint { target, key, digest }, 0)
     }
 
     /// Clears the flag that marks the hints for `target` as incomplete. Call this after
@@ -61,9 +55,7 @@ impl Store {
     }
 
     fn set_overflow(&self, target: Uid, overflowed: bool) -> Completion<()> {
-        let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::SetOverflow { target, overflowed, synced }, 0);
-        when_synced
+        self.inner.submit(Job::SetOverflow { target, overflowed }, 0)
     }
 
     /// Returns the hint stored for `target` and `key`, unless it is absent or corrupt.
@@ -129,21 +121,26 @@ impl Store {
     /// Returns the last time that a hint for `target` was rejected or discarded. If that has not
     /// happened since the store was opened, returns the time at which the store was opened.
     pub fn overflowed_at(&self, target: Uid) -> Instant {
-        self.inner.overflows.lock().get(&target).copied().unwrap_or(self.inner.opened_at)
+        self.inner
+            .hints
+            .overflows
+            .lock()
+            .get(&target)
+            .copied()
+            .unwrap_or(self.inner.hints.opened_at)
     }
 
     /// Returns the hint totals of each target node.
     pub fn hint_totals(&self) -> BTreeMap<Uid, HintTotals> {
-        self.inner.hints.lock().clone()
+        self.inner.hints.totals.lock().clone()
     }
 
     /// Runs one step of the startup scan that counts existing hints. The completion yields `true`
     /// if more hints remain to be counted.
     pub fn count_hints(&self) -> Completion<bool> {
-        let _fail_stop = enter_fail_stop();
-        let (done, when_done) = oneshot::channel();
-        self.inner.submit(Job::CountHints { done }, 0);
-        when_done
+        let (has_more, when_counted) = oneshot::channel();
+        drop(self.inner.submit(Job::CountHints { has_more }, 0));
+        when_counted
     }
 
     /// Returns each target node's hint totals and its hint counts per arc (token range). The
@@ -152,8 +149,8 @@ impl Store {
         &self,
     ) -> (BTreeMap<Uid, HintTotals>, BTreeMap<Uid, BTreeMap<u16, HintStats>>) {
         let _fail_stop = enter_fail_stop();
-        let totals = self.inner.hints.lock();
-        let counted = self.inner.arcs.lock().counts_by_target();
+        let totals = self.inner.hints.totals.lock();
+        let counted = self.inner.hints.arcs.lock().counts_by_target();
         (totals.clone(), counted)
     }
 }
@@ -164,7 +161,7 @@ impl StoreInner {
         while let Some(from) = next {
             let start = from.to_bytes();
             // Read the memtables before the database, so that a concurrent flush cannot hide a hint.
-            let recent = self.memtables.read().scan_chunk(
+            let recent = self.memtables.load().scan_chunk(
                 Namespace::Hints,
                 &start,
                 Bound::Unbounded,
@@ -201,12 +198,14 @@ impl StoreInner {
     /// remain. The writer thread calls this between commit groups, so the hints cannot change
     /// concurrently.
     pub(super) fn count_hint_page(&self) -> Result<bool, StoreError> {
-        let Some((target, through)) = self.arcs.lock().scan_position() else { return Ok(false) };
+        let Some((target, through)) = self.hints.arcs.lock().scan_position() else {
+            return Ok(false);
+        };
         let after = [&through[..], &[0]].concat();
         let found = self.scan_hints(target, &after, COUNT_PAGE_HINTS);
         let found = found.map_err(|error| self.stop(&error))?;
-        let totals = self.hints.lock();
-        Ok(self.arcs.lock().count_chunk(target, found, &totals))
+        let totals = self.hints.totals.lock();
+        Ok(self.hints.arcs.lock().count_chunk(target, found, &totals))
     }
 
     /// Scans approximately `limit` hints for `target`, beginning at the key `start`. For hints
@@ -221,7 +220,7 @@ impl StoreInner {
         let end = end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(&end[..]));
         let limits = ScanLimits { records: limit, bytes: PAGE_BYTES_MAX };
         let recent =
-            self.memtables.read().scan_chunk(Namespace::Hints, start, end, ScanFilter::All, limit);
+            self.memtables.load().scan_chunk(Namespace::Hints, start, end, ScanFilter::All, limit);
         let older =
             self.shards.scan_chunk(Namespace::Hints, start, end, ScanFilter::All, limits)?;
         Ok(recent.merge_over(older, Order::Ascending))

@@ -1,5 +1,7 @@
 //! The jobs that the writer thread executes, and the results that it returns to callers.
 
+use super::early_read::EarlyRead;
+use super::merge::Merge;
 use super::unreadable::RepairTicket;
 use crate::error::StoreError;
 use crate::record::{self, ValuePointer};
@@ -17,13 +19,14 @@ use proto_base::token::Token;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-/// The maximum number of writes in the writer's queue. Further writes fail with
-/// [`StoreError::Overloaded`].
-pub(super) const QUEUE_WRITES_MAX: usize = 4096;
-
-/// The maximum total size of the objects in the writer's queue, in KiB. Further writes fail with
-/// [`StoreError::Overloaded`].
-pub(super) const QUEUE_KIB_MAX: usize = 128 * 1024;
+/// A client write that this node coordinates.
+pub(super) struct ClientWrite {
+    pub(super) key: Key,
+    pub(super) intent: WriteIntent,
+    /// The actor ID to use if this node cannot reuse an earlier one for the key.
+    pub(super) fresh_actor: Actor,
+    pub(super) read: EarlyRead,
+}
 
 /// A client write that the coordinator has applied to its local replica. The write is ready to be
 /// sent to the other replicas, but is not durable yet.
@@ -85,13 +88,24 @@ pub type PaxosResult = Result<Register, BallotRejected>;
 /// A channel receiver for the result of an asynchronous store operation.
 pub type Completion<T> = oneshot::Receiver<Result<T, StoreError>>;
 
-pub(super) type CompletionSender = oneshot::Sender<Result<(), StoreError>>;
+/// The sender of a [`Completion`].
+pub(super) type Reply<T> = oneshot::Sender<Result<T, StoreError>>;
 
-/// A queued job, together with the semaphore permit that counts its size against the queue's memory
-/// limit.
+/// A job in the writer's queue.
 pub(super) struct QueuedJob {
     pub(super) job: Job,
+    /// Receives the outcome once the job's effects are durable and visible.
+    pub(super) synced: Reply<()>,
+    /// The size of the job's objects, rounded up to whole KiB.
+    pub(super) bytes: usize,
+    /// The job's share of the queue's memory limit.
     pub(super) permit: OwnedSemaphorePermit,
+}
+
+impl QueuedJob {
+    pub(super) fn reject(self, error: StoreError) {
+        self.job.reject(self.synced, error);
+    }
 }
 
 /// The reason for removing a record.
@@ -117,61 +131,50 @@ pub(super) struct Relocation {
     pub(super) flush_count: Option<u64>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum MergeKind {
-    /// Merges a copy from another node. A partial record remains partial.
-    Replication,
-    /// Merges enough copies to cover a corrupt or partial record, and clears the partial flag.
-    Repair(RepairTicket),
-}
-
 pub(super) enum Job {
     Coordinate {
-        key: Key,
-        intent: WriteIntent,
+        write: ClientWrite,
         /// If this node coordinates the write as a fallback, the primary replica that it
         /// substitutes for. The write is stored as a hint for that replica.
         fallback_for: Option<Uid>,
         now_ms: u64,
-        fresh_actor: Actor,
-        prepared: oneshot::Sender<Result<PreparedWrite, StoreError>>,
-        synced: CompletionSender,
+        prepared: Reply<PreparedWrite>,
     },
     /// Coordinates a batch of writes. This node must be a replica of every key.
     CoordinateAll {
-        writes: Vec<(Key, WriteIntent, Actor)>,
+        writes: Vec<ClientWrite>,
         now_ms: u64,
-        prepared: oneshot::Sender<Result<Vec<PrepareResult>, StoreError>>,
-        synced: CompletionSender,
+        prepared: Reply<Vec<PrepareResult>>,
     },
     Merge {
-        objects: Vec<(Key, Object)>,
-        kind: MergeKind,
-        synced: CompletionSender,
+        merges: Vec<Merge>,
     },
     MergeOutline {
         key: Key,
         outline: Outline,
-        merged: oneshot::Sender<Result<bool, StoreError>>,
-        synced: CompletionSender,
+        merged: Reply<bool>,
+    },
+    /// Merges enough copies to cover a corrupt or partial record, and clears the partial flag.
+    Repair {
+        key: Key,
+        merged: Object,
+        ticket: RepairTicket,
     },
     /// Applies a Paxos prepare or accept request to the local replica of a linearizable key.
     Paxos {
         key: Key,
+        read: EarlyRead,
         request: AcceptorRequest,
         if_lost: LostRegister,
-        decided: oneshot::Sender<Result<PaxosResult, StoreError>>,
-        synced: CompletionSender,
+        decided: Reply<PaxosResult>,
     },
     RaiseBallotFloor {
         through: u64,
-        synced: CompletionSender,
     },
     /// Removes each record that still has the given digest.
     Remove {
         records: Vec<(Key, Digest)>,
         reason: RemovalReason,
-        synced: CompletionSender,
     },
     /// Runs one phase of removing obsolete actors from a key's version vector. If `confirmed` is
     /// `None`, the job marks the actors for retirement. Otherwise, `confirmed` is the record digest
@@ -179,48 +182,40 @@ pub(super) enum Job {
     Retire {
         key: Key,
         confirmed: Option<Digest>,
-        synced: CompletionSender,
     },
     StoreHint {
         target: Uid,
         key: Key,
         object: Object,
         now_ms: u64,
-        synced: CompletionSender,
     },
     DropHint {
         target: Uid,
         key: Key,
         digest: Option<Digest>,
-        synced: CompletionSender,
     },
+    /// Records whether the target has missed writes that its hints do not cover.
     SetOverflow {
         target: Uid,
-        /// Whether the target has missed writes that its hints do not cover.
         overflowed: bool,
-        synced: CompletionSender,
     },
     PutNodeMetadata {
         name: String,
         value: Vec<u8>,
-        synced: CompletionSender,
     },
     /// Rewrites the given records at the end of the log, skipping any that were overwritten or
     /// removed after they were read.
     Relocate {
         relocations: Vec<Relocation>,
-        done: CompletionSender,
     },
     ExposeCorruption {
         key: Key,
-        synced: CompletionSender,
     },
     CountHints {
-        done: oneshot::Sender<Result<bool, StoreError>>,
+        has_more: Reply<bool>,
     },
-    Checkpoint {
-        done: CompletionSender,
-    },
+    /// Completes when the memtables have been flushed to the database.
+    Checkpoint,
 }
 
 impl Job {
@@ -229,43 +224,43 @@ impl Job {
         let (mut single, mut coordinated, mut merged, mut removed) =
             (None, &[][..], &[][..], &[][..]);
         match self {
-            Self::Coordinate { key, .. }
+            Self::Coordinate { write: ClientWrite { key, .. }, .. }
             | Self::MergeOutline { key, .. }
+            | Self::Repair { key, .. }
             | Self::Paxos { key, .. }
             | Self::Retire { key, .. }
             | Self::StoreHint { key, .. }
             | Self::DropHint { key, .. }
-            | Self::ExposeCorruption { key, .. } => single = Some(key),
+            | Self::ExposeCorruption { key } => single = Some(key),
             Self::CoordinateAll { writes, .. } => coordinated = writes,
-            Self::Merge { objects, .. } => merged = objects,
+            Self::Merge { merges } => merged = merges,
             Self::Remove { records, .. } => removed = records,
             Self::RaiseBallotFloor { .. }
             | Self::SetOverflow { .. }
             | Self::PutNodeMetadata { .. }
             | Self::Relocate { .. }
             | Self::CountHints { .. }
-            | Self::Checkpoint { .. } => {}
+            | Self::Checkpoint => {}
         }
         single
             .into_iter()
-            .chain(coordinated.iter().map(|(key, ..)| key))
-            .chain(merged.iter().map(|(key, _)| key))
+            .chain(coordinated.iter().map(|write| &write.key))
+            .chain(merged.iter().map(|merge| &merge.key))
             .chain(removed.iter().map(|(key, _)| key))
     }
 
     /// Returns whether `filter` accepts every key for which the job could create a record or hint.
     pub(super) fn is_accepted_by(&self, filter: &KeyFilter) -> bool {
         match self {
-            Self::Coordinate { key, .. }
-            | Self::MergeOutline { key, .. }
-            | Self::Paxos { key, .. }
-            | Self::StoreHint { key, .. } => filter(key),
-            Self::CoordinateAll { writes, .. } => writes.iter().all(|(key, ..)| filter(key)),
+            Self::Coordinate { .. }
+            | Self::CoordinateAll { .. }
+            | Self::Merge { .. }
+            | Self::MergeOutline { .. }
+            | Self::Paxos { .. }
+            | Self::StoreHint { .. } => self.keys().all(|key| filter(key)),
             // A repair never creates a record, and a corrupt record needs one before its handoff.
-            Self::Merge { objects, kind, .. } => {
-                *kind != MergeKind::Replication || objects.iter().all(|(key, _)| filter(key))
-            }
-            Self::RaiseBallotFloor { .. }
+            Self::Repair { .. }
+            | Self::RaiseBallotFloor { .. }
             | Self::Remove { .. }
             | Self::Retire { .. }
             | Self::DropHint { .. }
@@ -274,50 +269,33 @@ impl Job {
             | Self::Relocate { .. }
             | Self::ExposeCorruption { .. }
             | Self::CountHints { .. }
-            | Self::Checkpoint { .. } => true,
+            | Self::Checkpoint => true,
         }
     }
 
-    pub(super) fn reject(self, error: StoreError) {
+    /// Returns the memory that the job holds in addition to its objects, in bytes.
+    pub(super) fn prepared_bytes(&self) -> usize {
+        let Self::Merge { merges } = self else { return 0 };
+        merges.iter().map(Merge::prepared_bytes).sum()
+    }
+
+    /// Fails all completions of a job that has not been applied. The caller may have stopped waiting.
+    pub(super) fn reject(self, synced: Reply<()>, error: StoreError) {
         match self {
-            Self::Coordinate { prepared, synced, .. } => {
-                let _ = prepared.send(Err(error.clone())); // the caller may have stopped waiting
-                let _ = synced.send(Err(error));
+            Self::Coordinate { prepared, .. } => drop(prepared.send(Err(error.clone()))),
+            Self::CoordinateAll { prepared, .. } => drop(prepared.send(Err(error.clone()))),
+            Self::Paxos { decided, .. } => drop(decided.send(Err(error.clone()))),
+            Self::MergeOutline { merged: reply, .. } | Self::CountHints { has_more: reply } => {
+                drop(reply.send(Err(error.clone())));
             }
-            Self::CoordinateAll { prepared, synced, .. } => {
-                let _ = prepared.send(Err(error.clone()));
-                let _ = synced.send(Err(error));
-            }
-            Self::Paxos { decided, synced, .. } => {
-                let _ = decided.send(Err(error.clone()));
-                let _ = synced.send(Err(error));
-            }
-            Self::MergeOutline { merged, synced, .. } => {
-                let _ = merged.send(Err(error.clone()));
-                let _ = synced.send(Err(error));
-            }
-            Self::CountHints { done } => {
-                let _ = done.send(Err(error));
-            }
-            Self::Merge { synced, .. }
-            | Self::RaiseBallotFloor { synced, .. }
-            | Self::Remove { synced, .. }
-            | Self::Retire { synced, .. }
-            | Self::StoreHint { synced, .. }
-            | Self::DropHint { synced, .. }
-            | Self::SetOverflow { synced, .. }
-            | Self::PutNodeMetadata { synced, .. }
-            | Self::Relocate { done: synced, .. }
-            | Self::ExposeCorruption { synced, .. }
-            | Self::Checkpoint { done: synced } => {
-                let _ = synced.send(Err(error));
-            }
+            _ => {}
         }
+        drop(synced.send(Err(error)));
     }
 }
 
 /// Sends the same outcome to every caller.
-pub(super) fn notify_all(callers: Vec<CompletionSender>, outcome: &Result<(), StoreError>) {
+pub(super) fn notify_all(callers: Vec<Reply<()>>, outcome: &Result<(), StoreError>) {
     for caller in callers {
         let _ = caller.send(outcome.clone()); // the caller may have stopped waiting
     }

@@ -63,7 +63,7 @@ impl Store {
                 let end = whole.token_range().1.0.checked_add(1).map(u128::to_be_bytes);
                 let end = end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(&end[..]));
                 let (memtables, filter) =
-                    (self.inner.memtables.read(), ScanFilter::Prefix(keyspace, b""));
+                    (self.inner.memtables.load(), ScanFilter::Prefix(keyspace, b""));
                 recent = memtables.scan_chunk(Namespace::Records, &start, end, filter, usize::MAX);
             }
             let leaves = self.inner.shards.leaves(keyspace.0, whole, &recent.records);

@@ -1,13 +1,20 @@
 //! Opens a store: verifies that its files belong to this node, replays the log and starts the
 //! background threads.
 
+use super::appender::Appender;
+use super::applier::{Applier, CLOCK_CEILING_ENTRY};
 use super::ballots::{BALLOTS_ENTRY, BallotBounds};
+use super::batch::Batch;
+use super::commit_queue::CommitQueue;
+use super::freezer::LOG_BYTES_PER_MEMTABLE_BYTE;
 use super::hint_arcs::ArcCounts;
-use super::job::{QUEUE_KIB_MAX, QUEUE_WRITES_MAX};
+use super::job_queue::JobQueue;
 use super::recovery::{self, RebuildError};
-use super::state::{CheckpointState, StoreInner, StoreMetrics, StoreOptions};
+use super::state::{
+    CheckpointState, Checkpoints, HintCounts, StoreInner, StoreOptions, WriteProgress, WriteRules,
+};
 use super::store::Store;
-use super::writer::{CLOCK_CEILING_ENTRY, LOG_BYTES_PER_MEMTABLE_BYTE, Writer};
+use super::writer::Writer;
 use super::{checkpoint, hint_totals, value_log_gc};
 use crate::damage::DamageLog;
 use crate::disk::Disk;
@@ -18,6 +25,7 @@ use crate::reserve::{self, Reserve};
 use crate::segments::{LiveBytes, Segments};
 use crate::shards::{self, DatabaseError, OpenMode, ShardError, ShardFiles, Shards};
 use crate::wal::{self, Entry, Log, LogState, SparePool};
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::membership::feature::Feature;
@@ -30,7 +38,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 
 /// The batch size, in records per checkpoint, for marking records as corrupt after a log segment
 /// has been lost.
@@ -222,7 +230,7 @@ impl Store {
             shards.damage().report_missing_keys(&reason).map_err(io_error)?;
         }
         if shards.damage().has_retained_files().map_err(io_error)? {
-            hint_totals::recount(&shards, &mut memtable).map_err(database_error)?;
+            hint_totals::recount(&shards, &memtable).map_err(database_error)?;
         }
         let segments = Segments::new(Arc::clone(&disk));
         let missing =
@@ -236,10 +244,8 @@ impl Store {
             reserve
                 .ensure_space(reserve::estimate_checkpoint_bytes(memtable.bytes()))
                 .map_err(io_error)?;
-            let memtable = std::mem::take(&mut memtable);
-            shards
-                .checkpoint(&memtable, log.active_segment() - 1, &mut |_, _| {})
-                .map_err(database_error)?;
+            let memtable = Arc::new(std::mem::take(&mut memtable));
+            shards.checkpoint(&memtable, log.active_segment() - 1, None).map_err(database_error)?;
         }
         reserve.restore().map_err(io_error)?;
         for damage in &replayed.corruptions {
@@ -251,7 +257,11 @@ impl Store {
         }
         let recovered = RecoveredStore { disk, reserve, shards, segments, log, memtable };
         let store = Self::start(directory, recovered, options).map_err(database_error)?;
-        store.inner.bad_records.store(replayed.corruptions.len() as u64, Ordering::Relaxed);
+        store
+            .inner
+            .corruption
+            .bad_records
+            .store(replayed.corruptions.len() as u64, Ordering::Relaxed);
         Ok(store)
     }
 
@@ -263,14 +273,12 @@ impl Store {
         let RecoveredStore { disk, reserve, shards, segments, mut log, memtable } = recovered;
         let keys = shards.record_counts()?;
         let hints = hint_totals::load_totals(&shards, &memtable)?;
-        let ceiling = match memtable.node_metadata.get(CLOCK_CEILING_ENTRY) {
-            Some(ceiling) => Some(ceiling.clone()),
-            None => shards.node_metadata(CLOCK_CEILING_ENTRY)?,
+        let read_metadata = |name| match memtable.node_metadata(name) {
+            Some(value) => Ok(Some(value)),
+            None => shards.node_metadata(name),
         };
-        let ballots = match memtable.node_metadata.get(BALLOTS_ENTRY) {
-            Some(ballots) => Some(ballots.clone()),
-            None => shards.node_metadata(BALLOTS_ENTRY)?,
-        };
+        let (ceiling, ballots) =
+            (read_metadata(CLOCK_CEILING_ENTRY)?, read_metadata(BALLOTS_ENTRY)?);
         let ceiling = ceiling.and_then(|bytes| bytes[..].try_into().ok());
         let ceiling = ceiling.map_or(Counter::default(), |c| Counter(u64::from_be_bytes(c)));
         // The replayed entries are durable in the log, so they can be served while they are
@@ -279,7 +287,9 @@ impl Store {
         // contents would be mistaken for corruption.
         let ended = Some(log.take_closed_segments()).filter(|ended| !ended.is_empty());
         let frozen = ended.as_ref().map(|_| Arc::new(memtable));
-        let (jobs, waiting) = mpsc::channel(QUEUE_WRITES_MAX);
+        let applier = Applier::new(Batch::new(hints.clone()), HybridClock::resume(ceiling));
+        let (queue, arrivals) = JobQueue::new();
+
         let inner = Arc::new(StoreInner {
             activity: disk.activity().unwrap_or_default(),
             disk,
@@ -287,66 +297,72 @@ impl Store {
             shards,
             segments,
             spares: log.spares(),
-            memtables: RwLock::new(Memtables {
-                active: Memtable::default(),
-                frozen: frozen.clone(),
-            }),
+            progress: WriteProgress {
+                log_position: AtomicU64::new(log.recovered_position()),
+                published_writes: AtomicU64::new(0),
+                keys: keys.map(AtomicU64::new),
+                is_replay_counted: AtomicBool::new(frozen.is_none()),
+            },
+            memtables: ArcSwap::from_pointee(Memtables { active: Arc::default(), frozen }),
             options: options.clone(),
-            overflows: Mutex::default(),
-            retirement_candidates: Mutex::default(),
-            opened_at: clock::now(),
-            arcs: Mutex::new(ArcCounts::from_totals(&hints)),
-            usage_counts: Mutex::default(),
-            hints: Mutex::new(hints),
+            rules: WriteRules {
+                incarnation: RwLock::new(directory.incarnation()),
+                key_filter: RwLock::new(None),
+                write_observer: RwLock::new(None),
+            },
+            queue,
+            checkpoints: Checkpoints {
+                state: Mutex::new(CheckpointState {
+                    segments: ended,
+                    ..CheckpointState::default()
+                }),
+                first_active_segment: AtomicU64::new(log.active_segment()),
+                may_use_run_files: (directory.protocol_level() >= Feature::RunFiles.level()).into(),
+                ..Checkpoints::default()
+            },
+            reclamation: Default::default(),
+            hints: HintCounts {
+                arcs: Mutex::new(ArcCounts::from_totals(&hints)),
+                totals: Mutex::new(hints),
+                overflows: Mutex::default(),
+                opened_at: clock::now(),
+            },
+            corruption: Default::default(),
             ballots: Mutex::new(BallotBounds::from_entry(ballots)),
-            incarnation: RwLock::new(directory.incarnation()),
-            key_filter: RwLock::new(None),
-            write_observer: RwLock::new(None),
-            jobs: Mutex::new(Some(jobs)),
-            queue_permits: Arc::new(Semaphore::new(QUEUE_KIB_MAX)),
-            compaction: watch::Sender::default(),
-            threads: Mutex::new(Vec::new()),
-            checkpoint: Mutex::new(CheckpointState {
-                segments: ended,
-                ..CheckpointState::default()
-            }),
-            checkpoint_changed: Notify::new(),
-            stopped: watch::Sender::new(None),
-            metrics: StoreMetrics::default(),
+            usage_counts: Mutex::default(),
+            retirement_candidates: Mutex::default(),
             changes: Default::default(),
-            keys: keys.map(AtomicU64::new),
-            is_replay_counted: AtomicBool::new(frozen.is_none()),
-            bad_records: AtomicU64::new(0),
-            unreadable: Mutex::default(),
-            may_use_run_files: AtomicBool::new(
-                directory.protocol_level() >= Feature::RunFiles.level(),
-            ),
-            dead_log_bytes: AtomicU64::default(),
-            is_full: AtomicBool::default(),
-            reclaim_all: AtomicBool::default(),
-            flush_count: AtomicU64::default(),
-            merge_backlog_ms: AtomicU64::default(),
-            first_active_segment: AtomicU64::new(log.active_segment()),
-            position: AtomicU64::new(log.recovered_position()),
+            metrics: Default::default(),
+            threads: Mutex::default(),
+            stopped: watch::Sender::new(None),
         });
-        let spares = log.spares();
-        let (taken, when_taken) = mpsc::channel(1);
-        log.notify_on_spare_taken(taken);
-        let (collect, gc_requests) = mpsc::channel(1);
-        let writer = Writer::new(Arc::downgrade(&inner), log, HybridClock::resume(ceiling));
-        let [checkpointer, collector, preparer] = [(); 3].map(|()| Arc::downgrade(&inner));
-        let more_spares = Arc::clone(&spares);
-        *inner.threads.lock() = vec![
-            spawn_thread("kvd-writer", writer.run(waiting)),
-            spawn_thread(
-                "kvd-checkpoint",
-                checkpoint::run_checkpoint_thread(checkpointer, spares, collect),
-            ),
-            spawn_thread("kvd-collector", value_log_gc::run_gc_thread(collector, gc_requests)),
-            spawn_thread("kvd-segments", maintain_spares(preparer, more_spares, when_taken)),
-        ];
+        *inner.threads.lock() = spawn_threads(&inner, log, CommitQueue::new(arrivals), applier);
         Ok(Self { inner })
     }
+}
+
+fn spawn_threads(
+    store: &Arc<StoreInner>,
+    mut log: Log,
+    queue: CommitQueue,
+    applier: Applier,
+) -> Vec<Worker> {
+    let (taken, when_taken) = mpsc::channel(1);
+    log.notify_on_spare_taken(taken);
+    let (appender, serve_appends) = Appender::new(log);
+    let (collect, gc_requests) = mpsc::channel(1);
+
+    let (weak, spares) = (|| Arc::downgrade(store), || Arc::clone(&store.spares));
+    vec![
+        spawn_thread("kvd-writer", Writer::new(queue, applier, appender).run(weak())),
+        spawn_thread("kvd-log", serve_appends),
+        spawn_thread(
+            "kvd-checkpoint",
+            checkpoint::run_checkpoint_thread(weak(), spares(), collect),
+        ),
+        spawn_thread("kvd-collector", value_log_gc::run_gc_thread(weak(), gc_requests)),
+        spawn_thread("kvd-segments", maintain_spares(weak(), spares(), when_taken)),
+    ]
 }
 
 /// Returns whether the data replayed from the log is so large that it must be flushed before the
@@ -407,12 +423,12 @@ fn mark_lost_records(
             )?;
             let Some((last, _)) = found.last() else { break };
             after = last.clone();
-            let mut memtable = Memtable::default();
+            let memtable = Arc::new(Memtable::default());
             for (key, _) in found {
                 let value = Bytes::from_static(record::LOST_RECORD);
                 memtable.insert(Entry::Record { space, key, value });
             }
-            shards.checkpoint(&memtable, applied, &mut |_, _| {})?;
+            shards.checkpoint(&memtable, applied, None)?;
         }
     }
     Ok(())

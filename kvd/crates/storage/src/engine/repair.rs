@@ -45,12 +45,12 @@ impl Store {
             let found = store.resolve_entry(&stored_key, entry.clone());
             let found = found.map_err(|error| store.stop(&error))?;
             copy = record::decode(&stored_key, found).unwrap_or_else(|_| {
-                store.unreadable.lock().record(&stored_key, &entry);
+                store.corruption.unreadable.lock().record(&stored_key, &entry);
                 Object::corrupt()
             });
         }
 
-        let records = store.unreadable.lock();
+        let records = store.corruption.unreadable.lock();
         let (unreadable, unreadable_for) = records.lost_versions(&stored_key);
         let ticket = records.issue_ticket();
         Ok(RepairStart { copy, unreadable, unreadable_for, fingerprint, ticket })
@@ -94,6 +94,6 @@ impl Store {
 
     /// Returns whether the record has lost another write since its repair began.
     pub fn is_repair_outdated(&self, key: &Key, ticket: RepairTicket) -> bool {
-        !self.inner.unreadable.lock().is_current(&record::build_stored_key(key), ticket)
+        !self.inner.corruption.unreadable.lock().is_current(&record::build_stored_key(key), ticket)
     }
 }

@@ -3,16 +3,15 @@
 
 use super::batch::Batch;
 use super::job::{Completion, Job};
+use super::pending::Change;
 use super::state::StoreInner;
 use super::store::Store;
 use crate::error::StoreError;
-use crate::record;
+use crate::record::{self, LogRecord};
 use bytes::Bytes;
 use kvd_core::key::Key;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::Object;
-use kvd_runtime::panics::enter_fail_stop;
-use tokio::sync::oneshot;
 
 /// The maximum number of keys that can be queued for actor retirement. If the queue is full, a key
 /// is skipped until it is next written. Skipping is safe because a key's version vector grows only
@@ -35,10 +34,7 @@ impl Store {
     /// `None`, marks the actors for retirement. Otherwise, `confirmed` is the record digest that
     /// all members have confirmed, and the marked actors are removed.
     pub fn retire_actors(&self, key: Key, confirmed: Option<Digest>) -> Completion<()> {
-        let _fail_stop = enter_fail_stop();
-        let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::Retire { key, confirmed, synced }, 0);
-        when_synced
+        self.inner.submit(Job::Retire { key, confirmed }, 0)
     }
 }
 
@@ -69,15 +65,15 @@ pub(super) fn advance_retirement(
     confirmed: Option<Digest>,
 ) -> Result<(), StoreError> {
     let stored_key = Bytes::from(record::build_stored_key(key));
-    let Some(mut copy) = batch.current_object(store, &stored_key, |_| None)? else { return Ok(()) };
+    let Some(mut copy) = batch.current_object(store, &stored_key)? else { return Ok(()) };
     let has_changed = match confirmed {
         None => copy.mark_for_retirement(),
         Some(digest) => copy.complete_retirement(digest.0),
     };
     if has_changed {
-        batch.retirement_candidates.extend(find_candidate(key, &copy));
-        let bytes = record::encode(&stored_key, &copy).into();
-        batch.put_unreported(stored_key, bytes, false);
+        batch.group.retirement_candidates.extend(find_candidate(key, &copy));
+        let record = LogRecord::encode(&stored_key, &copy);
+        batch.put_record(stored_key, record, false, Change::Unreported);
     }
     Ok(())
 }

@@ -116,7 +116,7 @@ impl Store {
         let recent = self
             .inner
             .memtables
-            .read()
+            .load()
             .scan_chunk(Namespace::Records, &start, Bound::Unbounded, filter, 1)
             .through;
         let leaf = self.inner.shards.next_leaf(keyspace.0, Span::leaf_of(next).first);

@@ -5,10 +5,11 @@ use super::changes::ChangeQueue;
 use super::compaction::CompactionProgress;
 use super::hint_arcs::ArcCounts;
 use super::hint_totals::HintTotals;
-use super::job::{
-    Completion, CompletionSender, Job, KeyFilter, QUEUE_KIB_MAX, QueuedJob, WriteObserver,
-};
-use crate::activity::{DiskActivity, FanOut};
+use super::job::{Completion, Job, KeyFilter, Reply, WriteObserver};
+use super::job_queue::JobQueue;
+use super::unreadable::UnreadableRecords;
+use super::usage_counts::UsageCounts;
+use crate::activity::DiskActivity;
 use crate::disk::Disk;
 use crate::error::StoreError;
 use crate::memtable::Memtables;
@@ -18,8 +19,8 @@ use crate::scan_chunk::{ScanChunk, ScanDetail, ScanFilter, ScanLimits};
 use crate::segments::Segments;
 use crate::shards::{DatabaseError, SHARDS, ShardUsage, Shards, UID_BYTES};
 use crate::wal::{Namespace, SparePool};
+use arc_swap::ArcSwap;
 use bytes::Bytes;
-use kvd_core::admission::has_queue_space;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::key::Key;
 use kvd_core::quorum::scan::Order;
@@ -34,7 +35,7 @@ use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
 /// The size limit of a scan page, in bytes. A page ends once its objects reach this total size.
@@ -45,10 +46,6 @@ const PREFETCHED_BYTES_MAX: usize = 64 * 1024;
 
 /// The size of the largest prefetched record that is kept outside the caches.
 const RETAINED_RECORD_BYTES_MAX: usize = 1024;
-
-/// The minimum batch size for [`FanOut::OnCacheMiss`]. An uncached batch of this size needs several
-/// rounds of reads, so waiting for its first cache miss adds little latency.
-const BULK_KEYS_MIN: usize = 128;
 
 /// The configuration of a store.
 #[derive(Clone, Debug)]
@@ -92,61 +89,62 @@ pub(super) struct StoreInner {
     pub(super) segments: Segments,
     /// The empty log segments that are ready for reuse.
     pub(super) spares: Arc<SparePool>,
-    pub(super) memtables: RwLock<Memtables>,
+    /// The writer replaces this value to start a checkpoint, and the checkpoint thread to end it.
+    pub(super) memtables: ArcSwap<Memtables>,
     pub(super) options: StoreOptions,
-    /// The last time that a hint was rejected or discarded, for each target node. The map is not
-    /// persisted across restarts.
-    pub(super) overflows: Mutex<BTreeMap<Uid, Instant>>,
+    pub(super) rules: WriteRules,
+    /// Tests rely on this field being dropped after the files.
+    pub(super) queue: JobQueue,
+    pub(super) progress: WriteProgress,
+    pub(super) checkpoints: Checkpoints,
+    pub(super) reclamation: Reclamation,
+    pub(super) hints: HintCounts,
+    pub(super) corruption: Corruption,
+    pub(super) ballots: Mutex<BallotBounds>,
+    pub(super) usage_counts: Mutex<UsageCounts>,
     /// The keys that are queued for actor retirement because their version vectors contain more
     /// actors than necessary.
     pub(super) retirement_candidates: Mutex<BTreeSet<Key>>,
-    pub(super) opened_at: Instant,
-    /// The hint totals for each target node. Only the writer thread updates them.
-    pub(super) hints: Mutex<BTreeMap<Uid, HintTotals>>,
-    /// The hint counts for each arc (token range) of the ring. Code that locks both `hints` and
-    /// `arcs` must lock `hints` first.
-    pub(super) arcs: Mutex<ArcCounts>,
-    /// Code that locks both `usage_counts` and `memtables` must lock `usage_counts` first.
-    pub(super) usage_counts: Mutex<super::usage_counts::UsageCounts>,
-    pub(super) ballots: Mutex<BallotBounds>,
-    /// The node incarnation that the writer thread uses in the dots of new writes. It is updated
-    /// when peers confirm or reject the incarnation from before the restart.
+    pub(super) changes: ChangeQueue,
+    pub(super) metrics: StoreMetrics,
+    /// The store's background threads. The writer thread is first.
+    pub(super) threads: Mutex<Vec<Worker>>,
+    /// The reason why the store stopped, or `None` while it is running.
+    pub(super) stopped: watch::Sender<Option<String>>,
+}
+
+/// The settings that the node changes at run time, and that the writer applies to each write.
+pub(super) struct WriteRules {
+    /// The node incarnation in the dots of new writes. It is updated when peers confirm or reject the
+    /// incarnation from before the restart.
     pub(super) incarnation: RwLock<Incarnation>,
     pub(super) key_filter: RwLock<Option<KeyFilter>>,
     pub(super) write_observer: RwLock<Option<WriteObserver>>,
-    pub(super) jobs: Mutex<Option<mpsc::Sender<QueuedJob>>>,
-    pub(super) queue_permits: Arc<Semaphore>,
-    pub(super) compaction: watch::Sender<CompactionProgress>,
-    /// The store's background threads. The writer thread is first.
-    pub(super) threads: Mutex<Vec<Worker>>,
-    /// The state of the current checkpoint.
-    ///
-    /// Lock ordering: the checkpoint thread acquires this lock while holding the disk reserve's
-    /// `database` lock. To avoid a deadlock, a thread that holds this lock must never wait for the
-    /// `database` lock. The rule matters for the writer thread, which can write to the WAL while
-    /// holding this lock.
-    pub(super) checkpoint: Mutex<CheckpointState>,
-    /// Notified whenever `checkpoint` changes. A waiter subscribes before it examines the state.
-    pub(super) checkpoint_changed: Notify,
-    /// The reason why the store stopped, or `None` while it is running.
-    pub(super) stopped: watch::Sender<Option<String>>,
-    pub(super) metrics: StoreMetrics,
-    pub(super) changes: ChangeQueue,
+}
+
+/// The results of the write pipeline so far.
+pub(super) struct WriteProgress {
+    /// The position up to which the log is durable.
+    pub(super) log_position: AtomicU64,
+    /// The number of writes that have become visible since the store was opened.
+    pub(super) published_writes: AtomicU64,
     /// The number of records in each database shard, including records that are still in the
     /// memtables.
     pub(super) keys: [AtomicU64; SHARDS],
     /// Whether the record counts in `keys` include the records replayed from the WAL at startup.
     pub(super) is_replay_counted: AtomicBool,
-    pub(super) bad_records: AtomicU64,
-    pub(super) unreadable: Mutex<super::unreadable::UnreadableRecords>,
-    /// Whether the active protocol level allows sorted runs in separate files.
-    pub(super) may_use_run_files: AtomicBool,
-    /// The dead bytes in the value log at the last round of garbage collection.
-    pub(super) dead_log_bytes: AtomicU64,
-    /// Whether the node is rejecting puts because the disk is full.
-    pub(super) is_full: AtomicBool,
-    /// Whether an operator has requested that value-log garbage collection reclaim all dead bytes.
-    pub(super) reclaim_all: AtomicBool,
+}
+
+/// The state that the checkpoint thread shares with the other threads.
+#[derive(Default)]
+pub(super) struct Checkpoints {
+    /// Lock ordering: the checkpoint thread acquires this lock while holding the disk reserve's
+    /// `database` lock. To avoid a deadlock, a thread that holds this lock must never wait for the
+    /// `database` lock. The rule matters for the writer thread, which can write to the WAL while
+    /// holding this lock.
+    pub(super) state: Mutex<CheckpointState>,
+    /// Notified whenever `state` changes. A waiter subscribes before it examines the state.
+    pub(super) changed: Notify,
     /// The number of memtables flushed to the database. It is incremented before the frozen
     /// memtable is dropped.
     pub(super) flush_count: AtomicU64,
@@ -155,8 +153,39 @@ pub(super) struct StoreInner {
     pub(super) merge_backlog_ms: AtomicU64,
     /// The first log segment that contains entries of the active memtable.
     pub(super) first_active_segment: AtomicU64,
-    /// The position up to which the log is durable.
-    pub(super) position: AtomicU64,
+    /// Whether the active protocol level allows sorted runs in separate files.
+    pub(super) may_use_run_files: AtomicBool,
+}
+
+/// The inputs and results of compaction and value-log garbage collection.
+#[derive(Default)]
+pub(super) struct Reclamation {
+    pub(super) compaction: watch::Sender<CompactionProgress>,
+    /// The dead bytes in the value log at the last round of garbage collection.
+    pub(super) dead_log_bytes: AtomicU64,
+    /// Whether the node is rejecting puts because the disk is full.
+    pub(super) is_full: AtomicBool,
+    /// Whether an operator has requested that value-log garbage collection reclaim all dead bytes.
+    pub(super) reclaim_all: AtomicBool,
+}
+
+/// The statistics of the published hints. Code that locks both `totals` and `arcs` must lock `totals`
+/// first.
+pub(super) struct HintCounts {
+    /// The hint totals for each target node.
+    pub(super) totals: Mutex<BTreeMap<Uid, HintTotals>>,
+    /// The hint counts for each arc (token range) of the ring.
+    pub(super) arcs: Mutex<ArcCounts>,
+    /// The last time since `opened_at` that a hint was rejected or discarded, for each target node.
+    pub(super) overflows: Mutex<BTreeMap<Uid, Instant>>,
+    pub(super) opened_at: Instant,
+}
+
+/// The corrupt records that have been found since the store was opened.
+#[derive(Default)]
+pub(super) struct Corruption {
+    pub(super) bad_records: AtomicU64,
+    pub(super) unreadable: Mutex<UnreadableRecords>,
 }
 
 /// The state of the pending or running checkpoint.
@@ -165,10 +194,10 @@ pub(super) struct CheckpointState {
     /// The WAL segments that this checkpoint can release. They contain entries from the frozen
     /// memtable but none from the active memtable.
     pub(super) segments: Option<Vec<u64>>,
-    pub(super) waiting: Vec<CompletionSender>,
+    pub(super) waiting: Vec<Reply<()>>,
     /// The callers that requested a checkpoint while one was already running. They must wait for
     /// the next checkpoint.
-    pub(super) next_waiters: Vec<CompletionSender>,
+    pub(super) next_waiters: Vec<Reply<()>>,
     /// Whether a compaction has been requested or is running.
     pub(super) compact: bool,
     /// Whether the store is closing. If it is, no further checkpoints will be requested.
@@ -177,7 +206,7 @@ pub(super) struct CheckpointState {
 
 impl CheckpointState {
     /// If a checkpoint is running, makes `waiters` wait for the next one and returns `true`.
-    pub(super) fn defer(&mut self, waiters: &mut Vec<CompletionSender>) -> bool {
+    pub(super) fn defer(&mut self, waiters: &mut Vec<Reply<()>>) -> bool {
         let is_running = self.segments.is_some();
         if is_running {
             self.next_waiters.append(waiters);
@@ -189,36 +218,24 @@ impl CheckpointState {
 impl StoreInner {
     /// Returns the number of records in each database shard.
     pub(super) fn key_counts(&self) -> [u64; SHARDS] {
-        std::array::from_fn(|index| self.keys[index].load(Ordering::Relaxed))
+        std::array::from_fn(|index| self.progress.keys[index].load(Ordering::Relaxed))
     }
 
-    /// Queues a job for the writer. Rejects the job if the queue is full or the store has stopped.
-    pub(super) fn submit(&self, job: Job, bytes: usize) {
+    /// Queues a job whose objects have a size of `bytes`. The completion resolves when the job is
+    /// durable, or immediately if the queue is full or the store has stopped.
+    pub(super) fn submit(&self, job: Job, bytes: usize) -> Completion<()> {
+        let (synced, when_synced) = oneshot::channel();
+        self.submit_for(synced, job, bytes);
+        when_synced
+    }
+
+    /// Like [`Self::submit`], but sends the outcome to an existing reply channel.
+    pub(super) fn submit_for(&self, synced: Reply<()>, job: Job, bytes: usize) {
         let _fail_stop = kvd_runtime::panics::enter_fail_stop();
-        if let Err(error) = self.check_running() {
-            return job.reject(error);
+        match self.check_running() {
+            Ok(()) => self.queue.push(job, synced, bytes),
+            Err(error) => job.reject(synced, error),
         }
-        let kib = (bytes / 1024 + 1).min(QUEUE_KIB_MAX) as u32;
-        let has_space =
-            has_queue_space(kib as usize, self.queue_permits.available_permits(), QUEUE_KIB_MAX);
-        let permit = has_space.then(|| Arc::clone(&self.queue_permits).try_acquire_many_owned(kib));
-        let Some(Ok(permit)) = permit else {
-            return job.reject(StoreError::Overloaded);
-        };
-        let jobs = self.jobs.lock().clone();
-        let (job, error) = match jobs {
-            None => (job, StoreError::Stopped("the node is shutting down".into())),
-            Some(jobs) => match jobs.try_send(QueuedJob { job, permit }) {
-                Ok(()) => return,
-                Err(mpsc::error::TrySendError::Full(QueuedJob { job, .. })) => {
-                    (job, StoreError::Overloaded)
-                }
-                Err(mpsc::error::TrySendError::Closed(QueuedJob { job, .. })) => {
-                    (job, StoreError::Stopped("the writer thread has exited".into()))
-                }
-            },
-        };
-        job.reject(error);
     }
 
     pub(super) fn check_running(&self) -> Result<(), StoreError> {
@@ -230,9 +247,7 @@ impl StoreInner {
 
     /// Requests a checkpoint. Completes when the memtables have been flushed to the database.
     pub(super) fn request_checkpoint(&self) -> Completion<()> {
-        let (done, when_done) = oneshot::channel();
-        self.submit(Job::Checkpoint { done }, 0);
-        when_done
+        self.submit(Job::Checkpoint, 0)
     }
 
     pub(super) fn read_record(&self, stored_key: &[u8]) -> Result<Option<Bytes>, DatabaseError> {
@@ -266,7 +281,7 @@ impl StoreInner {
     ) -> Result<Option<Bytes>, DatabaseError> {
         let _fail_stop = kvd_runtime::panics::enter_fail_stop();
         // Read the memtables before the database, so that a concurrent flush cannot hide a record.
-        let recent = self.memtables.read().record(space, key).cloned();
+        let recent = self.memtables.load().record(space, key);
         match recent {
             Some(recent) => Ok(Some(recent).filter(|record| !record.is_empty())), // empty: removed
             None => self.shards.record(space, key),
@@ -341,7 +356,7 @@ impl StoreInner {
             return Ok(ScanChunk::default());
         }
         let recent =
-            self.memtables.read().scan_chunk(Namespace::Records, start, end, filter, limit);
+            self.memtables.load().scan_chunk(Namespace::Records, start, end, filter, limit);
         let limits = ScanLimits { records: limit, bytes: PAGE_BYTES_MAX };
         let older = self.shards.scan_chunk(Namespace::Records, start, end, filter, limits)?;
         Ok(recent.merge_over(older, Order::Ascending))
@@ -359,7 +374,7 @@ impl StoreInner {
     ) -> Result<ScanChunk, DatabaseError> {
         let limits = ScanLimits { records: limit, bytes: PAGE_BYTES_MAX };
         let find = || {
-            let recent = self.memtables.read().scan_ordered(low, high, order, limit);
+            let recent = self.memtables.load().scan_ordered(low, high, order, limit);
             let older = self.shards.scan_ordered(low, high, order, limits)?;
             Ok(recent.merge_over(older, order))
         };
@@ -376,7 +391,7 @@ impl StoreInner {
     }
 
     pub(super) fn report_corrupt_record(&self, stored_key: &[u8], reason: &record::BadRecord) {
-        self.bad_records.fetch_add(1, Ordering::Relaxed);
+        self.corruption.bad_records.fetch_add(1, Ordering::Relaxed);
         let key = record::parse_key(stored_key).map(|(_, _, key)| key.escape_ascii().to_string());
         tracing::error!(key = key.as_deref().unwrap_or("?"), why = %reason, "found a corrupt record; it must be repaired from another replica");
         let is_hint = stored_key.get(UID_BYTES..).and_then(record::parse_consistent_key).is_some();
@@ -396,8 +411,8 @@ impl StoreInner {
 
     /// Returns whether the queued and unflushed writes fit without coming close to the reserve.
     pub(super) fn has_headroom(&self) -> bool {
-        let queued = (QUEUE_KIB_MAX - self.queue_permits.available_permits()) as u64 * 1024;
-        let memtables = self.memtables.read();
+        let queued = self.queue.bytes();
+        let memtables = self.memtables.load();
         let unflushed =
             memtables.active.bytes() + memtables.frozen.as_ref().map_or(0, |frozen| frozen.bytes());
         self.reserve.has_headroom(queued + reserve::estimate_checkpoint_bytes(unflushed))
@@ -442,32 +457,32 @@ impl StoreInner {
     /// Returns the small records by stored key, because a small cache may evict them before they
     /// are used. The record of an absent key is empty.
     pub(super) fn prefetch<'a>(
-        &self,
+        self: &Arc<Self>,
         keys: impl Iterator<Item = &'a Key>,
         detail: ScanDetail,
     ) -> BTreeMap<Bytes, Bytes> {
         if !self.activity.has_slow_reads() {
             return BTreeMap::new();
         }
-        let (keys, found) = (Vec::from_iter(keys), Mutex::new(BTreeMap::new()));
-        let fan_out =
-            if keys.len() < BULK_KEYS_MIN { FanOut::Immediate } else { FanOut::OnCacheMiss };
-        self.activity.prefetch(keys.len(), fan_out, &|at| {
-            let (key, _reading) = (record::build_stored_key(keys[at]), self.segments.read_guard());
-            // An error is reported by the read that needs the record.
-            let Ok(stored) = self.stored_entry(Namespace::Records, &key) else { return };
-            if let Some(stored) = &stored
-                && (detail == ScanDetail::Full || keys[at].keyspace().is_linearizable())
-                && record::full_record_length(&key, stored) <= PREFETCHED_BYTES_MAX
-            {
-                let _ = self.resolve_entry(&key, stored.clone());
-            }
-            let stored = stored.unwrap_or_default();
-            if stored.len() <= RETAINED_RECORD_BYTES_MAX {
-                found.lock().insert(key.into(), Bytes::copy_from_slice(&stored));
-            }
-        });
-        std::mem::take(&mut *found.lock())
+        let store = Arc::clone(self);
+        let load = move |key: Key| store.prefetch_record(&key, detail);
+        self.activity.read_all(keys.cloned().collect(), load).into_iter().flatten().collect()
+    }
+
+    fn prefetch_record(&self, key: &Key, detail: ScanDetail) -> Option<(Bytes, Bytes)> {
+        let (stored_key, _reading) = (record::build_stored_key(key), self.segments.read_guard());
+        // An error is reported by the read that needs the record.
+        let stored = self.stored_entry(Namespace::Records, &stored_key).ok()?;
+        if let Some(stored) = &stored
+            && (detail == ScanDetail::Full || key.keyspace().is_linearizable())
+            && record::full_record_length(&stored_key, stored) <= PREFETCHED_BYTES_MAX
+        {
+            let _ = self.resolve_entry(&stored_key, stored.clone());
+        }
+
+        let stored = stored.unwrap_or_default();
+        (stored.len() <= RETAINED_RECORD_BYTES_MAX)
+            .then(|| (stored_key.into(), Bytes::copy_from_slice(&stored)))
     }
 
     /// Starts a compaction unless one is already running.
@@ -482,10 +497,10 @@ impl StoreInner {
             begins
         };
         // Take the lock first, so that the end of the previous compaction cannot cancel this one.
-        let mut checkpoint = self.checkpoint.lock();
-        if self.compaction.send_if_modified(begin) {
+        let mut checkpoint = self.checkpoints.state.lock();
+        if self.reclamation.compaction.send_if_modified(begin) {
             checkpoint.compact = true;
-            self.checkpoint_changed.notify_waiters();
+            self.checkpoints.changed.notify_waiters();
         }
     }
 
@@ -511,7 +526,7 @@ impl StoreInner {
             stopped.get_or_insert_with(|| reason.clone());
             first
         });
-        self.checkpoint_changed.notify_waiters();
+        self.checkpoints.changed.notify_waiters();
         StoreError::Stopped(reason)
     }
 }

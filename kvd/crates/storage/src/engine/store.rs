@@ -3,10 +3,12 @@
 
 use super::changes::ChangeQueue;
 use super::compaction::CompactionProgress;
+use super::early_read::EarlyRead;
 use super::job::{
-    Completion, Job, KeyFilter, MergeKind, PrepareResult, PreparedWrite, QueuedJob, RemovalReason,
+    ClientWrite, Completion, Job, KeyFilter, PrepareResult, PreparedWrite, RemovalReason,
     WriteObserver,
 };
+use super::merge::Merge;
 use super::state::{StoreInner, StoreMetrics};
 use super::unreadable::RepairTicket;
 use crate::activity::{DiskActivity, Operation};
@@ -145,11 +147,13 @@ impl Store {
         kvd_runtime::panics::inject_test_panic("storage", key.bytes());
         let bytes = intent.size();
         let (prepared, when_prepared) = oneshot::channel();
-        let (synced, when_synced) = oneshot::channel();
-        let job =
-            Job::Coordinate { key, intent, fallback_for, now_ms, fresh_actor, prepared, synced };
-        self.inner.submit(job, bytes);
-        (when_prepared, when_synced)
+        let read = match fallback_for {
+            None => EarlyRead::new(&self.inner, &key),
+            Some(_) => EarlyRead::skip(&key),
+        };
+        let write = ClientWrite { key, intent, fresh_actor, read };
+        let job = Job::Coordinate { write, fallback_for, now_ms, prepared };
+        (when_prepared, self.inner.submit(job, bytes))
     }
 
     /// Applies a batch of client writes in order, like [`Store::coordinate`]. This node must be a
@@ -163,22 +167,28 @@ impl Store {
         let _fail_stop = enter_fail_stop();
         let bytes = writes.iter().map(|(_, intent, _)| intent.size()).sum();
         let (prepared, when_prepared) = oneshot::channel();
-        let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::CoordinateAll { writes, now_ms, prepared, synced }, bytes);
-        (when_prepared, when_synced)
+        let read_early = |(key, intent, fresh_actor)| {
+            let read = EarlyRead::new(&self.inner, &key);
+            ClientWrite { key, intent, fresh_actor, read }
+        };
+        let writes = writes.into_iter().map(read_early).collect();
+        (when_prepared, self.inner.submit(Job::CoordinateAll { writes, now_ms, prepared }, bytes))
     }
 
     /// Merges an object from another replica into the local object, and completes when the result
     /// is durable. The result is marked as partial if the local record is corrupt or `object` is
     /// itself partial.
     pub fn merge(&self, key: Key, object: Object) -> Completion<()> {
-        self.submit_merge(vec![(key, object)], MergeKind::Replication)
+        self.merge_all(vec![(key, object)])
     }
 
     /// Merges objects for several keys in one commit group, and completes when all of them are
     /// durable.
     pub fn merge_all(&self, objects: Vec<(Key, Object)>) -> Completion<()> {
-        self.submit_merge(objects, MergeKind::Replication)
+        let _fail_stop = enter_fail_stop();
+        let bytes = objects.iter().map(|(_, object)| object.encoded_len()).sum();
+        let prepare = |(key, object)| Merge::prepare(&self.inner, key, object);
+        self.inner.submit(Job::Merge { merges: objects.into_iter().map(prepare).collect() }, bytes)
     }
 
     /// Merges object metadata (an outline) from another replica into the local object, without
@@ -187,11 +197,8 @@ impl Store {
     /// Returns two completions. The first yields `false` if the merge requires the full object, in
     /// which case nothing is changed. The second resolves when the merged object is durable.
     pub fn merge_outline(&self, key: Key, outline: Outline) -> (Completion<bool>, Completion<()>) {
-        let _fail_stop = enter_fail_stop();
         let (merged, when_merged) = oneshot::channel();
-        let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::MergeOutline { key, outline, merged, synced }, 0);
-        (when_merged, when_synced)
+        (when_merged, self.inner.submit(Job::MergeOutline { key, outline, merged }, 0))
     }
 
     /// Repairs a corrupt or partial local record by merging `merged` into it and clearing the
@@ -200,24 +207,15 @@ impl Store {
     ///
     /// Does nothing if the repair is [outdated](Self::is_repair_outdated).
     pub fn repair_copy(&self, key: Key, merged: Object, ticket: RepairTicket) -> Completion<()> {
-        self.submit_merge(vec![(key, merged)], MergeKind::Repair(ticket))
-    }
-
-    fn submit_merge(&self, objects: Vec<(Key, Object)>, kind: MergeKind) -> Completion<()> {
-        let (synced, when_synced) = oneshot::channel();
-        let bytes = objects.iter().map(|(_, object)| object.encoded_len()).sum();
-        self.inner.submit(Job::Merge { objects, kind, synced }, bytes);
-        when_synced
+        let bytes = merged.encoded_len();
+        self.inner.submit(Job::Repair { key, merged, ticket }, bytes)
     }
 
     /// Makes a corrupt local record visible to anti-entropy. Use this when the record cannot be
     /// repaired directly. After the next checkpoint, the record's digest differs from its digest on
     /// every healthy replica.
     pub fn expose_corruption_to_anti_entropy(&self, key: Key) -> Completion<()> {
-        let _fail_stop = enter_fail_stop();
-        let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::ExposeCorruption { key, synced }, 0);
-        when_synced
+        self.inner.submit(Job::ExposeCorruption { key }, 0)
     }
 
     /// Garbage-collects tombstones. Each local record is removed only if it has no live value and
@@ -233,26 +231,20 @@ impl Store {
     }
 
     fn submit_removal(&self, records: Vec<(Key, Digest)>, reason: RemovalReason) -> Completion<()> {
-        let _fail_stop = enter_fail_stop();
-        let (synced, when_synced) = oneshot::channel();
         let bytes = records.iter().map(|(key, _)| key.bytes().len()).sum();
-        self.inner.submit(Job::Remove { records, reason, synced }, bytes);
-        when_synced
+        self.inner.submit(Job::Remove { records, reason }, bytes)
     }
 
     /// Stores a node metadata entry, such as the cluster ID or a layout.
     pub fn put_node_metadata(&self, name: &str, value: Vec<u8>) -> Completion<()> {
-        let _fail_stop = enter_fail_stop();
-        let (synced, when_synced) = oneshot::channel();
-        self.inner.submit(Job::PutNodeMetadata { name: name.to_owned(), value, synced }, 0);
-        when_synced
+        self.inner.submit(Job::PutNodeMetadata { name: name.to_owned(), value }, 0)
     }
 
     /// Returns a node metadata entry stored by [`Store::put_node_metadata`].
     pub fn node_metadata(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         let _fail_stop = enter_fail_stop();
         self.inner.check_running()?;
-        let recent = self.inner.memtables.read().node_metadata(name).cloned();
+        let recent = self.inner.memtables.load().node_metadata(name);
         let found = match recent {
             Some(value) => Some(value),
             None => {
@@ -269,18 +261,21 @@ impl Store {
 
     /// Returns the node incarnation that the store uses in the dots (version IDs) of new writes.
     pub fn incarnation(&self) -> Incarnation {
-        *self.inner.incarnation.read()
+        *self.inner.rules.incarnation.read()
     }
 
     /// Sets the node incarnation to use in the dots (version IDs) of subsequent writes.
     pub fn set_incarnation(&self, incarnation: Incarnation) {
-        *self.inner.incarnation.write() = incarnation;
+        *self.inner.rules.incarnation.write() = incarnation;
     }
 
     /// Lets the store use the file formats of a protocol level. The level must already have been
     /// persisted, so that older releases refuse the data directory.
     pub fn set_protocol_level(&self, level: Level) {
-        self.inner.may_use_run_files.store(level >= Feature::RunFiles.level(), Ordering::Relaxed);
+        self.inner
+            .checkpoints
+            .may_use_run_files
+            .store(level >= Feature::RunFiles.level(), Ordering::Relaxed);
     }
 
     /// Loads the records of `keys` into the caches with concurrent disk reads, if reads are slow.
@@ -299,7 +294,7 @@ impl Store {
     ///
     /// The filter must not block, and must not own a handle to this store.
     pub fn set_key_filter(&self, filter: Option<KeyFilter>) {
-        *self.inner.key_filter.write() = filter;
+        *self.inner.rules.key_filter.write() = filter;
     }
 
     /// Replaces the observer of committed records. It is not called for hints or removals.
@@ -308,7 +303,7 @@ impl Store {
     /// passed to `observer` or visible to a read that starts after this call. The observer must not
     /// block, and must not own a handle to this store.
     pub fn set_write_observer(&self, observer: WriteObserver) {
-        *self.inner.write_observer.write() = Some(observer);
+        *self.inner.rules.write_observer.write() = Some(observer);
     }
 
     /// Returns the queue of changes to watched records.
@@ -332,12 +327,12 @@ impl Store {
             // The directory is not listed, because it holds tens of thousands of segments per
             // terabyte.
             data_bytes: store.segments.bytes() + store.spares.bytes() + database.bytes,
-            bad_records: store.bad_records.load(Ordering::Relaxed)
+            bad_records: store.corruption.bad_records.load(Ordering::Relaxed)
                 + self.damage().corrected_bits()
                 + self.damage().rebuilt_shards(),
             runs: database.runs,
             reclaimable_bytes: database.reclaimable_bytes
-                + store.dead_log_bytes.load(Ordering::Relaxed),
+                + store.reclamation.dead_log_bytes.load(Ordering::Relaxed),
             cache: store.shards.cache_lookups(),
             recommended_cache_bytes: (needed_cache > store.options.cache_bytes as u64)
                 .then(|| needed_cache.next_power_of_two()),
@@ -346,14 +341,7 @@ impl Store {
 
     /// Returns whether the store may have any record or hint.
     pub fn has_data(&self) -> bool {
-        let has_replayed = self
-            .inner
-            .memtables
-            .read()
-            .frozen
-            .as_ref()
-            .is_some_and(|frozen| !frozen.records.is_empty());
-        has_replayed
+        self.inner.memtables.load().frozen.as_ref().is_some_and(|replayed| replayed.has_records())
             || self.stats().keys > 0
             || !self.hint_targets().is_ok_and(|targets| targets.is_empty())
     }
@@ -361,26 +349,26 @@ impl Store {
     /// Returns the position up to which the log is durable. The position never decreases, even
     /// across restarts, unless data is lost.
     pub fn log_position(&self) -> u64 {
-        self.inner.position.load(Ordering::Acquire)
+        self.inner.progress.log_position.load(Ordering::Acquire)
     }
 
     /// Starts a compaction unless one is already running. Compaction rewrites the database shard
     /// files one at a time to eliminate free pages, and reclaims dead bytes in the value log.
     pub fn compact(&self) {
         let _fail_stop = enter_fail_stop();
-        self.inner.reclaim_all.store(true, Ordering::Relaxed);
+        self.inner.reclamation.reclaim_all.store(true, Ordering::Relaxed);
         self.inner.request_compaction();
     }
 
     /// Subscribes to the progress of compactions.
     pub fn subscribe_to_compaction(&self) -> watch::Receiver<CompactionProgress> {
-        self.inner.compaction.subscribe()
+        self.inner.reclamation.compaction.subscribe()
     }
 
     /// Tells the store whether the node is rejecting puts because the disk is full. While `is_full`
     /// is set, the store reclaims space from overwritten and deleted records without delay.
     pub fn set_full(&self, is_full: bool) {
-        self.inner.is_full.store(is_full, Ordering::Relaxed);
+        self.inner.reclamation.is_full.store(is_full, Ordering::Relaxed);
     }
 
     /// Returns whether the disk has space for values from other nodes. They never use the reserve,
@@ -391,7 +379,7 @@ impl Store {
     /// must accept their replication, and a strict get may need a read repair above the watermark.
     pub fn has_space_for(&self, priority: CopyPriority) -> bool {
         let store = &self.inner;
-        let is_below_watermark = !store.is_full.load(Ordering::Relaxed);
+        let is_below_watermark = !store.reclamation.is_full.load(Ordering::Relaxed);
         store.reserve.is_allocated()
             && match priority {
                 CopyPriority::Request => is_below_watermark || store.has_headroom(),
@@ -453,18 +441,12 @@ impl Store {
     /// Returns the marker, or `None` if the store has failed and some data may not be on disk.
     pub async fn shut_down(&self) -> Option<u128> {
         let (done, flushed) = oneshot::channel();
-        // This is the final job. It waits for a queue slot and needs none of the queue's memory
-        // permits.
-        let jobs = self.inner.jobs.lock().take()?;
-        let empty_permit = Arc::clone(&self.inner.queue_permits).try_acquire_many_owned(0).ok()?;
-        let queued = QueuedJob { job: Job::Checkpoint { done }, permit: empty_permit };
-        let _ = jobs.send(queued).await; // see `flushed`
-        drop(jobs);
+        self.inner.queue.close_after(Job::Checkpoint, done).await?;
         // Join the writer first, because it may still be waiting for a checkpoint.
         let mut threads = std::mem::take(&mut *self.inner.threads.lock()).into_iter();
         threads.next()?.join().await;
-        self.inner.checkpoint.lock().closing = true;
-        self.inner.checkpoint_changed.notify_waiters();
+        self.inner.checkpoints.state.lock().closing = true;
+        self.inner.checkpoints.changed.notify_waiters();
         for thread in threads {
             thread.join().await;
         }

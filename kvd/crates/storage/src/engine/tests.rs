@@ -63,7 +63,7 @@ pub(super) fn open_store(path: &Path) -> (DataDirectory, Store) {
 /// closed the files. The wait polls the reference count of the queue semaphore, which is dropped
 /// after the files.
 pub(super) fn drop_and_wait(directory: DataDirectory, store: Store) {
-    let permits = Arc::clone(&store.inner.queue_permits);
+    let permits = Arc::clone(&store.inner.queue.permits);
     drop((store, directory));
     let until = clock::now() + std::time::Duration::from_secs(60);
     while Arc::strong_count(&permits) > 1 {
@@ -203,7 +203,7 @@ fn corrupt_record_is_counted_and_overwritten_with_a_new_actor() {
     let mut bytes = store.inner.read_record(&stored_key).unwrap().unwrap().to_vec();
     *bytes.last_mut().unwrap() ^= 1;
     let damaged = Entry::Record { space: Namespace::Records, key: stored_key, value: bytes.into() };
-    store.inner.memtables.write().active.insert(damaged);
+    store.inner.memtables.load().active.insert(damaged);
 
     assert_eq!(store.read(&make_key("k")), Err(StoreError::BadRecord));
     assert_eq!(store.stats().bad_records, 1);

@@ -3,7 +3,6 @@
 //! The counts are not persisted. A scan counts the existing records in key order, and the writer
 //! thread updates the count whenever it changes a record that the scan has passed.
 
-use crate::memtable::Memtable;
 use crate::record;
 use crate::scan_chunk::ScanChunk;
 use crate::shards::DatabaseError;
@@ -84,27 +83,23 @@ impl UsageCounts {
         counted
     }
 
-    /// Applies a commit group that is not visible yet. `read_old` returns the entry that a key has now.
+    /// Applies a write that is not visible yet. `read_old` returns the entry that the key has now.
     pub(super) fn apply(
         &mut self,
-        group: &Memtable,
-        read_old: impl Fn(&[u8]) -> Result<Option<Bytes>, DatabaseError>,
+        keyspace: KeyspaceId,
+        key: &[u8],
+        new: &Bytes,
+        read_old: impl FnOnce() -> Result<Option<Bytes>, DatabaseError>,
     ) -> Result<(), DatabaseError> {
-        if self.keyspaces.is_empty() {
-            return Ok(());
-        }
-        let now_ms = clock::now_ms();
-        for (key, new) in group.records.iter() {
-            let Some((_, keyspace, _)) = record::parse_key(key) else { continue };
-            let count = self.keyspaces.get_mut(&keyspace).filter(|count| count.covers(key));
-            let Some(Count { tally, .. }) = count else { continue };
+        let count = self.keyspaces.get_mut(&keyspace).filter(|count| count.covers(key));
+        let Some(Count { tally, .. }) = count else { return Ok(()) };
 
-            if let Some(size) = read_old(key)?.and_then(|old| measure(key, &old)) {
-                tally.remove(size, now_ms);
-            }
-            if let Some(size) = measure(key, new) {
-                tally.add(size, now_ms);
-            }
+        let now_ms = clock::now_ms();
+        if let Some(size) = read_old()?.and_then(|old| measure(key, &old)) {
+            tally.remove(size, now_ms);
+        }
+        if let Some(size) = measure(key, new) {
+            tally.add(size, now_ms);
         }
         Ok(())
     }

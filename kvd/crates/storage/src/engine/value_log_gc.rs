@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 /// The minimum amount of dead data that triggers value-log garbage collection, as a multiple of the
 /// segment size. Garbage collection also requires `dead_bytes >= live_bytes /
@@ -67,11 +67,13 @@ impl GcReason {
     /// Returns the garbage collection reason that matches the store's current state.
     pub(super) fn current(store: &StoreInner) -> Self {
         match () {
-            () if !store.reserve.is_allocated() || store.is_full.load(Ordering::Relaxed) => {
+            () if !store.reserve.is_allocated()
+                || store.reclamation.is_full.load(Ordering::Relaxed) =>
+            {
                 Self::DiskSpace
             }
             () if !store.has_headroom() => Self::DiskSpace,
-            () if store.reclaim_all.load(Ordering::Relaxed) => Self::All,
+            () if store.reclamation.reclaim_all.load(Ordering::Relaxed) => Self::All,
             () => Self::DeadBytes,
         }
     }
@@ -122,21 +124,24 @@ impl Collector {
         if reason != GcReason::DeadBytes {
             checkpoint_and_wait(store).await?; // count the dead bytes of recent deletes too
         }
-        let flush_count = store.flush_count.load(Ordering::Acquire);
+        let flush_count = store.checkpoints.flush_count.load(Ordering::Acquire);
         let last = last_flushed_segment(store);
         let live = store.shards.live_bytes_by_segment().map_err(|error| store.stop(&error))?;
         let written = self.select_candidates(store.segments.written_bytes(last), &live, last);
         let segment_bytes = store.options.segment_bytes;
         let dead_in =
             |(segment, bytes): (&u64, &u64)| bytes.saturating_sub(live.get(*segment).unwrap_or(0));
-        store.dead_log_bytes.store(written.0.iter().map(dead_in).sum(), Ordering::Relaxed);
+        store
+            .reclamation
+            .dead_log_bytes
+            .store(written.0.iter().map(dead_in).sum(), Ordering::Relaxed);
         // Rewritten records use disk space before the old segments are recycled. A spare segment is
         // already allocated, and may hold all the space that the previous round reclaimed.
         let usable_bytes =
             store.free_bytes().saturating_add(store.spares.bytes().min(segment_bytes));
         let plan = plan_gc(&written, &live, segment_bytes, reason, usable_bytes);
         if plan.segments.is_empty() {
-            store.reclaim_all.store(false, Ordering::Relaxed);
+            store.reclamation.reclaim_all.store(false, Ordering::Relaxed);
             return Ok(());
         }
         // A slow round could take minutes to react to a full disk or to a burst of overwrites. It
@@ -144,7 +149,7 @@ impl Collector {
         let is_urgent = || reason == GcReason::DeadBytes && GcReason::current(store) != reason;
         let is_outdated = || {
             reason == GcReason::DeadBytes
-                && store.flush_count.load(Ordering::Acquire) != flush_count
+                && store.checkpoints.flush_count.load(Ordering::Acquire) != flush_count
         };
         for segment in plan.segments {
             let live = if self.needs_full_scan.contains(&segment) {
@@ -157,7 +162,8 @@ impl Collector {
             let mut moved_to = 0;
             while !moving.is_empty() {
                 let bytes = relocate_batch(store, &mut moving).await?;
-                moved_to = wal::segment_of_position(store.position.load(Ordering::Acquire));
+                moved_to =
+                    wal::segment_of_position(store.progress.log_position.load(Ordering::Acquire));
                 let min_rate = if is_urgent() { URGENT_BYTES_PER_SECOND } else { 0.0 };
                 let rate = plan.bytes_per_second.max(min_rate);
                 sleep_unless_stopped(store, Duration::from_secs_f64(bytes as f64 / rate)).await?;
@@ -198,9 +204,9 @@ impl Collector {
 async fn sleep_unless_stopped(store: &StoreInner, duration: Duration) -> Result<(), StoreError> {
     let until = clock::now() + duration;
     loop {
-        let changed = store.checkpoint_changed.notified();
+        let changed = store.checkpoints.changed.notified();
         store.check_running()?;
-        if store.checkpoint.lock().closing {
+        if store.checkpoints.state.lock().closing {
             return Err(StoreError::Stopped("the node is shutting down".into()));
         }
         let left = until.saturating_duration_since(clock::now());
@@ -224,10 +230,10 @@ async fn checkpoint_and_wait(store: &StoreInner) -> Result<(), StoreError> {
 /// Returns the number of the newest log segment whose records have all been flushed to the
 /// database. Live byte counts are not accurate for later segments.
 fn last_flushed_segment(store: &StoreInner) -> u64 {
-    let checkpoint = store.checkpoint.lock();
+    let checkpoint = store.checkpoints.state.lock();
     let flushing = checkpoint.segments.as_ref().and_then(|segments| segments.iter().min());
     let first = flushing.copied().unwrap_or(u64::MAX);
-    let first = first.min(store.first_active_segment.load(Ordering::Acquire));
+    let first = first.min(store.checkpoints.first_active_segment.load(Ordering::Acquire));
     first.saturating_sub(1)
 }
 
@@ -299,7 +305,7 @@ pub(super) fn find_live_records(
     store: &StoreInner,
     segment: u64,
 ) -> Result<Vec<Relocation>, DatabaseError> {
-    let flush_count = store.flush_count.load(Ordering::Acquire);
+    let flush_count = store.checkpoints.flush_count.load(Ordering::Acquire);
     let mut logged = Vec::new();
     let reading = store.segments.read_guard();
     let read = match store.segments.contains(segment) {
@@ -390,9 +396,7 @@ async fn relocate_batch(
     let group = moving.iter().position(is_full).map_or(moving.len(), |last| last + 1);
     loop {
         let relocations = moving[..group].to_vec();
-        let (done, when_done) = oneshot::channel();
-        store.submit(Job::Relocate { relocations, done }, bytes);
-        match when_done.await {
+        match store.submit(Job::Relocate { relocations }, bytes).await {
             Ok(Err(StoreError::Overloaded)) => {
                 sleep_unless_stopped(store, backoff::FULL_WRITE_QUEUE).await?
             }

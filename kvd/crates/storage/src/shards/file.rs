@@ -7,7 +7,7 @@ use super::runs::{Manifest, RunWriter};
 use super::tables::Column;
 use super::view::ShardView;
 use super::{
-    DatabaseError, META, META_APPLIED, META_MANIFEST, bulk, catch_redb_panic, iter_shard_entries,
+    DatabaseError, META, META_APPLIED, META_MANIFEST, bulk, catch_redb_panic, list_shard_entries,
     node_metadata_key, shard_file_name,
 };
 use crate::activity::DiskActivity;
@@ -18,6 +18,7 @@ use crate::reserve::Reserve;
 use crate::wal::Namespace;
 use kvd_runtime::sync::{Mutex, MutexGuard, RwLock};
 use redb::{Database, ReadableDatabase, Table, WriteTransaction};
+use std::collections::VecDeque;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -76,8 +77,7 @@ impl Shard {
             let (transaction, activity) = (self.begin_read()?, Arc::clone(&self.activity));
             ShardView::new(&transaction, manifest, self.key_filter.filter(), activity)
         };
-        let (view, outcome) =
-            open().map_or_else(|it| (None, Err(it)), |it| (Some(Arc::new(it)), Ok(())));
+        let (view, outcome) = open().map_or_else(|it| (None, Err(it)), |it| (Some(it), Ok(())));
         let before = std::mem::replace(&mut *self.view.write(), view);
         drop(before); // drop the old view outside the lock
         outcome
@@ -93,9 +93,9 @@ impl Shard {
         committed: &mut dyn FnMut(Changes),
     ) -> Result<(), DatabaseError> {
         let (writer, view) = (self.lock(), self.view()?);
-        let mut records = iter_shard_entries(memtable, Namespace::Records, index).peekable();
-        let mut hints = iter_shard_entries(memtable, Namespace::Hints, index).peekable();
-        let count = iter_shard_entries(memtable, Namespace::Records, index).count();
+        let mut records = VecDeque::from(list_shard_entries(memtable, Namespace::Records, index));
+        let count = records.len();
+        let mut hints = VecDeque::from(list_shard_entries(memtable, Namespace::Hints, index));
         self.key_filter.continue_build(&view, count)?;
         let has_runs = view.manifest.all_runs().next().is_some();
         let (placement, records_max) = if !has_runs && view.prefers_table(Column::Records, count) {
@@ -105,11 +105,11 @@ impl Shard {
         };
         drop(view);
         loop {
-            let some_records = records.by_ref().take(records_max).collect();
-            let some_hints = hints.by_ref().take(RECORDS_PER_TRANSACTION).collect();
+            let some_records = take_first(&mut records, records_max);
+            let some_hints = take_first(&mut hints, RECORDS_PER_TRANSACTION);
             let changes = Changes::derive(&*self.view()?, some_records, some_hints)?;
             let (transaction, manifest) = writer.stage(&changes, placement)?;
-            let is_last = records.peek().is_none() && hints.peek().is_none();
+            let is_last = records.is_empty() && hints.is_empty();
             if is_last {
                 let mut meta = transaction.open_table(META)?;
                 if index == 0 {
@@ -123,6 +123,15 @@ impl Shard {
                 return Ok(());
             }
         }
+    }
+}
+
+/// Removes and returns up to `count` entries. Taking all of them copies nothing.
+fn take_first(entries: &mut VecDeque<Entry>, count: usize) -> Vec<Entry> {
+    if count >= entries.len() {
+        std::mem::take(entries).into()
+    } else {
+        entries.drain(..count).collect()
     }
 }
 
@@ -218,7 +227,7 @@ fn put_node_metadata(
     meta: &mut Table<'_, &str, &[u8]>,
     memtable: &Memtable,
 ) -> Result<(), redb::StorageError> {
-    for (name, value) in &memtable.node_metadata {
+    for (name, value) in &memtable.list_node_metadata() {
         match value.is_empty() {
             true => meta.remove(node_metadata_key(name).as_str())?,
             false => meta.insert(node_metadata_key(name).as_str(), &value[..])?,

@@ -10,6 +10,7 @@ use super::{DatabaseError, Shard, Shards, catch_redb_panic};
 use crate::run::policy::{self, MergeDemand, MergeOutput, MergeSpace, RunStatus};
 use kvd_core::quorum::scan::Order;
 use kvd_runtime::{clock, simulation};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -166,36 +167,50 @@ impl Merges {
         self.0.iter().filter(|merge| !merge.is_paused).map(|merge| merge.debt).sum()
     }
 
-    /// Selects a merge that has fallen behind, or otherwise the one that is closest to its end.
-    fn select(&self) -> Option<usize> {
-        let active = self.0.iter().enumerate().filter(|(_, merge)| !merge.is_paused);
-        active.min_by_key(|(_, merge)| (merge.debt == 0, merge.remaining_bytes)).map(|(at, _)| at)
+    /// Selects the merges for the next step, most urgent first and at most one for each shard. These
+    /// are the merges that have fallen behind, or otherwise those that are closest to their end.
+    fn select(&self) -> Vec<usize> {
+        let is_behind = self.debt() > 0;
+        let is_due = |merge: &Merge| !merge.is_paused && (merge.debt > 0 || !is_behind);
+        let mut selected = Vec::from_iter((0..self.0.len()).filter(|at| is_due(&self.0[*at])));
+        selected.sort_by_key(|at| self.0[*at].remaining_bytes);
+
+        let mut shards = BTreeSet::new();
+        selected.retain(|at| shards.insert(self.0[*at].shard));
+        selected
     }
 
-    /// Returns the disk space that the most urgent merge needs.
-    pub fn next_demand(&self) -> Option<MergeDemand> {
-        self.select().map(|at| self.0[at].demand())
+    /// Returns the disk space that each merge of the next step needs, most urgent first.
+    pub fn next_demands(&self) -> Vec<MergeDemand> {
+        self.select().into_iter().map(|at| self.0[at].demand()).collect()
     }
 
     /// Pauses the most urgent merge for a while.
     pub fn postpone(&mut self) {
-        if let Some(at) = self.select() {
+        if let Some(&at) = self.select().first() {
             self.0[at].postponed_at = Some(clock::now());
         }
     }
 
-    /// Performs one step of the most urgent merge.
-    pub fn step(&mut self, shards: &Shards) -> Result<MergeStep, DatabaseError> {
-        let Some(at) = self.select() else { return Ok(MergeStep::default()) };
-        let merge = &mut self.0[at];
-        let shard = shards.shard(merge.shard);
-        let chunk = catch_redb_panic(|| merge.step(&shard))?;
-        if chunk.is_last {
-            for input in self.0.remove(at).inputs {
-                shard.disk.remove(&run_file_name(input.id))?;
-            }
+    /// Performs one step of each of the `count` most urgent merges, in parallel.
+    pub fn step(&mut self, shards: &Shards, count: usize) -> Result<MergeStep, DatabaseError> {
+        let mut selected = self.select();
+        selected.truncate(count);
+        selected.sort_unstable();
+        let take = |at: usize| {
+            let merge = self.0.remove(at);
+            (shards.shard(merge.shard), merge)
+        };
+        let merges = selected.into_iter().rev().map(take).collect();
+
+        let mut total = MergeStep::default();
+        for outcome in shards.run_in_parallel(merges, |(shard, merge)| merge.advance(&shard)) {
+            let (step, unfinished) = outcome?;
+            total.entries += step.entries;
+            total.bytes += step.bytes;
+            self.0.extend(unfinished);
         }
-        Ok(MergeStep { entries: chunk.entries.len() as u64, bytes: chunk.bytes })
+        Ok(total)
     }
 }
 
@@ -223,6 +238,19 @@ impl Merge {
         }
         let flushed = newer_entries.saturating_sub(self.newer_entries);
         self.debt = (flushed * ENTRIES_PER_FLUSHED_ENTRY).saturating_sub(self.merged_entries);
+    }
+
+    /// Performs one step. Returns the work done, and the merge unless it is complete.
+    fn advance(mut self, shard: &Shard) -> Result<(MergeStep, Option<Self>), DatabaseError> {
+        let chunk = catch_redb_panic(|| self.step(shard))?;
+        let step = MergeStep { entries: chunk.entries.len() as u64, bytes: chunk.bytes };
+        if !chunk.is_last {
+            return Ok((step, Some(self)));
+        }
+        for input in self.inputs {
+            shard.disk.remove(&run_file_name(input.id))?;
+        }
+        Ok((step, None))
     }
 
     fn step(&mut self, shard: &Shard) -> Result<Chunk, DatabaseError> {

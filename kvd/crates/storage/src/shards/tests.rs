@@ -136,7 +136,7 @@ impl Model {
         writes: impl Iterator<Item = (u16, Option<u16>)>,
         mut copy: Option<&mut ShardCopy>,
     ) {
-        let mut memtable = Memtable::default();
+        let memtable = Memtable::default();
         for (key, length) in writes {
             self.writes += 1;
             let key = make_stored_key(key);
@@ -149,12 +149,10 @@ impl Model {
             memtable.insert(Entry::Record { space: Namespace::Records, key, value });
         }
         self.memtables += 1;
-        let mut committed = |index, changes| {
-            copy.iter_mut()
-                .filter(|it| it.index() == index)
-                .for_each(|it| it.apply(&changes).unwrap());
-        };
-        self.shards.checkpoint(&memtable, self.memtables, &mut committed).unwrap();
+        let copied = copy.as_ref().map(|copy| copy.index());
+        for changes in self.shards.checkpoint(&memtable.into(), self.memtables, copied).unwrap() {
+            copy.as_mut().unwrap().apply(&changes).unwrap();
+        }
     }
 
     fn apply_step(&mut self, step: Step) {
@@ -209,7 +207,7 @@ impl Model {
             if !self.merges.has_work() {
                 return;
             }
-            self.merges.step(&self.shards).unwrap();
+            self.merges.step(&self.shards, SHARDS).unwrap();
         }
     }
 
@@ -302,11 +300,11 @@ fn repeated_flush_changes_nothing() {
     model.flush((0..50).map(|key| (key, Some(10 * key))), None);
     // WAL replay after a crash flushes records that a shard already has.
     for keys in [20, usize::from(KEYS)] {
-        let mut memtable = Memtable::default();
+        let memtable = Memtable::default();
         for (key, value) in model.records.clone().into_iter().take(keys) {
             memtable.insert(Entry::Record { space: Namespace::Records, key, value });
         }
-        model.shards.checkpoint(&memtable, 9, &mut |_, _| {}).unwrap();
+        model.shards.checkpoint(&memtable.into(), 9, None).unwrap();
         model.assert_matches_model();
     }
 }

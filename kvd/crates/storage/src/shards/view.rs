@@ -4,7 +4,7 @@ use super::entries::{self, Entries, KeyRange};
 use super::runs::Manifest;
 use super::tables::{self, Column, LeafId, LeafOrder, OpenTable, PerColumn};
 use super::{DatabaseError, catch_redb_panic, leaf_index};
-use crate::activity::{DiskActivity, FanOut};
+use crate::activity::DiskActivity;
 use crate::record;
 use crate::run::{self, SharedFilter, policy};
 use crate::scan_chunk::{EXAMINED_RECORDS_MAX, ScanChunk, ScanFilter, ScanLimits};
@@ -14,7 +14,7 @@ use kvd_core::repair::merkle::{LEAVES, Leaf, Span};
 use redb::ReadTransaction;
 use std::cell::LazyCell;
 use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 /// The number of consecutive non-matching records after which a scan uses the Merkle tree to skip
 /// ahead.
@@ -38,6 +38,8 @@ pub(super) struct ShardView {
     /// The Bloom filter over the keys of the record table.
     filter: Option<Arc<SharedFilter>>,
     activity: Arc<DiskActivity>,
+    /// The handle through which the read threads use this view.
+    this: Weak<Self>,
 }
 
 impl ShardView {
@@ -46,7 +48,7 @@ impl ShardView {
         mut manifest: Manifest,
         filter: Option<Arc<SharedFilter>>,
         activity: Arc<DiskActivity>,
-    ) -> Result<Self, DatabaseError> {
+    ) -> Result<Arc<Self>, DatabaseError> {
         let (mut tables, mut table_counts) = (Vec::new(), PerColumn::default());
         for column in Column::ALL {
             let table = OpenTable::open(transaction, column)?;
@@ -57,7 +59,15 @@ impl ShardView {
             tables.push(table);
         }
         manifest.peak_count = manifest.peak_count.max(manifest.live_count());
-        Ok(Self { manifest, table_counts, tables, filter, activity })
+        let build = |this: &Weak<Self>| Self {
+            manifest,
+            table_counts,
+            tables,
+            filter,
+            activity,
+            this: this.clone(),
+        };
+        Ok(Arc::new_cyclic(build))
     }
 
     pub(super) fn leaf_order(&self) -> LeafOrder {
@@ -95,15 +105,32 @@ impl ShardView {
         column: Column,
         keys: &[&[u8]],
     ) -> Result<Vec<Option<Bytes>>, DatabaseError> {
-        let get = |at: usize| catch_redb_panic(|| self.get(column, keys[at]));
-        self.activity.read_all(keys.len(), get).into_iter().collect()
+        let get = move |view: &Self, key: &[u8]| catch_redb_panic(|| view.get(column, key));
+        if self.activity.has_slow_reads() {
+            self.read_concurrently(keys, get).into_iter().collect()
+        } else {
+            keys.iter().map(|key| get(self, key)).collect()
+        }
     }
 
     /// Loads the table pages that hold the given keys into the cache, if reads are slow.
     pub(super) fn prefetch(&self, column: Column, keys: &[&[u8]]) {
-        // An error is reported by the read that needs the page.
-        let get = |at: usize| _ = catch_redb_panic(|| self.tables[column as usize].get(keys[at]));
-        self.activity.prefetch(keys.len(), FanOut::OnCacheMiss, &get);
+        if keys.len() > 1 && self.activity.has_slow_reads() {
+            // An error is reported by the read that needs the page.
+            self.read_concurrently(keys, move |view, key| {
+                let _ = catch_redb_panic(|| view.tables[column as usize].get(key));
+            });
+        }
+    }
+
+    fn read_concurrently<T: Send + 'static>(
+        &self,
+        keys: &[&[u8]],
+        read: impl Fn(&Self, &[u8]) -> T + Send + Sync + 'static,
+    ) -> Vec<T> {
+        let view = self.this.upgrade().expect("a view is only used through its `Arc`");
+        let keys = keys.iter().map(|key| key.to_vec()).collect();
+        self.activity.read_all(keys, move |key: Vec<u8>| read(&view, &key))
     }
 
     /// Iterates over a key range of a column, including removals. `expected` is the approximate

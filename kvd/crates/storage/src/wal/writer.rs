@@ -14,7 +14,7 @@ use std::io;
 use std::sync::Arc;
 use tokio::sync::mpsc::Sender;
 
-/// The write side of the log, owned by the writer thread.
+/// The write side of the log.
 #[derive(Debug)]
 pub struct Log {
     disk: Arc<dyn Disk>,

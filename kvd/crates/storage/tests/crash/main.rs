@@ -5,6 +5,8 @@
 //! The seed of a test run determines the writes, the failure points and which data survives each
 //! failure. The seed does not control the scheduling of the store's threads, so reproducing a
 //! failure may take several attempts. Set `KVD_SEED` to replay one seed many times.
+//!
+//! The store is sized for 16 cores, so that it uses all of its threads on any machine.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod compaction;
@@ -15,6 +17,7 @@ mod merges;
 mod migration;
 mod model;
 mod node;
+mod pipeline;
 mod rebuild;
 mod reserve;
 mod run;

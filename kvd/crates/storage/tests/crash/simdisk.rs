@@ -69,7 +69,7 @@ struct DiskState {
     operations: u64,
     crash_at: Option<u64>,
     faults: Vec<Fault>,
-    breakpoints: Vec<Breakpoint>,
+    breakpoints: Vec<Arc<Breakpoint>>,
     /// Whether an injected fault has been triggered.
     fault_triggered: bool,
     capacity: Option<u64>,
@@ -121,12 +121,13 @@ struct Fault {
     errno: i32,
 }
 
-/// A request to pause a thread at its next operation of a given kind.
+/// A request to pause the threads with one name at their next operation of a given kind.
 struct Breakpoint {
     thread: &'static str,
     operation: Operation,
     reached: Sender<()>,
-    resume: Receiver<()>,
+    /// The first thread to arrive takes the receiver, and holds the lock while it is paused.
+    resume: Mutex<Option<Receiver<()>>>,
 }
 
 /// A handle for controlling a thread that pauses at a breakpoint. Dropping the handle resumes the
@@ -174,6 +175,7 @@ impl SimDisk {
     /// Creates an empty disk. `seed` determines when spontaneous write-backs occur and how writes
     /// are torn.
     pub(crate) fn new(seed: u64) -> Self {
+        kvd_runtime::threads::set_parallelism(16); // every test creates a disk before its store
         let state = DiskState { rng: Some(Rng::new(seed)), ..DiskState::default() };
         Self(Arc::new(Mutex::new(state)))
     }
@@ -272,25 +274,27 @@ impl SimDisk {
     ) -> BreakpointHandle {
         let (reached, when_reached) = mpsc::channel();
         let (resume_sender, resume) = mpsc::channel();
-        self.lock_state().breakpoints.push(Breakpoint { thread, operation, reached, resume });
+        let breakpoint =
+            Breakpoint { thread, operation, reached, resume: Mutex::new(Some(resume)) };
+        self.lock_state().breakpoints.push(Arc::new(breakpoint));
         BreakpointHandle { reached: when_reached, resume: resume_sender }
     }
 
     /// Blocks the calling thread if a breakpoint is set for this thread and `operation`.
     fn check_breakpoint(&self, operation: Operation) {
         let here = thread::current();
-        let matches = |breakpoint: &Breakpoint| {
+        let matches = |breakpoint: &&Arc<Breakpoint>| {
             breakpoint.operation == operation && here.name() == Some(breakpoint.thread)
         };
-        let mut state = self.lock_state();
-        let breakpoint =
-            state.breakpoints.iter().position(matches).map(|at| state.breakpoints.remove(at));
-        drop(state);
-        if let Some(breakpoint) = breakpoint {
-            let _ = breakpoint.reached.send(()); // the test may not be waiting
-            let _ = breakpoint.resume.recv(); // also returns when the handle is dropped
-            let _ = breakpoint.reached.send(());
-        }
+        let found = self.lock_state().breakpoints.iter().find(matches).cloned();
+        let Some(breakpoint) = found else { return };
+
+        let mut paused = breakpoint.resume.lock();
+        let Some(resume) = paused.take() else { return };
+        let _ = breakpoint.reached.send(()); // the test may not be waiting
+        let _ = resume.recv(); // also returns when the handle is dropped
+        self.lock_state().breakpoints.retain(|other| !Arc::ptr_eq(other, &breakpoint));
+        let _ = breakpoint.reached.send(());
     }
 
     /// Sets the capacity of the disk in bytes.

@@ -32,11 +32,19 @@ impl StoredVote {
 }
 
 impl Shadow {
-    pub(super) fn apply_commit(&mut self, node: usize, commit: &Commit) {
+    pub(super) fn record_commit(&mut self, node: usize, commit: &Commit) {
         let replica = &mut self.replicas[node];
         if replica.disk.as_ref().unwrap().has_unsynced_log_writes() {
             fail("durable commit", node, format_args!("committed before its WAL was synced"));
         }
+        replica.unpublished.push_back(commit.clone());
+    }
+
+    pub(super) fn apply_oldest_commit(&mut self, node: usize) {
+        let replica = &mut self.replicas[node];
+        let Some(commit) = replica.unpublished.pop_front() else {
+            fail("durable commit", node, format_args!("published a group before its sync"));
+        };
         if commit.ballot_floor < replica.ballot_floor {
             fail("monotonic promises", node, format_args!("lowered its ballot floor"));
         }
@@ -163,6 +171,7 @@ impl Shadow {
     /// Checks that a node starts with everything that it had committed, and adds what else it has. That
     /// can be a commit group whose sync failed, or the contents of a restored snapshot.
     pub(super) fn check_recovery(&mut self, node: usize, daemon: &Arc<Node>) {
+        self.replicas[node].unpublished.clear();
         self.replicas[node].uid = Some(daemon.uid);
         self.replicas[node].node = Some(Arc::clone(daemon));
         let store = &daemon.store;

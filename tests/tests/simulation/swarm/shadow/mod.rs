@@ -20,7 +20,7 @@ use crate::simulation::machine::DiskAttached;
 use crate::simulation::{index_of_name, name_of};
 use commits::StoredVote;
 use kvd::simulation::{
-    Acknowledgement, Commit, LayoutVote, Node, PaxosVote, Process, ReadVote, Recovery,
+    Acknowledgement, Commit, LayoutVote, Node, PaxosVote, Process, Publication, ReadVote, Recovery,
 };
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
@@ -28,7 +28,7 @@ use kvd_core::version::vector::Actor;
 use parking_lot::{Mutex, MutexGuard};
 use quorums::Write;
 use std::any::Any;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Arguments;
 use std::sync::{Arc, LazyLock};
 use tokio::time::Instant;
@@ -51,6 +51,8 @@ struct Replica {
     /// The daemon, unless it has crashed.
     node: Option<Arc<Node>>,
     disk: Option<Arc<SimulatedDisk>>,
+    /// The commit groups that are durable but not visible. They count once published, or after a crash.
+    unpublished: VecDeque<Commit>,
     ballot_floor: u64,
     vote: Option<StoredVote>,
     /// The number of times that the node's disk was wiped or rolled back.
@@ -108,7 +110,9 @@ impl Shadow {
         } else if self.replicas[node].node.is_none() {
             // The destructors of a crashed daemon have no effect on its disk or its peers.
         } else if let Some(commit) = event.downcast_ref::<Commit>() {
-            self.apply_commit(node, commit);
+            self.record_commit(node, commit);
+        } else if event.is::<Publication>() {
+            self.apply_oldest_commit(node);
         } else if let Some(acknowledgement) = event.downcast_ref::<Acknowledgement>() {
             self.check_acknowledgement(node, acknowledgement);
         } else if let Some(vote) = event.downcast_ref::<ReadVote>() {
@@ -121,6 +125,9 @@ impl Shadow {
     }
 
     pub(super) fn record_crash(&mut self, node: usize) {
+        while !self.replicas[node].unpublished.is_empty() {
+            self.apply_oldest_commit(node);
+        }
         self.replicas[node].node = None;
     }
 

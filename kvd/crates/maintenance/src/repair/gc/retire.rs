@@ -37,9 +37,10 @@ impl CollectionPass<'_> {
             return Ok(());
         }
         self.check_all_members_available()?;
-        self.grace_tracker.begin_scan();
+        let candidates = self.node.store.take_retirement_candidates();
+        self.grace_tracker.retain(&candidates);
         let mut retired = 0_u64;
-        for keys in self.node.store.take_retirement_candidates().chunks(BATCH_MAX) {
+        for keys in candidates.chunks(BATCH_MAX) {
             let mut marked = Vec::new();
             for key in keys {
                 marked.extend(self.mark_old_actors(key).await);
@@ -53,7 +54,6 @@ impl CollectionPass<'_> {
                 retired += u64::from(copy.is_some_and(|copy| copy.retirement_digest().is_none()));
             }
         }
-        self.grace_tracker.end_scan();
         if retired > 0 {
             let keys = if retired == 1 { "key" } else { "keys" };
             self.node.events.add(Level::Ok, format!("retired old actors of {retired} {keys}"));

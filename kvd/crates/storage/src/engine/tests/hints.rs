@@ -176,7 +176,7 @@ fn hint_targets_are_found_without_the_totals() {
             store.checkpoint().blocking_recv().unwrap().unwrap();
         }
     }
-    store.inner.hints.lock().clear();
+    store.inner.hints.totals.lock().clear();
     assert_eq!(store.hint_targets().unwrap(), targets);
     for target in [targets.remove(10), targets.remove(3)] {
         store.drop_hint(target, key_of(target), None).blocking_recv().unwrap().unwrap();

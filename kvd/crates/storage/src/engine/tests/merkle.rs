@@ -30,7 +30,7 @@ fn corrupt_copy_changes_the_merkle_hash_and_can_be_dropped() {
         key: stored_key.clone().into(),
         value: bytes.into(),
     };
-    store.inner.memtables.write().active.insert(record);
+    store.inner.memtables.load().active.insert(record);
     checkpoint();
     let damaged = store.merkle_hashes(keyspace, &whole).unwrap();
     assert!(damaged != healthy && damaged != [0]);

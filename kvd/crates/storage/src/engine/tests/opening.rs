@@ -98,7 +98,7 @@ fn repeated_restarts_do_not_accumulate_log_segments() {
             put(&store, "k", "v", start + 1);
         } // otherwise the store stays idle
         let until = clock::now() + Duration::from_secs(60);
-        while store.inner.memtables.read().frozen.is_some() {
+        while store.inner.memtables.load().frozen.is_some() {
             assert!(clock::now() < until, "the replayed memtable was not flushed in time");
             std::thread::yield_now();
         }

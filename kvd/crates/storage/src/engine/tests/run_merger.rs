@@ -41,9 +41,11 @@ fn merges_keep_up_with_continuous_writes() {
     store.checkpoint().blocking_recv().unwrap().unwrap();
 
     let (mut in_flight, mut memtables) = (VecDeque::new(), 0);
-    let flush_count = || store.inner.flush_count.load(std::sync::atomic::Ordering::Acquire);
+    let flush_count =
+        || store.inner.checkpoints.flush_count.load(std::sync::atomic::Ordering::Acquire);
     let before = flush_count();
-    let backlog_ms = || store.inner.merge_backlog_ms.load(std::sync::atomic::Ordering::Relaxed);
+    let backlog_ms =
+        || store.inner.checkpoints.merge_backlog_ms.load(std::sync::atomic::Ordering::Relaxed);
     let mut was_throttled = false;
     for i in 0.. {
         was_throttled |= backlog_ms() > 0;

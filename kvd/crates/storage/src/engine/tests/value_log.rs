@@ -177,9 +177,8 @@ fn touch_keeps_the_record_location_and_survives_relocation() {
             true => find_live_records(&store.inner, segment).unwrap(),
             false => before_touch,
         };
-        let (done, when_done) = tokio::sync::oneshot::channel();
-        store.inner.submit(Job::Relocate { relocations: moved, done }, 0);
-        when_done.blocking_recv().unwrap().unwrap();
+        let relocated = store.inner.submit(Job::Relocate { relocations: moved }, 0);
+        relocated.blocking_recv().unwrap().unwrap();
         run_checkpoint(&store);
         assert_eq!(store.inner.shards.live_bytes_by_segment().unwrap().get(segment), None);
         assert_eq!(read_copy(&store, "k"), touched);
