@@ -140,12 +140,18 @@ impl Node {
             .append(true)
             .open(&self.log)
             .expect("failed to open the log file");
+        // Tests assume the admission limits of a small machine, which grow beyond eight cores.
+        let is_large_machine =
+            std::thread::available_parallelism().is_ok_and(|cores| cores.get() > 8);
+        let is_limited =
+            is_large_machine && self.program.is_none() && std::env::var_os("KVD_THREADS").is_none();
         let child = Command::new(self.program.clone().unwrap_or_else(|| binary_path("kvd")))
             .args(["--listen", &self.address, "--log", "kvd=debug,info"])
             .arg("--data-dir")
             .arg(&self.data_dir)
             .args(["--cache-mib", &self.cache_mib.to_string()])
             .env("KVD_DISK_FULL_PERCENT", self.disk_full_percent.to_string())
+            .envs(is_limited.then_some(("KVD_THREADS", "8")))
             .envs(self.env.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
             .stdout(Stdio::null())

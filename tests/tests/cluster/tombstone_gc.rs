@@ -1,5 +1,6 @@
 //! Tests for tombstone garbage collection.
 
+use proto::v1::{BatchWrite, DeleteRequest, WriteManyRequest, batch_write};
 use serde_json::Value;
 use tests::eventually;
 use tests::process::{Cluster, run, run_ok};
@@ -190,4 +191,44 @@ fn pending_hint_older_than_the_delete_blocks_tombstone_collection() {
         assert!(!cluster.read_copy(0, node, b"k").present, "the value was resurrected on {node}");
     }
     assert_eq!(run(cluster.kvctl(&["get", "k", "--r", "3"])).status.code(), Some(3));
+}
+
+#[test(long)]
+fn tombstones_beyond_the_memory_limit_are_tracked_in_a_temporary_file() {
+    const KEYS: usize = 60_000; // a write buffer of 1 MiB has space for 43,690
+    let mut cluster = Cluster::start_with(1, |node| {
+        node.env = vec![("KVD_WRITE_BUFFER_MIB", "1".into()), ("KVD_GC_AFTER", "off".into())];
+    });
+    run_ok(cluster.kvctl(&["keyspaces", "create", "data", "--conflicts", "newest", "--n", "1"]));
+    let (client, keys) = (cluster.client(0), make_key_names(KEYS));
+    let delete = |key: &String| {
+        let (keyspace, key) = ("data".into(), key.clone().into());
+        let request = DeleteRequest { keyspace, key, replace: true, ..Default::default() };
+        BatchWrite { write: Some(batch_write::Write::Delete(request)) }
+    };
+    for batch in keys.chunks(250) {
+        let request =
+            WriteManyRequest { writes: batch.iter().map(delete).collect(), timeout_ms: 30_000 };
+        cluster.block_on(client.kv().write_many(request)).unwrap();
+    }
+    drop(client);
+
+    let node = &mut cluster.nodes[0];
+    node.stop();
+    node.env[1].1 = "6s".into();
+    node.start();
+    let descriptors = format!("/proc/{}/fd", node.pid());
+    let has_file = || {
+        let links = std::fs::read_dir(&descriptors).unwrap().flatten();
+        let mut paths = links.filter_map(|link| std::fs::read_link(link.path()).ok());
+        paths.any(|path| path.ends_with("tombstones.tmp (deleted)"))
+    };
+    eventually("the temporary file to be opened", || has_file().then_some(()));
+    eventually("every tombstone to be collected", || {
+        (parse_count(&fetch_gc_status(&cluster)[0], "reaped") == KEYS as u64).then_some(())
+    });
+    assert!(!has_file());
+    for key in keys.iter().step_by(500) {
+        assert!(!cluster.read_copy_in("data", 0, "n1", key.as_bytes()).present, "{key}");
+    }
 }

@@ -25,6 +25,11 @@ mod simulated;
 mod spec;
 mod step;
 
+/// Sizes a node for 16 cores, because a simulation cannot find races between threads.
+fn use_many_threads(node: &mut tests::process::Node) {
+    node.env.push(("KVD_THREADS", "16".into()));
+}
+
 /// Reads the size of a test run from the environment variable `variable`. Returns `default` if the
 /// variable is unset.
 fn run_size_from_env(variable: &str, default: usize) -> usize {

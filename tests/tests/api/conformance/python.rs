@@ -28,6 +28,7 @@ fn check_client(client: &str) {
     let (spec, keyspaces) = (Spec::read(), Keyspace::all_in_regions());
     let gc_after = format!("{}s", GC_AFTER_MS / 1000);
     let cluster = Cluster::start_in_regions(&REGIONS, |node| {
+        super::use_many_threads(node);
         node.env.push(("KVD_GC_AFTER", gc_after.clone()))
     });
     keyspaces.iter().for_each(|keyspace| _ = run_ok(cluster.kvctl(&keyspace.create_args())));

@@ -38,6 +38,7 @@ fn every_redis_reply_matches_the_reference_model() {
     keyspaces.retain(|keyspace| keyspace.kind != KeyspaceKind::Siblings);
     let gc_after = format!("{}s", GC_AFTER_MS / 1000);
     let cluster = Cluster::start_in_regions(&REGIONS, |node| {
+        super::use_many_threads(node);
         node.env.push(("KVD_GC_AFTER", gc_after.clone()));
         enable_redis(node);
     });

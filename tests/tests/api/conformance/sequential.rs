@@ -42,6 +42,7 @@ fn every_response_matches_the_reference_model() {
     let (spec, keyspaces) = (Spec::read(), Keyspace::all_in_regions());
     let gc_after = format!("{}s", GC_AFTER_MS / 1000);
     let cluster = Cluster::start_in_regions(&REGIONS, |node| {
+        super::use_many_threads(node);
         node.env.push(("KVD_GC_AFTER", gc_after.clone()))
     });
     keyspaces.iter().for_each(|keyspace| _ = run_ok(cluster.kvctl(&keyspace.create_args())));
@@ -81,7 +82,7 @@ fn every_response_matches_the_reference_model() {
 /// Random sequences rarely load a value that the key already has.
 #[test]
 fn repeated_loads_match_the_reference_model() {
-    let (spec, cluster) = (Spec::read(), Cluster::start(3));
+    let (spec, cluster) = (Spec::read(), Cluster::start_with(3, super::use_many_threads));
     tests::topology::wait_until_protocol_level_active(&cluster);
     let addresses = Vec::from_iter(cluster.nodes.iter().map(|node| node.address.clone()));
     let mut clients = Clients::connect(&addresses);
@@ -104,7 +105,7 @@ fn repeated_loads_match_the_reference_model() {
 /// Random sequences rarely use the context of a repeated put while the key has another value.
 #[test]
 fn context_of_a_repeated_put_does_not_cover_a_later_sibling() {
-    let (spec, cluster) = (Spec::read(), Cluster::start(4));
+    let (spec, cluster) = (Spec::read(), Cluster::start_with(4, super::use_many_threads));
     tests::topology::wait_until_protocol_level_active(&cluster);
     let addresses = Vec::from_iter(cluster.nodes.iter().map(|node| node.address.clone()));
     let mut clients = Clients::connect(&addresses);

@@ -301,8 +301,10 @@ fn parse_counter_value(exchange: &RequestRecord) -> Option<usize> {
 fn documented_guarantees_hold_under_faults() {
     tests::net::with_private_network(|net| {
         let seed = choose_test_seed();
-        let mut cluster =
-            net.start_cluster_with(5, |it| it.env.push(("KVD_GC_AFTER", "30s".into())));
+        let mut cluster = net.start_cluster_with(5, |node| {
+            super::use_many_threads(node);
+            node.env.push(("KVD_GC_AFTER", "30s".into()));
+        });
         let mirrors = watches::start_mirrors(&cluster);
         let loads = start_loads(&cluster, seed);
         let addresses = cluster.nodes.iter().map(|node| node.address.clone()).collect();
