@@ -17,8 +17,9 @@
 //! | `KVD_BENCH_FAULT` | Limits `sick-node` to the faults whose name contains this text | All |
 //! | `KVD_BENCH_ROWS` | Number of rows in `bulk` | 50000 |
 //! | `KVD_BENCH_KEYS` | Approximate number of keys in `data-size`, `density` and `uncached` | 250000 |
-//! | `KVD_BENCH_SCENARIO` | Limits `density` to the scenarios whose name contains this text | All |
-//! | `KVD_BENCH_MINUTES` | Duration of `churn` | 3 |
+//! | `KVD_BENCH_SCENARIO` | Limits `multicore` and `density` to the scenarios whose name contains this text | All |
+//! | `KVD_BENCH_MINUTES` | Duration of `churn`, and of the `tombstones` scenario of `multicore` | 3 |
+//! | `KVD_BENCH_GRACE_SECONDS` | Tombstone grace period in that scenario | 8 |
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by panicking")]
 
 mod bulk;

@@ -29,30 +29,30 @@ enum Put {
     NewAfter(u64),
 }
 
-/// The label of each row, the put that it measures, and the put that it is compared with.
-const ROWS: [(&str, Put, Put); 3] = [
-    ("Without a context, against with one", Put::WithoutContext, Put::WithContext),
-    ("Linearizable: new at any node, against cached", Put::NewLinearizable, Put::AtProposer),
-    (
-        "New key: at 1,000,000 keys, against 100,000",
-        Put::NewAfter(1_000_000),
-        Put::NewAfter(100_000),
-    ),
-];
+pub(super) fn compare_contexts(builds: &[Build]) {
+    compare(builds, "Without a context | With one", [Put::WithoutContext, Put::WithContext]);
+}
 
-pub(super) fn run(builds: &[Build]) {
-    print_header("Put | Build | CPU time | Compared with | Ratio");
-    for (label, measured, baseline) in ROWS {
-        let start_both = |build| [measured, baseline].map(|put| Load::start(build, put));
-        let loads = Vec::from_iter(builds.iter().map(start_both));
-        for _ in 0..round_count() {
-            loads.iter().flatten().for_each(Load::run_round);
-        }
-        for (build, both) in builds.iter().zip(loads) {
-            let [measured, baseline] = both.map(Load::finish);
-            let (name, ratio) = (&build.name, measured / baseline);
-            println!("| {label} | {name} | {measured:.0} µs | {baseline:.0} µs | {ratio:.2} |");
-        }
+pub(super) fn compare_linearizable(builds: &[Build]) {
+    compare(builds, "Linearizable, new key | Cached key", [Put::NewLinearizable, Put::AtProposer]);
+}
+
+pub(super) fn compare_data_sizes(builds: &[Build]) {
+    let puts = [1_000_000, 100_000].map(Put::NewAfter);
+    compare(builds, "New key at 1,000,000 keys | At 100,000 keys", puts);
+}
+
+/// Prints the CPU time of two kinds of put, and the ratio of the first to the second.
+fn compare(builds: &[Build], columns: &str, puts: [Put; 2]) {
+    print_header(&format!("Build | {columns} | Ratio"));
+    let loads = Vec::from_iter(builds.iter().map(|build| puts.map(|put| Load::start(build, put))));
+    for _ in 0..round_count() {
+        loads.iter().flatten().for_each(Load::run_round);
+    }
+    for (build, both) in builds.iter().zip(loads) {
+        let [measured, baseline] = both.map(Load::finish);
+        let (name, ratio) = (&build.name, measured / baseline);
+        println!("| {name} | {measured:.0} µs | {baseline:.0} µs | {ratio:.2} |");
     }
 }
 

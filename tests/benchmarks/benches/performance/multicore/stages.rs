@@ -10,7 +10,10 @@ use std::fs;
 use tests::process::Cluster;
 
 /// The thread names of the stages, as Linux truncates them.
-const STAGES: [&str; 3] = ["kvd-writer", "kvd-checkpoint", "kvd-collector"];
+const STAGES: [&str; 4] = ["kvd-writer", LOG_STAGE, "kvd-checkpoint", "kvd-collector"];
+
+/// Version 0.10 has no such thread, because its writer appends to the log.
+const LOG_STAGE: &str = "kvd-log";
 
 const PARALLEL_THREADS_MAX: usize = 4;
 
@@ -75,7 +78,7 @@ impl Sample {
             let threads = after.iter().filter(|((name, _), _)| name == stage);
             let used = threads.map(|(thread, us)| us - before.get(thread).unwrap_or(&0.0));
             let used = Vec::from_iter(used);
-            assert!(!used.is_empty(), "the node has no thread named {stage}");
+            assert!(!used.is_empty() || stage == LOG_STAGE, "the node has no thread named {stage}");
 
             let total_us: f64 = used.iter().sum();
             let busy = used.iter().filter(|us| **us >= SHARE_MIN * total_us).count();
