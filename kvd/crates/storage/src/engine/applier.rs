@@ -2,13 +2,14 @@
 //! dot (version ID) to each client write that this node coordinates.
 
 use super::apply::{
-    apply_paxos_request, drop_hint, expose_corruption_to_anti_entropy, raise_ballot_floor,
-    relocate_record, remove_if_unchanged, repair_object, set_overflow, store_hint,
+    apply_paxos_request, drop_hint, expose_corruption_to_anti_entropy, merge_object, merge_outline,
+    raise_ballot_floor, relocate_record, remove_if_unchanged, repair_object, set_overflow,
+    store_hint,
 };
 use super::batch::{Batch, load_object};
 use super::job::{ClientWrite, Job, PrepareResult, PreparedWrite, QueuedJob, Reply};
-use super::merge::merge_outline;
 use super::pending::Change;
+use super::retirement_candidates::find_candidate;
 use super::state::StoreInner;
 use super::{hint_totals, retire};
 use crate::activity::count_thread_disk_reads;
@@ -105,7 +106,7 @@ impl Applier {
             Job::Merge { merges } => {
                 for merge in merges {
                     self.increments.record_increments_from(&merge.object);
-                    merge.apply(store, batch)?;
+                    merge_object(store, batch, merge)?;
                 }
             }
             Job::MergeOutline { key, outline, merged } => {
@@ -177,7 +178,7 @@ impl Applier {
         let encoded = record.bytes().slice(record.bytes().len() - done.object.encoded_len()..);
         let record = LogRecord::amend(&stored_key, entry.as_ref(), &done.object).unwrap_or(record);
         self.batch.put_record(stored_key, record, entry.is_none(), Change::Reported);
-        self.batch.group.retirement_candidates.extend(retire::find_candidate(&key, &done.object));
+        self.batch.group.retirement_candidates.extend(find_candidate(&key, &done.object));
         Ok(PreparedWrite::new(encoded, &done, &intent, now_ms))
     }
 

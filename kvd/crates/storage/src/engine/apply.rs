@@ -1,4 +1,4 @@
-//! Applies repairs, Paxos requests, removals and hint updates to a commit group. Unlike coordinated
+//! Applies merges, repairs, Paxos requests, removals and hint updates to a commit group. Unlike coordinated
 //! writes, these operations never create a new version (dot).
 
 use super::ballots::BALLOTS_ENTRY;
@@ -7,21 +7,74 @@ use super::early_read::EarlyRead;
 use super::hint_arcs::HintChange;
 use super::hint_totals::encode_hint_key;
 use super::job::{PaxosResult, Relocation, RemovalReason};
+use super::merge::{Merge, Outcome, build_base, compute_outcome};
 use super::pending::Change;
-use super::retire;
+use super::retirement_candidates::find_candidate;
 use super::state::StoreInner;
 use super::unreadable::RepairTicket;
 use crate::error::StoreError;
-use crate::record::{self, BadRecord, LogRecord};
+use crate::record::{self, BadRecord, LogRecord, PointerRecord};
 use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use kvd_core::paxos::{AcceptorRequest, Ballot, LostRegister, Register};
 use kvd_core::repair::merkle::Digest;
-use kvd_core::version::object::{LocalActor, Object};
+use kvd_core::version::object::{LocalActor, Object, Outline};
 use kvd_runtime::clock;
 use std::sync::atomic::Ordering;
+
+/// Merges a copy from another replica, using the submitter's outcome if that is still current.
+pub(super) fn merge_object(
+    store: &StoreInner,
+    batch: &mut Batch,
+    merge: Merge,
+) -> Result<(), StoreError> {
+    let Merge { key, object, early } = merge;
+    let (stored_key, outcome) = early.validate(&batch.pending);
+    let outcome = match outcome {
+        Some(outcome) => outcome,
+        None => {
+            let entry = batch.stored_entry(store, Namespace::Records, &stored_key)?;
+            let without_values = |pointer: &PointerRecord| build_base(&key, &object, pointer);
+            let local = load_object(store, &stored_key, entry.as_ref(), without_values)?;
+            compute_outcome(&key, &stored_key, entry.as_ref(), local, &object)
+        }
+    };
+
+    match outcome {
+        Outcome::Unchanged => {}
+        Outcome::Removed => batch.remove_record(stored_key, Change::Reported),
+        Outcome::Stored { record, is_new, retirement_candidate } => {
+            batch.group.retirement_candidates.extend(retirement_candidate.map(|key| *key));
+            batch.put_record(stored_key, record, is_new, Change::Reported);
+        }
+    }
+    Ok(())
+}
+
+/// Merges object metadata received from another replica into a record whose values are stored in
+/// the value log. Returns `false` and changes nothing if the merge also needs the other replica's
+/// values.
+pub(super) fn merge_outline(
+    store: &StoreInner,
+    batch: &mut Batch,
+    key: &Key,
+    outline: &Outline,
+) -> Result<bool, StoreError> {
+    let stored_key = Bytes::from(record::build_stored_key(key));
+    let entry = batch.stored_entry(store, Namespace::Records, &stored_key)?;
+    let Some(local) = entry.and_then(|entry| record::decode_pointer_record(&stored_key, &entry))
+    else {
+        return Ok(false);
+    };
+    let Some(merged) = local.merged_with(outline) else { return Ok(false) };
+    if merged != local {
+        let record = LogRecord::from_bytes(&stored_key, merged.encode_amended(&stored_key));
+        batch.put_record(stored_key, record, false, Change::Reported);
+    }
+    Ok(true)
+}
 
 /// Completes a corrupt or partial record with `merged`, unless the record has lost another write since
 /// the other replicas were read.
@@ -55,7 +108,7 @@ pub(super) fn repair_object(
         batch.remove_record(stored_key, Change::Reported);
         return Ok(());
     }
-    batch.group.retirement_candidates.extend(retire::find_candidate(key, &copy));
+    batch.group.retirement_candidates.extend(find_candidate(key, &copy));
     let record = LogRecord::encode(&stored_key, &copy);
     batch.put_record(stored_key, record, false, Change::Reported);
     Ok(())

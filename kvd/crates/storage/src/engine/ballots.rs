@@ -2,16 +2,10 @@
 //! every ballot that this node has promised. The floor is a lower bound: promises for ballots at or
 //! below it may have been discarded.
 
-use super::early_read::EarlyRead;
-use super::job::{Completion, Job, PaxosResult};
-use super::store::Store;
 use bytes::{Buf, BufMut, Bytes};
 use kvd_core::key::Key;
-use kvd_core::paxos::{AcceptorRequest, LostRegister};
 use kvd_core::version::hlc::Counter;
-use kvd_runtime::panics::enter_fail_stop;
 use std::collections::BTreeMap;
-use tokio::sync::oneshot;
 
 /// The name of the node metadata entry that persists [`BallotBounds`]. The entry contains the
 /// `ceiling`, `floor` and `collected` fields, 8 bytes each.
@@ -105,7 +99,7 @@ impl BallotBounds {
         self.to_entry()
     }
 
-    fn max_collected_time(&self, key: &Key) -> u64 {
+    pub(super) fn max_collected_time(&self, key: &Key) -> u64 {
         let in_bucket =
             self.collected_by_bucket.get(&bucket_index(key)).copied().unwrap_or_default();
         in_bucket.max(self.collected_before_start)
@@ -116,59 +110,6 @@ impl BallotBounds {
 /// token, because all keys in a key group share one token.
 fn bucket_index(key: &Key) -> u32 {
     (crc32fast::hash(key.bytes()) ^ (key.keyspace().0 >> 32) as u32) % COLLECTED_BUCKETS
-}
-
-impl Store {
-    /// Submits a Paxos prepare or accept request to the local replica of a linearizable key.
-    ///
-    /// Returns two completions. The first yields the key's previous Paxos state, or the reason why
-    /// the request was rejected. The second resolves when the change is durable.
-    pub fn apply_paxos_request(
-        &self,
-        key: Key,
-        request: AcceptorRequest,
-    ) -> (Completion<PaxosResult>, Completion<()>) {
-        self.apply_paxos_request_with(key, request, LostRegister::Reject)
-    }
-
-    /// Like [`Self::apply_paxos_request`], but `if_lost` applies if nothing of the local record is left.
-    pub fn apply_paxos_request_with(
-        &self,
-        key: Key,
-        request: AcceptorRequest,
-        if_lost: LostRegister,
-    ) -> (Completion<PaxosResult>, Completion<()>) {
-        let _fail_stop = enter_fail_stop();
-        let (decided, when_decided) = oneshot::channel();
-        let bytes = match &request {
-            AcceptorRequest::Promise(_) => 0,
-            AcceptorRequest::Accept { register, .. } => register.object().encoded_len(),
-        };
-        let read = EarlyRead::new(&self.inner, &key);
-        (
-            when_decided,
-            self.inner.submit(Job::Paxos { key, read, request, if_lost, decided }, bytes),
-        )
-    }
-
-    /// Returns an upper bound on the timestamp of every ballot that this node has promised,
-    /// including promises adopted from other nodes.
-    pub fn max_promised_time(&self) -> u64 {
-        let _fail_stop = enter_fail_stop();
-        let ballots = self.inner.ballots.lock();
-        ballots.max_promised.max(ballots.floor)
-    }
-
-    /// Returns an upper bound on the ballot timestamp of any garbage-collected tombstone of `key`.
-    pub fn max_collected_ballot_time(&self, key: &Key) -> u64 {
-        self.inner.ballots.lock().max_collected_time(key)
-    }
-
-    /// Raises the ballot floor so that this node rejects all ballots with a timestamp at or below
-    /// `through`.
-    pub fn raise_ballot_floor(&self, through: u64) -> Completion<()> {
-        self.inner.submit(Job::RaiseBallotFloor { through }, 0)
-    }
 }
 
 #[cfg(test)]

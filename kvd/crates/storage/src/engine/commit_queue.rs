@@ -128,6 +128,7 @@ fn conflicts(a: &Job, b: &Job) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::early_read::EarlyRead;
     use crate::engine::merge::Merge;
     use kvd_core::id::KeyspaceId;
     use kvd_core::key::Key;
@@ -140,8 +141,9 @@ mod tests {
         let (sender, arrivals) = mpsc::channel(jobs.len());
         for (keys, kib) in jobs {
             let make_key = |byte| Key::new(KeyspaceId(1), vec![byte].into()).unwrap();
-            let merge = |byte| Merge::unprepared(make_key(byte), Object::default());
-            let job = Job::Merge { merges: keys.bytes().map(merge).collect() };
+            let merge =
+                |key: Key| Merge { early: EarlyRead::skip(&key), key, object: Object::default() };
+            let job = Job::Merge { merges: keys.bytes().map(make_key).map(merge).collect() };
             let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
             let queued = QueuedJob { job, synced: oneshot::channel().0, bytes: kib * 1024, permit };
             assert!(sender.try_send(queued).is_ok());

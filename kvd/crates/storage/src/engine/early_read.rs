@@ -2,16 +2,13 @@
 //! thread. The writer uses the result only if the key has not been written since.
 
 use super::pending::{PendingWrites, Sequence};
-use super::state::StoreInner;
 use crate::record;
-use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::key::Key;
-use std::sync::atomic::Ordering;
 
 /// The size of the largest entry that is read early. These entries do not count toward the write
 /// queue's memory limit.
-const ENTRY_BYTES_MAX: usize = 1024;
+pub(super) const EARLY_ENTRY_BYTES_MAX: usize = 1024;
 
 /// A key's entry in stored form, or `None` if the key has no record.
 pub(super) type StoredEntry = Option<Bytes>;
@@ -24,40 +21,14 @@ pub(super) struct EarlyRead<T = StoredEntry> {
     published: Sequence,
 }
 
-impl EarlyRead {
-    /// Reads the entry of `key`.
-    pub(super) fn new(store: &StoreInner, key: &Key) -> Self {
-        Self::derive(store, key, |_, entry| Some(entry))
-    }
-}
-
 impl<T> EarlyRead<T> {
-    /// Reads the entry of `key`, and passes it to `derive` together with the stored key.
-    ///
-    /// Nothing is read while the disk is slow, because the writer overlaps the reads of many jobs.
-    pub(super) fn derive(
-        store: &StoreInner,
-        key: &Key,
-        derive: impl FnOnce(&Bytes, StoredEntry) -> Option<T>,
-    ) -> Self {
-        let mut read = Self::skip(key);
-        if store.activity.may_read_slowly() {
-            return read;
-        }
-
-        read.published = Sequence(store.progress.published_writes.load(Ordering::Acquire));
-        match store.stored_entry(Namespace::Records, &read.stored_key) {
-            Ok(Some(entry)) if entry.len() > ENTRY_BYTES_MAX => {}
-            Ok(entry) => read.result = derive(&read.stored_key, entry),
-            Err(error) => drop(store.stop(&error)), // the job will be rejected
-        }
-        read
+    pub(super) fn new(stored_key: Bytes, result: Option<T>, published: Sequence) -> Self {
+        Self { stored_key, result, published }
     }
 
     /// Leaves the read to the writer.
     pub(super) fn skip(key: &Key) -> Self {
-        let stored_key = record::build_stored_key(key).into();
-        Self { stored_key, result: None, published: Sequence::default() }
+        Self::new(record::build_stored_key(key).into(), None, Sequence::default())
     }
 
     /// Returns the result, which may be outdated.

@@ -1,28 +1,23 @@
-//! Merges copies from other replicas into the local records.
+//! Computes the result of merging a copy from another replica into a local record. Either the submitting
+//! thread or the writer can do this.
 
-use super::batch::{Batch, load_object};
-use super::early_read::{EarlyRead, StoredEntry};
-use super::pending::Change;
-use super::retire;
-use super::state::StoreInner;
-use crate::error::StoreError;
+use super::early_read::EarlyRead;
+use super::retirement_candidates::find_candidate;
 use crate::record::{self, LogRecord, PointerRecord};
-use crate::wal::Namespace;
 use bytes::Bytes;
-use kvd_core::admission::SMALL_BYTES_MAX;
 use kvd_core::key::Key;
 use kvd_core::paxos::Register;
-use kvd_core::version::object::{Object, Outline};
+use kvd_core::version::object::Object;
 
 /// A copy from another replica, with the outcome of its merge if the submitter could compute that.
 pub(super) struct Merge {
     pub(super) key: Key,
     pub(super) object: Object,
-    early: EarlyRead<Outcome>,
+    pub(super) early: EarlyRead<Outcome>,
 }
 
 /// The effect of a merge on the local record.
-enum Outcome {
+pub(super) enum Outcome {
     /// The copy is already stored, for example by a concurrent repair.
     Unchanged,
     Removed,
@@ -34,33 +29,6 @@ enum Outcome {
 }
 
 impl Merge {
-    /// Prepares the merge on the calling thread, unless the copy is large, the local values would have
-    /// to be read, or the local record is corrupt.
-    pub(super) fn prepare(store: &StoreInner, key: Key, object: Object) -> Self {
-        let compute = |stored_key: &Bytes, entry: StoredEntry| {
-            let local = match &entry {
-                None => None,
-                Some(entry) => Some(match record::decode_pointer_record(stored_key, entry) {
-                    Some(pointer_record) => build_base(&key, &object, &pointer_record)?,
-                    None => record::decode(stored_key, entry.clone()).ok()?,
-                }),
-            };
-            Some(compute_outcome(&key, stored_key, entry.as_ref(), local, &object))
-        };
-        let early = if object.encoded_len() <= SMALL_BYTES_MAX {
-            EarlyRead::derive(store, &key, compute)
-        } else {
-            EarlyRead::skip(&key)
-        };
-        Self { key, object, early }
-    }
-
-    /// Creates a merge that the writer computes.
-    #[cfg(test)]
-    pub(super) fn unprepared(key: Key, object: Object) -> Self {
-        Self { early: EarlyRead::skip(&key), key, object }
-    }
-
     /// Returns the size of the record that has been encoded in advance.
     pub(super) fn prepared_bytes(&self) -> usize {
         match self.early.peek() {
@@ -68,34 +36,32 @@ impl Merge {
             _ => 0,
         }
     }
+}
 
-    pub(super) fn apply(self, store: &StoreInner, batch: &mut Batch) -> Result<(), StoreError> {
-        let Self { key, object, early } = self;
-        let (stored_key, outcome) = early.validate(&batch.pending);
-        let outcome = match outcome {
-            Some(outcome) => outcome,
-            None => {
-                let entry = batch.stored_entry(store, Namespace::Records, &stored_key)?;
-                let without_values = |pointer: &PointerRecord| build_base(&key, &object, pointer);
-                let local = load_object(store, &stored_key, entry.as_ref(), without_values)?;
-                compute_outcome(&key, &stored_key, entry.as_ref(), local, &object)
-            }
-        };
-
-        match outcome {
-            Outcome::Unchanged => {}
-            Outcome::Removed => batch.remove_record(stored_key, Change::Reported),
-            Outcome::Stored { record, is_new, retirement_candidate } => {
-                batch.group.retirement_candidates.extend(retirement_candidate.map(|key| *key));
-                batch.put_record(stored_key, record, is_new, Change::Reported);
-            }
-        }
-        Ok(())
-    }
+/// Computes the outcome from the key's entry alone. Returns `None` if the local values would have to be
+/// read, or if the local record is corrupt.
+pub(super) fn try_compute_outcome(
+    key: &Key,
+    stored_key: &Bytes,
+    entry: Option<&Bytes>,
+    object: &Object,
+) -> Option<Outcome> {
+    let local = match entry {
+        None => None,
+        Some(entry) => Some(match record::decode_pointer_record(stored_key, entry) {
+            Some(pointer_record) => build_base(key, object, &pointer_record)?,
+            None => record::decode(stored_key, entry.clone()).ok()?,
+        }),
+    };
+    Some(compute_outcome(key, stored_key, entry, local, object))
 }
 
 /// Builds the object that `object` is merged into, if that does not require the local values.
-fn build_base(key: &Key, object: &Object, pointer_record: &PointerRecord) -> Option<Object> {
+pub(super) fn build_base(
+    key: &Key,
+    object: &Object,
+    pointer_record: &PointerRecord,
+) -> Option<Object> {
     // A register that is merely being marked partial is read in full, because it is rewritten and
     // its outline lacks the request history.
     let needs_record = object.is_partial() && key.keyspace().is_linearizable();
@@ -103,7 +69,7 @@ fn build_base(key: &Key, object: &Object, pointer_record: &PointerRecord) -> Opt
 }
 
 /// Merges `object` into `local`, which was decoded from `entry`. A partial record remains partial.
-fn compute_outcome(
+pub(super) fn compute_outcome(
     key: &Key,
     stored_key: &Bytes,
     entry: Option<&Bytes>,
@@ -135,29 +101,6 @@ fn compute_outcome(
     Outcome::Stored {
         record: amendment.unwrap_or_else(|| LogRecord::encode(stored_key, &copy)),
         is_new,
-        retirement_candidate: retire::find_candidate(key, &copy).map(Box::new),
+        retirement_candidate: find_candidate(key, &copy).map(Box::new),
     }
-}
-
-/// Merges object metadata received from another replica into a record whose values are stored in
-/// the value log. Returns `false` and changes nothing if the merge also needs the other replica's
-/// values.
-pub(super) fn merge_outline(
-    store: &StoreInner,
-    batch: &mut Batch,
-    key: &Key,
-    outline: &Outline,
-) -> Result<bool, StoreError> {
-    let stored_key = Bytes::from(record::build_stored_key(key));
-    let entry = batch.stored_entry(store, Namespace::Records, &stored_key)?;
-    let Some(local) = entry.and_then(|entry| record::decode_pointer_record(&stored_key, &entry))
-    else {
-        return Ok(false);
-    };
-    let Some(merged) = local.merged_with(outline) else { return Ok(false) };
-    if merged != local {
-        let record = LogRecord::from_bytes(&stored_key, merged.encode_amended(&stored_key));
-        batch.put_record(stored_key, record, false, Change::Reported);
-    }
-    Ok(true)
 }

@@ -330,7 +330,7 @@ impl Store {
             corruption: Default::default(),
             ballots: Mutex::new(BallotBounds::from_entry(ballots)),
             usage_counts: Mutex::default(),
-            retirement_candidates: Mutex::default(),
+            retirement_candidates: Default::default(),
             changes: Default::default(),
             metrics: Default::default(),
             threads: Mutex::default(),

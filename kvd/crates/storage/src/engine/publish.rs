@@ -2,7 +2,6 @@
 
 use super::group::Group;
 use super::pending::{Change, PendingWrites, Write};
-use super::retire;
 use super::state::StoreInner;
 use crate::error::StoreError;
 use crate::observed;
@@ -25,7 +24,7 @@ pub(super) fn publish(
 
     let memtables = store.memtables.load();
     group.node_metadata.drain(..).for_each(|entry| memtables.active.insert(entry));
-    retire::queue_candidates(store, group.retirement_candidates.drain(..));
+    store.retirement_candidates.add(group.retirement_candidates.drain(..));
     for (keys, change) in store.progress.keys.iter().zip(group.key_changes) {
         keys.fetch_add(change, Ordering::Relaxed);
     }

@@ -3,10 +3,13 @@
 use super::ballots::BallotBounds;
 use super::changes::ChangeQueue;
 use super::compaction::CompactionProgress;
+use super::early_read::{EARLY_ENTRY_BYTES_MAX, EarlyRead, StoredEntry};
 use super::hint_arcs::ArcCounts;
 use super::hint_totals::HintTotals;
 use super::job::{Completion, Job, KeyFilter, Reply, WriteObserver};
 use super::job_queue::JobQueue;
+use super::pending::Sequence;
+use super::retirement_candidates::RetirementCandidates;
 use super::unreadable::UnreadableRecords;
 use super::usage_counts::UsageCounts;
 use crate::activity::DiskActivity;
@@ -29,7 +32,7 @@ use kvd_runtime::metrics::{AtomicCounter, LatencyHistogram};
 use kvd_runtime::sync::{Mutex, RwLock};
 use kvd_runtime::worker::Worker;
 use proto_base::token::Token;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -102,9 +105,7 @@ pub(super) struct StoreInner {
     pub(super) corruption: Corruption,
     pub(super) ballots: Mutex<BallotBounds>,
     pub(super) usage_counts: Mutex<UsageCounts>,
-    /// The keys that are queued for actor retirement because their version vectors contain more
-    /// actors than necessary.
-    pub(super) retirement_candidates: Mutex<BTreeSet<Key>>,
+    pub(super) retirement_candidates: RetirementCandidates,
     pub(super) changes: ChangeQueue,
     pub(super) metrics: StoreMetrics,
     /// The store's background threads. The writer thread is first.
@@ -286,6 +287,36 @@ impl StoreInner {
             Some(recent) => Ok(Some(recent).filter(|record| !record.is_empty())), // empty: removed
             None => self.shards.record(space, key),
         }
+    }
+
+    /// Reads the entry of `key` for a write that is about to be submitted.
+    pub(super) fn read_early(&self, key: &Key) -> EarlyRead {
+        self.derive_early(key, |_, entry| Some(entry))
+    }
+
+    /// Like [`Self::read_early`], but passes the stored key and the entry to `derive`.
+    ///
+    /// Nothing is read while the disk is slow, because the writer overlaps the reads of many jobs.
+    pub(super) fn derive_early<T>(
+        &self,
+        key: &Key,
+        derive: impl FnOnce(&Bytes, StoredEntry) -> Option<T>,
+    ) -> EarlyRead<T> {
+        if self.activity.may_read_slowly() {
+            return EarlyRead::skip(key);
+        }
+
+        let stored_key = Bytes::from(record::build_stored_key(key));
+        let published = Sequence(self.progress.published_writes.load(Ordering::Acquire));
+        let result = match self.stored_entry(Namespace::Records, &stored_key) {
+            Ok(Some(entry)) if entry.len() > EARLY_ENTRY_BYTES_MAX => None,
+            Ok(entry) => derive(&stored_key, entry),
+            Err(error) => {
+                self.stop(&error); // the job will be rejected
+                None
+            }
+        };
+        EarlyRead::new(stored_key, result, published)
     }
 
     /// Reads a key's record and passes it to `open`, which verifies the checksum.

@@ -8,7 +8,7 @@ use super::job::{
     ClientWrite, Completion, Job, KeyFilter, PrepareResult, PreparedWrite, RemovalReason,
     WriteObserver,
 };
-use super::merge::Merge;
+use super::merge::{Merge, try_compute_outcome};
 use super::state::{StoreInner, StoreMetrics};
 use super::unreadable::RepairTicket;
 use crate::activity::{DiskActivity, Operation};
@@ -19,6 +19,7 @@ use crate::shards::CacheLookups;
 use crate::wal::Namespace;
 use crate::{record, reserve};
 use bytes::Bytes;
+use kvd_core::admission::SMALL_BYTES_MAX;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::key::Key;
 use kvd_core::membership::feature::{Feature, Level};
@@ -148,7 +149,7 @@ impl Store {
         let bytes = intent.size();
         let (prepared, when_prepared) = oneshot::channel();
         let read = match fallback_for {
-            None => EarlyRead::new(&self.inner, &key),
+            None => self.inner.read_early(&key),
             Some(_) => EarlyRead::skip(&key),
         };
         let write = ClientWrite { key, intent, fresh_actor, read };
@@ -168,7 +169,7 @@ impl Store {
         let bytes = writes.iter().map(|(_, intent, _)| intent.size()).sum();
         let (prepared, when_prepared) = oneshot::channel();
         let read_early = |(key, intent, fresh_actor)| {
-            let read = EarlyRead::new(&self.inner, &key);
+            let read = self.inner.read_early(&key);
             ClientWrite { key, intent, fresh_actor, read }
         };
         let writes = writes.into_iter().map(read_early).collect();
@@ -187,8 +188,19 @@ impl Store {
     pub fn merge_all(&self, objects: Vec<(Key, Object)>) -> Completion<()> {
         let _fail_stop = enter_fail_stop();
         let bytes = objects.iter().map(|(_, object)| object.encoded_len()).sum();
-        let prepare = |(key, object)| Merge::prepare(&self.inner, key, object);
+        let prepare = |(key, object)| self.prepare_merge(key, object);
         self.inner.submit(Job::Merge { merges: objects.into_iter().map(prepare).collect() }, bytes)
+    }
+
+    /// Computes the merge of a small copy on the calling thread, if that is cheap.
+    fn prepare_merge(&self, key: Key, object: Object) -> Merge {
+        if object.encoded_len() > SMALL_BYTES_MAX {
+            return Merge { early: EarlyRead::skip(&key), key, object };
+        }
+        let early = self.inner.derive_early(&key, |stored_key, entry| {
+            try_compute_outcome(&key, stored_key, entry.as_ref(), &object)
+        });
+        Merge { key, object, early }
     }
 
     /// Merges object metadata (an outline) from another replica into the local object, without
