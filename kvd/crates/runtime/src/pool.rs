@@ -26,6 +26,7 @@ const PARTS_MAX: usize = 128;
 pub const DEFAULT_STACK_BYTES: usize = 2 * 1024 * 1024;
 
 type Task = Box<dyn FnOnce() + Send>;
+type ProcessItem = Box<dyn Fn(usize) + Send + Sync>;
 
 /// The configuration of a [`Pool`].
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +73,7 @@ struct SharedWork {
     count: usize,
     next: AtomicUsize,
     /// Processes the item with the given index. It is `None` once the call has returned.
-    process: RwLock<Option<Box<dyn Fn(usize) + Send + Sync>>>,
+    process: RwLock<Option<ProcessItem>>,
 }
 
 impl Pool {
