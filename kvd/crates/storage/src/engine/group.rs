@@ -6,6 +6,7 @@ use super::job::Reply;
 use crate::observed;
 use crate::shards::SHARDS;
 use crate::wal::{CommitGroup, Entry};
+use kvd_core::admission::SMALL_BYTES_MAX;
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use std::collections::BTreeMap;
@@ -40,6 +41,11 @@ pub(super) struct Group {
 }
 
 impl Group {
+    /// Returns whether the average write is large.
+    pub(super) fn has_large_writes(&self) -> bool {
+        self.log.bytes() > self.writes.max(1) * SMALL_BYTES_MAX
+    }
+
     /// Returns whether any job has been applied to this group.
     pub(super) fn has_jobs(&self) -> bool {
         self.permit.is_some()

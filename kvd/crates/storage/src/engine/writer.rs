@@ -45,6 +45,8 @@ pub(super) struct Writer {
     space: Option<GroupSpace>,
     /// How long the open group waits for more writes before it is committed.
     linger: Duration,
+    /// Whether the previous group consisted mainly of large writes.
+    had_large_writes: bool,
     /// Allocations that are reused for the next jobs and the next group.
     dequeued: Vec<QueuedJob>,
     spare_buffer: CommitGroup,
@@ -60,6 +62,7 @@ impl Writer {
             sizer: GroupSizer::new(),
             space: None,
             linger: Duration::ZERO,
+            had_large_writes: false,
             dequeued: Vec::new(),
             spare_buffer: CommitGroup::default(),
         }
@@ -102,7 +105,11 @@ impl Writer {
         let mut linger = std::mem::take(&mut self.linger);
         let mut linger_helped = false;
         self.apply_waiting_jobs(store);
-        preemption::yield_if_loaded();
+
+        // A thread that handles large values would keep the core for a whole time slice.
+        if !self.had_large_writes && !self.open_group().has_large_writes() {
+            preemption::yield_if_loaded();
+        }
 
         while self.open_group().log.bytes() < LARGE_GROUP_BYTES {
             if self.queue.is_empty() && !linger.is_zero() {
@@ -133,15 +140,19 @@ impl Writer {
         true
     }
 
-    /// Returns whether the log thread should append the open group. Returns `false` if the group needed disk
-    /// reads, because those of the next group would delay its acknowledgements.
-    fn should_overlap(&self) -> bool {
+    /// Returns whether the log thread should append the open group.
+    fn should_overlap(&mut self) -> bool {
+        let group = &self.applier.batch.group;
+
+        // Disk reads or large writes in the next group would delay this group's acknowledgements.
+        if group.has_read_disk || (group.has_large_writes() && self.queue.expects_small_writes()) {
+            return false;
+        }
+
         // Simulations have a light load, so they use the lower threshold to cover both paths.
         let has_spare_cores = threads::parallelism() > FEW_CORES || simulation::is_active();
         let writes_min = if has_spare_cores { 2 } else { LARGE_GROUP_WRITES };
-        let group = self.open_group();
-        (group.writes >= writes_min || group.log.bytes() >= LARGE_GROUP_BYTES)
-            && !group.has_read_disk
+        group.writes >= writes_min || group.log.bytes() >= LARGE_GROUP_BYTES
     }
 
     /// Commits groups on the log thread for as long as they are large and the memtable has space.
@@ -186,6 +197,7 @@ impl Writer {
 
     fn seal(&mut self, store: &StoreInner) -> Group {
         self.space = None;
+        self.had_large_writes = self.open_group().has_large_writes();
         self.applier.batch.seal(store, std::mem::take(&mut self.spare_buffer))
     }
 
