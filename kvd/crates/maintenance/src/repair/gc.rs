@@ -15,6 +15,7 @@ use super::horizon::CollectionHorizon;
 use super::merkle_tree::MerkleTree;
 use super::ttl_purge;
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt};
 use grace_log::{GraceLog, ScanPosition};
 use kvd_cluster::membership::unknown_layouts;
@@ -53,6 +54,10 @@ pub const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(600);
 pub const BATCH_MAX: usize = 512;
 const _: () = assert!(ttl_purge::CALL_KEYS_MAX <= BATCH_MAX);
 
+/// The number of batches that a pass processes concurrently once it has fallen behind. With only one,
+/// it would wait behind client writes for each removal, and could not keep up with their deletes.
+const CATCH_UP_BATCHES: usize = 8;
+
 /// The number of keys that are read from the tombstone or expiry index at a time. Most of them need
 /// no query, because another replica coordinates them or their grace period is still running.
 const INDEX_PAGE_KEYS: usize = 8192;
@@ -64,7 +69,7 @@ const PASS_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Timeout for a tombstone status query. The queried member must read from disk to respond.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of queries in flight for one batch of tombstones.
+/// Maximum number of queries in flight.
 const QUERIES_MAX: usize = 128;
 
 /// Maximum number of blocking nodes that the status lists.
@@ -374,7 +379,7 @@ impl CollectionPass<'_> {
     }
 
     async fn yield_and_check_members(&self) -> Result<(), String> {
-        if clock::now() < self.paced_until {
+        if self.is_paced() {
             self.node.admission.yield_to_requests().await;
         }
         self.check_all_members_available()
@@ -416,19 +421,28 @@ impl CollectionPass<'_> {
             }
         }
 
-        for batch in due.chunks(BATCH_MAX) {
+        let batches = if self.is_paced() { 1 } else { CATCH_UP_BATCHES };
+        for keys in due.chunks(batches * BATCH_MAX) {
             self.check_all_members_available()?;
-            let candidates = self.load_candidates(batch.to_vec()).await;
-            let candidates = candidates.map_err(|failure| failure.what)?;
-            if !candidates.is_empty() {
-                let confirmed = self.confirm_candidates(candidates).await;
-                self.remove_tombstones(confirmed).await?;
-                if clock::now() < self.paced_until {
-                    tokio::time::sleep(BATCH_PAUSE).await;
-                }
+            let loads = keys.chunks(BATCH_MAX).map(|batch| self.load_candidates(batch.to_vec()));
+            let loaded =
+                try_join_all(Vec::from_iter(loads)).await.map_err(|failure| failure.what)?;
+            let candidates = Vec::from_iter(loaded.into_iter().flatten());
+            if candidates.is_empty() {
+                continue;
+            }
+
+            let confirmed = self.confirm_candidates(candidates).await;
+            self.remove_tombstones(confirmed).await?;
+            if self.is_paced() {
+                tokio::time::sleep(BATCH_PAUSE).await;
             }
         }
         Ok(())
+    }
+
+    fn is_paced(&self) -> bool {
+        clock::now() < self.paced_until
     }
 
     /// Checks that no layout transition is in progress and that all members are reachable. If any
@@ -590,12 +604,17 @@ impl CollectionPass<'_> {
                 digest: Bytes::copy_from_slice(&it.digest.0.to_be_bytes()),
             });
         }
+        let mut batches = Vec::new();
+        for (uid, indexes) in by_holder {
+            batches.extend(indexes.chunks(BATCH_MAX).map(|batch| (uid, batch.to_vec())));
+        }
+
         let tombstones = &tombstones;
         let query = |(uid, indexes): (Uid, Vec<usize>)| async move {
             let selected = indexes.iter().map(|at| tombstones[*at].clone()).collect();
             (uid, indexes, self.query_holder(uid, selected, remove).await)
         };
-        let mut queries = stream::iter(by_holder).map(query).buffer_unordered(QUERIES_MAX);
+        let mut queries = stream::iter(batches).map(query).buffer_unordered(QUERIES_MAX);
         let mut responses = vec![BTreeMap::new(); candidates.len()];
         while let Some((uid, indexes, statuses)) = queries.next().await {
             for (at, status) in indexes.into_iter().zip(statuses.unwrap_or_default()) {
