@@ -34,6 +34,7 @@ pub(crate) struct DataSet<'a> {
 #[derive(Default)]
 pub(crate) struct BatchReport {
     pub(crate) failed_puts: u64,
+    last_failure: String,
     pub(crate) slowest: Duration,
 }
 
@@ -77,7 +78,8 @@ impl<'a> DataSet<'a> {
     /// Writes the keys with the given numbers once.
     pub(crate) fn load_range(self, cluster: &Cluster, numbers: Range<u64>) {
         let puts = numbers.map(|number| self.put(number));
-        assert_eq!(send_batches(cluster, puts, None, LONG_TIMEOUT_MS).failed_puts, 0);
+        let report = send_batches(cluster, puts, None, LONG_TIMEOUT_MS);
+        assert_eq!(report.failed_puts, 0, "the last failure was: {}", report.last_failure);
     }
 
     /// Overwrites `count` random keys with the default timeout, at up to `per_second` puts per
@@ -131,11 +133,20 @@ fn send_batches(
         }
         let (count, sent) = (puts.len(), Instant::now());
         let reply = client.kv().put_many(PutManyRequest { puts, timeout_ms }).await;
-        let outcomes = reply.into_iter().flat_map(|reply| reply.into_inner().outcomes);
-        let stored =
-            outcomes.filter(|it| matches!(it.outcome, Some(put_outcome::Outcome::Stored(_))));
+
         let mut report = report.borrow_mut();
-        report.failed_puts += (count - stored.count()) as u64;
+        let outcomes = reply.map(|reply| reply.into_inner().outcomes).unwrap_or_else(|status| {
+            report.last_failure = status.to_string();
+            Vec::new()
+        });
+        let mut stored = 0;
+        for item in outcomes {
+            match item.outcome {
+                Some(put_outcome::Outcome::Stored(_)) => stored += 1,
+                failure => report.last_failure = format!("{failure:?}"),
+            }
+        }
+        report.failed_puts += count as u64 - stored;
         report.slowest = report.slowest.max(sent.elapsed());
     };
     let batches = stream::iter(puts).chunks(BATCH_KEYS as usize).enumerate();
