@@ -11,7 +11,7 @@ use kvd_cluster::node::lane::{CallError, Lane};
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, KnownLayouts, Locality, Node, compute_deadline};
 use kvd_cluster::replica::corrupt::{confirm_loss, read_with_repair};
-use kvd_cluster::replica::selection::rank_node;
+use kvd_cluster::replica::selection::{compute_hedge_delay, mark_late, rank_node};
 use kvd_cluster::replica::{
     OutlineOrCopy, ReplicaCopy, ReplicaTarget, WritePayload, is_layout_error, merge_local,
     read_hints, read_outline, write_remote,
@@ -34,6 +34,7 @@ use kvd_runtime::{backoff, clock};
 use kvd_storage::record;
 use proto::v1::{self, GetReply, GetRequest, ReplicaAnswer, Sibling, replica_answer};
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -61,12 +62,14 @@ pub(super) async fn get_with_purpose(
         request.timeout_ms =
             cluster.resolve_timeout_ms(&request.keyspace, locality, request.timeout_ms);
     }
+
     let until = compute_deadline(started, request.timeout_ms);
     let outcome = lease.run(until, || execute_get(purpose, node, &request, started)).await;
     let outcome = outcome.map_err(errors::into_read_failure);
     if lease.is_deferred() {
         return outcome;
     }
+
     node.stats.gets.increment();
     match &outcome {
         Ok(reply) => {
@@ -89,29 +92,39 @@ async fn execute_get(
     if node.cluster()?.keyspace(&request.keyspace)?.is_linearizable() {
         return Box::pin(register::get(node, request, started)).await;
     }
-    let (get, is_met) = read_replicas(node, request, started).await?;
+
+    let (mut get, is_met) = read_replicas(node, request, started).await?;
     if !is_met {
         return Err(get.quorum_error());
     }
-    let now_ms = clock::now_ms();
-    let visible = response::collect_visible_values(&get.key, get.read.merged(), now_ms);
-    let live = visible.iter().map(|it| it.record.clone());
-    let values = match request.without_values {
-        true => Ok(live.map(|_| Bytes::new()).collect()),
-        false => value::decode_all(&get.key, live.collect(), get.deadline).await,
-    };
-    let explain = request.explain || node.admission.slow.is_slow(started);
-    let reply = values.map(|values| {
-        let sibling =
-            |(it, value)| response::build_sibling(node, &get.cluster.sealer, &get.key, it, value);
-        get.build_reply(
-            visible.iter().zip(values).map(sibling).collect(),
-            purpose.context_scope(now_ms),
-            explain,
-        )
-    });
+
+    // Read repair continues even if a value cannot be decoded.
+    let reply = build_response(purpose, &mut get, request).await;
     get.finish_in_background();
     reply
+}
+
+/// Converts the merged object of a successful read into the client's response.
+async fn build_response(
+    purpose: ReadPurpose,
+    get: &mut GetAttempt,
+    request: &GetRequest,
+) -> Result<GetReply, Failure> {
+    let now_ms = clock::now_ms();
+    let visible = response::collect_visible_values(&get.key, get.read.merged(), now_ms);
+    let values = if request.without_values {
+        vec![Bytes::new(); visible.len()]
+    } else {
+        let records = visible.iter().map(|value| value.record.clone()).collect();
+        value::decode_all(&get.key, records, get.deadline).await?
+    };
+
+    let build_sibling = |(visible, bytes)| {
+        response::build_sibling(&get.node, &get.cluster.sealer, &get.key, visible, bytes)
+    };
+    let siblings = visible.iter().zip(values).map(build_sibling).collect();
+    let explain = request.explain || get.node.admission.slow.is_slow(get.started);
+    Ok(get.build_reply(siblings, purpose.context_scope(now_ms), explain))
 }
 
 /// Reads the causal context for a write that overwrites a key's current values. In sloppy mode, the
@@ -318,6 +331,7 @@ impl GetAttempt {
                 set.needed = set.needed.max(durable_on.min(set.members.len() as u8));
             }
         }
+
         let mode = if durable_on.is_some() { Mode::Strict } else { keyspace.mode };
         let placement = route::KeyPlacement {
             layout: &cluster.layout,
@@ -336,6 +350,7 @@ impl GetAttempt {
         let spec = spec.map_err(|few| {
             errors::too_few_readable_replicas(key.bytes(), few.readable, few.needed)
         })?;
+
         let (quorum, repair_first) = (spec.quorum, spec.blocking_repair);
         let (read, first) = Read::start(spec);
         let sets = std::mem::take(&mut replica_sets.origins).into();
@@ -362,47 +377,52 @@ impl GetAttempt {
     /// Runs the attempt until the read quorum is reached or becomes unreachable.
     async fn run(&mut self) -> AttemptOutcome {
         let steps = std::mem::take(&mut self.initial_steps);
-        let mut end = self.execute_steps(steps);
-        let delay = kvd_cluster::replica::selection::compute_hedge_delay(
-            &self.cluster,
-            &self.replica_sets.primaries,
-            Peer::read_latency_us,
-        );
-        // One timer for both the hedge and the deadline.
-        let deadline = self.deadline;
-        let next = || (clock::now() + delay).min(deadline);
+        let mut outcome = self.advance(steps);
+
         // The time that the request has spent waiting for memory does not make a replica overdue.
         let queried_at = clock::now();
-        let timer = tokio::time::sleep_until((queried_at + delay).min(deadline));
-        tokio::pin!(timer);
+        let deadline = self.deadline;
+        let hedge_delay =
+            compute_hedge_delay(&self.cluster, &self.replica_sets.primaries, Peer::read_latency_us);
+        // One timer serves both the hedge and the deadline.
+        let mut timer = pin!(tokio::time::sleep_until((queried_at + hedge_delay).min(deadline)));
+
         loop {
-            match end {
-                Some(ReadStep::Respond) if self.covers_current_layout() => {
-                    return AttemptOutcome::Met;
-                }
-                Some(ReadStep::Respond) => return AttemptOutcome::Stale(self.node.uid),
-                Some(_) => return AttemptOutcome::Unmet,
-                None => {}
-            }
-            if let Some(with) = self.stale.take() {
-                return AttemptOutcome::Stale(with);
+            if let Some(outcome) = outcome {
+                return outcome;
             }
             let steps = tokio::select! {
                 biased;
                 Some(event) = self.in_flight.next() => self.process_event(event),
-                () = &mut timer => match clock::now() >= deadline {
-                    true => self.read.expire(),
-                    false => {
-                        timer.as_mut().reset(next());
-                        kvd_cluster::replica::selection::mark_late(&self.cluster, self.read.waiting());
-                        self.request_values(true);
-                        self.read.record_elapsed(queried_at.elapsed(), deadline - queried_at);
-                        self.read.hedge()
+                () = &mut timer => {
+                    if clock::now() >= deadline {
+                        self.read.expire()
+                    } else {
+                        timer.as_mut().reset((clock::now() + hedge_delay).min(deadline));
+                        self.hedge(queried_at)
                     }
                 }
             };
-            end = self.execute_steps(steps);
+            outcome = self.advance(steps);
         }
+    }
+
+    /// Executes `steps`, and returns the outcome of the attempt if it has ended.
+    fn advance(&mut self, steps: Vec<ReadStep>) -> Option<AttemptOutcome> {
+        match self.execute_steps(steps) {
+            Some(ReadStep::Respond) if self.covers_current_layout() => Some(AttemptOutcome::Met),
+            Some(ReadStep::Respond) => Some(AttemptOutcome::Stale(self.node.uid)),
+            Some(_) => Some(AttemptOutcome::Unmet),
+            None => self.stale.take().map(AttemptOutcome::Stale),
+        }
+    }
+
+    /// Queries further nodes, because the replicas that were queried at `queried_at` are late.
+    fn hedge(&mut self, queried_at: Instant) -> Vec<ReadStep> {
+        mark_late(&self.cluster, self.read.waiting());
+        self.request_values(true);
+        self.read.record_elapsed(queried_at.elapsed(), self.deadline - queried_at);
+        self.read.hedge()
     }
 
     /// Returns whether the get should be retried after a delay because a newly added member is

@@ -25,6 +25,8 @@ pub(crate) async fn coordinate(
     if write.is_put() && node.admission.is_disk_full() {
         return Err(errors::disk_full(&write.cluster.name_of(node.uid)));
     }
+
+    // Checking the quorum first lets the client know that a rejected write was not applied.
     let initial = replication::start_replication(node, &mut write, &mut replica_sets).await?;
     // A fallback never coordinates a touch, because a read of all replicas must find every touch. See
     // `ReadCoverage`.
@@ -33,11 +35,13 @@ pub(crate) async fn coordinate(
     let Some((state, steps)) = initial.filter(|_| may_coordinate) else {
         return Err(write.too_few_replicas_error(&replica_sets));
     };
+
     if let Some(Value::Plain(sent)) = &write.intent.record.value {
         let stored =
             value::encode_for_storage(write.compression, sent.clone(), write.deadline).await?;
         write.intent.record.value = Some(stored);
     }
+
     // The write holds the object that it reads until it is replicated.
     let lease = node.admission.reads.lease();
     write.reserve_siblings(node, &lease).await?;
@@ -47,11 +51,14 @@ pub(crate) async fn coordinate(
             Box::pin(write.read_from_reachable_replicas(node, &lease, &replica_sets)).await?;
         }
     }
+
+    // The store may ask for a wider read. Each read prevents that from recurring, so the loop is bounded.
     let (prepared, synced) = loop {
         if origin == Origin::Peer && write.is_too_late_to_apply() {
             return Err(errors::forwarded_write_expired());
         }
         write.window.check()?;
+
         let (key, intent) = (write.key.clone(), write.intent.clone());
         let fresh_actor = Actor(clock::random_u64());
         let (mut prepared, synced) =
@@ -61,24 +68,31 @@ pub(crate) async fn coordinate(
             let plans = vec![WritePlan { write, replica_sets, state, steps }];
             return Err(replication::abandon_writes(node, plans, applied).remove(0));
         };
+
         match response.map_err(|_| errors::storage_writer_exited())? {
             Ok(prepared) => break (prepared, synced),
-            // Each of these reads prevents its rejection from recurring, so the loop is bounded.
             Err(StoreError::Refused(WriteRejection::NeedsRead)) => {
                 Box::pin(write.read_from_reachable_replicas(node, &lease, &replica_sets)).await?;
             }
             Err(StoreError::Refused(WriteRejection::NeedsQuorumRead)) => {
                 Box::pin(write.read_overlapping_quorum(node, &lease, &replica_sets)).await?;
             }
-            Err(StoreError::Refused(WriteRejection::NotOneValue(values))) => {
-                return Err(errors::touch_requires_one_value(write.key.bytes(), values));
-            }
-            Err(StoreError::Refused(WriteRejection::NotANumber)) => {
-                return Err(errors::value_not_a_number(write.key.bytes()));
-            }
-            Err(error) => return Err(store_error_to_failure(&error)),
+            Err(error) => return Err(describe_rejection(&write, &error)),
         }
     };
+
     let plan = WritePlan { write, replica_sets, state, steps };
     replication::replicate(node, plan, prepared, replication::share_local_sync(synced)).await
+}
+
+fn describe_rejection(write: &ValidatedWrite, error: &StoreError) -> Failure {
+    match error {
+        StoreError::Refused(WriteRejection::NotOneValue(values)) => {
+            errors::touch_requires_one_value(write.key.bytes(), *values)
+        }
+        StoreError::Refused(WriteRejection::NotANumber) => {
+            errors::value_not_a_number(write.key.bytes())
+        }
+        error => store_error_to_failure(error),
+    }
 }

@@ -34,6 +34,7 @@ use proto::v1::relay_call;
 use proto::v1::{self, MergeCall, Outcome, ReplicaAnswer, WriteReply, replica_answer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -142,77 +143,139 @@ pub(crate) async fn replicate_batch(
 ) -> Vec<BatchedWriteResult> {
     let Some((WritePlan { write: first, .. }, _)) = puts.first() else { return Vec::new() };
     let (cluster, deadline) = (Arc::clone(&first.cluster), first.deadline);
-    let mut by_quorum = BTreeMap::<(Vec<Uid>, Vec<Uid>, Vec<u8>), Vec<usize>>::new();
-    for (index, (WritePlan { replica_sets, .. }, _)) in puts.iter().enumerate() {
-        let (mut replicas, mut remote) =
-            (replica_sets.primaries.clone(), replica_sets.remote.clone());
-        replicas.sort_unstable();
-        remote.sort_unstable();
-        let needed = replica_sets.write.iter().map(|set| set.needed).collect();
-        by_quorum.entry((replicas, remote, needed)).or_default().push(index);
-    }
-    let entry = |index: &usize| {
-        let (plan, prepared) = &puts[*index];
-        (plan.write.key.clone(), prepared.encoded.clone())
-    };
-    // The puts for each destination, which is one nearby replica or the replicas in another region.
-    let mut by_destination = BTreeMap::<Vec<Uid>, (Vec<usize>, u8)>::new();
-    let mut groups = Vec::with_capacity(by_quorum.len());
-    for members in by_quorum.values() {
-        let mut group = Replication::new(node, puts[members[0]].0.clone());
-        group.batch = members.iter().map(entry).collect();
-        group.deferred_hints = Some(Vec::new());
-        for replicas in find_destinations(&cluster, &group.steps) {
-            let needed = group.state.needed_from(&replicas);
-            let (indexes, most_needed) = by_destination.entry(replicas).or_default();
-            indexes.extend(members);
-            *most_needed = needed.max(*most_needed);
-        }
-        groups.push(group);
-    }
-    let mut calls = BTreeMap::<Vec<Uid>, Vec<BatchCall>>::new();
-    for (replicas, (members, needed)) in &by_destination {
-        let (keys, objects): (Vec<Key>, Vec<Bytes>) = members.iter().map(entry).unzip();
-        let write = relay_call::Write::MergeMany(build_merge_many_call(&cluster, &keys, objects));
-        let until = replication_deadline(&cluster, replicas[0], deadline);
-        let write = RegionWrite { write, replicas, needed: *needed };
-        let responses = send_to_region(node, &cluster, write, until);
-        let share = |response: WriteResponse| response.map(|it| it.map(Arc::from)).boxed().shared();
-        calls.insert(replicas.clone(), responses.into_iter().map(share).collect());
-    }
-    let ends = join_all(groups.iter_mut().map(|group| group.run_group(&calls, &local))).await;
+
+    // Puts with the same replicas share a state machine, and each destination receives one call.
+    let mut groups = group_by_quorum(node, &puts);
+    let destinations = group_by_destination(&cluster, &groups);
+    let calls = send_batch_calls(node, &cluster, &puts, &destinations, deadline);
+    let attempts = groups.iter_mut().map(|group| group.replication.run_group(&calls, &local));
+    let outcomes = join_all(attempts).await;
 
     // The calls named this layout. Under a newer one, reads may no longer query these replicas.
     let is_current = node.cluster().is_ok_and(|now| now.digest == cluster.digest);
     let mut is_acknowledged = vec![false; puts.len()];
-    for ((mut group, end), members) in groups.into_iter().zip(ends).zip(by_quorum.values()) {
-        if is_current && matches!(end, AttemptOutcome::Met) {
-            members.iter().for_each(|index| is_acknowledged[*index] = true);
-            // Store hints before responding, so that a bulk load cannot queue them faster than they
-            // are stored.
-            for replica in group.deferred_hints.take().unwrap_or_default() {
-                store_hints(node, replica, &group.batch).await;
-            }
-            group.finish_in_background();
+    for (group, outcome) in groups.into_iter().zip(outcomes) {
+        if is_current && matches!(outcome, AttemptOutcome::Met) {
+            group.indexes.iter().for_each(|index| is_acknowledged[*index] = true);
+            group.replication.finish_group().await;
         }
     }
-    let mut newer_ranks = vec![0; puts.len()];
-    for ((members, _), calls) in by_destination.values().zip(calls.values()) {
-        let responses = calls.iter().filter_map(|call| call.peek()?.as_ref().ok());
-        for (index, rank) in responses.flat_map(|ranks| members.iter().zip(ranks.iter())) {
-            newer_ranks[*index] = newer_ranks[*index].max(*rank);
-        }
-    }
-    let results = puts.into_iter().zip(is_acknowledged).zip(newer_ranks);
-    let results =
-        results.map(|(((plan, prepared), is_acknowledged), rank)| match is_acknowledged {
-            true => {
-                observe_acknowledgement(&plan.write, &prepared.encoded);
-                BatchedWriteResult::Acknowledged(build_minimal_reply(&plan.write, &prepared, rank))
-            }
-            false => BatchedWriteResult::Unfinished(Box::new((plan, prepared, local.clone()))),
+
+    let newer_ranks = collect_newer_ranks(puts.len(), &destinations, &calls);
+    let mut results = Vec::with_capacity(puts.len());
+    for (index, (plan, prepared)) in puts.into_iter().enumerate() {
+        results.push(if is_acknowledged[index] {
+            observe_acknowledgement(&plan.write, &prepared.encoded);
+            BatchedWriteResult::Acknowledged(build_minimal_reply(
+                &plan.write,
+                &prepared,
+                newer_ranks[index],
+            ))
+        } else {
+            BatchedWriteResult::Unfinished(Box::new((plan, prepared, local.clone())))
         });
-    results.collect()
+    }
+    results
+}
+
+/// The puts of a batch that have the same replicas and quorums.
+struct PutGroup {
+    /// The positions of the puts in the batch.
+    indexes: Vec<usize>,
+    replication: Box<Replication>,
+}
+
+/// One nearby replica, or the replicas in another region.
+type Destination = Vec<Uid>;
+
+/// The puts of a batch that are sent to one destination.
+#[derive(Default)]
+struct Delivery {
+    /// The positions of the puts in the batch.
+    indexes: Vec<usize>,
+    /// The highest number of acknowledgements that any of the puts needs from the destination.
+    needed: u8,
+}
+
+fn group_by_quorum(node: &Arc<Node>, puts: &[(WritePlan, PreparedWrite)]) -> Vec<PutGroup> {
+    let mut by_quorum = BTreeMap::<_, Vec<usize>>::new();
+    for (index, (WritePlan { replica_sets, .. }, _)) in puts.iter().enumerate() {
+        let mut replicas = replica_sets.primaries.clone();
+        replicas.sort_unstable();
+        let mut remote = replica_sets.remote.clone();
+        remote.sort_unstable();
+        let needed = Vec::from_iter(replica_sets.write.iter().map(|set| set.needed));
+        by_quorum.entry((replicas, remote, needed)).or_default().push(index);
+    }
+
+    let build_group = |indexes: Vec<usize>| {
+        let mut replication = Replication::new(node, puts[indexes[0]].0.clone());
+        replication.batch = select_objects(puts, &indexes).collect();
+        replication.deferred_hints = Some(Vec::new());
+        PutGroup { indexes, replication }
+    };
+    by_quorum.into_values().map(build_group).collect()
+}
+
+fn group_by_destination(cluster: &Cluster, groups: &[PutGroup]) -> BTreeMap<Destination, Delivery> {
+    let mut deliveries = BTreeMap::<Destination, Delivery>::new();
+    for PutGroup { indexes, replication } in groups {
+        for destination in find_destinations(cluster, &replication.steps) {
+            let needed = replication.state.needed_from(&destination);
+            let delivery = deliveries.entry(destination).or_default();
+            delivery.indexes.extend(indexes);
+            delivery.needed = delivery.needed.max(needed);
+        }
+    }
+    deliveries
+}
+
+/// Sends one call to each destination, and returns the response of each of its replicas.
+fn send_batch_calls(
+    node: &Arc<Node>,
+    cluster: &Arc<Cluster>,
+    puts: &[(WritePlan, PreparedWrite)],
+    deliveries: &BTreeMap<Destination, Delivery>,
+    deadline: Instant,
+) -> BTreeMap<Destination, Vec<BatchCall>> {
+    let share =
+        |response: WriteResponse| response.map(|ranks| ranks.map(Arc::from)).boxed().shared();
+    let mut calls = BTreeMap::new();
+    for (replicas, Delivery { indexes, needed }) in deliveries {
+        let (keys, objects): (Vec<Key>, Vec<Bytes>) = select_objects(puts, indexes).unzip();
+        let write = relay_call::Write::MergeMany(build_merge_many_call(cluster, &keys, objects));
+        let until = replication_deadline(cluster, replicas[0], deadline);
+
+        let responses =
+            send_to_region(node, cluster, RegionWrite { write, replicas, needed: *needed }, until);
+        calls.insert(replicas.clone(), responses.into_iter().map(share).collect());
+    }
+    calls
+}
+
+fn select_objects(
+    puts: &[(WritePlan, PreparedWrite)],
+    indexes: &[usize],
+) -> impl Iterator<Item = (Key, Bytes)> {
+    let selected = indexes.iter().map(|index| &puts[*index]);
+    selected.map(|(plan, prepared)| (plan.write.key.clone(), prepared.encoded.clone()))
+}
+
+/// Returns, for each of `count` puts, the highest rank of a newer write in the responses so far, or 0.
+fn collect_newer_ranks(
+    count: usize,
+    deliveries: &BTreeMap<Destination, Delivery>,
+    calls: &BTreeMap<Destination, Vec<BatchCall>>,
+) -> Vec<u64> {
+    let mut newer_ranks = vec![0; count];
+    for (delivery, calls) in deliveries.values().zip(calls.values()) {
+        for ranks in calls.iter().filter_map(|call| call.peek()?.as_ref().ok()) {
+            for (index, rank) in delivery.indexes.iter().zip(ranks.iter()) {
+                newer_ranks[*index] = newer_ranks[*index].max(*rank);
+            }
+        }
+    }
+    newer_ranks
 }
 
 fn observe_acknowledgement(write: &ValidatedWrite, object: &Bytes) {
@@ -226,7 +289,7 @@ fn observe_acknowledgement(write: &ValidatedWrite, object: &Bytes) {
 
 /// Returns the replicas that `steps` send the object to. The replicas in each other region form one
 /// sorted list, and each replica in this node's region forms its own.
-fn find_destinations(cluster: &Cluster, steps: &[WriteStep]) -> Vec<Vec<Uid>> {
+fn find_destinations(cluster: &Cluster, steps: &[WriteStep]) -> Vec<Destination> {
     let (mut nearby, mut by_region) = (Vec::new(), BTreeMap::<&RegionId, BTreeSet<Uid>>::new());
     for step in steps {
         let &WriteStep::Send(to) = step else { continue };
@@ -399,7 +462,7 @@ impl Replication {
     /// that carry the group's objects.
     fn run_group(
         &mut self,
-        calls: &BTreeMap<Vec<Uid>, Vec<BatchCall>>,
+        calls: &BTreeMap<Destination, Vec<BatchCall>>,
         local: &LocalSync,
     ) -> impl Future<Output = AttemptOutcome> + use<'_> {
         debug_assert!(!self.state.may_use_fallbacks());
@@ -416,6 +479,15 @@ impl Replication {
         self.run()
     }
 
+    /// Completes a group of puts that has reached its quorum. Its hints are stored before the response,
+    /// so that a bulk load cannot queue them faster than they are stored.
+    async fn finish_group(mut self: Box<Self>) {
+        for replica in self.deferred_hints.take().unwrap_or_default() {
+            store_hints(&self.node, replica, &self.batch).await;
+        }
+        self.finish_in_background();
+    }
+
     fn track_local_sync(&mut self, local: LocalSync) {
         let me = self.node.uid;
         self.sent.insert(me);
@@ -426,37 +498,44 @@ impl Replication {
     async fn run(&mut self) -> AttemptOutcome {
         let mut steps = mem::take(&mut self.steps);
         let deadline = self.write.deadline;
-        let timer = tokio::time::sleep_until(
-            deadline - deadline.saturating_duration_since(clock::now()) / 2,
-        );
-        tokio::pin!(timer);
+
+        // The timer first fires halfway, which leaves time for fallbacks.
+        let halfway = deadline - deadline.saturating_duration_since(clock::now()) / 2;
+        let mut timer = pin!(tokio::time::sleep_until(halfway));
         loop {
-            match self.execute_steps(steps) {
-                Some(WriteStep::Respond) if self.covers_current_layout() => {
-                    return AttemptOutcome::Met;
-                }
-                Some(WriteStep::Respond) => return AttemptOutcome::Stale(None),
-                Some(_) => return AttemptOutcome::Unmet,
-                None => {}
+            if let Some(outcome) = self.advance(steps) {
+                return outcome;
             }
-            if let Some(replica) = self.stale.take() {
-                return AttemptOutcome::Stale(Some(replica));
-            }
+
             steps = tokio::select! {
                 biased;
                 Some((from, result)) = self.in_flight.next() => self.handle_ack(from, result),
                 () = &mut timer => {
                     if clock::now() >= deadline {
                         self.state.expire()
-                    } else if self.state.clone().fall_back(self.write.find_fallbacks()).is_empty() {
+                    } else if self.has_fallbacks_left() {
+                        return AttemptOutcome::Overdue;
+                    } else {
                         timer.as_mut().reset(deadline);
                         Vec::new()
-                    } else {
-                        return AttemptOutcome::Overdue;
                     }
                 }
             };
         }
+    }
+
+    /// Executes `steps`, and returns the outcome of the attempt if it has ended.
+    fn advance(&mut self, steps: Vec<WriteStep>) -> Option<AttemptOutcome> {
+        match self.execute_steps(steps) {
+            Some(WriteStep::Respond) if self.covers_current_layout() => Some(AttemptOutcome::Met),
+            Some(WriteStep::Respond) => Some(AttemptOutcome::Stale(None)),
+            Some(_) => Some(AttemptOutcome::Unmet),
+            None => self.stale.take().map(|replica| AttemptOutcome::Stale(Some(replica))),
+        }
+    }
+
+    fn has_fallbacks_left(&self) -> bool {
+        !self.state.clone().fall_back(self.write.find_fallbacks()).is_empty()
     }
 
     /// Refreshes the layout and prepares a new attempt with the same object. Resending is
@@ -627,9 +706,10 @@ impl Replication {
         if let Some(deferred) = &mut self.deferred_hints {
             return deferred.push(replica);
         }
-        let objects = match self.batch.is_empty() {
-            true => vec![(self.write.key.clone(), self.object.clone())],
-            false => self.batch.clone(),
+        let objects = if self.batch.is_empty() {
+            vec![(self.write.key.clone(), self.object.clone())]
+        } else {
+            self.batch.clone()
         };
         let node = Arc::clone(&self.node);
         self.node.spawn_on_current(async move { store_hints(&node, replica, &objects).await });

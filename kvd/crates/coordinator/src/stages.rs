@@ -67,42 +67,19 @@ async fn run(
 ) -> Result<WriteReply, Failure> {
     let reads_context = request.replaces_current_values();
     let result = loop {
+        // Each pass validates the write again, because the layout may have changed.
         let write = match outranked_by {
+            Some(rank) => prepare_above(node, request, &mut arrival, rank),
             None => match prepare(node, request, arrival).await? {
                 Some(write) => Ok(write),
                 None => return Ok(WriteReply { coordinator: node.name(), ..Default::default() }),
             },
-            Some(rank) => prepare_above(node, request, &mut arrival, rank),
         };
-        let result = match write.and_then(|write| Pass::new(node, request, write, arrival.origin)) {
+        let result = match write {
+            Ok(write) => run_pass(node, request, write, arrival.origin, &mut attempts).await,
             Err(failure) => Err(failure),
-            Ok(mut pass) => loop {
-                let is_reachable = |uid| pass.write.is_reachable(uid);
-                let result = match attempts.next_step(|| pass.candidates(), is_reachable) {
-                    AttemptStep::Coordinate => {
-                        pass.corruption = pass.write.repair_before_blind_delete(node).await.err();
-                        if pass.corruption.is_some() {
-                            continue;
-                        }
-                        let Pass { write, replica_sets, origin, .. } = pass;
-                        break local::coordinate(node, write, replica_sets, origin).await;
-                    }
-                    AttemptStep::ForwardToReplicas => Box::pin(pass.forward_to_replicas()).await,
-                    AttemptStep::CoordinateAsLastResort => Box::pin(pass.take_over()).await,
-                    AttemptStep::ForwardToFallbacks { bypasses_replicas } => {
-                        pass.write.forward_attempt.bypasses_replicas = bypasses_replicas;
-                        Box::pin(pass.forward_to(&pass.write.find_fallbacks().nodes)).await
-                    }
-                    AttemptStep::Reject => {
-                        break Err(pass.corruption.unwrap_or_else(errors::layout_stale));
-                    }
-                    AttemptStep::Fail => break Err(pass.exhausted_error()),
-                };
-                if let Some(result) = result {
-                    break result;
-                }
-            },
         };
+
         match attempts.finish_pass(classify(&result)) {
             PassStep::Start if reads_context => request.set_context(Bytes::new()),
             PassStep::Start => {}
@@ -110,12 +87,49 @@ async fn run(
             PassStep::Respond => break result,
         }
     };
-    result.map_err(|mut failure| {
-        if outranked_by.is_some() {
-            failure = errors::mark_outcome_unknown(failure);
+
+    // The outranked pass stored the write, so a later failure cannot show that it was not applied.
+    let result =
+        if outranked_by.is_some() { result.map_err(errors::mark_outcome_unknown) } else { result };
+    result.map_err(|failure| add_retry_details(node, request, arrival.precedence, failure))
+}
+
+/// Offers the write to one coordinator after another, until one of them returns a result.
+async fn run_pass(
+    node: &Arc<Node>,
+    request: &ClientWrite,
+    write: ValidatedWrite,
+    origin: Origin,
+    attempts: &mut WriteAttempts,
+) -> Result<WriteReply, Failure> {
+    let mut pass = Pass::new(node, request, write, origin)?;
+    loop {
+        // The uncommon steps are boxed, so that they do not enlarge the future of every write.
+        let result = match attempts
+            .next_step(|| pass.candidates(), |uid| pass.write.is_reachable(uid))
+        {
+            AttemptStep::Coordinate => {
+                pass.corruption = pass.write.repair_before_blind_delete(node).await.err();
+                if pass.corruption.is_none() {
+                    return local::coordinate(node, pass.write, pass.replica_sets, origin).await;
+                }
+                None
+            }
+            AttemptStep::ForwardToReplicas => Box::pin(pass.forward_to_replicas()).await,
+            AttemptStep::CoordinateAsLastResort => Box::pin(pass.take_over()).await,
+            AttemptStep::ForwardToFallbacks { bypasses_replicas } => {
+                Box::pin(pass.forward_to_fallbacks(bypasses_replicas)).await
+            }
+            AttemptStep::Reject => {
+                return Err(pass.corruption.unwrap_or_else(errors::layout_stale));
+            }
+            AttemptStep::Fail => return Err(pass.exhausted_error()),
+        };
+
+        if let Some(result) = result {
+            return result;
         }
-        add_retry_details(node, request, arrival.precedence, failure)
-    })
+    }
 }
 
 fn start_attempts(request: &ClientWrite, arrival: Arrival) -> WriteAttempts {
@@ -134,23 +148,30 @@ async fn prepare(
 ) -> Result<Option<ValidatedWrite>, Failure> {
     let Arrival { origin, precedence, started } = arrival;
     let mut write = request.validate(node, precedence, started)?;
+
+    // A last-write-wins write is ordered by its rank, and needs no context.
     if write.intent.record.rank.is_some() {
         precedence.window.check()?;
-    } else if origin == Origin::Client && request.replaces_current_values() {
-        let context = match Box::pin(write.read_current_context(node)).await {
-            // No version is left to supersede, so the write needs no context.
-            Err(failure) if failure.code() == ErrorCode::KeyLost => return Ok(Some(write)),
-            context => context?,
-        };
-        match context {
-            Some(context) if context.is_empty() && !write.is_put() => return Ok(None),
-            Some(context) => {
-                precedence.window.check()?;
-                request.pin_context(context, &mut write)?;
-            }
-            None if write.is_put() => {}
-            None => return Err(errors::delete_quorum_unmet(write.key.bytes())),
+        return Ok(Some(write));
+    }
+    if origin != Origin::Client || !request.replaces_current_values() {
+        return Ok(Some(write));
+    }
+
+    let context = match Box::pin(write.read_current_context(node)).await {
+        // No version is left to supersede, so the write needs no context.
+        Err(failure) if failure.code() == ErrorCode::KeyLost => return Ok(Some(write)),
+        context => context?,
+    };
+    match context {
+        Some(context) if context.is_empty() && !write.is_put() => return Ok(None),
+        Some(context) => {
+            precedence.window.check()?;
+            request.pin_context(context, &mut write)?;
         }
+        // The read missed its quorum. A put can become a sibling, but a delete would have no effect.
+        None if write.is_put() => {}
+        None => return Err(errors::delete_quorum_unmet(write.key.bytes())),
     }
     Ok(Some(write))
 }
@@ -253,6 +274,11 @@ impl<'a> Pass<'a> {
             let expired = write.window.check().err()?;
             Some(Err(forwarder.mark_unknown_if_in_doubt(expired)))
         })
+    }
+
+    async fn forward_to_fallbacks(&mut self, bypasses_replicas: bool) -> ForwardResult {
+        self.write.forward_attempt.bypasses_replicas = bypasses_replicas;
+        self.forward_to(&self.write.find_fallbacks().nodes).await
     }
 
     /// Coordinates the write on this node after forwarding has failed.

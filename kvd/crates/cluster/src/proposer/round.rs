@@ -306,6 +306,8 @@ impl RoundAttempt {
                 (on, call_acceptor(node, cluster, on, call, *until).await)
             }
         };
+
+        // A prepare goes to a quorum at first. The other targets are called after a failure or a delay.
         let first =
             if all || is_accept { targets.len() } else { self.initial_prepare_count(&targets) };
         let has_spare = self
@@ -316,6 +318,7 @@ impl RoundAttempt {
         let mut later = targets[first..].to_vec();
         let mut responses: FuturesUnordered<_> =
             targets[..first].iter().copied().map(send_call).collect();
+
         let started = clock::now();
         let hedge_at = started
             + compute_hedge_delay(
@@ -329,35 +332,41 @@ impl RoundAttempt {
             || (wants_more && progress == RoundStatus::QuorumReached)
         {
             let wakes_at = if later.is_empty() { until } else { hedge_at.min(until) };
-            match tokio::time::timeout_at(wakes_at, responses.next()).await {
-                Ok(Some((from, response))) => {
-                    if !matches!(response, Ok(Ok(_))) || self.is_disk_full(from) {
-                        responses.extend(later.drain(..).map(send_call));
-                    }
-                    targets.retain(|uid| *uid != from);
-                    let is_rejected =
-                        response.as_ref().map_or_else(is_layout_error, Result::is_err);
-                    progress = self.on_response(from, &shared.0, response);
-                    if has_spare || is_rejected {
-                        let wait = self.compute_straggler_wait(&shared.0);
-                        until = until.min(started + 2 * started.elapsed() + wait);
-                    }
-                    if !all && !is_accept && progress == RoundStatus::QuorumReached {
-                        // A full replica may reject the value, and only the replicas that have
-                        // promised can accept it. Spend up to half of the time left on the others.
-                        wants_more = !self.round.is_promised_without(|uid| self.is_disk_full(uid));
-                        until -= until.saturating_duration_since(clock::now()) / 2;
-                    }
-                }
+            let (from, response) = match tokio::time::timeout_at(wakes_at, responses.next()).await {
+                Ok(Some(received)) => received,
                 Err(_) if !all && progress == RoundStatus::QuorumReached => break,
-                Err(_) if !later.is_empty() => responses.extend(later.drain(..).map(send_call)),
+                Err(_) if !later.is_empty() => {
+                    responses.extend(later.drain(..).map(send_call));
+                    continue;
+                }
                 Err(_) if until < scope.until => {
                     mark_late(&scope.cluster, &targets);
                     break;
                 }
                 Ok(None) | Err(_) => break,
+            };
+
+            if !matches!(response, Ok(Ok(_))) || self.is_disk_full(from) {
+                responses.extend(later.drain(..).map(send_call));
+            }
+            targets.retain(|uid| *uid != from);
+            let is_rejected = response.as_ref().map_or_else(is_layout_error, Result::is_err);
+            progress = self.on_response(from, &shared.0, response);
+
+            // If a new round could use another replica, do not wait long for a straggler.
+            if has_spare || is_rejected {
+                let wait = self.compute_straggler_wait(&shared.0);
+                until = until.min(started + 2 * started.elapsed() + wait);
+            }
+
+            // A full replica may reject the value, and only the replicas that have promised can accept
+            // it. Spend up to half of the time left on the others.
+            if !all && !is_accept && progress == RoundStatus::QuorumReached {
+                wants_more = !self.round.is_promised_without(|uid| self.is_disk_full(uid));
+                until -= until.saturating_duration_since(clock::now()) / 2;
             }
         }
+
         // A slow replica must still receive its call.
         if !responses.is_empty() {
             scope.node.spawn_on_current(responses.for_each(|_| async {}));

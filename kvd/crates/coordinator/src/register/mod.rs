@@ -83,34 +83,45 @@ pub(crate) async fn write(
     mut request: ClientWrite,
     origin: WriteOrigin,
 ) -> Result<WriteReply, Failure> {
+    // A session deduplicates retries. If the write has none yet, this node lends it one of its own.
     let fields = request.fields();
+    let session = find_session(node, &fields, &origin)?;
+    let lease = (session.is_none() && node.has_feature(Feature::Sessions))
+        .then(|| node.paxos.sessions.lease(fields.key, clock::now_ms(), clock::random_u64));
+    let leased = lease.as_ref().map(SessionLease::id);
+    let session = session.or(leased.map(RequestId));
+    request.ensure_request_id(|| leased.unwrap_or_else(clock::random_u128));
+
+    let cluster = node.cluster()?;
+    let keyspace = cluster.keyspace(request.fields().keyspace)?;
+    if origin.generation.is_some_and(|generation| generation != keyspace.generation) {
+        return Err(errors::keyspace_dropped());
+    }
+    let keyspace = keyspace.id();
+
+    let mut failure = match forward_or_propose(node, cluster, &request, session, origin).await {
+        Err(failure) if failure.outcome() == proto::v1::Outcome::Unknown => failure,
+        result => return result,
+    };
+
+    // The client may retry with this request ID, so the session cannot be lent again.
+    lease.iter().for_each(SessionLease::end_session);
+    failure.is_discarded |= node.cluster().is_ok_and(|now| now.layout.has_dropped(keyspace));
+    let request_id = request.fields().request_id.clone();
+    Err(errors::with_retry_info(failure, change::build_retry_context(node, &request), request_id))
+}
+
+/// Returns the session that the client or the forwarding node has chosen, if any.
+fn find_session(
+    node: &Node,
+    fields: &WriteFields<'_>,
+    origin: &WriteOrigin,
+) -> Result<Option<RequestId>, Failure> {
     let of_client = RequestId::from_slice(fields.request_id).filter(|id| is_session_request(id.0));
     if of_client.is_some() {
         node.require_feature(Feature::Sessions)?;
     }
-    let session = of_client.or(origin.forwarded.and_then(|attempt| attempt.session));
-    let lease = (session.is_none() && node.has_feature(Feature::Sessions))
-        .then(|| node.paxos.sessions.lease(fields.key, clock::now_ms(), clock::random_u64));
-    let leased = lease.as_ref().map(SessionLease::id);
-    request.ensure_request_id(|| leased.unwrap_or_else(clock::random_u128));
-    let cluster = node.cluster()?;
-    let keyspace = cluster.keyspace(request.fields().keyspace)?;
-    if origin.generation.is_some_and(|it| it != keyspace.generation) {
-        return Err(errors::keyspace_dropped());
-    }
-    let keyspace = keyspace.id();
-    let result =
-        forward_or_propose(node, cluster, &request, session.or(leased.map(RequestId)), origin)
-            .await;
-    result.map_err(|mut failure| {
-        if failure.outcome() != proto::v1::Outcome::Unknown {
-            return failure;
-        }
-        failure.is_discarded |= node.cluster().is_ok_and(|it| it.layout.has_dropped(keyspace));
-        lease.iter().for_each(SessionLease::end_session); // the client may retry with this ID
-        let request_id = request.fields().request_id.clone();
-        errors::with_retry_info(failure, change::build_retry_context(node, &request), request_id)
-    })
+    Ok(of_client.or(origin.forwarded.and_then(|attempt| attempt.session)))
 }
 
 /// Validates a write and offers it to the preferred proposers. If none of them returns a result,
@@ -135,6 +146,7 @@ async fn forward_or_propose(
         return Err(errors::sloppy_quorum_unsupported(&keyspace.name));
     }
     let required = change::resolve_quorum_requirement(keyspace, "W", fields.w)?;
+
     let mut change = change::build_change(node, &cluster, keyspace, write, &key, until).await?;
     let request = RegisterRequest { node, cluster: &cluster, key: &key, required, started, until };
     let replica_sets = request.replica_sets()?;
@@ -143,11 +155,13 @@ async fn forward_or_propose(
         request.check_disk_space(&replica_sets, fields.verb)?;
     }
 
-    let proposers_max = match session {
-        _ if forwarded.is_some() => 0,
-        Some(_) => REMOTE_PROPOSERS_MAX,
+    let proposers_max = if forwarded.is_some() {
+        0
+    } else if session.is_some() {
+        REMOTE_PROPOSERS_MAX
+    } else {
         // Older releases neither run programs nor recognize a forwarded failover.
-        None => usize::from(interpreter.is_none()),
+        usize::from(interpreter.is_none())
     };
     let mut forwarder = Forwarder::new(ForwardPolicy::Linearizable);
     if let Some(result) =
@@ -161,6 +175,7 @@ async fn forward_or_propose(
         // If the earlier attempt was applied, this one finds it in the register's history.
         change.attempt = change.attempt.max(Attempt::Failover);
     }
+
     let mut program: Option<Box<dyn Program>> = None;
     let mut _script_lock = None;
     if let (ClientWrite::Program(call), Some(interpreter)) = (write, interpreter) {
@@ -180,6 +195,7 @@ async fn forward_or_propose(
             until,
         }));
     }
+
     let decided = request.propose(change, program).await;
     let decided = decided.map_err(|failure| forwarder.mark_unknown_if_in_doubt(failure))?;
     // Without a request history the rejection is not recorded, so the forwarded attempt may still

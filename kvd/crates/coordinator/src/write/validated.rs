@@ -88,57 +88,27 @@ impl ClientWrite {
         let WriteFields { verb, action, value, context, mut w, mut strict, explain, .. } = fields;
         let keyspace = cluster.keyspace(fields.keyspace)?.clone();
         let request = fields.parse_request_id()?;
-        if fields.only_if != 0 || matches!(self, Self::Program(_)) {
-            return Err(errors::keyspace_not_linearizable(&keyspace.name));
-        }
-        if matches!(self, Self::Put(put) if put.value_type != 0) {
-            return Err(errors::invalid_argument(
-                "a hash, set or sorted set requires a linearizable keyspace",
-                "concurrent updates would be lost in other keyspaces",
-            ));
-        }
-        if matches!(self, Self::Put(put) if put.keep_ttl) {
-            return Err(errors::invalid_argument(
-                "keep_ttl requires a linearizable keyspace",
-                "other keyspaces cannot read the expiry time and write the value atomically",
-            ));
-        }
+        self.reject_linearizable_options(&fields, &keyspace)?;
         let key = fields.validate_key_and_value(&keyspace)?;
+
         let mut consistency = cluster.resolve_consistency(&keyspace, fields.locality)?;
         if action == WriteAction::Touch && keyspace.ttl_max_ms > 0 {
-            // Otherwise a minority could keep a replaced value alive until its replacement is forgotten.
-            if keyspace.is_regional()
-                && fields.locality.consistency == proto::v1::Consistency::Local as i32
-            {
-                let reason =
-                    "the keyspace has a maximum TTL, so a touch needs a majority in every region";
-                return Err(errors::invalid_argument(
-                    "a touch requires consistency level each in this keyspace",
-                    reason,
-                ));
-            }
-            let majority = keyspace.w.max(keyspace.quorum_n() / 2 + 1);
+            let majority = require_majority_for_touch(&fields, &keyspace)?;
             (w, strict, consistency) = (Some(majority.into()), Some(true), Consistency::Each);
         }
         let n = keyspace.quorum_n_at(&consistency);
         let quorum = Quorum::new(n, "W", w, keyspace.w.min(n));
         let quorum = quorum.map_err(|error| errors::invalid_quorum(&error))?;
+
         let seen = cluster.sealer.open_context(&key, context);
         let seen = seen.map_err(|error| errors::invalid_context(&error))?;
         let is_lww = keyspace.conflicts == ConflictPolicy::LastWriteWins;
-        let is_add = matches!(action, WriteAction::Add(_));
-        if is_add && is_lww {
+        if is_lww && matches!(action, WriteAction::Add(_)) {
             return Err(errors::counters_unsupported(&keyspace.name));
         }
         let ttl = value.map_or(Ok(None), |_| resolve_ttl_ms(&keyspace, fields.ttl_ms))?;
-        let features = [
-            (ttl.is_some(), Feature::Expiry),
-            (is_add, Feature::Counters),
-            (is_add && fields.ttl_ms.is_some(), Feature::CounterTtl),
-        ];
-        for (_, feature) in features.into_iter().filter(|(is_used, _)| *is_used) {
-            node.require_feature(feature)?;
-        }
+        require_features(node, &fields, ttl)?;
+
         // A duplicate tombstone is harmless, and a last-write-wins object has only one sibling.
         let is_sibling = action == WriteAction::Write && value.is_some() && !is_lww;
         let AttemptIdentity { tag, is_retry } =
@@ -152,6 +122,7 @@ impl ClientWrite {
             attempt_tag: tag.filter(|_| is_sibling),
             value_type: Default::default(),
         };
+
         let blind_delete = value.is_none() && context.is_empty() && !is_lww;
         let deadline = compute_deadline(started, fields.timeout_ms);
         let intent = WriteIntent {
@@ -166,6 +137,7 @@ impl ClientWrite {
             is_duplicate: precedence.attempt.is_retry,
             uses_holes: node.has_feature(Feature::ReceiptsAndHoles),
         };
+
         Ok(ValidatedWrite {
             verb,
             cluster,
@@ -191,6 +163,65 @@ impl ClientWrite {
             deadline,
         })
     }
+
+    fn reject_linearizable_options(
+        &self,
+        fields: &WriteFields<'_>,
+        keyspace: &Keyspace,
+    ) -> Result<(), Failure> {
+        if fields.only_if != 0 || matches!(self, Self::Program(_)) {
+            return Err(errors::keyspace_not_linearizable(&keyspace.name));
+        }
+        let Self::Put(put) = self else { return Ok(()) };
+
+        if put.value_type != 0 {
+            return Err(errors::invalid_argument(
+                "a hash, set or sorted set requires a linearizable keyspace",
+                "concurrent updates would be lost in other keyspaces",
+            ));
+        }
+        if put.keep_ttl {
+            return Err(errors::invalid_argument(
+                "keep_ttl requires a linearizable keyspace",
+                "other keyspaces cannot read the expiry time and write the value atomically",
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the W of a touch in a keyspace with a maximum TTL. With less than a majority, a minority could
+/// keep a replaced value alive until its replacement has been removed.
+fn require_majority_for_touch(
+    fields: &WriteFields<'_>,
+    keyspace: &Keyspace,
+) -> Result<u8, Failure> {
+    if keyspace.is_regional() && fields.locality.consistency == proto::v1::Consistency::Local as i32
+    {
+        return Err(errors::invalid_argument(
+            "a touch requires consistency level each in this keyspace",
+            "the keyspace has a maximum TTL, so a touch needs a majority in every region",
+        ));
+    }
+    Ok(keyspace.w.max(keyspace.quorum_n() / 2 + 1))
+}
+
+/// Fails if the write needs a feature that the cluster's protocol level lacks.
+fn require_features(
+    node: &Node,
+    fields: &WriteFields<'_>,
+    ttl_ms: Option<u64>,
+) -> Result<(), Failure> {
+    if ttl_ms.is_some() {
+        node.require_feature(Feature::Expiry)?;
+    }
+    if let WriteAction::Add(_) = fields.action {
+        node.require_feature(Feature::Counters)?;
+        if fields.ttl_ms.is_some() {
+            node.require_feature(Feature::CounterTtl)?;
+        }
+    }
+    Ok(())
 }
 
 fn resolve_mode(strict: Option<bool>, keyspace: &Keyspace) -> Mode {
