@@ -66,15 +66,13 @@ pub(super) enum GcReason {
 impl GcReason {
     /// Returns the garbage collection reason that matches the store's current state.
     pub(super) fn current(store: &StoreInner) -> Self {
-        match () {
-            () if !store.reserve.is_allocated()
-                || store.reclamation.is_full.load(Ordering::Relaxed) =>
-            {
-                Self::DiskSpace
-            }
-            () if !store.has_headroom() => Self::DiskSpace,
-            () if store.reclamation.reclaim_all.load(Ordering::Relaxed) => Self::All,
-            () => Self::DeadBytes,
+        let is_full = store.reclamation.is_full.load(Ordering::Relaxed);
+        if !store.reserve.is_allocated() || is_full || !store.has_headroom() {
+            Self::DiskSpace
+        } else if store.reclamation.reclaim_all.load(Ordering::Relaxed) {
+            Self::All
+        } else {
+            Self::DeadBytes
         }
     }
 }
@@ -124,56 +122,79 @@ impl Collector {
         if reason != GcReason::DeadBytes {
             checkpoint_and_wait(store).await?; // count the dead bytes of recent deletes too
         }
+
         let flush_count = store.checkpoints.flush_count.load(Ordering::Acquire);
+        let plan = self.plan_round(store, reason)?;
+        if plan.segments.is_empty() {
+            store.reclamation.reclaim_all.store(false, Ordering::Relaxed);
+            return Ok(());
+        }
+
+        for segment in plan.segments {
+            self.empty_segment(store, segment, plan.bytes_per_second, reason).await?;
+
+            // A slow round could take minutes to react to a full disk or to a burst of overwrites. It
+            // therefore ends early in those cases, and the checkpoint thread triggers the next round.
+            let has_flushed = store.checkpoints.flush_count.load(Ordering::Acquire) != flush_count;
+            if has_become_urgent(store, reason) || (reason == GcReason::DeadBytes && has_flushed) {
+                break;
+            }
+        }
+
+        // The space is freed only by the next checkpoint.
+        if reason == GcReason::DeadBytes { Ok(()) } else { checkpoint_and_wait(store).await }
+    }
+
+    fn plan_round(&mut self, store: &StoreInner, reason: GcReason) -> Result<GcPlan, StoreError> {
         let last = last_flushed_segment(store);
         let live = store.shards.live_bytes_by_segment().map_err(|error| store.stop(&error))?;
         let written = self.select_candidates(store.segments.written_bytes(last), &live, last);
-        let segment_bytes = store.options.segment_bytes;
+
         let dead_in =
             |(segment, bytes): (&u64, &u64)| bytes.saturating_sub(live.get(*segment).unwrap_or(0));
         store
             .reclamation
             .dead_log_bytes
             .store(written.0.iter().map(dead_in).sum(), Ordering::Relaxed);
+
         // Rewritten records use disk space before the old segments are recycled. A spare segment is
         // already allocated, and may hold all the space that the previous round reclaimed.
+        let segment_bytes = store.options.segment_bytes;
         let usable_bytes =
             store.free_bytes().saturating_add(store.spares.bytes().min(segment_bytes));
-        let plan = plan_gc(&written, &live, segment_bytes, reason, usable_bytes);
-        if plan.segments.is_empty() {
-            store.reclamation.reclaim_all.store(false, Ordering::Relaxed);
-            return Ok(());
-        }
-        // A slow round could take minutes to react to a full disk or to a burst of overwrites. It
-        // therefore ends early in those cases, and the checkpoint thread triggers the next round.
-        let is_urgent = || reason == GcReason::DeadBytes && GcReason::current(store) != reason;
-        let is_outdated = || {
-            reason == GcReason::DeadBytes
-                && store.checkpoints.flush_count.load(Ordering::Acquire) != flush_count
+        Ok(plan_gc(&written, &live, segment_bytes, reason, usable_bytes))
+    }
+
+    /// Rewrites the live records of a segment at the end of the log, at a limited rate.
+    async fn empty_segment(
+        &mut self,
+        store: &StoreInner,
+        segment: u64,
+        bytes_per_second: f64,
+        reason: GcReason,
+    ) -> Result<(), StoreError> {
+        let live = if self.needs_full_scan.contains(&segment) {
+            find_live_records_by_full_scan(store, segment)
+        } else {
+            find_live_records(store, segment)
         };
-        for segment in plan.segments {
-            let live = if self.needs_full_scan.contains(&segment) {
-                find_live_records_by_full_scan(store, segment)
-            } else {
-                find_live_records(store, segment)
-            };
-            let live = live.map_err(|error| store.stop(&error))?;
-            let mut moving = &live[..];
-            let mut moved_to = 0;
-            while !moving.is_empty() {
-                let bytes = relocate_batch(store, &mut moving).await?;
-                moved_to =
-                    wal::segment_of_position(store.progress.log_position.load(Ordering::Acquire));
-                let min_rate = if is_urgent() { URGENT_BYTES_PER_SECOND } else { 0.0 };
-                let rate = plan.bytes_per_second.max(min_rate);
-                sleep_unless_stopped(store, Duration::from_secs_f64(bytes as f64 / rate)).await?;
-            }
-            self.emptied.insert(segment, EmptiedSegment { moved_to });
-            if is_urgent() || is_outdated() {
-                break;
-            }
+        let live = live.map_err(|error| store.stop(&error))?;
+
+        let mut remaining = &live[..];
+        let mut moved_to = 0;
+        while !remaining.is_empty() {
+            let bytes = relocate_batch(store, &mut remaining).await?;
+            moved_to =
+                wal::segment_of_position(store.progress.log_position.load(Ordering::Acquire));
+
+            let rate_min =
+                if has_become_urgent(store, reason) { URGENT_BYTES_PER_SECOND } else { 0.0 };
+            let pause = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(rate_min));
+            sleep_unless_stopped(store, pause).await?;
         }
-        if reason == GcReason::DeadBytes { Ok(()) } else { checkpoint_and_wait(store).await }
+
+        self.emptied.insert(segment, EmptiedSegment { moved_to });
+        Ok(())
     }
 
     /// Returns the segments in `written` that are eligible for garbage collection. All segments up
@@ -198,6 +219,11 @@ impl Collector {
         });
         WrittenBytes(written)
     }
+}
+
+/// Returns whether a routine round has been overtaken by a full disk or an operator's request.
+fn has_become_urgent(store: &StoreInner, reason: GcReason) -> bool {
+    reason == GcReason::DeadBytes && GcReason::current(store) != reason
 }
 
 /// Sleeps for `duration`. Returns an error early if the store closes or stops.
@@ -245,13 +271,28 @@ struct GcPlan {
     bytes_per_second: f64,
 }
 
-/// Selects the segments to garbage-collect from those in `written`. Their live records use at most
-/// half of `free_bytes`, which leaves the other half for checkpoints and deletes.
-///
-/// Routine garbage collection aims to reduce the dead bytes to 75% of the trigger threshold.
-/// [`GcReason::All`] aims to reclaim as much as possible, and [`GcReason::DiskSpace`] aims to
-/// reclaim one segment's worth of space. The plan is empty if it would reclaim fewer than
-/// `segment_bytes` bytes, unless only the lack of free space keeps it that small.
+/// The space that one segment uses.
+#[derive(Clone, Copy)]
+struct SegmentUsage {
+    segment: u64,
+    written: u64,
+    live: u64,
+}
+
+impl SegmentUsage {
+    fn dead(self) -> u64 {
+        self.written.saturating_sub(self.live)
+    }
+}
+
+/// How much a round of garbage collection should do, and how fast.
+struct GcGoal {
+    reclaimed_bytes: u64,
+    segments_max: usize,
+    bytes_per_second: f64,
+}
+
+/// Selects the segments to garbage-collect from those in `written`.
 fn plan_gc(
     WrittenBytes(written): &WrittenBytes,
     live: &LiveBytes,
@@ -259,44 +300,88 @@ fn plan_gc(
     reason: GcReason,
     free_bytes: u64,
 ) -> GcPlan {
-    let live_in = |segment: &u64| live.get(*segment).unwrap_or(0);
-    let dead_in = |segment: &u64| written[segment].saturating_sub(live_in(segment));
-    let live_bytes: u64 = written.keys().map(live_in).sum();
-    let dead_bytes: u64 = written.keys().map(dead_in).sum();
-    let allowed = (DEAD_SEGMENTS_MIN * segment_bytes).max(live_bytes / DEAD_TO_LIVE_DIVISOR);
-    let (goal, max, bytes_per_second) = match reason {
-        GcReason::DeadBytes if dead_bytes < allowed => (0, 0, 0.0),
-        GcReason::DeadBytes => {
-            let urgency = (dead_bytes as f64 / allowed as f64).powi(3);
-            (dead_bytes - allowed * 3 / 4, SEGMENTS_MAX, BYTES_PER_SECOND * urgency)
-        }
-        GcReason::All => (u64::MAX, SEGMENTS_MAX, URGENT_BYTES_PER_SECOND),
-        GcReason::DiskSpace => (segment_bytes, SEGMENTS_MAX_IF_FULL, f64::INFINITY),
+    let measure = |(&segment, &written)| SegmentUsage {
+        segment,
+        written,
+        live: live.get(segment).unwrap_or(0),
     };
-    let is_eligible = |segment: &u64| dead_in(segment) * SEGMENT_DEAD_DIVISOR >= written[segment];
-    let mut eligible: Vec<u64> = written.keys().copied().filter(is_eligible).collect();
-    eligible.sort_by_key(|segment| live_in(segment) * 1000 / written[segment].max(1));
-    let (mut segments, mut reclaimed, mut taken) = (Vec::new(), 0, 0);
-    let (mut rewritten, mut reclaimed_min) = (0, segment_bytes);
-    for segment in eligible {
+    let mut candidates = Vec::from_iter(written.iter().map(measure));
+    let goal = choose_goal(reason, &candidates, segment_bytes);
+
+    // The emptiest segments reclaim the most space for each rewritten byte.
+    candidates.retain(|usage| usage.dead() * SEGMENT_DEAD_DIVISOR >= usage.written);
+    candidates.sort_by_key(|usage| usage.live * 1000 / usage.written.max(1));
+
+    let segments = select_segments(&candidates, &goal, segment_bytes, free_bytes);
+    GcPlan { segments, bytes_per_second: goal.bytes_per_second }
+}
+
+fn choose_goal(reason: GcReason, segments: &[SegmentUsage], segment_bytes: u64) -> GcGoal {
+    match reason {
+        GcReason::DeadBytes => choose_routine_goal(segments, segment_bytes),
+        GcReason::All => GcGoal {
+            reclaimed_bytes: u64::MAX,
+            segments_max: SEGMENTS_MAX,
+            bytes_per_second: URGENT_BYTES_PER_SECOND,
+        },
+        GcReason::DiskSpace => GcGoal {
+            reclaimed_bytes: segment_bytes,
+            segments_max: SEGMENTS_MAX_IF_FULL,
+            bytes_per_second: f64::INFINITY,
+        },
+    }
+}
+
+/// Aims to reduce the dead bytes to 75% of the threshold, once they have reached it.
+fn choose_routine_goal(segments: &[SegmentUsage], segment_bytes: u64) -> GcGoal {
+    let live_bytes: u64 = segments.iter().map(|usage| usage.live).sum();
+    let dead_bytes: u64 = segments.iter().map(|usage| usage.dead()).sum();
+    let threshold = (DEAD_SEGMENTS_MIN * segment_bytes).max(live_bytes / DEAD_TO_LIVE_DIVISOR);
+    if dead_bytes < threshold {
+        return GcGoal { reclaimed_bytes: 0, segments_max: 0, bytes_per_second: 0.0 };
+    }
+
+    let urgency = (dead_bytes as f64 / threshold as f64).powi(3);
+    GcGoal {
+        reclaimed_bytes: dead_bytes - threshold * 3 / 4,
+        segments_max: SEGMENTS_MAX,
+        bytes_per_second: BYTES_PER_SECOND * urgency,
+    }
+}
+
+/// Takes `candidates` in order until the goal is met. Returns none of them if that would reclaim too
+/// little to be worth a round.
+fn select_segments(
+    candidates: &[SegmentUsage],
+    goal: &GcGoal,
+    segment_bytes: u64,
+    free_bytes: u64,
+) -> Vec<u64> {
+    let mut selected = Vec::new();
+    let (mut taken, mut rewritten, mut reclaimed) = (0, 0, 0);
+    let mut reclaimed_min = segment_bytes;
+
+    for usage in candidates {
         // Limit the rounded total size, not the segment count. An idle node produces one short
         // segment per minute, and those are the emptiest.
-        taken += written[&segment].min(segment_bytes);
-        if reclaimed >= goal || (taken + segment_bytes / 2) / segment_bytes > max as u64 {
+        taken += usage.written.min(segment_bytes);
+        let full_segments = (taken + segment_bytes / 2) / segment_bytes;
+        if reclaimed >= goal.reclaimed_bytes || full_segments > goal.segments_max as u64 {
             break;
         }
-        rewritten += live_in(&segment);
+
+        // Leave half of the free space for checkpoints and deletes. A smaller gain is then worthwhile.
+        rewritten += usage.live;
         if rewritten > free_bytes / 2 {
             reclaimed_min = segment_bytes / SEGMENT_DEAD_DIVISOR;
             break;
         }
-        reclaimed += dead_in(&segment);
-        segments.push(segment);
+
+        reclaimed += usage.dead();
+        selected.push(usage.segment);
     }
-    if reclaimed < reclaimed_min {
-        segments.clear();
-    }
-    GcPlan { segments, bytes_per_second }
+
+    if reclaimed < reclaimed_min { Vec::new() } else { selected }
 }
 
 /// Returns the live records of a segment by reading the segment and checking which entries the
