@@ -208,28 +208,40 @@ impl AntiEntropyRound<'_> {
         };
         let shared: BTreeMap<_, Vec<Span>> = cluster.layout.tables().keys().map(find).collect();
         for keyspace in cluster.layout.keyspaces().values() {
-            let (history, mut spans) = (&cluster.history, shared[&keyspace.table()].clone());
-            if !self.node.read_eligibility.is_eligible() && !history.is_settled() {
-                // After data loss, sync with the replicas of every active layout. Otherwise the
-                // transition would keep waiting for this node to count toward read quorums.
-                let both = history.shared_partitions(keyspace.id(), self.node.uid, self.peer.uid);
-                let span =
-                    |partition| Span::for_partition(partition, 1 << history.partition_bits());
-                spans = both.into_iter().map(span).collect();
-                spans.dedup(); // several partitions can share a Merkle leaf
-            } else if !history.is_settled() {
-                // Skip partitions in transition. They are left to rebalancing, because repair is
-                // not rate limited.
-                spans.retain(|span| history.configs(keyspace.id(), span.first_token()).len() == 1);
-            }
+            let spans =
+                self.adjust_for_transitions(keyspace.id(), shared[&keyspace.table()].clone());
+
             // A node outside the keyspace's regions has no promises to adopt.
-            let is_outside =
-                |uid| history.region_of(uid).is_some_and(|it| !keyspace.is_in_region(it));
+            let is_outside = |uid| {
+                cluster.history.region_of(uid).is_some_and(|region| !keyspace.is_in_region(region))
+            };
             if !spans.is_empty() || !(is_outside(self.node.uid) || is_outside(self.peer.uid)) {
                 self.compare_keyspace(keyspace.id(), spans).await?;
             }
         }
         self.recheck_suspect_leaves().await
+    }
+
+    /// Returns the spans to compare, given those that both nodes replicate in the newest layout.
+    fn adjust_for_transitions(&self, keyspace: KeyspaceId, mut spans: Vec<Span>) -> Vec<Span> {
+        let history = &self.cluster.history;
+        if history.is_settled() {
+            return spans;
+        }
+
+        // Partitions in transition are left to rebalancing, because repair is not rate limited.
+        if self.node.read_eligibility.is_eligible() {
+            spans.retain(|span| history.configs(keyspace, span.first_token()).len() == 1);
+            return spans;
+        }
+
+        // After data loss, sync with the replicas of every active layout. Otherwise the transition would
+        // keep waiting for this node to count toward read quorums.
+        let partitions = history.shared_partitions(keyspace, self.node.uid, self.peer.uid);
+        let to_span = |partition| Span::for_partition(partition, 1 << history.partition_bits());
+        let mut spans = Vec::from_iter(partitions.into_iter().map(to_span));
+        spans.dedup(); // several partitions can share a Merkle leaf
+        spans
     }
 
     /// Compares and repairs the given Merkle leaf ranges. During a layout transition, then checks
@@ -260,6 +272,7 @@ impl AntiEntropyRound<'_> {
         let mut has_copied = false;
         loop {
             let pending = descent.next_spans();
+
             // After a checkpoint, a few hashes verify the copied ranges. Comparing their leaves
             // immediately would cost more than the copy did.
             if pending.is_empty() && std::mem::take(&mut has_copied) {
@@ -271,6 +284,8 @@ impl AntiEntropyRound<'_> {
             if pending.is_empty() {
                 return self.adopt_peer_promises(keyspace).await;
             }
+
+            // The first comparison of a round makes both nodes include their recent writes.
             self.back_off().await?;
             let fresh = !self.is_fresh;
             let ours = self.read_local_hashes(keyspace, &pending, fresh);
@@ -278,6 +293,7 @@ impl AntiEntropyRound<'_> {
             let (ours, theirs) = join(ours, theirs).await;
             let leaves = descent.compare_hashes(&pending, &ours?, &theirs?);
             self.is_fresh = true;
+
             if may_copy && self.copy_missing_ranges(keyspace, &leaves).await? > 0 {
                 has_copied = true;
                 continue;
@@ -579,99 +595,86 @@ impl AntiEntropyRound<'_> {
             let keys = rest.split_off(..window.min(rest.len())).unwrap_or_default();
             self.back_off().await?;
             let outcomes = join_all(keys.iter().map(|key| self.repair_key(key))).await;
+            self.record_outcomes(keyspace, keys, outcomes);
+
             // A distant peer needs more keys in flight, as long as the objects are small.
             let fitting = WINDOW_BYTES / self.largest_bytes.load(Ordering::Relaxed).max(1);
             window = fitting.clamp(KEYS_MAX, KEYS_MAX * pipeline_depth(self.peer.round_trip()));
-            let repaired =
-                outcomes.iter().filter(|it| matches!(it, KeyRepairOutcome::Repaired)).count()
-                    as u64;
-            if let Some(on_repaired) = self.on_repaired {
-                on_repaired(repaired);
-            }
-            for (key, it) in keys.iter().zip(outcomes) {
-                self.unsent += u64::from(matches!(it, KeyRepairOutcome::Unsent));
-                if let KeyRepairOutcome::Failed(reason) = it {
-                    (self.unrepaired, self.last_error) = (self.unrepaired + 1, reason);
+        }
+        Ok(())
+    }
+
+    fn record_outcomes(
+        &mut self,
+        keyspace: KeyspaceId,
+        keys: &[Key],
+        outcomes: Vec<KeyRepairOutcome>,
+    ) {
+        let mut repaired = 0;
+        for (key, outcome) in keys.iter().zip(outcomes) {
+            match outcome {
+                KeyRepairOutcome::Equal => {}
+                KeyRepairOutcome::Repaired => repaired += 1,
+                KeyRepairOutcome::Unsent => self.unsent += 1,
+                KeyRepairOutcome::Failed(reason) => {
+                    self.unrepaired += 1;
+                    self.last_error = reason;
                     self.divergent.add_key(keyspace, key.token());
                 }
             }
         }
-        Ok(())
+
+        if let Some(on_repaired) = self.on_repaired {
+            on_repaired(repaired);
+        }
     }
 
     /// Merges the local and remote copies of a key, and writes the result to each node whose copy
     /// is stale. Corrupt copies are also repaired.
     async fn repair_key(&self, key: &Key) -> KeyRepairOutcome {
+        self.try_repair_key(key).await.unwrap_or_else(KeyRepairOutcome::Failed)
+    }
+
+    async fn try_repair_key(&self, key: &Key) -> Result<KeyRepairOutcome, String> {
+        let node = self.node;
         let deadline = clock::now() + KEY_TIMEOUT;
-        let (node, cluster, peer) = (self.node, self.cluster, self.peer.uid);
-        // A round that precedes dropping a partition only has to bring the peer up to date.
-        let is_dropping = self.on_repaired.is_none() && self.transition.is_none();
+
+        // Without this check, every round on a full disk would fetch all missing values, only to discard them.
         let is_full = !node.store.has_space_for(CopyPriority::Background);
-        if is_full && !is_dropping && matches!(node.store.read_outline_or_full(key), Ok(None)) {
-            // Otherwise every round would fetch all missing values, only to discard them.
-            let paused = errors::no_space_for_copies(&node.name());
-            return KeyRepairOutcome::Failed(format_failure(paused));
+        if is_full
+            && !self.precedes_drop()
+            && matches!(node.store.read_outline_or_full(key), Ok(None))
+        {
+            return Err(format_failure(errors::no_space_for_copies(&node.name())));
         }
-        let ours =
-            read_with_repair(node, cluster, ReplicaTarget::bulk(node.uid), key, None, deadline);
-        let theirs =
-            read_with_repair(node, cluster, ReplicaTarget::bulk(peer), key, None, deadline);
-        let (ours, theirs) = join(ours, theirs).await;
-        let (ours, theirs) = match (self.extract_object(ours), self.extract_object(theirs)) {
-            (Ok(ours), Ok(theirs)) => (ours, theirs),
-            (Err(error), _) => {
-                return build_failed_outcome(
-                    "failed to read the key from the local replica",
-                    &error,
-                );
-            }
-            (_, Err(error)) => {
-                return build_failed_outcome("failed to read the key from the peer", &error);
-            }
-        };
+
         // If this node is taking over the peer's data, whatever the peer has lost is missing here
         // too. Mark the copy as partial so that the key does not appear absent.
-        let takes_over = self.transition.is_some()
-            || (self.on_repaired.is_some() && !node.read_eligibility.is_eligible());
+        let (ours, theirs) = self.read_both_copies(key, deadline).await?;
+        let takes_over = self.takes_over();
         let is_missing = takes_over && theirs.is_partial() && !ours.is_partial();
         let theirs = theirs.with_partial(is_missing);
+
         let mut merged = ours.clone();
         merged.merge(&theirs);
         self.largest_bytes.fetch_max(merged.encoded_len(), Ordering::Relaxed);
-        let (we_lack, they_lack) = (!ours.agrees_with(&merged), !theirs.agrees_with(&merged));
-        let sent = if !they_lack {
-            Ok(())
-        } else if self.peer.is_disk_full() && merged.adds_values_to(&theirs) {
-            Err(CallError::Refused(errors::no_space_for_copies(&cluster.name_of(peer))))
-        } else {
-            merge_remote(node, cluster, ReplicaTarget::bulk(peer), key, &merged, deadline).await
-        };
-        let is_unsent = match sent {
-            Ok(()) => false,
-            // A full peer may still have writes that this node needs.
-            Err(error) if error.is_disk_full() && !is_dropping => true,
-            Err(error) => {
-                return build_failed_outcome(
-                    "failed to send the merged object to the peer",
-                    &error,
-                );
-            }
-        };
-        let owed = (takes_over && key.keyspace().is_linearizable()).then(|| theirs.clone());
+        let we_lack = !ours.agrees_with(&merged);
+        let they_lack = !theirs.agrees_with(&merged);
+        let is_unsent = they_lack && !self.send_to_peer(key, &merged, &theirs, deadline).await?;
+
         // A former replica that is no longer a holder, or whose disk is full, hands off its copy
         // but may not update it.
-        let is_handoff = !takes_over
-            && ((is_dropping && is_full)
-                || !cluster.history.holders().may_store(node.uid, key.keyspace(), key.token()));
+        let may_store =
+            || self.cluster.history.holders().may_store(node.uid, key.keyspace(), key.token());
+        let is_handoff = !takes_over && ((self.precedes_drop() && is_full) || !may_store());
         if is_handoff && we_lack && !they_lack {
-            return KeyRepairOutcome::Repaired;
+            return Ok(KeyRepairOutcome::Repaired);
         }
-        if (we_lack || is_missing)
-            && !is_handoff
-            && let Err(failure) = merge_local(node, key, theirs, Lane::Bulk).await
-        {
-            return KeyRepairOutcome::Failed(format_failure(failure));
+        let owed = (takes_over && key.keyspace().is_linearizable()).then(|| theirs.clone());
+        if (we_lack || is_missing) && !is_handoff {
+            merge_local(node, key, theirs, Lane::Bulk).await.map_err(format_failure)?;
         }
+
         // A Paxos round would store the value on the full peer, so it runs only if this node needs it.
         let outcome = if key.keyspace().is_linearizable() && (takes_over || !is_unsent) {
             self.repair_register(key, !we_lack && !they_lack, owed, deadline).await
@@ -680,9 +683,66 @@ impl AntiEntropyRound<'_> {
         } else {
             KeyRepairOutcome::Equal
         };
-        match outcome {
+        Ok(match outcome {
             KeyRepairOutcome::Repaired if is_unsent => KeyRepairOutcome::Unsent,
             outcome => outcome,
+        })
+    }
+
+    /// Returns whether the round precedes dropping a partition, and so only has to update the peer.
+    fn precedes_drop(&self) -> bool {
+        self.on_repaired.is_none() && self.transition.is_none()
+    }
+
+    /// Returns whether this node is a new replica or is recovering, and so relies on the peer's data.
+    fn takes_over(&self) -> bool {
+        self.transition.is_some()
+            || (self.on_repaired.is_some() && !self.node.read_eligibility.is_eligible())
+    }
+
+    /// Returns this node's copy of a key and the peer's.
+    async fn read_both_copies(
+        &self,
+        key: &Key,
+        deadline: Instant,
+    ) -> Result<(Object, Object), String> {
+        let read = |uid| {
+            read_with_repair(self.node, self.cluster, ReplicaTarget::bulk(uid), key, None, deadline)
+        };
+        let (ours, theirs) = join(read(self.node.uid), read(self.peer.uid)).await;
+
+        let extract = |copy, source: &str| {
+            let describe = |error: CallError| {
+                format!("failed to read the key from {source}: {}", error.describe())
+            };
+            self.extract_object(copy).map_err(describe)
+        };
+        Ok((extract(ours, "the local replica")?, extract(theirs, "the peer")?))
+    }
+
+    /// Replaces the peer's copy, `theirs`, with `merged`. Returns `false` if the peer has no disk space.
+    async fn send_to_peer(
+        &self,
+        key: &Key,
+        merged: &Object,
+        theirs: &Object,
+        deadline: Instant,
+    ) -> Result<bool, String> {
+        let peer = self.peer.uid;
+        let sent = if self.peer.is_disk_full() && merged.adds_values_to(theirs) {
+            Err(CallError::Refused(errors::no_space_for_copies(&self.cluster.name_of(peer))))
+        } else {
+            merge_remote(self.node, self.cluster, ReplicaTarget::bulk(peer), key, merged, deadline)
+                .await
+        };
+
+        match sent {
+            Ok(()) => Ok(true),
+            // A full peer may still have writes that this node needs.
+            Err(error) if error.is_disk_full() && !self.precedes_drop() => Ok(false),
+            Err(error) => {
+                Err(format!("failed to send the merged object to the peer: {}", error.describe()))
+            }
         }
     }
 
@@ -700,8 +760,7 @@ impl AntiEntropyRound<'_> {
     /// - Later Paxos decisions do not depend on any state that this node is missing.
     /// - The copies of a frequently written key might never be equal.
     /// - Waiting could deadlock. Updating the peer may require this node's Paxos vote, but this
-    ///   node
-    ///   cannot vote until it is in sync.
+    ///   node cannot vote until it is in sync.
     async fn repair_register(
         &self,
         key: &Key,
@@ -780,10 +839,6 @@ impl AntiEntropyRound<'_> {
             tokio::time::sleep(BACKOFF_STEP).await;
         }
     }
-}
-
-fn build_failed_outcome(description: &str, error: &CallError) -> KeyRepairOutcome {
-    KeyRepairOutcome::Failed(format!("{description}: {}", error.describe()))
 }
 
 fn format_failure(failure: Failure) -> String {

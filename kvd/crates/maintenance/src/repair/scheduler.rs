@@ -110,6 +110,18 @@ impl PeerRepairState {
     }
 }
 
+/// Describes the keys that a complete round has left divergent, if there are any.
+fn describe_leftovers(round: &AntiEntropyRound<'_>) -> Option<String> {
+    if round.unrepaired > 0 {
+        return Some(format!(
+            "failed to repair {} divergent keys: {}",
+            round.unrepaired, round.last_error
+        ));
+    }
+    (round.unsent > 0)
+        .then(|| format!("the peer has no disk space for {}", counted(round.unsent, "key")))
+}
+
 impl RepairScheduler {
     /// Creates the anti-entropy scheduler for a node.
     pub fn new(
@@ -132,9 +144,6 @@ impl RepairScheduler {
     /// Runs anti-entropy rounds until the node stops.
     #[boxed]
     pub async fn run(self: Arc<Self>) {
-        let node = &self.node;
-        let read_revoked_at =
-            || (!node.read_eligibility.is_eligible()).then(|| node.read_eligibility.revoked_at());
         // A peer stays in this set after it has caught up, because a round with it may be older.
         let mut also_lost = BTreeSet::new();
         let mut next_remote_round = clock::now();
@@ -143,86 +152,111 @@ impl RepairScheduler {
                 () = self.wakeup.notified() => {}
                 () = clock::sleep_until_tick(POLL_INTERVAL) => {}
             }
-            let Ok(cluster) = node.cluster() else { continue };
-            if !node.fence().is_open() {
+            let Ok(cluster) = self.node.cluster() else { continue };
+            if !self.node.fence().is_open() {
                 continue;
             }
-            let revoked_at = read_revoked_at();
-            if let Some(at) = revoked_at {
-                let matched = self.peers_in_sync_since(at, cluster.layout.id());
-                also_lost.extend(
-                    cluster.neighbor_peers().filter(|it| it.has_lost_data()).map(|it| it.uid),
-                );
-                self.advance_recovery(&cluster, at, &matched, &also_lost).await;
+
+            let revoked_at = self.read_revoked_at();
+            if let Some(revoked_at) = revoked_at {
+                let matched = self.peers_in_sync_since(revoked_at, cluster.layout.id());
+                let lost = cluster.neighbor_peers().filter(|peer| peer.has_lost_data());
+                also_lost.extend(lost.map(|peer| peer.uid));
+                self.advance_recovery(&cluster, revoked_at, &matched, &also_lost).await;
             } else {
                 also_lost.clear();
             }
-            // A node that has lost data may also need the replicas of older layouts.
-            let mut partners = match revoked_at.is_some() || cluster.is_small() {
-                true if cluster.is_sparse => {
-                    Vec::from_iter(cluster.history.topology().co_replicas(node.uid))
-                }
-                true => cluster.peers.keys().copied().collect(),
-                false => self.peers_sharing_partitions(&cluster),
-            };
-            if cluster.is_sparse {
-                // Start with the local region, and at a different peer than the other nodes do.
-                partners
-                    .sort_by_cached_key(|uid| (!cluster.neighbors.contains(uid), *uid < node.uid));
-            }
+
+            let partners = self.list_partners(&cluster, revoked_at);
             for peer in partners.iter().filter_map(|uid| cluster.peers.get(uid)) {
-                // Reload the cluster state, because the layout may have changed during the previous
-                // round.
-                let Ok(cluster) = node.cluster() else { break };
-                let (layout, revoked_at) = (cluster.layout.id(), read_revoked_at());
-                let connected_ms = peer.connected_ms();
-                if !peer.is_usable() || node.admission.is_stopping() {
-                    continue;
-                }
-                let (is_due, is_requested) = {
-                    let mut pairs = self.pairs.lock();
-                    let pair = pairs.entry(peer.uid).or_default();
-                    (
-                        pair.is_due(self.interval, revoked_at, layout, connected_ms, clock::now()),
-                        pair.is_requested,
-                    )
-                };
-                // A peer that is recovering from this node runs its own rounds, which copy in bulk.
-                // A concurrent round from this side would send the same keys one by one. The peer
-                // awaits no replica until it has first reported its progress.
-                let is_source = revoked_at.is_none()
-                    && peer.recovery().is_some_and(|recovery| {
-                        recovery.awaited.is_empty() || recovery.awaited.contains(&node.uid)
-                    });
-                if !is_due || (is_source && !is_requested) {
-                    continue;
-                }
-                if is_requested || revoked_at.is_some() || cluster.is_small() {
-                    self.run_round(&cluster, peer, connected_ms, Duration::ZERO).await;
-                    continue;
-                }
-                // A round with any other peer opens a link to another region. Spread those rounds
-                // over half the interval, so that they cannot hold up the rounds with neighbors.
-                let is_neighbor = cluster.neighbors.contains(&peer.uid);
-                if !is_neighbor {
-                    if clock::now() + POLL_INTERVAL < next_remote_round {
-                        continue;
-                    }
-                    let remote = partners.len().saturating_sub(cluster.neighbors.len()).max(1);
-                    let spacing = self.interval.unwrap_or_default() / (2 * remote as u32);
-                    next_remote_round =
-                        next_remote_round.max(clock::now()) + spacing.min(REMOTE_ROUND_SPACING_MAX);
-                }
-                // The round must cover the writes that the peer missed before it connected.
-                let connected_for = clock::now_ms().saturating_sub(connected_ms);
-                let slack = Duration::from_millis(connected_for).min(TREE_AGE_MAX);
-                let slack = slack.min(self.interval.unwrap_or_default() / 10);
-                self.run_round(&cluster, peer, connected_ms, slack).await;
-                if is_neighbor {
-                    tokio::time::sleep(node.process.scale_timeout(ROUND_PAUSE.min(slack))).await;
-                }
+                // The layout may have changed during the previous round.
+                let Ok(cluster) = self.node.cluster() else { break };
+                self.run_round_if_due(&cluster, peer, partners.len(), &mut next_remote_round).await;
             }
         }
+    }
+
+    /// Returns the time at which this node lost data, unless it has recovered.
+    fn read_revoked_at(&self) -> Option<Instant> {
+        let eligibility = &self.node.read_eligibility;
+        (!eligibility.is_eligible()).then(|| eligibility.revoked_at())
+    }
+
+    /// Returns the peers to compare with, in order.
+    fn list_partners(&self, cluster: &Arc<Cluster>, revoked_at: Option<Instant>) -> Vec<Uid> {
+        // A node that has lost data may also need the replicas of older layouts.
+        let mut partners = if revoked_at.is_none() && !cluster.is_small() {
+            self.peers_sharing_partitions(cluster)
+        } else if cluster.is_sparse {
+            Vec::from_iter(cluster.history.topology().co_replicas(self.node.uid))
+        } else {
+            cluster.peers.keys().copied().collect()
+        };
+
+        if cluster.is_sparse {
+            // Start with the local region, and at a different peer than the other nodes do.
+            partners
+                .sort_by_cached_key(|uid| (!cluster.neighbors.contains(uid), *uid < self.node.uid));
+        }
+        partners
+    }
+
+    async fn run_round_if_due(
+        &self,
+        cluster: &Arc<Cluster>,
+        peer: &Arc<Peer>,
+        partner_count: usize,
+        next_remote_round: &mut Instant,
+    ) {
+        if !peer.is_usable() || self.node.admission.is_stopping() {
+            return;
+        }
+
+        let (revoked_at, connected_ms) = (self.read_revoked_at(), peer.connected_ms());
+        let (is_due, is_requested) = self.with_peer_state(peer.uid, |pair| {
+            let layout = cluster.layout.id();
+            (
+                pair.is_due(self.interval, revoked_at, layout, connected_ms, clock::now()),
+                pair.is_requested,
+            )
+        });
+        let is_source = revoked_at.is_none() && self.is_recovering_from_here(peer);
+        if !is_due || (is_source && !is_requested) {
+            return;
+        }
+        if is_requested || revoked_at.is_some() || cluster.is_small() {
+            return self.run_round(cluster, peer, connected_ms, Duration::ZERO).await;
+        }
+
+        // A round with a peer that is not a neighbor opens a link to another region. Spread those rounds
+        // over half the interval, so that they cannot hold up the rounds with neighbors.
+        let interval = self.interval.unwrap_or_default();
+        let is_neighbor = cluster.neighbors.contains(&peer.uid);
+        if !is_neighbor {
+            if clock::now() + POLL_INTERVAL < *next_remote_round {
+                return;
+            }
+            let remote_count = partner_count.saturating_sub(cluster.neighbors.len()).max(1);
+            let spacing = (interval / (2 * remote_count as u32)).min(REMOTE_ROUND_SPACING_MAX);
+            *next_remote_round = clock::now().max(*next_remote_round) + spacing;
+        }
+
+        // The round must cover the writes that the peer missed before it connected.
+        let connected_for = Duration::from_millis(clock::now_ms().saturating_sub(connected_ms));
+        let slack = connected_for.min(TREE_AGE_MAX).min(interval / 10);
+        self.run_round(cluster, peer, connected_ms, slack).await;
+        if is_neighbor {
+            tokio::time::sleep(self.node.process.scale_timeout(ROUND_PAUSE.min(slack))).await;
+        }
+    }
+
+    /// Returns whether `peer` is recovering from this node. It then runs its own rounds, which copy in
+    /// bulk, and a concurrent round from this side would send the same keys one by one.
+    fn is_recovering_from_here(&self, peer: &Peer) -> bool {
+        // The peer awaits no replica until it has first reported its progress.
+        peer.recovery().is_some_and(|recovery| {
+            recovery.awaited.is_empty() || recovery.awaited.contains(&self.node.uid)
+        })
     }
 
     /// Makes this node count toward the read quorums of the partitions that it has recovered since
@@ -281,6 +315,7 @@ impl RepairScheduler {
             pair.view.running = true;
             (pair.view.started_at_ms, pair.view.repaired_last) = (began_ms, 0);
         });
+
         let on_repaired = |keys| {
             self.with_peer_state(peer.uid, |pair| {
                 pair.view.repaired += keys;
@@ -290,41 +325,24 @@ impl RepairScheduler {
         let mut round = AntiEntropyRound::new(node, &self.tree, cluster, peer, Some(&on_repaired));
         round.horizon = (!slack.is_zero()).then(|| began - slack);
         let outcome = round.compare_and_repair().await;
-        let is_recovery_aborted = outcome.is_err() && !node.read_eligibility.is_eligible();
+
         let is_clean = outcome.is_ok() && round.unrepaired == 0;
-        let error = match outcome {
-            Err(why) => why,
-            Ok(()) if round.unrepaired > 0 => {
-                format!(
-                    "failed to repair {} divergent keys: {}",
-                    round.unrepaired, round.last_error
-                )
-            }
-            Ok(()) if round.unsent > 0 => {
-                format!("the peer has no disk space for {}", counted(round.unsent, "key"))
-            }
-            Ok(()) => String::new(),
+        let is_recovery_aborted = outcome.is_err() && !node.read_eligibility.is_eligible();
+        let error = outcome.err().or_else(|| describe_leftovers(&round));
+        let delay = if is_recovery_aborted {
+            backoff::RECOVERY_ROUND
+        } else {
+            self.choose_delay(error.as_deref())
         };
-        let (rebuilt, left, name) =
-            (round.rebuilt, round.unrepaired + round.unsent, cluster.name_of(peer.uid));
-        let delay = match self.interval {
-            _ if is_recovery_aborted => backoff::RECOVERY_ROUND,
-            Some(interval) if !error.is_empty() => interval.min(backoff::EXPENSIVE_WORK),
-            // Add jitter so that the rounds are spread out, while staying within the target
-            // interval.
-            Some(interval) => {
-                interval * 3 / 4
-                    + interval.mul_f64(clock::random_u64() as f64 / u64::MAX as f64 / 5.0)
-            }
-            None => backoff::EXPENSIVE_WORK,
-        };
+
+        let (rebuilt, left) = (round.rebuilt, round.unrepaired + round.unsent);
         let repaired = self.with_peer_state(peer.uid, |pair| {
             pair.due = Some(began + delay);
             pair.view.running = false;
             pair.view.ended_at_ms = clock::now_ms();
             pair.view.rounds += 1;
             pair.view.leaves_set_right += rebuilt;
-            if error.is_empty() {
+            if error.is_none() {
                 // Use the start time, because writes that arrived later were not necessarily
                 // compared.
                 pair.view.matched_at_ms = began_ms - slack.as_millis() as u64;
@@ -334,9 +352,11 @@ impl RepairScheduler {
                 pair.last_clean_round = Some((began - slack, cluster.layout.id()));
             }
             (pair.unrepaired, pair.ended_at) = (left, Some(clock::now()));
-            pair.view.error.clone_from(&error);
+            pair.view.error = error.clone().unwrap_or_default();
             pair.view.repaired_last
         });
+
+        let name = cluster.name_of(peer.uid);
         if repaired > 0 {
             let keys = counted(repaired, "key");
             node.events.add(Level::Ok, format!("anti-entropy with {name} repaired {keys}"));
@@ -344,9 +364,21 @@ impl RepairScheduler {
         if rebuilt > 0 {
             tracing::warn!(peer = name, leaves = rebuilt, "rebuilt incorrect Merkle tree leaves");
         }
-        if !error.is_empty() {
+        if let Some(error) = error {
             tracing::warn!(peer = name, why = error, "anti-entropy round did not complete");
         }
+    }
+
+    /// Returns the time from the start of a round that ended with `error` to the start of the next.
+    fn choose_delay(&self, error: Option<&str>) -> Duration {
+        let Some(interval) = self.interval else { return backoff::EXPENSIVE_WORK };
+        if error.is_some() {
+            return interval.min(backoff::EXPENSIVE_WORK);
+        }
+
+        // The jitter spreads the rounds out, while keeping them within the target interval.
+        let jitter = interval.mul_f64(clock::random_u64() as f64 / u64::MAX as f64 / 5.0);
+        interval * 3 / 4 + jitter
     }
 
     // === Admin commands ===
