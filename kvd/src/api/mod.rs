@@ -9,6 +9,8 @@ mod daemon;
 mod http;
 mod interpreter;
 mod kv;
+mod peer_calls;
+mod peer_dispatch;
 mod peer_reads;
 mod redis;
 mod reflection;

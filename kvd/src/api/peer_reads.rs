@@ -100,7 +100,7 @@ impl PeerRead {
         let until = corrupt::compute_repair_deadline(clock::now() + timeout);
 
         let work = async move { handlers::read_slow_path(&node, from, request, lane, until).await };
-        link.spawn_tracked_call(self.id, timeout, summary, catch_panic(work)).await;
+        link.spawn_call(self.id, timeout, summary, catch_panic(work)).await;
     }
 
     fn describe(&self) -> PeerCallSummary {

@@ -372,20 +372,9 @@ impl InboundConnection {
         Arc::clone(&self.helper_permits).try_acquire_owned().ok()
     }
 
-    /// Runs a call in its own task and sends its response. The work is cancelled after `timeout`.
+    /// Runs a call in its own task and sends its response. The work is cancelled after `timeout`. A call
+    /// that is part of a client request has a `summary`, with which it is logged if it is slow.
     pub fn spawn_call(
-        &self,
-        id: u64,
-        timeout: Duration,
-        work: impl Future<Output = Result<answer::Body, Failure>> + Send + 'static,
-    ) -> impl Future<Output = ()> {
-        self.spawn_tracked_call(id, timeout, None, work)
-    }
-
-    /// Handles a peer's call in its own task and sends the response, as [`Self::spawn_call`] does.
-    /// Also logs the call if it is slow. Use this method for calls that are part of a client
-    /// request.
-    pub fn spawn_tracked_call(
         &self,
         id: u64,
         timeout: Duration,
@@ -397,7 +386,7 @@ impl InboundConnection {
     }
 
     /// Handles several calls from a peer in a single task and sends a separate response for each.
-    /// Slow calls are logged, as in [`Self::spawn_tracked_call`].
+    /// Slow calls are logged, as in [`Self::spawn_call`].
     pub async fn spawn_calls(
         &self,
         calls: usize,
