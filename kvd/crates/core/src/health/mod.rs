@@ -10,6 +10,7 @@
 //! | [`rereplication`] | When a node that is down is marked out |
 //! | [`safety`] | Whether a node can be stopped safely |
 //! | [`forecast`] | The effect of a layout change on the replication of each keyspace |
+//! | [`plan_risk`] | Whether a layout change loses data |
 //! | [`suspicion`] | Nodes that are unreachable but not yet declared down |
 //! | [`crashes`] | Detection of crash loops |
 //! | [`fitness`] | The effect of sick nodes and faulty links on stop safety |
@@ -25,6 +26,7 @@ pub mod forecast;
 pub mod heavy_hitters;
 pub mod holders;
 pub mod lag;
+pub mod plan_risk;
 pub mod rereplication;
 pub mod safety;
 pub mod summary;

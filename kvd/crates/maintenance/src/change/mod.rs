@@ -10,6 +10,8 @@
 //! | `settings` | Validating the changes to the cluster settings |
 //! | `limits` | Rejecting plans that are too large |
 //! | `effects` | Estimating the effects: copies moved, duration and data loss |
+//! | `risks` | Describing the data that a plan loses |
+//! | `zones` | Checking the spread of replicas over zones |
 //! | `replication` | Describing the effects on the replicas and quorums of each keyspace |
 //! | `sizes` | Estimating data volumes and checking disk space |
 //! | `draft` | Building the layout that results from the changes |
@@ -36,10 +38,12 @@ pub(crate) mod redis;
 pub mod regions;
 pub(crate) mod replication;
 mod resolved;
+mod risks;
 mod settings;
 mod sizes;
 mod staleness;
 mod transfers;
+mod zones;
 
 pub use settings::settings_to_wire;
 pub use sizes::collect_local_sizes as sizes_here;
