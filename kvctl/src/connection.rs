@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use proto::client::Client;
 use proto::dial::Dial;
 use proto::format::hex;
+use proto::legacy::TlsProblem;
 use proto::natural;
 use proto::rpc::Rpc;
 use proto::shell;
@@ -528,25 +529,28 @@ fn connect_timeout(settings: &Settings) -> Duration {
 /// Suggests a fix for a failed TLS handshake, depending on whether kvctl rejected the server's
 /// certificate or the server rejected kvctl's.
 fn suggest_tls_fix(reason: &str) -> &'static str {
-    if reason.contains("does not use TLS") {
-        "remove --tls-ca (or KVCTL_TLS_CA, or tls.ca in the profile), or start the nodes with \
-         --tls-cert"
-    } else if reason.contains("requires TLS") || reason.contains("speaks TLS") {
-        // The first phrase comes from the client library, and the second from a node's listener.
-        "kvctl --tls-ca FILE status"
-    } else if reason.contains("our certificate") || reason.contains("client certificate") {
-        "use a client certificate that is currently valid and signed by a CA that the nodes trust\n\
-         kvctl --tls-cert FILE --tls-key FILE status"
-    } else if reason.contains("not signed by a trusted CA") {
-        "specify the CA that signed the node certificates\nkvctl --tls-ca FILE status"
-    } else if reason.contains("expired") || reason.contains("not valid yet") {
-        "install new certificates on the nodes and send SIGHUP to reload them, or correct this \
-         machine's clock"
-    } else if reason.contains("presented a certificate for") {
-        "issue node certificates for this host name, or connect using a name in the current certificates\n\
-         kvctl --endpoint HOST:PORT status"
-    } else {
-        "kvctl --tls-ca FILE --tls-cert FILE --tls-key FILE status"
+    match TlsProblem::from_message(reason) {
+        Some(TlsProblem::NodeUsesPlaintext) => {
+            "remove --tls-ca (or KVCTL_TLS_CA, or tls.ca in the profile), or start the nodes with \
+             --tls-cert"
+        }
+        Some(TlsProblem::NodeRequiresTls) => "kvctl --tls-ca FILE status",
+        Some(TlsProblem::ClientCertificate) => {
+            "use a client certificate that is currently valid and signed by a CA that the nodes trust\n\
+             kvctl --tls-cert FILE --tls-key FILE status"
+        }
+        Some(TlsProblem::UntrustedIssuer) => {
+            "specify the CA that signed the node certificates\nkvctl --tls-ca FILE status"
+        }
+        Some(TlsProblem::Validity) => {
+            "install new certificates on the nodes and send SIGHUP to reload them, or correct this \
+             machine's clock"
+        }
+        Some(TlsProblem::WrongName) => {
+            "issue node certificates for this host name, or connect using a name in the current certificates\n\
+             kvctl --endpoint HOST:PORT status"
+        }
+        _ => "kvctl --tls-ca FILE --tls-cert FILE --tls-key FILE status",
     }
 }
 

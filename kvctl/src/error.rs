@@ -155,7 +155,7 @@ impl Failure {
         (words.acks, words.needed) = (detail.acks, detail.needed);
         words.replicas = detail.replicas;
         // Earlier releases do not mention replacing a node that lost its data directory.
-        if words.code == "BLANK" && !words.advice.contains(" nodes replace ") {
+        if words.code == "BLANK" && proto::legacy::omits_node_replacement(&words.advice) {
             words.advice = proto::shell::advise_blank_node();
         }
         if let Some(force_flag) = words.advice.split(' ').find(|word| word.starts_with("--force="))

@@ -88,6 +88,28 @@ impl From<String> for DialError {
     }
 }
 
+/// A [`DialError`], together with the operating system's error if the TCP connection failed.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct StreamError {
+    /// The error to display.
+    pub error: DialError,
+    /// The kind of the operating system's error.
+    pub kind: Option<io::ErrorKind>,
+}
+
+impl From<DialError> for StreamError {
+    fn from(error: DialError) -> Self {
+        Self { error, kind: None }
+    }
+}
+
+impl From<io::Error> for StreamError {
+    fn from(error: io::Error) -> Self {
+        Self { error: root_cause(&error).into(), kind: Some(error.kind()) }
+    }
+}
+
 impl Dial {
     /// Opens a gRPC channel to the node at `address` (`host:port`), waiting at most `timeout`. The
     /// channel reconnects automatically. The `tune` callback can set additional endpoint options.
@@ -153,22 +175,36 @@ impl Dial {
         address: &str,
         timeout: Duration,
     ) -> Result<Box<dyn Stream>, DialError> {
+        self.try_stream(address, timeout).await.map_err(|failure| failure.error)
+    }
+
+    /// Like [`Self::stream`], but also reports why the TCP connection failed.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`StreamError`] if the connection cannot be established.
+    pub async fn try_stream(
+        &self,
+        address: &str,
+        timeout: Duration,
+    ) -> Result<Box<dyn Stream>, StreamError> {
         with_timeout(timeout, self.open_stream(address)).await
     }
 
     async fn connect(&self, address: &str, timeout: Duration) -> Result<Connection, DialError> {
         let greeted = async {
-            exchange_greetings(self.open_stream(address).await?, self.tls.is_some()).await
+            let stream = self.open_stream(address).await.map_err(|failure| failure.error)?;
+            exchange_greetings(stream, self.tls.is_some()).await
         };
         with_timeout(timeout, greeted).await
     }
 
-    async fn open_stream(&self, address: &str) -> Result<Box<dyn Stream>, DialError> {
+    async fn open_stream(&self, address: &str) -> Result<Box<dyn Stream>, StreamError> {
         let simulated = SIMULATED_NETWORK.with_borrow(|it| Some(it.as_ref()?(self.from, address)));
         if let Some(connecting) = simulated {
-            return Ok(connecting.await.map_err(|error| root_cause(&error))?);
+            return Ok(connecting.await?);
         }
-        let tcp = self.connect_tcp(address).await.map_err(|error| root_cause(&error))?;
+        let tcp = self.connect_tcp(address).await?;
         let Some(tls) = &self.tls else { return Ok(Box::new(tcp)) };
         let connector = TlsConnector::from(tls.config());
         let name = match tls.name() {
@@ -177,7 +213,7 @@ impl Dial {
         };
         match connector.connect(name, tcp).await {
             Ok(uses_tls) => Ok(Box::new(uses_tls)),
-            Err(error) => Err(DialError { why: words(&error), is_tls: is_of_tls(&error) }),
+            Err(error) => Err(DialError { why: words(&error), is_tls: is_of_tls(&error) }.into()),
         }
     }
 
@@ -217,14 +253,13 @@ fn find_default_source(to: SocketAddr) -> io::Result<IpAddr> {
     Ok(probe.local_addr()?.ip())
 }
 
-async fn with_timeout<T>(
+async fn with_timeout<T, E: From<DialError>>(
     timeout: Duration,
-    connecting: impl Future<Output = Result<T, DialError>>,
-) -> Result<T, DialError> {
-    match tokio::time::timeout(timeout, connecting).await {
-        Ok(connected) => connected,
-        Err(_) => Err(format!("did not respond within {} ms", timeout.as_millis()).into()),
-    }
+    connecting: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let timed_out =
+        || DialError::from(format!("did not respond within {} ms", timeout.as_millis()));
+    tokio::time::timeout(timeout, connecting).await.unwrap_or_else(|_| Err(timed_out().into()))
 }
 
 /// Returns the host part of `host:port` as a TLS server name.

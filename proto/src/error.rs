@@ -261,7 +261,7 @@ mod tests {
            ) {
                let [what, why, state, advice] = texts.try_into().unwrap();
                let replica = |(node, error, clock)| ReplicaAnswer { node, error, clock, ..Default::default() };
-               let sent = ErrorDetail { is_discarded: false,
+               let sent = ErrorDetail { is_discarded: false, cause: 0,
                    code: ErrorCode::QuorumUnmet as i32,
                    what: format!("put {what} needed W=2, got 1"),
                    why,

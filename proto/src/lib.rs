@@ -8,6 +8,7 @@
 //! - [`context`] encodes causal contexts as text.
 //! - [`dial`] opens a connection to one node, and [`tls`] configures TLS for it.
 //! - [`error`] encodes and decodes the typed error detail that every failed call carries.
+//! - [`legacy`] has the error messages that programs depend on.
 //! - [`profile`] reads the connection profiles of kvctl and kvtop.
 //! - [`mod@file`] writes output files at user-supplied paths.
 //! - [`histogram`] defines the buckets of latency histograms.
@@ -32,6 +33,7 @@ pub mod file;
 pub mod format;
 pub mod health;
 pub mod histogram;
+pub mod legacy;
 pub mod natural;
 pub mod op;
 pub mod ownership;

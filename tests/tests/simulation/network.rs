@@ -174,7 +174,7 @@ impl Network {
         let crosses_regions = self.crosses_regions(from, to);
         let flows = [(from, to), (to, from)]
             .map(|(from, to)| Arc::new(Flow { from, to, crosses_regions, pipe: Mutex::default() }));
-        let refused = || io::Error::other("Connection refused");
+        let refused = || io::Error::new(io::ErrorKind::ConnectionRefused, "Connection refused");
         let accept = self.register(target, &flows).ok_or_else(refused)?;
         if from != CLIENT {
             self.register(SocketAddr::new(from, 0), &flows).ok_or_else(refused)?;

@@ -10,7 +10,10 @@ use kvd_core::version::object::ForwardingId;
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::window::WriteWindow;
 use kvd_runtime::clock;
-use proto::v1::{CoordinateManyCall, ErrorCode, Outcome, WriteReply, answer, call, put_outcome};
+use proto::legacy::find_cause;
+use proto::v1::{
+    CoordinateManyCall, ErrorCause, ErrorCode, Outcome, WriteReply, answer, call, put_outcome,
+};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -216,7 +219,9 @@ fn classify_error(error: &CallError) -> ForwardFailure {
     };
     let CallError::Refused(failure) = error else { return ForwardFailure::NoResponse };
     match failure.code() {
-        Overloaded if *failure != errors::forwarded_write_expired() => ForwardFailure::Busy,
+        Overloaded if find_cause(failure) != ErrorCause::ForwardedWriteExpired => {
+            ForwardFailure::Busy
+        }
         LayoutStale | Overloaded => ForwardFailure::Stale,
         DiskFull | Draining | RecordBad | StorageFailed => ForwardFailure::Unavailable,
         ConditionFailed | ContextInvalid | ContextMismatch | KeyInvalid | KeyLost | NotANumber

@@ -15,7 +15,7 @@ pub use quorum::*;
 pub use request::*;
 
 use bytes::Bytes;
-use proto::v1::{ErrorCode, ErrorDetail, Outcome};
+use proto::v1::{ErrorCause, ErrorCode, ErrorDetail, Outcome};
 
 /// The error returned by a failed request. It is boxed because error details are large and rarely
 /// needed.
@@ -26,10 +26,16 @@ fn new_failure(code: ErrorCode, message: impl Into<String>, reason: impl Into<St
     Box::new(ErrorDetail { code: code.into(), what: message, why: reason, ..Default::default() })
 }
 
+/// Adds the cause by which programs distinguish `failure` from others with its code.
+pub fn with_cause(mut failure: Failure, cause: ErrorCause) -> Failure {
+    failure.set_cause(cause);
+    failure
+}
+
 fn mark_not_applied(mut failure: Failure) -> Failure {
     failure.outcome = Outcome::NotApplied.into();
     if failure.state.is_empty() {
-        failure.state = "no data was written".into();
+        failure.state = proto::legacy::NOTHING_WRITTEN.into();
     }
     failure
 }

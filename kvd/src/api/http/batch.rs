@@ -20,7 +20,8 @@ use kvd_net::listener::protocol::{Protocol, error_to_json};
 use proto::context;
 use proto::v1::batch_write::Write;
 use proto::v1::{
-    DeleteRequest, ErrorDetail, GetManyRequest, PutRequest, ScanItem, get_outcome, put_outcome,
+    DeleteRequest, ErrorCause, ErrorDetail, GetManyRequest, PutRequest, ScanItem, get_outcome,
+    put_outcome,
 };
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -36,10 +37,6 @@ const DOCUMENTS_MAX: usize = 2 * KEYS_MAX;
 /// Response header that reports how many operations in the batch failed.
 const FAILED_HEADER: HeaderName = HeaderName::from_static("kvd-failed");
 
-/// The error summary for an oversized batch. The batch handler matches on this string to select
-/// HTTP status 413.
-const TOO_LARGE: &str = "the batch is too large";
-
 pub(super) async fn handle_batch_request(
     daemon: &Arc<Daemon>,
     head: Parts,
@@ -48,7 +45,7 @@ pub(super) async fn handle_batch_request(
 ) -> Result<Response<Body>, Failure> {
     match execute_batch(daemon, head, body, keyspace).await {
         // The error code is ARGUMENT_INVALID, as over gRPC, which on its own maps to 400.
-        Err(failure) if failure.what == TOO_LARGE => {
+        Err(failure) if failure.cause() == ErrorCause::BatchTooLarge => {
             let mut response = Protocol::Http.error_response(&failure);
             *response.status_mut() = StatusCode::PAYLOAD_TOO_LARGE;
             Ok(response)
@@ -71,9 +68,10 @@ async fn execute_batch(
     let (strict, timeout_ms) = (params.parse_flag("strict")?, params.parse_timeout_ms()?);
     let (consistency, region) = (params.parse_consistency()?, params.parse_region()?);
     let too_large = |limit: String| {
-        errors::invalid_argument(
-            TOO_LARGE,
-            format!("the limit is {limit}; split it into smaller batches"),
+        let reason = format!("the limit is {limit}; split it into smaller batches");
+        errors::with_cause(
+            errors::invalid_argument("the batch is too large", reason),
+            ErrorCause::BatchTooLarge,
         )
     };
     let too_long = |_| too_large(format!("{BODY_BYTES_MAX} bytes"));

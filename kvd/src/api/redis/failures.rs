@@ -1,13 +1,13 @@
 //! Converts kvd's errors into Redis errors.
 
-use kvd_net::listener::read_memory;
 use kvd_redis::{Error, ErrorKind};
-use proto::v1::{ErrorCode, ErrorDetail, Outcome};
+use proto::legacy::find_cause;
+use proto::v1::{ErrorCause, ErrorCode, ErrorDetail, Outcome};
 
 /// Converts the failure of a request that had no effect.
 pub(super) fn to_error(failure: &ErrorDetail) -> Error {
     let kind = match failure.code() {
-        ErrorCode::Overloaded if failure.why == read_memory::WAIT_TIMED_OUT => {
+        ErrorCode::Overloaded if find_cause(failure) == ErrorCause::ReadMemoryExhausted => {
             ErrorKind::ReadMemory
         }
         ErrorCode::CertificateWanted => {

@@ -16,15 +16,16 @@ use kvd_core::membership::overlay::SMALL_CLUSTER_HEARTBEAT;
 use kvd_core::membership::peer_clock::PeerClock;
 use kvd_core::membership::sickness;
 use kvd_core::membership::start::StartCheck;
-use kvd_net::errors::CLUSTER_SPLIT;
+use kvd_net::errors::Failure;
 use kvd_runtime::sync::Mutex;
 use kvd_runtime::{backoff, clock};
 use prost::Message;
 use proto::PEER_MESSAGE_BYTES_MAX;
 use proto::client::root_cause;
 use proto::dial::Dial;
+use proto::legacy::find_cause;
 use proto::v1::replica_client::ReplicaClient;
-use proto::v1::{Answer, Call, ErrorCode, LinkReply, LinkRequest, Stamp, answer, call};
+use proto::v1::{Answer, Call, ErrorCause, ErrorCode, LinkReply, LinkRequest, Stamp, answer, call};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,9 +78,6 @@ const CLOSE_REASON_WAIT: Duration = Duration::from_millis(100);
 /// the link instead, unless a call is in flight.
 const BULK_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The reason given for closing an idle bulk link.
-pub(super) const IDLE: &str = "idle";
-
 /// Maximum time to wait for responses to the outstanding calls on a replaced connection.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -114,6 +112,7 @@ struct LinkActivity {
     last_timed_out: Option<Instant>,
     /// Whether the monitor is sleeping until the next heartbeat, and must be woken by a send.
     is_monitor_parked: bool,
+    is_closed_as_idle: bool,
     peer_clock: PeerClock,
 }
 
@@ -129,6 +128,7 @@ impl LinkActivity {
             last_sent: now,
             last_timed_out: None,
             is_monitor_parked: false,
+            is_closed_as_idle: false,
             peer_clock: PeerClock::default(),
         }
     }
@@ -136,12 +136,18 @@ impl LinkActivity {
 
 /// The reason why a link stopped running: it either failed or was replaced.
 pub(super) enum LinkOutcome {
-    /// The link failed. Contains the error message and a flag that is true if the peer ever
-    /// responded on this link.
-    Failed(String, bool),
+    Closed(LinkClosure),
     /// The link was replaced by the given connection. Calls that were already sent still receive
     /// their responses on the old connection.
     Replaced(Box<Connection>),
+}
+
+/// The circumstances in which a link was closed.
+pub(super) struct LinkClosure {
+    pub(super) reason: String,
+    pub(super) ever_responded: bool,
+    /// Whether this node closed a bulk link because it had no calls.
+    pub(super) is_idle: bool,
 }
 
 /// The state of one outbound connection over its lifetime.
@@ -196,8 +202,12 @@ impl Link {
             }
         };
         self.sent.fail_all(&reason);
-        let ever_received = self.activity.lock().ever_received;
-        LinkOutcome::Failed(reason, ever_received)
+        let activity = self.activity.lock();
+        LinkOutcome::Closed(LinkClosure {
+            reason,
+            ever_responded: activity.ever_received,
+            is_idle: activity.is_closed_as_idle,
+        })
     }
 
     /// Opens a replacement connection when this one reaches its maximum age or the certificates are
@@ -260,11 +270,13 @@ impl Link {
             match replies.next().await {
                 Ok(Some(reply)) => {
                     let stamp = reply.stamp.unwrap_or_default();
-                    if let Err(reason) = validate_peer_stamp(&self.node, &self.peer, &stamp) {
-                        if reason.starts_with(CLUSTER_SPLIT) {
+                    match validate_peer_stamp(&self.node, &self.peer, &stamp) {
+                        Ok(()) => {}
+                        Err(InvalidStamp::Split(failure)) => {
                             self.record_split();
+                            return format!("{}: {}", failure.what, failure.why);
                         }
-                        return reason;
+                        Err(InvalidStamp::Other(reason)) => return reason,
                     }
                     if let Err(error) =
                         levels::check_message_levels(&self.node, self.peer.uid, &stamp).await
@@ -328,7 +340,9 @@ impl Link {
                 Err(status) => {
                     match proto::error::detail(&status) {
                         Some(it) if it.code() == ErrorCode::Removed => self.record_removal_report(),
-                        Some(it) if it.what == CLUSTER_SPLIT => self.record_split(),
+                        Some(it) if find_cause(&it) == ErrorCause::ClusterSplit => {
+                            self.record_split()
+                        }
                         Some(it) if it.code() == ErrorCode::Stranger => self.introduce(),
                         Some(it) if it.code() == ErrorCode::NodeUnreachable => {
                             claims::on_suspected(&self.node)
@@ -541,7 +555,8 @@ impl Link {
         let mut activity = self.activity.lock();
         if activity.last_sent.elapsed() >= BULK_KEEPALIVE_INTERVAL {
             if unanswered.oldest.is_none() && !self.node.is_cluster_small() {
-                return Err(IDLE.into());
+                activity.is_closed_as_idle = true;
+                return Err("idle".into());
             }
             self.keepalive_due.notify_one();
         }
@@ -586,36 +601,45 @@ impl Link {
     }
 }
 
-fn validate_peer_stamp(node: &Node, peer: &Peer, stamp: &Stamp) -> Result<(), String> {
-    let cluster = node.cluster().map_err(|blank| blank.what)?;
+/// The reason why the sender of a response is not accepted as the expected peer.
+enum InvalidStamp {
+    /// The peer's layouts have diverged from this node's.
+    Split(Failure),
+    Other(String),
+}
+
+fn validate_peer_stamp(node: &Node, peer: &Peer, stamp: &Stamp) -> Result<(), InvalidStamp> {
+    let reject = |reason: String| Err(InvalidStamp::Other(reason));
+    let cluster = node.cluster().map_err(|blank| InvalidStamp::Other(blank.what))?;
+    let address = &peer.address;
+    if stamp.cluster_id[..] != cluster.id.to_bytes() {
+        return reject(format!(
+            "was not found at {address}: the node at that address belongs to another cluster"
+        ));
+    }
+    if stamp.uid[..] != peer.uid.to_bytes() {
+        return reject(format!(
+            "was not found at {address}: that address is in use by a different member of this cluster"
+        ));
+    }
+
+    // Two nodes that accuse each other would otherwise ignore each other forever.
     let start = start_from_wire(stamp.start.as_ref());
     let is_accused = stamp.forgot_starts > 0 || stamp.forgot_data;
-    match stamp {
-        _ if stamp.cluster_id[..] != cluster.id.to_bytes() => Err(format!(
-            "was not found at {}: the node at that address belongs to another cluster",
-            peer.address
-        )),
-        _ if stamp.uid[..] != peer.uid.to_bytes() => Err(format!(
-            "was not found at {}: that address is in use by a different member of this cluster",
-            peer.address
-        )),
-        // Two nodes that accuse each other would otherwise ignore each other forever.
-        _ if is_accused && start.is_some_and(|start| witness::must_yield(node, peer, start)) => {
-            Ok(())
+    if is_accused && start.is_some_and(|start| witness::must_yield(node, peer, start)) {
+        return Ok(());
+    }
+
+    // Ignore responses from a peer that runs on an older copy of its data and does not know it yet. It
+    // is informed over its own outbound link.
+    match start.map(|reported| witness::check_reported_start(node, &cluster, peer, reported)) {
+        Some(StartCheck::RolledBack(_)) => {
+            reject("is running on an older copy of its data directory".into())
         }
-        // Ignore responses from a peer that runs on an older copy of its data and does not know it
-        // yet. It is informed over its own outbound link.
-        _ => match start
-            .map(|reported| witness::check_reported_start(node, &cluster, peer, reported))
-        {
-            Some(StartCheck::RolledBack(_)) => {
-                Err("is running on an older copy of its data directory".into())
-            }
-            Some(StartCheck::LostWrites) => Err("has lost writes that were on its disk".into()),
-            Some(StartCheck::Newer | StartCheck::Known) | None => {
-                cluster.check_same_branch(stamp).map_err(|it| format!("{}: {}", it.what, it.why))
-            }
-        },
+        Some(StartCheck::LostWrites) => reject("has lost writes that were on its disk".into()),
+        Some(StartCheck::Newer | StartCheck::Known) | None => {
+            cluster.check_same_branch(stamp).map_err(InvalidStamp::Split)
+        }
     }
 }
 
@@ -626,27 +650,37 @@ pub(super) struct ConnectError {
     /// Whether the peer is running but uninitialized, for example because it missed the request to
     /// join the cluster.
     pub blank: bool,
+    /// Whether no process is listening at any of the peer's addresses.
+    pub is_refused: bool,
 }
 
 impl From<String> for ConnectError {
     fn from(reason: String) -> Self {
-        Self { why: reason, blank: false }
+        Self { why: reason, blank: false, is_refused: false }
     }
 }
 
 /// Connects to the first of a peer's addresses that responds.
 pub(super) async fn connect(node: &Node, peer: &Peer) -> Result<Connection, ConnectError> {
-    let mut reasons = BTreeSet::new();
+    let mut errors = Vec::new();
     for address in node.resolver.resolve(&peer.address).await? {
         match connect_to(node, peer, &address.to_string()).await {
-            Err(error) if !error.blank => reasons.insert(error.why),
+            Err(error) if !error.blank => errors.push(error),
             outcome => return outcome,
-        };
+        }
     }
+
     // Keep every reason, because a running peer may refuse connections on all but one address.
+    let reasons = BTreeSet::from_iter(errors.iter().map(|error| error.why.as_str()));
     let mut failure = ConnectError::from(Vec::from_iter(reasons).join("; "));
-    if let Some(error) = node.resolver.get(&peer.address).error {
-        failure.why += &format!(" (at its last known address, because DNS failed: {error})");
+    match node.resolver.get(&peer.address).error {
+        // The peer may be running at a new address.
+        Some(error) => {
+            failure.why += &format!(" (at its last known address, because DNS failed: {error})")
+        }
+        None => {
+            failure.is_refused = !errors.is_empty() && errors.iter().all(|error| error.is_refused)
+        }
     }
     Err(failure)
 }
@@ -686,8 +720,10 @@ async fn connect_native(
     address: &str,
     timeout: Duration,
 ) -> Result<Option<Connection>, ConnectError> {
-    let stream =
-        dial.stream(address, timeout).await.map_err(|error| normalize_error(&error.why))?;
+    let stream = dial.try_stream(address, timeout).await.map_err(|failure| ConnectError {
+        is_refused: failure.kind == Some(std::io::ErrorKind::ConnectionRefused),
+        ..normalize_error(&failure.error.why).into()
+    })?;
     let (mut reader, mut writer) = messages::split_stream(stream, &[]);
     let greeted = async {
         writer.send_greeting().await?;
@@ -735,7 +771,7 @@ async fn connect_grpc(
 
 fn connect_error_from_status(status: &Status) -> ConnectError {
     let blank = proto::error::detail(status).is_some_and(|d| d.code() == ErrorCode::Blank);
-    ConnectError { why: format_status(status), blank }
+    ConnectError { why: format_status(status), blank, is_refused: false }
 }
 
 fn format_status(status: &Status) -> String {

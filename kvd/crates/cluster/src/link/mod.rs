@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::node::lane::{CallReceiver, Lane};
 use crate::node::links::LaneReceivers;
 use crate::node::peer::Peer;
-use connection::{Connection, Link, LinkOutcome};
+use connection::{Connection, Link, LinkClosure, LinkOutcome};
 use kvd_runtime::task::boxed;
 use kvd_runtime::{backoff, clock};
 use std::pin::pin;
@@ -25,18 +25,15 @@ use std::time::Duration;
 /// that added the member can do so first. Every invitation carries the whole layout history.
 const INVITE_DELAY: Duration = Duration::from_secs(3);
 
-/// The reason for a link failure if no process is listening at any of the peer's addresses.
-const REFUSED: &str = "connection refused";
-
 /// Returns whether the last attempt to open a link to `peer` was refused.
 pub fn was_connection_refused(peer: &Peer) -> bool {
-    peer.unavailable_reason() == REFUSED
+    peer.is_refusing_connections()
 }
 
 /// Tries to connect to `peer`, and returns whether the attempt was refused.
 #[boxed]
 pub async fn is_connection_refused(node: &Node, peer: &Peer) -> bool {
-    connection::connect(node, peer).await.is_err_and(|error| error.why == REFUSED)
+    connection::connect(node, peer).await.is_err_and(|error| error.is_refused)
 }
 
 /// Runs each requested link in its own task until the node stops.
@@ -66,7 +63,7 @@ async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queu
         // Rarely used futures are boxed to keep idle links small.
         match Box::pin(connection::connect(node, peer)).await {
             Ok(connection) => {
-                let (reason, ever_responded) =
+                let LinkClosure { reason, ever_responded, .. } =
                     run_link(node, peer, Lane::Requests, connection, &mut call_queue).await;
                 if ever_responded {
                     backoff = backoff::REQUEST_LINK.first;
@@ -90,7 +87,12 @@ async fn maintain_request_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queu
                     record_link_failure(node, peer, &reason);
                 }
             }
-            Err(error) => record_link_failure(node, peer, &error.why),
+            Err(error) => {
+                record_link_failure(node, peer, &error.why);
+                if error.is_refused {
+                    peer.mark_refusing();
+                }
+            }
         }
         let pause = tokio::time::sleep(backoff / 2 + clock::jitter(backoff / 2));
         tokio::pin!(pause);
@@ -138,18 +140,18 @@ async fn maintain_bulk_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queue: 
         let run = async {
             match connection::connect(node, peer).await {
                 Ok(connection) => {
-                    run_link(node, peer, Lane::Bulk, connection, &mut call_queue).await.0
+                    let closure =
+                        run_link(node, peer, Lane::Bulk, connection, &mut call_queue).await;
+                    (!closure.is_idle).then_some(closure.reason)
                 }
-                Err(error) => error.why,
+                Err(error) => Some(error.why),
             }
         };
-        let (reason, pause) = tokio::select! {
-            reason = Box::pin(run) => (reason, backoff::BULK_LINK),
-            () = gone => (peer.unavailable_reason(), Duration::ZERO),
+        let (failure, pause) = tokio::select! {
+            failure = Box::pin(run) => (failure, backoff::BULK_LINK),
+            () = gone => (Some(peer.unavailable_reason()), Duration::ZERO),
         };
-        if reason == connection::IDLE {
-            continue;
-        }
+        let Some(reason) = failure else { continue };
         tracing::debug!(why = reason, "lost bulk connection to {}", node.name_of(peer.uid));
         call_queue.fail_all(&reason);
         tokio::time::sleep(pause).await;
@@ -157,20 +159,20 @@ async fn maintain_bulk_link(node: &Arc<Node>, peer: &Arc<Peer>, mut call_queue: 
 }
 
 /// Sends calls to a peer over `connection`, switching to a new connection whenever the current one
-/// is replaced. Returns when a connection fails, with the error message and a flag that is true if
-/// the peer ever responded.
+/// is replaced. Returns when a connection is closed.
 async fn run_link(
     node: &Arc<Node>,
     peer: &Arc<Peer>,
     lane: Lane,
     mut connection: Connection,
     call_queue: &mut CallReceiver,
-) -> (String, bool) {
+) -> LinkClosure {
     let mut responded_before = false;
     loop {
         match Link::new(node, peer, lane).drive(connection, call_queue).await {
-            LinkOutcome::Failed(reason, ever_responded) => {
-                return (reason, ever_responded || responded_before);
+            LinkOutcome::Closed(mut closure) => {
+                closure.ever_responded |= responded_before;
+                return closure;
             }
             LinkOutcome::Replaced(next) => (connection, responded_before) = (*next, true),
         }

@@ -168,15 +168,13 @@ pub fn change_undecided() -> Failure {
     failure
 }
 
-/// The summary of [`layouts_diverged`], which distinguishes it from other rejections of a peer.
-pub const CLUSTER_SPLIT: &str = "the cluster has split into two";
-
 /// Returns the error for a peer whose chain of layouts has diverged from this node's.
 pub fn layouts_diverged(epoch: u64) -> Failure {
     let reason = format!(
         "the two nodes have different versions of layout {epoch}, as happens when both sides of a forced recovery survive"
     );
-    let mut failure = new_failure(ErrorCode::Stranger, CLUSTER_SPLIT, reason);
+    let mut failure = new_failure(ErrorCode::Stranger, proto::legacy::CLUSTER_SPLIT, reason);
+    failure.set_cause(proto::v1::ErrorCause::ClusterSplit);
     failure.state = "both sides keep their data".into();
     failure.advice = "kvctl status".into();
     failure

@@ -1,11 +1,12 @@
 //! Errors that report the state of the node or of its storage.
 
-use super::{Failure, mark_not_applied, new_failure};
+use super::{Failure, mark_not_applied, new_failure, with_cause};
 use kvd_core::placement::layout::Keyspace;
 use proto::format::{counted, size, size_limit};
+use proto::legacy;
 use proto::shell;
 use proto::shell::quoted;
-use proto::v1::{ErrorCode, Outcome};
+use proto::v1::{ErrorCause, ErrorCode, Outcome};
 use std::time::Duration;
 
 /// Returns the error for a node that does not belong to a cluster yet.
@@ -132,8 +133,8 @@ pub fn keyspace_not_ready(reason: &str) -> Failure {
 
 /// Returns the error for a request that was rejected because the node is overloaded.
 pub fn node_overloaded(reason: &str) -> Failure {
-    let mut overloaded = new_failure(ErrorCode::Overloaded, "this node is overloaded", reason);
-    overloaded.advice = "retry after a short delay, or use another node".into();
+    let mut overloaded = new_failure(ErrorCode::Overloaded, legacy::OVERLOADED, reason);
+    overloaded.advice = legacy::OVERLOADED_ADVICE.into();
     mark_not_applied(overloaded)
 }
 
@@ -187,16 +188,21 @@ pub fn node_reported_removed() -> Failure {
 
 /// Returns the error for a forwarded write whose deadline passed before this node could apply it.
 pub fn forwarded_write_expired() -> Failure {
-    node_overloaded("the forwarded write was delayed for too long to be applied safely")
+    with_cause(node_overloaded(legacy::FORWARDED_WRITE_EXPIRED), ErrorCause::ForwardedWriteExpired)
+}
+
+/// Returns the error for a request that did not get the memory for a large value in time.
+pub fn read_memory_exhausted() -> Failure {
+    with_cause(node_overloaded(legacy::READ_MEMORY_EXHAUSTED), ErrorCause::ReadMemoryExhausted)
 }
 
 /// Returns the error for a write whose precedence was not chosen before its `Kvd-Not-After` time.
 pub fn write_window_expired() -> Failure {
     let reason =
         "the write was delayed past its Kvd-Not-After time and could replace a later write";
-    let mut expired = new_failure(ErrorCode::Overloaded, proto::window::EXPIRED, reason);
+    let mut expired = new_failure(ErrorCode::Overloaded, legacy::WRITE_WINDOW_EXPIRED, reason);
     expired.advice = "retry the write".into();
-    mark_not_applied(expired)
+    mark_not_applied(with_cause(expired, ErrorCause::WriteWindowExpired))
 }
 
 /// Returns the error for a write that was rejected because the coordinator's disk usage exceeds the

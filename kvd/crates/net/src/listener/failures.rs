@@ -3,16 +3,15 @@
 use crate::errors::{self, Failure};
 use futures_util::FutureExt;
 use kvd_runtime::panics;
-use proto::v1::{ErrorCode, ErrorDetail, Outcome};
+use proto::v1::{ErrorCause, ErrorCode, ErrorDetail, Outcome};
 use std::time::Duration;
-
-const UPLOAD_TIMED_OUT: &str = "the request body did not arrive in time";
 
 /// Returns the error for a request body that did not arrive in time. The handler has not acted on
 /// the request.
 pub fn upload_timed_out(limit: Duration) -> Failure {
     let reason = format!("the upload was still incomplete after {limit:?}");
-    let mut failure = errors::invalid_argument(UPLOAD_TIMED_OUT, reason);
+    let mut failure = errors::invalid_argument("the request body did not arrive in time", reason);
+    failure.set_cause(ErrorCause::UploadTimedOut);
     failure.advice = "retry over a faster connection, or send a smaller request".into();
     failure
 }
@@ -20,7 +19,7 @@ pub fn upload_timed_out(limit: Duration) -> Failure {
 /// Returns whether `failure` was created by [`upload_timed_out`] and should therefore be reported
 /// with HTTP status 408.
 pub fn is_upload_timeout(failure: &ErrorDetail) -> bool {
-    failure.code() == ErrorCode::ArgumentInvalid && failure.what == UPLOAD_TIMED_OUT
+    failure.cause() == ErrorCause::UploadTimedOut
 }
 
 /// Returns the error for a request whose handler exceeded the time limit. If the request is a

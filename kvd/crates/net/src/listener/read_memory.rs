@@ -35,10 +35,6 @@ const BATCH_BYTES: usize = 1024 * 1024;
 /// The interval at which background work checks whether other reads need its memory.
 const YIELD_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The reason in the error for a request that did not get its memory in time.
-pub const WAIT_TIMED_OUT: &str =
-    "timed out waiting for the memory to read a large value (see --client-mib)";
-
 tokio::task_local! {
     static CURRENT: ReadLease;
 }
@@ -116,7 +112,7 @@ impl ReadMemory {
         let permit = Arc::clone(&self.free_bytes).acquire_many_owned(permits);
         match timeout(deadline.saturating_duration_since(clock::now()) / 2, permit).await {
             Ok(permit) => Ok(permit.ok()),
-            Err(_) => Err(errors::node_overloaded(WAIT_TIMED_OUT)),
+            Err(_) => Err(errors::read_memory_exhausted()),
         }
     }
 
