@@ -1,8 +1,8 @@
 //! Parses and displays binary keys, and converts them to file names.
 
 use crate::args::{KeyArg, KeyArgs};
+use crate::encoding::{from_base64, from_hex};
 use crate::error::Failure;
-use crate::value::{from_base64, from_hex};
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use proto::KEY_BYTES_MAX;

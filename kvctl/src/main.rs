@@ -10,6 +10,7 @@ mod confirm;
 mod connection;
 mod context;
 mod counter;
+mod encoding;
 mod error;
 mod exit;
 mod help_groups;

@@ -5,9 +5,10 @@
 //! digest of their expected effects.
 
 use crate::change::Change;
+use crate::encoding::from_hex;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::value::{from_hex, write_file};
+use crate::value::write_file;
 use proto::format::hex;
 use proto::natural;
 use proto::v1::{self, ClusterView};

@@ -1,10 +1,9 @@
 //! Reads, verifies, encodes and displays binary values.
 
 use crate::args::PutArgs;
+use crate::encoding::{from_base64, from_hex};
 use crate::error::Failure;
 use crate::exit::Exit;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use proto::MESSAGE_BYTES_MAX;
 use proto::format::hex;
@@ -82,22 +81,6 @@ pub(crate) fn verify_checksum(key: &[u8], sibling: &Sibling) -> Result<(), Failu
 /// Returns the SHA-256 hash in hex.
 pub(crate) fn sha256_hex(bytes: &[u8]) -> String {
     hex(&Sha256::digest(bytes))
-}
-
-/// Encodes bytes as padded base64 with the standard alphabet.
-pub(crate) fn to_base64(bytes: &[u8]) -> String {
-    STANDARD.encode(bytes)
-}
-
-/// Decodes base64 text.
-pub(crate) fn from_base64(text: &str) -> Result<Vec<u8>, Failure> {
-    STANDARD.decode(text.trim()).map_err(|error| Failure::usage(format!("invalid base64: {error}")))
-}
-
-/// Decodes hex text.
-pub(crate) fn from_hex(text: &str) -> Result<Vec<u8>, Failure> {
-    proto::format::from_hex(text.trim().as_bytes())
-        .ok_or_else(|| Failure::usage("invalid hex: expected an even number of digits from 0-9a-f"))
 }
 
 /// Returns whether the bytes are text that a terminal can display safely.
@@ -196,6 +179,7 @@ fn stdin_rejection_reason() -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::encoding::to_base64;
     use proptest::prelude::*;
 
     proptest! {

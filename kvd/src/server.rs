@@ -15,7 +15,7 @@ use kvd_cluster::membership::detector::FailureDetector;
 use kvd_cluster::membership::{
     commit, consensus, exchange, levels, monitor, position, propagation, relocation, witness,
 };
-use kvd_cluster::node::links::OUTBOUND_CONNECTIONS_MAX;
+use kvd_cluster::node::peer::links::OUTBOUND_CONNECTIONS_MAX;
 use kvd_cluster::node::{Node, Security, clock_monitor, rejoin};
 use kvd_coordinator::batch::BatchExecutor;
 use kvd_coordinator::scan::ScanExecutor;

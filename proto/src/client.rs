@@ -18,6 +18,8 @@ use tonic::Status;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 
+pub use crate::error::root_cause;
+
 /// The time to wait for a pending connection attempt before also trying the next endpoint.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(200);
 
@@ -228,18 +230,6 @@ fn enable_keepalive(endpoint: Endpoint) -> Endpoint {
     endpoint
         .http2_keep_alive_interval(Duration::from_secs(10))
         .keep_alive_timeout(Duration::from_secs(5))
-}
-
-/// Returns the message of the innermost source error, without the OS error number. For example, it
-/// returns "Connection refused" instead of "transport error" or "Connection refused (os error
-/// 111)".
-pub fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut cause = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    let text = cause.to_string();
-    text.split(" (os error").next().unwrap_or_default().to_owned()
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //! enough, because the port may belong to a suspended process or to a server that uses another
 //! protocol.
 
-use crate::client::root_cause;
+use crate::error::root_cause;
 use crate::tls::{ClientTls, is_of_tls, words};
 use bytes::Bytes;
 use futures_util::TryFutureExt;

@@ -218,6 +218,18 @@ pub fn code_name(code: ErrorCode) -> &'static str {
     name.strip_prefix("ERROR_CODE_").unwrap_or(name)
 }
 
+/// Returns the message of the innermost source error, without the OS error number. For example, it
+/// returns "Connection refused" instead of "transport error" or "Connection refused (os error
+/// 111)".
+pub fn root_cause(error: &dyn std::error::Error) -> String {
+    let mut cause = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    let text = cause.to_string();
+    text.split(" (os error").next().unwrap_or_default().to_owned()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

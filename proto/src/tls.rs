@@ -310,7 +310,7 @@ pub fn words(error: &io::Error) -> String {
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
             "closed the connection during the TLS handshake".into()
         }
-        None => crate::client::root_cause(error),
+        None => crate::error::root_cause(error),
     }
 }
 

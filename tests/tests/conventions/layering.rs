@@ -5,10 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use tests::sources::{extract_production_lines, read_sources_under};
 
-/// The maximum number of files in a dependency cycle. Short cycles between files are allowed,
-/// because a few small files may form one logical unit.
-const CYCLE_FILES_MAX: usize = 3;
-
 /// A module's path within its crate, such as `["cluster", "heal"]`.
 type Module = Vec<String>;
 
@@ -33,14 +29,12 @@ fn module_dependencies_are_acyclic() {
             "{member}: too few modules found; the source layout may have changed"
         );
         for (folder, dependencies) in group_by_folder(&dependencies) {
-            for cycle in find_cycles(&dependencies) {
-                let of_files = cycle.iter().all(|it| !is_folder(member, &folder, it));
-                assert!(
-                    of_files && cycle.len() <= CYCLE_FILES_MAX,
-                    "{member}/src/{}: dependency cycle: {cycle:?}",
-                    folder.join("/")
-                );
-            }
+            let cycles = find_cycles(&dependencies);
+            assert!(
+                cycles.is_empty(),
+                "{member}/src/{}: dependency cycles: {cycles:?}",
+                folder.join("/")
+            );
         }
     }
 }
@@ -196,13 +190,4 @@ fn find_cycles(dependencies: &DependencyGraph) -> Vec<Vec<String>> {
     let circles: BTreeSet<Vec<String>> =
         dependencies.keys().collect::<Vec<_>>().iter().map(circle_of).collect();
     circles.into_iter().filter(|it| it.len() > 1).collect()
-}
-
-fn is_folder(member: &str, folder: &[String], name: &str) -> bool {
-    tests::sources::workspace_root()
-        .join(member)
-        .join("src")
-        .join(folder.join("/"))
-        .join(name)
-        .is_dir()
 }

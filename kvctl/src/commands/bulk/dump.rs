@@ -178,8 +178,8 @@ impl Dumper<'_> {
                 // Print one line per value even with -o json, because scripts read dumps line by
                 // line.
                 *text += &output::to_json_line(&Line {
-                    key_b64: value::to_base64(&item.key),
-                    value_b64: value::to_base64(&sibling.value),
+                    key_b64: crate::encoding::to_base64(&item.key),
+                    value_b64: crate::encoding::to_base64(&sibling.value),
                     context: context::to_text(&item.context),
                     value_type: sibling.stored_type().collection_name(),
                     expires_at_ms: Some(sibling.expires_at_ms).filter(|at_ms| *at_ms > 0),

@@ -111,7 +111,7 @@ impl FailedKey {
         Self {
             error: failure.code(),
             key: key::to_display_string(key),
-            key_b64: value::to_base64(key),
+            key_b64: crate::encoding::to_base64(key),
             line: None,
             file: None,
             words: failure.details(),

@@ -6,9 +6,9 @@ use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::key;
 use crate::output::table::{Cell, Table};
 use crate::output::{self, CommandResult, Envelope, warn_incomplete, warn_truncated};
-use crate::{key, value};
 use proto::traffic::{self, Section};
 use proto::v1::{GetTrafficRequest, TrafficReply};
 use schemars::JsonSchema;
@@ -164,7 +164,7 @@ fn to_json(report: TrafficReply) -> TrafficJson {
     let key = |keyspace, bytes: &[u8]| KeyJson {
         keyspace,
         key: key::to_display_string(bytes),
-        key_b64: value::to_base64(bytes),
+        key_b64: crate::encoding::to_base64(bytes),
     };
     let clients = report.clients.into_iter().map(|it| ClientJson {
         client: it.client,

@@ -7,9 +7,9 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::key;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{CommandResult, Envelope};
-use crate::{key, value};
 use proto::v1::{HotGroup, NodeState, NodeStats, NodeView};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -82,7 +82,7 @@ fn collect_hot_entries(node: &NodeView) -> Vec<HotEntry> {
             keyspace: group.keyspace.clone(),
             group: group_name,
             key,
-            name_b64: value::to_base64(&group.name),
+            name_b64: crate::encoding::to_base64(&group.name),
             share_ratio: round_ratio(group.share_ratio),
             requests_per_second: (group.share_ratio * hot.requests_per_second).round(),
             limits: hot.limits && at == 0,

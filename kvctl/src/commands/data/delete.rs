@@ -16,7 +16,7 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::{key, output, value};
+use crate::{key, output};
 use bytes::Bytes;
 use proto::v1::{DeleteRequest, Mode, OnlyIf};
 use schemars::JsonSchema;
@@ -155,7 +155,7 @@ fn report_absent(settings: &Settings, key: &[u8]) -> Result<(), Failure> {
     let answer = KeyAbsent {
         schema: "kvctl.delete/v1",
         key: key::to_display_string(key),
-        key_b64: value::to_base64(key),
+        key_b64: crate::encoding::to_base64(key),
         keyspace: settings.keyspace.clone(),
         existed: false,
     };

@@ -6,7 +6,7 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::{key, output, value};
+use crate::{key, output};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -34,7 +34,7 @@ pub(crate) async fn run(
         let answer = ExistsOutput {
             schema: "kvctl.exists/v1",
             key: key::to_display_string(&key),
-            key_b64: value::to_base64(&key),
+            key_b64: crate::encoding::to_base64(&key),
             keyspace: settings.keyspace.clone(),
             siblings: reply.siblings.len(),
             coordinator: reply.coordinator,

@@ -160,7 +160,7 @@ pub(crate) fn siblings_error(key: &[u8], siblings: &[Sibling], advice: &str) -> 
     )
     .lines(lines)
     .advice(advice)
-    .field("key_b64", value::to_base64(key).into())
+    .field("key_b64", crate::encoding::to_base64(key).into())
     .field("siblings", described.collect::<Vec<_>>().into())
 }
 
@@ -169,7 +169,7 @@ pub(crate) fn not_found_error(settings: &Settings, key: &[u8]) -> Failure {
     let message =
         format!("{} has no value in keyspace {}", key::to_display_string(key), settings.keyspace);
     Failure::new(Exit::NotFound, "NOT_FOUND", message)
-        .field("key_b64", value::to_base64(key).into())
+        .field("key_b64", crate::encoding::to_base64(key).into())
 }
 
 /// Writes the causal context to the file at `path`. Does nothing if `path` is `None`.
@@ -229,7 +229,7 @@ async fn get_key(
         let answer = GetOutput {
             schema: "kvctl.get/v1",
             key: key::to_display_string(key),
-            key_b64: value::to_base64(key),
+            key_b64: crate::encoding::to_base64(key),
             keyspace: settings.keyspace.clone(),
             context: context::to_text(seen),
             siblings: chosen.iter().map(sibling_to_json).collect(),
@@ -282,7 +282,7 @@ fn select_siblings<'a>(
 
 fn sibling_to_json(sibling: &Sibling) -> SiblingJson {
     SiblingJson {
-        value_b64: value::to_base64(&sibling.value),
+        value_b64: crate::encoding::to_base64(&sibling.value),
         size: sibling.value.len(),
         sha256: value::sha256_hex(&sibling.value),
         dot: sibling.dot.map(Dot::from_proto),

@@ -6,7 +6,7 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::{context, key, output, value};
+use crate::{context, key, output};
 use proto::v1::AddRequest;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -55,7 +55,7 @@ pub(crate) async fn run(
     let answer = IncrOutput {
         schema: "kvctl.incr/v1",
         key: key::to_display_string(&key),
-        key_b64: value::to_base64(&key),
+        key_b64: crate::encoding::to_base64(&key),
         keyspace: settings.keyspace.clone(),
         number: reply.number.to_string(),
         context: context::to_text(&reply.context),

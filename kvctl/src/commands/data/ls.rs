@@ -44,7 +44,7 @@ impl ListedKey {
     pub(super) fn from_item(item: &ScanItem, keys_only: bool) -> Self {
         Self {
             key: key::to_display_string(&item.key),
-            key_b64: value::to_base64(&item.key),
+            key_b64: crate::encoding::to_base64(&item.key),
             context: context::to_text(&item.context),
             values: item
                 .siblings
@@ -58,7 +58,7 @@ impl ListedKey {
 impl ListedValue {
     fn from_sibling(sibling: &Sibling, keys_only: bool) -> Self {
         Self {
-            value_b64: (!keys_only).then(|| value::to_base64(&sibling.value)),
+            value_b64: (!keys_only).then(|| crate::encoding::to_base64(&sibling.value)),
             size: sibling.size.to_string(),
             value_type: sibling.stored_type().collection_name(),
             written_at: format_rfc3339(sibling.written_at_ms),

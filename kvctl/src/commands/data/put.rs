@@ -283,7 +283,7 @@ pub(crate) fn print_write_result(
         let answer = WriteOutput {
             schema,
             key: key::to_display_string(key),
-            key_b64: value::to_base64(key),
+            key_b64: crate::encoding::to_base64(key),
             keyspace: settings.keyspace.clone(),
             coordinator: reply.coordinator,
             context: context::to_text(&reply.context),

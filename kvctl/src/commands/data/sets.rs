@@ -12,9 +12,9 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::key;
 use crate::output::table::Table;
 use crate::output::{self, CommandResult, Envelope};
-use crate::{key, value};
 use change::{SetAction, SetChange};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -31,7 +31,10 @@ pub(crate) struct Member {
 
 impl Member {
     fn from_bytes(member: &[u8]) -> Self {
-        Self { member: key::to_display_string(member), member_b64: value::to_base64(member) }
+        Self {
+            member: key::to_display_string(member),
+            member_b64: crate::encoding::to_base64(member),
+        }
     }
 }
 

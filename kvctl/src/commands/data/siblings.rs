@@ -6,10 +6,10 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::key;
 use crate::output::table::Table;
 use crate::output::{CommandResult, Envelope, warn_truncated};
 use crate::time::format_rfc3339;
-use crate::{key, value};
 use bytes::Bytes;
 use proto::v1::ScanItem;
 use schemars::JsonSchema;
@@ -37,7 +37,7 @@ impl Conflict {
         let newest = item.siblings.iter().map(|sibling| sibling.written_at_ms).max();
         (item.siblings.len() > 1).then(|| Self {
             key: key::to_display_string(&item.key),
-            key_b64: value::to_base64(&item.key),
+            key_b64: crate::encoding::to_base64(&item.key),
             values: item.siblings.len(),
             bytes: bytes.to_string(),
             newest_at: format_rfc3339(newest.unwrap_or(0)),

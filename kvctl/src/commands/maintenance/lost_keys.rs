@@ -4,9 +4,9 @@ use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::key;
 use crate::output::table::Table;
 use crate::output::{CommandResult, Envelope, print_note, warn_incomplete};
-use crate::{key, value};
 use proto::v1::{ListLostKeysReply, ListLostKeysRequest, LostKey};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -65,7 +65,7 @@ fn print_keys(settings: &Settings, reply: &ListLostKeysReply) -> Result<(), Fail
     let to_json = |lost: &LostKey| LostKeyJson {
         keyspace: lost.keyspace.clone(),
         key: key::to_display_string(&lost.key),
-        key_b64: value::to_base64(&lost.key),
+        key_b64: crate::encoding::to_base64(&lost.key),
     };
     let keys = Vec::from_iter(reply.keys.iter().map(to_json));
     let mut table = Table::new(&["KEYSPACE", "KEY"]);

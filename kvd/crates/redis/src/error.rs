@@ -165,6 +165,14 @@ impl fmt::Display for Error {
     }
 }
 
+/// Returns the error for an unsupported subcommand. Clients look for its first two words.
+pub(crate) fn unknown_subcommand_error(name: &[u8], supported: &str) -> Error {
+    Error::invalid(format!(
+        "unknown subcommand or wrong number of arguments for '{}'; kvd supports {supported}",
+        quote(name)
+    ))
+}
+
 /// Formats the start of a client's argument for an error message.
 pub(crate) fn quote(argument: &[u8]) -> impl fmt::Display {
     argument[..argument.len().min(QUOTED_BYTES_MAX)].escape_ascii()

@@ -3,7 +3,7 @@
 use crate::argument::is_word;
 use crate::backend::Backend;
 use crate::command::table::{self, COMMANDS, Spec};
-use crate::error::{Error, quote};
+use crate::error::{Error, unknown_subcommand_error};
 use crate::glob::Glob;
 use crate::reply::{Protocol, Reply};
 use crate::server::Server;
@@ -144,14 +144,6 @@ pub(crate) fn describe_commands(arguments: &[Bytes]) -> Result<Reply, Error> {
         }
         [name, ..] => return Err(unknown_subcommand_error(name, "COUNT, DOCS, INFO and LIST")),
     })
-}
-
-/// Returns the error for an unsupported subcommand. Clients look for its first two words.
-pub(crate) fn unknown_subcommand_error(name: &[u8], supported: &str) -> Error {
-    Error::invalid(format!(
-        "unknown subcommand or wrong number of arguments for '{}'; kvd supports {supported}",
-        quote(name)
-    ))
 }
 
 fn describe_command(spec: &Spec) -> Reply {

@@ -11,8 +11,7 @@
 
 use crate::argument::is_word;
 use crate::backend::{Backend, Database};
-use crate::error::{Error, ErrorKind, quote};
-use crate::introspection::unknown_subcommand_error;
+use crate::error::{Error, ErrorKind, quote, unknown_subcommand_error};
 use crate::reply::Reply;
 use bytes::Bytes;
 use kvd_runtime::clock;

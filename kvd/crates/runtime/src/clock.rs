@@ -3,9 +3,10 @@
 
 use crate::platform;
 use crate::simulation::Process;
+use crate::wall_clock::WallClock;
 use std::cell::RefCell;
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{Instant, Sleep};
 
@@ -24,21 +25,6 @@ static FIRST_TICK: LazyLock<Instant> = LazyLock::new(now);
 
 /// How far [`unique_time_us`] may be ahead of the wall clock.
 const UNIQUE_TIME_LEAD_MAX_US: u64 = 60_000_000;
-
-/// The state of a process's wall clock.
-#[derive(Debug)]
-pub(crate) struct WallClock {
-    /// The value of [`set_wall_clock_base`], or 0 if it is not set.
-    base_us: AtomicU64,
-    /// The latest result of [`unique_time_us`].
-    last_unique_us: AtomicU64,
-}
-
-impl WallClock {
-    pub(crate) const fn new() -> Self {
-        Self { base_us: AtomicU64::new(0), last_unique_us: AtomicU64::new(0) }
-    }
-}
 
 static WALL_CLOCK: WallClock = WallClock::new();
 

@@ -39,5 +39,6 @@ pub mod sync;
 pub mod systemd;
 pub mod task;
 pub mod threads;
+mod wall_clock;
 pub mod weak_map;
 pub mod worker;

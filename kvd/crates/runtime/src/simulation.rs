@@ -3,8 +3,8 @@
 //! Every task belongs to the process that spawned it. A process has its own random numbers, wall
 //! clock and disk latency, and can be paused or killed. The daemon never creates one.
 
-use crate::clock::WallClock;
 use crate::sync::{Mutex, MutexGuard};
+use crate::wall_clock::WallClock;
 use std::any::Any;
 use std::cell::RefCell;
 use std::pin::Pin;

@@ -1,8 +1,7 @@
 //! The HTTP key-value endpoints under `/v1/kv/KEYSPACE/KEY`.
 
 use super::headers::{EntityTags, Operation, Options, VALUE_TYPE};
-use super::query::{PathTarget, QueryParameters};
-use super::{batch, build_method_not_allowed_response};
+use super::query::QueryParameters;
 use crate::api::caller::check_http_right;
 use crate::api::daemon::Daemon;
 use crate::api::kv::traced;
@@ -11,7 +10,7 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::{Bytes, BytesMut};
 use http::header::{CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG};
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use kvd_cluster::node::Node;
 use kvd_coordinator::register::merge_contexts;
@@ -21,7 +20,7 @@ use kvd_core::version::vector::Clock;
 use kvd_net::access::Permission;
 use kvd_net::errors::{self, Failure, format_key};
 use kvd_net::listener::memory::ResponseBytes;
-use kvd_net::listener::protocol::{CONTEXT, KV_PATH, Protocol, build_json_response};
+use kvd_net::listener::protocol::{CONTEXT, Protocol, build_json_response};
 use proto::v1::{
     AddRequest, DeleteRequest, GetRequest, OnlyIf, PutRequest, ScanItem, ScanRequest, Sibling,
     TouchRequest, WriteReply,
@@ -29,7 +28,6 @@ use proto::v1::{
 use proto::{context, ttl};
 use serde_json::{Value, json};
 use std::mem::take;
-use std::sync::Arc;
 use tonic::body::Body;
 
 /// Response header with the cursor for the next page. It is absent on the last page.
@@ -49,40 +47,7 @@ const REVISION: HeaderName = HeaderName::from_static("kvd-revision");
 /// Response header with the value's expiry time, in Unix milliseconds.
 const EXPIRES_AT_MS: HeaderName = HeaderName::from_static("kvd-expires-at-ms");
 
-pub(super) async fn handle_kv_request(
-    daemon: &Arc<Daemon>,
-    request: Request<Body>,
-) -> Result<Response<Body>, Failure> {
-    let (mut head, body) = request.into_parts();
-    let target = PathTarget::from_path(head.uri.path().strip_prefix(KV_PATH).unwrap_or_default())?;
-    match (&head.method, target.key) {
-        (&(Method::GET | Method::HEAD), Some(key)) => {
-            handle_get(daemon, &head, target.keyspace, key).await
-        }
-        (&Method::PUT, Some(key)) => {
-            handle_put(daemon, &mut head, body, target.keyspace, key).await
-        }
-        (&Method::DELETE, Some(key)) => {
-            handle_delete(daemon, &mut head, body, target.keyspace, key).await
-        }
-        (&Method::PATCH, Some(key)) => {
-            handle_touch(daemon, &mut head, body, target.keyspace, key).await
-        }
-        (&Method::POST, Some(key)) => {
-            handle_add(daemon, &mut head, body, target.keyspace, key).await
-        }
-        (_, Some(_)) => {
-            Ok(build_method_not_allowed_response("GET, HEAD, PUT, POST, PATCH, DELETE"))
-        }
-        (&(Method::GET | Method::HEAD), None) => handle_scan(daemon, &head, target.keyspace).await,
-        (&Method::POST, None) => {
-            Box::pin(batch::handle_batch_request(daemon, head, body, target.keyspace)).await
-        }
-        (_, None) => Ok(build_method_not_allowed_response("GET, HEAD, POST")),
-    }
-}
-
-async fn handle_get(
+pub(super) async fn handle_get(
     daemon: &Daemon,
     head: &Parts,
     keyspace: String,
@@ -169,7 +134,7 @@ async fn handle_get(
     Ok(response)
 }
 
-async fn handle_put(
+pub(super) async fn handle_put(
     daemon: &Daemon,
     head: &mut Parts,
     body: Body,
@@ -203,7 +168,7 @@ async fn handle_put(
     Ok(build_write_response(traced::handle_put(daemon, take(&mut head.extensions), request).await?))
 }
 
-async fn handle_delete(
+pub(super) async fn handle_delete(
     daemon: &Daemon,
     head: &mut Parts,
     body: Body,
@@ -236,7 +201,7 @@ async fn handle_delete(
 }
 
 /// Increments a counter and responds with its new value.
-async fn handle_add(
+pub(super) async fn handle_add(
     daemon: &Daemon,
     head: &mut Parts,
     body: Body,
@@ -276,7 +241,7 @@ async fn handle_add(
 }
 
 /// Handles a `PATCH` request, which changes the TTL of a value.
-async fn handle_touch(
+pub(super) async fn handle_touch(
     daemon: &Daemon,
     head: &mut Parts,
     body: Body,
@@ -305,7 +270,7 @@ async fn handle_touch(
 
 /// Handles a scan request. Responds with one page of results in JSON Lines format, with one line
 /// per key.
-async fn handle_scan(
+pub(super) async fn handle_scan(
     daemon: &Daemon,
     head: &Parts,
     keyspace: String,

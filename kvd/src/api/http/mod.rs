@@ -8,6 +8,7 @@ mod kv;
 mod metrics;
 mod query;
 mod ring;
+mod routes;
 mod watch;
 
 use super::caller::get_credentials;
@@ -88,7 +89,7 @@ async fn route_request(http: &HttpLayer, request: Request<Body>) -> Response<Bod
     let (path, serves_all) = (request.uri().path(), *serves == EndpointSet::All);
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     if serves_all && path.starts_with(KV_PATH) {
-        let outcome = kv::handle_kv_request(daemon, request).await;
+        let outcome = routes::handle_kv_request(daemon, request).await;
         return outcome.unwrap_or_else(|failure| {
             Protocol::Http.error_response(&if is_read {
                 errors::into_read_failure(failure)

@@ -3,10 +3,10 @@
 use super::records::RecordGenerator;
 use super::router::Router;
 use crate::connection::{RetryPolicy, Route, server_timeout_ms};
+use crate::encoding::from_base64;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::http;
-use crate::value::from_base64;
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};

@@ -10,8 +10,8 @@ use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::key;
 use crate::output::progress::{Progress, ProgressTotals};
-use crate::{key, value};
 use bytes::Bytes;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use kvd_client::bulk::split_into_batches;
@@ -217,7 +217,7 @@ impl FailureGroup {
         let mut lines = vec![format!("this error affects {}:", counted(self.count, "key"))];
         lines.extend(format_examples(&self.examples, self.count));
         let examples = self.examples.iter().map(
-            |key| json!({ "key": key::to_display_string(key), "key_b64": value::to_base64(key) }),
+            |key| json!({ "key": key::to_display_string(key), "key_b64": crate::encoding::to_base64(key) }),
         );
         self.first
             .lines(lines)

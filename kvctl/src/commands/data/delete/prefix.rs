@@ -10,7 +10,7 @@ use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::progress::{Progress, ProgressTotals};
-use crate::{key, output, region, value};
+use crate::{key, output, region};
 use bytes::Bytes;
 use proto::format::{counted, size};
 use proto::shell::quoted;
@@ -90,7 +90,7 @@ pub(super) async fn run(
     let result = PrefixDeleteOutput {
         schema: "kvctl.delete.prefix/v1",
         prefix: shown,
-        prefix_b64: value::to_base64(&prefix),
+        prefix_b64: crate::encoding::to_base64(&prefix),
         keyspace: settings.keyspace.clone(),
         dry_run: args.dry_run,
         complete: incomplete.is_none(),
@@ -176,6 +176,6 @@ impl PrefixDeleteOutput {
 
 impl ExampleKey {
     fn new(key: &[u8]) -> Self {
-        Self { key: key::to_display_string(key), key_b64: value::to_base64(key) }
+        Self { key: key::to_display_string(key), key_b64: crate::encoding::to_base64(key) }
     }
 }

@@ -10,7 +10,7 @@ use crate::connection::batch::item_error;
 use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::{key, output, value};
+use crate::{key, output};
 use bytes::Bytes;
 use proto::v1::{GetManyRequest, PutRequest, batch_write, get_outcome};
 use schemars::JsonSchema;
@@ -173,7 +173,7 @@ impl SetChange<'_> {
         let changed = SetChangeOutput {
             schema,
             set: key::to_display_string(self.set.name()),
-            set_b64: value::to_base64(self.set.name()),
+            set_b64: crate::encoding::to_base64(self.set.name()),
             keyspace: self.settings.keyspace.clone(),
             members,
         };

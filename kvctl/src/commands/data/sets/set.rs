@@ -6,7 +6,7 @@ use crate::connection::Connection;
 use crate::connection::views::count_nodes;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::{key, value};
+use crate::key;
 use bytes::Bytes;
 use proto::v1::{ClusterView, Keyspace};
 use std::collections::BTreeSet;
@@ -76,7 +76,7 @@ impl Set {
     ) -> Result<BTreeSet<Bytes>, Failure> {
         let mut members: Vec<Vec<u8>> = args.members.into_iter().map(OsString::into_vec).collect();
         for text in &args.member_b64 {
-            members.push(value::from_base64(text)?);
+            members.push(crate::encoding::from_base64(text)?);
         }
         if let Some(path) = &args.file {
             members.extend(split_member_lines(&read_member_file(path).await?));

@@ -8,8 +8,8 @@
 use super::messages::{self, FrameError, LinkReceiver, LinkSender};
 use crate::membership::{claims, forming, levels, witness};
 use crate::node::lane::{BATCH_CALLS_MAX, CallReceiver, Lane, PendingCalls, PendingSummary};
-use crate::node::links::BACKGROUND_IDLE_TIMEOUT;
 use crate::node::peer::Peer;
+use crate::node::peer::links::BACKGROUND_IDLE_TIMEOUT;
 use crate::node::wire::start_from_wire;
 use crate::node::{Node, clock_monitor};
 use kvd_core::membership::overlay::SMALL_CLUSTER_HEARTBEAT;

@@ -2,8 +2,8 @@
 //! atomically.
 
 use super::delta_bases::{DeltaBases, ProgressBases};
-use super::links::LinkPool;
 use super::peer::Peer;
+use super::peer::links::LinkPool;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use kvd_core::id::{ClusterId, LayoutId, Uid};
 use kvd_core::key::Key;

@@ -43,5 +43,6 @@ pub mod traffic;
 pub mod trust;
 pub mod usage;
 pub mod view;
+mod view_detail;
 mod warnings;
 mod zones;

@@ -1,6 +1,6 @@
 //! Reports the state of each region and of the links between regions.
 
-use super::view::Detail;
+use super::view_detail::Detail;
 use kvd_cluster::node::Cluster;
 use kvd_core::health::availability::NodeStates;
 use kvd_core::health::safety::find_keyspaces_needing_region;

@@ -3,6 +3,7 @@
 use super::observations::{add_observations, estimate_local_lag};
 use super::page::Selection;
 use super::regions::{add_unreachable_regions, build_region_views, collect_region_health};
+use super::view_detail::Detail;
 use super::zones::build_zone_views;
 use super::{recovery, suspects, warnings};
 use crate::change::{ops, outages};
@@ -67,13 +68,6 @@ pub fn build_local_view(node: &Node) -> ClusterView {
         own.lag = Some(estimate_local_lag(node, &cluster));
     }
     view
-}
-
-/// The purpose of a cluster view, which determines the parts that are computed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Detail {
-    Status,
-    Metrics,
 }
 
 fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail) -> ClusterView {

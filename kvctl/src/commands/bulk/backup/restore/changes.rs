@@ -2,8 +2,8 @@
 
 use crate::commands::bulk::load::LoadEffect;
 use crate::error::Failure;
+use crate::key;
 use crate::output::table::Table;
-use crate::{key, value};
 use proto::format::counted;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -166,7 +166,7 @@ impl Changes {
     ) -> RestorePreview {
         let example = |key: &Vec<u8>| ExampleJson {
             key: key::to_display_string(key),
-            key_b64: value::to_base64(key),
+            key_b64: crate::encoding::to_base64(key),
         };
         let changes = Change::ALL.map(|(change, name)| ChangeJson {
             change: name,

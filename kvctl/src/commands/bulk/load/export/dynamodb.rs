@@ -2,8 +2,8 @@
 
 use super::Fields;
 use crate::args::LoadArgs;
+use crate::encoding::from_base64;
 use crate::error::Failure;
-use crate::value::from_base64;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;

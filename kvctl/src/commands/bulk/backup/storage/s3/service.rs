@@ -6,7 +6,7 @@
 use super::credentials::Credentials;
 use super::error::{RequestError, extract_element};
 use super::transport::{Transport, buffer_request};
-use crate::value::to_base64;
+use crate::encoding::to_base64;
 use bytes::Bytes;
 use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderValue, LOCATION, RANGE};
 use hyper::{Method, Request, Response, StatusCode, Uri};

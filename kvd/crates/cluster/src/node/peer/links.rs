@@ -4,9 +4,9 @@
 //! permanent. In a sparse cluster, the first call to any other peer opens an *on-demand* link, which
 //! is closed when it is idle. A peer without a link has no queues, tasks or timers.
 
-use super::fence::Fence;
-use super::lane::{CallQueue, CallReceiver, Lane};
-use super::peer::Peer;
+use super::Peer;
+use crate::node::fence::Fence;
+use crate::node::lane::{CallQueue, CallReceiver, Lane};
 use kvd_core::id::Uid;
 use kvd_core::placement::region::RegionId;
 use kvd_runtime::clock;
@@ -62,7 +62,7 @@ pub(super) struct LaneQueues {
 /// The outbound links of a node.
 pub struct LinkPool {
     /// The fence that calls on these links must pass.
-    pub(super) fence: Fence,
+    pub(in crate::node) fence: Fence,
     open: Mutex<BTreeMap<Uid, Arc<Peer>>>,
     /// The links whose tasks have not been spawned yet.
     pending: Mutex<Vec<(Arc<Peer>, LaneReceivers)>>,
@@ -137,12 +137,12 @@ impl LinkPool {
     }
 
     /// Breaks the reference cycles between the pool and its peers.
-    pub(super) fn clear(&self) {
+    pub(in crate::node) fn clear(&self) {
         self.open.lock().clear();
         self.pending.lock().clear();
     }
 
-    pub(super) fn peers(&self) -> Vec<Arc<Peer>> {
+    pub(in crate::node) fn peers(&self) -> Vec<Arc<Peer>> {
         self.open.lock().values().cloned().collect()
     }
 
