@@ -1,5 +1,5 @@
 //! Tests the operator's view of a cluster with regions. The protocols are tested in
-//! `simulation::regions`.
+//! `simulation::requests::regions`.
 
 use serde_json::{Value, json};
 use tests::dev::RegionCluster;

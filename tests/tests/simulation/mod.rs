@@ -3,58 +3,17 @@
 //! All nodes and clients share one paused, single-threaded runtime, which runs whenever the test
 //! waits. The network and the disks are simulated. A seed determines the whole run.
 
-mod absence;
-mod addresses;
-mod admin;
-mod cleanup;
-mod clients;
-mod consensus;
-mod contention;
-mod corruption;
-mod cost;
-mod crash_loops;
-mod data_loss;
-mod density;
-mod disk;
-mod failed_join;
-mod fairness;
-mod fallbacks;
-mod forming;
-mod forwarding;
-mod full_disk;
-mod holders;
-mod leases;
-mod machine;
-mod network;
-mod node_down;
-mod page;
-mod pipe;
-mod promises;
-mod provisional;
-mod quotas;
-mod ranks;
-mod rebalancing;
-mod redis;
-mod regions;
-mod repeated_puts;
-mod reports;
-mod rereplication;
-mod safety;
-mod scale;
-mod scans;
-mod shutdown;
-mod sickness;
-mod sparse;
-mod split;
+mod harness;
+mod health;
+mod membership;
+mod recovery;
+mod requests;
 mod swarm;
-mod trace;
-mod truncation;
-mod watches;
 
+use harness::machine::{Machine, Storage};
+use harness::network::Network;
 use kvd::simulation::{Node, Process, now_ms, random_u64};
 use kvd_core::key::Key;
-use machine::{Machine, Storage};
-use network::Network;
 use proto::client::Client;
 use proto::dial::Dial;
 use proto::v1::{
@@ -114,8 +73,8 @@ impl Simulation {
         let root = Process::start_simulation(!seed, tokio::time::Instant::now());
         kvd_client::simulation::install(random_u64);
         time::simulate(Arc::clone(&runtime), now_ms);
-        if let Some(path) = std::env::var_os(trace::VARIABLE) {
-            trace::start(path.as_ref());
+        if let Some(path) = std::env::var_os(harness::trace::VARIABLE) {
+            harness::trace::start(path.as_ref());
         }
         let small = ["--cache-mib", "2", "--write-buffer-mib", "1"];
         let flags = small.iter().chain(flags).map(|flag| (*flag).to_owned()).collect();

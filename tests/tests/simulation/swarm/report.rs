@@ -1,6 +1,6 @@
 //! The output of one run, which [`super::campaign`] parses.
 
-use crate::simulation::trace;
+use crate::simulation::harness::trace;
 use kvd::simulation::Process;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

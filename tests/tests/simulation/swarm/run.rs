@@ -7,7 +7,7 @@ use super::replicas::{Canaries, KeyLog, check_healed, log_layouts};
 use super::report::{self, now_ms};
 use super::world::{NodeState, State, World};
 use super::{availability, calls, operator, shadow, status, workloads};
-use crate::simulation::{Simulation, trace};
+use crate::simulation::{Simulation, harness::trace};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use proto::v1::{Change, ClusterSettings, RedisDatabase, change};

@@ -15,8 +15,8 @@ mod removals;
 mod version;
 
 use super::report;
-use crate::simulation::disk::SimulatedDisk;
-use crate::simulation::machine::DiskAttached;
+use crate::simulation::harness::disk::SimulatedDisk;
+use crate::simulation::harness::machine::DiskAttached;
 use crate::simulation::{index_of_name, name_of};
 use commits::StoredVote;
 use kvd::simulation::{

@@ -1,8 +1,8 @@
 //! A client of the Redis port. It moves to another node after a failure, and never retries.
 
 use super::session::{Failure, Session};
+use crate::simulation::harness::network::REDIS_PORT;
 use crate::simulation::ip_of;
-use crate::simulation::network::REDIS_PORT;
 use crate::simulation::swarm::report;
 use proto::dial::{Dial, Stream};
 use std::time::Duration;

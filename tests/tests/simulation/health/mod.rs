@@ -1,0 +1,6 @@
+//! Tests of the reports for operators.
+
+mod crash_loops;
+mod reports;
+mod safety;
+mod sickness;
