@@ -1,6 +1,7 @@
 //! The JSON representation of a cluster change, used in plan files and output, and its conversion
 //! to and from protobuf.
 
+use crate::args::tunables::Tunables;
 use crate::error::Failure;
 use crate::keyspace::{mode_from_name, mode_name};
 use crate::region::{
@@ -49,12 +50,8 @@ pub(crate) enum Change {
         ttl_ms: u64,
         #[serde(default)]
         ttl_max_ms: u64,
-        /// The maximum number of requests per second, where 0 means no limit.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        rate_max: Option<u32>,
-        /// The size limit, where 0 means no limit.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        size_max_bytes: Option<u64>,
+        #[serde(flatten)]
+        tunables: Tunables,
         #[serde(default)]
         group_by: String,
         /// Number of replicas in each region.
@@ -83,12 +80,8 @@ pub(crate) enum Change {
         ttl_ms: Option<u64>,
         compression: Option<i32>,
         value_bytes_max: Option<u32>,
-        /// The maximum number of requests per second, where 0 means no limit.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        rate_max: Option<u32>,
-        /// The size limit, where 0 means no limit.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        size_max_bytes: Option<u64>,
+        #[serde(flatten)]
+        tunables: Tunables,
     },
     /// Deletes all data in a keyspace.
     TruncateKeyspace {
@@ -199,14 +192,13 @@ impl Change {
                 conflicts,
                 ttl_ms,
                 ttl_max_ms,
-                rate_max,
-                size_max_bytes,
+                tunables,
                 group_by,
                 regions,
                 scope,
             } => {
                 let mode = mode_from_name(&mode)? as i32;
-                ChangeKind::CreateKeyspace(Keyspace {
+                ChangeKind::CreateKeyspace(tunables.apply_to(Keyspace {
                     name,
                     n,
                     r,
@@ -217,12 +209,11 @@ impl Change {
                     conflicts,
                     ttl_ms,
                     ttl_max_ms,
-                    rate_max: rate_max.unwrap_or(0),
-                    size_max_bytes: size_max_bytes.unwrap_or(0),
                     group_by,
                     regions: regions_to_wire(&regions),
                     scope: scope_to_wire(scope.as_deref()).map_err(Failure::usage)?,
-                })
+                    ..Default::default()
+                }))
             }
             Self::SetKeyspace { name, n, r, w, mode, regions, scope } => {
                 let (regions, scope) = (
@@ -233,21 +224,15 @@ impl Change {
                 let mode = mode.map(|mode| mode as i32);
                 ChangeKind::SetKeyspace(SetKeyspace { name, n, r, w, mode, regions, scope })
             }
-            Self::ConfigureKeyspace {
-                name,
-                ttl_ms,
-                compression,
-                value_bytes_max,
-                rate_max,
-                size_max_bytes,
-            } => ChangeKind::ConfigureKeyspace(ConfigureKeyspace {
-                name,
-                ttl_ms,
-                compression,
-                value_bytes_max,
-                rate_max,
-                size_max_bytes,
-            }),
+            Self::ConfigureKeyspace { name, ttl_ms, compression, value_bytes_max, tunables } => {
+                let change = tunables.to_change(name);
+                ChangeKind::ConfigureKeyspace(ConfigureKeyspace {
+                    ttl_ms,
+                    compression,
+                    value_bytes_max,
+                    ..change
+                })
+            }
             Self::TruncateKeyspace { name } => ChangeKind::TruncateKeyspace(name),
             Self::DropKeyspace { name } => ChangeKind::DropKeyspace(name),
             Self::RenameRegion { region, name } => {
@@ -304,6 +289,7 @@ impl Change {
                 mode: mode_name(keyspace.mode()).to_owned(),
                 regions: regions_from_wire(&keyspace.regions),
                 scope: scope_from_wire(keyspace.scope()),
+                tunables: Tunables::from_keyspace(&keyspace),
                 name: keyspace.name,
                 n: keyspace.n,
                 r: keyspace.r,
@@ -313,8 +299,6 @@ impl Change {
                 conflicts: keyspace.conflicts,
                 ttl_ms: keyspace.ttl_ms,
                 ttl_max_ms: keyspace.ttl_max_ms,
-                rate_max: Some(keyspace.rate_max).filter(|it| *it > 0),
-                size_max_bytes: Some(keyspace.size_max_bytes).filter(|it| *it > 0),
                 group_by: keyspace.group_by,
             },
             ChangeKind::SetKeyspace(set) => Self::SetKeyspace {
@@ -326,20 +310,12 @@ impl Change {
                 r: set.r,
                 w: set.w,
             },
-            ChangeKind::ConfigureKeyspace(ConfigureKeyspace {
-                name,
-                ttl_ms,
-                compression,
-                value_bytes_max,
-                rate_max,
-                size_max_bytes,
-            }) => Self::ConfigureKeyspace {
-                name,
-                ttl_ms,
-                compression,
-                value_bytes_max,
-                rate_max,
-                size_max_bytes,
+            ChangeKind::ConfigureKeyspace(set) => Self::ConfigureKeyspace {
+                tunables: Tunables::from_change(&set),
+                name: set.name,
+                ttl_ms: set.ttl_ms,
+                compression: set.compression,
+                value_bytes_max: set.value_bytes_max,
             },
             ChangeKind::TruncateKeyspace(name) => Self::TruncateKeyspace { name },
             ChangeKind::DropKeyspace(name) => Self::DropKeyspace { name },
@@ -456,6 +432,17 @@ mod tests {
             let back: Change = serde_json::from_str(&json).unwrap();
             assert_eq!(back.to_wire().unwrap(), wire, "{json}");
         }
+    }
+
+    /// serde does not document that `deny_unknown_fields` works together with `flatten`.
+    #[test]
+    fn misspelled_setting_is_rejected() {
+        let parse = |setting: &str| {
+            let json = format!(r#"{{"configure_keyspace":{{"name":"x","{setting}":5}}}}"#);
+            serde_json::from_str::<Change>(&json)
+        };
+        assert!(parse("rate_max").is_ok());
+        assert!(parse("rate_mux").unwrap_err().to_string().contains("unknown field `rate_mux`"));
     }
 
     #[test]

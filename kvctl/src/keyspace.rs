@@ -1,5 +1,6 @@
 //! Builds keyspace settings from flags, and converts the settings to display names and JSON.
 
+use crate::args::tunables::{Tunables, TunablesJson};
 use crate::args::{CompressionArg, ConflictsArg, KeyspaceOptions, ModeArg};
 use crate::error::Failure;
 use crate::region::{RegionReplicas, regions_from_wire, scope_from_wire};
@@ -35,9 +36,6 @@ pub(crate) fn keyspace_from_options(
         r: policy.r.unwrap_or(majority),
         w: policy.w.unwrap_or(majority),
         mode: mode as i32,
-        value_bytes_max: 0,
-        rate_max: 0,
-        size_max_bytes: 0,
         compression: compression as i32,
         conflicts: conflicts as i32,
         ttl_ms: policy.ttl.unwrap_or(0),
@@ -45,6 +43,7 @@ pub(crate) fn keyspace_from_options(
         group_by: policy.group_by.map(String::from).unwrap_or_default(),
         regions,
         scope: policy.placement.scope.unwrap_or_default().into(),
+        ..Default::default()
     }
 }
 
@@ -112,12 +111,8 @@ pub(crate) struct KeyspaceJson {
     ttl_ms: String,
     /// The maximum TTL in milliseconds, where 0 means no limit.
     ttl_max_ms: String,
-    /// The maximum number of requests per second. Omitted if there is no limit.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    rate_max: Option<u32>,
-    /// The size of one copy of the live keys at which puts are rejected. Omitted if there is no limit.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    size_max_bytes: Option<String>,
+    #[serde(flatten)]
+    tunables: TunablesJson,
     /// The delimiter that separates a key's group prefix from the rest of the key.
     group_by: Option<String>,
     /// Number of replicas in each region. Omitted if the cluster has never named a region.
@@ -199,9 +194,7 @@ impl KeyspaceJson {
             conflicts: conflicts_name(keyspace.conflicts()),
             ttl_ms: keyspace.ttl_ms.to_string(),
             ttl_max_ms: keyspace.ttl_max_ms.to_string(),
-            rate_max: Some(keyspace.rate_max).filter(|it| *it > 0),
-            size_max_bytes: (keyspace.size_max_bytes > 0)
-                .then(|| keyspace.size_max_bytes.to_string()),
+            tunables: Tunables::from_keyspace(keyspace).to_json(),
             group_by: Some(keyspace.group_by.clone()).filter(|mark| !mark.is_empty()),
             regions: regions_from_wire(&keyspace.regions),
             scope: scope_from_wire(keyspace.scope()),

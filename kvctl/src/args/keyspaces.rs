@@ -1,8 +1,8 @@
 //! Command-line arguments for `kvctl keyspaces`.
 
-use super::units::{parse_rate_limit, parse_size_limit};
+use super::tunables::Tunables;
 use super::{ProposeOptions, parse_ttl};
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyspacesCommand {
@@ -31,14 +31,8 @@ pub(crate) enum KeyspacesCommand {
         /// Maximum value size in bytes [default: 8 MiB]
         #[arg(long, value_name = "BYTES")]
         value_bytes_max: Option<u32>,
-        /// Maximum number of requests per second in the whole cluster, or `none`. Each key of a batch
-        /// counts as one request
-        #[arg(long, value_name = "N", value_parser = parse_rate_limit)]
-        rate_max: Option<u32>,
-        /// Maximum size of the live data before replication, such as 10GiB, or `none`. Puts are
-        /// rejected at this limit
-        #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
-        size_max: Option<u64>,
+        #[command(flatten)]
+        tunables: Tunables,
         /// Succeed if the keyspace already exists with the same settings
         #[arg(long)]
         if_not_exists: bool,
@@ -88,7 +82,7 @@ pub(crate) enum KeyspacesCommand {
 
 /// The settings that `keyspaces set` changes.
 #[derive(Clone, Debug, Args)]
-#[group(required = true, multiple = true)]
+#[command(group = require_one_setting())]
 pub(crate) struct ValueOptions {
     /// Default time to live for new values, such as 30m or 7d. With 0, values get the maximum TTL if
     /// there is one, and otherwise do not expire
@@ -100,14 +94,14 @@ pub(crate) struct ValueOptions {
     /// Maximum size of new values, in bytes
     #[arg(long, value_name = "BYTES")]
     pub value_bytes_max: Option<u32>,
-    /// Maximum number of requests per second in the whole cluster, or `none`. Each key of a batch
-    /// counts as one request
-    #[arg(long, value_name = "N", value_parser = parse_rate_limit)]
-    pub rate_max: Option<u32>,
-    /// Maximum size of the live data before replication, such as 10GiB, or `none`. Puts are
-    /// rejected at this limit
-    #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
-    pub size_max: Option<u64>,
+    #[command(flatten)]
+    pub tunables: Tunables,
+}
+
+/// Requires at least one of the [`ValueOptions`]. clap cannot derive a group with flattened members.
+fn require_one_setting() -> ArgGroup {
+    let group = ArgGroup::new("settings").required(true).multiple(true);
+    group.args(["ttl", "compression", "value_bytes_max"]).args(Tunables::arg_ids())
 }
 
 /// Settings for a new keyspace.

@@ -22,6 +22,7 @@ mod siblings;
 mod spellings;
 mod topology;
 pub(crate) mod translate;
+pub(crate) mod tunables;
 pub(crate) mod units;
 mod watch;
 

@@ -272,20 +272,11 @@ fn dispatch_keyspaces_command<'a>(
         KeyspacesCommand::Show { name } => {
             async move { keyspaces::show(settings, connection, &name).await }.boxed()
         }
-        KeyspacesCommand::Create {
-            name,
-            policy,
-            value_bytes_max,
-            rate_max,
-            size_max,
-            if_not_exists,
-        } => {
-            let keyspace = Keyspace {
+        KeyspacesCommand::Create { name, policy, value_bytes_max, tunables, if_not_exists } => {
+            let keyspace = tunables.apply_to(Keyspace {
                 value_bytes_max: value_bytes_max.unwrap_or(0),
-                rate_max: rate_max.unwrap_or(0),
-                size_max_bytes: size_max.unwrap_or(0),
                 ..keyspace_from_options(&name, &policy, keyspaces::DEFAULT_N)
-            };
+            });
             if if_not_exists {
                 keyspaces::create_unless_present(settings, connection, keyspace).boxed()
             } else {

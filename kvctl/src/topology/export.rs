@@ -1,7 +1,7 @@
 //! Formats a layout as a topology file.
 
+use crate::args::tunables::Tunables;
 use crate::keyspace::{compression_name, conflicts_name, max_value_bytes, mode_name};
-use proto::format::{rate_limit, size_limit};
 use proto::plan::format_interval;
 use proto::region::{quorum_n, scope_name};
 use proto::v1::{Keyspace, LayoutView, Member};
@@ -60,9 +60,9 @@ pub(crate) fn list_keyspace_settings(keyspace: &Keyspace) -> Entries {
         ("ttl", ttl::text(keyspace.ttl_ms).into()),
         ("ttl_max", ttl::text(keyspace.ttl_max_ms).into()),
         ("value_bytes_max", max_value_bytes(keyspace).into()),
-        ("rate_max", rate_limit(keyspace.rate_max).into()),
-        ("size_max", size_limit(keyspace.size_max_bytes).into()),
     ]);
+    let tunables = Tunables::from_keyspace(keyspace).format();
+    entries.extend(tunables.into_iter().map(|setting| (setting.key, setting.value.into())));
     if !keyspace.group_by.is_empty() {
         entries.push(("group_by", keyspace.group_by.as_str().into()));
     }

@@ -1,6 +1,7 @@
 //! The keyspace entries of a topology file.
 
 use super::{Difference, describe_change};
+use crate::args::tunables::Tunables;
 use crate::args::units::{parse_rate_limit, parse_size_limit};
 use crate::args::{KeyspaceOptions, RegionOptions};
 use crate::error::Failure;
@@ -9,7 +10,6 @@ use crate::keyspace::{
 };
 use crate::region::scope_from_wire;
 use clap::ValueEnum;
-use proto::format::{rate_limit, size_limit};
 use proto::region::{format_counts, parse_count, parse_scope, quorum_n};
 use proto::ttl;
 use proto::v1::change::Change as ChangeKind;
@@ -48,8 +48,7 @@ impl DeclaredKeyspace {
     /// Parses the entry into the equivalent flags of `keyspaces create`.
     pub(super) fn options(&self) -> Result<KeyspaceOptions, String> {
         let parse = || {
-            self.rate_max()?;
-            self.size_max()?;
+            self.parse_tunables()?;
             Ok(KeyspaceOptions {
                 n: self.n,
                 r: self.r,
@@ -104,12 +103,15 @@ impl DeclaredKeyspace {
         replication.into_iter().chain(self.diff_value_settings(&declared, current)).collect()
     }
 
-    fn rate_max(&self) -> Result<Option<u32>, String> {
-        parse_limit("rate_max", self.rate_max.as_ref(), parse_rate_limit)
+    fn parse_tunables(&self) -> Result<Tunables, String> {
+        Ok(Tunables {
+            rate_max: parse_limit("rate_max", self.rate_max.as_ref(), parse_rate_limit)?,
+            size_max_bytes: parse_limit("size_max", self.size_max.as_ref(), parse_size_limit)?,
+        })
     }
 
-    fn size_max(&self) -> Result<Option<u64>, String> {
-        parse_limit("size_max", self.size_max.as_ref(), parse_size_limit)
+    fn tunables(&self) -> Tunables {
+        self.parse_tunables().unwrap_or_default() // validated when the file was read
     }
 
     fn find_in<'a>(&self, keyspaces: &'a [Keyspace]) -> Option<&'a Keyspace> {
@@ -120,12 +122,8 @@ impl DeclaredKeyspace {
     fn settings(&self) -> Keyspace {
         let options = self.options().unwrap_or_default(); // validated when the file was read
         let value_bytes_max = self.value_bytes_max.map_or(0, NonZeroU32::get);
-        Keyspace {
-            value_bytes_max,
-            rate_max: self.rate_max().unwrap_or_default().unwrap_or(0),
-            size_max_bytes: self.size_max().unwrap_or_default().unwrap_or(0),
-            ..keyspace_from_options(&self.name, &options, DEFAULT_N)
-        }
+        let keyspace = keyspace_from_options(&self.name, &options, DEFAULT_N);
+        self.tunables().apply_to(Keyspace { value_bytes_max, ..keyspace })
     }
 
     /// Parses the declared regions and scope.
@@ -158,10 +156,11 @@ impl DeclaredKeyspace {
             ("ttl_max", self.ttl_max.as_ref().map(|_| format_ttl(declared.ttl_max_ms))),
             ("group_by", self.group_by.map(String::from)),
             ("value_bytes_max", self.value_bytes_max.map(|bytes| bytes.to_string())),
-            ("rate_max", self.rate_max.as_ref().map(|_| rate_limit(declared.rate_max))),
-            ("size_max", self.size_max.as_ref().map(|_| size_limit(declared.size_max_bytes))),
         ] {
             description.extend(value.map(|value| format!(" {setting} {value}")));
+        }
+        for setting in self.tunables().format().iter().filter(|setting| setting.is_specified) {
+            description += &format!(" {} {}", setting.key, setting.value);
         }
         Difference::new(ChangeKind::CreateKeyspace(declared), description)
     }
@@ -202,32 +201,23 @@ impl DeclaredKeyspace {
     fn diff_value_settings(&self, declared: &Keyspace, current: &Keyspace) -> Option<Difference> {
         let (name, limit) = (self.name.clone(), max_value_bytes(current));
         let [codec, new_codec] = [current, declared].map(|it| compression_name(it.compression()));
+        let tunables = self.tunables().without_current(current);
         let set = ConfigureKeyspace {
-            name: name.clone(),
             ttl_ms: self.ttl.as_ref().map(|_| declared.ttl_ms).filter(|ms| *ms != current.ttl_ms),
             compression: (self.compression.is_some() && codec != new_codec)
                 .then_some(declared.compression),
             value_bytes_max: self.value_bytes_max.map(NonZeroU32::get).filter(|it| *it != limit),
-            rate_max: self
-                .rate_max
-                .as_ref()
-                .map(|_| declared.rate_max)
-                .filter(|it| *it != current.rate_max),
-            size_max_bytes: self
-                .size_max
-                .as_ref()
-                .map(|_| declared.size_max_bytes)
-                .filter(|it| *it != current.size_max_bytes),
+            ..tunables.to_change(name.clone())
         };
         let mut description = format!("~ keyspace {name}");
         let ttl = set.ttl_ms.map(format_ttl);
         description += &describe_change("ttl", &format_ttl(current.ttl_ms), ttl.as_ref());
         description += &describe_change("compression", &codec, set.compression.map(|_| &new_codec));
         description += &describe_change("value_bytes_max", &limit, set.value_bytes_max.as_ref());
-        let (rate, size) = (set.rate_max.map(rate_limit), set.size_max_bytes.map(size_limit));
-        description += &describe_change("rate_max", &rate_limit(current.rate_max), rate.as_ref());
-        description +=
-            &describe_change("size_max", &size_limit(current.size_max_bytes), size.as_ref());
+        for (old, new) in Tunables::from_keyspace(current).format().iter().zip(tunables.format()) {
+            description +=
+                &describe_change(old.key, &old.value, new.is_specified.then_some(&new.value));
+        }
         let same = set == ConfigureKeyspace { name, ..Default::default() };
         (!same).then(|| Difference::new(ChangeKind::ConfigureKeyspace(set), description))
     }

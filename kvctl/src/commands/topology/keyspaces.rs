@@ -165,12 +165,10 @@ pub(crate) async fn set(
     propose: ProposeOptions,
 ) -> Result<Exit, Failure> {
     let change = ChangeKind::ConfigureKeyspace(ConfigureKeyspace {
-        name,
         ttl_ms: values.ttl,
         compression: values.compression.map(|codec| compression_from_arg(codec).into()),
         value_bytes_max: values.value_bytes_max,
-        rate_max: values.rate_max,
-        size_max_bytes: values.size_max,
+        ..values.tunables.to_change(name)
     });
     propose::propose(settings, connection, vec![change], propose).await
 }

@@ -3,6 +3,7 @@
 
 use super::{op_output, plan_view, wait};
 use crate::advice;
+use crate::args::tunables::Tunables;
 use crate::args::{ApplyOptions, ProposeOptions};
 use crate::change::Change;
 use crate::commands::cluster::op_calls;
@@ -66,8 +67,8 @@ pub(super) async fn require_limit_support(
     changes: impl IntoIterator<Item = &ChangeKind>,
 ) -> Result<(), Failure> {
     let sets_limit = changes.into_iter().any(|change| match change {
-        ChangeKind::CreateKeyspace(it) => it.rate_max > 0 || it.size_max_bytes > 0,
-        ChangeKind::ConfigureKeyspace(it) => it.rate_max() > 0 || it.size_max_bytes() > 0,
+        ChangeKind::CreateKeyspace(keyspace) => Tunables::from_keyspace(keyspace).has_limit(),
+        ChangeKind::ConfigureKeyspace(set) => Tunables::from_change(set).has_limit(),
         _ => false,
     });
     if sets_limit {

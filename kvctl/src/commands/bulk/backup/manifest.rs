@@ -1,6 +1,7 @@
 //! The backup manifest (`manifest.json`), which lists a backup's keyspaces and data files. The
 //! manifest is written after all data files.
 
+use crate::args::tunables::Tunables;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::region::{
@@ -120,10 +121,8 @@ pub(super) struct KeyspaceSettings {
     pub conflicts: String,
     pub ttl_ms: u64,
     pub ttl_max_ms: u64,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rate_max: Option<u32>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub size_max_bytes: Option<u64>,
+    #[serde(flatten)]
+    pub tunables: Tunables,
     pub group_by: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub regions: Vec<RegionReplicas>,
@@ -321,8 +320,7 @@ impl KeyspaceSettings {
             conflicts: keyspace.conflicts().as_str_name().to_owned(),
             ttl_ms: keyspace.ttl_ms,
             ttl_max_ms: keyspace.ttl_max_ms,
-            rate_max: Some(keyspace.rate_max).filter(|it| *it > 0),
-            size_max_bytes: Some(keyspace.size_max_bytes).filter(|it| *it > 0),
+            tunables: Tunables::from_keyspace(keyspace),
             group_by: keyspace.group_by.clone(),
             regions: regions_from_wire(&keyspace.regions),
             scope: scope_from_wire(keyspace.scope()),
@@ -371,12 +369,11 @@ impl KeyspaceSettings {
             conflicts: conflicts.into(),
             ttl_ms: self.ttl_ms,
             ttl_max_ms: self.ttl_max_ms,
-            // A restore sets the limits after it has loaded the values.
-            rate_max: 0,
-            size_max_bytes: 0,
             group_by: self.group_by.clone(),
             regions: regions_to_wire(&self.regions),
             scope: scope_to_wire(self.scope.as_deref()).map_err(|why| unknown(&why))?,
+            // A restore sets the tunables after it has loaded the values.
+            ..Keyspace::default()
         })
     }
 }

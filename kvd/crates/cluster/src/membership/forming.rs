@@ -7,13 +7,13 @@ use super::mark_encoding::MarkEncoding;
 use super::{levels, split};
 use crate::node::features::require_compatible_level;
 use crate::node::peer::Peer;
-use crate::node::wire::keyspace_from_wire;
+use crate::node::wire::{keyspace_from_wire, quota_from_wire};
 use crate::node::{Cluster, Node};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvd_core::id::{ClusterId, Uid};
 use kvd_core::membership::feature;
 use kvd_core::placement::history::{History, HistoryError};
-use kvd_core::placement::layout::{Keyspace, Layout, Member};
+use kvd_core::placement::layout::{Keyspace, Layout, Member, Quota};
 use kvd_core::placement::layout::{MEMBERS_UNGATED_MAX, REPLICAS_MAX, RegionId};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
@@ -71,8 +71,7 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
     if members.len() > MEMBERS_UNGATED_MAX {
         require(feature::Feature::LargeClusters)?;
     }
-    if request.default_keyspace.as_ref().is_some_and(|it| it.rate_max > 0 || it.size_max_bytes > 0)
-    {
+    if request.default_keyspace.as_ref().map(quota_from_wire).is_some_and(Quota::is_limited) {
         require(feature::Feature::Quotas)?;
     }
     let members: Vec<Member> = members.into_iter().map(|it| it.member).collect();

@@ -19,6 +19,11 @@ pub fn kvd_version() -> String {
     env!("CARGO_PKG_VERSION").to_owned()
 }
 
+/// Returns the limits of a requested keyspace.
+pub fn quota_from_wire(requested: &v1::Keyspace) -> Quota {
+    Quota { rate_max: requested.rate_max, size_max_bytes: requested.size_max_bytes }
+}
+
 /// Builds a key from the keyspace ID and key bytes in a peer's call. The keyspace is not looked up,
 /// because this node may not know of it yet.
 pub fn key_from_peer(keyspace: u64, key: Bytes) -> Result<Key, Failure> {
@@ -226,7 +231,7 @@ pub fn keyspace_from_wire(
         conflicts,
         ttl_ms: requested.ttl_ms,
         ttl_max_ms: requested.ttl_max_ms,
-        quota: Quota { rate_max: requested.rate_max, size_max_bytes: requested.size_max_bytes },
+        quota: quota_from_wire(&requested),
         group_by: match requested.group_by.as_bytes() {
             [] => None,
             [byte] => Some(*byte),

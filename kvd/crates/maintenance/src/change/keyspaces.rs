@@ -172,6 +172,17 @@ pub(super) fn resolve_value_settings(
     Ok(())
 }
 
+/// Returns whether `requested` specifies each setting, and the name of that setting.
+pub(super) fn list_value_settings(requested: &ConfigureKeyspace) -> [(bool, &'static str); 5] {
+    [
+        (requested.ttl_ms.is_some(), "default TTL"),
+        (requested.compression.is_some(), "compression"),
+        (requested.value_bytes_max.is_some(), "maximum value size"),
+        (requested.rate_max.is_some(), "rate limit"),
+        (requested.size_max_bytes.is_some(), "size limit"),
+    ]
+}
+
 /// Resolves the truncation of a keyspace. A truncation has no undo step.
 pub(super) fn resolve_truncation(
     node: &Node,

@@ -6,6 +6,7 @@
 //! other changes.
 
 use super::effects::FORCE_DATA_LOSS;
+use super::keyspaces::list_value_settings;
 use super::resolved::ResolvedChanges;
 use kvd_cluster::node::Node;
 use kvd_core::id::LayoutId;
@@ -100,16 +101,9 @@ fn describe_settings(change: &Change) -> Vec<String> {
         }
         Change::Hold(hold) => vec![format!("the hold on {}", hold.node)],
         Change::SetKeyspace(set) => vec![format!("the replication of keyspace {}", set.name)],
-        Change::ConfigureKeyspace(set) => select(
-            &[
-                (set.ttl_ms.is_some(), "default TTL"),
-                (set.compression.is_some(), "compression"),
-                (set.value_bytes_max.is_some(), "maximum value size"),
-                (set.rate_max.is_some(), "rate limit"),
-                (set.size_max_bytes.is_some(), "size limit"),
-            ],
-            &format!("keyspace {}", set.name),
-        ),
+        Change::ConfigureKeyspace(set) => {
+            select(&list_value_settings(set), &format!("keyspace {}", set.name))
+        }
         Change::SetCluster(set) => select(
             &[
                 (set.fallbacks_max.is_some(), "fallback limit"),

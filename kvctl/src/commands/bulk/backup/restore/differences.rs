@@ -3,11 +3,11 @@
 
 use super::check_regions;
 use crate::advice::add_current_flags;
+use crate::args::tunables::Tunables;
 use crate::commands::bulk::backup::manifest::KeyspaceSettings;
 use crate::config::DEFAULT_KEYSPACE;
 use crate::connection::views::count_nodes;
 use crate::keyspace::{compression_name, conflicts_name, max_value_bytes, mode_name};
-use proto::format::{rate_limit, size_limit};
 use proto::region::{format_counts, scope_name};
 use proto::shell::quoted;
 use proto::ttl;
@@ -23,7 +23,7 @@ enum Remedy {
 
 /// A setting, named after its flag. The values are `None` if the setting is unset.
 struct Setting {
-    flag: &'static str,
+    flag: String,
     remedy: Remedy,
     existing: Option<String>,
     wanted: Option<String>,
@@ -107,9 +107,7 @@ pub(super) fn describe_reduction(backup: &KeyspaceSettings, created: &Keyspace) 
 
 /// Returns the backup's settings, or `None` if a newer kvctl wrote values that this one lacks.
 fn build_wanted(backup: &KeyspaceSettings, existing: &Keyspace) -> Option<Keyspace> {
-    let mut wanted = backup.to_keyspace(&existing.name, u32::MAX).ok()?;
-    wanted.rate_max = backup.rate_max.unwrap_or(0);
-    wanted.size_max_bytes = backup.size_max_bytes.unwrap_or(0);
+    let mut wanted = backup.tunables.apply_to(backup.to_keyspace(&existing.name, u32::MAX).ok()?);
     if wanted.regions.is_empty() {
         // A backup of a cluster without regions specifies only the size of a quorum's replica set.
         wanted.regions.clone_from(&existing.regions);
@@ -124,8 +122,8 @@ fn build_wanted(backup: &KeyspaceSettings, existing: &Keyspace) -> Option<Keyspa
 }
 
 fn list_settings(existing: &Keyspace, wanted: &Keyspace) -> Vec<Setting> {
-    let setting = |flag, remedy, read: fn(&Keyspace) -> Option<String>| Setting {
-        flag,
+    let setting = |flag: &str, remedy, read: fn(&Keyspace) -> Option<String>| Setting {
+        flag: flag.to_owned(),
         remedy,
         existing: read(existing),
         wanted: read(wanted),
@@ -137,7 +135,7 @@ fn list_settings(existing: &Keyspace, wanted: &Keyspace) -> Vec<Setting> {
     let can_set_ttl = existing.ttl_max_ms == 0 || wanted.ttl_ms <= existing.ttl_max_ms;
     let default_ttl = if can_set_ttl { Remedy::KeyspacesSet } else { Remedy::Recreate };
     let (fixed, mutable) = (Remedy::Recreate, Remedy::KeyspacesSet);
-    vec![
+    let mut settings = vec![
         setting("n", quorum, |keyspace| {
             keyspace.regions.is_empty().then(|| keyspace.n.to_string())
         }),
@@ -162,9 +160,16 @@ fn list_settings(existing: &Keyspace, wanted: &Keyspace) -> Vec<Setting> {
             Some(compression_name(keyspace.compression()).to_owned())
         }),
         setting("value-bytes-max", mutable, |keyspace| Some(max_value_bytes(keyspace).to_string())),
-        setting("rate-max", mutable, |keyspace| Some(rate_limit(keyspace.rate_max))),
-        setting("size-max", mutable, |keyspace| Some(size_limit(keyspace.size_max_bytes))),
-    ]
+    ];
+
+    let [old, new] = [existing, wanted].map(|keyspace| Tunables::from_keyspace(keyspace).format());
+    settings.extend(old.into_iter().zip(new).map(|(old, new)| Setting {
+        flag: old.flag(),
+        remedy: mutable,
+        existing: Some(old.value),
+        wanted: Some(new.value),
+    }));
+    settings
 }
 
 fn format_command(subcommand: &str, keyspace: &str, flags: &str) -> String {

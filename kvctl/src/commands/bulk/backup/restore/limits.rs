@@ -1,14 +1,14 @@
 //! Restores the limits of a keyspace that the restore created. They are set after the values have been
 //! loaded, because a full keyspace could not be restored under its own size limit.
 
+use crate::args::tunables::Tunables;
 use crate::commands::bulk::backup::manifest::KeyspaceSettings;
 use crate::commands::topology::propose::{apply_unattended, create_plan, retry_while_unsettled};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::output::print_note;
-use proto::format::{rate_limit, size_limit};
+use proto::v1::Change;
 use proto::v1::change::Change as ChangeKind;
-use proto::v1::{Change, ConfigureKeyspace};
 
 /// Sets the limits of the keyspace in `settings`. A failure does not stop the restore, but is printed
 /// even with `--quiet`.
@@ -17,17 +17,16 @@ pub(super) async fn restore(
     connection: &Connection,
     backup: &KeyspaceSettings,
 ) {
-    let (name, &KeyspaceSettings { rate_max, size_max_bytes, .. }) = (&settings.keyspace, backup);
-    if rate_max.is_none() && size_max_bytes.is_none() {
+    if backup.tunables == Tunables::default() {
         return;
     }
-    let set =
-        ConfigureKeyspace { name: name.clone(), rate_max, size_max_bytes, ..Default::default() };
-    let flags = format!(
-        "--rate-max {} --size-max {}",
-        rate_limit(set.rate_max()),
-        size_limit(set.size_max_bytes())
-    );
+    let name = &settings.keyspace;
+    let flags = backup.tunables.format().into_iter();
+    let flags =
+        Vec::from_iter(flags.map(|setting| format!("--{} {}", setting.flag(), setting.value)))
+            .join(" ");
+
+    let set = backup.tunables.to_change(name.clone());
     let change = Change { change: Some(ChangeKind::ConfigureKeyspace(set)) };
     let apply = || async {
         apply_unattended(connection, &create_plan(connection, vec![change.clone()]).await?).await
