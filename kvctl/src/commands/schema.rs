@@ -5,7 +5,7 @@ use super::cluster::{
     check, clients, debug, events, export, history, hot, locate, node_json, op_view, regions, ring,
     status, views,
 };
-use super::data::{delete, exists, get, incr, ls, put, sets, siblings, watch};
+use super::data::{delete, exists, get, incr, ls, sets, siblings, watch, write};
 use super::maintenance::{certs, compact, gc, hints, lost_keys, repair, scrub};
 use super::topology::{explain, members, plan, quorum, redis};
 use super::version;
@@ -152,13 +152,13 @@ fn describe_enveloped_document<T: JsonSchema>(
 fn all_document_types() -> Vec<DocumentType> {
     vec![
         describe_document::<get::GetOutput>("kvctl.get/v1", &["get"]),
-        describe_document::<put::WriteOutput>("kvctl.put/v1", &["put"]),
-        describe_document::<put::WriteOutput>("kvctl.delete/v1", &["delete"]),
+        describe_document::<write::WriteOutput>("kvctl.put/v1", &["put"]),
+        describe_document::<write::WriteOutput>("kvctl.delete/v1", &["delete"]),
         describe_document::<delete::KeyAbsent>("kvctl.delete/v1", &["delete"]),
         describe_document::<delete::PrefixDeleteOutput>("kvctl.delete.prefix/v1", &["delete"]),
-        describe_document::<put::WriteOutput>("kvctl.edit/v1", &["edit"]),
-        describe_document::<put::WriteOutput>("kvctl.touch/v1", &["touch"]),
-        describe_document::<put::WriteOutput>("kvctl.resolve/v1", &["resolve"]),
+        describe_document::<write::WriteOutput>("kvctl.edit/v1", &["edit"]),
+        describe_document::<write::WriteOutput>("kvctl.touch/v1", &["touch"]),
+        describe_document::<write::WriteOutput>("kvctl.resolve/v1", &["resolve"]),
         describe_document::<incr::IncrOutput>("kvctl.incr/v1", &["incr"]),
         describe_document::<exists::ExistsOutput>("kvctl.exists/v1", &["exists"]),
         describe_enveloped_document::<Vec<ls::ListedKey>>("kvctl.ls/v1", &["ls"]),

@@ -21,7 +21,7 @@ mod unsettled;
 use super::tree::TreeFile;
 use crate::args::{ExportFormat, IntegerOptions, LoadArgs, OnConflict, WriteQuorum};
 use crate::commands::data::get::fetch_key;
-use crate::commands::data::put::{PutParams, read_current_values, send_put, strict_override};
+use crate::commands::data::write::{PutParams, read_current_values, send_put, strict_override};
 use crate::config::Settings;
 use crate::confirm::confirm_if_protected;
 use crate::connection::Connection;

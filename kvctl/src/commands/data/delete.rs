@@ -7,7 +7,7 @@ mod prefix;
 pub(crate) mod send;
 
 use super::get::not_found_error;
-use super::put::{
+use super::write::{
     TRIES_MAX, check_replaceable, context_from_flags, parse_precondition, print_write_result,
     read_current_values, strict_override,
 };

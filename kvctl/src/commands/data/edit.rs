@@ -2,7 +2,7 @@
 //! context from the read.
 
 use super::get::fetch_key;
-use super::put::{PutParams, print_write_result, remaining_ttl, send_put};
+use super::write::{PutParams, print_write_result, remaining_ttl, send_put};
 use crate::args::EditArgs;
 use crate::config::Settings;
 use crate::connection::Connection;

@@ -1,6 +1,6 @@
 //! `incr`: increments a counter and prints the result.
 
-use super::put::generate_request_id;
+use super::write::generate_request_id;
 use crate::args::IncrArgs;
 use crate::config::Settings;
 use crate::connection::Connection;

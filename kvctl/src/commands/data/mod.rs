@@ -14,3 +14,4 @@ pub(super) mod sets;
 pub(super) mod siblings;
 pub(super) mod touch;
 pub(super) mod watch;
+pub(super) mod write;

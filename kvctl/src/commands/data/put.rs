@@ -1,310 +1,61 @@
 //! `put`: writes a value, replacing the versions covered by the request's causal context.
+//!
+//! [`PutArgs`] has the flags and the help text.
 
-use super::get::{Dot, fetch_key, siblings_error, write_context_file};
-use super::participants::{QuorumJson, build_explain_table};
-use crate::args::{ContextOptions, KeyArg, PutArgs, WriteQuorum};
+use super::get::{fetch_key, write_context_file};
+use super::write::{
+    PutParams, TRIES_MAX, check_replaceable, context_from_flags, parse_precondition,
+    print_write_result, read_current_values, remaining_ttl, send_put,
+};
+use crate::args::{KeyArg, PutArgs};
 use crate::config::Settings;
-use crate::connection::{Connection, Route, server_timeout_ms};
+use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::replica::ReplicaResponse;
 use crate::time::now_ms;
-use crate::{context, key, output, value};
+use crate::{key, value};
 use bytes::Bytes;
-use kvd_client::cluster::AttemptLog;
-use proto::v1::{GetReply, OnlyIf, PutRequest, Sibling, WriteReply};
-use proto::value_type::ValueType;
-use schemars::JsonSchema;
-use serde::Serialize;
-use std::io::{self, Write};
-
-/// Maximum number of attempts for a read-modify-write that conflicts with concurrent writes from
-/// other clients.
-pub(crate) const TRIES_MAX: u32 = 100;
-
-/// The JSON output of a write.
-#[derive(Debug, JsonSchema, Serialize)]
-pub(crate) struct WriteOutput {
-    schema: &'static str,
-    key: String,
-    key_b64: String,
-    keyspace: String,
-    coordinator: String,
-    context: String,
-    dot: Option<Dot>,
-    siblings: u32,
-    /// The key's revision, which increases with each write (linearizable keyspaces only).
-    #[serde(skip_serializing_if = "Option::is_none")]
-    revision: Option<String>,
-    quorum: QuorumJson,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    replicas: Vec<ReplicaResponse>,
-}
-
-/// The parameters of a put.
-pub(crate) struct PutParams<'a> {
-    pub key: &'a Bytes,
-    pub value: Bytes,
-    pub value_type: ValueType,
-    pub context: Bytes,
-    /// The write's precondition (linearizable keyspaces only).
-    pub only_if: OnlyIf,
-    /// A 16-byte ID that stays the same across retries of this write.
-    pub request_id: Bytes,
-    /// The TTL in milliseconds. 0 means no expiry, and `None` selects the keyspace's default.
-    pub ttl_ms: Option<u64>,
-    pub explain: bool,
-    /// Whether the write was already sent in a batch whose outcome is unknown.
-    pub retry: bool,
-    /// The attempts that were made in a batch, if any.
-    pub log: AttemptLog,
-}
-
-impl<'a> PutParams<'a> {
-    /// Creates an unconditional put that replaces the values covered by `context`. A new request ID
-    /// is generated for the put.
-    pub(crate) fn new(
-        key: &'a Bytes,
-        value: Bytes,
-        context: Bytes,
-        ttl_ms: Option<u64>,
-    ) -> Result<Self, Failure> {
-        let (only_if, explain, request_id) = (OnlyIf::Unspecified, false, generate_request_id()?);
-        Ok(Self {
-            key,
-            value,
-            context,
-            only_if,
-            request_id,
-            ttl_ms,
-            explain,
-            retry: false,
-            log: AttemptLog::default(),
-            value_type: Default::default(),
-        })
-    }
-}
+use proto::v1::{OnlyIf, Sibling, WriteReply};
 
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
     mut args: PutArgs,
 ) -> Result<Exit, Failure> {
+    // Check the arguments before reading the value, which may have to wait for stdin.
     let key = key::parse_one(take_key(&mut args)?)?;
-    let only_if = parse_precondition(args.if_absent, args.if_context.as_deref())?;
-    let explicit_context = match &only_if {
-        Some((_, context)) => Some(context.clone()),
-        None => context_from_flags(&args.causality)?,
+    let target = parse_target(&args)?;
+    let value = value::read_put_value(&mut args).await?;
+
+    let put = Put { settings, connection, args: &args, key: &key, value };
+    let reply = match target {
+        Target::Current => put.replace_current_value().await?,
+        Target::Context { context, only_if } => put.send(context, only_if).await?,
     };
-    let only_if = only_if.map_or(OnlyIf::Unspecified, |(only_if, _)| only_if);
-    let bytes = value::read_put_value(&mut args).await?;
-    let mut tries = 0;
-    let reply = loop {
-        let context = match &explicit_context {
-            Some(context) => context.clone(),
-            None => match read_current_values(settings, connection, &key).await {
-                Ok(CurrentValues { reply, .. }) => {
-                    check_replaceable(&key, &reply, args.causality.resolve, "put")?;
-                    reply.context
-                }
-                // With all replicas down, fallbacks accept a write but cannot serve a read. Values
-                // that the put has not seen remain as siblings.
-                Err(failure) if failure.code() == "QUORUM_UNMET" => Bytes::new(),
-                Err(failure) if failure.code() == "KEY_LOST" => Bytes::new(),
-                Err(failure) => return Err(failure),
-            },
-        };
-        let mut write = PutParams::new(&key, bytes.clone(), context, args.ttl)?;
-        if args.keep_type || args.keep_ttl {
-            // In a linearizable keyspace, the context makes the put fail if the key changes meanwhile.
-            let siblings = fetch_key(settings, connection, &key, None, false).await?.siblings;
-            let current = siblings.first().filter(|_| args.keep_type);
-            write.value_type = current.map(Sibling::stored_type).unwrap_or_default();
-            write.ttl_ms =
-                remaining_ttl(&siblings, now_ms()).filter(|_| args.keep_ttl).or(args.ttl);
-        }
-        let write = PutParams { only_if, explain: args.explain, ..write };
-        tries += 1;
-        match send_put(settings, connection, write, &args.quorum).await {
-            // In a linearizable keyspace another client wrote first, so retry against the new
-            // value.
-            Err(failure)
-                if explicit_context.is_none()
-                    && failure.code() == "CONDITION_FAILED"
-                    && tries < TRIES_MAX => {}
-            outcome => break outcome?,
-        }
-    };
+
     write_context_file(args.context_out.as_deref(), &reply.context)?;
     print_write_result(settings, "kvctl.put/v1", &key, reply)?;
     Ok(Exit::Ok)
 }
 
-/// Sends a put request. Retries reuse the same request ID, so the value is stored only once.
-pub(crate) async fn send_put(
-    settings: &Settings,
-    connection: &Connection,
-    write: PutParams<'_>,
-    quorum: &WriteQuorum,
-) -> Result<WriteReply, Failure> {
-    let action = format!("put {}", key::to_display_string(write.key));
-    let route = Route::Key { keyspace: &settings.keyspace, key: write.key };
-    connection
-        .call_in(
-            &write.log,
-            &action,
-            connection.write_policy(&settings.keyspace),
-            route,
-            |attempt| PutRequest {
-                keyspace: settings.keyspace.clone(),
-                key: write.key.clone(),
-                value: write.value.clone(),
-                value_type: write.value_type as i32,
-                context: write.context.clone(),
-                w: quorum.w,
-                strict: strict_override(quorum),
-                timeout_ms: server_timeout_ms(attempt.budget),
-                request_id: write.request_id.clone(),
-                explain: write.explain,
-                replace: false,
-                ttl_ms: write.ttl_ms,
-                only_if: write.only_if.into(),
-                retry: write.retry || attempt.is_retry,
-                adds: None,
-                ..Default::default()
-            },
-        )
-        .await
+/// The values that a put replaces.
+enum Target {
+    /// The key's current value, which kvctl must read first.
+    Current,
+    /// The values that are covered by a context from the command line. An empty context covers none.
+    Context { context: Bytes, only_if: OnlyIf },
 }
 
-/// Returns the TTL for a value that replaces `siblings`. The TTL makes the new value expire at the
-/// same time as the longest-lived sibling.
-pub(crate) fn remaining_ttl(siblings: &[Sibling], now_ms: u64) -> Option<u64> {
-    let ends = siblings.iter().map(|sibling| sibling.expires_at_ms);
-    // 0 means no expiry.
-    let last = ends.max_by_key(|at_ms| if *at_ms == 0 { u64::MAX } else { *at_ms })?;
-    Some(if last == 0 { 0 } else { last.saturating_sub(now_ms).max(1) })
-}
-
-/// A key's current values, and whether the read that returned them met the read quorum.
-pub(crate) struct CurrentValues {
-    pub reply: GetReply,
-    pub by_quorum: bool,
-}
-
-/// Reads a key's current values so that a subsequent write can replace them.
-///
-/// If the read quorum cannot be met, retries the read with R = 1, because the write may still be
-/// able to meet its own quorum. Any values that this read misses are not replaced and become
-/// siblings of the new value.
-pub(crate) async fn read_current_values(
-    settings: &Settings,
-    connection: &Connection,
-    key: &Bytes,
-) -> Result<CurrentValues, Failure> {
-    match fetch_key(settings, connection, key, None, false).await {
-        Ok(reply) => Ok(CurrentValues { reply, by_quorum: true }),
-        Err(failure) if failure.code() == "QUORUM_UNMET" => {
-            let reply = fetch_key(settings, connection, key, Some(1), false).await?;
-            Ok(CurrentValues { reply, by_quorum: false })
-        }
-        Err(failure) => Err(failure),
+fn parse_target(args: &PutArgs) -> Result<Target, Failure> {
+    if let Some((only_if, context)) =
+        parse_precondition(args.if_absent, args.if_context.as_deref())?
+    {
+        return Ok(Target::Context { context, only_if });
     }
-}
-
-/// Fails if the key has siblings and `--resolve` was not given.
-pub(crate) fn check_replaceable(
-    key: &[u8],
-    current: &GetReply,
-    resolve: bool,
-    verb: &str,
-) -> Result<(), Failure> {
-    if current.siblings.len() < 2 || resolve {
-        return Ok(());
+    if let Some(context) = context_from_flags(&args.causality)? {
+        return Ok(Target::Context { context, only_if: OnlyIf::Unspecified });
     }
-    let key_arg = key::to_shell_argument(key);
-    let replace = match verb {
-        "put" => format!("kvctl put {key_arg} VALUE --resolve"),
-        _ => format!("kvctl delete {key_arg} --resolve"),
-    };
-    let advice = format!("kvctl get {key_arg} -o json\n{replace}");
-    Err(siblings_error(key, &current.siblings, &advice).state("nothing was sent"))
-}
-
-/// Returns the causal context specified by `--context` or `--blind`, or `None` if the context must
-/// be obtained by reading the key.
-pub(crate) fn context_from_flags(causality: &ContextOptions) -> Result<Option<Bytes>, Failure> {
-    match &causality.context {
-        Some(flag) => context::from_flag(flag).map(Some),
-        None if causality.blind => Ok(Some(Bytes::new())),
-        None => Ok(None),
-    }
-}
-
-/// Returns the write's precondition and causal context from `--if-absent` or `--if-context`, or
-/// `None` if the write is unconditional.
-pub(crate) fn parse_precondition(
-    if_absent: bool,
-    if_context: Option<&str>,
-) -> Result<Option<(OnlyIf, Bytes)>, Failure> {
-    match if_context {
-        Some(flag) => Ok(Some((OnlyIf::Unchanged, context::from_flag(flag)?))),
-        None => Ok(if_absent.then(|| (OnlyIf::Absent, Bytes::new()))),
-    }
-}
-
-/// Returns `Some(true)` for `--strict`, `Some(false)` for `--sloppy`, or `None` to use the
-/// keyspace's quorum mode.
-pub(crate) fn strict_override(quorum: &WriteQuorum) -> Option<bool> {
-    match (quorum.strict, quorum.sloppy) {
-        (true, _) => Some(true),
-        (_, true) => Some(false),
-        _ => None,
-    }
-}
-
-/// Generates a random 16-byte request ID. The caller reuses the ID for all retries of a write.
-pub(crate) fn generate_request_id() -> Result<Bytes, Failure> {
-    let mut id = [0; 16];
-    getrandom::fill(&mut id)
-        .map_err(|error| Failure::internal(format!("failed to generate a request ID: {error}")))?;
-    Ok(Bytes::copy_from_slice(&id))
-}
-
-/// Prints the result of a write. Nothing is printed unless JSON output or `--explain` was
-/// requested, or the write left the key with siblings.
-pub(crate) fn print_write_result(
-    settings: &Settings,
-    schema: &'static str,
-    key: &[u8],
-    reply: WriteReply,
-) -> Result<(), Failure> {
-    if settings.format.is_json() {
-        let answer = WriteOutput {
-            schema,
-            key: key::to_display_string(key),
-            key_b64: crate::encoding::to_base64(key),
-            keyspace: settings.keyspace.clone(),
-            coordinator: reply.coordinator,
-            context: context::to_text(&reply.context),
-            dot: reply.dot.map(Dot::from_proto),
-            siblings: reply.siblings,
-            revision: Some(reply.revision).filter(|it| *it > 0).map(|it| it.to_string()),
-            quorum: QuorumJson::from_write(reply.quorum.unwrap_or_default()),
-            replicas: reply.replicas.iter().map(ReplicaResponse::from_answer).collect(),
-        };
-        return output::print_json(settings, &answer);
-    }
-    if !reply.replicas.is_empty() {
-        let table = build_explain_table(&reply.replicas).render(false, settings.stderr);
-        let _ = io::stderr().write_all(table.as_bytes());
-    }
-    if reply.siblings > 1 {
-        let shown = key::to_display_string(key);
-        let text = format!("note: {shown} now has {} concurrent values", reply.siblings);
-        output::print_note(settings, &text);
-    }
-    Ok(())
+    Ok(Target::Current)
 }
 
 /// Extracts the key from the arguments. If the key is given with `--key-b64` or `--key-hex`, the
@@ -320,19 +71,74 @@ fn take_key(args: &mut PutArgs) -> Result<KeyArg, Failure> {
     Ok(KeyArg { key: args.key.take(), key_b64: args.key_b64.take(), key_hex: args.key_hex.take() })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// A put whose arguments have been validated.
+struct Put<'a> {
+    settings: &'a Settings,
+    connection: &'a Connection,
+    args: &'a PutArgs,
+    key: &'a Bytes,
+    value: Bytes,
+}
 
-    #[test]
-    fn replacement_keeps_the_latest_expiry() {
-        let of = |ends: &[u64]| {
-            let sibling = |at: &u64| Sibling { expires_at_ms: *at, ..Default::default() };
-            remaining_ttl(&ends.iter().map(sibling).collect::<Vec<_>>(), 1_000)
+impl Put<'_> {
+    /// Reads the key's context, and replaces the value that it covers.
+    async fn replace_current_value(&self) -> Result<WriteReply, Failure> {
+        let mut tries = 0;
+        loop {
+            let context = self.read_context().await?;
+            let outcome = self.send(context, OnlyIf::Unspecified).await;
+            tries += 1;
+
+            // In a linearizable keyspace, the put fails if another client wrote the key after the read.
+            // The user did not ask for a condition, so try again with the new value.
+            let has_lost_race =
+                outcome.as_ref().is_err_and(|failure| failure.code() == "CONDITION_FAILED");
+            if !has_lost_race || tries == TRIES_MAX {
+                return outcome;
+            }
+        }
+    }
+
+    /// Returns the context of the key's current value. Fails if it has siblings that the user has
+    /// not agreed to replace.
+    async fn read_context(&self) -> Result<Bytes, Failure> {
+        let current = match read_current_values(self.settings, self.connection, self.key).await {
+            Ok(current) => current.reply,
+            // With all replicas down, fallbacks accept a write but cannot serve a read. Values that
+            // the put has not seen remain as siblings. A lost key has nothing to replace.
+            Err(failure) if matches!(failure.code(), "QUORUM_UNMET" | "KEY_LOST") => {
+                return Ok(Bytes::new());
+            }
+            Err(failure) => return Err(failure),
         };
-        assert_eq!(of(&[]), None, "the keyspace default must apply");
-        assert_eq!(of(&[5_000, 3_000]), Some(4_000));
-        assert_eq!(of(&[5_000, 0]), Some(0), "the value must not expire");
-        assert_eq!(of(&[900]), Some(1), "an expired value must get the minimum TTL");
+
+        check_replaceable(self.key, &current, self.args.causality.resolve, "put")?;
+        Ok(current.context)
+    }
+
+    async fn send(&self, context: Bytes, only_if: OnlyIf) -> Result<WriteReply, Failure> {
+        let mut write = PutParams::new(self.key, self.value.clone(), context, self.args.ttl)?;
+        write.only_if = only_if;
+        write.explain = self.args.explain;
+        if self.args.keep_type || self.args.keep_ttl {
+            self.keep_metadata(&mut write).await?;
+        }
+
+        send_put(self.settings, self.connection, write, &self.args.quorum).await
+    }
+
+    /// Gives `write` the type or the remaining TTL of the current value. In a linearizable keyspace,
+    /// the write's context makes it fail if the key changes after this read.
+    async fn keep_metadata(&self, write: &mut PutParams<'_>) -> Result<(), Failure> {
+        let current = fetch_key(self.settings, self.connection, self.key, None, false).await?;
+
+        if self.args.keep_type {
+            write.value_type =
+                current.siblings.first().map(Sibling::stored_type).unwrap_or_default();
+        }
+        if self.args.keep_ttl {
+            write.ttl_ms = remaining_ttl(&current.siblings, now_ms());
+        }
+        Ok(())
     }
 }

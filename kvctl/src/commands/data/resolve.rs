@@ -2,7 +2,7 @@
 //! supplies an external command that merges them.
 
 use super::get::{fetch_key, not_found_error, siblings_error};
-use super::put::{PutParams, print_write_result, remaining_ttl, send_put};
+use super::write::{PutParams, print_write_result, remaining_ttl, send_put};
 use crate::args::{ResolveArgs, SiblingSelector};
 use crate::config::Settings;
 use crate::connection::Connection;

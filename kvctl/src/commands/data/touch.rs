@@ -1,6 +1,6 @@
 //! `touch`: changes the TTL of a value.
 
-use super::put::print_write_result;
+use super::write::print_write_result;
 use crate::args::TouchArgs;
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy, server_timeout_ms};

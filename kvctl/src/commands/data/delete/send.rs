@@ -1,7 +1,7 @@
 //! Sends delete requests, individually or in batches.
 
 use crate::args::WriteQuorum;
-use crate::commands::data::put::{generate_request_id, strict_override};
+use crate::commands::data::write::{generate_request_id, strict_override};
 use crate::config::Settings;
 use crate::connection::batch::item_error;
 use crate::connection::{Connection, Route, server_timeout_ms};

@@ -4,7 +4,7 @@ use super::Member;
 use super::set::Set;
 use crate::args::WriteQuorum;
 use crate::commands::data::delete::send::{BatchDeleter, Deletion};
-use crate::commands::data::put::{generate_request_id, strict_override};
+use crate::commands::data::write::{generate_request_id, strict_override};
 use crate::config::Settings;
 use crate::connection::batch::item_error;
 use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
