@@ -32,15 +32,15 @@ pub struct RunInfo {
     pub seed: u64,
     /// The name of the keyspace under load.
     pub keyspace: String,
-    /// Whether the keyspace uses strict quorums with R + W > N. The regular register checker (C2)
+    /// Whether the keyspace uses strict quorums with R + W > N. The regular register checker
     /// requires strict quorums.
     pub strict: bool,
     /// Whether any get may read from less than a majority of the replicas. If true, the monotonic
-    /// reads checker (C4) is skipped.
+    /// reads checker is skipped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reads_few: bool,
-    /// Whether the keyspace is last-write-wins (LWW). If true, the LWW checker (C10) runs instead
-    /// of the checkers for lost writes (C1), regular registers (C2) and monotonic reads (C4).
+    /// Whether the keyspace is last-write-wins (LWW). If true, the LWW checker runs instead
+    /// of the checkers for lost writes, regular registers and monotonic reads.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub newest_wins: bool,
 }

@@ -201,7 +201,7 @@ impl Load {
     /// returns the history.
     ///
     /// All nodes should be up. If a key cannot be read within 30 s, the history has no final read
-    /// for it, and the lost-write checker (C1) reports a violation.
+    /// for it, and the lost-write checker reports a violation.
     ///
     /// # Panics
     ///

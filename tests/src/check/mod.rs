@@ -17,12 +17,12 @@
 
 #[cfg(test)]
 mod brute_force;
-pub mod c1;
-pub mod c10;
-pub mod c2;
-pub mod c4;
-pub mod c9;
 mod graph;
+pub mod last_write_wins;
+pub mod lost_writes;
+pub mod monotonic_reads;
+pub mod phantoms;
+pub mod regular_register;
 pub use test_support::linearizability;
 mod sweep;
 
@@ -36,7 +36,7 @@ const PRINTED_VIOLATIONS_MAX: usize = 20;
 /// A violation of a consistency guarantee.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Violation {
-    /// The name of the checker, such as `C1`.
+    /// The name of the checker, such as `no lost writes`.
     pub check: &'static str,
     pub key: String,
     /// The affected value, or empty if the violation does not concern a single value.
@@ -47,30 +47,33 @@ pub struct Violation {
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} key {}: {}", self.check, self.key, self.message)
+        write!(f, "{}: key {}: {}", self.check, self.key, self.message)
     }
 }
 
 /// Runs every checker that applies to the history's keyspace:
 ///
-/// - C9 (no phantom values) applies to all keyspaces.
-/// - C10 (last write wins) applies to LWW keyspaces.
-/// - C1 (no lost writes) applies to all other keyspaces.
-/// - C2 (regular register) applies to strict keyspaces with siblings.
-/// - C4 (monotonic reads) applies to strict keyspaces with siblings if every get reads a majority
-///   of the replicas.
+/// - [`phantoms`] applies to all keyspaces.
+/// - [`last_write_wins`] applies to LWW keyspaces.
+/// - [`lost_writes`] applies to all other keyspaces.
+/// - [`regular_register`] applies to strict keyspaces with siblings.
+/// - [`monotonic_reads`] applies to strict keyspaces with siblings if every get reads a majority of
+///   the replicas.
 pub fn run_all(history: &History) -> Vec<Violation> {
-    let mut found = c9::find_phantoms(history);
+    let mut found = phantoms::find_phantoms(history);
     if history.run.newest_wins {
-        found.extend(c10::check_last_write_wins(history));
+        found.extend(last_write_wins::check_last_write_wins(history));
         return found;
     }
-    found.extend(c1::find_lost_writes(history));
+    found.extend(lost_writes::find_lost_writes(history));
     if history.run.strict {
-        found.extend(c2::check_regular_register(history));
+        found.extend(regular_register::check_regular_register(history));
     }
     if history.run.strict && !history.run.reads_few {
-        found.extend(c4::check_monotonic_reads(history, c4::ReadScope::AllClients));
+        found.extend(monotonic_reads::check_monotonic_reads(
+            history,
+            monotonic_reads::ReadScope::AllClients,
+        ));
     }
     found
 }

@@ -6,7 +6,7 @@
 //! Each run is fully determined by its seed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use tests::check::{self, c4};
+use tests::check::{self, monotonic_reads};
 use tests::history::{Action, Dot, History, Op, OpResponse, Outcome, RunInfo, Version};
 use tests::rng::Rng;
 
@@ -405,7 +405,10 @@ fn correct_store_has_no_violations() {
     for seed in 0..CORRECT_RUNS {
         let history = run_model(seed, Fault::None);
         let mut found = check::run_all(&history);
-        found.extend(c4::check_monotonic_reads(&history, c4::ReadScope::Session));
+        found.extend(monotonic_reads::check_monotonic_reads(
+            &history,
+            monotonic_reads::ReadScope::Session,
+        ));
         assert!(found.is_empty(), "seed {seed}\n{}", check::format_violations(&found));
         let writes = history.ops.iter().filter(|op| op.is_write());
         for write in writes {
@@ -443,7 +446,7 @@ fn removing_an_acknowledged_value_from_a_final_read_is_detected() {
             |version: &Version| acked.contains(&version.value) && !covered.contains(&version.value);
         let Some(at) = last.versions.iter().position(sure) else { continue };
         let value = last.versions.remove(at).value;
-        let missed = check::c1::find_lost_writes(&history);
+        let missed = check::lost_writes::find_lost_writes(&history);
         assert!(missed.iter().any(|violation| violation.value == value), "seed {seed}: {value}");
         taken += 1;
     }
@@ -474,58 +477,102 @@ fn assert_detected(fault: Fault, expected_rates: &[(&str, u64)]) {
 
 #[test]
 fn put_acknowledged_without_being_stored_is_detected() {
-    assert_detected(Fault::AcknowledgesWithoutStoring, &[("C1", 30), ("C2", 35), ("C4", 0)]);
+    assert_detected(
+        Fault::AcknowledgesWithoutStoring,
+        &[("no lost writes", 30), ("regular register", 35), ("monotonic reads", 0)],
+    );
 }
 
 #[test]
 fn sibling_dropped_in_a_merge_is_detected() {
-    assert_detected(Fault::MergeDropsASibling, &[("C1", 45), ("C2", 45), ("C4", 45)]);
+    assert_detected(
+        Fault::MergeDropsASibling,
+        &[("no lost writes", 45), ("regular register", 45), ("monotonic reads", 45)],
+    );
 }
 
 #[test]
 fn context_that_covers_unseen_values_is_detected() {
-    assert_detected(Fault::ContextCoversUnseenValues, &[("C1", 35), ("C2", 40), ("C4", 35)]);
+    assert_detected(
+        Fault::ContextCoversUnseenValues,
+        &[("no lost writes", 35), ("regular register", 40), ("monotonic reads", 35)],
+    );
 }
 
 #[test]
 fn put_that_replaces_uncovered_values_is_detected() {
-    assert_detected(Fault::PutReplacesAll, &[("C1", 30), ("C2", 30), ("C4", 25)]);
+    assert_detected(
+        Fault::PutReplacesAll,
+        &[("no lost writes", 30), ("regular register", 30), ("monotonic reads", 25)],
+    );
 }
 
 #[test]
 fn stale_read_is_detected_but_not_reported_as_a_lost_write() {
-    assert_detected(Fault::ReadQueriesOneReplica, &[("C2", 35), ("C4", 40)]);
+    assert_detected(
+        Fault::ReadQueriesOneReplica,
+        &[("regular register", 35), ("monotonic reads", 40)],
+    );
 }
 
 #[test]
 fn read_without_repair_is_regular_but_not_monotonic() {
-    assert_detected(Fault::ReadSkipsRepair, &[("C4", 5)]);
+    assert_detected(Fault::ReadSkipsRepair, &[("monotonic reads", 5)]);
 }
 
 #[test]
 fn phantom_value_is_detected() {
-    assert_detected(Fault::ReadReturnsPhantom, &[("C9", 35), ("C4", 0)]);
+    assert_detected(Fault::ReadReturnsPhantom, &[("no phantoms", 35), ("monotonic reads", 0)]);
 }
 
 #[test]
 fn put_stored_despite_rejection_is_detected() {
-    assert_detected(Fault::RejectedPutIsStored, &[("C9", 14), ("C1", 0), ("C2", 0), ("C4", 0)]);
+    assert_detected(
+        Fault::RejectedPutIsStored,
+        &[
+            ("no phantoms", 14),
+            ("no lost writes", 0),
+            ("regular register", 0),
+            ("monotonic reads", 0),
+        ],
+    );
 }
 
 #[test]
 fn indeterminate_write_reported_as_failed_is_detected() {
     assert_detected(
         Fault::TimeoutReportedAsFailure,
-        &[("C9", 45), ("C1", 0), ("C2", 0), ("C4", 0)],
+        &[
+            ("no phantoms", 45),
+            ("no lost writes", 0),
+            ("regular register", 0),
+            ("monotonic reads", 0),
+        ],
     );
 }
 
 #[test]
 fn resurrected_value_is_detected() {
-    assert_detected(Fault::TombstoneCollectedEarly, &[("C2", 1), ("C1", 0), ("C4", 0), ("C9", 0)]);
+    assert_detected(
+        Fault::TombstoneCollectedEarly,
+        &[
+            ("regular register", 1),
+            ("no lost writes", 0),
+            ("monotonic reads", 0),
+            ("no phantoms", 0),
+        ],
+    );
 }
 
 #[test]
 fn reused_dot_is_detected() {
-    assert_detected(Fault::DotsAreReused, &[("C9", 45), ("C1", 40), ("C2", 40), ("C4", 30)]);
+    assert_detected(
+        Fault::DotsAreReused,
+        &[
+            ("no phantoms", 45),
+            ("no lost writes", 40),
+            ("regular register", 40),
+            ("monotonic reads", 30),
+        ],
+    );
 }

@@ -38,8 +38,8 @@ fn weak_quorum_allows_stale_reads_but_loses_no_writes() {
     let history = load.stop_and_read_all(3);
     check::assert_consistent(&history, cluster.dir());
     assert!(
-        !check::c2::check_regular_register(&history).is_empty(),
-        "C2 must find stale reads when R + W = 2"
+        !check::regular_register::check_regular_register(&history).is_empty(),
+        "the checker must find stale reads when R + W = 2"
     );
 }
 

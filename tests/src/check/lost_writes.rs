@@ -1,4 +1,4 @@
-//! C1: no acknowledged write is lost, and no superseded write is resurrected.
+//! Checks that no acknowledged write is lost, and no superseded write is resurrected.
 //!
 //! Compares all writes with the final reads, which merge all replicas after the load has stopped.
 //! The property holds at every consistency level. Runs in O(n log n) time.
@@ -8,7 +8,7 @@ use super::{Violation, format_versions};
 use crate::history::{History, Op, Version};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Finds violations of C1:
+/// Finds these violations:
 ///
 /// - an acknowledged value is missing from the final read, and no write superseded it
 /// - the final read returns a value that an acknowledged write had superseded
@@ -67,7 +67,7 @@ fn find_resurrected_values(graph: &KeyGraph<'_>, last: &Op) -> Vec<Violation> {
 }
 
 fn make_violation(graph: &KeyGraph<'_>, value: &str, message: String) -> Violation {
-    Violation { check: "C1", key: graph.key.into(), value: value.into(), message }
+    Violation { check: "no lost writes", key: graph.key.into(), value: value.into(), message }
 }
 
 #[cfg(test)]
@@ -96,7 +96,8 @@ mod tests {
         assert_eq!(violation_values(&found), ["a"]);
         let message = found[0].to_string();
         assert!(
-            message.starts_with("C1 key k: the put of a (op 0, session 1, from 0.0000"),
+            message
+                .starts_with("no lost writes: key k: the put of a (op 0, session 1, from 0.0000"),
             "{message}"
         );
         assert!(message.contains("is lost: the final read (op 2"), "{message}");

@@ -1,5 +1,5 @@
-//! Checker for property C2: in a strict keyspace (R + W > N), each key behaves as a regular
-//! register with siblings.
+//! Checks that in a strict keyspace (R + W > N), each key behaves as a regular register with
+//! siblings.
 //!
 //! If a write is acknowledged before a read begins, the read must return that write or a write that
 //! superseded it. The read must not return any value that the acknowledged write superseded. See
@@ -12,7 +12,7 @@ use crate::history::History;
 
 /// Finds stale reads. A read is stale if it misses a previously acknowledged write, or returns a
 /// value that a previously acknowledged write superseded. Values that were never written are
-/// reported by [`find_phantoms`](super::c9::find_phantoms) instead.
+/// reported by [`find_phantoms`](super::phantoms::find_phantoms) instead.
 pub fn check_regular_register(history: &History) -> Vec<Violation> {
     KeyGraph::from_history(history).iter().flat_map(check_key).collect()
 }
@@ -36,7 +36,7 @@ fn check_key(graph: &KeyGraph<'_>) -> Vec<Violation> {
                 format!("{read} returned {version}, covered by {write}, acknowledged earlier"),
             ),
         };
-        Violation { check: "C2", key: graph.key.into(), value: value.into(), message }
+        Violation { check: "regular register", key: graph.key.into(), value: value.into(), message }
     });
     violations.collect()
 }

@@ -1,4 +1,4 @@
-//! C10: last write wins. Applies to LWW keyspaces, whose reads return at most one value.
+//! Checks last-write-wins keyspaces, whose reads return at most one value.
 //!
 //! If write A was acknowledged before write B began, and B was acknowledged before a read began,
 //! the read must not return A, regardless of clock skew. The rule applies to gets in strict
@@ -43,7 +43,12 @@ fn index_latest_acknowledged_writes<'a>(graph: &KeyGraph<'a>) -> Vec<(u64, &'a O
 /// read began.
 fn check_read(graph: &KeyGraph<'_>, read: &Op, last: &Op) -> Option<Violation> {
     let violation = |value: &str, message| {
-        Some(Violation { check: "C10", key: graph.key.into(), value: value.into(), message })
+        Some(Violation {
+            check: "last write wins",
+            key: graph.key.into(),
+            value: value.into(),
+            message,
+        })
     };
     let shown = match read_versions(read) {
         [] => None,
@@ -56,7 +61,7 @@ fn check_read(graph: &KeyGraph<'_>, read: &Op, last: &Op) -> Option<Violation> {
             && write.succeeded_at_ns().is_none_or(|ended| ended >= last.invoked_ns)
     };
     let is_right = match shown {
-        // C9 reports values that were never written.
+        // The phantom checker reports values that were never written.
         Some(value) => graph.find_put(value).is_none_or(may_be_shown),
         None => {
             let mut deletes = graph.writes.iter().rev(); // the latest delete is the most likely match

@@ -1,5 +1,5 @@
-//! C9: no read returns a value that was never written or whose put was rejected, and no two writes
-//! share a dot.
+//! Checks that no read returns a value that was never written or whose put was rejected, and that
+//! no two writes share a dot.
 //!
 //! The property holds for every read at every consistency level. Runs in O(n log n) time.
 
@@ -22,7 +22,7 @@ pub fn find_phantoms(history: &History) -> Vec<Violation> {
             if let Some(reason) = explain_phantom(put.copied(), op) {
                 let message = format!("{op} returned {version}, which {reason}");
                 let (key, value) = (op.key.clone(), version.value.clone());
-                found.push(Violation { check: "C9", key, value, message });
+                found.push(Violation { check: "no phantoms", key, value, message });
             }
         }
     }
@@ -57,7 +57,12 @@ fn find_duplicate_dots<'a>(
         let (before, by) = named.entry((&op.key, dot)).or_insert_with(|| (name.clone(), op));
         if *before != name {
             let message = format!("the dot {dot} names {before} in {by}, and {name} in {op}");
-            found.push(Violation { check: "C9", key: op.key.clone(), value: name, message });
+            found.push(Violation {
+                check: "no phantoms",
+                key: op.key.clone(),
+                value: name,
+                message,
+            });
         }
     }
     found

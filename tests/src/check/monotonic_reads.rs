@@ -1,4 +1,4 @@
-//! Checker for property C4, monotonic reads: once a read has returned a value, later reads must not
+//! Checks that reads are monotonic: once a read has returned a value, later reads must not
 //! return an older state.
 //!
 //! In strict keyspaces, the property holds across all clients, because read repair completes before
@@ -58,7 +58,7 @@ fn check_reads<'a>(
 ) -> Vec<Violation> {
     let mut shown: BTreeMap<&str, SettledWrite<'_>> = BTreeMap::new();
     for (read, version) in iter_returned_versions(reads) {
-        // A value that was never written need not appear again. C9 reports it.
+        // A value that was never written need not appear again. The phantom checker reports it.
         let (Some(write), Some(since_ns)) =
             (graph.find_put(&version.value), read.succeeded_at_ns())
         else {
@@ -118,7 +118,7 @@ fn iter_returned_versions<'a>(reads: &[&'a Op]) -> impl Iterator<Item = (&'a Op,
 }
 
 fn make_violation(graph: &KeyGraph<'_>, value: &str, message: String) -> Violation {
-    Violation { check: "C4", key: graph.key.into(), value: value.into(), message }
+    Violation { check: "monotonic reads", key: graph.key.into(), value: value.into(), message }
 }
 
 #[cfg(test)]
