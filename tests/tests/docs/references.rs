@@ -4,6 +4,7 @@
 use super::help::{list_commands, read_help};
 use proto::error::{code_name, grpc_code, http_status};
 use proto::v1::{ErrorCode, ErrorDetail};
+use std::collections::BTreeMap;
 use tests::http::send_request;
 use tests::process::{Cluster, reserve_address, run_ok, to_string_lossy};
 use tests::sources::{read_workspace_file, workspace_root};
@@ -14,12 +15,15 @@ fn kvctl_reference_is_current() {
     for (heading, command) in [("Global", "kvctl"), ("Plan", "kvctl nodes add")] {
         let sections = split_sections(&read_help(command));
         let (_, body) = sections.iter().find(|(title, _)| title.starts_with(heading)).unwrap();
-        parts.push(format!("## {heading} options\n\n{}", render_options(body)));
+        let options = render_options(body, "", &mut Described::new());
+        parts.push(format!("## {heading} options\n\n{options}"));
     }
+
+    let mut described = Described::new();
     for command in list_commands("kvctl").iter().skip(1) {
         let level = "#".repeat(command.split(' ').count());
         let name = command.trim_start_matches("kvctl ");
-        parts.push(format!("{level} {name}\n\n{}", render_help(command)));
+        parts.push(format!("{level} {name}\n\n{}", render_help(command, &mut described)));
     }
     check_region("kvctl/commands.md", "kvctl --help", &parts.join("\n\n"));
     let exit_codes = render_code_block(&read_help("kvctl exit-codes"));
@@ -31,7 +35,8 @@ fn configuration_reference_is_current() {
     for command in
         ["kvd", "kvd dev", "kvd certs dev", "kvd token create", "kvd fork", "kvd salvage"]
     {
-        check_region("configuration.md", &format!("{command} --help"), &render_help(command));
+        let help = render_help(command, &mut Described::new());
+        check_region("configuration.md", &format!("{command} --help"), &help);
     }
 }
 
@@ -119,36 +124,89 @@ fn split_sections(help: &str) -> Vec<(String, String)> {
     sections
 }
 
-fn render_help(command: &str) -> String {
-    let sections = split_sections(&read_help(command));
-    let parts = sections.iter().map(|(title, body)| match title.as_str() {
-        "Commands:" => String::new(),
-        _ if title.starts_with("Global options:") => String::new(),
-        "Arguments:" | "Options:" => render_options(body),
-        "Plan:" => {
-            let flags = body.lines().filter_map(|it| it.strip_prefix("    --")?.split(' ').next());
-            format!("[Plan options](#plan-options): `--{}`", Vec::from_iter(flags).join("`, `--"))
-        }
-        _ if title.starts_with("Usage:") => render_code_block(title),
-        _ if body.is_empty() => escape(title),
-        _ => format!("{}\n\n{}", escape(title), render_code_block(body)),
-    });
-    Vec::from_iter(parts.filter(|part| !part.is_empty())).join("\n\n")
+/// The kvctl command under which each option is described. A repeated option refers to that command.
+type Described = BTreeMap<HelpOption, String>;
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct HelpOption {
+    syntax: String,
+    description: Vec<String>,
 }
 
-fn render_options(body: &str) -> String {
-    let mut rows: Vec<String> = Vec::new();
+fn render_help(command: &str, described: &mut Described) -> String {
+    let name = command.trim_start_matches("kvctl ");
+    let mut parts = Vec::new();
+    for (title, body) in split_sections(&read_help(command)) {
+        parts.push(match title.as_str() {
+            "Commands:" => continue,
+            "Examples:" if name != command => continue,
+            _ if title.starts_with("Global options:") => continue,
+            _ if title.starts_with("Usage:") && title.ends_with("<COMMAND>") => continue,
+            "Arguments:" => render_options(&body, name, &mut Described::new()),
+            "Options:" => render_options(&body, name, described),
+            "Plan:" => {
+                let flags = Vec::from_iter(parse_options(&body).iter().map(render_flag));
+                format!("[Plan options](#plan-options): {}", flags.join(", "))
+            }
+            _ if title.starts_with("Usage:") => {
+                format!("`{}`", title.trim_start_matches("Usage: "))
+            }
+            _ if body.is_empty() => escape(&title),
+            _ => format!("{}\n\n{}", escape(&title), render_code_block(&body)),
+        });
+    }
+    parts.retain(|part| !part.is_empty());
+    parts.join("\n\n")
+}
+
+fn parse_options(body: &str) -> Vec<HelpOption> {
+    let mut options: Vec<HelpOption> = Vec::new();
     for line in body.lines() {
-        if let Some(description) = line.strip_prefix("        ") {
-            let row = rows.last_mut().unwrap();
-            row.push_str(if row.ends_with('|') { " " } else { "<br>" });
-            row.push_str(&escape(description));
-        } else {
-            rows.push(format!("`{}` |", line.trim().replace('|', "\\|")));
+        match line.strip_prefix("        ") {
+            Some(text) => options.last_mut().unwrap().description.push(text.to_owned()),
+            None => {
+                options.push(HelpOption { syntax: line.trim().to_owned(), description: Vec::new() })
+            }
         }
     }
-    rows.retain(|row| !row.starts_with("`-h, --help`"));
-    if rows.is_empty() { String::new() } else { render_table("Argument | Description", &rows) }
+    options.retain(|option| option.syntax != "-h, --help");
+    options
+}
+
+fn render_options(body: &str, command: &str, described: &mut Described) -> String {
+    let mut items = Vec::new();
+    let mut repeated = BTreeMap::<String, Vec<String>>::new();
+    for option in parse_options(body) {
+        if let Some(first) = described.get(&option) {
+            repeated.entry(first.clone()).or_default().push(render_flag(&option));
+            continue;
+        }
+
+        let mut item = format!("- `{}`:", option.syntax);
+        for line in &option.description {
+            item += if line.starts_with("- ") { "\n  " } else { " " };
+            item += &escape(line);
+            // clap omits the final period of a description.
+            if !line.starts_with("- ")
+                && option.description.len() > 1
+                && !line.ends_with(['.', ':', ']'])
+            {
+                item += ".";
+            }
+        }
+        items.push(item);
+        described.insert(option, command.to_owned());
+    }
+
+    for (first, flags) in repeated {
+        items.push(format!("- {}: See [{first}](#{})", flags.join(", "), first.replace(' ', "-")));
+    }
+    items.join("\n")
+}
+
+/// Formats an option without its value.
+fn render_flag(option: &HelpOption) -> String {
+    format!("`{}`", option.syntax.split(' ').find(|word| word.starts_with("--")).unwrap())
 }
 
 fn render_table(header: &str, rows: &[String]) -> String {
