@@ -55,6 +55,31 @@ pub fn output_matches(expected: &[String], printed: &[&str]) -> bool {
     }
 }
 
+/// Removes what differs between runs from a line of real output: IDs, times, sizes, user names, and the
+/// measurements in a table of nodes. Node names, states and the counts in a summary are kept.
+pub fn mask_varying_text(line: &str) -> String {
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_id = |text: &str| text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_time = |text: &str| {
+        text.strip_suffix('s').is_some_and(|text| is_number(text.trim_end_matches('m')))
+    };
+    let mask = |word| {
+        let mut parts = str::split(word, |character: char| !character.is_ascii_alphanumeric());
+        let varies = str::contains(word, '@') || parts.any(|part| is_id(part) || is_time(part));
+        if varies { "*" } else { word }
+    };
+
+    let mut words = Vec::from_iter(line.split_whitespace().map(mask));
+    let is_node_row = words.first().and_then(|word| word.strip_prefix('n')).is_some_and(is_number);
+    if is_node_row {
+        words.truncate(3);
+    }
+    if let [.., size, "B"] = words.as_mut_slice() {
+        *size = "*";
+    }
+    words.join(" ")
+}
+
 fn line_matches(expected: &str, printed: &str) -> bool {
     match expected.split_once("[..]") {
         None => expected.trim_end() == printed,
@@ -75,6 +100,16 @@ mod tests {
         let found = parse_steps(text);
         assert_eq!(found.len(), 2);
         assert_eq!(found[0], Step { command: "one".into(), expected: vec!["out".into()] });
+    }
+
+    #[test]
+    fn only_varying_text_is_masked() {
+        assert_eq!(
+            mask_varying_text("op-ff564a8e  done in 850ms  by a@b  layout 2"),
+            "* done in * by * layout 2"
+        );
+        assert_eq!(mask_varying_text("n2    z1    down  33.3%  7s"), "n2 z1 down");
+        assert_eq!(mask_varying_text("all 3 nodes up: reads ok"), "all 3 nodes up: reads ok");
     }
 
     #[test]

@@ -173,6 +173,17 @@ fn check_page_commands(path: &str) {
         if command == START_DETACHED {
             command += &format!(" --base-port {port}");
         }
+        // The README shows the output of one run instead of patterns.
+        let matches = |printed: &str| {
+            if path == "README.md" {
+                let expected = step.expected.iter().map(String::as_str);
+                return expected
+                    .map(readme::mask_varying_text)
+                    .eq(printed.lines().map(readme::mask_varying_text));
+            }
+            readme::output_matches(&step.expected, &Vec::from_iter(printed.lines()))
+        };
+
         // Failure detection takes time, so status commands are retried and the last attempt counts.
         let mut printed = String::new();
         let seen = (0..60).any(|attempt| {
@@ -183,15 +194,13 @@ fn check_page_commands(path: &str) {
             for (at, port) in here.iter().enumerate() {
                 printed = printed.replace(&format!(":{port}"), &format!(":740{at}"));
             }
-            let lines: Vec<&str> = printed.lines().collect();
-            readme::output_matches(&step.expected, &lines)
+            matches(&printed)
                 || !["kvctl status", "kvctl regions l", "kvtop"]
                     .iter()
                     .any(|it| command.starts_with(it))
         });
-        let lines: Vec<&str> = printed.lines().collect();
         assert!(
-            seen && readme::output_matches(&step.expected, &lines),
+            seen && matches(&printed),
             "$ {}\n--- expected by {path}:\n{}\n--- actual:\n{printed}",
             step.command,
             step.expected.join("\n"),
