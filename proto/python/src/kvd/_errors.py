@@ -4,6 +4,7 @@ import enum
 from collections.abc import Sequence
 
 from ._encoding import ABSENT, Json, decode_field
+from ._legacy import BATCH_DELETES_UNSUPPORTED
 
 
 class Outcome(enum.Enum):
@@ -169,8 +170,7 @@ def parse_error(document: Json, status: int | None, *, is_write: bool) -> Error:
     elif status == 404 and code == "ARGUMENT_INVALID":
         kind = Unsupported
         message = f"the node does not support this operation, so upgrade it: {parts[0]}"
-    elif status == 400 and "unknown field `delete`" in message:
-        # Releases without batch deletes have no error code for this, and their wording is fixed.
+    elif status == 400 and BATCH_DELETES_UNSUPPORTED in message:
         kind = Unsupported
         message = "the node does not support deletes in a batch, so upgrade it"
     outcome = None

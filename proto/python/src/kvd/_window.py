@@ -7,6 +7,7 @@ import time
 from dataclasses import dataclass
 
 from ._errors import Error, Outcome
+from ._legacy import WRITE_WINDOW_EXPIRED, WRITE_WINDOWS_UNSUPPORTED
 from ._runtime import Runtime
 
 _WINDOW_MIN_S = 1.0
@@ -15,10 +16,6 @@ _ALLOWANCE_PER_BYTE_S = 1e-6
 _CLOCK_RATE_MIN = 0.999
 _ROUNDING_MS = 2
 """Covers the node's rounding to milliseconds, so that the next write gets a higher timestamp."""
-
-# These errors have no codes of their own, and their wording is fixed.
-_EXPIRED = "the write window has expired"
-_UNSUPPORTED = "unknown header kvd-not-after"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +41,7 @@ def parse_clock(headers: dict[str, str], round_trip: float) -> ClockSample | Non
 
 def is_window_unsupported(error: Error) -> bool:
     """Returns whether an older node rejected the header. A proxy can hide nodes of two releases."""
-    return error.details.get("what") == _UNSUPPORTED
+    return error.details.get("what") == WRITE_WINDOWS_UNSUPPORTED
 
 
 class Windows:
@@ -70,7 +67,7 @@ class Windows:
     def record_failure(self, error: Error) -> None:
         if error.code is None and error.outcome is Outcome.UNKNOWN:
             self._lost_until = max(self._lost_until, self._end)
-        elif error.details.get("what") == _EXPIRED:
+        elif error.details.get("what") == WRITE_WINDOW_EXPIRED:
             # Widening after other failures would only prolong the wait for a lost attempt.
             self._length_min = 2 * (max(self._end, time.monotonic()) - self._start)
         elif is_window_unsupported(error):
