@@ -28,6 +28,11 @@ pub const OVERLOADED_ADVICE: &str = "retry after a short delay, or use another n
 /// See [`OVERLOADED`].
 pub const NOTHING_WRITTEN: &str = "no data was written";
 
+/// Formats the reason for rejecting a TTL. The Python library reads the maximum from it.
+pub fn format_ttl_limit(keyspace: &str, ttl_max_ms: u64) -> String {
+    format!("the maximum TTL in keyspace {keyspace} is {}", crate::ttl::text(ttl_max_ms))
+}
+
 /// Returns the cause of an error from a node of any version.
 pub fn find_cause(detail: &ErrorDetail) -> ErrorCause {
     if detail.cause() != ErrorCause::Unspecified {

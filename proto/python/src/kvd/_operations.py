@@ -2,7 +2,6 @@
 
 import functools
 import json
-import re
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
@@ -19,12 +18,10 @@ from ._encoding import (
     quote_segment,
 )
 from ._errors import InvalidRequest, NotFound, Unsupported
+from ._legacy import KEEP_TTL_UNSUPPORTED, TTL_TOO_LONG
 from ._request_ids import borrow_request_id, borrow_session_request_id
 from ._results import Entry, Sibling, Written, parse_entry, parse_siblings
 
-# These errors have no codes of their own.
-_KEEP_TTL_UNSUPPORTED = "unknown header kvd-keep-ttl"
-_TTL_MAX = re.compile(r"the maximum TTL in keyspace \S+ is ([0-9]+)(ms|s|m|h|d)")
 
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
 
@@ -123,14 +120,14 @@ async def replace(
         try:
             return await send(keep_ttl=True)
         except InvalidRequest as error:
-            is_older_node = error.details.get("what") == _KEEP_TTL_UNSUPPORTED
+            is_older_node = error.details.get("what") == KEEP_TTL_UNSUPPORTED
             if not (is_older_node or isinstance(error, Unsupported)):
                 raise
     try:
         return await send(ttl=_compute_remaining_ttl(entry, scope.cluster.estimate_time_ms()))
     except InvalidRequest as error:
         # Clock skew can put the remaining time of a recent write above the keyspace's maximum.
-        if (limit := _TTL_MAX.fullmatch(str(error.details.get("why")))) is None:
+        if (limit := TTL_TOO_LONG.fullmatch(str(error.details.get("why")))) is None:
             raise
     return await send(ttl=int(limit[1]) * _UNIT_SECONDS[limit[2]])
 

@@ -121,8 +121,8 @@ pub fn checksum_failed() -> Failure {
 /// Returns the error for a write whose TTL exceeds the keyspace's maximum TTL. A write that
 /// requests no expiry also exceeds the maximum.
 pub fn ttl_too_long(keyspace: &Keyspace) -> Failure {
-    let (name, max_ttl) = (&keyspace.name, ttl::text(keyspace.ttl_max_ms));
-    let reason = format!("the maximum TTL in keyspace {name} is {max_ttl}");
+    let max_ttl = ttl::text(keyspace.ttl_max_ms);
+    let reason = proto::legacy::format_ttl_limit(&keyspace.name, keyspace.ttl_max_ms);
     let mut rejection = invalid_argument("the TTL is too long", reason);
     rejection.advice =
         format!("use a TTL of {max_ttl} or less, or omit it to use the keyspace's default");
