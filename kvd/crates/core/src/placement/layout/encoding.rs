@@ -52,9 +52,9 @@ use super::chain::Chain;
 use super::check::{check_ascending, check_keyspace_count, check_member_count};
 use super::keyspace::DroppedKeyspace;
 use super::limits::{
-    PARTITION_BITS, REPLICAS_MAX, VERSION, VERSION_COMPRESSED, VERSION_GENERATIONS, VERSION_GROUPS,
-    VERSION_LWW_TTL, VERSION_PLAIN, VERSION_REDIS, VERSION_REGIONS, VERSION_SETTINGS,
-    VERSION_STAMPED,
+    PARTITION_BITS, REPLICAS_MAX, VERSION, VERSION_CHAIN, VERSION_COMPRESSED, VERSION_GENERATIONS,
+    VERSION_GROUPS, VERSION_LWW_TTL, VERSION_PLAIN, VERSION_REDIS, VERSION_REGIONS,
+    VERSION_SETTINGS, VERSION_STAMPED,
 };
 use super::outages::{NodeOutage, Outages};
 use super::redis::{RedisEntry, RedisOptions, RedisState};
@@ -161,7 +161,7 @@ impl Keyspace {
                 out.push(*n);
             }
         }
-        if version >= VERSION {
+        if version >= VERSION_CHAIN {
             out.extend(self.quota.rate_max.to_be_bytes());
             out.extend(self.quota.size_max_bytes.to_be_bytes());
         }
@@ -201,7 +201,9 @@ impl Keyspace {
         let counts = (0..count).map(|_| Ok((read_region(bytes)?, bytes.read_u8()?)));
         let regions = RegionCounts::new(counts.collect::<Result<_, LayoutError>>()?);
         let quota = match version {
-            VERSION.. => Quota { rate_max: bytes.read_u32()?, size_max_bytes: bytes.read_u64()? },
+            VERSION_CHAIN.. => {
+                Quota { rate_max: bytes.read_u32()?, size_max_bytes: bytes.read_u64()? }
+            }
             _ => Quota::default(),
         };
         Ok(Self {
@@ -425,7 +427,7 @@ impl Layout {
             if version >= VERSION_SETTINGS {
                 self.settings.encode(&mut out);
             }
-            if version >= VERSION {
+            if version >= VERSION_CHAIN {
                 self.chain.encode(&mut out);
                 self.outages.encode(&mut out);
             }
@@ -482,8 +484,10 @@ impl Layout {
             || self.dropped.values().any(|it| it.group_by.is_some() || it.was_linearizable);
         let compressed = self.keyspaces.values().any(|keyspace| keyspace.compression.is_some());
         match () {
-            () if self.chain != Chain::default() || self.outages != Outages::default() => VERSION,
-            () if self.keyspaces.values().any(|it| it.quota.is_limited()) => VERSION,
+            () if self.chain != Chain::default() || self.outages != Outages::default() => {
+                VERSION_CHAIN
+            }
+            () if self.keyspaces.values().any(|it| it.quota.is_limited()) => VERSION_CHAIN,
             () if self.settings != Settings::INITIAL => VERSION_SETTINGS,
             () if !self.redis.is_empty() => VERSION_REDIS,
             () if self.uses_regions() => VERSION_REGIONS,
@@ -582,7 +586,7 @@ impl Layout {
             if version >= VERSION_SETTINGS {
                 settings = Settings::decode(reader)?;
             }
-            if version >= VERSION {
+            if version >= VERSION_CHAIN {
                 (chain, outages) = (Chain::decode(reader)?, Outages::decode(reader)?);
             }
             let length = reader.read_u32()? as usize;

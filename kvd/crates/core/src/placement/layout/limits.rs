@@ -73,8 +73,10 @@ pub const DEFAULT_KEYSPACE: &str = "default";
 /// greater depth indicates corruption.
 pub(super) const DEPTH_MAX: u64 = 1 << 48;
 
-/// The latest encoding version. It adds the chain and the outage records.
-pub(super) const VERSION: u8 = 10;
+/// The latest encoding version.
+pub(super) const VERSION: u8 = VERSION_CHAIN;
+/// The encoding version that adds the chain, the outage records and the quotas.
+pub(super) const VERSION_CHAIN: u8 = 10;
 /// The encoding version that adds the cluster settings.
 pub(super) const VERSION_SETTINGS: u8 = 9;
 
