@@ -85,6 +85,19 @@ fn siblings_are_never_picked_implicitly_or_lost() {
 }
 
 #[test]
+fn put_reports_that_it_stored_the_value_if_it_cannot_save_the_context() {
+    let (node, folder) = (StubNode::start(1), tempfile::tempdir().unwrap());
+    let unwritable = folder.path().join("missing/context");
+
+    let put =
+        run_kvctl(&node.address, &["put", "k", "v", "--context-out", unwritable.to_str().unwrap()]);
+
+    assert_exit(&put, 1);
+    assert!(String::from_utf8_lossy(&put.stderr).contains("the value was stored"));
+    assert_eq!(run_kvctl(&node.address, &["get", "k"]).stdout, b"v");
+}
+
+#[test]
 fn read_modify_write_replaces_only_the_value_read() {
     let node = StubNode::start(1);
     let at = node.address.as_str();

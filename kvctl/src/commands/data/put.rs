@@ -33,7 +33,8 @@ pub(crate) async fn run(
         Target::Context { context, only_if } => put.send(context, only_if).await?,
     };
 
-    write_context_file(args.context_out.as_deref(), &reply.context)?;
+    write_context_file(args.context_out.as_deref(), &reply.context)
+        .map_err(|failure| failure.state("the value was stored, but its context was not saved"))?;
     print_write_result(settings, "kvctl.put/v1", &key, reply)?;
     Ok(Exit::Ok)
 }
