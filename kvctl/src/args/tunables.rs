@@ -97,9 +97,11 @@ impl Tunables {
         }
     }
 
-    /// Returns whether a rate limit or a size limit is set.
+    /// Returns whether a rate limit or a size limit is set. kvctl then checks the protocol level, because
+    /// an older node would ignore the setting.
     pub(crate) fn has_limit(self) -> bool {
-        self.rate_max.unwrap_or(0) > 0 || self.size_max_bytes.unwrap_or(0) > 0
+        let Self { rate_max, size_max_bytes } = self;
+        rate_max.unwrap_or(0) > 0 || size_max_bytes.unwrap_or(0) > 0
     }
 
     /// Formats every setting, always in the same order.
