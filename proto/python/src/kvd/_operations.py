@@ -22,7 +22,6 @@ from ._legacy import KEEP_TTL_UNSUPPORTED, TTL_TOO_LONG
 from ._request_ids import borrow_request_id, borrow_session_request_id
 from ._results import Entry, Sibling, Written, parse_entry, parse_siblings
 
-
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
