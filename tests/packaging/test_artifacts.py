@@ -1,6 +1,7 @@
 """Installs each release artifact outside the repository, and uses it."""
 
 import re
+from functools import partial
 from pathlib import Path
 
 from sandbox import (
@@ -22,8 +23,19 @@ EMULATOR = (
 )
 
 
-def compile_expected_output(text):
-    return re.escape(text).replace(r"\[\.\.\]", ".*").replace("\\.\\.\\.\\\n", r"(?:.*\n)*")
+# The README shows the output of one run. Like tests/src/readme.rs, this masks what varies.
+VARYING_TEXT = re.compile(
+    r"\b[0-9a-f]{8}\b"  # IDs
+    r"|\b\d+m?s\b"  # times
+    r"|\S+@\S+"  # users
+    r"|\d+/\d+ B$"  # sizes
+    r"|\d+\.\d%.*"  # the measurements in a table of nodes
+)
+
+
+def mask_varying_text(output):
+    lines = (VARYING_TEXT.sub("*", line.rstrip()) for line in output.splitlines())
+    return "\n".join(" ".join(line.split()) for line in lines)
 
 
 class ArtifactTest(SandboxTest):
@@ -38,8 +50,9 @@ class ArtifactTest(SandboxTest):
 
         def shell(command):
             # Podman forwards the two streams separately, which can reorder their lines.
-            command = "exec 2>&1; " + command.replace("curl ", "curl -sS ")
-            return run("podman", "exec", "root", "bash", "-c", command, check=False)
+            command = "exec 2>&1; export LANG=C.UTF-8; " + command.replace("curl ", "curl -sS ")
+            output = run("podman", "exec", "root", "bash", "-c", command, check=False)
+            return mask_varying_text(output)
 
         self.assertEqual(shell("type -P cargo rustc cc"), "")
         readme = (REPOSITORY / "README.md").read_text()
@@ -47,11 +60,13 @@ class ArtifactTest(SandboxTest):
         steps = re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", console, re.M)
         self.assertGreater(len(steps), 5)
         for command, expected in steps:
-            if command.startswith("kvtop"):
-                summary = expected.splitlines()[1].split("[..]")[0].strip()
-                eventually(summary, lambda: shell("LANG=C.UTF-8 kvtop --once"))
-            output = re.sub(" +\n", "\n", shell(f"export LANG=C.UTF-8; {command}"))
-            self.assertRegex(output, rf"\A{compile_expected_output(expected)}\Z")
+            expected = mask_varying_text(expected)
+            if command == "kvctl status":
+                # Failure detection and recovery take time.
+                output = eventually(expected, partial(shell, command), seconds=30)
+            else:
+                output = shell(command)
+            self.assertEqual(output, expected)
 
     def test_programs_run_with_glibc_2_17(self):
         sh(f"""
