@@ -120,6 +120,30 @@ fn empty_identity_file_is_recreated_from_the_store() {
     assert_eq!(to_string_lossy(&run_ok(cluster.kvctl_via(1, &["get", "k", "--r", "3"]))), "v");
 }
 
+#[test]
+fn nodes_reconnect_after_every_identity_file_is_recreated() {
+    let mut cluster = Cluster::start(3);
+    run_ok(cluster.kvctl(&["put", "k", "v", "--w", "3"]));
+
+    // The peers must have recorded a start count that a recreated file does not exceed.
+    cluster.nodes.iter_mut().for_each(|node| assert!(node.stop().success()));
+    tests::process::start_all(&mut cluster.nodes);
+    (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
+
+    cluster.nodes.iter_mut().for_each(|node| assert!(node.stop().success()));
+    for node in &mut cluster.nodes {
+        fs::write(node.data_dir.join("identity.toml"), "").unwrap();
+        operator::salvage(node);
+        node.start();
+    }
+
+    (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
+    let value = eventually("a get from all replicas", || {
+        Some(run(cluster.kvctl(&["get", "k", "--r", "3"]))).filter(|output| output.status.success())
+    });
+    assert_eq!(value.stdout, b"v");
+}
+
 /// Returns a cluster of three nodes whose keys are in every shard, and those keys.
 fn start_filled_cluster(keyspace_flags: &[&str]) -> (Cluster, Vec<String>) {
     let cluster = Cluster::start(3);

@@ -149,6 +149,15 @@ pub fn check_reported_start(
 /// Returns whether this node must accept an accusation from `peer`, although that peer appears to
 /// have lost writes too.
 pub fn must_yield(node: &Node, peer: &Peer, reported: StartAnnouncement) -> bool {
+    // Recreating an identity file resets the start count. If that happens on every node, only a peer
+    // that looks rolled back can report the count. A node that has already lost data risks nothing by
+    // believing it.
+    let is_rolled_back =
+        matches!(check_start(peer.latest_start(), reported), StartCheck::RolledBack(_));
+    if is_rolled_back && !node.read_eligibility.is_eligible() {
+        return true;
+    }
+
     let Some(theirs_ms) = *peer.announced_horizon_ms.lock() else { return false };
     is_ambiguous(peer.latest_start(), reported)
         && node
