@@ -113,7 +113,10 @@ impl Ledger {
                     lost.entry(keyspace.clone()).or_default().insert(partition);
                 }
                 outcome => {
-                    return Err(format!("the get of {keyspace} {name} returned {outcome:?}"));
+                    let copies = entry.describe_copies(simulation);
+                    return Err(format!(
+                        "the get of {keyspace} {name} returned {outcome:?}, with the copies {copies:?}"
+                    ));
                 }
             }
         }
@@ -134,6 +137,17 @@ impl Entry {
                 self.is_deleted && settled.is_some_and(|config| config.members.contains(&node.uid))
             }
         }
+    }
+
+    /// Describes each copy of the key that a running node stores.
+    fn describe_copies(&self, simulation: &Simulation) -> Vec<String> {
+        let mut copies = Vec::new();
+        for node in simulation.running_nodes() {
+            if let Some(copy) = node.store.read(&self.key).unwrap() {
+                copies.push(format!("{}: {copy:?}", node.name_of(node.uid)));
+            }
+        }
+        copies
     }
 
     fn check_lock(&self, simulation: &Simulation, via: usize) -> Result<(), String> {
