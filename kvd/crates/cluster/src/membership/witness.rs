@@ -150,8 +150,8 @@ pub fn check_reported_start(
 /// have lost writes too.
 pub fn must_yield(node: &Node, peer: &Peer, reported: StartAnnouncement) -> bool {
     // Recreating an identity file resets the start count. If that happens on every node, only a peer
-    // that looks rolled back can report the count. A node that has already lost data risks nothing by
-    // believing it.
+    // that looks rolled back can report the count. A node accepts that report only if it is already
+    // excluded from read quorums.
     let is_rolled_back =
         matches!(check_start(peer.latest_start(), reported), StartCheck::RolledBack(_));
     if is_rolled_back && !node.read_eligibility.is_eligible() {
