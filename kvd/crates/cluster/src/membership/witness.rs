@@ -11,6 +11,7 @@ use crate::store_errors::store_error_to_failure;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::membership::start::{
     RecordedStart, StartAnnouncement, StartCheck, check_start, is_ambiguous, yields_to_accuser,
+    yields_to_rolled_back_accuser,
 };
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::task::boxed;
@@ -149,12 +150,8 @@ pub fn check_reported_start(
 /// Returns whether this node must accept an accusation from `peer`, although that peer appears to
 /// have lost writes too.
 pub fn must_yield(node: &Node, peer: &Peer, reported: StartAnnouncement) -> bool {
-    // Recreating an identity file resets the start count. If that happens on every node, only a peer
-    // that looks rolled back can report the count. A node accepts that report only if it is already
-    // excluded from read quorums.
-    let is_rolled_back =
-        matches!(check_start(peer.latest_start(), reported), StartCheck::RolledBack(_));
-    if is_rolled_back && !node.read_eligibility.is_eligible() {
+    let verdict = check_start(peer.latest_start(), reported);
+    if yields_to_rolled_back_accuser(verdict, node.read_eligibility.is_eligible()) {
         return true;
     }
 
