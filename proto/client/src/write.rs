@@ -195,7 +195,7 @@ impl PreparedWrite {
         self.put.replace && !self.is_conditional()
     }
 
-    /// Returns whether the write is a delete that would remove whatever its coordinator stores.
+    /// Returns whether the write is a delete that would remove whatever its coordinator finds.
     pub(crate) fn is_blind_delete(&self) -> bool {
         self.is_delete && !self.put.replace && self.put.context.is_empty() && !self.is_conditional()
     }
@@ -206,7 +206,7 @@ impl PreparedWrite {
     /// values that other clients have written since the first attempt.
     pub(crate) fn record_unknown_outcome(&mut self, context: Option<&Bytes>) {
         self.put.retry = true;
-        // A delete with an empty context would remove whatever its coordinator stores.
+        // A delete with an empty context would remove whatever its coordinator finds.
         if let Some(context) = context.filter(|it| !(self.is_delete && it.is_empty()))
             && self.replaces_all()
         {

@@ -147,19 +147,36 @@ pub(super) async fn read_context(
     Ok((is_met || !context.is_empty()).then_some(context))
 }
 
+/// Whether a write fails if its read-before-write misses the read quorum.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum ReadRequirement {
+    /// The write proceeds with the responses that the read received.
+    #[default]
+    Optional,
+    /// The write fails unless one of the responses has a value.
+    QuorumOrValue,
+    /// The write fails.
+    Quorum,
+}
+
 /// Performs the read-before-write for a write coordinator.
 ///
-/// If `is_required` is false, a missed quorum is not an error, and the responses received so far
-/// are merged, unless they are all corrupt. If `durable_on` is `Some(n)`, the read uses a strict quorum and persists its result
+/// If `requirement` allows a missed quorum, the responses received so far are merged, unless they are
+/// all corrupt. If `durable_on` is `Some(n)`, the read uses a strict quorum and persists its result
 /// on `n` replicas before returning.
 pub(super) async fn read_before_write(
     node: &Arc<Node>,
     request: &GetRequest,
     durable_on: Option<u8>,
-    is_required: bool,
+    requirement: ReadRequirement,
     started: Instant,
 ) -> Result<ReplicaRead, Failure> {
     let (get, is_met) = read_replicas_with_durability(node, request, durable_on, started).await?;
+    let is_required = match requirement {
+        ReadRequirement::Optional => false,
+        ReadRequirement::QuorumOrValue => !get.read.merged().has_value(clock::now_ms()),
+        ReadRequirement::Quorum => true,
+    };
     if !is_met && is_required {
         return Err(get.quorum_error());
     }

@@ -45,7 +45,9 @@ pub(crate) async fn coordinate(
     // The write holds the object that it reads until it is replicated.
     let lease = node.admission.reads.lease();
     write.reserve_siblings(node, &lease).await?;
-    if write.intent.needs_replica_read() {
+    if write.is_blind_delete() {
+        Box::pin(write.read_values_to_delete(node, &lease)).await?;
+    } else if write.intent.needs_replica_read() {
         Box::pin(write.read_from_quorum(node, &lease)).await?;
         if write.intent.needs_wider_read(clock::now_ms()) {
             Box::pin(write.read_from_reachable_replicas(node, &lease, &replica_sets)).await?;

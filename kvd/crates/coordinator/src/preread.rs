@@ -1,7 +1,7 @@
 //! Read-before-write: the read that a coordinator performs when the result of a write depends on
 //! the state of the other replicas.
 
-use super::get;
+use super::get::{self, ReadRequirement};
 use super::write::ValidatedWrite;
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -31,8 +31,7 @@ struct ReadOptions {
     durable_on: Option<u8>,
     /// Whether the read extends to every region.
     is_each: bool,
-    /// Whether the write fails if the read does.
-    is_required: bool,
+    requirement: ReadRequirement,
     /// Overrides the default timeout.
     timeout: Option<Duration>,
 }
@@ -87,6 +86,34 @@ impl ValidatedWrite {
         context.map_err(errors::read_before_write_failed)
     }
 
+    /// Reads the values that a blind delete must remove. This replica may have missed an acknowledged
+    /// put, and a tombstone that covered only its own copy would leave that value readable.
+    pub(super) async fn read_values_to_delete(
+        &mut self,
+        node: &Arc<Node>,
+        lease: &ReadLease,
+    ) -> Result<(), Failure> {
+        let requirement = match self.mode {
+            Mode::Strict => ReadRequirement::Quorum,
+            _ => ReadRequirement::QuorumOrValue,
+        };
+        // A delete cannot set R, so a request that lowers W lowers R too.
+        let default_r = self.cluster.keyspace(&self.keyspace)?.r;
+        let options = ReadOptions {
+            r: self.w.filter(|w| *w < default_r),
+            is_each: self.needs_each_region(),
+            requirement,
+            timeout: Some(self.half_of_remaining_time()),
+            ..ReadOptions::default()
+        };
+
+        match self.read_into_intent(node, lease, options).await {
+            // No version is left to supersede, and the tombstone replaces the corrupt copies.
+            Err(failure) if failure.code() == ErrorCode::KeyLost => Ok(()),
+            result => result,
+        }
+    }
+
     /// Reads the key from a read quorum before the write. If the quorum is not met, touch requests
     /// and strict-mode increments fail. All other writes proceed.
     pub(super) async fn read_from_quorum(
@@ -94,10 +121,11 @@ impl ValidatedWrite {
         node: &Arc<Node>,
         lease: &ReadLease,
     ) -> Result<(), Failure> {
-        let is_required = match self.intent.action {
-            WriteAction::Write => false,
-            WriteAction::Add(_) => self.mode == Mode::Strict,
-            WriteAction::Touch => true,
+        let requirement = match (self.intent.action, self.mode) {
+            (WriteAction::Touch, _) | (WriteAction::Add(_), Mode::Strict) => {
+                ReadRequirement::Quorum
+            }
+            (WriteAction::Write | WriteAction::Add(_), _) => ReadRequirement::Optional,
         };
         let keyspace = self.cluster.keyspace(&self.keyspace)?;
         let majority = self.w.filter(|_| self.intent.action == WriteAction::Touch);
@@ -106,7 +134,7 @@ impl ValidatedWrite {
         let is_each =
             self.consistency == Consistency::Each && self.intent.action == WriteAction::Touch;
         let options =
-            ReadOptions { r, durable_on: majority, is_each, is_required, ..ReadOptions::default() };
+            ReadOptions { r, durable_on: majority, is_each, requirement, ..ReadOptions::default() };
         self.read_into_intent(node, lease, options).await
     }
 
@@ -144,7 +172,7 @@ impl ValidatedWrite {
         let options = ReadOptions { is_each: true, ..ReadOptions::default() };
         if keyspace.guarantees_overlap(self.mode, &self.consistency) {
             let timeout = Some(self.half_of_remaining_time());
-            let options = ReadOptions { is_required: true, timeout, ..options };
+            let options = ReadOptions { requirement: ReadRequirement::Quorum, timeout, ..options };
             let read = self.read_into_intent(node, lease, options).await;
             return read.map_err(errors::repeated_put_unconfirmed);
         }
@@ -202,7 +230,7 @@ impl ValidatedWrite {
         &mut self,
         node: &Arc<Node>,
         lease: &ReadLease,
-        ReadOptions { r, durable_on, is_each, is_required, timeout }: ReadOptions,
+        ReadOptions { r, durable_on, is_each, requirement, timeout }: ReadOptions,
     ) -> Result<(), Failure> {
         let timeout = timeout.unwrap_or_else(|| self.default_read_timeout());
         let is_each = is_each && self.cluster.keyspace(&self.keyspace)?.is_regional();
@@ -216,7 +244,7 @@ impl ValidatedWrite {
             ..GetRequest::default()
         };
         let started = clock::now();
-        let read = || get::read_before_write(node, &request, durable_on, is_required, started);
+        let read = || get::read_before_write(node, &request, durable_on, requirement, started);
         let read = match lease.run(started + timeout, read).await {
             Ok(read) => read,
             // An increment must not restart a counter whose value is unreadable.
@@ -226,7 +254,9 @@ impl ValidatedWrite {
             {
                 return Err(errors::read_before_write_failed(failure));
             }
-            Err(failure) if is_required => return Err(errors::read_before_write_failed(failure)),
+            Err(failure) if requirement != ReadRequirement::Optional => {
+                return Err(errors::read_before_write_failed(failure));
+            }
             Err(_) => ReplicaRead { merged: Object::default(), coverage: ReadCoverage::Partial },
         };
         // The coordinator's own copy may be missing from the read, and must not keep a value alive alone.

@@ -1,5 +1,6 @@
 //! Tests of client requests.
 
+mod blind_deletes;
 mod contention;
 mod cost;
 mod fairness;

@@ -53,8 +53,8 @@ pub(crate) struct ValidatedWrite {
     /// to the key. See [`Precedence::is_above`].
     pub(crate) is_above: bool,
     pub(crate) forward_attempt: ForwardAttempt,
-    /// Limits when the coordinator may apply the write. Only a touch needs this limit, because it
-    /// changes whichever value the coordinator finds.
+    /// Limits when the coordinator may apply the write. Only a touch and a blind delete need this limit,
+    /// because they change whichever value the coordinator finds.
     pub(crate) window: WriteWindow,
     pub(crate) explain: bool,
     pub(crate) started: Instant,
@@ -124,6 +124,7 @@ impl ClientWrite {
         };
 
         let blind_delete = value.is_none() && context.is_empty() && !is_lww;
+        let changes_any_value = blind_delete || action == WriteAction::Touch;
         let deadline = compute_deadline(started, fields.timeout_ms);
         let intent = WriteIntent {
             action,
@@ -154,10 +155,7 @@ impl ClientWrite {
             // A touch has no rank of its own, so a newer write simply wins.
             is_above: precedence.is_above || action == WriteAction::Touch,
             forward_attempt: precedence.attempt,
-            window: match action {
-                WriteAction::Touch => precedence.window,
-                _ => WriteWindow::Unlimited,
-            },
+            window: if changes_any_value { precedence.window } else { WriteWindow::Unlimited },
             explain,
             started,
             deadline,
@@ -251,7 +249,7 @@ impl ValidatedWrite {
     }
 
     /// Returns whether the write is a blind delete. A blind delete has no context and removes
-    /// whichever versions the coordinator stores.
+    /// whichever versions the coordinator stores or reads from a quorum.
     pub(crate) fn is_blind_delete(&self) -> bool {
         self.intent.context.is_none()
     }

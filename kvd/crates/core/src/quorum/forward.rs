@@ -15,7 +15,7 @@ const BLIND_DELETE_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Returns how long after it was sent a forwarded write with the given timeout may still be applied.
 ///
-/// A blind delete has no context, and removes whichever versions the coordinator stores. If it were
+/// A blind delete has no context, and removes whichever versions the coordinator finds. If it were
 /// applied after the client had received a response, it could remove the client's next write.
 pub fn attempt_lifetime(timeout: Duration, is_blind_delete: bool) -> Duration {
     if is_blind_delete { timeout.min(BLIND_DELETE_AGE_MAX) } else { timeout }

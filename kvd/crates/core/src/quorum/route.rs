@@ -70,7 +70,7 @@ pub struct WriteRouting<'a> {
     /// The keyspace's quorum mode.
     pub mode: Mode,
     /// Whether the write is a blind delete. A blind delete has no causal context and supersedes
-    /// whichever versions its coordinator stores.
+    /// whichever versions its coordinator finds.
     pub is_blind: bool,
     /// Whether another node forwarded the write.
     pub is_forwarded: bool,
@@ -145,8 +145,8 @@ impl WriteRouting<'_> {
     /// Returns the replicas to forward the write to, in the order in which to try them.
     pub fn forward_order(&self, rank: impl Fn(Uid) -> NodeRank) -> Vec<Uid> {
         let ReplicaSets { primaries: homes, read, .. } = self.replica_sets;
-        // A blind delete supersedes only what its coordinator stores, so replicas that are still
-        // receiving their copies come last.
+        // If its read misses the quorum, a blind delete relies on its coordinator's copy. Replicas
+        // that are still receiving their copies therefore come last.
         let lacks = |uid: Uid| self.is_blind && !read.contains(&uid);
         let mut order = sort_by_rank(homes, rank);
         order.sort_by_key(|uid| lacks(*uid));
@@ -162,7 +162,7 @@ impl WriteRouting<'_> {
         self.allows_fallback_coordinator() && !reachable && !self.refuses_hints
     }
 
-    /// A blind delete removes only what its coordinator stores, so it would have no effect at a fallback.
+    /// A blind delete needs a replica, because a fallback does not know which values exist.
     fn allows_fallback_coordinator(&self) -> bool {
         self.mode == Mode::Sloppy && !self.is_blind
     }

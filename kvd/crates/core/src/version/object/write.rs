@@ -26,8 +26,8 @@ pub const EXPIRED_MAX: usize = 1024;
 pub struct WriteIntent {
     /// The kind of write.
     pub action: WriteAction,
-    /// The client's causal context. For a delete, `None` supersedes every version stored on the
-    /// coordinator.
+    /// The client's causal context. For a delete, `None` supersedes every version that the
+    /// coordinator stores or has read.
     pub context: Option<CausalContext>,
     /// The value or tombstone to write. Increments and touches use only the record's request ID and
     /// expiry time.
