@@ -150,8 +150,8 @@ fn corrupt_copy_is_repaired_by_a_full_read_or_by_the_leaving_replica() {
     }
 }
 
-/// A delete without a causal context removes the values stored on its coordinator. A node whose
-/// record for the key is corrupt does not know those values, so another replica must coordinate the
+/// A delete without a causal context removes the values that its coordinator finds. A node whose
+/// record for the key is corrupt does not know its own values, so another replica must coordinate the
 /// delete. The test kills the third replica, so that the corrupt record cannot be repaired first: a
 /// repair needs more than one other replica.
 #[test]

@@ -135,13 +135,16 @@ async fn build_response(
 pub(super) async fn read_context(
     node: &Arc<Node>,
     request: &GetRequest,
-    mode: Mode,
+    requirement: ReadRequirement,
     started: Instant,
 ) -> Result<Option<Bytes>, Failure> {
-    let (get, is_met) = read_replicas(node, request, started).await?;
-    if !is_met && mode == Mode::Strict {
-        return Err(get.quorum_error());
+    let (mut get, is_met) = read_replicas(node, request, started).await?;
+    match requirement {
+        ReadRequirement::Quorum if !is_met => return Err(get.quorum_error()),
+        ReadRequirement::QuorumOrVersion if !is_met => get.wait_for_remaining_responses().await,
+        _ => {}
     }
+
     let context = get.build_context(ContextScope::Everything);
     get.finish_in_background();
     Ok((is_met || !context.is_empty()).then_some(context))
@@ -150,12 +153,12 @@ pub(super) async fn read_context(
 /// Whether a write fails if its read-before-write misses the read quorum.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum ReadRequirement {
-    /// The write proceeds with the responses that the read received.
+    /// Without a read quorum, the write proceeds with the responses received so far.
     #[default]
     Optional,
-    /// The write fails unless one of the responses has a value.
-    QuorumOrValue,
-    /// The write fails.
+    /// Without a read quorum, the write proceeds only if a reachable node has a version of the key.
+    QuorumOrVersion,
+    /// Without a read quorum, the write fails.
     Quorum,
 }
 
@@ -171,10 +174,15 @@ pub(super) async fn read_before_write(
     requirement: ReadRequirement,
     started: Instant,
 ) -> Result<ReplicaRead, Failure> {
-    let (get, is_met) = read_replicas_with_durability(node, request, durable_on, started).await?;
+    let (mut get, is_met) =
+        read_replicas_with_durability(node, request, durable_on, started).await?;
+    if !is_met && requirement == ReadRequirement::QuorumOrVersion {
+        get.wait_for_remaining_responses().await;
+    }
+
     let is_required = match requirement {
         ReadRequirement::Optional => false,
-        ReadRequirement::QuorumOrValue => !get.read.merged().has_value(clock::now_ms()),
+        ReadRequirement::QuorumOrVersion => get.read.merged().clock().is_empty(),
         ReadRequirement::Quorum => true,
     };
     if !is_met && is_required {
@@ -457,6 +465,18 @@ impl GetAttempt {
             || now.is_ok_and(|now| {
                 now.check_write_coverage(&self.key, &self.known) == ConfigCoverage::Known
             })
+    }
+
+    /// Merges the responses that were outstanding when the read quorum became unreachable. They can
+    /// contain newer values than the ones that arrived first.
+    async fn wait_for_remaining_responses(&mut self) {
+        while !self.read.waiting().is_empty()
+            && let Ok(Some(event)) =
+                tokio::time::timeout_at(self.deadline, self.in_flight.next()).await
+        {
+            let steps = self.process_event(event);
+            self.execute_steps(steps);
+        }
     }
 
     /// Finishes the read in the background after the client has received its response. This

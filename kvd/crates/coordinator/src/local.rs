@@ -46,7 +46,7 @@ pub(crate) async fn coordinate(
     let lease = node.admission.reads.lease();
     write.reserve_siblings(node, &lease).await?;
     if write.is_blind_delete() {
-        Box::pin(write.read_values_to_delete(node, &lease)).await?;
+        Box::pin(write.read_values_to_delete(node, &lease, origin)).await?;
     } else if write.intent.needs_replica_read() {
         Box::pin(write.read_from_quorum(node, &lease)).await?;
         if write.intent.needs_wider_read(clock::now_ms()) {

@@ -2,7 +2,7 @@
 //! the state of the other replicas.
 
 use super::get::{self, ReadRequirement};
-use super::write::ValidatedWrite;
+use super::write::{Origin, ValidatedWrite};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use kvd_cluster::node::Node;
@@ -80,8 +80,15 @@ impl ValidatedWrite {
             region: self.region.clone(),
             ..Default::default()
         };
+        let requirement = match self.mode {
+            Mode::Strict => ReadRequirement::Quorum,
+            // A value that a put misses remains as a sibling, which the next get reports.
+            _ if self.is_put() => ReadRequirement::Optional,
+            _ => ReadRequirement::QuorumOrVersion,
+        };
+
         let started = clock::now();
-        let read = || get::read_context(node, &get, self.mode, started);
+        let read = || get::read_context(node, &get, requirement, started);
         let context = node.admission.reads.lease().run(started + time, read).await;
         context.map_err(errors::read_before_write_failed)
     }
@@ -92,20 +99,21 @@ impl ValidatedWrite {
         &mut self,
         node: &Arc<Node>,
         lease: &ReadLease,
+        origin: Origin,
     ) -> Result<(), Failure> {
-        let requirement = match self.mode {
-            Mode::Strict => ReadRequirement::Quorum,
-            _ => ReadRequirement::QuorumOrValue,
+        // A delete cannot set R, so a lower W must make it succeed with fewer replicas.
+        let default_w = self.cluster.keyspace(&self.keyspace)?.w;
+        let lowers_w = self.w.is_some_and(|w| w < default_w);
+        let requirement = if self.mode == Mode::Strict && !lowers_w {
+            ReadRequirement::Quorum
+        } else {
+            ReadRequirement::QuorumOrVersion
         };
-        // A delete cannot set R, so a request that lowers W lowers R too.
-        let default_r = self.cluster.keyspace(&self.keyspace)?.r;
-        let options = ReadOptions {
-            r: self.w.filter(|w| *w < default_r),
-            is_each: self.needs_each_region(),
-            requirement,
-            timeout: Some(self.half_of_remaining_time()),
-            ..ReadOptions::default()
-        };
+
+        // A forwarded blind delete expires quickly, so its read has the shorter default timeout.
+        let timeout = (origin == Origin::Client).then(|| self.half_of_remaining_time());
+        let is_each = self.needs_each_region();
+        let options = ReadOptions { is_each, requirement, timeout, ..ReadOptions::default() };
 
         match self.read_into_intent(node, lease, options).await {
             // No version is left to supersede, and the tombstone replaces the corrupt copies.
@@ -115,7 +123,8 @@ impl ValidatedWrite {
     }
 
     /// Reads the key from a read quorum before the write. If the quorum is not met, touch requests
-    /// and strict-mode increments fail. All other writes proceed.
+    /// and strict-mode increments fail. Other writes proceed. Blind deletes use
+    /// [`Self::read_values_to_delete`] instead.
     pub(super) async fn read_from_quorum(
         &mut self,
         node: &Arc<Node>,

@@ -88,10 +88,9 @@ fn drained_node_rejects_requests_but_remains_a_replica() {
     });
 }
 
-/// A delete without a causal context removes only the versions that its coordinator stores. A
-/// joining node that has no data yet must therefore not coordinate such a delete, because it would
-/// remove nothing. Latency-based routing alone would choose the joining node, because a node with
-/// no latency samples appears fastest.
+/// A delete without a causal context must remove the existing values although a joining node has no
+/// data yet. Latency-based routing alone would choose that node as the coordinator, because a node
+/// with no latency samples appears fastest.
 #[test]
 fn delete_without_a_context_removes_existing_values_during_a_join() {
     let mut cluster = Cluster::start_with(4, configure_fast_repair);

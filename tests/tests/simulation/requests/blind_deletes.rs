@@ -88,7 +88,30 @@ fn delete_fails_if_it_finds_no_value_and_no_read_quorum() {
 }
 
 #[test]
-fn delete_with_a_lower_w_needs_no_more_replicas_for_its_read() {
+fn sloppy_delete_without_a_read_quorum_reads_every_reachable_replica() {
+    for replace in [false, true] {
+        let mut simulation = Simulation::start(3, choose_test_seed(), &["--repair-every", "off"]);
+        simulation.create_keyspaces([Keyspace { r: 3, ..make_keyspace("r3", Mode::Sloppy) }]);
+        simulation.put(2, "r3", KEY, Some(3)).unwrap();
+
+        // The hint for the second value is on a node that stays down.
+        simulation.crash(STALE);
+        simulation.put(2, "r3", KEY, None).unwrap();
+        simulation.crash(2);
+        simulation.restart(STALE);
+        simulation.wait_until_connected();
+        simulation.network.delay(ip_of(1), ip_of(STALE), Duration::from_millis(100));
+        assert_eq!([STALE, 1].map(|index| count_stored_values(&simulation, index, "r3")), [1, 2]);
+
+        let delete =
+            DeleteRequest { keyspace: "r3".into(), key: KEY.into(), replace, ..Default::default() };
+        simulation.block_on(simulation.client(STALE).kv().delete(delete)).unwrap();
+        assert_eq!(count_stored_values(&simulation, 1, "r3"), 0, "replace: {replace}");
+    }
+}
+
+#[test]
+fn delete_with_a_lower_w_succeeds_without_a_read_quorum() {
     let simulation = start(2);
     for (keyspace, _) in KEYSPACES {
         simulation.put(1, keyspace, KEY, Some(3)).unwrap();

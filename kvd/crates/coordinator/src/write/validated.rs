@@ -124,7 +124,7 @@ impl ClientWrite {
         };
 
         let blind_delete = value.is_none() && context.is_empty() && !is_lww;
-        let changes_any_value = blind_delete || action == WriteAction::Touch;
+        let applies_to_current_value = blind_delete || action == WriteAction::Touch;
         let deadline = compute_deadline(started, fields.timeout_ms);
         let intent = WriteIntent {
             action,
@@ -155,7 +155,11 @@ impl ClientWrite {
             // A touch has no rank of its own, so a newer write simply wins.
             is_above: precedence.is_above || action == WriteAction::Touch,
             forward_attempt: precedence.attempt,
-            window: if changes_any_value { precedence.window } else { WriteWindow::Unlimited },
+            window: if applies_to_current_value {
+                precedence.window
+            } else {
+                WriteWindow::Unlimited
+            },
             explain,
             started,
             deadline,
@@ -353,8 +357,8 @@ impl ValidatedWrite {
     }
 
     /// Repairs a corrupt local record before a blind delete (a delete without a causal context).
-    /// Without the repair, the delete would supersede no versions, and the values would survive on
-    /// the other replicas.
+    /// If the delete's read misses its quorum, that record may be the only evidence of the values
+    /// on the other replicas.
     pub(crate) async fn repair_before_blind_delete(&self, node: &Arc<Node>) -> Result<(), Failure> {
         if self.is_blind_delete() {
             let until = corrupt::compute_repair_deadline(self.deadline);
