@@ -82,8 +82,10 @@ pub enum BadRecord {
          {FORMAT_PARTIAL})"
     )]
     Format,
-    /// The record is a pointer into a log segment that is missing, truncated or unreadable.
-    #[error("the WAL segment that contained the record is missing, truncated or unreadable")]
+    /// The record is a pointer to a log location that is unreadable or holds another version.
+    #[error(
+        "the WAL segment that contained the record is missing, truncated, unreadable or overwritten"
+    )]
     Missing,
     /// The checksum matches but the object cannot be decoded, which means that the data was already
     /// invalid when kvd wrote it.
@@ -394,18 +396,32 @@ pub fn is_amended(pointer: &[u8]) -> bool {
 }
 
 /// Reconstructs the full record from a pointer record. `found` holds the bytes that were read from
-/// the value log at the pointer's location. If those bytes are missing or corrupt, the returned
-/// record fails [`verify`].
+/// the value log at the pointer's location. If those bytes are missing, corrupt or another
+/// version of the key, the returned record fails [`verify`].
 pub fn resolve_pointer(stored_key: &[u8], pointer: Bytes, found: Option<Bytes>) -> Bytes {
     let Some(found) = found else { return pointer };
     if !is_amended(&pointer) {
-        return found;
+        return if is_other_version(stored_key, &pointer, &found) { pointer } else { found };
     }
     let Ok(logged) = decode(stored_key, found.clone()) else { return found };
     let current = decode_pointer_record(stored_key, &pointer).and_then(|pointer_record| {
         Some(pointer_record.with_local_state(pointer_record.outline.with_values_of(&logged)?))
     });
     current.map_or(pointer, |current| encode(stored_key, &current).into())
+}
+
+/// Returns whether `found` is an intact record of the key, but not the one that `pointer` describes.
+/// A misdirected write can have this effect, and the record's own checksum cannot detect it.
+fn is_other_version(stored_key: &[u8], pointer: &Bytes, found: &Bytes) -> bool {
+    // The caller verifies the record, so its checksum is computed here only after a mismatch.
+    let agrees = || {
+        let flags = *found.get(HEADER_BYTES - 1)?;
+        let mut encoded = found.slice(HEADER_BYTES..);
+        read_local_actor(flags & HAS_LOCAL_ACTOR, &mut encoded).ok()?;
+        let logged = Object::decode(encoded).ok()?;
+        Some(decode_pointer_record(stored_key, pointer)?.outline.agrees_with(&logged))
+    };
+    agrees() == Some(false) && verify(stored_key, found.clone()).is_ok()
 }
 
 /// Returns the log location in a pointer record. Returns `None` if `stored` is not a pointer record

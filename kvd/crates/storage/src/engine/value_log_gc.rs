@@ -453,8 +453,13 @@ pub(super) fn find_live_records_by_full_scan(
         )?;
         for (key, location) in found {
             let _reading = store.segments.read_guard();
-            let record = store.segments.read(location).ok().flatten();
-            let record = record.filter(|record| record::verify(&key, record.clone()).is_ok());
+            let Some(pointer) = store.shards.record(space, &key)? else { continue };
+            // Relocating a corrupt record or another version would make it appear intact.
+            let is_intact = |record: &Bytes| {
+                let resolved = record::resolve_pointer(&key, pointer.clone(), Some(record.clone()));
+                record::verify(&key, resolved).is_ok()
+            };
+            let record = store.segments.read(location).ok().flatten().filter(is_intact);
             live.extend(record.map(|record| Relocation {
                 space,
                 key,

@@ -7,6 +7,7 @@ use crate::engine::value_log_gc::{find_live_records, find_live_records_by_full_s
 use crate::error::StoreError;
 use crate::identity::STORE_DIR;
 use crate::record;
+use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, RequestId};
 use kvd_core::quorum::pages::PageEntry;
@@ -220,6 +221,49 @@ fn corrupt_value_behind_an_amended_pointer_is_detected_and_repaired() {
     assert_eq!(store.verify_checksums(&[], Token(u128::MAX)).unwrap().corrupt_keys.len(), 1);
     repair(&store, make_key("k"), touched.clone());
     assert_eq!(read_copy(&store, "k"), touched);
+}
+
+/// A misdirected write can put an intact, older record of a key in the place of its current record.
+#[test]
+fn older_version_at_the_location_of_a_record_is_detected_and_repaired() {
+    for differs_only_in_expiry in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let (_directory, store) = open_store(dir.path());
+        let stored_key = record::build_stored_key(&make_key("k"));
+        let locate = || {
+            let entry = store.inner.stored_entry(Namespace::Records, &stored_key).unwrap();
+            record::parse_value_pointer(&stored_key, &entry.unwrap()).unwrap()
+        };
+        let write = |version: u8| {
+            if differs_only_in_expiry {
+                touch(&store, "k", 5000 * u64::from(version));
+            } else {
+                overwrite(&store, "k", &version.to_string().repeat(600), version.into());
+            }
+            locate()
+        };
+        put(&store, "k", &"0".repeat(600), 100);
+        let (older, current) = (write(1), write(2));
+        assert_eq!((older.segment, older.full_length), (current.segment, current.full_length));
+        assert_ne!(older.offset, current.offset);
+        let expected = read_copy(&store, "k");
+        run_checkpoint(&store);
+
+        let name = crate::wal::segment_file_name(current.segment);
+        let path = dir.path().join(STORE_DIR).join(name);
+        let file = File::options().read(true).write(true).open(path).unwrap();
+        let [from, to] = [older, current].map(|at| u64::from(at.offset) / 4096 * 4096);
+        let mut block = [0; 4096];
+        file.read_exact_at(&mut block, from).unwrap();
+        file.write_all_at(&block, to).unwrap();
+
+        assert_eq!(store.read(&make_key("k")), Err(StoreError::BadRecord));
+        assert_eq!(store.verify_checksums(&[], Token(u128::MAX)).unwrap().corrupt_keys.len(), 1);
+        assert!(find_live_records(&store.inner, current.segment).unwrap().is_empty());
+        assert!(find_live_records_by_full_scan(&store.inner, current.segment).unwrap().is_empty());
+        repair(&store, make_key("k"), expected.clone());
+        assert_eq!(read_copy(&store, "k"), expected);
+    }
 }
 
 #[test]
