@@ -207,8 +207,10 @@ impl Segment {
         while at + GROUP_HEADER_BYTES <= self.bytes.len() {
             match parse_group(&self.bytes.slice(at..), salt, self.number) {
                 Some((index, entries, length)) if index >= expected => {
-                    // A readable group after an unreadable one means corruption, not a torn tail.
-                    if let Some(offset) = first_unreadable.take() {
+                    // A readable group after an unreadable one means corruption, not a torn tail. So
+                    // does a gap in the indexes, where a misdirected write has replaced a group.
+                    let gap = (index > expected).then_some(at as u64);
+                    if let Some(offset) = first_unreadable.take().or(gap) {
                         let segment = segment_file_name(self.number);
                         replayed.corruptions.push(Corruption { segment, offset: Some(offset) });
                     }

@@ -224,6 +224,28 @@ fn several_corrupt_groups_at_the_end_of_the_log_are_reported() {
 }
 
 #[test]
+fn group_that_is_written_over_another_group_is_reported() {
+    // The first block holds the segment header, and each of the next four holds one group.
+    for (from, to) in [(4, 1), (4, 2), (4, 3), (3, 2), (1, 2), (2, 3)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut log, _, _) = open_log(dir.path(), 0);
+        for key in ["a", "b", "c", "d"] {
+            append_group(&mut log, &[(key, b"value")]);
+        }
+        drop(log);
+
+        let segment = segment_file_name(1);
+        let mut bytes = std::fs::read(dir.path().join(&segment)).unwrap();
+        bytes.copy_within(from * BLOCK..(from + 1) * BLOCK, to * BLOCK);
+        std::fs::write(dir.path().join(&segment), bytes).unwrap();
+
+        let (_, replayed, _) = open_log(dir.path(), 0);
+        let expected = Corruption { segment, offset: Some((to * BLOCK) as u64) };
+        assert_eq!(replayed.corruptions.first(), Some(&expected), "block {from} over block {to}");
+    }
+}
+
+#[test]
 fn torn_group_whose_value_imitates_a_group_is_not_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _, _) = open_log(dir.path(), 0);
