@@ -180,7 +180,7 @@ pub(crate) struct ContextOptions {
     /// to read the context from a file
     #[arg(long, value_name = "CONTEXT|@FILE", conflicts_with_all = ["blind", "resolve"])]
     pub context: Option<String>,
-    /// Skip the initial read of the key and send the write without a causal context
+    /// Skip kvctl's initial read of the key and send the write without a causal context
     #[arg(long, conflicts_with = "resolve")]
     pub blind: bool,
     /// Replace all of the key's siblings (concurrent values) with this write
