@@ -10,8 +10,8 @@ use crate::node::{Cluster, Node};
 use crate::store_errors::store_error_to_failure;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::membership::start::{
-    RecordedStart, StartAnnouncement, StartCheck, check_start, is_ambiguous, yields_to_accuser,
-    yields_to_rolled_back_accuser,
+    RecordedStart, StartAnnouncement, StartCheck, accepts_report_from_rolled_back_peer,
+    check_start, is_ambiguous, yields_to_accuser,
 };
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::task::boxed;
@@ -151,7 +151,7 @@ pub fn check_reported_start(
 /// have lost writes too.
 pub fn must_yield(node: &Node, peer: &Peer, reported: StartAnnouncement) -> bool {
     let verdict = check_start(peer.latest_start(), reported);
-    if yields_to_rolled_back_accuser(verdict, node.read_eligibility.is_eligible()) {
+    if accepts_report_from_rolled_back_peer(verdict, node.read_eligibility.is_eligible()) {
         return true;
     }
 

@@ -117,13 +117,13 @@ pub fn yields_to_accuser(own_horizon_ms: u64, accuser_horizon_ms: u64) -> bool {
     own_horizon_ms <= accuser_horizon_ms
 }
 
-/// Returns whether a node believes a peer that accuses it of a rollback, although that peer appears to
-/// be rolled back too. `verdict` is the result of checking the peer's start.
+/// Returns whether a node accepts a report of its own rollback from a peer that also appears to be
+/// rolled back. `verdict` is the result of checking the peer's start.
 ///
 /// Recreating an identity file resets the start count. If that happens on every node, only a peer that
 /// appears to be rolled back can report the earlier count. A node accepts that report only if it is
 /// already excluded from read quorums, so that such a peer cannot exclude an intact node.
-pub fn yields_to_rolled_back_accuser(verdict: StartCheck, is_read_eligible: bool) -> bool {
+pub fn accepts_report_from_rolled_back_peer(verdict: StartCheck, is_read_eligible: bool) -> bool {
     matches!(verdict, StartCheck::RolledBack(_)) && !is_read_eligible
 }
 
@@ -132,12 +132,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_node_that_lost_data_believes_a_rolled_back_accuser() {
+    fn only_a_node_that_lost_data_accepts_a_report_from_a_rolled_back_peer() {
         let recorded = make_recorded_start(3, 7);
         let reset = check_start(recorded, make_start(1, 8));
-        assert!(yields_to_rolled_back_accuser(reset, false));
-        assert!(!yields_to_rolled_back_accuser(reset, true));
-        assert!(!yields_to_rolled_back_accuser(StartCheck::LostWrites, false));
+        assert!(accepts_report_from_rolled_back_peer(reset, false));
+        assert!(!accepts_report_from_rolled_back_peer(reset, true));
+        assert!(!accepts_report_from_rolled_back_peer(StartCheck::LostWrites, false));
     }
 
     #[test]
