@@ -130,7 +130,7 @@ async fn build_response(
 /// Reads the causal context for a write that overwrites a key's current values. In sloppy mode, the
 /// context covers the versions on the replicas that responded.
 ///
-/// Returns `None` if no value was found and the read quorum was not met. In that case, it is
+/// Returns `None` if no version was found and the read quorum was not met. In that case, it is
 /// unknown whether the key exists.
 pub(super) async fn read_context(
     node: &Arc<Node>,

@@ -101,7 +101,7 @@ impl ValidatedWrite {
         lease: &ReadLease,
         origin: Origin,
     ) -> Result<(), Failure> {
-        // A delete cannot set R, so a lower W must make it succeed with fewer replicas.
+        // A delete cannot set R, so a lower W relaxes its read quorum as well.
         let default_w = self.cluster.keyspace(&self.keyspace)?.w;
         let lowers_w = self.w.is_some_and(|w| w < default_w);
         let requirement = if self.mode == Mode::Strict && !lowers_w {

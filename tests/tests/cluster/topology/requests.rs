@@ -88,7 +88,7 @@ fn drained_node_rejects_requests_but_remains_a_replica() {
     });
 }
 
-/// A delete without a causal context must remove the existing values although a joining node has no
+/// A delete without a causal context must remove the existing values even if a joining node has no
 /// data yet. Latency-based routing alone would choose that node as the coordinator, because a node
 /// with no latency samples appears fastest.
 #[test]
