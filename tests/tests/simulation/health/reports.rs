@@ -8,6 +8,7 @@ use proto::v1::{
     OpsRequest, PutManyRequest, PutRequest,
 };
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 use tests::rng::{Rng, choose_test_seed};
 use tests::topology::make_remove_change;
@@ -271,6 +272,48 @@ fn restarted_node_does_not_report_ok_before_every_member_has_reported() {
         let verdict = simulation.view(0).verdict.unwrap();
         assert_ne!(verdict.level(), Level::Ok, "{verdict:?}");
     });
+}
+
+/// Restarts `nodes` together, and checks that n1 does not report `OK` afterward.
+fn assert_not_ok_after_restart(simulation: &mut Simulation, nodes: &[usize]) {
+    nodes.iter().for_each(|node| simulation.crash(*node));
+    nodes.iter().for_each(|node| simulation.restart(*node));
+    tests::assert_throughout(Duration::from_secs(15), || {
+        let verdict = simulation.view(0).verdict.unwrap();
+        assert_ne!(verdict.level(), Level::Ok, "after restarting {nodes:?}: {verdict:?}");
+    });
+}
+
+#[test]
+fn restarted_node_does_not_report_ok_while_a_joining_member_is_down() {
+    let mut simulation = Simulation::start(12, choose_test_seed(), &[]);
+    simulation.make_sparse();
+    let member = simulation.start_blank_node();
+    simulation.apply(vec![wrap(Change::Add(member))], &[]).unwrap();
+    simulation.crash(12);
+    time::sleep(Duration::from_secs(20));
+
+    assert_not_ok_after_restart(&mut simulation, &[0]);
+    assert_not_ok_after_restart(&mut simulation, &Vec::from_iter(0..12));
+}
+
+/// n1 receives no heartbeats from the member, and its suspicion timeout starts again after a restart.
+#[test]
+fn restarted_node_does_not_report_ok_while_a_member_that_is_not_its_neighbor_is_down() {
+    const NODES: usize = 24;
+    let regions = Vec::from_iter(["ap", "eu", "us"].into_iter().cycle().take(NODES));
+    let round_trip = Duration::from_millis(20);
+    let mut simulation =
+        Simulation::start_in_regions(&regions, round_trip, choose_test_seed(), &[]);
+    simulation.make_sparse();
+    let neighbors = Arc::clone(&simulation.node(0).cluster().unwrap().neighbors);
+    let down = (1..NODES).find(|node| !neighbors.contains(&simulation.node(*node).uid)).unwrap();
+    simulation.crash(down);
+    time::sleep(Duration::from_secs(20));
+
+    assert_not_ok_after_restart(&mut simulation, &[0]);
+    let running = Vec::from_iter((0..NODES).filter(|node| *node != down));
+    assert_not_ok_after_restart(&mut simulation, &running);
 }
 
 /// The last heartbeats of the other nodes wait in n1's sockets until it resumes.

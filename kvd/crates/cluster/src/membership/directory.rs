@@ -36,6 +36,8 @@ struct DetectorState {
     applied: u64,
     /// The members that are suspected, are sick or have a failed link. Their states change over time.
     unstable: BTreeSet<Uid>,
+    /// Whether a peer has sent its whole directory. A node starts with an empty one.
+    has_fetched_directory: bool,
     /// Whether the absence of a suspicion means that a member is up.
     is_informed: bool,
     cursors: BTreeMap<Uid, GossipCursor>,
@@ -69,7 +71,9 @@ impl DirectoryDetector {
         state.suspect_failed_links(&linked, node.process.uptime_ms());
         state.update_permanent_links(node.uid, cluster, has_new_layout);
 
-        let is_informed = !state.monitored.has_gap && linked.iter().any(|it| it.is_connected());
+        let is_informed = state.has_fetched_directory
+            && !state.monitored.has_gap
+            && linked.iter().any(|peer| peer.is_connected());
         let is_reset = std::mem::replace(&mut state.is_informed, is_informed) != is_informed;
         let mut changed = std::mem::take(&mut state.unstable);
         match has_new_layout || is_reset {
@@ -106,6 +110,10 @@ impl DirectoryDetector {
             let response = peer.call(call::Body::Reports(request), bytes, until).await;
             if let Ok(answer::Body::Reports(theirs)) = &response {
                 this.handle_reports(&shared, theirs);
+                // The first response on any link contains the whole directory.
+                if !std::mem::replace(&mut this.lock().has_fetched_directory, true) {
+                    shared.liveness.link_changed.notify_one();
+                }
             }
             if let Some(cursor) = this.lock().cursors.get_mut(&peer.uid) {
                 cursor.is_in_flight = false;

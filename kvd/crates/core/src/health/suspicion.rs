@@ -20,9 +20,54 @@ impl LinkReports {
     }
 }
 
+/// What a node knows about a member that its failure detector considers up.
+#[derive(Clone, Copy, Debug)]
+pub enum MemberEvidence {
+    /// The member sends heartbeats to this node.
+    Neighbor {
+        /// Whether the last heartbeat is still valid.
+        has_recent_heartbeat: bool,
+    },
+    /// The member is not a neighbor, but responds on a link.
+    Connected,
+    /// The member is neither a neighbor nor connected.
+    Unconnected {
+        /// Whether the member directory holds an unrefuted suspicion of the member.
+        is_suspected: bool,
+        /// Whether this node is still waiting for its first link to the member.
+        is_connecting: bool,
+    },
+}
+
+impl MemberEvidence {
+    /// Returns whether the evidence is too weak to report the member as healthy. The failure detector's
+    /// timeouts start again when a node restarts, so the member may have been down for a long time.
+    pub fn is_stale(self) -> bool {
+        match self {
+            Self::Neighbor { has_recent_heartbeat } => !has_recent_heartbeat,
+            Self::Connected => false,
+            Self::Unconnected { is_suspected, is_connecting } => is_suspected || is_connecting,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_member_that_is_not_a_neighbor_may_be_silent() {
+        assert!(MemberEvidence::Neighbor { has_recent_heartbeat: false }.is_stale());
+        assert!(!MemberEvidence::Neighbor { has_recent_heartbeat: true }.is_stale());
+        assert!(!MemberEvidence::Connected.is_stale());
+
+        let is_stale = |is_suspected, is_connecting| {
+            MemberEvidence::Unconnected { is_suspected, is_connecting }.is_stale()
+        };
+        assert!(!is_stale(false, false));
+        assert!(is_stale(true, false));
+        assert!(is_stale(false, true));
+    }
 
     #[test]
     fn one_working_link_refutes_a_suspicion() {

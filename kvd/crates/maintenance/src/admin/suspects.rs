@@ -2,7 +2,7 @@
 
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, presence};
-use kvd_core::health::suspicion::LinkReports;
+use kvd_core::health::suspicion::{LinkReports, MemberEvidence};
 use kvd_core::id::Uid;
 use proto::v1::NodeState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,11 +39,20 @@ pub(super) fn list_suspects(node: &Node, cluster: &Cluster) -> BTreeSet<Uid> {
     reports.into_keys().collect()
 }
 
-/// Returns the names of the neighbors in `up` that have sent no recent heartbeat, as after this node
-/// has been restarted or paused. They may have lost data or run out of disk space in the meantime.
-pub(super) fn list_stale_neighbors(cluster: &Cluster, up: &BTreeSet<Uid>) -> Vec<String> {
-    let is_established = |uid| cluster.history.layouts().iter().all(|it| it.member(uid).is_some());
-    let stale = cluster.neighbor_peers().filter(|peer| !peer.has_recent_heartbeat());
-    let stale = stale.filter(|peer| up.contains(&peer.uid) && is_established(peer.uid));
+/// Returns the names of the members in `up` whose status is unknown, as after this node has been
+/// restarted or paused. They may have failed, lost data or run out of disk space in the meantime.
+pub(super) fn list_stale_members(cluster: &Cluster, up: &BTreeSet<Uid>) -> Vec<String> {
+    let peers = up.iter().filter_map(|uid| cluster.peers.get(uid));
+    let stale = peers.filter(|peer| collect_evidence(cluster, peer).is_stale());
     stale.map(|peer| cluster.name_of(peer.uid)).collect()
+}
+
+fn collect_evidence(cluster: &Cluster, peer: &Peer) -> MemberEvidence {
+    if cluster.neighbors.contains(&peer.uid) {
+        return MemberEvidence::Neighbor { has_recent_heartbeat: peer.has_recent_heartbeat() };
+    }
+    if peer.is_connected() {
+        return MemberEvidence::Connected;
+    }
+    MemberEvidence::Unconnected { is_suspected: peer.is_suspected(), is_connecting: peer.is_new() }
 }

@@ -98,7 +98,7 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
     let ops = ops::summarize_operations(node, cluster, stuck.min_by_key(|stuck| stuck.since_ms));
     let regions = build_region_views(cluster, &nodes, &serving, detail);
     let mut members = collect_member_health(&nodes, &regions, &present, cluster.is_sparse);
-    members.stale = suspects::list_stale_neighbors(cluster, &present.up);
+    members.stale = suspects::list_stale_members(cluster, &present.up);
     let verdict = health_summary_to_wire(summary::summarize_health(&members, &keyspaces));
     let verdict = warnings::add_node_warnings(
         add_unreachable_regions(verdict, &regions),
