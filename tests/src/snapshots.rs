@@ -3,6 +3,7 @@
 use crate::eventually;
 use crate::process::{Cluster, Node, run};
 use crate::topology::fetch_record_counts;
+use proto::v1::GetClusterRequest;
 use rustix::process::Signal;
 use std::fs;
 use std::path::Path;
@@ -16,7 +17,20 @@ pub fn copy_node(cluster: &Cluster, position: usize) -> Node {
     original.signal(Signal::STOP);
     copy_dir(&original.data_dir, &copy.data_dir);
     original.signal(Signal::CONT);
+    wait_until_peers_reach(cluster, &original.name);
     copy
+}
+
+/// Waits until every running node gets a response from the node called `name`. If the node was paused
+/// for long enough, its peers send it no requests until then.
+fn wait_until_peers_reach(cluster: &Cluster, name: &str) {
+    for client in (0..cluster.nodes.len()).filter_map(|via| cluster.try_client(via)) {
+        eventually(&format!("{name} to respond to a poll"), || {
+            let request = GetClusterRequest { events_since: u64::MAX, ask: true };
+            let view = cluster.block_on(client.admin().get_cluster(request)).ok()?.into_inner();
+            view.nodes.iter().any(|node| node.name == name && node.silent.is_empty()).then_some(())
+        });
+    }
 }
 
 /// Kills `node`, and replaces its data directory with that of `snapshot`.
