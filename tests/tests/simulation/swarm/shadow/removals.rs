@@ -31,12 +31,14 @@ impl Shadow {
         }
     }
 
-    /// A former replica may drop its copy once a write quorum of the new replicas has stored it.
+    /// A former replica may drop its copy once a write quorum of the replicas in an active layout has
+    /// stored it. If a newer layout replaces those replicas, they hand it off in turn.
     fn check_handoff(&self, node: usize, cluster: &Cluster, key: &Key, old: &Version) {
-        let config = cluster.history.configs(key.keyspace(), key.token()).pop().unwrap();
+        let configs = cluster.history.configs(key.keyspace(), key.token());
         let has_stored = |uid: &&Uid| self.keys[key].has_stored(self.index_of(**uid), old);
-        let has_quorum = config
-            .groups()
+        let has_quorum = configs
+            .iter()
+            .flat_map(|config| config.groups())
             .any(|group| group.members.iter().filter(has_stored).count() >= group.w().into());
         if !has_quorum {
             fail("safe removal", node, format_args!("dropped {key:?} before a quorum had {old:?}"));
