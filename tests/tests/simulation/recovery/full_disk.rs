@@ -1,7 +1,7 @@
 //! Tests that a node with a full disk pauses incoming copies, and does not block the other nodes.
 
 use crate::simulation::harness::admin::wrap;
-use crate::simulation::{Simulation, make_keyspace, name_of};
+use crate::simulation::{Simulation, make_keyspace, name_of, parse_regions};
 use proto::v1::change::Change as Kind;
 use proto::v1::{DeleteRequest, Keyspace, Mode, OpState, OpsAction, RepairRequest};
 use std::time::Duration;
@@ -164,6 +164,49 @@ fn full_node_that_lost_data_can_be_removed() {
     let op = simulation.apply_via(1, changes, &[]).unwrap().id;
     simulation.wait_for_op(1, &op, OpState::Done);
     assert_eq!(count_values(&simulation, 3, "w1", &keys), keys.len());
+}
+
+/// The only replica in a region cannot hand off its partitions until it has recovered them from another
+/// region, which requires free space.
+#[test]
+fn status_explains_how_to_complete_the_removal_of_a_full_node_that_cannot_recover() {
+    let (regions, flags) = (["eu", "eu", "eu", "eu", "us", "us", "us"], ["--repair-every", "20s"]);
+    let mut simulation =
+        Simulation::start_in_regions(&regions, Duration::ZERO, choose_test_seed(), &flags);
+    let regions = parse_regions("eu=1,us=2");
+    simulation.create_keyspaces([Keyspace {
+        n: 0,
+        regions,
+        ..make_keyspace("thin", Mode::Strict)
+    }]);
+    let keys = simulation.fill("thin");
+    simulation.wait_for_copies("thin", &keys);
+    let keys = Vec::from_iter(keys.iter().map(|key| simulation.stored_key("thin", key)));
+
+    simulation.crash(FULL);
+    simulation.machines[FULL].storage.disk = Default::default();
+    simulation.machines[FULL].storage.disk.set_full(true);
+    simulation.restart(FULL);
+    fill_disk(&simulation);
+
+    simulation.apply_via(1, vec![make_remove_change("n1", false)], &[]).unwrap();
+    time::sleep(2 * REPAIR_TIME);
+    let verdict = simulation.view(1).verdict.unwrap();
+    assert!(verdict.headline.contains("is stalled"), "{verdict:?}");
+    assert!(
+        verdict.next.contains("stop n1, then run: kvctl nodes remove n1 --dead"),
+        "{verdict:?}"
+    );
+
+    simulation.crash(FULL);
+    eventually("n1 to be down", || {
+        simulation.view(1).verdict.unwrap().headline.contains("n1 down").then_some(())
+    });
+    simulation.apply_via(1, vec![make_remove_change("n1", true)], &["data-loss"]).unwrap();
+    eventually("the removal to complete", || simulation.view(1).ops.is_empty().then_some(()));
+    eventually("every key to have three copies", || {
+        keys.iter().all(|key| simulation.count_copies(key) == 3).then_some(())
+    });
 }
 
 #[test]

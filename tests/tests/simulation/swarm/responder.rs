@@ -2,7 +2,7 @@
 //! nodes are permanently lost, but nothing else about the cluster.
 
 use super::report::{self, Milestone};
-use crate::simulation::{Simulation, name_of};
+use crate::simulation::{Simulation, index_of_name, name_of};
 use proto::v1::{ApplyPlanRequest, Change, MakePlanRequest};
 use std::collections::{BTreeMap, BTreeSet};
 use tests::topology::make_remove_change;
@@ -18,6 +18,13 @@ pub(super) struct Responder {
     pub announced: BTreeMap<String, u32>,
     /// The number of plans applied since the last fault.
     pub plans: usize,
+}
+
+/// Returns the running node that the node `via` suggests stopping, so that it can be removed as dead.
+pub(super) fn find_node_to_stop(simulation: &Simulation, via: usize) -> Option<usize> {
+    let advice = simulation.view(via).verdict.unwrap().next;
+    let (name, _) = advice.split_once(", or stop ")?.1.split_once(',')?;
+    index_of_name(name).filter(|node| simulation.machines[*node].running().is_some())
 }
 
 impl Responder {

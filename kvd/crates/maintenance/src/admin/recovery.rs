@@ -66,6 +66,10 @@ pub(super) fn add_removal_advice(
                 "free disk space on {subject}, or {removal}: kvctl nodes remove {} --dry-run",
                 full.join(" ")
             );
+        } else if let Some(name) = find_node_that_cannot_leave(cluster, states, ops) {
+            verdict.next = format!(
+                "free disk space on {name}, or stop {name}, then run: kvctl nodes remove {name} --dead --dry-run"
+            );
         }
         return verdict;
     };
@@ -79,6 +83,21 @@ pub(super) fn add_removal_advice(
     verdict.next =
         format!("start or reconnect {subject}, or if permanently lost: {command} --dead --dry-run");
     verdict
+}
+
+/// Returns the name of a leaving node that stalls an operation because it has lost data, and has no
+/// disk space to recover it.
+fn find_node_that_cannot_leave(
+    cluster: &Cluster,
+    states: &NodeStates,
+    ops: &[OpSummary],
+) -> Option<String> {
+    let leaving = states.full.iter().filter(|uid| cluster.layout.member(**uid).is_none());
+    let recovering = leaving.filter(|uid| states.recoveries.contains_key(uid));
+    let is_awaited = |name: &String| {
+        ops.iter().flat_map(|op| &op.stuck).any(|stall| stall.node == *name || stall.from == *name)
+    };
+    recovering.map(|uid| cluster.name_of(*uid)).find(is_awaited)
 }
 
 /// Returns whether each keyspace would have at least N nodes left if `removed` were removed.
