@@ -66,7 +66,7 @@ pub(super) fn add_removal_advice(
                 "free disk space on {subject}, or {removal}: kvctl nodes remove {} --dry-run",
                 full.join(" ")
             );
-        } else if let Some(name) = find_node_that_cannot_leave(cluster, states, ops) {
+        } else if is_stalled && let Some(name) = find_node_that_cannot_leave(cluster, states) {
             verdict.next = format!(
                 "free disk space on {name}, or stop {name}, then run: kvctl nodes remove {name} --dead --dry-run"
             );
@@ -85,19 +85,11 @@ pub(super) fn add_removal_advice(
     verdict
 }
 
-/// Returns the name of a leaving node that stalls an operation because it has lost data, and has no
-/// disk space to recover it.
-fn find_node_that_cannot_leave(
-    cluster: &Cluster,
-    states: &NodeStates,
-    ops: &[OpSummary],
-) -> Option<String> {
-    let leaving = states.full.iter().filter(|uid| cluster.layout.member(**uid).is_none());
-    let recovering = leaving.filter(|uid| states.recoveries.contains_key(uid));
-    let is_awaited = |name: &String| {
-        ops.iter().flat_map(|op| &op.stuck).any(|stall| stall.node == *name || stall.from == *name)
-    };
-    recovering.map(|uid| cluster.name_of(*uid)).find(is_awaited)
+/// Returns the name of a leaving node that has lost data, and has no disk space to recover it. Such a
+/// node may be unable to hand off its partitions.
+fn find_node_that_cannot_leave(cluster: &Cluster, states: &NodeStates) -> Option<String> {
+    let mut leaving = states.full.iter().filter(|uid| cluster.layout.member(**uid).is_none());
+    leaving.find(|uid| !states.read_eligible.contains(uid)).map(|uid| cluster.name_of(*uid))
 }
 
 /// Returns whether each keyspace would have at least N nodes left if `removed` were removed.
