@@ -2,9 +2,10 @@
 //! no I/O.
 
 use super::item::{ItemValues, LoadItem};
+use super::options::LoadOptions;
 use super::puts::{DesiredState, KeyAction, plan_key};
 use super::target::TargetKeyspace;
-use super::{LoadOptions, counter_inflation_error};
+use super::writer::counter_inflation_error;
 use crate::error::Failure;
 use proto::v1::GetReply;
 
