@@ -237,9 +237,11 @@ fn record_heartbeat(node: &Arc<Node>, context: &CallContext<'_>, heartbeat: Beat
     let &CallContext { from, cluster, stamp, .. } = context;
     let Some(peer) = cluster.peers.get(&from) else { return };
 
-    let start_count = stamp.start.as_ref().map_or(0, |start| start.count);
+    // Older releases do not report the position in the message header.
     let position = heartbeat.stats.as_ref().map_or(0, |stats| stats.log_position);
-    peer.record_wal_position(start_count, position);
+    peer.record_wal_position(stamp, position);
+
+    let start_count = stamp.start.as_ref().map_or(0, |start| start.count);
     levels::on_heartbeat(node, peer, start_count, &heartbeat);
 
     let layout = LayoutRef { id: stamp.layout_id.clone(), depth: stamp.layout_depth };

@@ -307,6 +307,49 @@ fn restored_node_with_a_slow_clock_is_screened() {
     assert_deleted_everywhere(&simulation, "strict");
 }
 
+/// Restores n2 to just before some writes that only n1 and n2 have stored. There is no time for a
+/// heartbeat in between.
+fn check_recent_rollback_is_detected(keyspace: &str, via: usize, keys: &[&str]) {
+    let mut simulation = start(3);
+    simulation.crash(N3);
+    eventually("a put", || simulation.put(via, keyspace, "earlier", None).ok());
+    time::sleep(GRACE);
+
+    let snapshot = simulation.take_snapshot(N2);
+    for key in keys {
+        simulation.put(via, keyspace, key, None).unwrap();
+    }
+    simulation.restore(N2, snapshot);
+    simulation.restart(N2);
+    simulation.restart(N3);
+
+    simulation.wait_until_recovered(N2);
+    for key in keys {
+        assert!(simulation.stores_value(N2, keyspace, key), "n2 did not recover {key}");
+    }
+}
+
+#[test]
+fn recent_rollback_of_a_replica_is_detected() {
+    check_recent_rollback_is_detected("strict", N1, &["only"]);
+}
+
+#[test]
+fn recent_rollback_of_an_acceptor_is_detected() {
+    check_recent_rollback_is_detected("locks", N1, &["only"]);
+}
+
+/// A coordinator replicates a write before its own fsync, so only its next message can report it.
+#[test]
+fn recent_rollback_of_a_coordinator_is_detected() {
+    check_recent_rollback_is_detected("strict", N2, &["first", "second"]);
+}
+
+#[test]
+fn recent_rollback_of_a_proposer_is_detected() {
+    check_recent_rollback_is_detected("locks", N2, &["first", "second"]);
+}
+
 fn assert_deleted_everywhere(simulation: &Simulation, keyspace: &str) {
     for index in [N1, N2, N3] {
         assert!(!simulation.stores_value(index, keyspace, "deleted"), "{keyspace} on {index}");

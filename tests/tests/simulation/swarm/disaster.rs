@@ -11,7 +11,6 @@ use super::shadow;
 use crate::simulation::harness::admin::wrap;
 use crate::simulation::harness::machine::Storage;
 use crate::simulation::{Simulation, address_of, harness::trace, make_keyspace, name_of};
-use kvd::simulation::Node;
 use proto::v1::change::Change;
 use proto::v1::{Keyspace, Level, Mode, NewMember, SetKeyspace};
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,12 +58,7 @@ struct Run<'a> {
     ledger: Ledger,
     full: BTreeSet<usize>,
     /// A copy of each member's disk from before the first disaster.
-    snapshots: BTreeMap<usize, Snapshot>,
-}
-
-struct Snapshot {
-    storage: Storage,
-    wal_position: u64,
+    snapshots: BTreeMap<usize, Storage>,
 }
 
 pub(super) fn run(plan: &Plan) {
@@ -77,9 +71,7 @@ pub(super) fn run(plan: &Plan) {
     let mut run = Run { plan, simulation, rng, responder, ledger, full, snapshots };
     run.write_keys(SURVIVOR);
     for node in run.list_victims() {
-        let storage = run.simulation.machines[node].storage.snapshot();
-        let wal_position = run.simulation.node(node).store.log_position();
-        run.snapshots.insert(node, Snapshot { storage, wal_position });
+        run.snapshots.insert(node, run.simulation.machines[node].storage.snapshot());
     }
     for _ in 0..2 + run.rng.below(2) {
         run.write_keys(SURVIVOR);
@@ -171,15 +163,12 @@ impl Run<'_> {
             }
             Disaster::StaleSurvivor => self.recover_through_stale_node(&victims),
             Disaster::Wipe | Disaster::Restore => {
-                if disaster == Disaster::Restore {
-                    self.wait_until_a_neighbor_has_a_later_record(victim);
-                }
                 self.crash(victim);
                 shadow::lock().record_loss(victim);
                 self.ledger.record_wipe(&self.simulation);
                 let storage = &mut self.simulation.machines[victim].storage;
                 match self.snapshots.get(&victim).filter(|_| disaster == Disaster::Restore) {
-                    Some(snapshot) => *storage = snapshot.storage.snapshot(),
+                    Some(snapshot) => *storage = snapshot.snapshot(),
                     None => storage.disk = Arc::default(),
                 }
                 if disaster == Disaster::Restore {
@@ -199,21 +188,6 @@ impl Run<'_> {
                 [victim, SURVIVOR].into_iter().for_each(|via| self.write_keys(via));
                 self.delete_keys();
             }
-        }
-    }
-
-    /// The guarantees assume that a neighbor knows a later WAL position than the snapshot's. The
-    /// node reports its position in heartbeats.
-    fn wait_until_a_neighbor_has_a_later_record(&self, node: usize) {
-        let Some(snapshot) = self.snapshots.get(&node) else { return };
-        let daemon = self.simulation.node(node);
-        let has_later_record = |other: &Arc<Node>| {
-            let start = || other.cluster().ok()?.peers.get(&daemon.uid)?.latest_start();
-            start().is_some_and(|start| start.position > snapshot.wal_position)
-        };
-        if !self.simulation.running_nodes().iter().any(has_later_record) {
-            report::log(format_args!("waiting for a heartbeat from {}", name_of(node)));
-            self.wait(daemon.heartbeat_interval().as_millis() as u64 + STEP_MS);
         }
     }
 

@@ -288,6 +288,8 @@ impl Link {
                     {
                         return reason;
                     }
+                    // The position must be recorded before the responses acknowledge any write.
+                    self.peer.record_wal_position(&stamp, stamp.log_position);
                     let delay_ms;
                     {
                         let mut activity = self.activity.lock();

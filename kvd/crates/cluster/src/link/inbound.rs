@@ -330,9 +330,11 @@ impl InboundConnection {
             if !is_same_start(stamp.start.as_ref(), start.as_ref()) {
                 return None; // the peer has a new incarnation and will open a new link
             }
-            if !witness::is_known_start(cluster.peers.get(&self.from)?, announced) {
+            let peer = cluster.peers.get(&self.from)?;
+            if !witness::is_known_start(peer, announced) {
                 return None; // another process has been accepted as this member
             }
+            peer.record_wal_position(&stamp, stamp.log_position);
             let recorded =
                 unknown_layouts::record(&self.node, &cluster, self.from, &stamp, &request.calls);
             if let Err(failure) = recorded.await {

@@ -34,7 +34,7 @@ pub fn pin(node: &Node) {
     );
 }
 
-/// Releases the position after a neighbor has accepted it. Heartbeats report later positions only
+/// Releases the position after a neighbor has accepted it. Messages report later positions only
 /// once the release is durable, because the next start would otherwise look like a rollback.
 pub(super) fn release(node: &Arc<Node>) {
     if node.identity.is_position_pinned.load(Ordering::Acquire) {

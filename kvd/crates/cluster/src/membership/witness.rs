@@ -67,7 +67,7 @@ async fn persist_start(node: &Node, member: Uid, it: RecordedStart) -> Result<()
 }
 
 /// Persists the last WAL position that `peer` reported. Called only when the link to the peer
-/// fails and before tombstones are collected, to avoid an fsync on every heartbeat.
+/// fails and before tombstones are collected, to avoid an fsync for every message.
 pub async fn persist_wal_position(node: &Node, peer: &Peer) {
     let mut newest = peer.start.lock().await;
     let Some(before) = *newest else { return };

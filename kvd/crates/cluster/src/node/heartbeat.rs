@@ -10,7 +10,6 @@ use kvd_core::membership::feature::Feature;
 use kvd_core::membership::overlay;
 use kvd_runtime::clock;
 use proto::v1::{Beat, NodeStats};
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -59,11 +58,7 @@ impl Node {
     }
 
     fn heartbeat_with(&self, mut stats: NodeStats) -> Beat {
-        stats.log_position = if self.identity.is_position_pinned.load(Ordering::Acquire) {
-            self.identity.start().recovered
-        } else {
-            self.latest_loss.offset_written(stats.log_position)
-        };
+        stats.log_position = self.reported_wal_position();
         Beat {
             stats: Some(stats),
             version: wire::kvd_version(),

@@ -70,6 +70,7 @@ use peer::links::LinkPool;
 use predecessor::Predecessor;
 use proto::v1::Stamp;
 use rejoin::Rejoin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -286,7 +287,16 @@ impl Node {
             limits_fallbacks: cluster.history.holders().restricts_keys(),
             is_ordered: cluster.history.is_ordered(),
             health: self.vitals.report(cluster.peers.get(&to).map(|peer| &peer.vitals)),
+            log_position: self.reported_wal_position(),
         }
+    }
+
+    /// Returns the WAL position that peers record in order to detect a rollback of this node.
+    fn reported_wal_position(&self) -> u64 {
+        if self.identity.is_position_pinned.load(Ordering::Acquire) {
+            return self.identity.start().recovered;
+        }
+        self.latest_loss.offset_written(self.store.log_position())
     }
 
     /// Returns the conditions of this node that every member must know.
