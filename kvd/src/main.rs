@@ -12,7 +12,26 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+/// Limits the free memory that mimalloc retains. Reads from disk can use more than a hundred threads,
+/// and by default each of them retains several MiB.
+#[cfg(not(feature = "jemalloc"))]
+fn configure_allocator() {
+    use mimalloc::{option_set, sys};
+
+    // A page that has become full leaves its thread, so that any thread can reuse it later.
+    option_set(sys::mi_option_page_full_retain, 0);
+    option_set(sys::mi_option_page_max_reclaim, 0);
+
+    // The number of slow-path allocations after which a thread releases its empty pages.
+    option_set(sys::mi_option_generic_collect, 1000);
+
+    // The number of milliseconds after which a free page is returned to the operating system.
+    option_set(sys::mi_option_purge_delay, 50);
+}
+
 fn main() -> std::process::ExitCode {
+    #[cfg(not(feature = "jemalloc"))]
+    configure_allocator();
     proto::build::set_commit(env!("KVD_BUILD_COMMIT"));
     kvd::command::run()
 }
