@@ -415,7 +415,11 @@ impl Services {
             daemon.watches.wake_all();
             health.publish().await;
             node.admission.wait_for_in_flight(DRAIN_TIMEOUT).await;
-            outcome = unless_disk_stalls(node, witness::choose_witnesses(node)).await;
+            let records = async {
+                witness::persist_wal_positions(node).await;
+                witness::choose_witnesses(node).await;
+            };
+            outcome = unless_disk_stalls(node, records).await;
         }
         node.stop.cancel();
         health.close().await;
@@ -509,6 +513,7 @@ fn start_subsystems(node: &Arc<Node>, config: &Config) -> Arc<Daemon> {
     node.spawn(Arc::clone(&usage).run_quotas());
     node.spawn(clock_monitor::run(Arc::clone(node)));
     node.spawn(link::run(Arc::clone(node)));
+    node.spawn(witness::run_position_writer(Arc::clone(node)));
     node.spawn(Arc::clone(&detector).run());
     node.spawn(monitor::run(Arc::clone(node)));
     node.spawn(propagation::run(Arc::clone(node)));

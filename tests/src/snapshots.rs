@@ -21,8 +21,8 @@ pub fn copy_node(cluster: &Cluster, position: usize) -> Node {
     copy
 }
 
-/// Waits until every running node gets a response from the node called `name`. If the node was paused
-/// for long enough, its peers send it no requests until then.
+/// Waits until every running node gets a response from the node called `name`. After a long pause,
+/// its peers route requests elsewhere until it responds.
 fn wait_until_peers_reach(cluster: &Cluster, name: &str) {
     for client in (0..cluster.nodes.len()).filter_map(|via| cluster.try_client(via)) {
         eventually(&format!("{name} to respond to a poll"), || {

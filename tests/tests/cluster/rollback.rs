@@ -168,6 +168,22 @@ fn wiped_node_does_not_spread_values_from_an_undetected_rollback() {
 }
 
 #[test(long)]
+fn rollback_is_detected_after_the_other_nodes_were_shut_down() {
+    let mut cluster = start_cluster();
+    cluster.nodes[2].kill();
+    let snapshot = copy_node(&cluster, 1);
+    run_ok(cluster.kvctl_via(0, &["put", "latest", "v"]));
+
+    // n1 stops first, so it never sees its link to n2 fail.
+    cluster.nodes[0].stop();
+    roll_back(&mut cluster.nodes[1], &snapshot);
+    cluster.nodes.iter_mut().for_each(Node::start);
+
+    wait_until_recovered(&cluster.nodes[1]);
+    assert_eq!(read(&cluster, "default", "latest"), ["v"]);
+}
+
+#[test(long)]
 fn cluster_restored_from_snapshots_of_different_ages_keeps_every_key() {
     let mut cluster = start_cluster();
     let oldest = copy_node(&cluster, 2);

@@ -339,7 +339,8 @@ fn recent_rollback_of_an_acceptor_is_detected() {
     check_recent_rollback_is_detected("locks", N1, &["only"]);
 }
 
-/// A coordinator replicates a write before its own fsync, so only its next message can report it.
+/// A coordinator replicates a write before its own fsync, so only its next message can report the
+/// write's WAL position.
 #[test]
 fn recent_rollback_of_a_coordinator_is_detected() {
     check_recent_rollback_is_detected("strict", N2, &["first", "second"]);
@@ -348,6 +349,36 @@ fn recent_rollback_of_a_coordinator_is_detected() {
 #[test]
 fn recent_rollback_of_a_proposer_is_detected() {
     check_recent_rollback_is_detected("locks", N2, &["first", "second"]);
+}
+
+#[test]
+fn rollback_is_detected_after_all_nodes_have_crashed() {
+    let mut simulation = start(3);
+    simulation.crash(N3);
+    eventually("a put", || simulation.put(N1, "strict", "earlier", None).ok());
+    let snapshot = simulation.take_snapshot(N2);
+    simulation.put(N2, "strict", "latest", None).unwrap();
+    time::sleep(Duration::from_secs(12));
+
+    // n1 crashes first, so it never sees its link to n2 fail.
+    simulation.crash(N1);
+    simulation.restore(N2, snapshot);
+    [N1, N2, N3].into_iter().for_each(|index| simulation.restart(index));
+
+    simulation.wait_until_recovered(N2);
+    assert!(simulation.stores_value(N2, "strict", "latest"));
+}
+
+#[test]
+fn idle_nodes_stop_persisting_their_neighbors_positions() {
+    let simulation = start(3);
+    simulation.put(N1, "strict", "key", None).unwrap();
+    let positions = || [N1, N2, N3].map(|index| simulation.node(index).store.log_position());
+
+    time::sleep(Duration::from_secs(60));
+    let settled = positions();
+    time::sleep(Duration::from_secs(60));
+    assert_eq!(positions(), settled);
 }
 
 fn assert_deleted_everywhere(simulation: &Simulation, keyspace: &str) {

@@ -379,8 +379,8 @@ impl Generator {
         let mut duration_ms =
             ((typical_ms / 2 + self.rng.below(typical_ms)) as u64).min(RUN_MS - at_ms);
         if kind == FaultKind::RollBack {
-            // Peers detect a rollback by the WAL position in the node's heartbeats. A late one restores
-            // values whose tombstones have been collected.
+            // Only a heartbeat may report the last write that the node coordinated. A late rollback
+            // restores values whose tombstones have been collected.
             duration_ms = self.rng.pick(&[3000 + duration_ms, RUN_MS + 45_000 - at_ms]);
         }
         let action = Action::Fault(Fault { kind, nodes, duration_ms });

@@ -78,12 +78,12 @@ impl<'a> KeyWriter<'a> {
         Self { settings, connection, options, target, skip_quorum, batcher, unbatched_permits }
     }
 
-    /// Returns the R of the read that precedes each put.
+    /// Returns the read quorum for the get that precedes each put.
     pub(super) fn read_quorum(&self) -> u32 {
         self.skip_quorum.r
     }
 
-    /// Returns whether no more keys with an unanswered write can be tracked.
+    /// Returns whether the limit on keys with unacknowledged writes has been reached.
     pub(super) fn has_too_many_unsettled_keys(&self) -> bool {
         self.batcher.unsettled_keys().is_full()
     }

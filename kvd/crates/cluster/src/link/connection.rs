@@ -288,7 +288,7 @@ impl Link {
                     {
                         return reason;
                     }
-                    // The position must be recorded before the responses acknowledge any write.
+                    // Record the position first, because the responses can acknowledge writes.
                     self.peer.record_wal_position(&stamp, stamp.log_position);
                     let delay_ms;
                     {

@@ -8,6 +8,7 @@ use super::position;
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use crate::store_errors::store_error_to_failure;
+use futures_util::future::join_all;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::membership::start::{
     RecordedStart, StartAnnouncement, StartCheck, accepts_report_from_rolled_back_peer,
@@ -42,6 +43,9 @@ const CHECK_IN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum time for which a restarted node delays requests until its neighbors have responded.
 const CHECK_IN_MAX: Duration = Duration::from_secs(1);
 
+/// The interval at which the neighbors' WAL positions are persisted. A crash loses later reports.
+const PERSIST_INTERVAL: Duration = Duration::from_secs(10);
+
 fn start_entry_name(member: Uid) -> String {
     format!("start/{member}")
 }
@@ -66,9 +70,34 @@ async fn persist_start(node: &Node, member: Uid, it: RecordedStart) -> Result<()
     stored.map_err(|error| store_error_to_failure(&error))
 }
 
-/// Persists the last WAL position that `peer` reported. Called only when the link to the peer
-/// fails and before tombstones are collected, to avoid an fsync for every message.
-pub async fn persist_wal_position(node: &Node, peer: &Peer) {
+/// Persists the neighbors' WAL positions at regular intervals while this node is storing writes.
+///
+/// Persisting them advances this node's own position. That must not count as a write, or idle
+/// neighbors would keep persisting each other's positions.
+pub async fn run_position_writer(node: Arc<Node>) {
+    let (mut own_position, mut was_writing) = (node.store.log_position(), false);
+    loop {
+        clock::sleep_until_tick(PERSIST_INTERVAL).await;
+
+        // A neighbor can report its position for a write after this node has stored that write.
+        let is_writing = node.store.log_position() != own_position;
+        if is_writing || was_writing {
+            persist_wal_positions(&node).await;
+            own_position = node.store.log_position();
+        }
+        was_writing = is_writing;
+    }
+}
+
+/// Persists the last WAL position that each neighbor reported.
+pub async fn persist_wal_positions(node: &Node) {
+    let Some(cluster) = node.layouts.cluster() else { return };
+    let writes = cluster.neighbor_peers().map(|peer| persist_wal_position(node, peer));
+    join_all(Vec::from_iter(writes)).await;
+}
+
+/// Persists the last WAL position that `peer` reported, if it has advanced.
+pub(crate) async fn persist_wal_position(node: &Node, peer: &Peer) {
     let mut newest = peer.start.lock().await;
     let Some(before) = *newest else { return };
     if let Some(it) = peer.latest_start()
@@ -223,7 +252,7 @@ pub fn fence_until_checked_in(node: &Arc<Node>) {
 }
 
 /// Delays a link from the peer `from` until this node has reported its restart to every reachable
-/// neighbor. Only neighbors keep track of a node's starts and WAL position, so any other peer would
+/// neighbor. Only neighbors check a node's starts and WAL position, so any other peer would
 /// accept responses from a data directory that was rolled back.
 pub async fn wait_for_check_in(node: &Node, from: Uid) {
     let is_pending = |cluster: Arc<Cluster>| {

@@ -26,7 +26,7 @@ pub struct ClaimEvidence {
     pub is_outdated: bool,
     /// The failure detector considers the member up, which it does if any other node reaches it.
     pub is_member_up: bool,
-    /// This node is not the member's neighbor, so it does not track the member's WAL position.
+    /// This node is not the member's neighbor, so it does not check the member's WAL position.
     pub is_untracked: bool,
     /// The claimant has a newer layout, so this node's record of the address may be out of date.
     pub has_newer_layout: bool,

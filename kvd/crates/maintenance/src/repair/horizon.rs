@@ -1,6 +1,5 @@
 //! Persists this node's collection horizon, which [`super::screening`] on other nodes depends on.
 
-use futures_util::future::join_all;
 use kvd_cluster::membership::witness;
 use kvd_cluster::node::Node;
 use kvd_cluster::store_errors::store_error_to_failure;
@@ -54,10 +53,7 @@ impl CollectionHorizon {
             return Ok(()); // avoids an fsync for every batch of tombstones
         }
         // A neighbor's rollback to before its tombstones must be detected even after a crash here.
-        let cluster = node.cluster()?;
-        let positions =
-            cluster.neighbor_peers().map(|peer| witness::persist_wal_position(node, peer));
-        join_all(Vec::from_iter(positions)).await;
+        witness::persist_wal_positions(node).await;
         let stored = node.store.put_node_metadata(ENTRY, horizon_ms.to_be_bytes().to_vec()).await;
         let stored = stored.map_err(|_| errors::storage_writer_exited())?;
         stored.map_err(|error| store_error_to_failure(&error))?;
