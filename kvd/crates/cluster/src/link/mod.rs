@@ -1,6 +1,6 @@
 //! Peer connections. A node has two links to a peer: a request link, and a bulk link for background
 //! work. The bulk link is opened on demand and is closed when the request link fails.
-//! [`crate::node::links`] decides which peers have a request link.
+//! `node::peer::links` decides which peers have a request link.
 //!
 //! `connection` implements the outbound side, [`inbound`] serves connections opened by peers, and
 //! [`messages`] implements message framing.

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 const FILE_NAME: &str = "tombstones.tmp";
 const CONFIRMATION_BYTES: usize = size_of::<Confirmation>();
 
-/// The resources that a [`GraceLog`] may use.
+/// The resources that a grace log may use.
 #[derive(Clone, Debug)]
 pub struct GraceLogOptions {
     /// The directory for the temporary file.
