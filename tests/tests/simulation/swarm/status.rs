@@ -77,7 +77,11 @@ impl Poll {
         }
         for node in &view.nodes {
             let state = self.world.state().nodes[index_of_name(&node.name).unwrap()].clone();
-            if self.is_detectable(state.impaired_since_ms) {
+            // The state is sampled, and a recovery can have completed since the last sample.
+            let is_recovering =
+                state.running.is_none_or(|node| !node.read_eligibility.is_eligible());
+            let is_impaired = state.is_unreachable || is_recovering;
+            if is_impaired && self.is_detectable(state.impaired_since_ms) {
                 self.fail(format!(
                     "OK, but {} has been impaired since {:?} ms",
                     node.name, state.impaired_since_ms

@@ -49,6 +49,8 @@ pub(super) struct NodeState {
     pub down_since_ms: Option<u64>,
     /// The time since which the node has been down, isolated or recovering without interruption.
     pub impaired_since_ms: Option<u64>,
+    /// Whether the node is impaired by a fault, and not only by its recovery from a data loss.
+    pub is_unreachable: bool,
     pub has_restarted: bool,
     /// Whether the node's disk has been wiped or rolled back.
     pub has_lost_data: bool,
