@@ -92,7 +92,7 @@ impl Poll {
 
     /// A node that was verified to be in sync has the writes that its peers had before that.
     fn check_lag(&self, view: &ClusterView) {
-        if self.world.plan.has_wrong_clock() || self.world.state().rebalanced_at_ms.is_some() {
+        if self.world.plan.has_wrong_clock() || self.world.state().last_rebalance_ms().is_some() {
             return;
         }
         for node in &view.nodes {

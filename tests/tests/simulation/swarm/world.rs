@@ -32,7 +32,7 @@ pub(super) struct State {
     pub nodes: Vec<NodeState>,
     /// The periods in which nodes were down or whose writes they lost.
     pub outages: Vec<Range<u64>>,
-    /// The last time at which a layout transition was in progress.
+    /// The time of the last sample in which a layout transition was in progress.
     pub rebalanced_at_ms: Option<u64>,
     /// The truncations of each keyspace that may have been applied.
     pub truncations: BTreeMap<String, Vec<Truncation>>,
@@ -64,6 +64,19 @@ pub(super) struct Truncation {
     /// When the node that received the request reported that it had applied it.
     pub applied_at_ms: Option<u64>,
     pub completed_at_ms: Option<u64>,
+}
+
+impl State {
+    /// Returns the last time at which a layout transition was in progress. A transition can have
+    /// started since the last sample.
+    pub(super) fn last_rebalance_ms(&self) -> Option<u64> {
+        let mut clusters =
+            self.nodes.iter().filter_map(|node| node.running.as_ref()?.cluster().ok());
+        if clusters.any(|cluster| !cluster.history.is_settled()) {
+            return Some(now_ms());
+        }
+        self.rebalanced_at_ms
+    }
 }
 
 impl NodeState {

@@ -228,7 +228,7 @@ fn lateness_max_ms(session: &Session<'_>, lease: &Lease) -> u64 {
     let mut losses = Vec::from_iter(
         state.outages.iter().map(|it| it.start.saturating_sub(LOST_PER_CRASH_MS)..it.end),
     );
-    let has_moved = state.rebalanced_at_ms >= Some(lease.sent_ms)
+    let has_moved = state.last_rebalance_ms() >= Some(lease.sent_ms)
         || state.nodes.iter().any(|it| it.has_lost_data);
     // A stalled node cannot save its clock before a crash, and any fault can delay a copy in transit.
     let delays = plan.faults().filter(|(_, fault)| {
