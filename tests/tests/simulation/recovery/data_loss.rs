@@ -369,6 +369,37 @@ fn rollback_is_detected_after_all_nodes_have_crashed() {
     assert!(simulation.stores_value(N2, "strict", "latest"));
 }
 
+/// The put is still waiting for its fsync when n1 persists the positions for the last time before
+/// it becomes idle.
+#[test]
+fn rollback_of_a_write_that_overlaps_the_persisting_of_positions_is_detected() {
+    let mut simulation = start(3);
+    simulation.crash(N3);
+    eventually("a put", || simulation.put(N1, "strict", "first", None).ok());
+    time::sleep(GRACE);
+    let position = simulation.node(N1).store.log_position();
+    eventually("n1 to persist the positions", || {
+        (simulation.node(N1).store.log_position() > position).then_some(())
+    });
+
+    // After this put, n1 persists the positions twice more, at intervals of 10 seconds.
+    simulation.put(N1, "strict", "second", None).unwrap();
+    time::sleep(Duration::from_millis(19_900));
+    let snapshot = simulation.take_snapshot(N2);
+    for daemon in simulation.machines.iter().filter_map(|machine| machine.running()) {
+        daemon.process.set_disk_latency(Duration::from_secs(1));
+    }
+    simulation.put(N1, "strict", "latest", None).unwrap();
+    time::sleep(Duration::from_secs(30));
+
+    simulation.crash(N1);
+    simulation.restore(N2, snapshot);
+    [N1, N2, N3].into_iter().for_each(|index| simulation.restart(index));
+
+    simulation.wait_until_recovered(N2);
+    assert!(simulation.stores_value(N2, "strict", "latest"));
+}
+
 #[test]
 fn idle_nodes_stop_persisting_their_neighbors_positions() {
     let simulation = start(3);

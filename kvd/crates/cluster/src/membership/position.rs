@@ -1,4 +1,4 @@
-//! Keeps restarts from hiding a rollback.
+//! Keeps restarts from hiding a rollback before a neighbor has checked the node.
 //!
 //! Every start begins a new WAL segment, so a restored node that restarts while it is isolated or
 //! rejected could overtake the WAL position that its neighbors have recorded. A node therefore keeps

@@ -19,6 +19,7 @@ use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::identity::{DataDirectory, DirectoryError};
 use proto::v1::Level;
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,7 +44,8 @@ const CHECK_IN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum time for which a restarted node delays requests until its neighbors have responded.
 const CHECK_IN_MAX: Duration = Duration::from_secs(1);
 
-/// The interval at which the neighbors' WAL positions are persisted. A crash loses later reports.
+/// The interval at which the neighbors' WAL positions are persisted. A crash loses any positions
+/// that have not been persisted yet.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(10);
 
 fn start_entry_name(member: Uid) -> String {
@@ -72,18 +74,19 @@ async fn persist_start(node: &Node, member: Uid, it: RecordedStart) -> Result<()
 
 /// Persists the neighbors' WAL positions at regular intervals while this node is storing writes.
 ///
-/// Persisting them advances this node's own position. That must not count as a write, or idle
-/// neighbors would keep persisting each other's positions.
+/// Persisting them advances this node's own position, so an idle node must not persist them, or
+/// idle neighbors would keep persisting each other's positions.
 pub async fn run_position_writer(node: Arc<Node>) {
-    let (mut own_position, mut was_writing) = (node.store.log_position(), false);
+    let (mut write_count, mut was_writing) = (node.store.write_count(), false);
     loop {
         clock::sleep_until_tick(PERSIST_INTERVAL).await;
 
+        let previous_count = mem::replace(&mut write_count, node.store.write_count());
+        let is_writing = write_count != previous_count;
+
         // A neighbor can report its position for a write after this node has stored that write.
-        let is_writing = node.store.log_position() != own_position;
         if is_writing || was_writing {
             persist_wal_positions(&node).await;
-            own_position = node.store.log_position();
         }
         was_writing = is_writing;
     }

@@ -364,6 +364,11 @@ impl Store {
         self.inner.progress.log_position.load(Ordering::Acquire)
     }
 
+    /// Returns the number of record and hint writes since startup. Node metadata does not count.
+    pub fn write_count(&self) -> u64 {
+        self.inner.progress.published_writes.load(Ordering::Acquire)
+    }
+
     /// Starts a compaction unless one is already running. Compaction rewrites the database shard
     /// files one at a time to eliminate free pages, and reclaims dead bytes in the value log.
     pub fn compact(&self) {
