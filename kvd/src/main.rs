@@ -18,7 +18,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 fn configure_allocator() {
     use mimalloc::{option_set, sys};
 
-    // A page that has become full leaves its thread, so that any thread can reuse it later.
+    // Abandon full pages, so that any thread can reclaim them.
     option_set(sys::mi_option_page_full_retain, 0);
     option_set(sys::mi_option_page_max_reclaim, 0);
 
