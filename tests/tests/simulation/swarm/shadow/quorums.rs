@@ -20,6 +20,9 @@ pub(super) struct Write {
     at_ms: u64,
     /// The nodes that had the write in a record, each with its number of losses at that time.
     holders: BTreeMap<usize, u32>,
+    /// The same for the time of the latest handoff. These nodes take over once no holder is left.
+    successors: BTreeMap<usize, u32>,
+    quorum: usize,
     /// The epoch of the coordinator's newest layout, and the key's replicas in its active layouts.
     epoch: u64,
     replicas: Vec<Uid>,
@@ -91,6 +94,8 @@ impl Shadow {
                 (cluster.region.clone(), groups.filter_map(|group| group.region.cloned()).collect())
             }),
             holders,
+            successors: BTreeMap::new(),
+            quorum: usize::from(*needed),
             version,
         };
 
@@ -168,8 +173,16 @@ impl Shadow {
 
     /// Records that a node has handed a key over to other replicas.
     pub(super) fn release_from_writes(&mut self, node: usize, key: &Key) {
-        for write in &mut self.keys.get_mut(key).unwrap().writes {
+        let KeyState { writes, records, retired, .. } = self.keys.get_mut(key).unwrap();
+        for write in writes {
             write.holders.remove(&node);
+            write.successors = records
+                .iter()
+                .filter(|(other, record)| {
+                    **other != node && record.includes(&write.version, retired)
+                })
+                .map(|(other, _)| (*other, self.replicas[*other].losses))
+                .collect();
         }
     }
 
@@ -238,12 +251,18 @@ impl Shadow {
     }
 
     /// Returns whether a write's quorums overlap, and no holder has lost it or been removed as dead.
+    /// After all holders have handed it off, it must survive the loss of fewer than W successors.
     fn must_be_read(&self, view: &Cluster, write: &Write) -> bool {
-        let is_intact = |holder: &usize| {
-            let replica = &self.replicas[*holder];
-            self.is_intact_holder(*holder, write) && !view.layout.is_lost(replica.uid.unwrap())
+        let has_lost_write = |&(node, losses): &(&usize, &u32)| {
+            let replica = &self.replicas[*node];
+            replica.losses != *losses || view.layout.is_lost(replica.uid.unwrap())
         };
-        write.must_be_read && write.holders.keys().all(is_intact)
+        let has_survived = if write.holders.is_empty() {
+            write.successors.iter().filter(has_lost_write).count() < write.quorum
+        } else {
+            !write.holders.iter().any(|holder| has_lost_write(&holder))
+        };
+        write.must_be_read && has_survived
     }
 
     /// Returns a key of which `node` is a replica and lacks a write that another replica had at `at_ms`.
