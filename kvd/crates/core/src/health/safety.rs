@@ -305,7 +305,8 @@ pub fn estimate_data_loss(
                 |uid: &&Uid| !dead.contains(uid) && !config.lost.contains(uid) && !is_lossy(uid);
             let left = config.members.iter().filter(is_left);
             let copies = left.clone().filter(is_copy);
-            is_gone &= !copies.clone().any(|uid| node_states.up.contains(uid));
+            // The replicas of the earlier configs are about to close them, so only the last one counts.
+            is_gone = !copies.clone().any(|uid| node_states.up.contains(uid));
             others.extend(copies);
             for group in
                 config.groups().filter(|it| it.members.iter().any(|uid| dead.contains(uid)))
@@ -559,6 +560,32 @@ mod tests {
         assert_eq!((both.without_copy, both.below_quorum), (0, shared));
         // Losing the new node before it has received data loses nothing.
         assert_eq!(loss_of(&history, &[fourth.uid]), DataLoss::default());
+    }
+
+    #[test]
+    fn a_replica_that_has_closed_its_config_is_not_a_surviving_copy() {
+        let (mut history, _) = make_cluster_with_joining_node();
+        let id = get_default_keyspace(&history).id();
+        for member in history.members() {
+            history =
+                history.with_synced(member.uid, &history.transitions().sync_tasks(member.uid));
+        }
+        let members = history.members();
+        let survivor =
+            members.iter().find(|member| history.layouts()[0].member(member.uid).is_some());
+        let survivor = survivor.unwrap().uid;
+        let history = history.with_closed(survivor).unwrap();
+        let dead = members.iter().map(|member| member.uid).filter(|uid| *uid != survivor).collect();
+
+        let all = make_all_nodes_up(&history);
+        let loss = estimate_data_loss(&history, id, &all, &dead, &BTreeMap::new());
+
+        let is_moved = |partition: &u32| {
+            history.head().replicas(&TableKey::with_n(3), *partition).all(|it| it.uid != survivor)
+        };
+        let moved = (0..256).filter(is_moved).count() as u32;
+        assert!(moved > 0);
+        assert_eq!(loss.without_copy, moved);
     }
 
     #[test]

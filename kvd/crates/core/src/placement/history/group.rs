@@ -54,6 +54,15 @@ impl<'a> QuorumGroup<'a> {
         self.surviving_members().count() >= self.full_sync_quorum()
     }
 
+    /// Returns whether this group still serves reads for a region in which every replica of `later`
+    /// has been removed as dead. It may then have the only copies.
+    pub(super) fn outlives(&self, later: QuorumGroup<'_>) -> bool {
+        self.region.zip(later.region).is_none_or(|(own, other)| own == other)
+            && later.surviving_members().next().is_none()
+            && self.readable_members().next().is_some()
+            && !self.config.is_retired
+    }
+
     /// Returns the minimum number of replicas that a new replica must synchronize from. This is
     /// N - W + 1, capped at the number of replicas that have not been removed as dead.
     pub(super) fn sync_quorum(&self) -> usize {

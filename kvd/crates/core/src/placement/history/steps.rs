@@ -30,7 +30,8 @@ pub struct SyncTask {
     pub needed: usize,
     /// Additional replicas to synchronize from. They are needed if a region is added or removed, or
     /// if a keyspace was created on both sides of a network partition. Each group of replicas then
-    /// has writes that the others lack.
+    /// has writes that the others lack. They also include the earlier replicas of a source group
+    /// whose members were all removed as dead.
     pub extra_sources: Vec<SyncSource>,
     /// Whether the node is a new replica with no data for the partition. In that case a bulk
     /// transfer is faster than anti-entropy.
@@ -147,7 +148,10 @@ impl History {
             let flipped = || configs.iter().filter(|config| config.is_readable);
             for (at, config) in configs.iter().enumerate() {
                 let ours = config.members.contains(&me) && !config.closed.contains(&me);
-                if ours && flipped().any(|newer| newer.predecessors.contains(at)) {
+                let is_replaced_by = |newer: &ReplicaConfig| {
+                    newer.predecessors.contains(at) && !outlives(config, newer)
+                };
+                if ours && flipped().any(is_replaced_by) {
                     any |= next.to_mut().marks.mark_closed(
                         (config.origin, keyspace, me),
                         bits,
@@ -189,6 +193,29 @@ impl History {
     }
 }
 
+/// Returns whether `config` must stay open as a sync source, because `newer` has lost a whole group.
+/// Such a group counts as readable even if it never received the data.
+fn outlives(config: &ReplicaConfig, newer: &ReplicaConfig) -> bool {
+    newer.groups().any(|later| config.groups().any(|group| group.outlives(later)))
+}
+
+/// Returns the earlier replicas that replace the groups of `source` that have no replica left.
+/// They are not required, because the operator has accepted the loss of the copies that are down.
+fn find_surviving_predecessors(
+    configs: &[ReplicaConfig],
+    source: &ReplicaConfig,
+    target: QuorumGroup<'_>,
+) -> Vec<SyncSource> {
+    let source_groups = source.source_groups(target);
+    let earlier = source.predecessors.iter().map(|at| &configs[at]);
+    earlier
+        .filter(|config| config.is_readable)
+        .flat_map(ReplicaConfig::groups)
+        .filter(|group| source_groups.iter().any(|later| group.outlives(*later)))
+        .map(|group| SyncSource { needed: 0, ..SyncSource::from_group(group, target) })
+        .collect()
+}
+
 /// Builds the sync task of node `me` for the replica configuration at index `at`, or returns `None`
 /// if there is no usable source.
 ///
@@ -225,7 +252,11 @@ fn build_sync_task(
     let groups = source.source_groups(target).into_iter().chain(also.flat_map(|it| it.groups()));
     let mut also: Vec<SyncSource> =
         groups.map(|group| SyncSource::from_group(group, target)).collect();
-    let SyncSource { source_layout, candidates, needed } = also.remove(0);
+    also.extend(find_surviving_predecessors(configs, source, target));
+
+    // The bulk transfer uses the first source, so that one should have a replica left.
+    let first = also.iter().position(|source| !source.candidates.is_empty()).unwrap_or(0);
+    let SyncSource { source_layout, candidates, needed } = also.remove(first);
     if also.iter().any(|source| source.candidates.len() < source.needed) {
         return None;
     }

@@ -522,6 +522,35 @@ fn sync_prefers_an_intact_config_over_a_newer_degraded_one() {
 }
 
 #[test]
+fn a_surviving_old_replica_is_a_sync_source_if_all_its_successors_are_lost() {
+    let keyspace = default_keyspace_id();
+    let first = History::new(sample_layout(&[1; 7], 1));
+    let token = Token::range(0, first.partition_bits()).0;
+    let survivor = first.configs(keyspace, token)[0].members[0];
+    let leave = Change::Remove { uid: survivor, lost: false };
+    let moving = first.with_child(make_child_layout(&first, leave)).unwrap();
+    let successors = moving.configs(keyspace, token).pop().unwrap().members;
+    let removals = Vec::from_iter(successors.iter().map(|&uid| Change::Remove { uid, lost: true }));
+    let recovery = moving.head().with_changes(&removals, Vec::new(), None).unwrap();
+    let recovered = moving.with_child(recovery).unwrap();
+
+    // The survivor has the only copy, and closes whatever it can before the others sync.
+    let recovered = recovered.with_closed(survivor).unwrap_or(recovered);
+
+    for replica in recovered.configs(keyspace, token).pop().unwrap().members {
+        let tasks = recovered.transitions().sync_tasks_among(replica, [(keyspace, 0)]);
+        let [task] = &tasks[..] else { panic!("expected one task, found {tasks:?}") };
+        assert_eq!(task.candidates, [survivor]);
+        let fencing = recovered.fencing();
+        assert_eq!(
+            fencing.check_sync_source(survivor, task.origin, task.source_layout, keyspace, token),
+            ConfigCoverage::Known
+        );
+    }
+    assert!(run_to_completion(recovered).is_settled());
+}
+
+#[test]
 fn rebalance_settings_merge_commutatively_and_reset_on_settling() {
     let (first, fourth) = make_cluster_and_new_member();
     let open = first.with_child(make_child_layout(&first, Change::Add(fourth))).unwrap();
