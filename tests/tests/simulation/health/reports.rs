@@ -316,6 +316,51 @@ fn restarted_node_does_not_report_ok_while_a_member_that_is_not_its_neighbor_is_
     assert_not_ok_after_restart(&mut simulation, &running);
 }
 
+/// A node extends its timeouts after a pause, so it takes long to notice the hung member by itself.
+#[test]
+fn resumed_node_does_not_report_ok_while_a_linked_member_that_is_not_its_neighbor_hangs() {
+    const NODES: usize = 24;
+    let regions = Vec::from_iter(["ap", "eu", "us"].into_iter().cycle().take(NODES));
+    let round_trip = Duration::from_millis(20);
+    let simulation = Simulation::start_in_regions(&regions, round_trip, choose_test_seed(), &[]);
+    simulation.make_sparse();
+    time::sleep(Duration::from_secs(10));
+    let find_linked_member = |observer: usize| {
+        let cluster = simulation.node(observer).cluster().unwrap();
+        let is_linked =
+            |uid| !cluster.neighbors.contains(&uid) && cluster.peers[&uid].is_connected();
+        (0..NODES).find(|node| *node != observer && is_linked(simulation.node(*node).uid))
+    };
+    let pairs = (0..NODES).filter_map(|observer| Some((observer, find_linked_member(observer)?)));
+    let pairs = Vec::from_iter(pairs.take(6));
+    assert!(!pairs.is_empty());
+    let process = |index: usize| simulation.machines[index].running().unwrap().process.clone();
+
+    for (observer, hung) in pairs {
+        // The member's last message waits in the observer's socket, so the link appears to work.
+        process(hung).pause();
+        let cluster = simulation.node(observer).cluster().unwrap();
+        cluster.peers[&simulation.node(hung).uid].heartbeat_due.notify_one();
+        time::sleep(Duration::from_millis(100));
+        process(observer).pause();
+        process(hung).resume();
+        time::sleep(Duration::from_millis(100));
+        process(hung).pause();
+        time::sleep(Duration::from_secs(20));
+
+        process(observer).resume();
+        tests::assert_throughout(Duration::from_secs(10), || {
+            let verdict = simulation.view(observer).verdict.unwrap();
+            assert_ne!(verdict.level(), Level::Ok, "{verdict:?}");
+        });
+
+        process(hung).resume();
+        eventually("the cluster to recover", || {
+            (simulation.view(observer).verdict.unwrap().level() == Level::Ok).then_some(())
+        });
+    }
+}
+
 /// The last heartbeats of the other nodes wait in n1's sockets until it resumes.
 #[test]
 fn node_that_resumes_does_not_mistake_old_heartbeats_for_new_ones() {

@@ -28,11 +28,10 @@ pub enum MemberEvidence {
         /// Whether the last heartbeat is still valid.
         has_recent_heartbeat: bool,
     },
-    /// The member is not a neighbor, but responds on a link.
-    Connected,
-    /// The member is neither a neighbor nor connected.
-    Unconnected {
-        /// Whether the member directory holds an unrefuted suspicion of the member.
+    /// The member's status comes from the member directory.
+    Other {
+        /// Whether the directory holds an unrefuted suspicion of the member. An open link does not
+        /// outweigh it, because this node may not have noticed yet that the link has failed.
         is_suspected: bool,
         /// Whether this node is still waiting for its first link to the member.
         is_connecting: bool,
@@ -45,8 +44,7 @@ impl MemberEvidence {
     pub fn is_stale(self) -> bool {
         match self {
             Self::Neighbor { has_recent_heartbeat } => !has_recent_heartbeat,
-            Self::Connected => false,
-            Self::Unconnected { is_suspected, is_connecting } => is_suspected || is_connecting,
+            Self::Other { is_suspected, is_connecting } => is_suspected || is_connecting,
         }
     }
 }
@@ -59,10 +57,9 @@ mod tests {
     fn only_a_member_that_is_not_a_neighbor_may_be_silent() {
         assert!(MemberEvidence::Neighbor { has_recent_heartbeat: false }.is_stale());
         assert!(!MemberEvidence::Neighbor { has_recent_heartbeat: true }.is_stale());
-        assert!(!MemberEvidence::Connected.is_stale());
 
         let is_stale = |is_suspected, is_connecting| {
-            MemberEvidence::Unconnected { is_suspected, is_connecting }.is_stale()
+            MemberEvidence::Other { is_suspected, is_connecting }.is_stale()
         };
         assert!(!is_stale(false, false));
         assert!(is_stale(true, false));

@@ -51,8 +51,6 @@ fn collect_evidence(cluster: &Cluster, peer: &Peer) -> MemberEvidence {
     if cluster.neighbors.contains(&peer.uid) {
         return MemberEvidence::Neighbor { has_recent_heartbeat: peer.has_recent_heartbeat() };
     }
-    if peer.is_connected() {
-        return MemberEvidence::Connected;
-    }
-    MemberEvidence::Unconnected { is_suspected: peer.is_suspected(), is_connecting: peer.is_new() }
+    let is_connecting = peer.is_new() && !peer.is_connected();
+    MemberEvidence::Other { is_suspected: peer.is_suspected(), is_connecting }
 }
