@@ -205,3 +205,29 @@ fn missing_keys_make_backups_incomplete_and_outlast_the_damaged_node() {
     run_ok(cluster.kvctl(&["nodes", "replace", "n3", "--with", &with, "--yes"]));
     wait_for_warning(&cluster, "keys may be missing on n4");
 }
+
+#[test]
+fn missing_keys_are_reported_if_the_other_copy_was_on_a_dead_node() {
+    let (mut cluster, _) = start_filled_cluster(&["--mode", "strict"]);
+    assert!(cluster.nodes[2].stop().success());
+    run_ok(cluster.kvctl(&["put", "-k", "data", "on-n1-and-n2", "value"]));
+
+    cluster.nodes[..2].iter_mut().for_each(|node| node.kill());
+    fs::remove_dir_all(cluster.nodes[0].data_dir.join("store")).unwrap();
+    cluster.nodes[2].start();
+    cluster.nodes[0].start();
+    cluster.wait_until_up(2, &["n1", "n3"]);
+
+    let mut replacement = Node::new(cluster.dir(), "n4");
+    replacement.start();
+    let with = format!("n4={}", replacement.address);
+    let force = "--force=data-loss,minority";
+    let replace = ["nodes", "replace", "n2", "--with", &with, "--dead", force, "--yes"];
+    eventually("n2 to be replaced", || {
+        run(cluster.kvctl_via(2, &replace)).status.success().then_some(())
+    });
+
+    let get = run(cluster.kvctl(&["get", "-k", "data", "on-n1-and-n2", "--r", "3"]));
+    assert_eq!(get.status.code(), Some(3), "{get:?}");
+    wait_for_warning(&cluster, "keys may be missing on n1");
+}

@@ -316,7 +316,7 @@ fn restarted_node_does_not_report_ok_while_a_member_that_is_not_its_neighbor_is_
     assert_not_ok_after_restart(&mut simulation, &running);
 }
 
-/// A node extends its timeouts after a pause, so it takes long to notice the hung member by itself.
+/// A node extends its timeouts after a pause, so it is slow to detect the hung member.
 #[test]
 fn resumed_node_does_not_report_ok_while_a_linked_member_that_is_not_its_neighbor_hangs() {
     const NODES: usize = 24;

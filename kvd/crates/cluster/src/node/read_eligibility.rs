@@ -98,5 +98,6 @@ pub(super) fn recovery_from_wire(stats: &NodeStats) -> Recovery {
     Recovery {
         recovered: stats.recovered.iter().filter_map(decode).collect(),
         awaited: stats.recovery_awaits.iter().filter_map(|uid| Uid::from_slice(uid)).collect(),
+        may_lack_writes: false, // reported separately, once the recovery has ended
     }
 }

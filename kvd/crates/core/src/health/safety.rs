@@ -305,7 +305,7 @@ pub fn estimate_data_loss(
                 |uid: &&Uid| !dead.contains(uid) && !config.lost.contains(uid) && !is_lossy(uid);
             let left = config.members.iter().filter(is_left);
             let copies = left.clone().filter(is_copy);
-            // The replicas of the earlier configs are about to close them, so only the last one counts.
+            // Only the newest readable config counts, because earlier configs are about to close.
             is_gone = !copies.clone().any(|uid| node_states.up.contains(uid));
             others.extend(copies);
             for group in

@@ -18,32 +18,31 @@ pub struct Recovery {
     pub recovered: BTreeMap<KeyspaceId, PartitionSet>,
     /// The replicas that the other partitions have yet to be synchronized with.
     pub awaited: BTreeSet<Uid>,
+    /// Whether a partition was recovered from too few intact replicas to restore every write. This
+    /// is recorded per step, because a layout that settles no longer lists the dead replicas.
+    pub may_lack_writes: bool,
 }
 
 /// Returns whether `node` is the only replica of any partition, which it then cannot recover.
 pub fn is_sole_replica(history: &History, node: Uid) -> bool {
-    !has_intact_sources(history, node, &BTreeSet::new())
-}
-
-/// Returns whether the other replicas of `node` can restore all the writes that it has lost. `also_lost`
-/// contains the other nodes that have lost data.
-pub fn has_intact_sources(history: &History, node: Uid, also_lost: &BTreeSet<Uid>) -> bool {
-    let has_sources = |config: &ReplicaConfig| {
-        let others = config.members.iter().filter(|uid| **uid != node);
-        let intact = others.clone().filter(|uid| !also_lost.contains(uid)).count();
-        // Any N - W + 1 other replicas include one that has each write.
-        intact > 0
-            && (intact == others.count() || intact + usize::from(config.w) > config.members.len())
-    };
-    history.head().keyspaces().keys().all(|&keyspace| {
-        history.partitions_of(node, keyspace).into_iter().all(|partition| {
+    history.head().keyspaces().keys().any(|&keyspace| {
+        history.partitions_of(node, keyspace).into_iter().any(|partition| {
             let configs = history.partition_configs(keyspace, partition);
-            configs
-                .iter()
-                .filter(|config| config.is_readable && config.members.contains(&node))
-                .all(has_sources)
+            configs.iter().any(|config| config.is_readable && config.members == [node])
         })
     })
+}
+
+/// Returns whether the other replicas in `config` can restore all the writes that `node` has lost.
+/// `also_lost` contains the other nodes that have lost data.
+fn has_intact_sources(config: &ReplicaConfig, node: Uid, also_lost: &BTreeSet<Uid>) -> bool {
+    let others = config.members.iter().filter(|uid| **uid != node);
+    let is_intact = |uid: &&Uid| !also_lost.contains(uid) && !config.lost.contains(uid);
+    let intact = others.clone().filter(is_intact).count();
+
+    // Any N - W + 1 other replicas include one that has each write.
+    intact > 0
+        && (intact == others.count() || intact + usize::from(config.w) > config.members.len())
 }
 
 impl Recovery {
@@ -92,7 +91,7 @@ impl Recovery {
             for partition in history.partitions_of(node, keyspace) {
                 let configs = history.partition_configs(keyspace, partition);
                 let ours = configs.iter().filter(|it| !it.is_retired && it.members.contains(&node));
-                let sources = ours.flat_map(|config| {
+                let sources = ours.clone().flat_map(|config| {
                     let own = config.group_of(node).filter(|group| {
                         let complete = group
                             .surviving_members()
@@ -108,6 +107,9 @@ impl Recovery {
                     Vec::from_iter(sources.filter(|uid| *uid != node && !matched.contains(uid)));
                 if awaited.is_empty() {
                     recovered.insert(bits, partition);
+                    self.may_lack_writes |= ours
+                        .filter(|config| config.is_readable)
+                        .any(|config| !has_intact_sources(config, node, also_lost));
                 } else if !recovered.contains(bits, partition) {
                     self.awaited.extend(awaited);
                 }
@@ -234,6 +236,38 @@ mod tests {
         assert_eq!(
             recovery.clone().advance(&history, Uid(1), &none, &none).recovered,
             recovery.recovered
+        );
+    }
+
+    #[test]
+    fn writes_may_be_missing_if_a_write_quorum_has_lost_data_or_is_dead() {
+        let matched = BTreeSet::from_iter((2..=5).map(Uid));
+        let recover = |n: u8, w: u8, dead: &[u128], also_lost: &[u128]| {
+            let mut history = make_history(n.into(), n, w);
+            for &uid in dead {
+                let changes = [
+                    Change::Add(make_member(10 + uid)),
+                    Change::Remove { uid: Uid(uid), lost: true },
+                ];
+                let next = history.head().with_changes(&changes, Vec::new(), None).unwrap();
+                history = history.with_child(next).unwrap();
+            }
+            let matched = matched.iter().copied().chain(dead.iter().map(|uid| Uid(10 + uid)));
+            let also_lost = also_lost.iter().copied().map(Uid).collect();
+            Recovery::default().advance(&history, Uid(1), &matched.collect(), &also_lost)
+        };
+
+        assert!(!recover(3, 2, &[], &[]).may_lack_writes);
+        assert!(recover(1, 1, &[], &[]).may_lack_writes);
+        assert!(recover(3, 2, &[], &[2]).may_lack_writes);
+        assert!(recover(3, 2, &[2], &[]).may_lack_writes);
+        assert!(!recover(3, 3, &[2], &[]).may_lack_writes);
+        assert!(!recover(5, 3, &[2], &[]).may_lack_writes);
+        assert!(recover(5, 3, &[2], &[3]).may_lack_writes);
+
+        let (settled, none) = (make_history(3, 3, 2), BTreeSet::new());
+        assert!(
+            recover(3, 2, &[2], &[]).advance(&settled, Uid(1), &matched, &none).may_lack_writes
         );
     }
 

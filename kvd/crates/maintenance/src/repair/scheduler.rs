@@ -13,7 +13,7 @@ use kvd_cluster::membership::consensus;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::{LayoutId, Uid};
-use kvd_core::membership::read_eligibility::{Recovery, has_intact_sources};
+use kvd_core::membership::read_eligibility::Recovery;
 use kvd_net::errors::Failure;
 use kvd_runtime::sync::Mutex;
 use kvd_runtime::task::boxed;
@@ -289,8 +289,7 @@ impl RepairScheduler {
             return;
         }
         if recovery.awaited.is_empty() {
-            let had_intact_sources =
-                node.offload(|| has_intact_sources(&cluster.history, node.uid, also_lost));
+            let had_intact_sources = !recovery.may_lack_writes;
             restore_read_eligibility(node, cluster, revoked_at, matched, had_intact_sources).await;
         } else {
             node.read_eligibility.record_progress(revoked_at, recovery);

@@ -55,7 +55,7 @@ impl<'a> QuorumGroup<'a> {
     }
 
     /// Returns whether this group still serves reads for a region in which every replica of `later`
-    /// has been removed as dead. It may then have the only copies.
+    /// has been removed as dead. This group may then hold the only copies.
     pub(super) fn outlives(&self, later: QuorumGroup<'_>) -> bool {
         self.region.zip(later.region).is_none_or(|(own, other)| own == other)
             && later.surviving_members().next().is_none()

@@ -30,8 +30,8 @@ pub struct SyncTask {
     pub needed: usize,
     /// Additional replicas to synchronize from. They are needed if a region is added or removed, or
     /// if a keyspace was created on both sides of a network partition. Each group of replicas then
-    /// has writes that the others lack. They also include the earlier replicas of a source group
-    /// whose members were all removed as dead.
+    /// has writes that the others lack. The list also includes the earlier replicas of a source
+    /// group whose members were all removed as dead.
     pub extra_sources: Vec<SyncSource>,
     /// Whether the node is a new replica with no data for the partition. In that case a bulk
     /// transfer is faster than anti-entropy.
@@ -199,8 +199,8 @@ fn outlives(config: &ReplicaConfig, newer: &ReplicaConfig) -> bool {
     newer.groups().any(|later| config.groups().any(|group| group.outlives(later)))
 }
 
-/// Returns the earlier replicas that replace the groups of `source` that have no replica left.
-/// They are not required, because the operator has accepted the loss of the copies that are down.
+/// Returns fallback sync sources for the groups of `source` without surviving replicas. They have no
+/// sync quorum, because the operator has accepted the loss of the copies that are down.
 fn find_surviving_predecessors(
     configs: &[ReplicaConfig],
     source: &ReplicaConfig,
@@ -254,7 +254,7 @@ fn build_sync_task(
         groups.map(|group| SyncSource::from_group(group, target)).collect();
     also.extend(find_surviving_predecessors(configs, source, target));
 
-    // The bulk transfer uses the first source, so that one should have a replica left.
+    // The bulk transfer uses the first source, so prefer one with a surviving replica.
     let first = also.iter().position(|source| !source.candidates.is_empty()).unwrap_or(0);
     let SyncSource { source_layout, candidates, needed } = also.remove(first);
     if also.iter().any(|source| source.candidates.len() < source.needed) {
