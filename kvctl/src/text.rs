@@ -81,11 +81,9 @@ impl<R: Read> Utf16Reader<R> {
             return Err(invalid_utf16_error("the input ends with an incomplete character"));
         }
         self.pending.extend_from_slice(&self.chunk[..length]);
-        let unit = |pair: &[u8]| match self.big_endian {
-            true => u16::from_be_bytes([pair[0], pair[1]]),
-            false => u16::from_le_bytes([pair[0], pair[1]]),
-        };
-        let mut units: Vec<u16> = self.pending.chunks_exact(2).map(unit).collect();
+        let decode_unit = if self.big_endian { u16::from_be_bytes } else { u16::from_le_bytes };
+        let (pairs, _) = self.pending.as_chunks();
+        let mut units: Vec<u16> = pairs.iter().copied().map(decode_unit).collect();
         // Hold back a high surrogate whose low surrogate is in the next chunk.
         if length > 0 && units.last().is_some_and(|last| (0xd800..0xdc00).contains(last)) {
             units.pop();

@@ -143,6 +143,7 @@ pub fn client_config(
 }
 
 /// Returns the cryptography provider used for all TLS connections.
+#[expect(deprecated, reason = "the post-quantum provider needs AWS-LC, a much larger C build")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }

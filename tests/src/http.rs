@@ -148,7 +148,7 @@ impl Connection {
             read_more(&mut stream, &mut received).await?;
         }
         response.body = received.split_off(body_at);
-        self.stream = Some(stream).filter(|_| response.header("connection") != "close");
+        self.stream = (response.header("connection") != "close").then_some(stream);
         Ok(response)
     }
 }

@@ -1,5 +1,5 @@
 # Run from the repository root: docker build -f kvd/packaging/containers/Dockerfile -t kvd:0.11.0 .
-ARG BUILD_IMAGE=rust:1-slim-bookworm
+ARG BUILD_IMAGE=rust:1.100-slim-bookworm
 ARG RUNTIME_IMAGE=debian:bookworm-slim
 
 FROM $BUILD_IMAGE AS build

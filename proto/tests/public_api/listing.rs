@@ -4,7 +4,10 @@ use crate::modules::{Modules, is_public};
 use quote::{ToTokens, quote};
 use std::collections::{BTreeMap, BTreeSet};
 use syn::punctuated::Punctuated;
-use syn::{Attribute, Fields, FnArg, ImplItem, Item, ItemImpl, Signature, Token, TraitItem, Type};
+use syn::{
+    Attribute, Fields, FnArg, ImplItem, Item, ItemImpl, ReceiverKind, Signature, Token, TraitItem,
+    Type,
+};
 
 /// Returns one line for each public item, field, variant, method and trait implementation.
 pub(crate) fn list_api(modules: &Modules, crates: &[&str]) -> BTreeSet<String> {
@@ -88,7 +91,7 @@ fn list_trait(item: &syn::ItemTrait) -> Vec<String> {
 fn list_impl(block: &ItemImpl) -> Vec<String> {
     let (generics, bounds) = (&block.generics, &block.generics.where_clause);
     let header =
-        block.trait_.as_ref().map(|(_, name, _)| render(quote!(impl #generics #name #bounds)));
+        block.trait_.as_ref().map(|(name, _)| render(quote!(impl #generics #name #bounds)));
     let members = block.items.iter().filter_map(|member| match member {
         ImplItem::Fn(it) if is_public(&it.vis) => Some(render_signature(&it.sig)),
         ImplItem::Const(it) if is_public(&it.vis) => {
@@ -114,15 +117,17 @@ fn list_derives(attributes: &[Attribute]) -> Vec<String> {
 
 /// Renders a signature without the parameter names, which callers do not depend on.
 fn render_signature(signature: &Signature) -> String {
-    let Signature { constness, asyncness, unsafety, ident, generics, output, .. } = signature;
+    let Signature { constness, asyncness, safety, ident, generics, output, .. } = signature;
     let inputs = signature.inputs.iter().map(|input| match input {
-        FnArg::Receiver(syn::Receiver { ty, .. }) => quote!(self: #ty),
+        FnArg::Receiver(receiver) => match &receiver.kind {
+            ReceiverKind::Reference(_, lifetime, mutable) => quote!(self: &#lifetime #mutable Self),
+            ReceiverKind::Typed(_, ty) => quote!(self: #ty),
+            _ => quote!(self: Self),
+        },
         FnArg::Typed(it) => it.ty.to_token_stream(),
     });
     let bounds = &generics.where_clause;
-    render(
-        quote!(#constness #asyncness #unsafety fn #ident #generics(#(#inputs),*) #output #bounds),
-    )
+    render(quote!(#constness #asyncness #safety fn #ident #generics(#(#inputs),*) #output #bounds))
 }
 
 /// Renders code without module paths and trailing commas, so that imports and formatting can change.

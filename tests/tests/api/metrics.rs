@@ -69,6 +69,9 @@ fn metrics_count_requests_and_label_peers_by_name() {
     assert_eq!(requests(r#"keyspace="",kind="get",code="KEYSPACE_UNKNOWN""#), 1.0);
     let took = r#"kvd_request_duration_seconds_count{keyspace="default",kind="put"}"#;
     assert_eq!(found[took], 3.0);
+    // `histogram_quantile` returns NaN for a histogram that lacks this bucket.
+    let all = r#"kvd_request_duration_seconds_bucket{le="+Inf",keyspace="default",kind="put"}"#;
+    assert_eq!(found.get(all), Some(&3.0));
     assert!(found[r#"kvd_peer_up{peer="n2"}"#] == 1.0 && found["kvd_log_writes_total"] >= 3.0);
     assert!(found["process_cpu_seconds_total"] > 0.0);
     tests::eventually("the lag to be reported as a lower bound", || {

@@ -13,7 +13,7 @@ fn start_cluster() -> Cluster {
 }
 
 fn read(cluster: &Cluster, keyspace: &str, key: &str) -> Vec<String> {
-    let r = Some(3).filter(|_| keyspace != "locks");
+    let r = (keyspace != "locks").then_some(3);
     let values = eventually("a get", || get(cluster, &cluster.client(1), keyspace, key, r).ok());
     values.iter().map(|value| to_string_lossy(value)).collect()
 }

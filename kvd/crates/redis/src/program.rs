@@ -121,9 +121,7 @@ pub struct ProgramOutput {
 }
 
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
-    postcard::to_allocvec(message)
-        .expect("programs and their replies should be serializable")
-        .into()
+    postcard::to_vec(message).expect("programs and their replies should be serializable").into()
 }
 
 fn encode_reply(reply: &ProgramReply) -> Bytes {

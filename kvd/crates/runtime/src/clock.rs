@@ -54,7 +54,7 @@ pub fn unique_time_us() -> u64 {
     let previous = with_wall_clock(|clock| {
         clock
             .last_unique_us
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last_us| Some(advance(last_us)))
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |last_us| Some(advance(last_us)))
     });
     previous.map_or(now_us, advance)
 }

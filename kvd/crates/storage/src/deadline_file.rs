@@ -39,7 +39,7 @@ impl DeadlineFile {
         let file = Self(
             redb::Builder::new()
                 .set_cache_size(cache_bytes)
-                .create_with_backend(FileBackend::new(file)?)?,
+                .create_with_backend(FileBackend::new(file))?,
         );
         file.merge(&[])?; // creates the tables
         Ok(file)

@@ -160,7 +160,7 @@ pub fn write_random_bytes(file: &dyn DiskFile, len: u64) -> io::Result<()> {
     let mut state = clock::random_u64() | 1;
     let mut chunk = vec![0; 256 * 1024];
     for at in (0..len).step_by(chunk.len()) {
-        for word in chunk.chunks_exact_mut(8) {
+        for word in chunk.as_chunks_mut::<8>().0 {
             // Marsaglia's xorshift64
             state ^= state << 13;
             state ^= state >> 7;

@@ -279,7 +279,7 @@ impl DataDirectory {
         let identity_mark = self.identity.stop_mark.take();
         let identity_mark = identity_mark.and_then(|mark| u128::from_str_radix(&mark, 16).ok());
         let ended_cleanly = identity_mark.is_some() && identity_mark == database_mark;
-        self.resumable = Some(self.incarnation).filter(|_| ended_cleanly);
+        self.resumable = ended_cleanly.then_some(self.incarnation);
         let known =
             |boot_id: &Option<u128>| self.identity.lives.contains(&format_boot_id(*boot_id));
         if self.identity.born {

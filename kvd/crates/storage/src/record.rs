@@ -220,7 +220,7 @@ pub fn extract_outline(stored: &Bytes) -> Option<Bytes> {
     let flags = stored[HEADER_BYTES - 1];
     let mut rest = stored.slice(HEADER_BYTES + VALUE_POINTER_BYTES..);
     read_local_actor(flags & HAS_LOCAL_ACTOR, &mut rest).ok()?;
-    Some(rest).filter(|_| flags & IS_PARTIAL == 0)
+    (flags & IS_PARTIAL == 0).then_some(rest)
 }
 
 /// The location of a commit group or of an entry's value in the log.

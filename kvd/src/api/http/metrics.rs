@@ -489,7 +489,7 @@ impl MetricWriter<'_> {
 fn aggregate_buckets(counts: &[u64; BUCKETS]) -> Vec<(f64, u64)> {
     let mut buckets: Vec<(f64, u64)> =
         EXPONENTS.map(|exponent| (f64::from(1_u32 << exponent) / 1e6, 0)).collect();
-    buckets.push((f64::MAX, 0));
+    buckets.push((f64::INFINITY, 0));
     for (index, count) in counts.iter().enumerate() {
         let seconds = lower_bound(index) as f64 / 1e6;
         let at = buckets.iter().position(|(upper, _)| seconds < *upper).unwrap_or(0);
@@ -513,7 +513,7 @@ mod tests {
         let counted: Vec<(f64, u64)> =
             buckets.into_iter().filter(|(_, count)| *count > 0).collect();
         let expected =
-            [(0.000_128, 2), (0.000_256, 1), (0.001_024, 1), (33.554_432, 1), (f64::MAX, 2)];
+            [(0.000_128, 2), (0.000_256, 1), (0.001_024, 1), (33.554_432, 1), (f64::INFINITY, 2)];
         assert_eq!(counted, expected);
         assert_eq!(latencies.sum(), Duration::from_micros(157_001_255));
     }

@@ -55,7 +55,7 @@ impl<'a> Trends<'a> {
     pub(crate) fn for_overview(app: &App, cluster: &'a Cluster, pane: Rect) -> Self {
         let mut concerns = Vec::new();
         concerns.extend(Some(failures(cluster)).filter(|trend| trend.severity > Severity::Ok));
-        concerns.extend(Some(pending_hints(cluster)).filter(|_| is_missing_writes(cluster)));
+        concerns.extend(is_missing_writes(cluster).then(|| pending_hints(cluster)));
         concerns.extend(Some(transfer(cluster)).filter(|trend| trend.current.is_some()));
         concerns.extend([busiest_cpu(cluster), slowest_disk(cluster)]);
         let focus = concerns.remove(0);

@@ -147,7 +147,7 @@ async fn run_worker(
     let (mut kv, mut latencies) = (client.kv(), Vec::new());
     let value = Bytes::from(random_bytes(VALUE_BYTES));
     let take = |left: u64| left.checked_sub(1);
-    while left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
+    while left.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
         let i = match op {
             Op::Put => keys.count.fetch_add(1, Ordering::Relaxed),
             Op::Get => rng.below(keys.nominal_size as usize) as u64,

@@ -213,7 +213,7 @@ impl KeyHandle {
         headers: Headers,
         body: &[u8],
     ) -> CheckedResponse {
-        let timeout = Some("timeout=30s").filter(|_| !query.contains("timeout="));
+        let timeout = (!query.contains("timeout=")).then_some("timeout=30s");
         let query: Vec<&str> = query.split_terminator('&').chain(timeout).collect();
         let path = format!("/v1/kv/{}/{}?{}", self.keyspace, self.name, query.join("&"));
         CheckedResponse(send_request(&self.addresses[via], method, &path, headers, body))

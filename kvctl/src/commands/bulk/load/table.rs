@@ -12,7 +12,7 @@ use std::io::{self, BufRead, Read};
 
 /// The supported column separators. Semicolons are common in locales that use a decimal comma. The
 /// reader picks the separator that splits the header row into the requested columns.
-const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
+const SEPARATORS: [u8; 4] = *b",;\t|";
 
 /// An iterator that yields the rows of a table as keys and values.
 pub(super) struct TableReader<R> {

@@ -40,7 +40,7 @@ pub async fn run(node: Arc<Node>) {
     }
     let (mut monitor, mut starvation) = (NodeMonitor::default(), StarvationMonitor::default());
     let mut announced = None;
-    for interval in 0.. {
+    for interval in 0..=u64::MAX {
         let (end, mut scheduling_delay) =
             (clock::next_tick(clock::now(), INTERVAL), Duration::ZERO);
         while clock::now() < end {

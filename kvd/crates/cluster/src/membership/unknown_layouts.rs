@@ -73,9 +73,9 @@ async fn update(
     let _updating = node.layouts.updating_unknown.lock().await;
     let stored = node.store.node_metadata(ENTRY).map_err(|error| store_error_to_failure(&error))?;
     let stored = stored.unwrap_or_default();
-    let decode = |pair: &[u8]| parse_layout_id(&pair[..16]).zip(Uid::from_slice(&pair[16..]));
+    let decode = |pair: &[u8; 32]| parse_layout_id(&pair[..16]).zip(Uid::from_slice(&pair[16..]));
     let mut unknown: BTreeSet<(LayoutId, Uid)> =
-        stored.chunks_exact(32).filter_map(decode).collect();
+        stored.as_chunks().0.iter().filter_map(decode).collect();
     change(&mut unknown);
     unknown.append(&mut lock_waiting(node));
     // Once a peer's removal has settled, this node knows every layout that the peer could use.

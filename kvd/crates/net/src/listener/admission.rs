@@ -222,7 +222,7 @@ impl AdmissionControl {
         let mut admission =
             Admission::new(scale_limit(admission::MIN_LIMIT), scale_limit(REQUESTS_MAX));
         let (mut before, mut last_tick) = (0, clock::now());
-        for ticks in 1.. {
+        for ticks in 1..=u64::MAX {
             clock::sleep_until_tick(ADJUST_EVERY).await;
             let now = self.completed.load(Ordering::Relaxed);
             let ms = last_tick.elapsed().as_millis() as u64;

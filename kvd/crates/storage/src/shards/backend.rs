@@ -6,6 +6,7 @@ use crate::damage::{DamageReporter, FilePlace};
 use crate::disk::{DiskFile, describe_read_error, is_bad_block_error};
 use crate::page::PAGE_BYTES;
 use crate::reserve::Reserve;
+use redb::{BackendError, StorageBackend};
 use std::io;
 use std::sync::{Arc, OnceLock};
 
@@ -31,11 +32,11 @@ pub(super) struct RedbBackend {
 }
 
 impl RedbBackend {
-    fn record_error<T>(&self, outcome: io::Result<T>) -> io::Result<T> {
+    fn record_error<T>(&self, outcome: io::Result<T>) -> Result<T, BackendError> {
         if let Err(error) = &outcome {
             self.first_error.get_or_init(|| error.to_string());
         }
-        outcome
+        outcome.map_err(BackendError::Io)
     }
 
     fn read_verified(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
@@ -80,24 +81,24 @@ pub(super) fn describe_corruption(place: FilePlace<'_>) -> String {
     format!("{} is corrupt at offset {}", place.name, place.offset)
 }
 
-impl redb::StorageBackend for RedbBackend {
-    fn len(&self) -> io::Result<u64> {
+impl StorageBackend for RedbBackend {
+    fn len(&self) -> Result<u64, BackendError> {
         self.record_error(self.file.len())
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.record_error(self.read_verified(offset, out))
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.record_error(self.file.set_len(len))
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.record_error(self.file.sync())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         if let Some(checksums) = &self.checksums {
             checksums.record_write(offset, data);
         }

@@ -196,14 +196,14 @@ impl OpenTable {
         };
         Ok(match self {
             Self::Values(table) => {
-                let entries = table.range::<&[u8]>(range)?.map(move |entry| {
+                let entries = table.range(range)?.map(move |entry| {
                     let (key, value) = entry?;
                     Ok((copy(key.value()), copy(value.value())))
                 });
                 in_order(entries, order)
             }
             Self::Index(table) => {
-                let entries = table.range::<&[u8]>(range)?;
+                let entries = table.range(range)?;
                 in_order(
                     entries.map(move |entry| Ok((copy(entry?.0.value()), INDEX_PLACEHOLDER))),
                     order,

@@ -70,7 +70,7 @@ fn make_database_entry(key: &Bytes, version: u64, length: u16) -> Bytes {
     let mut clock = Clock::new();
     clock.advance(dot);
     let value = Value::Plain(vec![version as u8; length.into()].into());
-    let value = Some(value).filter(|_| !length.is_multiple_of(5));
+    let value = (!length.is_multiple_of(5)).then_some(value);
     let record = Record {
         value: value.clone(),
         request: RequestId(1),

@@ -86,7 +86,7 @@ pub(super) fn merge_embedded_runs(shard: &Shard) -> Result<(), DatabaseError> {
 fn read_embedded_run(shard: &Shard, header: u64) -> Entries<'_> {
     // One long read transaction would keep the merge from reusing the pages that it frees.
     let read = |at: u64| -> Result<Option<Vec<Entry>>, DatabaseError> {
-        let Some(stored) = shard.begin_read()?.open_table(EMBEDDED_RUNS)?.get(at)? else {
+        let Some(stored) = shard.begin_read()?.open_table(EMBEDDED_RUNS)?.get_owned(at)? else {
             return Ok(None);
         };
         let corrupt = || DatabaseError::Corrupted("corrupt block in a sorted run".into());

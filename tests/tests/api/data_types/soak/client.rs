@@ -77,7 +77,8 @@ impl Client {
         }
         let is_in_doubt = answer.status == 504 || failed.iter().any(|bytes| *bytes > 0);
         let is_definite = !matches!(answer.status, 429 | 502 | 503 | 504);
-        let reply = Some(CheckedResponse(answer).expect_small_headers()).filter(|_| is_definite);
+        let response = CheckedResponse(answer).expect_small_headers();
+        let reply = is_definite.then_some(response);
         RequestRecord { sent_ms, completed_ms: answered_ms, reply, is_in_doubt }
     }
 }

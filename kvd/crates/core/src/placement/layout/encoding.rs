@@ -382,8 +382,8 @@ impl Table {
         if !(1..=REPLICAS_MAX).contains(&n) {
             return Err(LayoutError::N { keyspace: "(table)".into(), n });
         }
-        let slots = bytes.take((usize::from(n) << bits) * 2)?.chunks_exact(2);
-        Ok(Self::new(n, slots.map(|slot| u16::from_be_bytes([slot[0], slot[1]])).collect()))
+        let (slots, _) = bytes.take((usize::from(n) << bits) * 2)?.as_chunks();
+        Ok(Self::new(n, slots.iter().copied().map(u16::from_be_bytes).collect()))
     }
 }
 

@@ -238,7 +238,7 @@ mod tests {
         (0..4_u64, 0..3_u64).prop_map(|(actor, counter)| {
             let dot = Dot { actor: Actor(actor), counter: Counter(counter) };
             // A dot identifies one write, which has one rank.
-            let rank = Some(Rank(actor / 2 + counter)).filter(|_| actor > 0);
+            let rank = (actor > 0).then_some(Rank(actor / 2 + counter));
             let record = Record { rank, ..make_ranked_record(actor.into(), 0) };
             Object::from_parts(Clock::from_dots([dot]), [(dot, record)])
         })

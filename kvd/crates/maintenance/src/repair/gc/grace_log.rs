@@ -197,7 +197,8 @@ impl Contents {
             digest: fields.get_u64(),
             since_ms: fields.get_u64(),
         };
-        bytes.chunks_exact(CONFIRMATION_BYTES).map(decode).collect()
+        let (entries, _) = bytes.as_chunks::<CONFIRMATION_BYTES>();
+        entries.iter().map(|entry| decode(entry)).collect()
     }
 }
 
