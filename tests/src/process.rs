@@ -22,10 +22,10 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 /// Panics if the binary has not been built. `cargo test --workspace` builds all binaries.
 pub fn binary_path(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("failed to locate the test executable");
-    let profile_dir = test
-        .parent()
+    let build_dir = test.ancestors().find(|dir| dir.ends_with("build"));
+    let profile_dir = build_dir
         .and_then(Path::parent)
-        .expect("the test executable must be in target/PROFILE/deps");
+        .expect("the test executable must be under target/PROFILE/build");
     let path = profile_dir.join(name);
     assert!(path.exists(), "{} is not built: run cargo test --workspace", path.display());
     path
