@@ -103,7 +103,9 @@ impl Node {
     /// Writes small batches of keys until a put fails.
     pub(crate) fn put_until_stopped(&mut self, store: &Store, length: usize) {
         for round in 0..2_000 {
-            let puts = (0..4).map(|i| self.put(store, (round * 4 + i) % 64, length)).collect();
+            // The number of keys grows, because overwrites alone may never fill the disk.
+            let keys = 64 + round;
+            let puts = (0..4).map(|i| self.put(store, (round * 4 + i) % keys, length)).collect();
             if !self.wait_for_puts(puts) {
                 return;
             }
