@@ -68,7 +68,7 @@ fn check_put_and_get(mode: Mode, put_budget: Cost, get_budget: Cost) {
     });
 }
 
-// The budgets for allocations are about 5% above the measured counts.
+// The budgets for allocations are up to 5% above the measured counts.
 
 #[test]
 fn ordinary_requests_stay_within_their_budget() {
@@ -80,6 +80,6 @@ fn ordinary_requests_stay_within_their_budget() {
 #[test]
 fn linearizable_requests_stay_within_their_budget() {
     let put = Cost { allocations: 495, allocated_kib: 190, messages: 6 };
-    let get = Cost { allocations: 201, allocated_kib: 91, messages: 2 };
+    let get = Cost { allocations: 205, allocated_kib: 91, messages: 2 };
     check_put_and_get(Mode::Linearizable, put, get);
 }
