@@ -25,10 +25,15 @@ const SMALL_BYTES_MAX: usize = 8 * 1024;
 
 /// A stream wrapper that coalesces writes. Connections that do not start with the HTTP/2 preface
 /// pass through unchanged.
+///
+/// A fragmented preface is returned in one read, because hyper would otherwise reject its first
+/// part as an invalid HTTP/1 request.
 pub struct CoalescingStream<S> {
     stream: S,
-    /// Whether the connection is HTTP/2, or `None` before the first read.
+    /// Whether the connection is HTTP/2, or `None` until enough bytes have arrived.
     is_http2: Option<bool>,
+    /// The bytes that were read to detect the protocol and have not been returned yet.
+    unread: BytesMut,
     buffer: BytesMut,
     /// A task that only yields, spawned to defer a flush. It completes once the thread's other
     /// ready tasks have run.
@@ -43,6 +48,7 @@ impl<S: AsyncWrite + Unpin> CoalescingStream<S> {
         Self {
             stream,
             is_http2: None,
+            unread: BytesMut::new(),
             buffer: BytesMut::new(),
             yield_task: None,
             is_unflushed: false,
@@ -62,23 +68,47 @@ impl<S: AsyncWrite + Unpin> CoalescingStream<S> {
     }
 }
 
+impl<S: AsyncRead + Unpin> CoalescingStream<S> {
+    /// Reads until the connection has sent the whole preface, has sent something else, or has ended.
+    fn poll_detect_protocol(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.is_http2.is_none() {
+            let mut space = [0; PREFACE.len()];
+            let mut fragment = ReadBuf::new(&mut space[self.unread.len()..]);
+            ready!(Pin::new(&mut self.stream).poll_read(context, &mut fragment))?;
+            self.unread.extend_from_slice(fragment.filled());
+
+            if self.unread == PREFACE {
+                self.is_http2 = Some(true);
+            } else if fragment.filled().is_empty() || !PREFACE.starts_with(&self.unread) {
+                self.is_http2 = Some(false);
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CoalescingStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        ready!(self.poll_detect_protocol(context))?;
+        if !self.unread.is_empty() {
+            let length = self.unread.len().min(into.remaining());
+            into.put_slice(&self.unread.split_to(length));
+            return Poll::Ready(Ok(()));
+        }
+
         if self.is_unflushed {
             let _ = self.as_mut().poll_flush(context)?; // a full socket does not stop reading
         }
-        let before = into.filled().len();
         if let Err(error) = ready!(Pin::new(&mut self.stream).poll_read(context, into)) {
             // HTTP/2 now drops the connection and assumes that everything it flushed has been sent.
             self.yield_task = None;
             let _ = self.poll_flush(context);
             return Poll::Ready(Err(error));
         }
-        self.is_http2.get_or_insert_with(|| into.filled()[before..].starts_with(PREFACE));
         Poll::Ready(Ok(()))
     }
 }
@@ -150,6 +180,9 @@ impl<S: Connected> Connected for CoalescingStream<S> {
 mod tests {
     use super::*;
     use futures_util::FutureExt;
+    use hyper::{Response, service::service_fn};
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    use hyper_util::server::conn::auto::Builder;
     use proptest::prelude::*;
     use std::time::Duration;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
@@ -181,6 +214,26 @@ mod tests {
         tokio::spawn(async move { server.read_u8().await });
         let received = tokio::time::timeout(Duration::from_secs(30), client.read_u16()).await;
         assert_eq!(&received.unwrap().unwrap().to_be_bytes(), b"ab");
+    }
+
+    #[tokio::test]
+    async fn hyper_accepts_a_preface_that_is_split_at_any_byte() {
+        const SETTINGS: u8 = 4;
+        for split in 1..PREFACE.len() {
+            let (server, mut client) = duplex(1024);
+            let (reader, writer) = tokio::io::split(server);
+            let (first, second) = PREFACE.split_at(split);
+            let fragments = AsyncReadExt::chain(first, second).chain(reader);
+            let stream = TokioIo::new(CoalescingStream::new(tokio::io::join(fragments, writer)));
+            let service = service_fn(|_| std::future::pending::<io::Result<Response<String>>>());
+            tokio::spawn(
+                Builder::new(TokioExecutor::new()).serve_connection(stream, service).into_owned(),
+            );
+
+            let mut frame_header = [0; 9];
+            client.read_exact(&mut frame_header).await.unwrap();
+            assert_eq!(frame_header[3], SETTINGS, "split at byte {split}");
+        }
     }
 
     #[tokio::test]
