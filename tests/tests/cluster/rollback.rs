@@ -202,6 +202,12 @@ fn cluster_restored_from_snapshots_of_different_ages_keeps_every_key() {
     assert_eq!(read(&cluster, "default", "latest"), ["v"]);
     assert_eq!(read(&cluster, "default", "deleted"), [""; 0]);
     assert_all_present(&cluster, "default", 20, "v", 2);
+
+    // The restored nodes cannot tell whether a write had reached only the two of them.
+    eventually("the status to warn about missing keys", || {
+        let status = to_string_lossy(&run(cluster.kvctl_via(0, &["status"])).stdout);
+        status.contains("keys may be missing").then_some(())
+    });
 }
 
 #[test(long)]

@@ -170,7 +170,7 @@ impl DamageLog {
     }
 
     /// Records that keys may be missing, and that the store cannot tell which.
-    pub(crate) fn report_missing_keys(&self, reason: &str) -> io::Result<()> {
+    pub fn report_missing_keys(&self, reason: &str) -> io::Result<()> {
         self.write_text(REPORT_FILE, reason)
     }
 
@@ -189,15 +189,20 @@ impl DamageLog {
         self.remove(UNCONFIRMED_FILE)
     }
 
-    /// Ends a recovery from the other replicas. The damaged files are deleted if
-    /// `had_intact_sources`, or if no key was missing. Otherwise, they remain until an operator deletes
-    /// them.
-    pub fn finish_recovery(&self, had_intact_sources: bool) -> io::Result<()> {
-        if !had_intact_sources && self.exists(REPORT_FILE) {
-            self.disk.rename(REPORT_FILE, UNRECOVERED_FILE)?;
-            self.is_unrecovered.store(true, Ordering::Relaxed);
-            return self.disk.sync_directory();
+    /// Records that the other replicas may lack the missing keys too. This has no effect if no key is
+    /// missing.
+    pub fn mark_missing_keys_unrecovered(&self) -> io::Result<()> {
+        if !self.exists(REPORT_FILE) {
+            return Ok(());
         }
+        self.disk.rename(REPORT_FILE, UNRECOVERED_FILE)?;
+        self.is_unrecovered.store(true, Ordering::Relaxed);
+        self.disk.sync_directory()
+    }
+
+    /// Ends a recovery from the other replicas, and deletes the damaged files. If keys may still be
+    /// missing, the files remain until an operator deletes them.
+    pub fn finish_recovery(&self) -> io::Result<()> {
         if self.is_unrecovered() {
             return self.remove(REPORT_FILE);
         }

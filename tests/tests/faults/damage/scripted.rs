@@ -7,6 +7,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use tests::eventually;
 use tests::process::{Cluster, Node, run, run_ok, to_string_lossy};
+use tests::snapshots::{copy_node, roll_back};
+use tests::topology::wait_until_all_up;
 
 /// Inverts the bits in `mask` in the last byte of `needle`, once in each page of the files that start
 /// with `prefix`.
@@ -207,13 +209,31 @@ fn missing_keys_make_backups_incomplete_and_outlast_the_damaged_node() {
 }
 
 #[test]
-fn missing_keys_are_reported_if_the_other_copy_was_on_a_dead_node() {
+fn wiped_node_reports_missing_keys_if_the_other_copy_was_on_a_dead_node() {
+    let (cluster, _) = start_filled_cluster(&["--mode", "strict"]);
+    check_loss_of_both_copies(cluster, |node| {
+        fs::remove_dir_all(node.data_dir.join("store")).unwrap();
+    });
+}
+
+#[test]
+fn rolled_back_node_reports_missing_keys_if_the_other_copy_was_on_a_dead_node() {
     let (mut cluster, _) = start_filled_cluster(&["--mode", "strict"]);
+    let snapshot = copy_node(&cluster, 0);
+    // Every peer records the later start, so n3 can detect the rollback without n2.
+    assert!(cluster.nodes[0].stop().success());
+    cluster.nodes[0].start();
+    wait_until_all_up(&cluster);
+    check_loss_of_both_copies(cluster, |node| roll_back(node, &snapshot));
+}
+
+/// Writes a key to n1 and n2 only, applies `lose_data` to n1, and replaces n2 as dead.
+fn check_loss_of_both_copies(mut cluster: Cluster, lose_data: impl FnOnce(&mut Node)) {
     assert!(cluster.nodes[2].stop().success());
     run_ok(cluster.kvctl(&["put", "-k", "data", "on-n1-and-n2", "value"]));
 
     cluster.nodes[..2].iter_mut().for_each(|node| node.kill());
-    fs::remove_dir_all(cluster.nodes[0].data_dir.join("store")).unwrap();
+    lose_data(&mut cluster.nodes[0]);
     cluster.nodes[2].start();
     cluster.nodes[0].start();
     cluster.wait_until_up(2, &["n1", "n3"]);

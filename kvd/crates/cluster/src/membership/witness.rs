@@ -370,6 +370,11 @@ fn announce_data_loss(node: &Node, directory: &DataDirectory) {
     node.read_eligibility.revoke();
     node.identity.refresh_start(directory);
     node.admission.changed.notify_one();
+
+    // Without this report, a recovery from too few intact replicas would appear to be complete.
+    if let Err(error) = node.store.damage().report_missing_keys("the store was rolled back") {
+        tracing::error!(%error, "failed to record that keys may be missing; check that the disk is not full");
+    }
 }
 
 /// Discards the progress of this node's recovery. Must be called before screening removes a record,

@@ -18,8 +18,8 @@ pub struct Recovery {
     pub recovered: BTreeMap<KeyspaceId, PartitionSet>,
     /// The replicas that the other partitions have yet to be synchronized with.
     pub awaited: BTreeSet<Uid>,
-    /// Whether a partition was recovered from too few intact replicas to restore every write. This
-    /// is recorded per step, because a layout that settles no longer lists the dead replicas.
+    /// Whether a partition was recovered from too few intact replicas to restore every write. It is
+    /// set as each partition recovers, because a settled layout no longer lists the dead replicas.
     pub may_lack_writes: bool,
 }
 

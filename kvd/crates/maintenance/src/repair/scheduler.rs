@@ -288,9 +288,18 @@ impl RepairScheduler {
         {
             return;
         }
+
+        // A recovered partition serves reads and transfers immediately, so the warning comes first.
+        let mark_unrecovered = || node.store.damage().mark_missing_keys_unrecovered();
+        if recovery.may_lack_writes
+            && let Err(error) = blocking::run_in_place(mark_unrecovered)
+        {
+            tracing::error!(%error, "failed to record that keys may be missing; the next round retries");
+            return;
+        }
+
         if recovery.awaited.is_empty() {
-            let had_intact_sources = !recovery.may_lack_writes;
-            restore_read_eligibility(node, cluster, revoked_at, matched, had_intact_sources).await;
+            restore_read_eligibility(node, cluster, revoked_at, matched).await;
         } else {
             node.read_eligibility.record_progress(revoked_at, recovery);
         }
@@ -486,7 +495,6 @@ async fn restore_read_eligibility(
     cluster: &Cluster,
     revoked_at: Instant,
     matched: &BTreeSet<Uid>,
-    had_intact_sources: bool,
 ) {
     let this = Arc::clone(node);
     let persisted = blocking::spawn(move || {
@@ -495,10 +503,7 @@ async fn restore_read_eligibility(
         if this.read_eligibility.revoked_at() != revoked_at {
             return Ok(false);
         }
-        this.store
-            .damage()
-            .finish_recovery(had_intact_sources)
-            .map_err(|error| error.to_string())?;
+        this.store.damage().finish_recovery().map_err(|error| error.to_string())?;
         directory.clear_data_loss().map_err(|error| error.to_string())?;
         this.read_eligibility.restore();
         Ok::<_, String>(true)
