@@ -121,8 +121,18 @@ fn wiped_node_recovers_the_partitions_that_a_dead_node_does_not_share() {
     cluster.nodes[2].start();
     cluster.wait_until_up(0, &["n1", "n2", "n3", "n4"]);
     kvctl(&cluster, 0, "nodes remove n5 --dead --force=data-loss,second-majority --yes");
-    wait_until_healthy(&cluster, 0);
     cluster.take_node("n5");
+    kvctl(&cluster, 0, "check --require no-ops,ring-agreed --wait --timeout 90s");
+
+    // A write could have reached only n2 and n5. The nodes that copy from n2 inherit its warning.
+    wait_for_status(&cluster, 0, "keys may be missing on");
+    let warning =
+        |position: usize| cluster.nodes[position].data_dir.join("store/damaged-unrecovered");
+    assert!(warning(1).exists());
+    for file in (0..cluster.nodes.len()).map(warning).filter(|file| file.exists()) {
+        std::fs::remove_file(file).unwrap();
+    }
+    wait_until_healthy(&cluster, 0);
     assert_all_present(&cluster, "strict", KEYS, "v", 3);
 }
 
