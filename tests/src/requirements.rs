@@ -147,7 +147,8 @@ pub const NODE_REDIS: Requirement = Requirement {
     name: "Node.js with Redis clients",
     probe: || {
         let mut node = Command::new("node");
-        node.args(["-e", "['redis', 'ioredis', 'connect-redis'].forEach(it => require(it))"]);
+        let load = "name => require(`${process.env.NODE_PATH}/${name}`)";
+        node.args(["-e", &format!("['redis', 'ioredis', 'connect-redis'].forEach({load})")]);
         let is_found = node.stderr(Stdio::null()).status().is_ok_and(|status| status.success());
         let reason = "node cannot load redis, ioredis and connect-redis; set NODE_PATH".into();
         let ci_waiver = Some("KVD_CI_NO_REDIS_CLIENTS");

@@ -1,7 +1,8 @@
 // Exercises ioredis, node-redis and connect-redis. Database 0 is linearizable, and 1 is not.
 const assert = require("node:assert/strict");
 const { randomUUID } = require("node:crypto");
-const { RedisStore } = require("connect-redis");
+// connect-redis is exported only to `import`, which ignores NODE_PATH, so it is loaded by its path.
+const { RedisStore } = require(`${process.env.NODE_PATH}/connect-redis`);
 const IoRedis = require("ioredis");
 const { createClient } = require("redis");
 
