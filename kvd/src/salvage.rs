@@ -20,10 +20,12 @@ pub(crate) fn run(SalvageFlags { data_dir }: SalvageFlags) -> anyhow::Result<()>
         Arc::new(RealDisk::new(&store_dir)?.with_preallocation(Preallocation::Minimal));
     let mut out = io::stdout();
 
-    if DataDirectory::recreate_identity(&data_dir, || kvd_storage::read_owner(Arc::clone(&disk)))? {
+    let damage = DamageLog::open(Arc::clone(&disk))?;
+    let read_owner = || kvd_storage::read_owner(Arc::clone(&disk));
+    if DataDirectory::recreate_identity(&data_dir, &damage, read_owner)? {
         writeln!(out, "recreated {path}/identity.toml")?;
     }
-    DamageLog::open(Arc::clone(&disk))?.forget_rebuilds()?;
+    damage.forget_rebuilds()?;
 
     let config = Config::resolve(Flags { data_dir: Some(data_dir), ..Flags::default() })?;
     let (directory, store) = open_without_missing_files(&config, &disk)?;

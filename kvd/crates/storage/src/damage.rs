@@ -7,13 +7,13 @@
 //! | `rebuild-N` | Shard `N` is damaged, and is rebuilt at the next start. |
 //! | `rebuilds` | The recent rebuilds, whose number is limited. |
 //! | `new-loss` | The node has yet to record the time of a loss, which may have preceded this process. |
+//! | `known-keys-loss` | The node can list every key that its data loss has affected. Otherwise, any key may be missing. |
 //! | `damaged-ID-NAME` | The original of a file that could not be read completely. |
-//! | `damaged-report` | Unknown keys may be missing until the node has recovered. |
-//! | `damaged-unconfirmed` | It has not been established that those keys have other replicas. |
+//! | `damaged-unconfirmed` | It has not been established that the missing keys have other replicas. |
 //! | `damaged-unrecovered` | A recovery or a repair may not have restored every write. |
 
 use crate::bit_flip;
-use crate::disk::{Disk, DiskFile};
+use crate::disk::{Disk, DiskFile, is_disk_full_error};
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
 use std::collections::BTreeMap;
@@ -24,8 +24,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 const PENDING_PREFIX: &str = "rebuild-";
 const HISTORY_FILE: &str = "rebuilds";
 const NEW_LOSS_FILE: &str = "new-loss";
+const KNOWN_KEYS_LOSS_FILE: &str = "known-keys-loss";
 const RETAINED_PREFIX: &str = "damaged-";
-const REPORT_FILE: &str = "damaged-report";
 const UNCONFIRMED_FILE: &str = "damaged-unconfirmed";
 const UNRECOVERED_FILE: &str = "damaged-unrecovered";
 
@@ -169,9 +169,19 @@ impl DamageLog {
         self.remove(NEW_LOSS_FILE)
     }
 
-    /// Records that keys may be missing, and that the store cannot tell which.
-    pub fn report_missing_keys(&self, reason: &str) -> io::Result<()> {
-        self.write_text(REPORT_FILE, reason)
+    /// Records that the node can list every key that its data loss has affected.
+    pub(crate) fn mark_known_keys_loss(&self) -> io::Result<()> {
+        self.write_marker(KNOWN_KEYS_LOSS_FILE, "")
+    }
+
+    /// Returns whether [`Self::mark_known_keys_loss`] is in effect. Returns `false` on an I/O error.
+    pub(crate) fn has_known_keys_loss(&self) -> bool {
+        self.disk.len(KNOWN_KEYS_LOSS_FILE).is_ok()
+    }
+
+    /// Reverts [`Self::mark_known_keys_loss`].
+    pub(crate) fn clear_known_keys_loss(&self) -> io::Result<()> {
+        self.remove(KNOWN_KEYS_LOSS_FILE)
     }
 
     /// Keeps the node from starting until [`Self::confirm_loss`] has been called.
@@ -189,22 +199,20 @@ impl DamageLog {
         self.remove(UNCONFIRMED_FILE)
     }
 
-    /// Records that the other replicas may lack the missing keys too. This has no effect if no key is
-    /// missing.
+    /// Records that the other replicas may lack the lost writes too. This has no effect if the affected
+    /// keys are known, because those are reported individually.
     pub fn mark_missing_keys_unrecovered(&self) -> io::Result<()> {
-        if !self.exists(REPORT_FILE) {
+        if self.has_known_keys_loss() {
             return Ok(());
         }
-        self.disk.rename(REPORT_FILE, UNRECOVERED_FILE)?;
-        self.is_unrecovered.store(true, Ordering::Relaxed);
-        self.disk.sync_directory()
+        self.report_unrecovered("this node lost data, and too few intact replicas were available")
     }
 
     /// Ends a recovery from the other replicas, and deletes the damaged files. If keys may still be
     /// missing, the files remain until an operator deletes them.
     pub fn finish_recovery(&self) -> io::Result<()> {
         if self.is_unrecovered() {
-            return self.remove(REPORT_FILE);
+            return Ok(());
         }
         self.list_retained()?.iter().try_for_each(|name| self.remove(name))
     }
@@ -212,7 +220,7 @@ impl DamageLog {
     /// Records that a write may exist on no replica, which an operator must acknowledge.
     pub fn report_unrecovered(&self, reason: &str) -> io::Result<()> {
         if !self.is_unrecovered() {
-            self.write_text(UNRECOVERED_FILE, reason)?;
+            self.write_marker(UNRECOVERED_FILE, reason)?;
             self.is_unrecovered.store(true, Ordering::Relaxed);
         }
         Ok(())
@@ -228,6 +236,16 @@ impl DamageLog {
 
     fn exists(&self, name: &str) -> bool {
         !self.disk.len(name).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    }
+
+    /// Creates a marker file. If the disk is full, the file may be left empty.
+    fn write_marker(&self, name: &str, text: &str) -> io::Result<()> {
+        match self.write_text(name, text) {
+            Err(error) if is_disk_full_error(&error) && self.exists(name) => {
+                self.disk.sync_directory()
+            }
+            written => written,
+        }
     }
 
     fn write_text(&self, name: &str, text: &str) -> io::Result<()> {

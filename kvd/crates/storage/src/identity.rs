@@ -24,7 +24,11 @@
 //! corrupt, the database is missing, or peers have recorded a higher start count or WAL position
 //! for the node than it has on disk. In all of these cases, a data-loss flag is persisted until the
 //! node is back in sync with the other replicas ([`kvd_core::membership::read_eligibility`]).
+//!
+//! The flag means that any key may be missing, unless the [`DamageLog`] records that the affected
+//! keys are known. A missing marker therefore cannot hide a loss.
 
+use crate::damage::DamageLog;
 use crate::shards::is_shard_file;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::membership::feature::Level;
@@ -168,6 +172,15 @@ struct IdentityFile {
     lost_data: bool,
 }
 
+/// Whether the keys affected by a data loss can be identified.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum LossScope {
+    /// The affected records are marked as corrupt or are quarantined, so they can be listed.
+    KnownKeys,
+    /// Any key may be missing or outdated.
+    UnknownKeys,
+}
+
 /// A locked data directory and the identity of the node that owns it.
 #[derive(Debug)]
 pub struct DataDirectory {
@@ -183,10 +196,10 @@ pub struct DataDirectory {
     resumable: Option<Incarnation>,
     /// The WAL position that was recovered at startup.
     recovered_position: u64,
-    /// Whether a data loss has been detected since this process started. It remains set after the
-    /// data has been recovered. A loss from before the restart does not count, because a snapshot
+    /// The scope of the most extensive data loss detected since this process started. It remains set
+    /// after the data has been recovered. A loss from before the restart does not count, because a snapshot
     /// that was taken during its recovery may have been restored since.
-    knows_loss: bool,
+    detected_loss: Option<LossScope>,
     lock: File,
 }
 
@@ -227,6 +240,7 @@ impl DataDirectory {
     /// starts as one that has lost data.
     pub fn recreate_identity(
         path: &Path,
+        damage: &DamageLog,
         read_owner: impl FnOnce() -> Option<(Uid, Level)>,
     ) -> Result<bool, DirectoryError> {
         match Self::open(path) {
@@ -239,10 +253,10 @@ impl DataDirectory {
             format: format_for_level(level),
             uid: uid.to_string(),
             born: true,
-            lost_data: true,
             ..IdentityFile::generate()
         };
-        Self::with_identity(path, lock, identity)?.write_identity().map(|()| true)
+        let mut directory = Self::with_identity(path, lock, identity)?;
+        directory.record_missing_keys(damage, "identity.toml was recreated").map(|()| true)
     }
 
     fn with_identity(
@@ -255,7 +269,7 @@ impl DataDirectory {
         Ok(Self {
             path: path.to_owned(),
             recovered_position: 0,
-            knows_loss: false,
+            detected_loss: None,
             identity,
             uid,
             incarnation,
@@ -273,6 +287,7 @@ impl DataDirectory {
     /// [`DataDirectory::finish_boot`].
     pub fn begin_boot(
         &mut self,
+        damage: &DamageLog,
         database_mark: Option<u128>,
         boot_ids: &[Option<u128>],
     ) -> Result<u128, DirectoryError> {
@@ -288,9 +303,10 @@ impl DataDirectory {
             // replaced.
             let replaced = identity_mark.is_some() && !ended_cleanly;
             if replaced || (!self.identity.lives.is_empty() && !boot_ids.iter().all(known)) {
-                self.set_data_loss(
+                self.record_missing_keys(
+                    damage,
                     "the database or identity.toml was rebuilt or restored from an older copy",
-                );
+                )?;
             }
             self.begin_incarnation();
         }
@@ -323,45 +339,88 @@ impl DataDirectory {
 
     /// Records that the entire database is missing. The node then starts with a new database and a
     /// new incarnation.
-    pub fn mark_wiped(&mut self) -> Result<(), DirectoryError> {
+    pub fn mark_wiped(&mut self, damage: &DamageLog) -> Result<(), DirectoryError> {
         self.begin_incarnation();
         self.identity.born = false;
-        self.record_data_loss(
+        self.record_missing_keys(
+            damage,
             "the store directory is empty, but this node previously had a database",
         )
     }
 
-    /// Records a data loss before the database is opened. The previous incarnation cannot be resumed.
-    pub fn record_damage(&mut self, reason: &str) -> Result<(), DirectoryError> {
+    /// Discards the clean-shutdown marker, so that the previous incarnation cannot be resumed. The
+    /// change becomes durable when a data loss is recorded.
+    pub(crate) fn discard_stop_mark(&mut self) {
         self.identity.stop_mark = None;
-        self.record_data_loss(reason)
     }
 
-    /// Persists the data-loss flag and logs the cause. The flag stays set until
-    /// [`DataDirectory::clear_data_loss`] is called.
-    pub fn record_data_loss(&mut self, reason: &str) -> Result<(), DirectoryError> {
-        self.set_data_loss(reason);
-        self.write_identity()
+    /// Persists the data-loss flag after a loss that may have affected any key. The flag stays set
+    /// until [`DataDirectory::clear_data_loss`] is called.
+    pub fn record_missing_keys(
+        &mut self,
+        damage: &DamageLog,
+        reason: &str,
+    ) -> Result<(), DirectoryError> {
+        // A crash between these steps must not leave the new loss classified as a known one.
+        damage.clear_known_keys_loss().map_err(self.damage_log_error_mapper())?;
+        self.record_data_loss(LossScope::UnknownKeys, reason)
     }
 
-    /// Treats a data loss from before the restart as if this process had detected it.
-    pub fn admit_data_loss(&mut self) {
-        self.knows_loss = true;
+    /// Persists the data-loss flag after a loss of values whose keys the caller reports separately.
+    pub fn record_lost_values(
+        &mut self,
+        damage: &DamageLog,
+        reason: &str,
+    ) -> Result<(), DirectoryError> {
+        // An earlier loss that has not been recovered yet keeps its scope.
+        if !self.identity.lost_data {
+            damage.mark_known_keys_loss().map_err(self.damage_log_error_mapper())?;
+        }
+        self.record_data_loss(LossScope::KnownKeys, reason)
     }
 
-    fn set_data_loss(&mut self, reason: &str) {
-        (self.identity.lost_data, self.knows_loss) = (true, true);
+    fn damage_log_error_mapper(&self) -> impl FnOnce(io::Error) -> DirectoryError + use<> {
+        let path = self.path.join(STORE_DIR);
+        move |source| DirectoryError::Io { path, action: "update the data-loss marker in", source }
+    }
+
+    fn record_data_loss(&mut self, scope: LossScope, reason: &str) -> Result<(), DirectoryError> {
+        self.persist_data_loss_flag(true)?;
+        self.detected_loss = self.detected_loss.max(Some(scope));
         tracing::error!(
             why = reason,
             "possible loss of acknowledged writes; this node does not count toward read quorums \
              until it is back in sync"
         );
+        Ok(())
+    }
+
+    /// Treats a data loss from before the restart as if this process had detected it.
+    pub fn admit_data_loss(&mut self, damage: &DamageLog) {
+        let scope = if damage.has_known_keys_loss() {
+            LossScope::KnownKeys
+        } else {
+            LossScope::UnknownKeys
+        };
+        self.detected_loss = self.detected_loss.max(Some(scope));
+    }
+
+    /// Returns whether this process has detected or admitted a data loss.
+    pub fn has_detected_loss(&self) -> bool {
+        self.detected_loss.is_some()
     }
 
     /// Clears the data-loss flag after all missing writes have been recovered from other replicas.
-    pub fn clear_data_loss(&mut self) -> Result<(), DirectoryError> {
-        self.identity.lost_data = false;
-        self.write_identity()
+    pub fn clear_data_loss(&mut self, damage: &DamageLog) -> Result<(), DirectoryError> {
+        self.persist_data_loss_flag(false)?;
+        // The marker must outlast the flag, or a repeated recovery would warn about missing keys.
+        damage.clear_known_keys_loss().map_err(self.damage_log_error_mapper())
+    }
+
+    /// Leaves the flag unchanged in memory if the write fails, so that a retry is not skipped.
+    fn persist_data_loss_flag(&mut self, is_set: bool) -> Result<(), DirectoryError> {
+        let was_set = std::mem::replace(&mut self.identity.lost_data, is_set);
+        self.write_identity().inspect_err(|_| self.identity.lost_data = was_set)
     }
 
     /// Returns whether acknowledged writes may be missing.
@@ -385,25 +444,35 @@ impl DataDirectory {
     /// Handles a peer's report that it has already recorded the start count `later` for this node.
     /// Such a report means that the data directory was restored from a backup and has lost writes.
     /// Begins a new incarnation with a higher start count, and returns it.
-    pub fn handle_later_start(&mut self, later: u64) -> Result<Incarnation, DirectoryError> {
+    pub fn handle_later_start(
+        &mut self,
+        damage: &DamageLog,
+        later: u64,
+    ) -> Result<Incarnation, DirectoryError> {
         self.resumable = None;
+        // Peers stop reporting the rollback once the start count is raised, so record it first.
+        self.record_missing_keys(damage, "a peer has seen a later start of this node")?;
+
         self.begin_incarnation();
         self.identity.starts = self.identity.starts.max(later) + 1;
-        self.record_data_loss("a peer has seen a later start of this node")?;
+        self.write_identity()?;
         Ok(self.incarnation)
     }
 
     /// Records a data loss after a peer reports a higher WAL position for this node than the node
     /// recovered at startup. Either the WAL was restored from a backup taken while the node was
-    /// running, or the tail of the WAL was lost. Returns `false` if a data loss has already been
-    /// detected since startup.
-    pub fn handle_later_log_position(&mut self) -> Result<bool, DirectoryError> {
-        if self.knows_loss {
+    /// running, or the tail of the WAL was lost. Returns `false` if a loss of unknown keys has
+    /// already been detected since startup.
+    pub fn handle_later_log_position(
+        &mut self,
+        damage: &DamageLog,
+    ) -> Result<bool, DirectoryError> {
+        if self.detected_loss == Some(LossScope::UnknownKeys) {
             return Ok(false);
         }
         self.resumable = None;
-        self.record_data_loss("a peer has seen a later WAL position than this node recovered")
-            .map(|()| true)
+        let reason = "a peer has seen a later WAL position than this node recovered";
+        self.record_missing_keys(damage, reason).map(|()| true)
     }
 
     /// Sets the log position that was recovered at startup.
@@ -454,7 +523,8 @@ impl DataDirectory {
             count: self.identity.starts,
             incarnation: self.new_incarnation,
             recovered: self.recovered_position,
-            knows_loss: self.knows_loss,
+            // A loss of known keys does not lower the WAL position, so peers must still check it.
+            knows_loss: self.detected_loss == Some(LossScope::UnknownKeys),
         }
     }
 
@@ -593,13 +663,20 @@ fn io_error_mapper(path: &Path, action: &'static str) -> impl FnOnce(io::Error) 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::RealDisk;
+    use std::sync::Arc;
+
+    fn open_damage_log(path: &Path) -> Arc<DamageLog> {
+        DamageLog::open(Arc::new(RealDisk::new(&path.join(STORE_DIR)).unwrap())).unwrap()
+    }
 
     /// Simulates a node startup in which the database contains the clean-shutdown marker `mark`.
     fn simulate_start(path: &Path, mark: Option<u128>) -> DataDirectory {
         let mut directory = DataDirectory::open(path).unwrap();
         let boot_ids = directory.identity.lives.clone();
         let boot_ids = boot_ids.iter().map(|boot_id| u128::from_str_radix(boot_id, 16).ok());
-        let boot_id = directory.begin_boot(mark, &boot_ids.collect::<Vec<_>>()).unwrap();
+        let boot_ids = Vec::from_iter(boot_ids);
+        let boot_id = directory.begin_boot(&open_damage_log(path), mark, &boot_ids).unwrap();
         directory.finish_boot(boot_id).unwrap();
         directory
     }
@@ -608,28 +685,30 @@ mod tests {
     fn older_boot_id_in_the_database_is_detected_as_data_loss() {
         let dir = tempfile::tempdir().unwrap();
         let open = || DataDirectory::open(dir.path()).unwrap();
-        let killed = open().begin_boot(None, &[None, None]).unwrap();
+        drop(open());
+        let damage = open_damage_log(dir.path());
+        let killed = open().begin_boot(&damage, None, &[None, None]).unwrap();
         let mut first = open();
-        let boot_id = first.begin_boot(None, &[Some(killed), None]).unwrap();
+        let boot_id = first.begin_boot(&damage, None, &[Some(killed), None]).unwrap();
         assert!(!first.has_lost_data(), "a crash during the first boot is not data loss");
         first.finish_boot(boot_id).unwrap();
         drop(first);
         let first = boot_id;
         // A crash while the second boot ID is being written to the shards is not data loss.
-        let second = open().begin_boot(None, &[Some(first), Some(first)]).unwrap();
+        let second = open().begin_boot(&damage, None, &[Some(first), Some(first)]).unwrap();
         let mut third = open();
-        let boot_id = third.begin_boot(None, &[Some(second), Some(first)]).unwrap();
+        let boot_id = third.begin_boot(&damage, None, &[Some(second), Some(first)]).unwrap();
         assert!(!third.has_lost_data());
         third.finish_boot(boot_id).unwrap();
         drop(third);
         for older in [Some(second), None] {
             let mut directory = open();
-            let next = directory.begin_boot(None, &[Some(boot_id), older]).unwrap();
+            let next = directory.begin_boot(&damage, None, &[Some(boot_id), older]).unwrap();
             assert!(directory.has_lost_data(), "a shard has boot ID {older:?}");
             directory.finish_boot(next).unwrap();
             drop(directory);
             assert!(open().has_lost_data(), "the flag must persist until it is cleared");
-            open().clear_data_loss().unwrap();
+            open().clear_data_loss(&damage).unwrap();
             open().finish_boot(boot_id).unwrap();
         }
     }
@@ -641,10 +720,11 @@ mod tests {
         let (uid, incarnation) = (first.uid(), first.incarnation());
         drop(first);
         let mut wiped = DataDirectory::open(dir.path()).unwrap();
-        wiped.mark_wiped().unwrap();
+        let damage = open_damage_log(dir.path());
+        wiped.mark_wiped(&damage).unwrap();
         assert!(wiped.is_new(), "the state must survive a crash at this point");
         let begun = wiped.incarnation();
-        wiped.begin_boot(None, &[None]).unwrap();
+        wiped.begin_boot(&damage, None, &[None]).unwrap();
         assert_eq!((wiped.uid(), wiped.start().count), (uid, 2));
         assert!(wiped.incarnation() == begun && begun != incarnation && wiped.has_lost_data());
         assert_eq!(wiped.resume_incarnation(), None);
@@ -700,7 +780,7 @@ mod tests {
         drop(before);
         let mut older = simulate_start(dir.path(), Some(7));
         let announced = older.start();
-        let begun = older.handle_later_start(9).unwrap();
+        let begun = older.handle_later_start(&open_damage_log(dir.path()), 9).unwrap();
         assert_eq!((older.start().count, older.incarnation()), (10, begun));
         assert_ne!(begun, announced.incarnation);
         assert_eq!(older.resume_incarnation(), None);
@@ -711,6 +791,66 @@ mod tests {
             11,
             "the start count must be persisted"
         );
+    }
+
+    #[test]
+    fn loss_is_known_only_if_all_its_causes_are() {
+        let (known, unknown) = (LossScope::KnownKeys, LossScope::UnknownKeys);
+        for causes in [[known, known], [known, unknown], [unknown, known], [unknown, unknown]] {
+            let dir = tempfile::tempdir().unwrap();
+            for cause in causes {
+                let mut directory = simulate_start(dir.path(), None);
+                let damage = open_damage_log(dir.path());
+                match cause {
+                    LossScope::KnownKeys => directory.record_lost_values(&damage, "test"),
+                    LossScope::UnknownKeys => directory.record_missing_keys(&damage, "test"),
+                }
+                .unwrap();
+                assert_eq!(directory.start().knows_loss, cause == unknown);
+            }
+
+            let damage = open_damage_log(dir.path());
+            damage.mark_missing_keys_unrecovered().unwrap();
+            assert_eq!(damage.is_unrecovered(), causes.contains(&unknown), "{causes:?}");
+        }
+    }
+
+    #[test]
+    fn keys_of_a_loss_remain_known_until_the_flag_is_cleared() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut directory = simulate_start(dir.path(), None);
+        let damage = open_damage_log(dir.path());
+        directory.record_lost_values(&damage, "test").unwrap();
+        let obstacle = dir.path().join("identity.toml.new");
+        fs::create_dir(&obstacle).unwrap();
+
+        damage.finish_recovery().unwrap();
+        assert!(directory.clear_data_loss(&damage).is_err());
+        assert!(directory.has_lost_data() && damage.has_known_keys_loss());
+
+        fs::remove_dir(&obstacle).unwrap();
+        directory.clear_data_loss(&damage).unwrap();
+        assert!(!directory.has_lost_data() && !damage.has_known_keys_loss());
+    }
+
+    #[test]
+    fn rollback_is_recorded_again_after_a_failed_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut directory = simulate_start(dir.path(), None);
+        let damage = open_damage_log(dir.path());
+        let obstacle = dir.path().join("identity.toml.new");
+        fs::create_dir(&obstacle).unwrap();
+
+        let announced = directory.start();
+        assert!(directory.handle_later_log_position(&damage).is_err());
+        assert!(directory.handle_later_start(&damage, 9).is_err());
+        assert_eq!(directory.start(), announced, "peers must keep reporting the rollback");
+
+        fs::remove_dir(&obstacle).unwrap();
+        assert!(directory.handle_later_log_position(&damage).unwrap());
+        assert!(directory.start().knows_loss);
+        drop(directory);
+        assert!(DataDirectory::open(dir.path()).unwrap().has_lost_data());
     }
 
     /// Checks compatibility against the sample files in `kvd/tests/formats`, which must never

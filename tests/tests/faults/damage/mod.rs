@@ -4,6 +4,7 @@
 //! n1 misses the last writes, so a quorum of n1 and n3 depends entirely on n3's files.
 
 mod injury;
+mod missing_keys;
 mod model;
 mod operator;
 mod scripted;

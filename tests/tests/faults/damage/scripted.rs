@@ -7,8 +7,6 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use tests::eventually;
 use tests::process::{Cluster, Node, run, run_ok, to_string_lossy};
-use tests::snapshots::{copy_node, roll_back};
-use tests::topology::wait_until_all_up;
 
 /// Inverts the bits in `mask` in the last byte of `needle`, once in each page of the files that start
 /// with `prefix`.
@@ -147,7 +145,7 @@ fn nodes_reconnect_after_every_identity_file_is_recreated() {
 }
 
 /// Returns a cluster of three nodes whose keys are in every shard, and those keys.
-fn start_filled_cluster(keyspace_flags: &[&str]) -> (Cluster, Vec<String>) {
+pub(super) fn start_filled_cluster(keyspace_flags: &[&str]) -> (Cluster, Vec<String>) {
     let cluster = Cluster::start(3);
     run_ok(cluster.kvctl(&[&["keyspaces", "create", "data"], keyspace_flags].concat()));
     let keys = Vec::from_iter((0..24).map(|number| format!("key-{number}")));
@@ -157,7 +155,7 @@ fn start_filled_cluster(keyspace_flags: &[&str]) -> (Cluster, Vec<String>) {
     (cluster, keys)
 }
 
-fn wait_for_warning(cluster: &Cluster, warning: &str) {
+pub(super) fn wait_for_warning(cluster: &Cluster, warning: &str) {
     eventually(warning, || {
         let status = operator::fetch_settled_status(cluster)?;
         (!operator::is_ok(&status) && status.headline.contains(warning)).then_some(())
@@ -184,70 +182,4 @@ fn different_shards_that_are_deleted_on_every_node_are_reported_and_recovered() 
     for key in &keys {
         assert_eq!(run_ok(cluster.kvctl(&["get", "-k", "data", key, "--r", "3"])), b"value");
     }
-}
-
-#[test]
-fn missing_keys_make_backups_incomplete_and_outlast_the_damaged_node() {
-    let (mut cluster, keys) = start_filled_cluster(&["--mode", "strict", "--n", "1"]);
-    assert!(cluster.nodes[2].stop().success());
-    fs::remove_dir_all(cluster.nodes[2].data_dir.join("store")).unwrap();
-    cluster.nodes[2].start();
-    wait_for_warning(&cluster, "keys may be missing on n3");
-    let is_missing =
-        |key: &String| run(cluster.kvctl(&["get", "-k", "data", key])).status.code() == Some(3);
-    assert!(keys.iter().any(is_missing));
-
-    let backups = cluster.dir().join("backups").display().to_string();
-    assert_eq!(run(cluster.kvctl(&["backup", "create", &backups])).status.code(), Some(12));
-    assert_eq!(run(cluster.kvctl(&["backup", "verify", &backups])).status.code(), Some(11));
-
-    let mut replacement = tests::process::Node::new(cluster.dir(), "n4");
-    replacement.start();
-    let with = format!("n4={}", replacement.address);
-    run_ok(cluster.kvctl(&["nodes", "replace", "n3", "--with", &with, "--yes"]));
-    wait_for_warning(&cluster, "keys may be missing on n4");
-}
-
-#[test]
-fn wiped_node_reports_missing_keys_if_the_other_copy_was_on_a_dead_node() {
-    let (cluster, _) = start_filled_cluster(&["--mode", "strict"]);
-    check_loss_of_both_copies(cluster, |node| {
-        fs::remove_dir_all(node.data_dir.join("store")).unwrap();
-    });
-}
-
-#[test]
-fn rolled_back_node_reports_missing_keys_if_the_other_copy_was_on_a_dead_node() {
-    let (mut cluster, _) = start_filled_cluster(&["--mode", "strict"]);
-    let snapshot = copy_node(&cluster, 0);
-    // Every peer records the later start, so n3 can detect the rollback without n2.
-    assert!(cluster.nodes[0].stop().success());
-    cluster.nodes[0].start();
-    wait_until_all_up(&cluster);
-    check_loss_of_both_copies(cluster, |node| roll_back(node, &snapshot));
-}
-
-/// Writes a key to n1 and n2 only, applies `lose_data` to n1, and replaces n2 as dead.
-fn check_loss_of_both_copies(mut cluster: Cluster, lose_data: impl FnOnce(&mut Node)) {
-    assert!(cluster.nodes[2].stop().success());
-    run_ok(cluster.kvctl(&["put", "-k", "data", "on-n1-and-n2", "value"]));
-
-    cluster.nodes[..2].iter_mut().for_each(|node| node.kill());
-    lose_data(&mut cluster.nodes[0]);
-    cluster.nodes[2].start();
-    cluster.nodes[0].start();
-    cluster.wait_until_up(2, &["n1", "n3"]);
-
-    let mut replacement = Node::new(cluster.dir(), "n4");
-    replacement.start();
-    let with = format!("n4={}", replacement.address);
-    let force = "--force=data-loss,minority";
-    let replace = ["nodes", "replace", "n2", "--with", &with, "--dead", force, "--yes"];
-    eventually("n2 to be replaced", || {
-        run(cluster.kvctl_via(2, &replace)).status.success().then_some(())
-    });
-
-    let get = run(cluster.kvctl(&["get", "-k", "data", "on-n1-and-n2", "--r", "3"]));
-    assert_eq!(get.status.code(), Some(3), "{get:?}");
-    wait_for_warning(&cluster, "keys may be missing on n1");
 }

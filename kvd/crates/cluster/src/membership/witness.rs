@@ -19,6 +19,7 @@ use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::identity::{DataDirectory, DirectoryError};
 use proto::v1::Level;
+use std::error::Error;
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
@@ -313,7 +314,7 @@ pub async fn on_rollback_detected(node: &Arc<Node>, peer_name: &str, later: u64)
     let this = Arc::clone(node);
     let begun = blocking::spawn(move || {
         let mut directory = this.identity.lock_directory();
-        let begun = directory.handle_later_start(later);
+        let begun = directory.handle_later_start(this.store.damage(), later);
         begun.map(|incarnation| {
             this.store.set_incarnation(incarnation);
             announce_data_loss(&this, &directory);
@@ -328,7 +329,7 @@ pub async fn on_rollback_detected(node: &Arc<Node>, peer_name: &str, later: u64)
                  node from read quorums until it is in sync"
             ),
         ),
-        Ok(Err(error)) => tracing::error!(%error, "failed to start a new incarnation"),
+        Ok(Err(error)) => on_failure_to_record_loss(node, error),
         Err(_) => {} // the node is shutting down
     }
 }
@@ -343,7 +344,7 @@ pub async fn on_data_loss_detected(node: &Arc<Node>, peer_name: &str) {
     let this = Arc::clone(node);
     let noted = blocking::spawn(move || {
         let mut directory = this.identity.lock_directory();
-        let noted = directory.handle_later_log_position();
+        let noted = directory.handle_later_log_position(this.store.damage());
         if matches!(noted, Ok(true)) {
             announce_data_loss(&this, &directory);
         }
@@ -359,7 +360,7 @@ pub async fn on_data_loss_detected(node: &Arc<Node>, peer_name: &str) {
             ),
         ),
         Ok(Ok(false)) | Err(_) => {} // already recorded, or the node is shutting down
-        Ok(Err(error)) => tracing::error!(%error, "failed to persist the data-loss flag"),
+        Ok(Err(error)) => on_failure_to_record_loss(node, error),
     }
 }
 
@@ -370,11 +371,18 @@ fn announce_data_loss(node: &Node, directory: &DataDirectory) {
     node.read_eligibility.revoke();
     node.identity.refresh_start(directory);
     node.admission.changed.notify_one();
+}
 
-    // Without this report, a recovery from too few intact replicas would appear to be complete.
-    if let Err(error) = node.store.damage().report_missing_keys("the store was rolled back") {
-        tracing::error!(%error, "failed to record that keys may be missing; check that the disk is not full");
-    }
+/// Excludes this node from read quorums without announcing the loss. The peer therefore keeps rejecting
+/// the node, and each rejection starts another attempt to record the loss.
+fn on_failure_to_record_loss(node: &Node, error: DirectoryError) {
+    node.read_eligibility.revoke();
+    tracing::error!(
+        %error,
+        cause = error.source().map(tracing::field::display),
+        "failed to persist the data-loss flag, so peers reject this node until a retry succeeds; \
+         check that the disk is writable and not full"
+    );
 }
 
 /// Discards the progress of this node's recovery. Must be called before screening removes a record,
@@ -385,7 +393,8 @@ pub async fn restart_recovery(node: &Arc<Node>) -> Result<(), String> {
         let mut directory = this.identity.lock_directory();
         // The recovery can complete just as screening begins.
         if !directory.has_lost_data() {
-            directory.record_data_loss("screening found values that may have been deleted")?;
+            let reason = "screening found values that may have been deleted";
+            directory.record_lost_values(this.store.damage(), reason)?;
             this.identity.refresh_start(&directory);
         }
         this.read_eligibility.revoke();

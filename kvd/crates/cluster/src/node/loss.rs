@@ -19,7 +19,7 @@ const CORRECTION_MIN_MS: u64 = 100;
 
 #[derive(Clone, Copy, Default)]
 struct Loss {
-    /// The start count when the loss was detected, or 0 if no loss is recorded.
+    /// The start count when a loss of unknown keys was last detected, or 0 if none is recorded.
     start_count: u64,
     /// The stored time of the detection, in Unix milliseconds.
     at_ms: u64,
@@ -60,12 +60,15 @@ impl LatestLoss {
         let stored = Loss::load(store);
         // An older release did not record its losses, and a crash can precede the record.
         if stored.is_none() && directory.has_lost_data() {
-            directory.admit_data_loss();
+            directory.admit_data_loss(store.damage());
         }
         let stored = stored.unwrap_or_default();
         let this = Self { loss: Mutex::new(stored), inherited_count: stored.start_count };
-        if directory.start().knows_loss {
-            this.record(store, directory.start().count);
+        if directory.has_detected_loss() {
+            // A loss of known keys does not lower the WAL position. Offsetting the position anyway
+            // would hide a rollback that no peer has detected yet.
+            let start = directory.start();
+            this.record(store, if start.knows_loss { start.count } else { stored.start_count });
         }
         this
     }

@@ -60,7 +60,7 @@ impl ReadEligibility {
         }
     }
 
-    /// Excludes the node from read quorums. The caller has already persisted the data-loss flag.
+    /// Excludes the node from read quorums. The caller is responsible for the data-loss flag.
     pub fn revoke(&self) {
         let mut revoked_at = self.revoked_at.lock();
         *revoked_at = clock::now();

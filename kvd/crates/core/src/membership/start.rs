@@ -37,7 +37,7 @@ pub struct StartAnnouncement {
     pub incarnation: Incarnation,
     /// The WAL position that the node recovered at startup, or 0 if it was not reported.
     pub recovered: u64,
-    /// Whether the node has detected a data loss since this startup.
+    /// Whether the node has detected a loss of unknown keys since this startup.
     pub knows_loss: bool,
 }
 

@@ -504,14 +504,14 @@ async fn restore_read_eligibility(
             return Ok(false);
         }
         this.store.damage().finish_recovery().map_err(|error| error.to_string())?;
-        directory.clear_data_loss().map_err(|error| error.to_string())?;
+        directory.clear_data_loss(this.store.damage()).map_err(|error| error.to_string())?;
         this.read_eligibility.restore();
         Ok::<_, String>(true)
     });
     match persisted.await {
         Ok(Ok(true)) if node.store.damage().is_unrecovered() => {
-            let text = "this node counts toward read quorums again, but keys may be missing, because not all \
-                        of its other replicas were intact";
+            let text = "this node counts toward read quorums again, but keys may be missing, because too few \
+                        intact replicas were available";
             node.events.add(Level::Degraded, text.into());
         }
         Ok(Ok(true)) => {

@@ -147,12 +147,11 @@ impl Store {
         shards::rebuild::recover_interrupted_installs(&*disk).map_err(io_error)?;
         let damage = DamageLog::open(Arc::clone(&disk)).map_err(io_error)?;
         if damage.has_new_loss() && directory.has_lost_data() {
-            directory.admit_data_loss();
+            directory.admit_data_loss(&damage);
         }
         let is_ours = |name: &String| shards::is_shard_file(name) || wal::is_segment_file(name);
         if !directory.is_new() && !disk.list().map_err(io_error)?.iter().any(is_ours) {
-            damage.report_missing_keys("the store directory was empty").map_err(io_error)?;
-            directory.mark_wiped()?;
+            directory.mark_wiped(&damage)?;
         }
         let reserve = Reserve::open(Arc::clone(&disk), options.write_buffer_bytes);
         let reserve = Arc::new(reserve.map_err(io_error)?);
@@ -203,7 +202,8 @@ impl Store {
         let uid = directory.uid().to_bytes();
         OpenError::check_owner(directory, &headers.uids)?;
         let log_state = if directory.has_booted() { LogState::Existing } else { LogState::New };
-        let boot_id = directory.begin_boot(headers.stop_mark, &headers.boot_ids)?;
+        let boot_id =
+            directory.begin_boot(shards.damage(), headers.stop_mark, &headers.boot_ids)?;
         shards.write_boot_id(uid, boot_id).map_err(database_error)?;
         shards.remove_unlisted_runs(&*disk).map_err(database_error)?;
 
@@ -225,18 +225,19 @@ impl Store {
         directory.set_recovered_position(log.recovered_position());
         shards.damage().count_corrected_bits(replayed.corrected_bits);
         if let Some(corruption) = replayed.corruptions.first() {
-            directory.record_data_loss("the WAL is corrupt")?; // before the segment is recycled
-            let reason = format!("{} is corrupt or missing", corruption.segment);
-            shards.damage().report_missing_keys(&reason).map_err(io_error)?;
+            // The loss must be durable before the segment is recycled.
+            let reason =
+                format!("the WAL is corrupt: {} is damaged or missing", corruption.segment);
+            directory.record_missing_keys(shards.damage(), &reason)?;
         }
-        if shards.damage().has_retained_files().map_err(io_error)? {
+        if directory.has_lost_data() || shards.damage().has_retained_files().map_err(io_error)? {
             hint_totals::recount(&shards, &memtable).map_err(database_error)?;
         }
         let segments = Segments::new(Arc::clone(&disk));
         let missing =
             register_live_segments(&shards, &mut log, &segments).map_err(database_error)?;
         if !missing.is_empty() {
-            directory.record_data_loss("a WAL segment is missing")?;
+            directory.record_lost_values(shards.damage(), "a WAL segment is missing")?;
             mark_lost_records(&shards, &missing, applied).map_err(database_error)?;
         }
         let log_bytes = log.closed_segments().len() as u64 * options.segment_bytes;

@@ -24,6 +24,12 @@ impl From<io::Error> for RebuildError {
     }
 }
 
+impl From<DirectoryError> for RebuildError {
+    fn from(error: DirectoryError) -> Self {
+        Self::Directory(error)
+    }
+}
+
 /// Rebuilds every shard that has been reported as damaged.
 pub(super) fn rebuild_damaged_shards(
     directory: &mut DataDirectory,
@@ -73,11 +79,15 @@ fn rebuild_shard(
     // The rebuilt file looks intact, so the loss must be durable before that file is in place.
     if loss != Loss::Nothing {
         damage.mark_new_loss()?;
-        directory.record_damage(&reason).map_err(RebuildError::Directory)?;
+        directory.discard_stop_mark();
     }
-    if loss == Loss::Keys {
-        damage.report_missing_keys(&reason)?;
-        damage.require_confirmation(&reason)?;
+    match loss {
+        Loss::Nothing => {}
+        Loss::Contents => directory.record_lost_values(damage, &reason)?,
+        Loss::Keys => {
+            directory.record_missing_keys(damage, &reason)?;
+            damage.require_confirmation(&reason)?;
+        }
     }
     rebuild::install(files, index, loss)?;
     tracing::warn!(file = name, lost = ?loss, "rebuilt a damaged database file");
