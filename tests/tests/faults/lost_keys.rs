@@ -50,7 +50,7 @@ fn restart_all(cluster: &mut Cluster, damage: impl Fn(&std::path::Path)) {
 }
 
 /// Deletes the log segments that hold the first marker value.
-fn delete_segments(store: &std::path::Path) {
+pub(super) fn delete_segments(store: &std::path::Path) {
     for entry in fs::read_dir(store).unwrap().map(Result::unwrap) {
         let has_values = || {
             let bytes = fs::read(entry.path()).unwrap();
@@ -62,7 +62,7 @@ fn delete_segments(store: &std::path::Path) {
     }
 }
 
-fn make_large_value() -> String {
+pub(super) fn make_large_value() -> String {
     make_marker_value(0) + &"x".repeat(2000)
 }
 

@@ -3,6 +3,7 @@
 use super::injury::list_files;
 use super::operator;
 use super::scripted::{start_filled_cluster, wait_for_warning};
+use crate::faults::lost_keys::{delete_segments, make_large_value};
 use std::fs;
 use tests::eventually;
 use tests::process::{Cluster, Node, run, run_ok};
@@ -142,6 +143,27 @@ fn missing_segment_does_not_hide_a_rollback() {
         assert!(cluster.nodes[0].log().contains("a WAL segment is missing"));
         assert_loss_is_reported_after_replacing_n2(&cluster);
     }
+}
+
+#[test]
+fn key_that_reverts_because_its_other_copy_was_on_a_dead_node_is_reported() {
+    let (mut cluster, _) = start_filled_cluster(&["--mode", "strict"]);
+    run_ok(cluster.kvctl(&["put", "-k", "data", "key", "earlier", "--w", "3"]));
+    assert!(cluster.nodes[2].stop().success());
+    run_ok(cluster.kvctl(&["put", "-k", "data", "key", &make_large_value()]));
+    cluster.nodes[1].kill();
+
+    // After a restart, the value's segment is no longer replayed, so n1 can list its keys.
+    assert!(cluster.nodes[0].stop().success());
+    cluster.nodes[0].start();
+    assert!(cluster.nodes[0].stop().success());
+    delete_segments(&cluster.nodes[0].data_dir.join("store"));
+
+    start_n3_and_n1(&mut cluster);
+    let _replacement = replace_n2_as_dead(&cluster);
+    let get = run_ok(cluster.kvctl(&["get", "-k", "data", "key", "--r", "3"]));
+    assert_eq!(get, b"earlier");
+    wait_for_warning(&cluster, "keys may be missing on n1");
 }
 
 /// Stops the cluster, and restores n1 from a snapshot that has its latest start count. Only its WAL

@@ -121,8 +121,8 @@ async fn try_repair(
 /// Durably records that the repair of `key` may revert it to an earlier value.
 fn report_outdated_key(node: &Node, key: &Key) -> Result<(), Failure> {
     let key = key.bytes().escape_ascii();
-    tracing::error!(%key, "the latest write to this key may be lost: several of its copies are damaged");
-    let reason = format!("several copies of the key {key} were damaged");
+    tracing::error!(%key, "the latest write to this key may be lost: too few of its copies are intact");
+    let reason = format!("too few copies of the key {key} were intact");
     blocking::run_in_place(|| node.store.damage().report_unrecovered(&reason)).map_err(|error| {
         errors::corrupt_copy(format!(
             "cannot record the loss of the record's latest write: {error}"

@@ -11,10 +11,10 @@
 //! copies are corrupt or partial copies, copies on nodes that lost data, and copies on replicas
 //! that no longer serve reads.
 //!
-//! Fewer than N-W+1 complete copies may exist, because W is 1 or because other copies are corrupt
-//! too. In that case, the merge of all remaining copies is accepted. A write is then lost only if
-//! every copy that contained it is corrupt, which the node must report. If no data remains at all,
-//! the copy stays corrupt, and a get reports the corruption instead of "not found".
+//! Fewer than N-W+1 complete copies may exist, because W is 1, other copies are corrupt too, or
+//! replicas were removed as dead. In that case, the merge of all remaining copies is accepted. A write
+//! is then lost only if no intact copy contains it, which the node must report. If no data remains at
+//! all, the copy stays corrupt, and a get reports the corruption instead of "not found".
 //!
 //! This replica may also have acknowledged a write that is still on its way to the others. Such a
 //! write is recent, so it is either in memory or in the value log, whose pointers name its version.
@@ -89,6 +89,9 @@ pub struct RebuildSources {
     pub replicas: Vec<Uid>,
     /// The number of complete copies from `replicas` required to recover every acknowledged write.
     pub needed: usize,
+    /// The number of members of the replica set that were removed as dead. They are not in
+    /// `replicas`, but may have held the only other copy of a write.
+    pub dead_replicas: usize,
     /// Nodes outside `replicas` that may also store the key. During rebalancing, the only intact
     /// copy may be on a node that is about to drop it.
     pub extra_nodes: Vec<Uid>,
@@ -109,10 +112,12 @@ impl RebuildSources {
         // A write that counted the corrupt copy toward its quorum is on W replicas of the same
         // region.
         let group = read.group_of(corrupt).or_else(|| read.groups().next())?;
-        let needed = match read.is_readable {
-            true => group.full_sync_quorum(),
-            false => usize::MAX, // the config may lack writes acknowledged under earlier ones
+        let needed = if read.is_readable {
+            group.full_sync_quorum()
+        } else {
+            usize::MAX // the config may lack writes acknowledged under earlier ones
         };
+        let dead_replicas = group.members.len() - group.surviving_members().count();
         let mut counted = replica_sets.read;
         counted.retain(|uid| group.members.contains(uid));
         counted.retain(|uid| *uid != corrupt);
@@ -127,7 +132,13 @@ impl RebuildSources {
             .filter(|uid| !history.is_lost(*uid) && !is_gone(uid))
             .collect();
         let extra_nodes = extra_nodes.into_iter().collect();
-        Some(Self { read_layout: replica_sets.read_layout, replicas: counted, needed, extra_nodes })
+        Some(Self {
+            read_layout: replica_sets.read_layout,
+            replicas: counted,
+            needed,
+            dead_replicas,
+            extra_nodes,
+        })
     }
 }
 
@@ -136,7 +147,7 @@ impl RebuildSources {
 pub struct Rebuild {
     needed: usize,
     complete_copies: usize,
-    /// The number of other replicas.
+    /// The number of other replicas, including those that were removed as dead.
     replicas: usize,
     /// Whether the local copy has been written since it became corrupt.
     has_local_writes: bool,
@@ -167,7 +178,7 @@ impl Rebuild {
         Self {
             needed: sources.needed,
             complete_copies: 0,
-            replicas: sources.replicas.len(),
+            replicas: sources.replicas.len() + sources.dead_replicas,
             has_local_writes: !remaining.clock().is_empty(),
             pending: silent,
             merged: remaining.with_partial(false),
@@ -198,7 +209,7 @@ impl Rebuild {
     }
 
     /// Returns whether the merged copies may be older than an acknowledged write, because another
-    /// replica has lost its copy too.
+    /// replica has lost its copy too or was removed as dead.
     pub fn may_be_outdated(&self) -> bool {
         if self.complete_copies >= self.needed.min(self.replicas) {
             return false;
@@ -269,7 +280,13 @@ mod tests {
 
     fn make_rebuild_sources(counted: &[Uid], needed: usize, extra_nodes: &[Uid]) -> RebuildSources {
         let (counted, extra_nodes) = (counted.to_vec(), extra_nodes.to_vec());
-        RebuildSources { read_layout: LayoutId(1), replicas: counted, needed, extra_nodes }
+        RebuildSources {
+            read_layout: LayoutId(1),
+            replicas: counted,
+            needed,
+            dead_replicas: 0,
+            extra_nodes,
+        }
     }
 
     #[test]
@@ -346,6 +363,30 @@ mod tests {
         assert!(!is_outdated(Some(&new), &new, &corrupt));
         assert!(!is_outdated(Some(&new), &unrelated, &corrupt), "the key has been replaced");
         assert!(!is_outdated(Some(&new), &old, &old) && !is_outdated(None, &old, &old));
+    }
+
+    #[test]
+    fn rebuild_may_be_outdated_if_a_dead_replica_completed_a_write_quorum() {
+        let is_outdated = |n: u8, w: u8| {
+            let default = Keyspace { w, ..sample_keyspace(DEFAULT_KEYSPACE, n) };
+            let mut members = sample_members(&vec![1; usize::from(n) + 1], 1, 0);
+            let replacement = members.pop().unwrap();
+            let first = Layout::genesis("test", members, default).unwrap();
+            let [corrupt, dead] = [0, 1].map(|at: usize| first.members()[at].uid);
+            let id = first.keyspace(DEFAULT_KEYSPACE).unwrap().id();
+            let changes = [Change::Add(replacement), Change::Remove { uid: dead, lost: true }];
+            let next = first.with_changes(&changes, Vec::new(), None).unwrap();
+            let history = History::new(first).with_child(next).unwrap();
+
+            let sources = RebuildSources::for_key(corrupt, &history, id, Token(7)).unwrap();
+            let mut rebuild = Rebuild::new(&sources, Object::corrupt());
+            for &replica in &sources.replicas {
+                rebuild.add_copy(replica, &make_object_with_write(1), true);
+            }
+            rebuild.may_be_outdated()
+        };
+        assert!(is_outdated(3, 1) && is_outdated(3, 2));
+        assert!(!is_outdated(3, 3) && !is_outdated(5, 3));
     }
 
     #[test]
