@@ -38,6 +38,7 @@ impl Shadow {
         let has_stored = |uid: &&Uid| self.keys[key].has_stored(self.index_of(**uid), old);
         let has_quorum = configs
             .iter()
+            .filter(|config| !config.is_retired)
             .flat_map(|config| config.groups())
             .any(|group| group.members.iter().filter(has_stored).count() >= group.w().into());
         if !has_quorum {
