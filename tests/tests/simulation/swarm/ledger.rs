@@ -4,6 +4,7 @@ use super::plan::Workload;
 use super::report::{self, Milestone};
 use crate::simulation::Simulation;
 use kvd::simulation::{Node, now_ms};
+use kvd_core::id::Uid;
 use kvd_core::key::Key;
 use proto::v1::ErrorCode;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +30,8 @@ struct Entry {
     is_deleted: bool,
     /// Whether every copy of that write was on a node that is lost.
     has_no_copy: bool,
+    /// The replicas that had neither the value nor the tombstone when the delete was acknowledged.
+    missed_by: Vec<Uid>,
 }
 
 impl Ledger {
@@ -53,7 +56,15 @@ impl Ledger {
                 if outcome.is_ok() {
                     let key = simulation.stored_key(&keyspace, &name);
                     let (is_deleted, has_no_copy) = (false, false);
-                    self.entries.push(Entry { keyspace, name, key, is_deleted, has_no_copy });
+                    let missed_by = Vec::new();
+                    self.entries.push(Entry {
+                        keyspace,
+                        name,
+                        key,
+                        is_deleted,
+                        has_no_copy,
+                        missed_by,
+                    });
                 }
             }
         }
@@ -70,7 +81,14 @@ impl Ledger {
                 return true;
             }
             entry.is_deleted = true;
-            simulation.delete(via, &entry.keyspace, &entry.name).is_ok()
+            let is_acknowledged = simulation.delete(via, &entry.keyspace, &entry.name).is_ok();
+
+            let mut nodes = simulation.running_nodes();
+            nodes.retain(|node| {
+                entry.is_stored_on(node) && node.store.read(&entry.key).unwrap().is_none()
+            });
+            entry.missed_by = nodes.iter().map(|node| node.uid).collect();
+            is_acknowledged
         });
     }
 
@@ -126,11 +144,12 @@ impl Ledger {
 
 impl Entry {
     /// Returns whether the node's store reflects the latest write. A replica without a record may have
-    /// collected a tombstone.
+    /// collected a tombstone, unless it missed both the put and the delete.
     fn is_stored_on(&self, node: &Node) -> bool {
         let Ok(cluster) = node.cluster() else { return false };
         match node.store.read(&self.key).unwrap() {
             Some(copy) => copy.has_value(now_ms()) != self.is_deleted,
+            None if self.missed_by.contains(&node.uid) => false,
             None => {
                 let (keyspace, token) = (self.key.keyspace(), self.key.token());
                 let settled = cluster.history.configs(keyspace, token).into_iter().next();
