@@ -157,6 +157,46 @@ fn restarts_in_isolation_do_not_hide_a_rollback() {
 }
 
 #[test(long)]
+fn rollback_is_recorded_after_a_failed_attempt_although_the_reporting_peer_is_gone() {
+    for is_start_count_outdated in [false, true] {
+        let mut cluster = start_cluster();
+        run_ok(cluster.kvctl(&["put", "k", "v", "--w", "3"]));
+        let snapshot = copy_node(&cluster, 1);
+        if is_start_count_outdated {
+            assert!(cluster.nodes[1].stop().success());
+            cluster.nodes[1].start();
+            wait_until_all_up(&cluster);
+        }
+        run_ok(cluster.kvctl(&["delete", "k"]));
+        collect_tombstones(&cluster, 0);
+        cluster.nodes.iter_mut().for_each(|node| assert!(node.stop().success()));
+        roll_back(&mut cluster.nodes[1], &snapshot);
+        cluster.nodes[1].start();
+
+        // A directory in place of the temporary file keeps n2 from updating its identity file.
+        let identity = cluster.nodes[1].data_dir.join("identity.toml");
+        let obstacle = identity.with_extension("toml.new");
+        fs::create_dir(&obstacle).unwrap();
+        cluster.nodes[0].start();
+        eventually("the write to fail", || {
+            cluster.nodes[1].log().contains("failed to write").then_some(())
+        });
+        cluster.nodes[0].kill();
+        let get = run(cluster.kvctl_via(1, &["get", "k", "--r", "1"]));
+        assert!(to_string_lossy(&get.stderr).contains("checking its records"), "{get:?}");
+
+        fs::remove_dir(obstacle).unwrap();
+        eventually("n2 to record the loss without any peer", || {
+            fs::read_to_string(&identity).unwrap().contains("lost_data = true").then_some(())
+        });
+        cluster.nodes[0].start();
+        cluster.nodes[2].start();
+        wait_until_recovered(&cluster.nodes[1]);
+        assert_eq!(read(&cluster, "default", "k"), [""; 0]);
+    }
+}
+
+#[test(long)]
 fn wiped_node_does_not_spread_values_from_an_undetected_rollback() {
     let mut cluster = stop_with_n2_rolled_back();
     fs::remove_dir_all(cluster.nodes[2].data_dir.join("store")).unwrap();

@@ -45,6 +45,9 @@ pub const PEER_CALL: Duration = Duration::from_millis(250);
 /// The delay after background work finds the store's write queue full.
 pub const FULL_WRITE_QUEUE: Duration = Duration::from_secs(1);
 
+/// The delay after a failure to persist the data-loss flag.
+pub const DATA_LOSS_FLAG: Duration = Duration::from_secs(1);
+
 /// The delay after an anti-entropy round is aborted during recovery from data loss. The peer may
 /// still be screening its records.
 pub const RECOVERY_ROUND: Duration = Duration::from_secs(3);

@@ -11,7 +11,7 @@ use crate::node::lane::{BATCH_CALLS_MAX, CallReceiver, Lane, PendingCalls, Pendi
 use crate::node::peer::Peer;
 use crate::node::peer::links::BACKGROUND_IDLE_TIMEOUT;
 use crate::node::wire::start_from_wire;
-use crate::node::{Node, clock_monitor};
+use crate::node::{LossEvidence, LossReport, Node, clock_monitor};
 use kvd_core::membership::overlay::SMALL_CLUSTER_HEARTBEAT;
 use kvd_core::membership::peer_clock::PeerClock;
 use kvd_core::membership::sickness;
@@ -392,15 +392,13 @@ impl Link {
     /// state.
     async fn handle_start_report(&self, stamp: &Stamp) -> Result<(), String> {
         if stamp.forgot_starts > 0 {
-            let peer_name = self.node.name_of(self.peer.uid);
-            witness::on_rollback_detected(&self.node, &peer_name, stamp.forgot_starts).await;
+            self.report_loss(LossEvidence::LaterStart(stamp.forgot_starts)).await;
             return Err(
                 "reported that this node's data directory was restored from an older copy".into()
             );
         }
         if stamp.forgot_data {
-            let peer_name = self.node.name_of(self.peer.uid);
-            witness::on_data_loss_detected(&self.node, &peer_name).await;
+            self.report_loss(LossEvidence::LaterWalPosition).await;
             return Err("reported that this node has lost writes".into());
         }
         if !self.peer.mark_confirmed() {
@@ -408,6 +406,11 @@ impl Link {
             witness::on_peer_confirmed(&self.node, &self.peer);
         }
         Ok(())
+    }
+
+    async fn report_loss(&self, evidence: LossEvidence) {
+        let peer_name = self.node.name_of(self.peer.uid);
+        witness::on_loss_reported(&self.node, LossReport { peer_name, evidence }).await;
     }
 
     /// Sends queued calls and heartbeats. Returns when a send fails.

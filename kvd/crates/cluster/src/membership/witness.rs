@@ -6,7 +6,7 @@
 
 use super::position;
 use crate::node::peer::Peer;
-use crate::node::{Cluster, Node};
+use crate::node::{Cluster, LossEvidence, LossReport, Node};
 use crate::store_errors::store_error_to_failure;
 use futures_util::future::join_all;
 use kvd_core::id::{Incarnation, Uid};
@@ -303,65 +303,102 @@ pub fn on_peer_confirmed(node: &Arc<Node>, peer: &Peer) {
     }
 }
 
-/// Handles a peer's report that this node's data directory was restored from an older copy. `later`
-/// is the highest startup count that the peer has recorded for this node.
+/// Handles a peer's report that this node has lost data.
 #[boxed]
-pub async fn on_rollback_detected(node: &Arc<Node>, peer_name: &str, later: u64) {
-    let reported = node.identity.start().count;
-    if reported > later {
-        return; // a stale report from a link opened before the start count was raised
+pub(crate) async fn on_loss_reported(node: &Arc<Node>, report: LossReport) {
+    let Err(error) = record_loss(node, &report).await else { return };
+
+    // The peer may be gone before it can repeat the report, so the node keeps the report itself.
+    // Screening retries it first, which keeps the fence raised until the loss is recorded.
+    if node.identity.unrecorded_loss.lock().replace(report.clone()).is_some() {
+        return;
     }
-    let this = Arc::clone(node);
-    let begun = blocking::spawn(move || {
-        let mut directory = this.identity.lock_directory();
-        let begun = directory.handle_later_start(this.store.damage(), later);
-        begun.map(|incarnation| {
-            this.store.set_incarnation(incarnation);
-            announce_data_loss(&this, &directory);
-        })
-    });
-    match begun.await {
-        Ok(Ok(())) => node.events.add(
-            Level::Critical,
-            format!(
-                "this data directory is an older copy: {peer_name} has seen start {later} of this \
-                 node, but this is start {reported}; starting a new incarnation, and excluding this \
-                 node from read quorums until it is in sync"
-            ),
-        ),
-        Ok(Err(error)) => on_failure_to_record_loss(node, error),
-        Err(_) => {} // the node is shutting down
+    node.fence().require_screening();
+    node.read_eligibility.revoke();
+    node.admission.changed.notify_one();
+
+    let cause = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
+    let message = format!(
+        "cannot record the data loss that {} reported: {error}{cause}; this node rejects client \
+         requests until a retry succeeds; check that the disk is writable and not full",
+        report.peer_name
+    );
+    node.events.add(Level::Critical, message);
+}
+
+/// Retries a loss report that could not be recorded, and returns whether there was one.
+#[boxed]
+pub async fn retry_unrecorded_loss(node: &Arc<Node>) -> bool {
+    let Some(report) = node.identity.unrecorded_loss.lock().clone() else { return false };
+    if record_loss(node, &report).await.is_ok() {
+        node.identity.unrecorded_loss.lock().take_if(|pending| *pending == report);
+    }
+    true
+}
+
+async fn record_loss(node: &Arc<Node>, report: &LossReport) -> Result<(), DirectoryError> {
+    match report.evidence {
+        LossEvidence::LaterStart(later) => record_rollback(node, &report.peer_name, later).await,
+        LossEvidence::LaterWalPosition => record_lost_writes(node, &report.peer_name).await,
     }
 }
 
-/// Handles a peer's report that this node has lost writes: the peer has recorded a higher WAL
-/// position for this node than the node recovered at startup.
-///
-/// Either the data directory was restored from a copy taken while the node was running, or the tail
-/// of the WAL was lost.
-#[boxed]
-pub async fn on_data_loss_detected(node: &Arc<Node>, peer_name: &str) {
+/// Records that this node's data directory was restored from an older copy. `later` is the highest
+/// startup count that the peer has recorded for this node.
+async fn record_rollback(
+    node: &Arc<Node>,
+    peer_name: &str,
+    later: u64,
+) -> Result<(), DirectoryError> {
+    let reported = node.identity.start().count;
+    if reported > later {
+        return Ok(()); // a stale report from a link opened before the start count was raised
+    }
+
     let this = Arc::clone(node);
-    let noted = blocking::spawn(move || {
+    let recorded = blocking::spawn(move || {
         let mut directory = this.identity.lock_directory();
-        let noted = directory.handle_later_log_position(this.store.damage());
-        if matches!(noted, Ok(true)) {
+        let incarnation = directory.handle_later_start(this.store.damage(), later)?;
+        this.store.set_incarnation(incarnation);
+        announce_data_loss(&this, &directory);
+        Ok(())
+    });
+    let Ok(recorded) = recorded.await else { return Ok(()) }; // the node is shutting down
+    recorded?;
+
+    let message = format!(
+        "this data directory is an older copy: {peer_name} has seen start {later} of this node, \
+         but this is start {reported}; starting a new incarnation, and excluding this node from \
+         read quorums until it is in sync"
+    );
+    node.events.add(Level::Critical, message);
+    Ok(())
+}
+
+/// Records that this node recovered less of its WAL than it had reported to a peer. Either the data
+/// directory was restored from a copy taken while the node was running, or the tail of the WAL was
+/// lost.
+async fn record_lost_writes(node: &Arc<Node>, peer_name: &str) -> Result<(), DirectoryError> {
+    let this = Arc::clone(node);
+    let recorded = blocking::spawn(move || {
+        let mut directory = this.identity.lock_directory();
+        let is_new = directory.handle_later_log_position(this.store.damage())?;
+        if is_new {
             announce_data_loss(&this, &directory);
         }
-        noted
+        Ok(is_new)
     });
-    match noted.await {
-        Ok(Ok(true)) => node.events.add(
-            Level::Critical,
-            format!(
-                "this node lost writes that were on its disk: {peer_name} has seen a later WAL \
-                 position than was recovered. The data directory may be a copy taken while the \
-                 node was running. This node is excluded from read quorums until it is in sync"
-            ),
-        ),
-        Ok(Ok(false)) | Err(_) => {} // already recorded, or the node is shutting down
-        Ok(Err(error)) => on_failure_to_record_loss(node, error),
+    let Ok(is_new) = recorded.await else { return Ok(()) }; // the node is shutting down
+
+    if is_new? {
+        let message = format!(
+            "this node lost writes that were on its disk: {peer_name} has seen a later WAL \
+             position than was recovered. The data directory may be a copy taken while the node \
+             was running. This node is excluded from read quorums until it is in sync"
+        );
+        node.events.add(Level::Critical, message);
     }
+    Ok(())
 }
 
 /// Fences this node's records and then admits the loss, after which peers accept its messages again.
@@ -371,18 +408,6 @@ fn announce_data_loss(node: &Node, directory: &DataDirectory) {
     node.read_eligibility.revoke();
     node.identity.refresh_start(directory);
     node.admission.changed.notify_one();
-}
-
-/// Excludes this node from read quorums without announcing the loss. The peer therefore keeps rejecting
-/// the node, and each rejection starts another attempt to record the loss.
-fn on_failure_to_record_loss(node: &Node, error: DirectoryError) {
-    node.read_eligibility.revoke();
-    tracing::error!(
-        %error,
-        cause = error.source().map(tracing::field::display),
-        "failed to persist the data-loss flag, so peers reject this node until a retry succeeds; \
-         check that the disk is writable and not full"
-    );
 }
 
 /// Discards the progress of this node's recovery. Must be called before screening removes a record,

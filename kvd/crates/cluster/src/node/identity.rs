@@ -7,6 +7,22 @@ use kvd_storage::identity::DataDirectory;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+/// A peer's report that this node has lost data.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct LossReport {
+    pub peer_name: String,
+    pub evidence: LossEvidence,
+}
+
+/// The part of a peer's records that shows a loss.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LossEvidence {
+    /// The peer has recorded this start count, which the node's own count does not exceed.
+    LaterStart(u64),
+    /// The peer has recorded a higher WAL position than the node recovered at startup.
+    LaterWalPosition,
+}
+
 /// A node's data directory and its startup record (startup count and incarnation). The startup
 /// record is included in every message to a peer.
 pub struct Identity {
@@ -14,6 +30,8 @@ pub struct Identity {
     start: ArcSwap<StartAnnouncement>,
     /// Whether no neighbor has checked the announced WAL position yet.
     pub(crate) is_position_pinned: AtomicBool,
+    /// A reported loss that could not be written to the data directory yet.
+    pub(crate) unrecorded_loss: Mutex<Option<LossReport>>,
 }
 
 impl Identity {
@@ -23,6 +41,7 @@ impl Identity {
             start: ArcSwap::from_pointee(directory.start()),
             directory: Mutex::new(directory),
             is_position_pinned: AtomicBool::new(false),
+            unrecorded_loss: Mutex::default(),
         }
     }
 

@@ -40,6 +40,7 @@ pub mod wire;
 pub use cluster::{Cluster, KnownLayouts, Layouts, Locality, SplitPeer};
 pub(crate) use cluster::{Sighting, Voter};
 pub use identity::Identity;
+pub(crate) use identity::{LossEvidence, LossReport};
 pub use loss::LatestLoss;
 pub use paxos::PaxosState;
 pub use process::Process;

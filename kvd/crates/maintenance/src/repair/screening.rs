@@ -94,6 +94,11 @@ impl Screener {
                 since = node.fence().wait_for_screening() => since,
                 () = clock::sleep_until_tick(CHECK_INTERVAL), if needs_check => continue,
             };
+            // Screening depends on the recorded time of the loss.
+            if witness::retry_unrecorded_loss(node).await {
+                tokio::time::sleep(backoff::DATA_LOSS_FLAG).await;
+                continue;
+            }
             if node.cluster().is_err() {
                 tokio::time::sleep(backoff::PEER_CALL).await; // until a peer has sent the layout
                 continue;
