@@ -105,6 +105,29 @@ fn backup_is_selected_by_time_and_by_keyspace() {
 }
 
 #[test]
+fn restore_of_an_incomplete_backup_suggests_the_newest_complete_one() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let back_up = |cluster: &Cluster, value: &str| {
+        run_kvctl_ok(cluster, &format!("put k {value}"));
+        create_backup(cluster, dir.path(), &[])
+    };
+    back_up(&cluster, "oldest");
+    back_up(&cluster, "complete");
+    back_up(&Cluster::start(1), "foreign");
+    mark_incomplete(&back_up(&cluster, "incomplete"));
+
+    let restore = format!("backup restore {} --yes", dir.path().display());
+    let refused = run_kvctl(&cluster, &restore);
+    assert_exit_code(&refused, 8);
+    let error = to_string_lossy(&refused.stderr);
+    let (_, advice) = error.split_once("newest complete backup with ").expect(&error);
+    let (suggested_flag, _) = advice.split_once(',').expect(&error);
+
+    run_kvctl_ok(&cluster, &format!("{restore} {suggested_flag}"));
+    assert_stored_values(&cluster, "default", "k", &[("complete", 0)]);
+}
+
+#[test]
 fn restore_changes_only_the_selected_keys() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
     run_all(&cluster, "keyspaces create groups --n 1 --group-by /; keyspaces create other --n 1");

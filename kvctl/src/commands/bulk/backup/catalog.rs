@@ -90,8 +90,13 @@ impl StoredBackup {
     }
 
     /// Fails if the backup is incomplete. `can_force` is true if the error should suggest
-    /// `--force=incomplete`.
-    pub(super) fn check_complete(&self, exit: Exit, can_force: bool) -> Result<(), Failure> {
+    /// `--force=incomplete`. `alternative` is a complete backup that the error should suggest.
+    pub(super) fn check_complete(
+        &self,
+        exit: Exit,
+        can_force: bool,
+        alternative: Option<&StoredBackup>,
+    ) -> Result<(), Failure> {
         let Manifest { missing, cluster, .. } = &self.manifest;
         if self.manifest.coverage() != Coverage::Incomplete {
             return Ok(());
@@ -101,7 +106,12 @@ impl StoredBackup {
         if !missing.is_empty() {
             reason += &format!("; damaged or unavailable nodes: {}", missing.join(", "));
         }
-        let mut advice = "choose a complete backup with --backup".to_owned();
+        let mut advice = match alternative {
+            Some(complete) => {
+                format!("choose the newest complete backup with --backup {}", quoted(&complete.id))
+            }
+            None => "choose a complete backup with --backup".to_owned(),
+        };
         if can_force {
             advice += ", or accept that keys may be missing or stale\n";
             advice += &advice::format_rerun_command("--force=incomplete");
@@ -256,6 +266,22 @@ impl Catalog {
             }
         }
         Ok(found)
+    }
+
+    /// Returns the newest complete backup of the same cluster if `stored` is incomplete. The result is
+    /// only a suggestion, so storage errors are ignored.
+    pub(super) fn find_complete_alternative(
+        &self,
+        stored: &StoredBackup,
+        query: &BackupQuery,
+    ) -> Option<StoredBackup> {
+        if stored.manifest.coverage() != Coverage::Incomplete {
+            return None;
+        }
+        let preferred_cluster = Some(stored.manifest.cluster_id.clone());
+        let query =
+            BackupQuery { name: None, skips_incomplete: true, preferred_cluster, ..query.clone() };
+        self.find(&query).ok()
     }
 
     /// Returns whether the location is the directory of one backup rather than a directory of

@@ -43,7 +43,7 @@ pub(super) async fn run(settings: &Settings, selector: BackupSelector) -> Result
     stored.warn_about_omitted_regions(settings);
     let accepted = match selector.force {
         Some(BackupCheck::Incomplete) => Ok(()),
-        Some(BackupCheck::Local) | None => stored.check_complete(Exit::NegativeResult, true),
+        Some(BackupCheck::Local) | None => stored.check_complete(Exit::NegativeResult, true, None),
     };
     let files = stored.manifest.files().count();
     let bytes = stored.manifest.file_bytes();

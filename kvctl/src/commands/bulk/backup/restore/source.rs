@@ -33,22 +33,23 @@ pub(super) async fn select_backup(
 
     let (unmuted, is_exact) = (Settings { quiet: false, ..settings.clone() }, args.exact);
     let location = quoted(&args.which.dir.to_string_lossy());
-    let (stored, selector) = run_blocking(move || {
+    let (stored, selector, alternative) = run_blocking(move || {
         let stored = if query.name.is_some() {
             catalog.find(&query)?
         } else if catalog.is_single_backup()? {
-            return Ok((catalog.find(&query)?, location));
+            return Ok((catalog.find(&query)?, location, None));
         } else {
             select_newest(&unmuted, &catalog, &query, is_exact)?
         };
         let selector = format!("{location} --backup {}", quoted(&stored.id));
-        Ok((stored, selector))
+        let alternative = catalog.find_complete_alternative(&stored, &query);
+        Ok((stored, selector, alternative))
     })
     .await?;
 
     stored.print_warnings(settings);
     if !is_forced {
-        stored.check_complete(Exit::Refused, !args.exact)?;
+        stored.check_complete(Exit::Refused, !args.exact, alternative.as_ref())?;
     }
     let advice = "choose an earlier backup with --backup, or an intact keyspace with --keyspace";
     verify::require_intact(&stored, advice).await?;
