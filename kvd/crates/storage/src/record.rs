@@ -189,7 +189,7 @@ pub struct VerifiedRecord {
 /// Verifies the checksum of `record` and parses its header, without decoding the object.
 pub fn verify(stored_key: &[u8], mut record: Bytes) -> Result<VerifiedRecord, BadRecord> {
     if record.len() < HEADER_BYTES {
-        return Err(BadRecord::Format);
+        return Err(if record == LOST_RECORD { BadRecord::Missing } else { BadRecord::Format });
     }
     let partial = match record.get_u8() {
         FORMAT => 0,
@@ -558,6 +558,11 @@ mod tests {
         for partial in [sample_object(), Object::corrupt()].map(|copy| copy.with_partial(true)) {
             assert_eq!(decode(&sample_key(), encode(&sample_key(), &partial).into()), Ok(partial));
         }
+    }
+
+    #[test]
+    fn lost_record_is_reported_as_missing() {
+        assert_eq!(decode(&sample_key(), LOST_RECORD.into()), Err(BadRecord::Missing));
     }
 
     #[test]
