@@ -184,6 +184,10 @@ fn rollback_is_recorded_after_a_failed_attempt_although_the_reporting_peer_is_go
         cluster.nodes[0].kill();
         let get = run(cluster.kvctl_via(1, &["get", "k", "--r", "1"]));
         assert!(to_string_lossy(&get.stderr).contains("checking its records"), "{get:?}");
+        eventually("the status to name the cause", || {
+            let status = to_string_lossy(&run(cluster.kvctl_via(1, &["status"])).stdout);
+            status.contains("n2 cannot record a data loss").then_some(())
+        });
 
         fs::remove_dir(obstacle).unwrap();
         eventually("n2 to record the loss without any peer", || {

@@ -309,7 +309,7 @@ pub(crate) async fn on_loss_reported(node: &Arc<Node>, report: LossReport) {
     let Err(error) = record_loss(node, &report).await else { return };
 
     // The peer may be gone before it can repeat the report, so the node keeps the report itself.
-    // Screening retries it first, which keeps the fence raised until the loss is recorded.
+    // Screening begins by retrying the write, so the fence stays raised until the loss is recorded.
     if node.identity.unrecorded_loss.lock().replace(report.clone()).is_some() {
         return;
     }
@@ -317,16 +317,18 @@ pub(crate) async fn on_loss_reported(node: &Arc<Node>, report: LossReport) {
     node.read_eligibility.revoke();
     node.admission.changed.notify_one();
 
-    let cause = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
+    let cause = error.source().map(tracing::field::display);
+    tracing::error!(%error, cause, "failed to persist the data-loss flag");
     let message = format!(
-        "cannot record the data loss that {} reported: {error}{cause}; this node rejects client \
-         requests until a retry succeeds; check that the disk is writable and not full",
+        "{} reported that this node has lost data, but the node cannot record the loss ({error}). \
+         It rejects client requests, and retries the write every second. Check that the disk is \
+         writable and not full. Do not restart the node, because it would forget the report",
         report.peer_name
     );
     node.events.add(Level::Critical, message);
 }
 
-/// Retries a loss report that could not be recorded, and returns whether there was one.
+/// Makes another attempt to record a reported loss. Returns `false` if no report was pending.
 #[boxed]
 pub async fn retry_unrecorded_loss(node: &Arc<Node>) -> bool {
     let Some(report) = node.identity.unrecorded_loss.lock().clone() else { return false };

@@ -17,7 +17,7 @@ pub(crate) struct LossReport {
 /// The part of a peer's records that shows a loss.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LossEvidence {
-    /// The peer has recorded this start count, which the node's own count does not exceed.
+    /// The peer has already recorded this start count, which is at least the node's current count.
     LaterStart(u64),
     /// The peer has recorded a higher WAL position than the node recovered at startup.
     LaterWalPosition,
@@ -55,6 +55,11 @@ impl Identity {
     /// identity file.
     pub fn lock_directory(&self) -> MutexGuard<'_, DataDirectory> {
         self.directory.lock()
+    }
+
+    /// Returns whether a peer has reported a loss that is not in the data directory yet.
+    pub fn has_unrecorded_loss(&self) -> bool {
+        self.unrecorded_loss.lock().is_some()
     }
 
     /// Refreshes the cached startup record after the identity stored in `directory` has changed.

@@ -7,6 +7,7 @@ use crate::repair::partitions::hint_totals_to_wire;
 use crate::repair::scheduler::RepairScheduler;
 use kvd_cluster::membership::addresses::describe_dns_failure;
 use kvd_cluster::membership::monitor::list_link_faults;
+use kvd_cluster::node::Node;
 use kvd_cluster::node::recovered_to_wire;
 use kvd_runtime::{platform, simulation, threads};
 use kvd_storage::Store;
@@ -104,12 +105,18 @@ pub fn collect_node_stats(
             .into_iter()
             .chain(dns_failure)
             .chain(node.store.reserve_problem())
+            .chain(describe_unrecorded_loss(node))
             .collect(),
         overload: stats.overload.get().unwrap_or_default(),
         certificate_expires_at_ms: certs::find_overdue_expiry(node).unwrap_or(0),
         stuck: rebalancer.prolonged_stall(),
         hot: cluster.as_ref().map(|cluster| hot::build_hot_key_report(cluster)),
     }
+}
+
+fn describe_unrecorded_loss(node: &Node) -> Option<String> {
+    let problem = "cannot record a data loss, because its data directory is not writable";
+    node.identity.has_unrecorded_loss().then(|| problem.to_owned())
 }
 
 /// Returns `None` in a simulation, whose messages must not depend on the real process.
