@@ -105,26 +105,38 @@ fn backup_is_selected_by_time_and_by_keyspace() {
 }
 
 #[test]
-fn restore_of_an_incomplete_backup_suggests_the_newest_complete_one() {
+fn restore_of_an_incomplete_backup_suggests_the_previous_complete_one() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
-    let back_up = |cluster: &Cluster, value: &str| {
+    let other_cluster = Cluster::start(1);
+    let back_up = |cluster: &Cluster, value: &str, flags: &[&str]| {
         run_kvctl_ok(cluster, &format!("put k {value}"));
-        create_backup(cluster, dir.path(), &[])
+        create_backup(cluster, dir.path(), flags)
     };
-    back_up(&cluster, "oldest");
-    back_up(&cluster, "complete");
-    back_up(&Cluster::start(1), "foreign");
-    mark_incomplete(&back_up(&cluster, "incomplete"));
+    let assert_advice_restores = |selection: &str, expected: &str| {
+        let restore = format!("backup restore {} --yes", dir.path().display());
+        let refused = run_kvctl(&cluster, &format!("{restore}{selection}"));
+        assert_exit_code(&refused, 8);
+        let error = to_string_lossy(&refused.stderr);
+        let (_, advice) = error.split_once("previous complete backup with ").expect(&error);
+        let (suggested_flag, _) = advice.split_once(',').expect(&error);
 
-    let restore = format!("backup restore {} --yes", dir.path().display());
-    let refused = run_kvctl(&cluster, &restore);
-    assert_exit_code(&refused, 8);
-    let error = to_string_lossy(&refused.stderr);
-    let (_, advice) = error.split_once("newest complete backup with ").expect(&error);
-    let (suggested_flag, _) = advice.split_once(',').expect(&error);
+        run_kvctl_ok(&cluster, &format!("{restore} {suggested_flag}"));
+        assert_stored_values(&cluster, "default", "k", &[(expected, 0)]);
+    };
+    for cluster in [&cluster, &other_cluster] {
+        run_kvctl_ok(cluster, "keyspaces create other --n 1");
+    }
+    back_up(&cluster, "oldest", &[]);
+    back_up(&cluster, "complete", &[]);
+    back_up(&cluster, "one-keyspace", &["-k", "default"]);
+    back_up(&other_cluster, "foreign", &[]);
+    let incomplete = back_up(&cluster, "incomplete", &[]);
+    mark_incomplete(&incomplete);
+    assert_advice_restores("", "complete");
 
-    run_kvctl_ok(&cluster, &format!("{restore} {suggested_flag}"));
-    assert_stored_values(&cluster, "default", "k", &[("complete", 0)]);
+    back_up(&cluster, "later", &[]);
+    let name = incomplete.file_name().unwrap().display();
+    assert_advice_restores(&format!(" --backup {name}"), "complete");
 }
 
 #[test]

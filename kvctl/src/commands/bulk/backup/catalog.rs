@@ -89,6 +89,15 @@ impl StoredBackup {
         Some(self)
     }
 
+    /// Returns whether this is a complete backup of the cluster and keyspaces that `other` covers.
+    fn can_replace(&self, other: &Self) -> bool {
+        let (own, other) = (&self.manifest, &other.manifest);
+        let contains = |name: &str| own.keyspaces.iter().any(|kept| kept.policy.name == name);
+        own.coverage() != Coverage::Incomplete
+            && own.cluster_id == other.cluster_id
+            && other.keyspaces.iter().all(|keyspace| contains(&keyspace.policy.name))
+    }
+
     /// Fails if the backup is incomplete. `can_force` is true if the error should suggest
     /// `--force=incomplete`. `alternative` is a complete backup that the error should suggest.
     pub(super) fn check_complete(
@@ -108,7 +117,10 @@ impl StoredBackup {
         }
         let mut advice = match alternative {
             Some(complete) => {
-                format!("choose the newest complete backup with --backup {}", quoted(&complete.id))
+                format!(
+                    "choose the previous complete backup with --backup {}",
+                    quoted(&complete.id)
+                )
             }
             None => "choose a complete backup with --backup".to_owned(),
         };
@@ -268,20 +280,22 @@ impl Catalog {
         Ok(found)
     }
 
-    /// Returns the newest complete backup of the same cluster if `stored` is incomplete. The result is
-    /// only a suggestion, so storage errors are ignored.
+    /// If `stored` is incomplete, returns the last complete backup before it that has the same
+    /// cluster and keyspaces. The result is only a suggestion, so storage errors are ignored.
     pub(super) fn find_complete_alternative(
         &self,
         stored: &StoredBackup,
-        query: &BackupQuery,
+        keyspace: Option<&str>,
     ) -> Option<StoredBackup> {
         if stored.manifest.coverage() != Coverage::Incomplete {
             return None;
         }
-        let preferred_cluster = Some(stored.manifest.cluster_id.clone());
-        let query =
-            BackupQuery { name: None, skips_incomplete: true, preferred_cluster, ..query.clone() };
-        self.find(&query).ok()
+
+        let history = self.read_history().ok()?;
+        let earlier_ids = history.ids.iter().rev().skip_while(|id| **id != stored.id);
+        earlier_ids
+            .filter_map(|id| self.read(id).ok()?.filter_by_keyspace(keyspace))
+            .find(|earlier| earlier.can_replace(stored))
     }
 
     /// Returns whether the location is the directory of one backup rather than a directory of

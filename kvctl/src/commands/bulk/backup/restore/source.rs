@@ -42,7 +42,7 @@ pub(super) async fn select_backup(
             select_newest(&unmuted, &catalog, &query, is_exact)?
         };
         let selector = format!("{location} --backup {}", quoted(&stored.id));
-        let alternative = catalog.find_complete_alternative(&stored, &query);
+        let alternative = catalog.find_complete_alternative(&stored, query.keyspace.as_deref());
         Ok((stored, selector, alternative))
     })
     .await?;
