@@ -2,6 +2,7 @@
 
 mod backup;
 mod bench;
+mod bulk;
 mod clients;
 mod cluster;
 mod data;
@@ -29,6 +30,7 @@ mod watch;
 use crate::args::units::parse_duration;
 pub(crate) use backup::*;
 pub(crate) use bench::*;
+pub(crate) use bulk::*;
 pub(crate) use clients::*;
 pub(crate) use cluster::*;
 pub(crate) use data::*;

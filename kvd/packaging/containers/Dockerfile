@@ -1,4 +1,4 @@
-# Run from the repository root: docker build -f kvd/packaging/containers/Dockerfile -t kvd:0.11.0 .
+# Run from the repository root: docker build -f kvd/packaging/containers/Dockerfile -t kvd:0.12.0 .
 ARG BUILD_IMAGE=rust:1.100-slim-bookworm
 ARG RUNTIME_IMAGE=debian:bookworm-slim
 

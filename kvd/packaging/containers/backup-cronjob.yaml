@@ -22,7 +22,7 @@ spec:
             seccompProfile: { type: RuntimeDefault }
           containers:
             - name: kvctl
-              image: kvd:0.11.0
+              image: kvd:0.12.0
               imagePullPolicy: IfNotPresent
               securityContext:
                 allowPrivilegeEscalation: false

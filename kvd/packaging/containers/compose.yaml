@@ -4,7 +4,7 @@
 name: kvd
 
 x-node: &node
-  image: &image kvd:0.11.0
+  image: &image kvd:0.12.0
   pull_policy: never
   restart: unless-stopped
   stop_grace_period: 1m

@@ -45,7 +45,7 @@ spec:
     seccompProfile: { type: RuntimeDefault }
   containers:
     - name: kvctl
-      image: kvd:0.11.0
+      image: kvd:0.12.0
       imagePullPolicy: IfNotPresent
       securityContext:
         allowPrivilegeEscalation: false
@@ -91,7 +91,7 @@ spec:
               labelSelector: { matchLabels: { app: kvd } }
       containers:
         - name: kvd
-          image: kvd:0.11.0
+          image: kvd:0.12.0
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

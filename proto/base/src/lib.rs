@@ -15,7 +15,7 @@ pub mod ttl;
 pub mod value_type;
 
 /// The highest protocol level that this build supports. See `docs/operations/upgrades.md`.
-pub const PROTOCOL_LEVEL: u32 = 12;
+pub const PROTOCOL_LEVEL: u32 = 13;
 
 /// The maximum size of a key, in bytes.
 pub const KEY_BYTES_MAX: usize = 4 * 1024;

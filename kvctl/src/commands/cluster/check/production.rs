@@ -16,7 +16,8 @@ use std::time::Duration;
 type Release = (u32, u32);
 
 /// The protocol levels of the earlier releases that can be capped.
-const EARLIER_RELEASES: [(Release, u32); 3] = [((0, 8), 9), ((0, 9), 10), ((0, 10), 11)];
+const EARLIER_RELEASES: [(Release, u32); 4] =
+    [((0, 8), 9), ((0, 9), 10), ((0, 10), 11), ((0, 11), 12)];
 
 /// Fetches the data for `rule`, and returns its finding, if any.
 pub(super) async fn review(
