@@ -1,6 +1,6 @@
 //! Arguments of the commands that read and write keys.
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use proto::ttl;
 use std::ffi::OsString;
 use std::path::PathBuf;

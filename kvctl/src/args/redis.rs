@@ -1,26 +1,28 @@
 //! Command-line arguments for `kvctl redis`.
 
 use super::ProposeOptions;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RedisCommand {
     /// Create a Redis database for session, cache, lock and rate-limit libraries
     ///
-    /// Creates a linearizable keyspace, unless it exists, and maps it with --scripts,
-    /// --multi-key-scripts and --non-atomic-multi. A command then needs a majority of its key's
-    /// replicas, and commands and scripts with several keys are atomic only per key.
+    /// Creates a linearizable keyspace, unless it exists, and maps it with --scripts. A command then
+    /// needs a majority of its key's replicas. Commands, transactions and scripts with several keys
+    /// cannot be atomic, so you must either reject them with --atomic-only, or allow them with
+    /// --non-atomic-multi, --multi-key-scripts or both.
     #[command(
-        after_help = "Examples:\n  kvctl redis create 5 app --dry-run\n  kvctl redis create 5 app --concurrent-keys --dry-run"
+        after_help = "Examples:\n  kvctl redis create 5 app --atomic-only --dry-run\n  kvctl redis create 5 app --non-atomic-multi --multi-key-scripts --concurrent-keys --dry-run"
     )]
     Create(RedisCreateArgs),
     /// List the Redis databases and their keyspaces
     #[command(after_help = "Examples:\n  kvctl redis list\n  kvctl redis list -o json")]
     List,
-    /// Map a Redis database to a last-write-wins or linearizable keyspace, replacing any earlier
-    /// mapping and its options
+    /// Map a Redis database to a last-write-wins or linearizable keyspace
+    ///
+    /// If the database is already mapped, repeat each of its flags, or remove it with --without.
     #[command(
-        after_help = "Examples:\n  kvctl redis map 0 counters --scripts --yes\n  kvctl redis map 0 counters --scripts --non-atomic-multi --dry-run"
+        after_help = "Examples:\n  kvctl redis map 0 counters --scripts --yes\n  kvctl redis map 0 counters --scripts --non-atomic-multi --dry-run\n  kvctl redis map 0 counters --without scripts --dry-run"
     )]
     Map(RedisMapArgs),
     /// Remove the mapping of a Redis database, keeping its data
@@ -38,6 +40,7 @@ pub(crate) enum RedisCommand {
 }
 
 #[derive(Debug, Args)]
+#[command(mut_arg("multi_key_scripts", |flag| flag.requires("scripts")))]
 pub(crate) struct RedisMapArgs {
     /// Database number, from 0 to 255
     #[arg(value_name = "DATABASE")]
@@ -45,10 +48,6 @@ pub(crate) struct RedisMapArgs {
     /// Keyspace that stores the database
     #[arg(value_name = "KEYSPACE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub name: String,
-    /// Allow MSET, DEL, UNLINK and transactions with several keys. These commands and WATCH are
-    /// atomic per key, not across keys
-    #[arg(long)]
-    pub non_atomic_multi: bool,
     /// Allow conditions such as SET NX in a last-write-wins keyspace. Concurrent writes can all
     /// succeed, so this suits session IDs but is unsafe for locks
     #[arg(long)]
@@ -56,15 +55,11 @@ pub(crate) struct RedisMapArgs {
     /// Allow Lua scripts with one key in a linearizable keyspace
     #[arg(long)]
     pub scripts: bool,
-    /// Allow scripts with several keys. Such a script is retried or fails if another client changes
-    /// one of its keys, but it is not atomic and can be partially applied
-    #[arg(long, requires = "scripts")]
-    pub multi_key_scripts: bool,
-    /// Run commands for different keys concurrently within a pipeline or transaction. Each key's
-    /// commands and all replies stay in order, but writes to different keys can take effect out of order
-    #[arg(long)]
-    pub concurrent_keys: bool,
-
+    #[command(flatten)]
+    pub several_keys: SeveralKeysFlags,
+    /// Remove these flags from the database's current mapping
+    #[arg(long, value_enum, value_name = "FLAG", value_delimiter = ',')]
+    pub without: Vec<RedisFlag>,
     #[command(flatten)]
     pub propose: ProposeOptions,
 }
@@ -77,10 +72,46 @@ pub(crate) struct RedisCreateArgs {
     /// Keyspace to create
     #[arg(value_name = "KEYSPACE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub name: String,
+    /// Reject commands, transactions and scripts with several keys. Many libraries ignore such
+    /// errors, so check `kvctl clients` for rejections
+    #[arg(long, conflicts_with_all = ["non_atomic_multi", "multi_key_scripts"])]
+    pub atomic_only: bool,
+    #[command(flatten)]
+    pub several_keys: SeveralKeysFlags,
+    #[command(flatten)]
+    pub propose: ProposeOptions,
+}
+
+// The flags of `redis create` and `redis map` that weaken the guarantees across keys.
+#[derive(Debug, Args)]
+pub(crate) struct SeveralKeysFlags {
+    /// Allow MSET, DEL, UNLINK, RENAME and transactions with several keys. Other clients can see
+    /// such a command partially applied, and a failure can leave it so
+    #[arg(long)]
+    pub non_atomic_multi: bool,
+    /// Allow scripts with several keys. Such a script is retried or fails if another client changes
+    /// one of its keys, but it is not atomic and can be partially applied
+    #[arg(long)]
+    pub multi_key_scripts: bool,
     /// Run commands for different keys concurrently within a pipeline or transaction. Each key's
     /// commands and all replies stay in order, but writes to different keys can take effect out of order
     #[arg(long)]
     pub concurrent_keys: bool,
-    #[command(flatten)]
-    pub propose: ProposeOptions,
+}
+
+/// A flag of a Redis database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum RedisFlag {
+    NonAtomicMulti,
+    WeakConditions,
+    Scripts,
+    MultiKeyScripts,
+    ConcurrentKeys,
+}
+
+impl std::fmt::Display for RedisFlag {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let value = self.to_possible_value().expect("no flag is hidden from clap");
+        formatter.write_str(value.get_name())
+    }
 }

@@ -14,6 +14,12 @@ pub struct DevRedisFlags {
     /// base port is 7400, free ports if it is 0, and otherwise the ports after the cluster's other ports.
     #[arg(id = "redis_port", long = "redis-port", value_name = "PORT", requires = "redis", value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
+    /// Allow commands and transactions with several keys in database 0. They are not atomic.
+    #[arg(long, requires = "redis")]
+    pub non_atomic_multi: bool,
+    /// Allow scripts with several keys in database 0. They are not atomic.
+    #[arg(long, requires = "redis")]
+    pub multi_key_scripts: bool,
 }
 
 /// Checks the address of the Redis port. `may_be_public` indicates that the node either uses TLS,

@@ -7,6 +7,7 @@ use super::tls::CertDir;
 use super::wan::{self, Wan};
 use super::{ports, redis};
 use crate::config::DevClusterFlags;
+use crate::config::redis::DevRedisFlags;
 use futures_util::future::join_all;
 use kvd_runtime::clock;
 use kvd_runtime::stderr::print_line;
@@ -36,6 +37,7 @@ pub(super) struct Nodes {
     pub(super) logs: NodeLogs,
     /// The running nodes, by their index in the settings.
     pub(super) processes: BTreeMap<usize, NodeProcess>,
+    pub(super) redis_flags: DevRedisFlags,
     wan: Option<Wan>,
     dial: Dial,
     developer_mode: bool,
@@ -67,6 +69,7 @@ impl Nodes {
             certs,
             logs: NodeLogs::new(),
             processes: BTreeMap::new(),
+            redis_flags: flags.redis.clone(),
             wan,
             dial: Dial { tls, from: None },
             developer_mode,

@@ -158,5 +158,5 @@ async fn prepare_redis(nodes: &Nodes, views: &Views) -> anyhow::Result<()> {
     let members = list_live_members(nodes, views);
     let clients: Vec<Client> =
         members.iter().filter_map(|index| nodes.processes.get(index)?.client.clone()).collect();
-    redis::prepare_databases(&clients, START_TIMEOUT).await
+    redis::prepare_databases(&clients, &nodes.redis_flags, START_TIMEOUT).await
 }

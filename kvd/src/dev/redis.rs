@@ -5,7 +5,7 @@ use super::settings::Settings;
 use crate::config::redis::DevRedisFlags;
 use anyhow::Context;
 use proto::client::Client;
-use proto::v1::change::Change::{CreateKeyspace, MapRedisDatabase};
+use proto::v1::change::Change::{self as ChangeKind, CreateKeyspace, MapRedisDatabase};
 use proto::v1::{
     ApplyPlanRequest, Change, Conflicts, GetLayoutRequest, Keyspace, LayoutView, MakePlanRequest,
     Mode, RedisDatabase,
@@ -62,17 +62,23 @@ pub(super) fn check_available(address: SocketAddr) -> anyhow::Result<()> {
     })
 }
 
-/// Creates the databases unless some are already mapped, and waits until every node has them.
-pub(super) async fn prepare_databases(clients: &[Client], timeout: Duration) -> anyhow::Result<()> {
+/// Creates the databases unless some are already mapped, adds the requested flags to database 0, and
+/// waits until every node has the result.
+pub(super) async fn prepare_databases(
+    clients: &[Client],
+    flags: &DevRedisFlags,
+    timeout: Duration,
+) -> anyhow::Result<()> {
     let deadline = kvd_runtime::clock::now() + timeout;
     for (index, client) in clients.iter().enumerate() {
         loop {
             let layout = client.admin().get_layout(GetLayoutRequest {}).await?.into_inner();
-            if !layout.redis_databases.is_empty() {
+            let changes = list_missing_changes(&layout, flags)?;
+            if changes.is_empty() {
                 break;
             }
             // A plan fails until the nodes have activated the protocol level and agree on the layout.
-            let result = if index == 0 { map_databases(client, &layout).await } else { Ok(()) };
+            let result = if index == 0 { apply_changes(client, changes).await } else { Ok(()) };
             if kvd_runtime::clock::now() > deadline {
                 result.context("failed to map the Redis databases")?;
                 anyhow::bail!("the Redis databases did not reach every node in time");
@@ -83,7 +89,27 @@ pub(super) async fn prepare_databases(clients: &[Client], timeout: Duration) -> 
     Ok(())
 }
 
-async fn map_databases(client: &Client, layout: &LayoutView) -> anyhow::Result<()> {
+fn list_missing_changes(
+    layout: &LayoutView,
+    flags: &DevRedisFlags,
+) -> anyhow::Result<Vec<ChangeKind>> {
+    if layout.redis_databases.is_empty() {
+        return Ok(list_initial_changes(layout, flags));
+    }
+    if !flags.non_atomic_multi && !flags.multi_key_scripts {
+        return Ok(Vec::new());
+    }
+    let current = layout.redis_databases.iter().find(|database| database.number == 0).context(
+        "--non-atomic-multi and --multi-key-scripts apply to database 0, which is not mapped; omit \
+         them, and use `kvctl redis map`",
+    )?;
+    let mut requested = current.clone();
+    requested.non_atomic_multi |= flags.non_atomic_multi;
+    requested.multi_key_scripts |= flags.multi_key_scripts;
+    Ok(Vec::from_iter((requested != *current).then_some(MapRedisDatabase(requested))))
+}
+
+fn list_initial_changes(layout: &LayoutView, flags: &DevRedisFlags) -> Vec<ChangeKind> {
     let in_region = |region| layout.members.iter().filter(|it| it.region == region).count();
     let smallest_region = layout.members.iter().map(|it| in_region(it.region.clone())).min();
     let mut changes = Vec::new();
@@ -106,11 +132,15 @@ async fn map_databases(client: &Client, layout: &LayoutView) -> anyhow::Result<(
             number,
             keyspace,
             scripts,
-            non_atomic_multi: is_linearizable,
-            multi_key_scripts: is_linearizable,
+            non_atomic_multi: is_linearizable && flags.non_atomic_multi,
+            multi_key_scripts: is_linearizable && flags.multi_key_scripts,
             ..Default::default()
         }));
     }
+    changes
+}
+
+async fn apply_changes(client: &Client, changes: Vec<ChangeKind>) -> anyhow::Result<()> {
     let changes: Vec<Change> = changes.into_iter().map(|it| Change { change: Some(it) }).collect();
     let plan = client.admin().make_plan(MakePlanRequest { changes: changes.clone() }).await?;
     let (digest, by) = (plan.into_inner().digest, "kvd dev".into());
@@ -127,7 +157,7 @@ mod tests {
 
     #[test]
     fn default_port_depends_on_the_base_port() {
-        let flags = DevRedisFlags { is_enabled: true, port: None };
+        let flags = DevRedisFlags { is_enabled: true, ..Default::default() };
         let choose = |base_port: u16| choose_port(&flags, base_port, base_port + 3, 3).unwrap();
         assert_eq!(choose(proto::DEFAULT_PORT), Some(DEFAULT_PORT));
         assert_eq!(choose(9000), Some(9003));

@@ -71,7 +71,7 @@ const COMMANDS: &str = "
     smembers tags -k sets
     put lock me -k counters --if-absent
     redis map 0 counters --scripts --yes
-    redis create 1 app --dry-run
+    redis create 1 app --atomic-only --dry-run
     redis list
     redis unmap 0 --dry-run
     cluster settings

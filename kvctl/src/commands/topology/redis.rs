@@ -3,7 +3,8 @@
 use super::propose::{
     apply_unattended, create_plan, propose, require_protocol_level, retry_while_unsettled,
 };
-use crate::args::{RedisCommand, RedisCreateArgs, RedisMapArgs};
+use crate::advice::format_rerun_command;
+use crate::args::{RedisCommand, RedisCreateArgs, RedisFlag, RedisMapArgs, SeveralKeysFlags};
 use crate::commands::cluster::ring::fetch_layout;
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -26,14 +27,8 @@ const CONCURRENT_KEYS_LEVEL: u32 = 10;
 /// The lowest protocol level that supports `--multi-key-scripts`.
 const MULTI_KEY_SCRIPTS_LEVEL: u32 = 11;
 
-const ONE_KEY: &str = "note: scripts will be limited to one key, because the cluster is not fully upgraded. \
-    After the upgrade, map the database again with --multi-key-scripts.";
-
 const ONE_REGION: &str = "note: all replicas will be in one region. To choose the regions, first create the \
     keyspace with --mode linearizable and --regions.";
-
-const TRADE_OFF: &str = "note: a command needs a majority of its key's replicas, so it fails on the minority side of a \
-    network partition. Commands, transactions and scripts with several keys are atomic per key, not as a whole.";
 
 /// The mapping of a Redis database.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -59,68 +54,103 @@ pub(crate) async fn run(
     connection: &Connection,
     command: RedisCommand,
 ) -> Result<Exit, Failure> {
-    let (mapping, options) = match command {
-        RedisCommand::List => return list(settings, connection).await,
-        RedisCommand::Create(args) => return create(settings, connection, args).await,
-        RedisCommand::Map(args) => {
-            let RedisMapArgs {
-                database,
-                name,
-                non_atomic_multi,
-                weak_conditions,
-                scripts,
-                concurrent_keys,
-                multi_key_scripts,
-                propose,
-            } = args;
-            let (number, keyspace) = (database.into(), name);
-            (
-                RedisDatabase {
-                    number,
-                    keyspace,
-                    non_atomic_multi,
-                    weak_conditions,
-                    scripts,
-                    concurrent_keys,
-                    multi_key_scripts,
-                },
-                propose,
-            )
+    match command {
+        RedisCommand::List => list(settings, connection).await,
+        RedisCommand::Create(args) => create(settings, connection, args).await,
+        RedisCommand::Map(args) => map(settings, connection, args).await,
+        RedisCommand::Unmap { database, propose: options, .. } => {
+            let mapping = RedisDatabase { number: database.into(), ..Default::default() };
+            require_support(connection, &mapping).await?;
+            propose(settings, connection, vec![ChangeKind::MapRedisDatabase(mapping)], options)
+                .await
         }
-        RedisCommand::Unmap { database, propose, .. } => {
-            (RedisDatabase { number: database.into(), ..Default::default() }, propose)
-        }
-    };
-    require_support(connection, &mapping).await?;
-    propose(settings, connection, vec![ChangeKind::MapRedisDatabase(mapping)], options).await
+    }
 }
 
-/// Creates a linearizable keyspace, unless it exists, and maps it with the options that libraries need.
+fn build_mapping(database: u8, keyspace: &str, flags: &SeveralKeysFlags) -> RedisDatabase {
+    RedisDatabase {
+        number: database.into(),
+        keyspace: keyspace.to_owned(),
+        non_atomic_multi: flags.non_atomic_multi,
+        multi_key_scripts: flags.multi_key_scripts,
+        concurrent_keys: flags.concurrent_keys,
+        ..Default::default()
+    }
+}
+
+async fn map(
+    settings: &Settings,
+    connection: &Connection,
+    args: RedisMapArgs,
+) -> Result<Exit, Failure> {
+    let mapping = RedisDatabase {
+        weak_conditions: args.weak_conditions,
+        scripts: args.scripts,
+        ..build_mapping(args.database, &args.name, &args.several_keys)
+    };
+    let named = list_flags(&mapping);
+    if let Some(flag) = args.without.iter().find(|flag| named.contains(flag)) {
+        return Err(Failure::usage(format!("--{flag} conflicts with --without {flag}")));
+    }
+    require_support(connection, &mapping).await?;
+
+    // Keeping an unnamed flag could keep a risk that the user meant to remove, and dropping it could
+    // disable a library that ignores errors.
+    let databases = fetch_layout(connection).await?.redis_databases;
+    let current = databases.iter().find(|current| current.number == mapping.number);
+    let mut unnamed = current.map(list_flags).unwrap_or_default();
+    unnamed.retain(|flag| !named.contains(flag) && !args.without.contains(flag));
+    if !unnamed.is_empty() {
+        return Err(unnamed_flags_error(mapping.number, &unnamed));
+    }
+    propose(settings, connection, vec![ChangeKind::MapRedisDatabase(mapping)], args.propose).await
+}
+
+fn unnamed_flags_error(database: u32, unnamed: &[RedisFlag]) -> Failure {
+    let flags = format!("--{}", join_flags(unnamed, " --"));
+    let without = format!("--without {}", join_flags(unnamed, ","));
+    Failure::usage(format!("database {database} has flags that the command does not name: {flags}"))
+        .why("each flag of the current mapping must be either repeated or removed explicitly")
+        .state("nothing was changed")
+        .advice(format!(
+            "to keep them: {}\nto remove them: {}",
+            format_rerun_command(&flags),
+            format_rerun_command(&without)
+        ))
+}
+
+/// Neither choice is a safe default: a rejected command silently disables a rate limiter that ignores
+/// errors, and an accepted one is not atomic.
+fn atomicity_choice_error() -> Failure {
+    Failure::usage("choose whether the database accepts commands with several keys")
+        .why(
+            "kvd cannot make commands, transactions or scripts with several keys atomic, but many \
+             libraries need them and ignore the error if they are rejected",
+        )
+        .state("nothing was changed")
+        .advice(format!(
+            "to reject them: {}\nto allow them: {}",
+            format_rerun_command("--atomic-only"),
+            format_rerun_command("--non-atomic-multi --multi-key-scripts")
+        ))
+}
+
+/// Creates a linearizable keyspace, unless it exists, and maps it with scripts enabled.
 async fn create(
     settings: &Settings,
     connection: &Connection,
     args: RedisCreateArgs,
 ) -> Result<Exit, Failure> {
-    let mut mapping = RedisDatabase {
-        number: args.database.into(),
-        keyspace: args.name.clone(),
-        non_atomic_multi: true,
-        weak_conditions: false,
+    let mapping = RedisDatabase {
         scripts: true,
-        concurrent_keys: args.concurrent_keys,
-        multi_key_scripts: false,
+        ..build_mapping(args.database, &args.name, &args.several_keys)
     };
+    if !(args.atomic_only || mapping.non_atomic_multi || mapping.multi_key_scripts) {
+        return Err(atomicity_choice_error());
+    }
     require_support(connection, &mapping).await?;
     let layout = fetch_layout(connection).await?;
     let current = layout.redis_databases.iter().find(|it| it.number == mapping.number);
-    // Repeating the command must not change a database that an earlier release created.
-    if let Some(current) = current {
-        mapping.multi_key_scripts = current.multi_key_scripts;
-    } else if connection.fetch_view().await?.protocol_level >= MULTI_KEY_SCRIPTS_LEVEL {
-        mapping.multi_key_scripts = true;
-    } else {
-        print_note(settings, ONE_KEY);
-    }
     if let Some(current) = current.filter(|it| **it != mapping) {
         return Err(Failure::usage(format!("database {} is already mapped", mapping.number))
             .why(format!("its mapping is: {}", format_map_command(current)))
@@ -155,7 +185,6 @@ async fn create(
             }),
         );
     }
-    print_note(settings, TRADE_OFF);
     propose(settings, connection, changes, args.propose).await
 }
 
@@ -200,22 +229,26 @@ pub(crate) fn format_map_command(mapping: &RedisDatabase) -> String {
     list_flags(mapping).into_iter().fold(command, |command, flag| format!("{command} --{flag}"))
 }
 
-fn list_flags(mapping: &RedisDatabase) -> Vec<&'static str> {
+fn list_flags(mapping: &RedisDatabase) -> Vec<RedisFlag> {
     let flags = [
-        mapping.non_atomic_multi.then_some("non-atomic-multi"),
-        mapping.weak_conditions.then_some("weak-conditions"),
-        mapping.scripts.then_some("scripts"),
-        mapping.multi_key_scripts.then_some("multi-key-scripts"),
-        mapping.concurrent_keys.then_some("concurrent-keys"),
+        mapping.non_atomic_multi.then_some(RedisFlag::NonAtomicMulti),
+        mapping.weak_conditions.then_some(RedisFlag::WeakConditions),
+        mapping.scripts.then_some(RedisFlag::Scripts),
+        mapping.multi_key_scripts.then_some(RedisFlag::MultiKeyScripts),
+        mapping.concurrent_keys.then_some(RedisFlag::ConcurrentKeys),
     ];
     flags.into_iter().flatten().collect()
+}
+
+fn join_flags(flags: &[RedisFlag], separator: &str) -> String {
+    Vec::from_iter(flags.iter().map(RedisFlag::to_string)).join(separator)
 }
 
 async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = connection.fetch_overview().await?;
     let (mut table, mut databases) = (Table::new(&["DATABASE", "KEYSPACE", "OPTIONS"]), Vec::new());
     for mapping in fetch_layout(connection).await?.redis_databases {
-        let flags = list_flags(&mapping).join(", ");
+        let flags = join_flags(&list_flags(&mapping), ", ");
         let RedisDatabase {
             number,
             keyspace,

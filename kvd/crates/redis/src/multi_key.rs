@@ -1,4 +1,5 @@
-//! Scripts with several keys, which use optimistic concurrency control.
+//! Scripts with several keys, which use optimistic concurrency control. A transaction with `WATCH` and
+//! several keys is treated as a script that also reads the watched keys.
 //!
 //! The keys are read, and the script runs on a [`Workspace`]. Each changed key is then written if its
 //! version is still the one that was read, and the other keys are validated.
@@ -7,8 +8,8 @@
 //! only the keys that remain to be written are read again, and the new run must reproduce the earlier
 //! writes. Otherwise, or if the validation then fails, the result is `PARTIAL`.
 //!
-//! Advisory locks on the declared keys keep scripts from conflicting with each other. The scripts
-//! that wait for the same locks on one node run as a batch, with a single commit.
+//! Advisory locks on the declared and watched keys keep scripts from conflicting with each other. The
+//! scripts that wait for the same locks on one node run as a batch, with a single commit.
 
 use crate::backend::{Backend, Write};
 use crate::error::{Error, ErrorKind, combine_writes};
@@ -30,6 +31,10 @@ use tokio::time::Instant;
 
 /// The maximum number of scripts in a batch.
 const BATCH_SCRIPTS_MAX: usize = 128;
+
+/// The maximum number of keys that a script locks. Each additional proposer costs a round trip. A
+/// transaction with `WATCH` locks all its keys, because its client cannot repair a partial result.
+const LOCKED_KEYS_MAX: usize = 64;
 
 /// The maximum number of reads or writes that a script has in flight.
 const REQUESTS_MAX: usize = 64;
@@ -139,7 +144,8 @@ impl<B: Backend> Executor<'_, B> {
 
     /// Runs the scripts at the front of `queue`, and sends each one its outcome.
     async fn run_batch(&self, queue: &Queue, keys: &[Bytes]) {
-        let _locks = self.backend.lock_keys(&self.database, keys).await;
+        let locked = &keys[..keys.len().min(LOCKED_KEYS_MAX)];
+        let _locks = self.backend.lock_keys(&self.database, locked).await;
         let batch = {
             let mut waiting = queue.waiting.lock();
             let count = waiting.len().min(BATCH_SCRIPTS_MAX);
@@ -170,7 +176,9 @@ impl<B: Backend> Executor<'_, B> {
         steps: &[KeyedStep],
         watched: &BTreeMap<Bytes, Watched>,
     ) -> Result<Option<Vec<Reply>>, Error> {
-        let keys = list_declared_keys(steps);
+        let declared = list_declared_keys(steps, watched);
+        let count = if watched.is_empty() { LOCKED_KEYS_MAX } else { workspace::KEYS_MAX };
+        let keys = Vec::from_iter(declared.into_iter().take(count).map(|(key, _)| key));
         let _locks = self.backend.lock_keys(&self.database, &keys).await;
         self.run_until_committed(steps, watched).await
     }
@@ -241,10 +249,7 @@ impl<B: Backend> Executor<'_, B> {
         deadline: Instant,
     ) -> Result<Draft, Error> {
         let Progress { now_ms, read_set, committed } = progress;
-        let declared = list_declared_keys(steps);
-        let is_prefetched = declared.len() <= PREFETCHED_VALUES_MAX;
-        let detail = if is_prefetched { Detail::Value } else { Detail::Metadata };
-        let mut missing = Vec::from_iter(declared.into_iter().map(|key| (key, detail)));
+        let mut missing = list_declared_keys(steps, watched);
         missing.retain(|(key, _)| !read_set.contains_key(key));
         let mut leases = Vec::new();
         for _ in (0..RUNS_MAX).take_while(move |_| clock::now() < deadline) {
@@ -382,19 +387,36 @@ impl<B: Backend> Executor<'_, B> {
     }
 }
 
-/// Returns the distinct keys that `steps` name, in order of first use.
-fn list_declared_keys(steps: &[KeyedStep]) -> Vec<Bytes> {
-    let (mut keys, mut seen) = (Vec::new(), BTreeSet::new());
-    for (key, step) in steps {
+/// Returns the distinct keys that `steps` name, in order of first use, followed by the other watched
+/// keys. Each key is paired with the part to fetch before the first run.
+fn list_declared_keys(
+    steps: &[KeyedStep],
+    watched: &BTreeMap<Bytes, Watched>,
+) -> Vec<(Bytes, Detail)> {
+    let scripts = steps.iter().filter_map(|(_, step)| step.script());
+    let script_keys = BTreeSet::from_iter(scripts.flat_map(Invocation::keys));
+    let is_prefetched = script_keys.len() <= PREFETCHED_VALUES_MAX;
+    let script_detail = if is_prefetched { Detail::Value } else { Detail::Metadata };
+
+    let uses = steps.iter().flat_map(|(key, step)| {
+        let detail = step.operation().map_or(script_detail, Detail::needed_by);
         let declared = step.script().into_iter().flat_map(Invocation::keys);
-        keys.extend(key.iter().chain(declared).filter(|key| seen.insert(*key)).cloned());
+        key.iter().chain(declared).map(move |key| (key, detail))
+    });
+    let (mut keys, mut indexes) = (Vec::new(), BTreeMap::new());
+    for (key, detail) in uses.chain(watched.keys().map(|key| (key, Detail::Metadata))) {
+        let index = *indexes.entry(key).or_insert(keys.len());
+        if index == keys.len() {
+            keys.push((key.clone(), detail));
+        }
+        keys[index].1 = keys[index].1.max(detail);
     }
     keys
 }
 
 fn conflict_error() -> Error {
-    let message = "another client changed one of the script's keys while the script was running; \
-                   some or all of its writes were applied";
+    let message = "another client changed one of the keys while the script or transaction was \
+                   running; some or all of its writes were applied";
     Error::new(ErrorKind::Partial, message)
 }
 

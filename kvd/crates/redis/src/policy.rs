@@ -108,7 +108,7 @@ pub(crate) fn check_multi_key_scripts(database: &Database, reason: &str) -> Resu
     )))
 }
 
-/// Returns the command that creates the mapping. It lists all flags, because it replaces the old ones.
+/// Returns the command that creates the mapping. `kvctl redis map` requires it to list all flags.
 pub(crate) fn format_map_command(database: &Database) -> String {
     let flags = [
         (database.non_atomic_multi, " --non-atomic-multi"),

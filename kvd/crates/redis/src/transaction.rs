@@ -1,5 +1,8 @@
-//! Transactions. The queued commands are grouped by key, and each group takes effect in one write. A
-//! transaction that contains a script with several keys runs [like that script](crate::multi_key).
+//! Transactions. The queued commands are grouped by key, and each group takes effect in one write.
+//!
+//! In a linearizable keyspace, a transaction with `WATCH` and several keys is instead committed [like
+//! a script with several keys](crate::multi_key), because checking each watched key separately would
+//! let two conflicting transactions succeed. So is a transaction that contains such a script.
 
 use crate::backend::{Backend, Database};
 use crate::batch::{CONCURRENCY_MAX, CONCURRENT_KEYS_MAX};
@@ -10,6 +13,7 @@ use crate::operation::Operation;
 use crate::policy;
 use crate::program::{Step, Watched};
 use crate::reply::{OVERHEAD_BYTES, REPLY_BYTES_MAX, Reply, check_reply_size};
+use crate::workspace::KEYS_MAX;
 use bytes::Bytes;
 use kvd_runtime::clock;
 use std::collections::BTreeMap;
@@ -136,6 +140,18 @@ impl Transaction {
         })
     }
 
+    /// Returns the number of distinct keys, including the watched keys.
+    fn count_keys(&self, watches: &Watches) -> usize {
+        let queued = self.groups.iter().filter_map(|group| group.key.as_ref());
+        watches.keys.len() + queued.filter(|key| !watches.keys.contains_key(*key)).count()
+    }
+
+    /// Returns whether the keys must be locked and validated together.
+    fn runs_across_keys(&self, database: &Database, watches: &Watches) -> bool {
+        let is_guarded = database.is_linearizable && !watches.keys.is_empty();
+        self.has_multi_key_script || (is_guarded && self.count_keys(watches) > 1)
+    }
+
     /// Checks that the database accepts the transaction as a whole.
     fn check(&self, database: &Database, watches: &Watches) -> Result<(), Error> {
         if watches.has_failed {
@@ -143,10 +159,15 @@ impl Transaction {
         } else if !watches.keys.is_empty() && watches.database != database.number {
             return Err(Error::unsupported("the watched keys are in another database".into()));
         }
-        let mut keys =
-            self.groups.iter().filter_map(|it| it.key.as_ref()).chain(watches.keys.keys());
-        if keys.next().is_some_and(|first| keys.any(|key| key != first)) {
+        let keys = self.count_keys(watches);
+        if keys > 1 {
             policy::check_several_keys(database, "a transaction")?;
+        }
+        if keys > KEYS_MAX && self.runs_across_keys(database, watches) {
+            return Err(Error::unsupported(format!(
+                "the transaction has {keys} keys, but the limit is {KEYS_MAX} if it uses WATCH or a \
+                 script with several keys"
+            )));
         }
         for group in &self.groups {
             // The mapping may have changed since the commands were queued.
@@ -264,7 +285,7 @@ impl<B: Backend> Executor<'_, B> {
             .check(&self.database, watches)
             .inspect_err(|it| self.backend.report(self.database.number, it))
             .map_err(|it| discard(&format!(": {}", it.message)))?;
-        if !transaction.has_multi_key_script {
+        if !transaction.runs_across_keys(&self.database, watches) {
             let started = clock::now();
             let result = self.exec_by_key(transaction, watches).await;
             let (database, duration) = (&self.database, started.elapsed());

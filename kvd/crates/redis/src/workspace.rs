@@ -13,7 +13,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 
 /// The maximum number of keys that a script accesses. Laravel flushes a cache tag in chunks of 1,000.
-const KEYS_MAX: usize = 2048;
+pub(crate) const KEYS_MAX: usize = 2048;
 
 /// The maximum total size of the values that a script reads or writes, in bytes.
 const VALUE_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -24,6 +24,14 @@ pub(crate) enum Detail {
     /// The version, the type and the expiry time.
     Metadata,
     Value,
+}
+
+impl Detail {
+    pub(crate) fn needed_by(operation: &Operation) -> Self {
+        let linearizable = Database { is_linearizable: true, ..Database::default() };
+        let needs_value = operation.needs_value(&linearizable) && !operation.is_blind();
+        if needs_value { Self::Value } else { Self::Metadata }
+    }
 }
 
 /// A key as it was read from the store.
@@ -101,10 +109,8 @@ impl Workspace {
 
     /// Applies an operation and returns its reply. An `Err` result stops the script.
     pub(crate) fn apply(&mut self, key: &Bytes, operation: &Operation) -> Result<Reply, Error> {
-        let linearizable = Database { is_linearizable: true, ..Database::default() };
-        let needs_value = operation.needs_value(&linearizable) && !operation.is_blind();
-        let detail = if needs_value { Detail::Value } else { Detail::Metadata };
-        let result = self.access(key, detail, |slot| operation.apply(slot))?;
+        let result =
+            self.access(key, Detail::needed_by(operation), |slot| operation.apply(slot))?;
         let is_first_write = !operation.is_read_only() && self.keys[key].written_at == 0;
         if is_first_write || !operation.keeps_value(self.now_ms) {
             self.record_write(key);
@@ -208,8 +214,9 @@ pub(crate) fn check_limits(keys: usize, value_bytes: usize) -> Result<(), Error>
     if keys <= KEYS_MAX && value_bytes <= VALUE_BYTES_MAX {
         return Ok(());
     }
-    Err(Error::script_stopped(&format!(
-        "it exceeded the limit of {KEYS_MAX} keys or {} MiB of values",
+    Err(Error::unsupported(format!(
+        "the script or transaction exceeded the limit of {KEYS_MAX} keys or {} MiB of values; it wrote \
+         no data",
         VALUE_BYTES_MAX >> 20
     )))
 }

@@ -10,15 +10,13 @@ use tests::topology::assert_exit_code;
 #[test]
 fn created_database_shares_scripts_and_reports_its_keys() {
     let mut cluster = start_cluster(&[(LAST_WRITE_WINS, "")]);
-    let taken = run(cluster.kvctl(&["redis", "create", "0", "app", "--yes"]));
+    let taken = run(cluster.kvctl(&["redis", "create", "0", "app", "--atomic-only", "--yes"]));
     assert_exit_code(&taken, 2);
     // `redis map` would fail, because the keyspace does not exist yet.
     assert!(to_string_lossy(&taken.stderr).contains("kvctl redis unmap 0"), "{taken:?}");
-    let create = || run(cluster.kvctl(&["redis", "create", "3", "app", "--yes"]));
-    let output = eventually("the database to be created", || {
-        Some(create()).filter(|it| it.status.success())
-    });
-    assert!(to_string_lossy(&output.stderr).contains("atomic per key"));
+    let flags = ["--non-atomic-multi", "--multi-key-scripts", "--yes"];
+    let create = || run(cluster.kvctl(&[&["redis", "create", "3", "app"][..], &flags].concat()));
+    eventually("the database to be created", || create().status.success().then_some(()));
     assert_exit_code(&create(), 0);
     let mut client = RedisClient::select(&cluster.nodes[0], 3);
     client.check("MSET a 1 b 2", "OK");
@@ -78,11 +76,52 @@ fn flushdb_does_not_fail_other_commands() {
 }
 
 #[test]
-fn repeating_create_keeps_the_options_of_an_earlier_release() {
+fn create_requires_a_choice_about_several_keys() {
     let cluster = start_cluster(&[(LINEARIZABLE, "--scripts --non-atomic-multi")]);
-    run_ok(cluster.kvctl(&["redis", "create", "0", "db0", "--yes"]));
-    RedisClient::select(&cluster.nodes[0], 0)
-        .check_error("EVAL return 2 a b", "--multi-key-scripts");
+    let kvctl = |line: &str| run(cluster.kvctl(&Vec::from_iter(line.split(' '))));
+    for line in ["redis create 1 app --yes", "redis create 1 app --concurrent-keys --yes"] {
+        let rejected = kvctl(line);
+        assert_exit_code(&rejected, 2);
+        for flags in ["--atomic-only", "--non-atomic-multi --multi-key-scripts"] {
+            let command = format!("{line} {flags}");
+            assert!(to_string_lossy(&rejected.stderr).contains(&command), "{rejected:?}");
+        }
+    }
+    assert_exit_code(&kvctl("redis create 1 app --atomic-only --non-atomic-multi --yes"), 2);
+    // An existing mapping is never changed.
+    assert_exit_code(&kvctl("redis create 0 db0 --atomic-only --yes"), 2);
+    assert_exit_code(&kvctl("redis create 0 db0 --non-atomic-multi --yes"), 0);
+
+    eventually("the database to be created", || {
+        kvctl("redis create 1 app --atomic-only --yes").status.success().then_some(())
+    });
+    let mut client = RedisClient::select(&cluster.nodes[0], 1);
+    client.check("EVAL return(1) 1 a", "1");
+    client.check_error("MSET a 1 b 2", "--non-atomic-multi");
+    client.check_error("EVAL return 2 a b", "--multi-key-scripts");
+}
+
+#[test]
+fn map_never_drops_a_flag_that_was_not_named() {
+    let cluster = start_cluster(&[(LINEARIZABLE, "--scripts --non-atomic-multi")]);
+    let map = |flags: &str| {
+        let line = format!("redis map 0 db0 --yes {flags}");
+        run(cluster.kvctl(&Vec::from_iter(line.split(' '))))
+    };
+    let list = || to_string_lossy(&run_ok(cluster.kvctl(&["redis", "list"])));
+    let rejected = map("--concurrent-keys");
+    assert_exit_code(&rejected, 2);
+    for flags in ["--non-atomic-multi --scripts", "--without non-atomic-multi,scripts"] {
+        let command = format!("--concurrent-keys {flags}");
+        assert!(to_string_lossy(&rejected.stderr).contains(&command), "{rejected:?}");
+    }
+    assert_exit_code(&map("--scripts --non-atomic-multi --without scripts"), 2);
+    assert!(list().ends_with("  non-atomic-multi, scripts\n"), "{}", list());
+
+    eventually("the mapping to change", || {
+        map("--concurrent-keys --scripts --without non-atomic-multi").status.success().then_some(())
+    });
+    assert!(list().ends_with("  scripts, concurrent-keys\n"), "{}", list());
 }
 
 #[test]

@@ -229,6 +229,24 @@ fn dev_cluster_is_ready_for_redis_clients() {
     assert!(dev.log().contains(&format!("redis://{address}/0")));
     let mut client = RedisClient::connect(&address);
     client.check("EVAL return(redis.call('incr',KEYS[1])) 1 k", "1");
+    client.check_error("MSET a 1 b 2", "--non-atomic-multi");
+    client.check_error("EVAL return 2 a b", "--multi-key-scripts");
     client.check("SELECT 1", "OK");
     client.check("SET k v", "OK");
+}
+
+#[test]
+fn dev_cluster_accepts_several_keys_only_on_request() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), reserve_ports(2));
+    let [base_port, redis_port] = [port + 1, port].map(|port| port.to_string());
+    let flags = ["--nodes", "1", "--redis", "--base-port", &base_port, "--redis-port", &redis_port];
+    let connect = || RedisClient::connect(&format!("127.0.0.1:{port}"));
+    let mut dev = DevCluster::start(dir.path(), &[&flags[..], &["--non-atomic-multi"]].concat());
+    connect().check("MSET a 1 b 2", "OK");
+    connect().check_error("EVAL return(1) 2 a b", "--multi-key-scripts");
+    dev.interrupt();
+
+    let _dev = DevCluster::start(dir.path(), &[&flags[..], &["--multi-key-scripts"]].concat());
+    connect().check("MSET a 1 b 2", "OK");
+    connect().check("EVAL return(1) 2 a b", "1");
 }

@@ -63,8 +63,8 @@ impl Worker {
 pub(super) fn create_app_database(cluster: &Cluster, flags: &[&str]) {
     // The command exits with code 8 until a new cluster has activated its protocol level.
     eventually("the database to be created", || {
-        let output =
-            run(cluster.kvctl(&[&["redis", "create", "0", "app", "--yes"], flags].concat()));
+        let create = ["redis", "create", "0", "app", "--non-atomic-multi", "--multi-key-scripts"];
+        let output = run(cluster.kvctl(&[&create[..], &["--yes"], flags].concat()));
         assert!(matches!(output.status.code(), Some(0 | 8)), "{}", to_string_lossy(&output.stderr));
         output.status.success().then_some(())
     });

@@ -15,6 +15,7 @@ mod load;
 mod multi_key;
 mod scripts;
 mod sentinel;
+mod transactions;
 
 use tests::process::Cluster;
 use tests::redis::{create_database, enable_redis};

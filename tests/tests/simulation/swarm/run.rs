@@ -118,6 +118,7 @@ pub(super) fn start_cluster(plan: &Plan) -> Simulation {
             keyspace,
             scripts,
             multi_key_scripts: scripts,
+            non_atomic_multi: scripts,
             concurrent_keys: scripts && plan.seed.is_multiple_of(2),
             ..Default::default()
         }))

@@ -1,4 +1,4 @@
-//! Acquires the [advisory locks](script_locks) of a script with several keys.
+//! Acquires the [advisory locks](script_locks) of a script or transaction with several keys.
 
 use super::RegisterRequest;
 use bytes::Bytes;
@@ -16,9 +16,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
-
-/// The maximum number of keys that are locked per script. Each additional proposer costs a round trip.
-const LOCKED_KEYS_MAX: usize = 64;
 
 /// The maximum wait for the locks. It outlasts the lease of a holder that has failed.
 const WAIT_MAX: Duration = LEASE_TIME.saturating_mul(2);
@@ -101,7 +98,7 @@ fn group_by_proposer(
     let cluster = &node.cluster().ok()?;
     let keyspace = cluster.keyspace(keyspace).ok()?;
     let placeholder = Bytes::from([&b"scripts"[..], keyspace.group_by.as_slice()].concat());
-    let keys = keys.iter().take(LOCKED_KEYS_MAX).chain(keys.is_empty().then_some(&placeholder));
+    let keys = keys.iter().chain(keys.is_empty().then_some(&placeholder));
     let (mut locks, now) = (BTreeMap::<Uid, Vec<u64>>::new(), clock::now());
     for key in keys.filter_map(|key| Key::new(keyspace.id(), key.clone()).ok()) {
         let required = QuorumRequirement::Majority;

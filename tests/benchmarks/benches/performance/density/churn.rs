@@ -18,7 +18,7 @@ const ROWS: u32 = 12;
 pub(crate) fn run() {
     let cluster =
         Cluster::start_with(5, |node| node.env.push(("KVD_GC_AFTER", GRACE_PERIOD.into())));
-    kvctl(&cluster, &["redis", "create", "0", "sessions", "--yes"]);
+    kvctl(&cluster, &["redis", "create", "0", "sessions", "--non-atomic-multi", "--yes"]);
     let (data, sent) = (DataSet::new("sessions", 0), Cell::new(0));
     let put_for = |duration: Duration, per_second: f64| {
         let clients =

@@ -60,8 +60,9 @@ async fn exchange(connection: &mut Connection, command: &[&str]) -> Reply {
     connection.write_all(&encode_command(command)).await.map_err(|_| Failure::Unknown)?;
     let line = read_line(connection).await?;
     match line.split_at(1) {
-        ("$", "-1") => Ok(None),
-        ("$", _) => read_line(connection).await.map(Some),
+        ("$" | "*", "-1") => Ok(None),
+        // The only array is the reply of a transaction with one command.
+        ("$", _) | ("*", "1") => read_line(connection).await.map(Some),
         ("+" | ":", text) => Ok(Some(text.into())),
         ("-", error) if error.starts_with("TRYAGAIN") || error.starts_with("OOM") => {
             Err(Failure::NotApplied)

@@ -1,5 +1,5 @@
-//! Redis scripts that claim one key of a pair if they find both keys absent. The scripts that write
-//! different keys conflict only through their reads, and at most one script may succeed for a pair.
+//! Redis scripts and transactions that claim one key of a pair if they find both keys absent. Those
+//! that write different keys conflict only through their reads, and at most one may succeed for a pair.
 
 use super::redis::RedisClient;
 use super::session::{Auditor, Failure, Session, value_names};
@@ -13,7 +13,7 @@ const CLAIM_SCRIPT: &str = "if redis.call('EXISTS', KEYS[1], KEYS[2] or ARGV[2])
 /// The time for which all sessions compete for one pair.
 const PAIR_MS: u64 = 1500;
 
-/// One execution of the script.
+/// One execution of the script or the transaction.
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
     pair: u64,
@@ -37,10 +37,33 @@ pub(super) async fn run_session(mut session: Session<'_>) -> Vec<Claim> {
         } else {
             ["EVAL", CLAIM_SCRIPT, "1", &key, &value, &other]
         };
-        let result = redis.call(&mut session, &command).await.map(|it| it.as_deref() == Some("1"));
+        let result = if session.rng.percent_chance(33) {
+            claim_in_transaction(&mut redis, &mut session, [&key, &other], &value).await
+        } else {
+            redis.call(&mut session, &command).await.map(|reply| reply.as_deref() == Some("1"))
+        };
         claims.push(Claim { pair, key, value, result });
     }
     claims
+}
+
+async fn claim_in_transaction(
+    redis: &mut RedisClient,
+    session: &mut Session<'_>,
+    [key, other]: [&str; 2],
+    value: &str,
+) -> Result<bool, Failure> {
+    let mut call = async |command: &[&str]| {
+        let reply = redis.call(session, command).await;
+        reply.map_err(|failure| if command == ["EXEC"] { failure } else { Failure::NotApplied })
+    };
+    call(&["WATCH", key, other]).await?;
+    if call(&["EXISTS", key, other]).await?.as_deref() != Some("0") {
+        return call(&["UNWATCH"]).await.map(|_| false);
+    }
+    call(&["MULTI"]).await?;
+    call(&["SET", key, value]).await?;
+    Ok(call(&["EXEC"]).await?.is_some())
 }
 
 pub(super) async fn check(auditor: &Auditor, claims: Vec<Claim>) {
