@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use tests::eventually;
 use tests::faults::Shim;
 use tests::http::send_request;
-use tests::process::{Cluster, run, run_ok, to_string_lossy};
+use tests::process::{Cluster, Node, run, run_ok, to_string_lossy};
 use tests::register_client::{RegisterLoad, RegisterOptions, check_registers};
+use tests::snapshots::{copy_dir, roll_back};
 use tests::topology::{
     apply_changes, extract_error_code, make_add_change, make_remove_change, parse_json_output,
     wait_until_op_done,
@@ -423,6 +424,35 @@ fn appends_are_linearizable_despite_clock_skew() {
             wait_until_three_nodes_up(cluster);
         }
     });
+}
+
+#[test(long)]
+fn expired_token_does_not_return_after_downtime_or_a_restore_of_every_node() {
+    let mut cluster = start_cluster(3);
+    let get =
+        |cluster: &Cluster| run(cluster.kvctl(&["-k", "locks", "get", "token"])).status.code();
+    run_ok(cluster.kvctl(&["-k", "locks", "put", "token", "secret", "--ttl", "8s", "--w", "3"]));
+    let written = Instant::now();
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    let snapshots = Vec::from_iter(cluster.nodes.iter().map(|node| {
+        let snapshot = Node::new(cluster.dir(), &format!("{}-snapshot", node.name));
+        copy_dir(&node.data_dir, &snapshot.data_dir);
+        snapshot
+    }));
+    eventually("the token to be overdue", || {
+        (written.elapsed() > Duration::from_secs(18)).then_some(())
+    });
+
+    cluster.nodes.iter_mut().for_each(|node| node.start());
+    wait_until_three_nodes_up(&cluster);
+    assert_eq!(get(&cluster), Some(3));
+
+    for (node, snapshot) in cluster.nodes.iter_mut().zip(&snapshots) {
+        roll_back(node, snapshot);
+    }
+    cluster.nodes.iter_mut().for_each(|node| node.start());
+    wait_until_three_nodes_up(&cluster);
+    assert_eq!(get(&cluster), Some(3));
 }
 
 #[test]

@@ -51,6 +51,8 @@ fn requests_delete_an_expired_value() {
     }
 }
 
+const HOUR_MS: i64 = 3_600_000;
+
 const TTL: Duration = Duration::from_secs(60);
 
 /// A small value, a value that is stored in the value log, and a counter.
@@ -108,10 +110,89 @@ fn crashes_do_not_renew_a_ttl() {
 }
 
 #[test]
-fn fast_clocks_do_not_shorten_a_ttl() {
-    check_expiry(2, |simulation| {
-        simulation.machines.iter_mut().for_each(|machine| machine.set_clock_offset(3_600_000));
-    });
+fn one_wrong_clock_does_not_shorten_a_ttl() {
+    for (node, offset_ms) in (0..3).flat_map(|node| [(node, HOUR_MS), (node, -HOUR_MS)]) {
+        check_expiry(2, |simulation| {
+            simulation.machines[node].set_clock_offset(offset_ms);
+            simulation.crash(node);
+            simulation.restart(node);
+        });
+    }
+}
+
+/// Starts a cluster with a linearizable keyspace on all of its nodes.
+fn start_with_keyspace(nodes: usize) -> Simulation {
+    let simulation = Simulation::start(nodes, choose_test_seed(), &[]);
+    let (n, majority) = (nodes as u32, nodes as u32 / 2 + 1);
+    let keyspace = make_keyspace("locks", Mode::Linearizable);
+    simulation.create_keyspaces([Keyspace { n, r: majority, w: majority, ..keyspace }]);
+    simulation.wait_until_level_is_active();
+    simulation
+}
+
+fn put_token(simulation: &Simulation, key: &'static str) {
+    let put = PutRequest {
+        keyspace: "locks".into(),
+        key: key.into(),
+        value: "1".into(),
+        ttl_ms: Some(TTL.as_millis() as u64),
+        ..Default::default()
+    };
+    simulation.block_on(simulation.client(0).kv().put(put)).unwrap();
+}
+
+fn has_token(simulation: &Simulation, key: &'static str) -> bool {
+    let get = GetRequest { keyspace: "locks".into(), key: key.into(), ..Default::default() };
+    let found = simulation.block_on(simulation.client(0).kv().get(get)).unwrap();
+    !found.into_inner().siblings.is_empty()
+}
+
+#[test]
+fn downtime_counts_once_a_value_is_overdue() {
+    for nodes in [3, 5] {
+        let mut simulation = start_with_keyspace(nodes);
+        let keys = ["read", "incremented", "listed"];
+        keys.into_iter().for_each(|key| put_token(&simulation, key));
+        let (keyspace, key) = ("locks".into(), "incremented".into());
+        let add = AddRequest { keyspace, key, by: 1, ..Default::default() };
+        simulation.block_on(simulation.client(0).kv().add(add.clone())).unwrap();
+        (0..nodes).for_each(|node| simulation.crash(node));
+        time::sleep(TTL + Duration::from_secs(10));
+        (0..nodes).for_each(|node| simulation.restart(node));
+
+        assert!(!has_token(&simulation, "read"));
+        let mut kv = simulation.client(1).kv();
+        assert_eq!(simulation.block_on(kv.add(add)).unwrap().into_inner().number, 1);
+        let scan =
+            ScanRequest { keyspace: "locks".into(), prefix: "listed".into(), ..Default::default() };
+        assert_eq!(simulation.block_on(kv.scan(scan)).unwrap().into_inner().items, []);
+    }
+}
+
+#[test]
+fn two_clocks_cannot_end_a_lease() {
+    let mut simulation = start_with_keyspace(2);
+    put_token(&simulation, "lock");
+    simulation.machines.iter_mut().for_each(|machine| machine.set_clock_offset(HOUR_MS));
+    time::sleep(TTL / 2);
+    assert!(has_token(&simulation, "lock"));
+}
+
+/// The two running nodes disagree about the time of the write, so no majority confirms it.
+#[test]
+fn lease_with_an_unconfirmed_start_lasts_its_whole_ttl() {
+    let mut simulation = start_with_keyspace(3);
+    (0..3).for_each(|node| simulation.crash(node));
+    for (node, offset_ms) in [(0, -HOUR_MS), (1, -2 * HOUR_MS)] {
+        simulation.machines[node].set_clock_offset(offset_ms);
+        simulation.restart(node);
+    }
+    simulation.wait_until_connected();
+    put_token(&simulation, "lock");
+    simulation.machines.iter_mut().for_each(|machine| machine.set_clock_offset(0));
+    simulation.restart(2);
+    time::sleep(TTL / 2);
+    assert!(has_token(&simulation, "lock"));
 }
 
 #[test]

@@ -9,6 +9,7 @@ use super::Node;
 use kvd_core::health::summary::describe_clock_offset;
 use kvd_core::id::Uid;
 use kvd_core::membership::clock_vote::{self, ClockDecision, Clocks, ROUND_TRIP_MS_MAX};
+use kvd_core::paxos::Lease;
 use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_runtime::task::boxed;
@@ -58,6 +59,18 @@ impl ClockMonitor {
     /// Returns whether the node's time has been verified since it started.
     pub fn is_verified(&self) -> bool {
         self.lock().decision.verified.is_some()
+    }
+
+    /// Returns the current time if a majority of at least three clocks confirms it.
+    pub fn confirmed_now_ms(&self) -> Option<u64> {
+        let is_confirmed = self.lock().decision.is_confirmed;
+        (is_confirmed && !self.has_unchecked_step()).then(clock::now_ms)
+    }
+
+    /// Returns whether the wall clock proves that `lease` has expired.
+    pub fn is_overdue(&self, lease: Lease) -> bool {
+        // The first test keeps the lock off the path of most requests.
+        lease.may_have_expired(clock::now_ms()) && lease.is_overdue(self.confirmed_now_ms())
     }
 
     /// Builds the response to a heartbeat.
@@ -117,14 +130,11 @@ pub(crate) fn record_report(node: &Node, peer: Uid, report: BeatAnswer, sent: In
     let verified = (report.verified_ms > 0).then(|| to_base(report.verified_ms));
     let clocks = Clocks { system: to_base(report.system_ms), verified };
     node.clock.lock().readings.insert(peer, (sent, clocks));
-    // A node with a wrong time must correct it before it writes to this peer.
-    let is_confirmed = node
-        .clock
-        .lock()
-        .decision
-        .verified
-        .is_some_and(|base| clock_vote::agree(base, clocks.system));
-    if !is_confirmed || node.clock.has_unchecked_step() {
+    // A node with a wrong time must correct it before it writes to this peer. A node that has just
+    // started must confirm its time before it serves a value that expired while it was down.
+    let decision = node.clock.lock().decision;
+    let agrees = decision.verified.is_some_and(|base| clock_vote::agree(base, clocks.system));
+    if !agrees || !decision.is_confirmed || node.clock.has_unchecked_step() {
         check(node);
     }
 }

@@ -4,6 +4,7 @@
 //! The earliest deadlines are kept in memory, and the rest are spilled to a temporary file. A periodic
 //! scan of the store restores the entries that are lost.
 
+use super::clock_monitor::ClockMonitor;
 use kvd_core::id::KeyspaceId;
 use kvd_core::key::Key;
 use kvd_core::paxos::Register;
@@ -113,11 +114,17 @@ impl Leases {
     }
 
     /// Indexes the lease of a stored register. Returns the deadline to store if the register's own is
-    /// missing or late, as after an upgrade or the repair of a corrupt record. This blocks.
-    pub fn record_stored(&self, key: &Key, register: Register) -> Option<Deadline> {
-        let stored = register.deadline();
-        let indexed = self.find_deadline(key, register.lease()?.origin);
-        let state = LeaseState::new(&self.with_age(register, 0).with_deadline(indexed));
+    /// missing or late, as after downtime, an upgrade or the repair of a corrupt record. This blocks.
+    pub fn record_stored(
+        &self,
+        key: &Key,
+        register: Register,
+        clock: &ClockMonitor,
+    ) -> Option<Deadline> {
+        let (stored, lease) = (register.deadline(), register.lease()?);
+        let indexed = self.find_deadline(key, lease.origin);
+        let age_ms = if clock.is_overdue(lease) { u64::MAX } else { 0 };
+        let state = LeaseState::new(&self.with_age(register, age_ms).with_deadline(indexed));
         if state.deadline != indexed {
             self.record(key, state);
         }
@@ -140,9 +147,11 @@ impl Leases {
         deadline.is_some_and(|it| it.at_ms <= self.now_ms())
     }
 
-    /// Returns the origin of the register's lease if its deadline has passed.
-    pub fn find_expired(&self, register: &Register) -> Option<Dot> {
-        register.deadline().filter(|it| it.at_ms <= self.now_ms()).map(|it| it.origin)
+    /// Returns the origin of the register's lease if its deadline has passed, or if it is overdue.
+    pub fn find_expired(&self, register: &Register, clock: &ClockMonitor) -> Option<Dot> {
+        let lease = register.lease()?;
+        let is_due = register.deadline().is_some_and(|deadline| deadline.at_ms <= self.now_ms());
+        (is_due || clock.is_overdue(lease)).then_some(lease.origin)
     }
 
     /// Stops tracking the lease on `key` that was started by the write `origin`. Does nothing if

@@ -144,16 +144,19 @@ impl RoundAttempt {
             }
             (self.current, self.is_decided) = self.round.newest_accepted();
         }
+        let confirmed_ms = node.clock.confirmed_now_ms();
         let proposer = Proposer {
             ballot: self.ballot,
-            now_ms: clock::now_ms(),
+            now_ms: confirmed_ms.unwrap_or_else(clock::now_ms),
             keeps_history: node.has_feature(Feature::RequestHistory),
             keeps_ttl_origin: node.has_feature(Feature::CounterTtl),
             keeps_times: node.has_feature(Feature::SkewRepair),
             lease_age_ms: node.paxos.leases.age_ms(&self.current),
-            expired: node.paxos.leases.find_expired(&self.current),
+            expired: node.paxos.leases.find_expired(&self.current, &node.clock),
             collected: self.collected,
             is_clock_verified: node.clock.is_verified(),
+            confirms_lease_start: confirmed_ms.is_some()
+                && node.has_feature(Feature::ConfirmedLeases),
         };
         let mut batch = Batch::new(proposer, &self.current);
         if self.replaces_lost() {

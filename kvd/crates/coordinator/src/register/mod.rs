@@ -564,10 +564,10 @@ impl RegisterRequest<'_> {
 }
 
 /// Returns whether a value appears to have expired. The read then needs a Paxos round, which deletes
-/// the value if a replica's deadline has passed.
+/// the value if a replica's deadline has passed or the lease is overdue.
 fn is_expiry_pending(node: &Node, register: &Register) -> bool {
     match register.deadline() {
-        Some(_) => node.paxos.leases.find_expired(register).is_some(),
+        Some(_) => node.paxos.leases.find_expired(register, &node.clock).is_some(),
         // Older releases do not report the age of a lease.
         None => register.lease().is_some_and(|lease| lease.may_have_expired(clock::now_ms())),
     }

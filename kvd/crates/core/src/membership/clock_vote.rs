@@ -17,6 +17,9 @@ pub const TOLERANCE_MS: u64 = 3000;
 /// The maximum round-trip time of a usable reading of a peer's clock. The error is half of that.
 pub const ROUND_TRIP_MS_MAX: u64 = 1000;
 
+/// The number of clocks that must be eligible to vote before their majority confirms a time.
+const CONFIRMING_VOTERS_MIN: usize = 3;
+
 /// Returns whether `time_ms` is too far ahead of `now_ms` to have come from a tolerated clock.
 pub fn is_in_future(time_ms: u64, now_ms: u64) -> bool {
     time_ms > now_ms.saturating_add(2 * TOLERANCE_MS)
@@ -38,12 +41,16 @@ pub struct ClockDecision {
     pub verified: Option<u64>,
     /// How far the system clock is ahead, or 0 if it is not known to be wrong.
     pub offset_ms: i64,
+    /// Whether the base comes from a majority of at least three clocks, which one wrong clock cannot
+    /// mislead.
+    pub is_confirmed: bool,
 }
 
 /// Chooses a node's time. `peers` holds the recent readings, and `expected` is the number of peers
 /// that would respond if all were reachable.
 pub fn decide(own: Clocks, peers: &[Clocks], expected: usize) -> ClockDecision {
     let majority = find_majority(own, peers, expected);
+    let is_confirmed = majority.is_some() && count_voters(peers, expected) >= CONFIRMING_VOTERS_MIN;
     let of_peers = find_median(&mut Vec::from_iter(peers.iter().filter_map(|it| it.verified)));
     let reference =
         majority.or(of_peers.filter(|base| agree(*base, own.system))).or(own.verified).or(of_peers);
@@ -52,7 +59,7 @@ pub fn decide(own: Clocks, peers: &[Clocks], expected: usize) -> ClockDecision {
         // The node's own time is steadier than a measurement over the network.
         let is_close = |base: &u64| base.abs_diff(reference) <= ROUND_TRIP_MS_MAX * 1000 / 2;
         let base = own.verified.filter(is_close).unwrap_or(reference);
-        return ClockDecision { verified: Some(base), offset_ms: offset_from(base) };
+        return ClockDecision { verified: Some(base), offset_ms: offset_from(base), is_confirmed };
     }
     // Without a majority, nodes can keep using different times, which the operator must resolve. A
     // peer without a reference is about to adopt this node's reference.
@@ -63,6 +70,7 @@ pub fn decide(own: Clocks, peers: &[Clocks], expected: usize) -> ClockDecision {
     ClockDecision {
         verified: reference.map(|_| own.system),
         offset_ms: other.map_or(0, offset_from),
+        is_confirmed,
     }
 }
 
@@ -78,9 +86,13 @@ pub fn agree(one: u64, other: u64) -> bool {
 
 fn find_majority(own: Clocks, peers: &[Clocks], expected: usize) -> Option<u64> {
     let mut votes = Vec::from_iter(peers.iter().chain([&own]).map(|clocks| clocks.system));
-    let voters = expected.max(peers.len()) + 1;
+    let voters = count_voters(peers, expected);
     let median = find_median(&mut votes)?;
     (2 * votes.iter().filter(|it| agree(**it, median)).count() > voters).then_some(median)
+}
+
+fn count_voters(peers: &[Clocks], expected: usize) -> usize {
+    expected.max(peers.len()) + 1
 }
 
 fn find_median(bases: &mut [u64]) -> Option<u64> {
@@ -107,12 +119,14 @@ mod tests {
             ("wrong minority", old(RIGHT), vec![new(WRONG); 2], 4, Some(RIGHT), 0),
             ("majority stepped", old(WRONG), vec![old(WRONG)], 2, Some(WRONG), 0),
             ("resumed in a minority", resumed, vec![old(RIGHT)], 4, Some(RIGHT), 0),
+            ("two clocks", old(RIGHT), vec![old(RIGHT)], 1, Some(RIGHT), 0),
             ("tie", new(RIGHT), vec![new(WRONG)], 1, None, -60_000),
             ("only node", old(WRONG), vec![], 0, Some(WRONG), 0),
         ] {
+            let is_confirmed = ["outvoted", "majority stepped"].contains(&case);
             assert_eq!(
                 decide(own, &peers, expected),
-                ClockDecision { verified, offset_ms },
+                ClockDecision { verified, offset_ms, is_confirmed },
                 "{case}"
             );
         }

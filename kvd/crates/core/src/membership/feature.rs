@@ -87,6 +87,10 @@ pub enum Feature {
     RetryRecords,
     /// Receipts for the attempts of a put, and holes for discarded values, in object metadata.
     ReceiptsAndHoles,
+    /// The marking of a counter's initial value in object metadata.
+    InitialValues,
+    /// The marking of a lease whose start time a majority of the clocks confirmed.
+    ConfirmedLeases,
     /// Keyspace creations beyond the ordinary limit on active layouts.
     LongHistory,
     /// Transition progress encoded as lists of partitions instead of bitmaps.
@@ -137,6 +141,7 @@ impl Feature {
             Self::RequestHistory => Level(3),
             Self::ObjectMetadata | Self::CounterTtl => Level(4),
             Self::RetryRecords | Self::LongHistory | Self::SparseMarks => Level(5),
+            Self::InitialValues | Self::ConfirmedLeases => Level(13),
             Self::Regions => Level(6),
             Self::ReceiptsAndHoles | Self::Quotas | Self::BackupRecords => Level(10),
             Self::Sessions => Level(proto_base::session::PROTOCOL_LEVEL),
@@ -159,6 +164,8 @@ impl Feature {
             }
             Self::Expiry => "a value with a TTL",
             Self::Counters => "an increment",
+            Self::InitialValues => "detecting concurrent initial values of a counter",
+            Self::ConfirmedLeases => "expiring linearizable values by the wall clock",
             Self::RequestHistory => "the request history of linearizable keys",
             Self::ObjectMetadata => "object metadata for counters and touches",
             Self::CounterTtl => "an increment with a TTL",

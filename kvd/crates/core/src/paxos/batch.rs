@@ -33,13 +33,16 @@ pub struct Proposer {
     /// A lower bound on the age of the key's lease.
     pub lease_age_ms: u64,
     /// The version that started this key's lease. Set only if the lease has expired according to
-    /// this node's monotonic clock.
+    /// this node's monotonic clock, or is [overdue](Lease::is_overdue).
     pub expired: Option<Dot>,
     /// An upper bound on the ballot time of any tombstone that has been garbage-collected for this
     /// key.
     pub collected: u64,
     /// Whether other nodes have confirmed `now_ms`.
     pub is_clock_verified: bool,
+    /// Whether a majority of at least three clocks currently confirms `now_ms`, and every member can
+    /// decode that fact in a request history.
+    pub confirms_lease_start: bool,
 }
 
 impl Proposer {
@@ -50,10 +53,14 @@ impl Proposer {
         };
         history.written_ms =
             unless_implied(self.now_ms, current.next_version(self.ballot, self.now_ms));
+        history.is_ttl_start_confirmed =
+            kept.map_or(self.confirms_lease_start, |lease| lease.is_start_confirmed);
         history.ttl_origin = kept.map(|lease| lease.origin);
         history.ttl_started_ms = kept.and_then(|lease| {
             let measured_ms = self.now_ms.saturating_sub(self.lease_age_ms);
-            let was_ahead = is_in_future(lease.started_ms, measured_ms);
+            // A clock that is behind must not move a confirmed start, or the lease would be overdue early.
+            let may_correct = self.confirms_lease_start || !lease.is_start_confirmed;
+            let was_ahead = may_correct && is_in_future(lease.started_ms, measured_ms);
             unless_implied(if was_ahead { measured_ms } else { lease.started_ms }, lease.origin)
         });
     }

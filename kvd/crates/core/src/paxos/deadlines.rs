@@ -2,7 +2,8 @@
 //!
 //! Times are milliseconds on the replica's **lease clock**, which is its uptime summed over all
 //! starts. That clock can lose time but never gains any, so a lease cannot expire early. A deadline
-//! is meaningless on another node, so replicas exchange a lease's **age** instead.
+//! is meaningless on another node, so replicas exchange a lease's **age** instead. A lease that is
+//! [overdue](super::Lease::is_overdue) expires regardless of the time that the replicas have lost.
 
 use super::{Ballot, Register};
 use crate::id::Incarnation;

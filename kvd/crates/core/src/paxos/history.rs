@@ -13,7 +13,8 @@
 //!
 //! ```text
 //! flags u8 (1: an applied write has been evicted; 2: a TTL origin follows, protocol level 4;
-//!           4 and 8: a time follows; 16: a session table follows; all three protocol level 10)
+//!           4 and 8: a time follows; 16: a session table follows; all three protocol level 10;
+//!           32: a majority of the clocks confirmed the TTL start time, protocol level 13)
 //! TTL origin: actor u64, counter u64 (flag 2 only)
 //! write time u64 (flag 4 only), TTL start time u64 (flag 8 only), in Unix milliseconds
 //! 3 × list (writes, refusals, retries): count u8, then count × entry, oldest first
@@ -33,6 +34,7 @@ const HAS_TTL_ORIGIN: u8 = 2;
 const HAS_WRITE_TIME: u8 = 4;
 const HAS_TTL_START: u8 = 8;
 const HAS_SESSIONS: u8 = 16;
+const IS_TTL_START_CONFIRMED: u8 = 32;
 
 /// Maximum number of applied writes in a register's request history. A retry of an evicted request
 /// has the outcome `unknown`. If the client does not mark it as a retry, it is treated as a new
@@ -65,6 +67,8 @@ pub(super) struct History {
     pub(super) written_ms: Option<u64>,
     /// The time at which the TTL started, if `ttl_origin` has a different time.
     pub(super) ttl_started_ms: Option<u64>,
+    /// See [`super::Lease::is_start_confirmed`].
+    pub(super) is_ttl_start_confirmed: bool,
     /// The session table, which exists once the register has been written at protocol level 10.
     pub(super) sessions: Option<Sessions>,
     /// Whether a write was evicted whose client is not in `evicted_clients`.
@@ -156,6 +160,9 @@ impl History {
     pub(super) fn encode_header(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(128);
         out.push(if self.has_evicted_writes { HAS_EVICTED_WRITES } else { 0 });
+        if self.is_ttl_start_confirmed {
+            out[0] |= IS_TTL_START_CONFIRMED;
+        }
         if let Some(origin) = self.ttl_origin {
             out[0] |= HAS_TTL_ORIGIN;
             out.put_u64(origin.actor.0);
@@ -208,8 +215,12 @@ impl History {
     }
 
     fn parse_header(bytes: &mut &[u8]) -> Option<Self> {
-        let known =
-            HAS_EVICTED_WRITES | HAS_TTL_ORIGIN | HAS_WRITE_TIME | HAS_TTL_START | HAS_SESSIONS;
+        let known = HAS_EVICTED_WRITES
+            | HAS_TTL_ORIGIN
+            | HAS_WRITE_TIME
+            | HAS_TTL_START
+            | HAS_SESSIONS
+            | IS_TTL_START_CONFIRMED;
         let flags = bytes.try_get_u8().ok().filter(|flags| flags & !known == 0)?;
         let mut ttl_origin = None;
         if flags & HAS_TTL_ORIGIN != 0 {
@@ -220,7 +231,14 @@ impl History {
         let mut parse_time = |flag| (flags & flag != 0).then(|| bytes.try_get_u64()).transpose();
         let written_ms = parse_time(HAS_WRITE_TIME).ok()?;
         let ttl_started_ms = parse_time(HAS_TTL_START).ok()?;
-        Some(Self { ttl_origin, written_ms, ttl_started_ms, has_evicted_writes, ..Self::default() })
+        Some(Self {
+            ttl_origin,
+            written_ms,
+            ttl_started_ms,
+            is_ttl_start_confirmed: flags & IS_TTL_START_CONFIRMED != 0,
+            has_evicted_writes,
+            ..Self::default()
+        })
     }
 
     fn parse(source: &Bytes) -> Option<Self> {

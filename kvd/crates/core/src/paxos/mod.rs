@@ -36,6 +36,7 @@ mod sessions;
 mod tests;
 
 use crate::id::{Incarnation, RequestId};
+use crate::membership::clock_vote::{ROUND_TRIP_MS_MAX, TOLERANCE_MS};
 use crate::version::hlc::Counter;
 use crate::version::object::{LocalActor, Object, Rank, Record};
 use crate::version::vector::{Actor, Clock, Dot};
@@ -54,6 +55,12 @@ pub const SUPERSEDED: Dot = Dot { actor: Actor(u64::MAX), counter: Counter(0) };
 /// unconditional write has an unknown outcome, the client receives such a context to use for its
 /// retry.
 pub const ANY_VERSION: Dot = Dot { actor: Actor(u64::MAX), counter: Counter(1) };
+
+/// The time after its expiry time at which a lease is overdue. It exceeds the combined error of two
+/// confirmed clocks.
+const OVERDUE_MARGIN_MS: u64 = 10_000;
+
+const _: () = assert!(OVERDUE_MARGIN_MS > 2 * (TOLERANCE_MS + ROUND_TRIP_MS_MAX));
 
 /// A Paxos ballot. Each round has a unique ballot, and ballots totally order the rounds for a key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
@@ -91,11 +98,13 @@ pub struct Lease {
     pub ttl_ms: u64,
     /// The proposer's time when the lease started, in Unix milliseconds.
     pub started_ms: u64,
+    /// Whether a majority of at least three clocks confirmed `started_ms`.
+    pub is_start_confirmed: bool,
 }
 
 impl Lease {
-    /// Returns the expiry time reported to clients, in Unix milliseconds. The time is only
-    /// informational, because replicas measure the lease on their monotonic clocks.
+    /// Returns the expiry time reported to clients, in Unix milliseconds. Replicas measure the lease on
+    /// their monotonic clocks, unless it is [overdue](Self::is_overdue).
     pub fn expires_at_ms(self) -> u64 {
         self.started_ms.saturating_add(self.ttl_ms)
     }
@@ -104,6 +113,14 @@ impl Lease {
     /// check a replica's deadline.
     pub fn may_have_expired(self, now_ms: u64) -> bool {
         self.expires_at_ms() <= now_ms
+    }
+
+    /// Returns whether the wall clock proves that the lease has expired, although the replicas may not
+    /// have measured its whole duration. `confirmed_ms` is the current time, if a majority of at least
+    /// three clocks confirms it.
+    pub fn is_overdue(self, confirmed_ms: Option<u64>) -> bool {
+        let overdue_at_ms = self.expires_at_ms().saturating_add(OVERDUE_MARGIN_MS);
+        self.is_start_confirmed && confirmed_ms.is_some_and(|now_ms| overdue_at_ms <= now_ms)
     }
 }
 
@@ -240,7 +257,13 @@ impl Register {
             Some(origin) => (origin, header.ttl_started_ms),
             None => (self.version()?, header.written_ms),
         };
-        Some(Lease { origin, ttl_ms, started_ms: started_ms.unwrap_or(origin.counter.ms()) })
+        let started_ms = started_ms.unwrap_or(origin.counter.ms());
+        Some(Lease {
+            origin,
+            ttl_ms,
+            started_ms,
+            is_start_confirmed: header.is_ttl_start_confirmed,
+        })
     }
 
     /// Returns the time of the last write, in Unix milliseconds.

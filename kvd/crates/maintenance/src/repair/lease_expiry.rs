@@ -1,7 +1,7 @@
 //! Lease expiry in linearizable keyspaces.
 //!
-//! An expired value remains visible until it is deleted through consensus, so lock ownership never
-//! depends on a wall clock. The delete succeeds only if the key still has the lease that expired.
+//! An expired value remains visible until it is deleted through consensus, so all nodes agree on
+//! the owner of a lock. The delete succeeds only if the key still has the lease that expired.
 //! This module deletes the values that no request has accessed since they expired.
 
 use super::merkle_tree::MerkleTree;
@@ -158,14 +158,15 @@ async fn run_expiry_loop(node: &Arc<Node>) {
 async fn scan_for_leases(node: &Arc<Node>, tree: &MerkleTree) {
     let (mut after, mut can_spill) = (None, true);
     loop {
-        let leases = Arc::clone(&node.paxos.leases);
+        let this = Arc::clone(node);
         let read = move |store: &Store| {
             let mut page =
                 store.expired_keys_from(encode_ttl(0), after.as_ref(), u64::MAX, SCAN_PAGE_SIZE)?;
             let keys = page.iter().filter(|(_, key)| key.keyspace().is_linearizable());
             let updates = Vec::from_iter(keys.filter_map(|(_, key)| {
                 let register = Register::from_object(store.read(key).ok()??);
-                Some((key.clone(), leases.record_stored(key, register)?.to_update()))
+                let deadline = this.paxos.leases.record_stored(key, register, &this.clock)?;
+                Some((key.clone(), deadline.to_update()))
             }));
             Ok((page.pop(), updates))
         };
