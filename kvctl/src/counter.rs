@@ -1,8 +1,7 @@
 //! Detects sibling values that may be contributions to a counter.
 //!
-//! The value of a counter is the sum of the key's integer siblings. Below protocol level 4, these
-//! siblings are stored as plain integers, so they cannot be distinguished from siblings created by
-//! conflicting puts.
+//! Below protocol level 4, a counter is stored as plain integer siblings whose sum is its value. They
+//! cannot be distinguished from siblings created by conflicting puts.
 
 use proto::v1::Sibling;
 

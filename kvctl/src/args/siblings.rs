@@ -31,7 +31,7 @@ the siblings. It receives them on standard input, each starting on a new line, a
 is written. If the key is modified concurrently, the command runs again with the new siblings.
 
 Without --plain-integers, --pick refuses several integers if one of them is a counter or was written
-below protocol level 9. To sum them, run `kvctl incr KEY --by 0`.
+below protocol level 9. To sum them, use --sum-integers.
 
 Examples:
   kvctl resolve cart:7 --pick newest
@@ -43,11 +43,15 @@ pub(crate) struct ResolveArgs {
     pub key: KeyArg,
     /// Select the sibling to keep. Specify an index, `newest` for the latest write timestamp, or a
     /// prefix of the value's SHA-256 digest
-    #[arg(long, value_name = "N|newest|sha256:HEX", value_parser = parse_sibling_selector, required_unless_present = "exec")]
+    #[arg(long, value_name = "N|newest|sha256:HEX", value_parser = parse_sibling_selector, required_unless_present_any = ["exec", "sum_integers"])]
     pub pick: Option<SiblingSelector>,
     /// Shell command that merges the siblings into one value
     #[arg(long, value_name = "COMMAND", conflicts_with = "pick")]
     pub exec: Option<OsString>,
+    /// Replace integer siblings with their sum, which converts a counter from kvd 0.1.0. Reads every
+    /// replica. Do not use this for values from concurrent puts
+    #[arg(long, conflicts_with_all = ["pick", "exec", "plain_integers"])]
+    pub sum_integers: bool,
     /// Allow --pick to discard integer siblings. Do not use this for counters, because the
     /// discarded increments would be lost
     #[arg(long, conflicts_with = "exec")]

@@ -285,6 +285,7 @@ fn sample_counter() -> Object {
             is_retry: false,
             is_duplicate: false,
             uses_holes: false,
+            marks_initial_value: false,
         };
         let (incarnation, fresh_actor) = (Incarnation(step.into()), Actor(step));
         let minter = DotSource { incarnation, clock: &mut clock, now_ms: 1 + step, fresh_actor };
@@ -336,6 +337,7 @@ fn receipts_holes_and_context_v3_match_golden_files() {
             read: Some(read.into()),
             is_retry: sequence == 20,
             uses_holes: true,
+            marks_initial_value: false,
             ..put
         };
         let source =

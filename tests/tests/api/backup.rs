@@ -469,6 +469,8 @@ fn legacy_counter_shards_are_summed_or_rejected() {
     }
 
     assert_exit_code(&run_load(&cluster, "-k default", &dump(&["3", "3"])), 0);
+    assert_exit_code(&run_kvctl(&cluster, "incr n --by 0"), 4);
+    run_kvctl_ok(&cluster, "resolve n --sum-integers");
     assert_eq!(run_kvctl_ok(&cluster, "incr n --by 0"), "6\n");
     assert_exit_code(&run_load(&cluster, "--on-conflict sibling", &dump(&["3", "4"])), 4);
     assert_exit_code(&run_load(&cluster, "--on-conflict skip", &dump(&["6", "4"])), 0);
@@ -478,6 +480,8 @@ fn legacy_counter_shards_are_summed_or_rejected() {
         0,
     );
     assert_exit_code(&run_kvctl(&cluster, "resolve n --pick newest"), 4);
+    assert_exit_code(&run_kvctl(&cluster, "incr n --by 0"), 4);
+    run_kvctl_ok(&cluster, "resolve n --sum-integers");
     assert_eq!(run_kvctl_ok(&cluster, "incr n --by 0"), "10\n");
 }
 

@@ -518,6 +518,15 @@ fn check_data_types_survive_upgrade(older: Build<'_>) {
             });
         }
     };
+    // The shards of an old counter look like concurrent puts until they are converted.
+    let convert = |cluster: &Cluster, key| {
+        for args in [&["get", key][..], &["incr", key], &["resolve", key, "--pick", "newest"]] {
+            let rejected = run(cluster.kvctl(args));
+            assert_exit_code(&rejected, 4);
+            assert!(to_string_lossy(&rejected.stderr).contains("--sum-integers"), "{rejected:?}");
+        }
+        run_ok(cluster.kvctl(&["resolve", key, "--sum-integers"]));
+    };
     run_ok(cluster.kvctl(&["keyspaces", "create", "counts", "--mode=linearizable", "--ttl=1h"]));
     run_ok(cluster.kvctl(&["keyspaces", "create", "newest", "--conflicts", "newest"]));
     (0..3).for_each(|via| _ = ["busy", "idle"].map(|key| add(&cluster, via, key, "10")));
@@ -549,6 +558,9 @@ fn check_data_types_survive_upgrade(older: Build<'_>) {
         let with_ttl = [("kvd-ttl", "1h")];
         if stage == 3 {
             (0..3).for_each(|via| wait_for_newest_protocol_level(&cluster, via));
+            if is_below_level_4 {
+                convert(&cluster, "busy");
+            }
         } else if stage > 0 && is_below_level_4 {
             for keyspace in ["default", "counts"] {
                 let incr = ["incr", "gated", "--ttl", "1h", "-k", keyspace];
@@ -580,10 +592,8 @@ fn check_data_types_survive_upgrade(older: Build<'_>) {
         assert!(stage < 3 || put.header("kvd-context").len() < 512, "{put:?}");
     }
 
-    // The shards of a counter look like a conflict until an increment converts them.
     if is_below_level_4 {
-        assert_exit_code(&run(cluster.kvctl(&["get", "idle"])), 4);
-        assert_exit_code(&run(cluster.kvctl(&["resolve", "idle", "--pick", "newest"])), 4);
+        convert(&cluster, "idle");
     }
     converges(&cluster, "idle", 30);
     assert_eq!(

@@ -272,8 +272,10 @@ fn select_siblings<'a>(
                 "kvctl get {key_arg} --sibling 0\nkvctl get {key_arg} -o json\nkvctl put {key_arg} VALUE --resolve"
             );
             if siblings.iter().all(crate::counter::may_be_counter_part) {
-                advice
-                    .insert_str(0, &format!("if this is a counter: kvctl incr {key_arg} --by 0\n"));
+                advice.insert_str(
+                    0,
+                    &format!("if this is a counter: kvctl resolve {key_arg} --sum-integers\n"),
+                );
             }
             Err(siblings_error(key, siblings, &advice).state("nothing was written to stdout"))
         }

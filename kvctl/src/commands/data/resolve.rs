@@ -1,7 +1,7 @@
 //! `resolve`: replaces a key's siblings with a single value. The user either picks one sibling or
 //! supplies an external command that merges them.
 
-use super::get::{fetch_key, not_found_error, siblings_error};
+use super::get::{fetch_key, fetch_metadata, not_found_error, siblings_error};
 use super::write::{PutParams, print_write_result, remaining_ttl, send_put};
 use crate::args::{ResolveArgs, SiblingSelector};
 use crate::config::Settings;
@@ -29,8 +29,14 @@ pub(crate) async fn run(
     args: ResolveArgs,
 ) -> Result<Exit, Failure> {
     let key = key::parse_one(args.key.clone())?;
+    // A part that the read missed would reappear beside the sum, which may include its earlier total.
+    let r = if args.sum_integers {
+        Some(count_replicas(settings, connection, &key).await?)
+    } else {
+        None
+    };
     for round in 1.. {
-        let found = fetch_key(settings, connection, &key, None, false).await?;
+        let found = fetch_key(settings, connection, &key, r, false).await?;
         match found.siblings.as_slice() {
             [] => return Err(not_found_error(settings, &key)),
             // A dry run never writes, so this is still the first round.
@@ -63,7 +69,7 @@ pub(crate) async fn run(
         let value = match (&args.pick, &args.exec) {
             (Some(pick), _) => pick_value(&key, &found.siblings, pick)?,
             (None, Some(command)) => run_merge_command(&key, &found.siblings, command).await?,
-            (None, None) => return Err(Failure::usage("either --pick or --exec is required")),
+            (None, None) => sum_values(&key, &found.siblings)?,
         };
         if args.dry_run {
             return output::write(&value).map(|()| Exit::Ok);
@@ -77,8 +83,9 @@ pub(crate) async fn run(
             return Ok(Exit::Ok);
         }
         // An index or hash refers to the siblings that the user saw, so it cannot be reused after
-        // they change.
+        // they change. A concurrent value may be another client's sum of the same siblings.
         if round == ATTEMPTS_MAX
+            || args.sum_integers
             || matches!(args.pick, Some(SiblingSelector::Number(_) | SiblingSelector::Sha256(_)))
         {
             break;
@@ -92,13 +99,35 @@ pub(crate) async fn run(
 
 fn possible_counter_error(key: &[u8], siblings: &[Sibling], sum: i128) -> Failure {
     let advice = format!(
-        "to merge the siblings by summing them: kvctl incr {} --by 0\n\
+        "to merge the siblings by summing them: kvctl resolve {} --sum-integers\n\
          to treat them as ordinary values: rerun this command with --plain-integers",
         key::to_shell_argument(key)
     );
     siblings_error(key, siblings, &advice)
         .why(format!("the key's integer siblings may be shards of a counter whose sum is {sum}"))
         .state("nothing was written")
+}
+
+async fn count_replicas(
+    settings: &Settings,
+    connection: &Connection,
+    key: &Bytes,
+) -> Result<u32, Failure> {
+    let found = fetch_metadata(settings, connection, key, None).await?;
+    Ok(found.quorum.map_or(1, |quorum| quorum.n))
+}
+
+/// Returns the value selected by `--sum-integers`.
+fn sum_values(key: &[u8], siblings: &[Sibling]) -> Result<Bytes, Failure> {
+    let integers = siblings.iter().map(|sibling| counter::parse_integer(&sibling.value));
+    let sum: Option<i128> = integers.map(|integer| integer.map(i128::from)).sum();
+    let sum = sum.and_then(|sum| i64::try_from(sum).ok()).ok_or_else(|| {
+        let advice = format!("kvctl get {} -o json", key::to_shell_argument(key));
+        siblings_error(key, siblings, &advice)
+            .why("a sibling or the sum is not a 64-bit integer")
+            .state("nothing was written")
+    })?;
+    Ok(sum.to_string().into())
 }
 
 /// Returns the value selected by `--pick`.

@@ -95,6 +95,9 @@ fn describe_rejection(write: &ValidatedWrite, error: &StoreError) -> Failure {
         StoreError::Refused(WriteRejection::NotANumber) => {
             errors::value_not_a_number(write.key.bytes())
         }
+        StoreError::Refused(WriteRejection::ConflictingIntegers(count)) => {
+            errors::conflicting_integers(write.key.bytes(), *count)
+        }
         error => store_error_to_failure(error),
     }
 }

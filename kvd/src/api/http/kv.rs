@@ -114,8 +114,8 @@ pub(super) async fn handle_get(
                     "put a single value with the context from this response to replace all values"
                 }
                 true => {
-                    "if the key is a counter, increment it by 0 to merge the values; otherwise, \
-                     put a single value with the context from this response"
+                    "put a single value with the context from this response; if the values are \
+                     the parts of a counter, put their sum"
                 }
             };
             let mut found = json!({ "code": "SEVERAL_VALUES", "what": summary, "advice": advice });

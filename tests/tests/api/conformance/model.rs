@@ -55,6 +55,7 @@ struct CounterPart {
     /// The request ID of the put that wrote this component. Set only for a plain numeric value that
     /// was later merged into the counter.
     request: Option<RequestId>,
+    is_from_put: bool,
 }
 
 impl Version {
@@ -71,6 +72,7 @@ impl Version {
                 write: self.write,
                 amount: parse_integer(&self.bytes)?,
                 request: self.request,
+                is_from_put: true,
             }]),
         }
     }
@@ -537,20 +539,26 @@ impl KeyState {
         self.history.extend(call.id().map(|id| (id, outcome)));
     }
 
-    /// Models an increment in a siblings keyspace. The increment merges all existing values into
-    /// one counter. The request's TTL applies only if the key has no values.
+    /// Models an increment in a siblings keyspace. The increment merges the existing values into one
+    /// counter, unless several of them started as puts. The request's TTL applies only if the key has no values.
     fn add_to_counter(&self, call: &ExecutedItem, by: i64) -> Transition {
-        if self.recorded_outcome(call).is_some() {
-            return (
-                ExpectedResponse { sum: self.sum(), ..ExpectedResponse::default() },
-                self.clone(),
-            );
-        }
         let parts: Option<Vec<_>> = self.values.iter().map(Version::as_parts).collect();
+        let puts = parts.iter().flatten().flatten().filter(|part| part.is_from_put).count();
+        if self.recorded_outcome(call).is_some() {
+            // With conflicting values, a retry reports only the counter.
+            let counters = self.values.iter().filter(|version| version.is_counter());
+            let counted = counters.map(|version| parse_integer(&version.bytes)).sum();
+            let sum = if puts > 1 { counted } else { self.sum() };
+            return (ExpectedResponse { sum, ..ExpectedResponse::default() }, self.clone());
+        }
         let Some(parts) = parts else { return self.reject("NOT_A_NUMBER") };
+        if puts > 1 {
+            return self.reject("TOO_MANY_SIBLINGS");
+        }
         let existing = self.values.iter().cloned().reduce(Version::merge_with);
         let counter = existing.unwrap_or_else(|| call.build_version(&Bytes::new(), call.ttl_ms()));
-        let increment = CounterPart { write: call.write, amount: by, request: None };
+        let increment =
+            CounterPart { write: call.write, amount: by, request: None, is_from_put: false };
         let counter = counter.with_parts([parts.concat(), vec![increment]].concat());
         let (expected, mut next) = self.replace_values(call, vec![counter]);
         next.record_outcome(call, WriteOutcome::Written(call.write, None));

@@ -7,8 +7,8 @@ use super::fixture::{
 };
 use rustix::process::Signal;
 use tests::http::send_request;
-use tests::process::{run_ok, to_string_lossy};
-use tests::topology::{parse_json_output, wait_until_all_up, wait_until_healed};
+use tests::process::{run, run_ok, to_string_lossy};
+use tests::topology::{assert_exit_code, parse_json_output, wait_until_all_up, wait_until_healed};
 
 #[test(quick)]
 fn every_kind_of_read_returns_a_counter_as_one_sum() {
@@ -113,22 +113,54 @@ fn a_write_resets_only_the_increments_that_its_context_observed() {
 }
 
 #[test]
-fn numeric_siblings_conflict_until_an_increment_merges_them() {
+fn increment_of_concurrent_puts_is_a_conflict() {
     let cluster = start_cluster(3);
-    let key = KeyHandle::new(&cluster, "default", "n");
-    key.put(0, "10", &[EMPTY_CONTEXT_HEADER]);
-    key.put(1, "20", &[EMPTY_CONTEXT_HEADER]);
-    let seen = key.get_from_all_replicas(2);
-    assert_eq!(seen.values(), ["10", "20"]);
-    assert!(key.get_siblings(&cluster).iter().all(|sibling| !sibling.is_counter));
-    assert_eq!(key.add(2, 1, &[]).sum(), 31);
-    assert_eq!(key.get_from_all_replicas(0).values(), ["31"]);
-    key.delete(0, &[seen.context()]);
-    assert_eq!(
-        key.get_from_all_replicas(0).values(),
-        ["1"],
-        "the context observed the adopted values"
-    );
+    for (name, second) in [("equal", "100"), ("different", "20")] {
+        let key = KeyHandle::new(&cluster, "default", name);
+        key.put(0, "100", &[EMPTY_CONTEXT_HEADER]);
+        key.put(1, second, &[EMPTY_CONTEXT_HEADER]);
+        let error = key.add(2, -1, &[]).expect_status(409).0.json();
+        assert_eq!([&error["code"], &error["outcome"]], ["TOO_MANY_SIBLINGS", "not_applied"]);
+        let rejected = run(cluster.kvctl(&["incr", name, "--by", "0"]));
+        assert_exit_code(&rejected, 4);
+        assert!(to_string_lossy(&rejected.stderr).contains("--sum-integers"), "{rejected:?}");
+
+        let seen = key.get_from_all_replicas(2);
+        assert_eq!(seen.values(), ["100", second]);
+        key.put(0, "100", &[seen.context()]);
+        assert_eq!(key.add(1, -1, &[]).sum(), 99);
+        key.put(2, "100", &[EMPTY_CONTEXT_HEADER]);
+        key.add(0, -1, &[]).expect_status(409);
+        assert_eq!(key.get_from_all_replicas(0).values(), ["100", "99"]);
+    }
+}
+
+#[test(needs(NETWORK))]
+fn puts_that_were_incremented_before_they_merged_are_a_conflict() {
+    tests::net::with_private_network(|net| {
+        let cluster = start_cluster_in_network(net, 3);
+        create_keyspace(&cluster, "local", SINGLE_REPLICA_QUORUM);
+        let [replaced, picked] =
+            ["replaced", "picked"].map(|name| KeyHandle::new(&cluster, "local", name));
+        isolate_n3(net, &cluster);
+        for (key, via) in [(&replaced, 0), (&replaced, 2), (&picked, 0), (&picked, 2)] {
+            key.put(via, "100", &[]);
+            assert_eq!(key.add(via, -1, &[]).sum(), 99);
+        }
+        heal_network_and_wait(net, &cluster);
+
+        let seen = replaced.get_from_all_replicas(1);
+        assert_eq!(seen.values(), ["-2", "100", "100"]);
+        replaced.add(1, -1, &[]).expect_status(409);
+        replaced.touch(1, "1h").expect_status(409);
+        replaced.put_to_all_replicas(0, "98", &[seen.context()]);
+        assert_eq!(replaced.add(2, -1, &[]).sum(), 97);
+
+        let siblings = picked.get_siblings(&cluster);
+        let put = siblings.iter().find(|sibling| !sibling.is_counter).unwrap();
+        picked.delete(1, &[("kvd-context", &proto::context::to_text(&put.context))]);
+        assert_eq!(picked.get_from_all_replicas(0).values(), ["98"]);
+    });
 }
 
 #[test]
@@ -158,7 +190,8 @@ fn counter_inherits_the_latest_expiry_of_its_merged_values() {
     let cluster = start_cluster(3);
     let key = KeyHandle::new(&cluster, "default", "n");
     let (earlier_ms, latest_ms) = tests::try_three_times("an add within the TTL", || {
-        key.put(0, "10", &[ttl_header("1h")]);
+        key.delete(0, &[]);
+        key.add(0, 10, &[ttl_header("1h")]).expect_status(200);
         let latest_ms = key.get(0).expiry_ms();
         key.put(1, "20", &[EMPTY_CONTEXT_HEADER, ttl_header("2s")]);
         match key.add(2, 1, &[]).sum() {

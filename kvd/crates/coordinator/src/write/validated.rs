@@ -136,6 +136,7 @@ impl ClientWrite {
             can_read_quorum: true,
             is_retry,
             is_duplicate: precedence.attempt.is_retry,
+            marks_initial_value: node.has_feature(Feature::InitialValues),
             uses_holes: node.has_feature(Feature::ReceiptsAndHoles),
         };
 

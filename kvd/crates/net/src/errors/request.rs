@@ -25,10 +25,7 @@ pub fn touch_requires_one_value(key: &[u8], values: usize) -> Failure {
         ),
     };
     if values > 1 {
-        failure.advice =
-            "resolve the siblings with a put that uses the context from a get; if the key is a \
-             counter, increment it by 0"
-                .into();
+        failure.advice = "resolve the siblings with a put that uses the context from a get".into();
     }
     mark_not_applied(failure)
 }
@@ -58,6 +55,20 @@ pub fn invalid_quorum(error: &QuorumError) -> Failure {
     mark_not_applied(new_failure(ErrorCode::QuorumInvalid, "invalid quorum", error.to_string()))
 }
 
+/// Returns the error for an increment of a key that has integers from concurrent puts.
+pub fn conflicting_integers(key: &[u8], count: usize) -> Failure {
+    let mut failure = new_failure(
+        ErrorCode::TooManySiblings,
+        format!("key {} has {count} conflicting integers", format_key(key)),
+        "an increment cannot choose between values that were written concurrently",
+    );
+    failure.advice = "get the key, and put the correct value with the returned context\n\
+                      if the key is a counter from kvd 0.1.0 or from its dump, convert it: \
+                      kvctl resolve KEY --sum-integers"
+        .into();
+    mark_not_applied(failure)
+}
+
 /// Returns the error for an invalid causal context.
 pub fn invalid_context(error: &ContextError) -> Failure {
     let code = match error {
@@ -84,6 +95,7 @@ pub fn write_rejected(rejection: &WriteRejection) -> Failure {
             "get the key and put a single value with the returned context",
         ),
         WriteRejection::NotANumber => (ErrorCode::NotANumber, NOT_A_NUMBER_ADVICE),
+        WriteRejection::ConflictingIntegers(count) => return conflicting_integers(b"", *count),
         WriteRejection::NotOneValue(values) => return touch_requires_one_value(b"", *values),
         WriteRejection::StaleContext => (
             ErrorCode::ConditionFailed,

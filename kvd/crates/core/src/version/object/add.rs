@@ -1,8 +1,11 @@
 //! Applies counter increments at the coordinator and deduplicates their retries.
 //!
+//! An increment adopts the integer that a put has stored as the counter's initial value. It fails if
+//! there are several, because concurrent puts are alternatives and their sum has no meaning.
+//!
 //! Until the cluster supports object metadata, a counter is stored as one numeric sibling per
-//! actor, and its value is the sum of the siblings. Once object metadata is enabled, the next
-//! increment converts (adopts) the siblings into a typed counter.
+//! actor, and its value is the sum of the siblings. Such siblings cannot be distinguished from
+//! concurrent puts, so a client must later replace them with their sum.
 
 use super::counter::ExpiryWindow;
 use super::metadata::{NO_EXPIRY, Touch};
@@ -67,10 +70,16 @@ impl RecentIncrements {
             object.rewind_counter(dot_source.now_ms);
         }
         let sum = object.sum_as_i128(dot_source.now_ms)?.saturating_add(delta.into());
+        let is_typed = intent.uses_metadata || object.metadata.has_counter();
+        let initial_values = object.count_initial_values(dot_source.now_ms);
+        if is_typed && initial_values > 1 {
+            return Err(WriteRejection::ConflictingIntegers(initial_values));
+        }
         i64::try_from(sum).map_err(|_| WriteRejection::NotANumber)?;
-        let done = match intent.uses_metadata || object.metadata.has_counter() {
-            true => object.add_to_shard(intent, delta, dot_source)?,
-            false => object.add_to_sibling(&intent.record, delta, checksum, dot_source)?,
+        let done = if is_typed {
+            object.add_to_shard(intent, delta, dot_source)?
+        } else {
+            object.add_to_sibling(&intent.record, delta, checksum, dot_source)?
         };
         self.record_increments_from(&done.object);
         Ok(done)
@@ -150,7 +159,7 @@ impl Object {
         if self.live_counter_parts(now_ms).is_none() {
             self.metadata.counter_mut().open_window(now_ms);
         }
-        self.adopt_siblings(now_ms);
+        self.adopt_siblings(intent, now_ms);
         if let Some(repair) = intent.skew_repair {
             self.limit_counter_ttl(repair, now_ms);
         }
@@ -165,9 +174,17 @@ impl Object {
         Ok(AppliedWrite { object: self, dot, ceiling })
     }
 
-    /// Makes the live siblings part of the key's typed counter, so that they count toward its sum.
-    /// All of the siblings must be numeric.
-    fn adopt_siblings(&mut self, now_ms: u64) {
+    /// Returns the number of alternative values that an increment could start from. Adopted siblings
+    /// that are summed count as one.
+    fn count_initial_values(&self, now_ms: u64) -> usize {
+        let (conflicting, counter) = self.split_live_counter(now_ms);
+        let has_adopted = counter.is_some_and(|parts| !parts.siblings.is_empty());
+        self.live_values(now_ms).len() + conflicting.len() + usize::from(has_adopted)
+    }
+
+    /// Makes the live sibling, if there is one, the initial value of the key's typed counter. The
+    /// sibling must be numeric.
+    fn adopt_siblings(&mut self, intent: &WriteIntent, now_ms: u64) {
         let adopted = self
             .live_values(now_ms)
             .into_iter()
@@ -182,6 +199,9 @@ impl Object {
         for (dot, written_ms) in adopted {
             let counter = self.metadata.counter_mut();
             counter.adopted.insert(dot);
+            if intent.marks_initial_value {
+                counter.initial_values.insert(dot);
+            }
             let expires_at_ms = counter.clamp_expiry(written_ms);
             if expires_at_ms != written_ms {
                 self.touch_siblings(
@@ -229,8 +249,17 @@ impl Object {
 
     /// Returns the key's numeric value: the sum of its counter and all live siblings, or 0 if there
     /// are none. Fails if a sibling or the sum is not a 64-bit integer.
+    ///
+    /// A retry of an applied increment can find conflicting initial values. Only one of them is counted.
     pub fn sum(&self, now_ms: u64) -> Result<i64, WriteRejection> {
-        i64::try_from(self.sum_as_i128(now_ms)?).map_err(|_| WriteRejection::NotANumber)
+        let sum = if self.metadata.has_counter() && self.count_initial_values(now_ms) > 1 {
+            let (conflicting, counter) = self.split_live_counter(now_ms);
+            let initial = conflicting.first().map_or(0, |part| part.amount);
+            counter.map_or(0, |parts| parts.sum()).saturating_add(initial.into())
+        } else {
+            self.sum_as_i128(now_ms)?
+        };
+        i64::try_from(sum).map_err(|_| WriteRejection::NotANumber)
     }
 
     fn sum_as_i128(&self, now_ms: u64) -> Result<i128, WriteRejection> {
@@ -253,6 +282,8 @@ mod tests {
         clock: HybridClock,
         incarnation: Incarnation,
         increments: RecentIncrements,
+        uses_metadata: bool,
+        marks_initial_value: bool,
     }
 
     impl Replica {
@@ -262,6 +293,8 @@ mod tests {
                 clock: HybridClock::resume(Counter::at_ms(number as u64)),
                 incarnation: Incarnation(number),
                 increments: RecentIncrements::default(),
+                uses_metadata: false,
+                marks_initial_value: false,
             }
         }
 
@@ -277,7 +310,12 @@ mod tests {
                 attempt_tag: None,
                 value_type: Default::default(),
             };
-            let template = WriteIntent::new(None, template);
+            let Self { uses_metadata, marks_initial_value, .. } = *self;
+            let template = WriteIntent {
+                uses_metadata,
+                marks_initial_value,
+                ..WriteIntent::new(None, template)
+            };
             let fresh_actor = Actor(self.incarnation.0 as u64);
             let incarnation = self.incarnation;
             let dot_source =
@@ -307,6 +345,50 @@ mod tests {
             Ok(202),
             "both attempts should count because neither replica saw the other"
         );
+    }
+
+    /// Stores two concurrent puts of 100, which different replicas decrement before they merge.
+    fn merge_decremented_puts(marks_initial_value: bool) -> Object {
+        let mut merged = Object::default();
+        for number in [1, 2] {
+            let mut replica = Replica::new(number);
+            replica.add(100, number).unwrap(); // without metadata, this stores a plain sibling
+            (replica.uses_metadata, replica.marks_initial_value) = (true, marks_initial_value);
+            assert_eq!(replica.add(-1, 10 + number), Ok(99));
+            merged.merge(&replica.copy);
+        }
+        Object::decode(merged.encode().into()).unwrap()
+    }
+
+    #[test]
+    fn adopted_values_conflict_unless_an_earlier_release_summed_them() {
+        for (is_marked, values, next) in
+            [(true, 3, Err(WriteRejection::ConflictingIntegers(2))), (false, 1, Ok(199))]
+        {
+            let mut replica = Replica::new(3);
+            replica.merge_from(&merge_decremented_puts(is_marked));
+            assert_eq!(replica.copy.visible_values(1, |_| 0).len(), values);
+            assert_eq!(replica.add(1, 20), next);
+        }
+    }
+
+    #[test]
+    fn retirement_does_not_hide_a_conflict() {
+        let mut first = Replica::new(1);
+        first.add(100, 1).unwrap();
+        (first.uses_metadata, first.marks_initial_value) = (true, true);
+        for request in 10..30 {
+            first.incarnation.0 += 10;
+            first.add(1, request).unwrap();
+        }
+        assert!(first.copy.mark_for_retirement());
+        assert!(first.copy.complete_retirement(first.copy.retirement_digest().unwrap()));
+        assert_eq!(first.copy.sum(1), Ok(120));
+
+        let mut second = Replica::new(2);
+        second.add(100, 2).unwrap();
+        first.merge_from(&second.copy);
+        assert_eq!(first.add(1, 30), Err(WriteRejection::ConflictingIntegers(2)));
     }
 
     #[test]

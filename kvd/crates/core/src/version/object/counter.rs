@@ -30,6 +30,10 @@ pub(super) struct PnCounter {
     /// They are still stored as siblings, so a client that read one as an ordinary value can
     /// overwrite it.
     pub(super) adopted: BTreeSet<Dot>,
+    /// The adopted siblings that were the counter's only initial value when they were adopted. If such
+    /// a sibling meets another adopted one, they come from concurrent puts and must not be summed. The
+    /// other adopted siblings were stored below protocol level 13, and keep their sum.
+    pub(super) initial_values: BTreeSet<Dot>,
     /// The actor retirement stage at which old counter shards were last compacted into a single
     /// shard.
     pub(super) folded_stage: u32,
@@ -131,6 +135,7 @@ impl PnCounter {
         self.folded_stage = self.folded_stage.max(other.folded_stage);
         self.folded_siblings = self.folded_siblings.max(other.folded_siblings);
         self.adopted.extend(&other.adopted);
+        self.initial_values.extend(&other.initial_values);
         for (actor, theirs) in &other.shards {
             let ours = self.shards.entry(*actor).or_default();
             ours.head = ours.head.max(theirs.head);

@@ -149,6 +149,10 @@ impl Metadata {
         self.counter().is_some_and(|counter| counter.adopted.contains(&dot))
     }
 
+    pub(super) fn is_initial_value(&self, dot: Dot) -> bool {
+        self.counter().is_some_and(|counter| counter.initial_values.contains(&dot))
+    }
+
     pub(super) fn touch_of(&self, dot: Dot) -> Option<&Touch> {
         self.fields()?.touches.get(&dot)
     }
@@ -190,7 +194,8 @@ impl Metadata {
         let fields = Arc::make_mut(fields);
         fields.touches.retain(|dot, _| is_sibling(dot) || fields.receipts.is_retried(*dot));
         if let Some(counter) = &mut fields.counter {
-            counter.adopted.retain(is_sibling);
+            counter.adopted.retain(&is_sibling);
+            counter.initial_values.retain(is_sibling);
         }
         if *fields == MetadataFields::default() {
             self.0 = None;

@@ -374,6 +374,9 @@ impl Object {
                 self.metadata.fields_mut().touches.extend(dots.iter().map(|dot| (*dot, last)));
             }
             if dots.iter().any(|dot| self.metadata.is_adopted(*dot)) {
+                if dots.iter().any(|dot| self.metadata.is_initial_value(*dot)) {
+                    self.metadata.counter_mut().initial_values.insert(dots[0]);
+                }
                 self.metadata.counter_mut().adopted.insert(dots[0]);
                 self.siblings.retain(|dot, _| !dots[1..].contains(dot));
             }

@@ -106,9 +106,12 @@ impl Object {
     /// Returns the clock entries and counter parts that can be retired. Clock entries that cover a
     /// stored sibling are excluded, unless the sibling is part of a counter. When the retirement
     /// completes, such a sibling could be superseded on one replica and still live on another, and
-    /// a merge needs the clock entry to tell that it was superseded.
+    /// a merge needs the clock entry to tell that it was superseded. A counter's initial value is never
+    /// folded, because it could then no longer conflict with a concurrent put.
     fn find_retirable_entries(&self) -> Clock {
-        let ordinary = self.siblings.keys().filter(|dot| !self.metadata.is_adopted(**dot));
+        let is_foldable =
+            |dot: &Dot| self.metadata.is_adopted(*dot) && !self.metadata.is_initial_value(*dot);
+        let ordinary = self.siblings.keys().filter(|dot| !is_foldable(dot));
         let pinned: BTreeSet<Actor> =
             ordinary.map(|dot| dot.actor).chain(self.hole_actors()).collect();
         let upto = self.clock.upto().iter().map(|(&actor, &counter)| Dot { actor, counter });
@@ -125,7 +128,8 @@ impl Object {
         if let Some(counter) = self.metadata.counter() {
             let shards = counter.shards.iter();
             let shards = shards.map(|(&actor, shard)| Dot { actor, counter: shard.version() });
-            let mut parts: Vec<Dot> = shards.chain(counter.adopted.iter().copied()).collect();
+            let mut parts: Vec<Dot> =
+                shards.chain(counter.adopted.iter().copied().filter(is_foldable)).collect();
             parts.sort_by_key(|dot| dot.counter);
             dots.extend(&parts[..parts.len().saturating_sub(ENTRIES_KEPT)]);
         }

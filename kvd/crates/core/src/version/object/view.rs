@@ -78,7 +78,15 @@ impl Object {
                 Record { expires_at_ms: expiry_to_option(expires_at_ms), ..record.clone() };
             Some(VisibleValue { dot, record, is_counter: false, context: self.context_from(clock) })
         });
-        let counter = self.live_counter_parts(now_ms).and_then(|parts| {
+        let (initial_values, counter) = self.split_live_counter(now_ms);
+        let initial_values =
+            initial_values.into_iter().filter_map(|SiblingPart { dot, window, .. }| {
+                let expires_at_ms = expiry_to_option(window.expires_at_ms);
+                let record = Record { expires_at_ms, ..self.siblings.get(&dot)?.clone() };
+                let context = self.context_from(Clock::from_dots([dot]));
+                Some(VisibleValue { dot, record, is_counter: false, context })
+            });
+        let counter = counter.and_then(|parts| {
             let text = Bytes::from(parts.sum().to_string());
             let record = Record {
                 checksum: checksum(&text),
@@ -97,12 +105,13 @@ impl Object {
                 context: self.counter_context(&parts),
             })
         });
-        plain.chain(counter).collect()
+        plain.chain(initial_values).chain(counter).collect()
     }
 
     /// Returns the number of [visible](Self::visible_values) values.
     pub fn value_count(&self, now_ms: u64) -> usize {
-        self.live_groups(now_ms).len() + usize::from(self.live_counter_parts(now_ms).is_some())
+        let (initial_values, counter) = self.split_live_counter(now_ms);
+        self.live_groups(now_ms).len() + initial_values.len() + usize::from(counter.is_some())
     }
 
     /// Returns whether a get at `now_ms` finds the key.
@@ -189,6 +198,23 @@ impl Object {
             Some(SiblingPart { dot, amount, window })
         });
         CounterParts { shards: counter.parts(), siblings: siblings.collect() }
+    }
+
+    /// Returns the counter's conflicting initial values, and the parts that remain to be summed. The
+    /// initial values conflict if different coordinators have incremented concurrent puts. They expire
+    /// with the counter.
+    pub(super) fn split_live_counter(
+        &self,
+        now_ms: u64,
+    ) -> (Vec<SiblingPart>, Option<CounterParts>) {
+        let Some(mut parts) = self.live_counter_parts(now_ms) else { return (Vec::new(), None) };
+        let is_initial = |part: &SiblingPart| self.metadata.is_initial_value(part.dot);
+        if parts.siblings.len() < 2 || !parts.siblings.iter().any(is_initial) {
+            return (Vec::new(), Some(parts));
+        }
+        let Some(window) = parts.window() else { return (Vec::new(), Some(parts)) };
+        let conflicting = parts.siblings.drain(..).map(|part| SiblingPart { window, ..part });
+        (conflicting.collect(), Some(parts).filter(|parts| !parts.is_empty()))
     }
 
     /// Returns the shards and numeric siblings that make up the counter, or `None` if there is no

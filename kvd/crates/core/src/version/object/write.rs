@@ -48,6 +48,8 @@ pub struct WriteIntent {
     pub is_duplicate: bool,
     /// Whether every member of the cluster supports holes for discarded values.
     pub uses_holes: bool,
+    /// Whether every member of the cluster supports the marking of a counter's initial value.
+    pub marks_initial_value: bool,
 }
 
 /// The kind of a write.
@@ -101,6 +103,7 @@ impl WriteIntent {
             is_retry: false,
             is_duplicate: false,
             uses_holes: false,
+            marks_initial_value: false,
         }
     }
 
@@ -219,6 +222,9 @@ pub enum WriteRejection {
     /// The value cannot be incremented, because it is not an integer or the sum would overflow.
     #[error("cannot increment: the value is not a 64-bit integer, or the sum would overflow")]
     NotANumber,
+    /// The key cannot be incremented, because it has the given number of integers from concurrent puts.
+    #[error("cannot increment: the key has {0} conflicting integers")]
+    ConflictingIntegers(usize),
     /// A touch (TTL update) failed because the key does not have exactly one value. Contains the
     /// actual number of values.
     #[error("a touch requires exactly one value, but the key has {0}")]

@@ -115,6 +115,7 @@ fn make_intent(
         is_retry: false,
         is_duplicate: false,
         uses_holes: true,
+        marks_initial_value: true,
     }
 }
 

@@ -272,6 +272,9 @@ impl Simulation {
         let done = match self.nodes[node].prepare(&intent, self.now_ms) {
             Ok(done) => done,
             Err(WriteRejection::StaleContext | WriteRejection::NotOneValue(_)) => return Ok(()),
+            Err(WriteRejection::ConflictingIntegers(_)) if self.workload == Workload::Mixed => {
+                return Ok(());
+            }
             Err(refused) => return Err(format!("a write was rejected: {refused}")),
         };
         oracle.merge(&self.oracles[node]);

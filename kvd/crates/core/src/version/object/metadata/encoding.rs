@@ -4,7 +4,8 @@
 //! n u32, then n × (dot, stamp u64, expiry u64)      touches of siblings and receipts
 //! generation u32, completed mark u64, clock         retirement; the clock lists the marked entries
 //! flags u8 (1: counter; 2: retry records, protocol level 5;
-//!           4: receipts, 8: holes and 128: the counter was rewound, protocol level 10)
+//!           4: receipts, 8: holes and 128: the counter was rewound, protocol level 10;
+//!           16: initial values, protocol level 13)
 //! rewound from u64                                  only with flag 128
 //! counter:
 //!   opened u64, folded stage u32, folded siblings u64
@@ -12,6 +13,7 @@
 //!   n u32, then n × shard:
 //!     actor u64, latest position, span, request u128, reset position,
 //!     u8: 1 if a touch follows (stamp u64, span, version u64), otherwise 0
+//!   n u32, then n × dot                             initial values, only with flag 16
 //! n u32, then n × (dot, request u128, forwarding ID u32)            retry records
 //! n u32, then n × (write, superseded below u8, stamp u64)           receipts
 //! n u32, then n × (first dot, last counter u64, expiry u64, stamp u64)   holes
@@ -35,7 +37,7 @@ use crate::version::object::encoding::{
 use crate::version::object::holes::{decode_holes, encode_holes};
 use crate::version::object::legacy::Retry;
 use crate::version::object::receipts::Receipts;
-use crate::version::vector::Actor;
+use crate::version::vector::{Actor, Dot};
 use bytes::{Buf, BufMut, Bytes};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,6 +46,7 @@ const HAS_COUNTER: u8 = 1;
 const HAS_RETRIES: u8 = 2;
 const HAS_RECEIPTS: u8 = 4;
 const HAS_HOLES: u8 = 8;
+const HAS_INITIAL_VALUES: u8 = 16;
 const IS_REWOUND: u8 = 128;
 
 /// The encoding of the fields up to the flags, if the metadata has only receipts.
@@ -90,16 +93,20 @@ impl Metadata {
         out.put_u64(fields.retirement.completed);
         encode_clock(out, &fields.retirement.marked);
         let rewound_from_ms = self.counter().map(|it| it.rewound_from_ms).filter(|it| *it > 0);
+        let initial_values =
+            self.counter().map(|counter| &counter.initial_values).filter(|dots| !dots.is_empty());
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         out.put_u8(
             flag(fields.counter.is_some(), HAS_COUNTER)
                 | flag(!fields.retries.is_empty(), HAS_RETRIES)
                 | flag(!fields.receipts.is_empty(), HAS_RECEIPTS)
                 | flag(self.has_holes(), HAS_HOLES)
+                | flag(initial_values.is_some(), HAS_INITIAL_VALUES)
                 | flag(rewound_from_ms.is_some(), IS_REWOUND),
         );
         rewound_from_ms.into_iter().for_each(|it| out.put_u64(it));
         fields.counter.iter().for_each(|counter| encode_counter(out, counter));
+        initial_values.into_iter().for_each(|dots| encode_dots(out, dots));
         if !fields.retries.is_empty() {
             encode_retries(out, &fields.retries);
         }
@@ -134,7 +141,7 @@ impl Metadata {
         let flags = bytes.try_get_u8()?;
         let rewound_from_ms = if flags & IS_REWOUND != 0 { bytes.try_get_u64()? } else { 0 };
         let counter = (flags & HAS_COUNTER != 0)
-            .then(|| decode_counter(bytes, rewound_from_ms))
+            .then(|| decode_counter(bytes, flags, rewound_from_ms))
             .transpose()?;
         let retries = (flags & HAS_RETRIES != 0).then(|| decode_retries(bytes)).transpose()?;
         let retries = retries.unwrap_or_default();
@@ -180,8 +187,7 @@ fn encode_counter(out: &mut Vec<u8>, counter: &PnCounter) {
     out.put_u64(counter.opened_ms);
     out.put_u32(counter.folded_stage);
     out.put_u64(counter.folded_siblings.0);
-    out.put_u32(counter.adopted.len() as u32);
-    counter.adopted.iter().for_each(|dot| encode_dot(out, *dot));
+    encode_dots(out, &counter.adopted);
     out.put_u32(counter.shards.len() as u32);
     for (actor, Shard { head, reset, touch }) in &counter.shards {
         out.put_u64(actor.0);
@@ -198,14 +204,36 @@ fn encode_counter(out: &mut Vec<u8>, counter: &PnCounter) {
     }
 }
 
-fn decode_counter(bytes: &mut Bytes, rewound_from_ms: u64) -> Result<PnCounter, DecodeError> {
+fn decode_counter(
+    bytes: &mut Bytes,
+    flags: u8,
+    rewound_from_ms: u64,
+) -> Result<PnCounter, DecodeError> {
     let (opened_ms, folded_stage) = (bytes.try_get_u64()?, bytes.try_get_u32()?);
     let folded_siblings = Counter(bytes.try_get_u64()?);
-    let adopted = (0..decode_count(bytes, DOT_BYTES)?).map(|_| decode_dot(bytes));
-    let adopted = adopted.collect::<Result<_, _>>()?;
+    let adopted = decode_dots(bytes)?;
     let shards = (0..decode_count(bytes, DOT_BYTES)?).map(|_| decode_shard(bytes));
     let shards = shards.collect::<Result<_, _>>()?;
-    Ok(PnCounter { opened_ms, rewound_from_ms, shards, adopted, folded_stage, folded_siblings })
+    let initial_values =
+        if flags & HAS_INITIAL_VALUES != 0 { decode_dots(bytes)? } else { BTreeSet::new() };
+    Ok(PnCounter {
+        opened_ms,
+        rewound_from_ms,
+        shards,
+        adopted,
+        initial_values,
+        folded_stage,
+        folded_siblings,
+    })
+}
+
+fn encode_dots(out: &mut Vec<u8>, dots: &BTreeSet<Dot>) {
+    out.put_u32(dots.len() as u32);
+    dots.iter().for_each(|dot| encode_dot(out, *dot));
+}
+
+fn decode_dots(bytes: &mut Bytes) -> Result<BTreeSet<Dot>, DecodeError> {
+    (0..decode_count(bytes, DOT_BYTES)?).map(|_| decode_dot(bytes)).collect()
 }
 
 fn decode_shard(bytes: &mut Bytes) -> Result<(Actor, Shard), DecodeError> {
