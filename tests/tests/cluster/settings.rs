@@ -18,7 +18,7 @@ fn cluster_settings_are_planned_applied_and_undone() {
             output.status.success().then(|| to_string_lossy(&output.stdout))
         })
     };
-    let initial = json!({ "fallbacks_max": 0, "full_mesh_max": 128, "out_after_ms": 0 });
+    let initial = json!({ "fallbacks_max": 0, "full_mesh_max": 128, "out_after_ms": 1_800_000 });
 
     let plan = run_when_ready("cluster set --fallbacks-max 4 --dry-run");
     assert!(
@@ -30,11 +30,11 @@ fn cluster_settings_are_planned_applied_and_undone() {
     assert_eq!(show(), initial);
 
     run_when_ready(
-        "cluster set --fallbacks-max 4 --full-mesh-max 64 --out-after 30m --yes --op-id limit",
+        "cluster set --fallbacks-max 4 --full-mesh-max 64 --out-after 45m --yes --op-id limit",
     );
     assert_eq!(
         show(),
-        json!({ "fallbacks_max": 4, "full_mesh_max": 64, "out_after_ms": 1_800_000 })
+        json!({ "fallbacks_max": 4, "full_mesh_max": 64, "out_after_ms": 2_700_000 })
     );
 
     let undo = cluster.dir().join("undo.json").display().to_string();

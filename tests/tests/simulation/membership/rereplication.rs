@@ -138,8 +138,22 @@ fn operation_completes_when_a_receiving_node_dies_and_is_marked_out() {
 }
 
 #[test]
+fn new_cluster_rebuilds_the_copies_of_a_dead_node_after_30_minutes() {
+    let mut simulation = Simulation::start(5, choose_test_seed(), &[]);
+    let keys = simulation.fill("default");
+    simulation.crash(VICTIM);
+    for (minutes, is_out) in [(29, false), (2, true)] {
+        time::sleep(Duration::from_mins(minutes));
+        let outage = simulation.view(0).nodes.swap_remove(VICTIM).outage;
+        assert_eq!(outage.is_some_and(|outage| outage.out), is_out);
+    }
+    simulation.wait_for_copies("default", &keys);
+}
+
+#[test]
 fn long_outage_suggests_the_setting() {
     let mut simulation = Simulation::start(3, choose_test_seed(), &[]);
+    simulation.configure(ClusterSettings { out_after_ms: Some(0), ..Default::default() });
     simulation.crash(2);
     for is_suggested in [false, true] {
         time::sleep(Duration::from_secs(16 * 60));

@@ -126,10 +126,9 @@ pub(super) fn start_cluster(plan: &Plan) -> Simulation {
     let settings = ClusterSettings {
         fallbacks_max: cluster.fallbacks_max,
         full_mesh_max: cluster.is_sparse.then_some(9),
-        out_after_ms: cluster.marks_out.then_some(10_000),
+        out_after_ms: Some(if cluster.marks_out { 10_000 } else { 0 }),
     };
-    let settings = Some(settings).filter(|it| *it != ClusterSettings::default());
-    for change in mappings.chain(settings.map(change::Change::SetCluster)) {
+    for change in mappings.chain([change::Change::SetCluster(settings)]) {
         let changes = vec![Change { change: Some(change) }];
         eventually("the protocol level to be activated", || {
             simulation.apply(changes.clone(), &[]).ok()

@@ -10,6 +10,7 @@ use crate::node::peer::Peer;
 use crate::node::wire::{keyspace_from_wire, quota_from_wire};
 use crate::node::{Cluster, Node};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use kvd_core::health::rereplication::OUT_AFTER_DEFAULT_MS;
 use kvd_core::id::{ClusterId, Uid};
 use kvd_core::membership::feature;
 use kvd_core::placement::history::{History, HistoryError};
@@ -89,7 +90,7 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
     let layout = Layout::genesis(&request.name, members, default)
         .and_then(|it| {
             if level >= feature::Feature::OrderedLayouts.level() {
-                it.into_ordered()
+                it.into_ordered()?.with_out_after(OUT_AFTER_DEFAULT_MS)
             } else {
                 Ok(it)
             }

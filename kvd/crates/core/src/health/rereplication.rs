@@ -12,6 +12,8 @@ use std::ops::RangeInclusive;
 
 /// The valid values of the `out_after` setting, apart from 0.
 pub const OUT_AFTER_MS: RangeInclusive<u64> = 10_000..=30 * 86_400_000;
+/// The `out_after` setting of a new cluster. It is long enough for a reboot.
+pub const OUT_AFTER_DEFAULT_MS: u64 = 30 * 60_000;
 /// The maximum duration of a maintenance hold.
 pub const HOLD_MS_MAX: u64 = 30 * 86_400_000;
 /// The largest share of a region that may be down or out, unless it is a single node.

@@ -14,6 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The downtime after which the health summary suggests automatic re-replication.
 const LONG_OUTAGE_MS: u64 = 30 * 60_000;
+/// The time before an automatic change is due from which the health summary reports its guard.
+const GUARD_NOTICE_MS: u64 = 15 * 60_000;
 /// The maximum number of nodes whose re-replication state the health summary describes.
 const OUTAGES_SHOWN_MAX: usize = 2;
 /// The maximum number of damaged nodes that the next step names.
@@ -365,8 +367,16 @@ fn add_reservation_notice(mut verdict: Verdict, nodes: &[NodeView]) -> Verdict {
 
 /// Adds the state of automatic re-replication, or suggests enabling it after a long outage.
 fn add_outage_notices(mut verdict: Verdict, cluster: &Cluster, nodes: &[NodeView]) -> Verdict {
-    let outages =
-        nodes.iter().filter_map(|node| Some((&node.name, &node.outage.as_ref()?.summary)));
+    // A guard always applies in a three-node cluster, and matters only if the outage lasts.
+    let is_distant = |outage: &v1::Outage| {
+        !outage.blocked_by.is_empty()
+            && !outage.out
+            && outage.held_until_ms == 0
+            && outage.due_in_ms > Some(GUARD_NOTICE_MS)
+    };
+    let outages = nodes.iter().filter_map(|node| {
+        Some((&node.name, &node.outage.as_ref().filter(|outage| !is_distant(outage))?.summary))
+    });
     let is_uniform = BTreeSet::from_iter(outages.clone().map(|(_, summary)| summary)).len() == 1;
     let shown = if is_uniform { 1 } else { OUTAGES_SHOWN_MAX };
     let described = outages.clone().take(shown).map(|(name, summary)| format!("{name} {summary}"));

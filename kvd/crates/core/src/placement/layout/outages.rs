@@ -1,6 +1,6 @@
 //! The state of automatic re-replication. `health::rereplication` decides the changes.
 
-use super::{Layout, Member, RegionId};
+use super::{Layout, LayoutError, Member, RegionId};
 use crate::id::Uid;
 use std::collections::BTreeMap;
 
@@ -77,6 +77,12 @@ impl Outages {
 }
 
 impl Layout {
+    /// Sets the downtime after which a member is marked out, in the first layout of a new cluster.
+    pub fn with_out_after(mut self, ms: u64) -> Result<Self, LayoutError> {
+        self.outages.out_after_ms = ms;
+        self.finalize()
+    }
+
     /// Returns the downtime after which a member is marked out, or `None` if that is disabled.
     pub fn out_after_ms(&self) -> Option<u64> {
         Some(self.outages.out_after_ms).filter(|ms| *ms > 0)
