@@ -62,7 +62,7 @@ impl TryFrom<toml::Value> for OutAfter {
 }
 
 /// A node entry in the topology file. If the zone or weight is omitted, an existing node keeps its
-/// current value and a new node gets the default.
+/// current value. A new node gets weight 1 and the only zone of its region.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct DeclaredNode {
@@ -204,11 +204,14 @@ impl DeclaredNode {
         let Some(member) = members.get(name.as_str()) else {
             let zone = self.zone.clone().unwrap_or_default();
             let weight = self.weight.unwrap_or_default();
-            let shown = if zone.is_empty() { DEFAULT } else { &zone };
             let region = self.region.clone().unwrap_or_default();
-            let place = if region.is_empty() { String::new() } else { format!(" region {region}") };
-            let description =
-                format!("+ node {name} {address}{place} zone {shown} weight {}", weight.max(1));
+            let mut description = format!("+ node {name} {address}");
+            for (setting, value) in [("region", &region), ("zone", &zone)] {
+                if !value.is_empty() {
+                    description += &format!(" {setting} {value}");
+                }
+            }
+            description += &format!(" weight {}", weight.max(1));
             return Some(Difference::new(
                 ChangeKind::Add(NewMember { name, address, region, zone, weight }),
                 description,
@@ -323,7 +326,7 @@ mod tests {
         "#;
         let expected = [
             "~ node n1 zone a -> c weight 1 -> 2",
-            "+ node n3 n3:7400 zone default weight 1",
+            "+ node n3 n3:7400 weight 1",
             "- node n2",
             "+ keyspace billing N=3 R=2 W=3 strict",
             "~ keyspace logs R 2 -> 1",

@@ -78,7 +78,7 @@ fn format_change_command(change: &ChangeKind) -> String {
     match change {
         ChangeKind::Add(NewMember { name, address, zone, .. }) => {
             let add = format!("kvctl nodes add {}={}", quoted(name), quoted(address));
-            if zone == "default" { add } else { format!("{add} --zone {}", quoted(zone)) }
+            if zone.is_empty() { add } else { format!("{add} --zone {}", quoted(zone)) }
         }
         ChangeKind::Remove(remove) => {
             format!("kvctl nodes remove {}{}", quoted(&remove.node), dead(remove.dead))
@@ -163,7 +163,10 @@ impl Form {
                 let only = zones.first().filter(|_| zones.len() == 1);
                 let zone = zone.or(only.map(String::as_str));
                 let member = member()?;
-                let zone = zone.ok_or("expected a zone after the address")?.to_owned();
+                let zone = zone.ok_or("expected a zone after the address")?;
+                // The equivalent command omits --zone only in a cluster that does not use zones.
+                let is_implied = zone == "default" && *zones == ["default"];
+                let zone = if is_implied { String::new() } else { zone.to_owned() };
                 ChangeKind::Add(NewMember { zone, ..member })
             }
             Self::Replace { node, dead } => ChangeKind::Replace(ReplaceNode {
@@ -229,6 +232,7 @@ mod tests {
         assert_eq!(add(&["a", "b"], "n4=h:1 b"), command());
         assert_eq!(add(&["b"], "n4=h:1"), command());
         assert_eq!(add(&["default"], "n4=h:1"), Ok("kvctl nodes add n4=h:1".to_owned()));
+        assert!(add(&["a", "default"], "n4=h:1 default").unwrap().ends_with("--zone default"));
         assert!(add(&["a", "b"], "n4=h:1").is_err(), "the zone is ambiguous");
         let weight = Form::Weight { node: "n1".into() };
         assert!(weight.parse_input("0").is_err() && weight.parse_input("-1").is_err());

@@ -113,6 +113,10 @@ async fn omit_existing_members(
     let mut new = Vec::new();
     for node in requested {
         match members.get(&node.name) {
+            // The cluster chooses an omitted zone.
+            Some(member) if node.zone.is_empty() => {
+                existing::check_member(&NewMember { zone: member.zone.clone(), ..node }, member)?;
+            }
             Some(member) => existing::check_member(&node, member)?,
             None => new.push(node),
         }

@@ -1,6 +1,6 @@
 //! Tests for replica placement: zones and address changes.
 
-use tests::process::{Cluster, reserve_address, run, run_ok, to_string_lossy};
+use tests::process::{Cluster, reserve_address, run, run_ok};
 use tests::scenario::configure_fast_repair;
 use tests::topology::{
     apply_changes, assert_all_present, assert_exit_code, fetch_layout_view, format_test_key,
@@ -50,21 +50,6 @@ fn replica_placement_follows_zone_changes() {
     });
     assert_eq!(min_zones_per_partition(&two, 3), 2);
     assert_all_present(&cluster, "default", 40, "v", 3);
-}
-
-#[test]
-fn plan_warns_if_a_node_without_a_zone_joins_a_cluster_with_zones() {
-    let cluster = Cluster::start_blank(4);
-    let members =
-        Vec::from_iter(cluster.nodes.iter().map(|it| format!("{}={}", it.name, it.address)));
-    run_ok(cluster.kvctl(&["cluster", "init", "--name", "test", "--yes"]).with_args(&members[..3]));
-    let warns = |flags: &[&str]| {
-        let add = [&["nodes", "add", &members[3], "--dry-run"], flags].concat();
-        to_string_lossy(&run_ok(cluster.kvctl(&add))).contains("separate zone named default")
-    };
-    assert!(!warns(&[]));
-    run_ok(cluster.kvctl(&["nodes", "set", "n1", "--zone", "a", "--yes"]));
-    assert!(warns(&[]) && !warns(&["--zone", "a"]));
 }
 
 #[test]

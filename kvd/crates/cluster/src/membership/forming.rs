@@ -69,6 +69,12 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
         }
         require(feature::Feature::Regions)?;
     }
+    if request.members.iter().any(|member| !member.zone.is_empty())
+        && let Some(unplaced) = request.members.iter().find(|member| member.zone.is_empty())
+    {
+        let what = format!("{} has no zone", unplaced.name);
+        return Err(errors::invalid_argument(&what, "give either every node a zone, or none"));
+    }
     if members.len() > MEMBERS_UNGATED_MAX {
         require(feature::Feature::LargeClusters)?;
     }

@@ -77,8 +77,11 @@ pub(super) fn build_plan(
         warnings.extend(build_availability_warnings(node, cluster, intent, child));
     }
     warnings.extend(build_fallback_warning(layout, child));
-    warnings.extend(zones::build_default_zone_warning(layout, child));
-    warnings.extend(build_growth_warnings(child, layout.members().len()));
+    if forces.iter().any(|check| check == FORCE_LOW_REPLICATION)
+        || child.members().len() > layout.members().len()
+    {
+        warnings.extend(build_growth_warnings(child, layout.members().len()));
+    }
     warnings.extend(describe_unchecked_disks(cluster, &moved, sizes));
     warnings.extend(describe_full_disks(child, sizes, &nodes));
     warnings.extend(zones::build_spread_warnings(layout, child));

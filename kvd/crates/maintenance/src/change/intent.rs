@@ -1,8 +1,9 @@
 //! Validates the requested changes and resolves them into layout changes, descriptions and undo
 //! steps.
 
-use super::keyspaces::{self, describe_creation, require_keyspace_features};
+use super::keyspaces::{self, describe_creation};
 use super::resolved::{ResolvedChanges, change_to_wire};
+use super::zones::DefaultZones;
 use super::{Planner, limits, ops, redis, regions, settings};
 use crate::repair::partitions;
 use kvd_cluster::membership::forming::{self, Candidate};
@@ -22,10 +23,11 @@ struct MemberIndex<'a> {
     by_name: BTreeMap<&'a str, &'a Member>,
     leaving_by_address: BTreeMap<String, Member>,
     regions: Vec<&'a RegionId>,
+    zones: DefaultZones<'a>,
 }
 
 impl<'a> MemberIndex<'a> {
-    fn new(cluster: &'a Cluster) -> Self {
+    fn new(cluster: &'a Cluster, requested: &'a [v1::Change]) -> Self {
         let (layout, mut leaving_by_address) = (&cluster.layout, BTreeMap::new());
         for member in cluster.history.members().iter().filter(|it| layout.member(it.uid).is_none())
         {
@@ -35,6 +37,7 @@ impl<'a> MemberIndex<'a> {
             by_name: layout.members().iter().map(|member| (&member.name[..], member)).collect(),
             leaving_by_address,
             regions: layout.regions().into_keys().collect(),
+            zones: DefaultZones::new(layout, requested),
         }
     }
 }
@@ -49,7 +52,7 @@ pub(super) async fn resolve_changes(
     limits::check_change_count(changes.len() + requested.len())?;
     let (node, mut intent) =
         (&planner.node, ResolvedChanges { changes, ..ResolvedChanges::default() });
-    let index = &MemberIndex::new(cluster);
+    let index = &MemberIndex::new(cluster, requested);
     for found in forming::identify_candidates(node, &list_blank_nodes(index, requested)).await? {
         let key = (found.member.name.clone(), found.member.address.clone());
         intent.candidates.insert(key, found);
@@ -272,6 +275,9 @@ async fn resolve_joining_node(
     });
     let Candidate { mut member, disk, level } = found?;
     member.region = regions::resolve_node_region(node, &cluster.layout, &index.regions, requested)?;
+    if requested.zone.is_empty() {
+        member.zone = index.zones.choose(&member)?;
+    }
     intent.levels.push((member.name.clone(), level));
     intent.disks.insert(member.uid, disk);
     Ok(member)

@@ -1,15 +1,68 @@
-//! Checks how a plan spreads the replicas over zones.
+//! Chooses the zones of joining nodes, and checks how a plan spreads the replicas over zones.
 
 use super::resolved::ResolvedChanges;
 use kvd_core::health::summary::format_names;
 use kvd_core::placement::layout::{Change, Keyspace, Layout, Member, RegionId, TableKey};
 use kvd_core::placement::planner::max_imbalance_ppm;
 use kvd_net::errors::{self, Failure};
+use proto::v1::{self, change};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// The multiple of its fair share above which the load of a node causes a warning.
 const UNEVEN_RATIO: f64 = 1.1;
+
+/// The zones that a joining node without a zone could belong to.
+pub(super) struct DefaultZones<'a> {
+    by_region: BTreeMap<RegionId, BTreeSet<&'a str>>,
+}
+
+impl<'a> DefaultZones<'a> {
+    /// Collects the zones of the members, including the zones that `requested` assigns.
+    pub(super) fn new(layout: &'a Layout, requested: &'a [v1::Change]) -> Self {
+        let mut by_region = BTreeMap::<RegionId, BTreeSet<&str>>::new();
+        let mut new_zones = BTreeMap::new();
+        for change in requested.iter().flat_map(|change| &change.change) {
+            match change {
+                change::Change::Set(set) => {
+                    new_zones.extend(set.zone.as_ref().map(|zone| (&set.node, zone)));
+                }
+                change::Change::Add(member) if !member.zone.is_empty() => {
+                    // A node may omit its region only if the cluster has a single one.
+                    let region = match &member.region[..] {
+                        "" => layout.members()[0].region.clone(),
+                        name => layout.region_id(name),
+                    };
+                    by_region.entry(region).or_default().insert(&member.zone);
+                }
+                _ => {}
+            }
+        }
+        for member in layout.members() {
+            let zone = new_zones.get(&member.name).copied().unwrap_or(&member.zone);
+            by_region.entry(member.region.clone()).or_default().insert(zone);
+        }
+        Self { by_region }
+    }
+
+    /// Returns the only zone in the region of `member`, or in the cluster if that region is new. A
+    /// guess could put two replicas in one failure domain, so this fails if there are several.
+    pub(super) fn choose(&self, member: &Member) -> Result<String, Failure> {
+        let (scope, zones) = match self.by_region.get(&member.region) {
+            Some(zones) if self.by_region.len() > 1 => ("its region", zones.clone()),
+            _ => ("the cluster", self.by_region.values().flatten().copied().collect()),
+        };
+        let zones = Vec::from_iter(zones.into_iter().map(str::to_owned));
+        if let [only] = &zones[..] {
+            return Ok(only.clone());
+        }
+        let zones = format_names(&zones, "", "").unwrap_or_default();
+        Err(errors::plan_rejected(
+            format!("{} has no zone, and {scope} has several: {zones}", member.name),
+            "choose a zone with --zone, or with the zone key in a topology file",
+        ))
+    }
+}
 
 /// Fails if the plan requests a spread over more zones than the cluster has.
 pub(super) fn check_spread(intent: &ResolvedChanges, child: &Layout) -> Result<(), Failure> {
@@ -93,20 +146,4 @@ pub(super) fn meets_zone_spread(layout: &Layout) -> bool {
         })
     };
     layout.tables().keys().all(|table| table.columns().all(|part| meets_in_region(table, part)))
-}
-
-/// Returns a warning if nodes without a zone join a cluster that uses zones. They form a zone of
-/// their own, so a replica on one of them can share its real zone with another replica.
-pub(super) fn build_default_zone_warning(layout: &Layout, child: &Layout) -> Option<String> {
-    let has_no_zone = |member: &&Member| member.zone == "default";
-    if layout.members().iter().all(|member| has_no_zone(&member)) {
-        return None;
-    }
-    let added = child.members().iter().filter(|member| layout.member(member.uid).is_none());
-    let names = Vec::from_iter(added.filter(has_no_zone).map(|member| member.name.clone()));
-    let names = format_names(&names, "", "")?;
-    Some(format!(
-        "{names} would be placed in a separate zone named default; pass --zone to choose one of \
-         the cluster's zones"
-    ))
 }
