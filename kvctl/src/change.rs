@@ -60,8 +60,14 @@ pub(crate) enum Change {
         /// `regional` or `global`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         scope: Option<String>,
+        /// The origin of an N below 3: 1 if it is automatic, or 2 if it is unconfirmed.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        n_origin: Option<i32>,
     },
     SetKeyspace {
+        /// The origin of an N below 3: 1 if it is automatic, or 2 if it is unconfirmed.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        n_origin: Option<i32>,
         name: String,
         n: Option<u32>,
         r: Option<u32>,
@@ -196,6 +202,7 @@ impl Change {
                 group_by,
                 regions,
                 scope,
+                n_origin,
             } => {
                 let mode = mode_from_name(&mode)? as i32;
                 ChangeKind::CreateKeyspace(tunables.apply_to(Keyspace {
@@ -210,19 +217,30 @@ impl Change {
                     ttl_ms,
                     ttl_max_ms,
                     group_by,
+                    n_origin: n_origin.unwrap_or_default(),
                     regions: regions_to_wire(&regions),
                     scope: scope_to_wire(scope.as_deref()).map_err(Failure::usage)?,
                     ..Default::default()
                 }))
             }
-            Self::SetKeyspace { name, n, r, w, mode, regions, scope } => {
+            Self::SetKeyspace { name, n, r, w, mode, regions, scope, n_origin } => {
                 let (regions, scope) = (
                     regions_to_wire(&regions),
                     scope_to_wire(scope.as_deref()).map_err(Failure::usage)?,
                 );
                 let mode = mode.map(|mode| mode_from_name(&mode)).transpose()?;
                 let mode = mode.map(|mode| mode as i32);
-                ChangeKind::SetKeyspace(SetKeyspace { name, n, r, w, mode, regions, scope })
+                let n_origin = n_origin.unwrap_or_default();
+                ChangeKind::SetKeyspace(SetKeyspace {
+                    name,
+                    n,
+                    r,
+                    w,
+                    mode,
+                    regions,
+                    scope,
+                    n_origin,
+                })
             }
             Self::ConfigureKeyspace { name, ttl_ms, compression, value_bytes_max, tunables } => {
                 let change = tunables.to_change(name);
@@ -290,6 +308,7 @@ impl Change {
                 regions: regions_from_wire(&keyspace.regions),
                 scope: scope_from_wire(keyspace.scope()),
                 tunables: Tunables::from_keyspace(&keyspace),
+                n_origin: Some(keyspace.n_origin).filter(|origin| *origin != 0),
                 name: keyspace.name,
                 n: keyspace.n,
                 r: keyspace.r,
@@ -305,6 +324,7 @@ impl Change {
                 mode: set.mode.map(|_| mode_name(set.mode()).to_owned()),
                 regions: regions_from_wire(&set.regions),
                 scope: scope_from_wire(set.scope()),
+                n_origin: Some(set.n_origin).filter(|origin| *origin != 0),
                 name: set.name,
                 n: set.n,
                 r: set.r,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// The list of valid rules, shown in the error for an unknown rule.
 const RULES: &str = "healthy, ring-agreed, margin>=N, lag<TIME, checked<TIME, no-ops, safe-to-stop:NODE, safe-to-lose:REGION, \
-    fault-tolerant, zone-spread, disk-headroom, clocks-agreed, certs>TIME, trust-agreed, same-version, \
+    fault-tolerant, zone-spread, n-confirmed, disk-headroom, clocks-agreed, certs>TIME, trust-agreed, same-version, \
     gc-unblocked, resources, backup<TIME";
 
 /// A cluster health condition that `kvctl check` evaluates.
@@ -29,6 +29,7 @@ pub(crate) enum Rule {
 pub(crate) enum ProductionRule {
     FaultTolerant,
     ZoneSpread,
+    NConfirmed,
     DiskHeadroom,
     ClocksAgreed,
     Certs(Duration),
@@ -40,9 +41,10 @@ pub(crate) enum ProductionRule {
 }
 
 impl ProductionRule {
-    pub(crate) const WITHOUT_ARGUMENT: [Self; 8] = [
+    pub(crate) const WITHOUT_ARGUMENT: [Self; 9] = [
         Self::FaultTolerant,
         Self::ZoneSpread,
+        Self::NConfirmed,
         Self::DiskHeadroom,
         Self::ClocksAgreed,
         Self::TrustAgreed,
@@ -57,6 +59,7 @@ impl fmt::Display for ProductionRule {
         match self {
             Self::FaultTolerant => f.write_str("fault-tolerant"),
             Self::ZoneSpread => f.write_str("zone-spread"),
+            Self::NConfirmed => f.write_str("n-confirmed"),
             Self::DiskHeadroom => f.write_str("disk-headroom"),
             Self::ClocksAgreed => f.write_str("clocks-agreed"),
             Self::Certs(limit) => write!(f, "certs>{}", duration::format(*limit)),

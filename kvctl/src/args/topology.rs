@@ -17,7 +17,7 @@ pub(crate) struct ApplyOptions {
     #[arg(long)]
     pub dry_run: bool,
     /// Apply the plan even if it fails the named safety check. The checks are data-loss,
-    /// second-majority and minority
+    /// second-majority, minority and low-replication
     #[arg(long, value_name = "CHECK", value_delimiter = ',')]
     pub force: Vec<String>,
     /// Name for the operation, used as an idempotency key. If you repeat the command with the same
@@ -49,6 +49,9 @@ Shows the plan, prompts for confirmation, and waits until the new nodes have rec
 Every new node must be running, blank (not yet in a cluster), and reachable at its address from
 every other node.
 
+When a region reaches three nodes, the plan also raises N to 3 and R and W to a majority in each
+keyspace whose N was lower only for lack of nodes.
+
 Examples:
   kvctl nodes add n4=10.0.1.4:7400 --zone a
   kvctl nodes add n4=10.0.1.4 n5=10.0.1.5 n6=10.0.1.6 --zone a,b,c --dry-run
@@ -62,7 +65,7 @@ pub(crate) struct AddNodesArgs {
     #[arg(long, value_name = "REGION,…", value_delimiter = ',')]
     pub region: Vec<String>,
     /// Comma-separated zones, one per new node in the order listed. A single zone applies to all
-    /// new nodes
+    /// new nodes. Required if their region has several zones [default: the only zone]
     #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
     pub zone: Vec<String>,
     /// Comma-separated weights, one per new node in the order listed. A single weight applies to
@@ -233,7 +236,8 @@ pub(crate) enum QuorumCommand {
         #[command(flatten)]
         what: QuorumOverrides,
     },
-    /// Change a keyspace's N, R, W, consistency mode or regions
+    /// Change a keyspace's N, R, W, consistency mode or regions. If N changes, an omitted R or W
+    /// is adjusted to keep R + W > N where that held
     #[command(
         group = clap::ArgGroup::new("settings").required(true).multiple(true).args(["n", "r", "w", "mode", "regions"]),
         after_help = "Examples:\n  kvctl quorum set -k billing --w 2\n  kvctl quorum set -k billing --n 5 --r 3 --w 3 --dry-run"
@@ -466,6 +470,7 @@ Exits 0 if every rule holds, and 11 otherwise. Rules:
   safe-to-stop:NODE    stopping NODE would not cause requests to fail
   fault-tolerant       every keyspace's R and W tolerate the loss of a replica
   zone-spread          every such keyspace also tolerates the loss of a zone
+  n-confirmed          no keyspace has an unconfirmed N below 3 in a region with 3 nodes
   disk-headroom        no disk would exceed --disk-warn-percent after the loss of a node
   clocks-agreed        no node's clock differs from those of its peers
   certs>TIME           no node certificate or CA expires within TIME

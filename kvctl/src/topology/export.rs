@@ -4,7 +4,7 @@ use crate::args::tunables::Tunables;
 use crate::keyspace::{compression_name, conflicts_name, max_value_bytes, mode_name};
 use proto::plan::format_interval;
 use proto::region::{quorum_n, scope_name};
-use proto::v1::{Keyspace, LayoutView, Member};
+use proto::v1::{Keyspace, LayoutView, Member, NOrigin};
 use proto::{natural, ttl};
 use toml::Value;
 
@@ -29,7 +29,15 @@ pub(crate) fn export(layout: &LayoutView) -> String {
         text += &format_section("\n[[nodes]]\n", list_node_settings(member));
     }
     for keyspace in &layout.keyspaces {
-        text += &format_section("\n[[keyspaces]]\n", list_keyspace_settings(keyspace));
+        let mut entries = list_keyspace_settings(keyspace);
+        let mut heading = "\n[[keyspaces]]\n".to_owned();
+        // Declaring these values would keep them from being raised when the file adds nodes.
+        if keyspace.n_origin() == NOrigin::Automatic {
+            entries.retain(|(key, _)| !["n", "regions", "scope", "r", "w"].contains(key));
+            heading +=
+                "# The replicas and quorums are omitted, so that they grow with the cluster.\n";
+        }
+        text += &format_section(&heading, entries);
     }
     text
 }

@@ -13,7 +13,7 @@ use clap::ValueEnum;
 use proto::region::{format_counts, parse_count, parse_scope, quorum_n};
 use proto::ttl;
 use proto::v1::change::Change as ChangeKind;
-use proto::v1::{ConfigureKeyspace, Keyspace, SetKeyspace};
+use proto::v1::{ConfigureKeyspace, Keyspace, NOrigin, SetKeyspace};
 use serde::Deserialize;
 use std::num::NonZeroU32;
 
@@ -169,7 +169,7 @@ impl DeclaredKeyspace {
         let name = self.name.clone();
         let scope = self.scope.as_ref().map(|_| declared.scope).filter(|it| *it != current.scope);
         let is_moved = scope.is_some() || declared.regions != current.regions;
-        let set = SetKeyspace {
+        let mut set = SetKeyspace {
             name: name.clone(),
             regions: if is_moved { declared.regions.clone() } else { Vec::new() },
             scope: scope.unwrap_or_default(),
@@ -177,6 +177,7 @@ impl DeclaredKeyspace {
             r: self.r.filter(|r| *r != current.r),
             w: self.w.filter(|w| *w != current.w),
             mode: self.mode.as_ref().map(|_| declared.mode).filter(|mode| *mode != current.mode),
+            ..SetKeyspace::default()
         };
         let mut description = format!("~ keyspace {name}");
         description += &describe_change("N", &quorum_n(current), set.n.as_ref());
@@ -194,6 +195,18 @@ impl DeclaredKeyspace {
         description += &describe_change("W", &current.w, set.w.as_ref());
         let mode = set.mode.map(|_| mode_name(set.mode()));
         description += &describe_change("mode", &mode_name(current.mode()), mode.as_ref());
+
+        // A declared value must not be raised automatically, or the next run would lower it again.
+        let pins_values = current.n_origin() == NOrigin::Automatic
+            && (self.n.or(self.r).or(self.w).is_some() || !declared.regions.is_empty());
+        if pins_values {
+            (set.n, set.regions) = (self.n, declared.regions.clone());
+            description += " (N is no longer raised automatically)";
+        }
+        // The cluster adjusts an omitted R or W to a new N.
+        if pins_values || set.n.is_some() || !set.regions.is_empty() {
+            (set.r, set.w) = (self.r, self.w);
+        }
         let same = set == SetKeyspace { name, ..Default::default() };
         (!same).then(|| Difference::new(ChangeKind::SetKeyspace(set), description))
     }

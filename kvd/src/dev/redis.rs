@@ -122,6 +122,7 @@ fn list_initial_changes(layout: &LayoutView, flags: &DevRedisFlags) -> Vec<Chang
             changes.push(CreateKeyspace(Keyspace {
                 name: name.into(),
                 n: smallest_region.unwrap_or(1).min(3) as u32,
+                n_origin: proto::v1::NOrigin::Automatic.into(),
                 mode: mode.into(),
                 conflicts: conflicts.into(),
                 ..Default::default()

@@ -424,6 +424,7 @@ fn make_keyspace(name: &str, n: u8, mode: Mode, compression: Option<Codec>) -> K
         stamp,
         generation,
         original_name: None,
+        n_origin: Default::default(),
         is_global: Default::default(),
         regions: Default::default(),
     }

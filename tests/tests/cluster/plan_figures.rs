@@ -253,17 +253,14 @@ fn regional_quorum_plan_limits_its_guarantees_to_one_region() {
 }
 
 #[test]
-fn lowering_n_below_the_quorums_suggests_a_command_that_works() {
+fn lowering_n_below_the_quorums_lowers_them_too() {
     let cluster = Cluster::start(3);
     kvctl(&cluster, "keyspaces create locks --mode linearizable");
     assert_eq!(kvctl_json(&cluster, "-k locks quorum")["now"]["mode"], "linearizable");
 
-    let rejected = run(cluster.kvctl(&["quorum", "set", "--n", "1", "--yes"]));
-    let error = to_string_lossy(&rejected.stderr);
-    let (_, command) = error.trim_end().split_once("try    kvctl ").expect(&error);
-    kvctl(&cluster, &format!("{command} --yes"));
+    kvctl(&cluster, "quorum set --n 1 --yes");
     let layout = wait_until_settled(&cluster, "N=1", |layout| {
-        layout.keyspaces.iter().any(|keyspace| keyspace.n == 1)
+        layout.keyspaces.iter().any(|keyspace| (keyspace.n, keyspace.r, keyspace.w) == (1, 1, 1))
     });
     assert!(
         layout.keyspaces.iter().all(|keyspace| (keyspace.n == 1) == (keyspace.name == "default"))
@@ -273,7 +270,7 @@ fn lowering_n_below_the_quorums_suggests_a_command_that_works() {
 #[test]
 fn grown_cluster_reports_its_single_copy_until_n_is_raised() {
     const NOTICE: &str = "keyspace default still has only one copy of its data";
-    let mut cluster = Cluster::start(1);
+    let mut cluster = Cluster::start_blank(1).init_with(&["--n", "1"]);
     let keys = ["key".to_owned()];
     kvctl(&cluster, "put key value");
     let add = cluster.kvctl(&["nodes", "add", "--yes", "--op-id", "grow"]);

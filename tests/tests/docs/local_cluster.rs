@@ -138,6 +138,7 @@ fn cluster_of_an_earlier_release_restarts_with_a_manually_added_member() {
         "kvd --data-dir .kvd-dev/n3 --listen {address} --developer-mode > n3.log 2>&1 &
          trap 'kill $!; wait' EXIT
          until grep -qs blank n3.log; do sleep 0.1; done
+         kvctl quorum set --n 2 --yes
          kvctl nodes add n3={address} --zone z1 --yes; kvctl nodes remove n1 --yes; kvd dev stop"
     ));
     let settings = format!("nodes = 2\nbase_port = {port}\nzones = 1\n");

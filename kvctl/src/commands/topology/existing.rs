@@ -1,11 +1,12 @@
 //! Checks for `--if-not-exists` that an existing node or keyspace has the requested settings. An
 //! omitted option stands for its default.
 
+use super::keyspaces::DEFAULT_N;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::topology::{Entries, list_keyspace_settings, list_node_settings};
 use proto::region::quorum_n;
-use proto::v1::{Keyspace, Member, Mode, NewMember, Scope};
+use proto::v1::{Keyspace, Member, Mode, NOrigin, NewMember, Scope};
 use std::collections::BTreeMap;
 
 pub(super) fn check_member(requested: &NewMember, existing: &Member) -> Result<(), Failure> {
@@ -40,6 +41,11 @@ pub(super) fn check_keyspace(requested: &Keyspace, existing: &Keyspace) -> Resul
     let majority = quorum_n(existing) / 2 + 1;
     for quorum in [&mut wanted.r, &mut wanted.w].into_iter().filter(|quorum| **quorum == 0) {
         *quorum = majority;
+    }
+    // An automatic N follows the size of each region.
+    if requested.n_origin() == NOrigin::Automatic && requested.n < DEFAULT_N {
+        let Keyspace { n, r, w, regions, .. } = existing.clone();
+        wanted = Keyspace { n, r, w, regions, ..wanted };
     }
     let subject = format!("keyspace {}", existing.name);
     compare(&subject, list_keyspace_settings(&wanted), list_keyspace_settings(existing))

@@ -16,7 +16,9 @@ use crate::output::{CommandResult, Envelope, print_note};
 use crate::poller::Poller;
 use futures_util::future::try_join_all;
 use proto::profile::with_port;
-use proto::v1::{ClusterView, InitClusterRequest, NewMember, NodeState, NodeView};
+use proto::v1::{
+    ClusterView, InitClusterRequest, Keyspace, NOrigin, NewMember, NodeState, NodeView,
+};
 use std::time::Duration;
 
 /// Default timeout for `cluster init`. It exceeds the usual request timeout because the node waits
@@ -165,9 +167,17 @@ fn build_init_request(args: &InitArgs) -> Result<InitClusterRequest, Failure> {
         || ttl.or(ttl_max).is_some();
     let size = |region: &String| members.iter().filter(|it| it.region == *region).count();
     let default_n = members.iter().map(|it| size(&it.region)).fold(3, usize::min) as u32;
+    let n_origin = if n.is_some() || !placement.regions.is_empty() {
+        NOrigin::Unspecified
+    } else if r.or(w).is_some() {
+        NOrigin::Unconfirmed // raising N would override the quorums
+    } else {
+        NOrigin::Automatic
+    };
+    let keyspace = keyspace_from_options("default", &args.policy, default_n);
     Ok(InitClusterRequest {
         name: args.name.clone(),
-        default_keyspace: given.then(|| keyspace_from_options("default", &args.policy, default_n)),
+        default_keyspace: given.then_some(Keyspace { n_origin: n_origin.into(), ..keyspace }),
         members,
     })
 }

@@ -118,25 +118,9 @@ async fn run_set(
         super::regions::require_region_support(connection).await?;
     }
     let scope = scope.unwrap_or_default().into();
-    let set = SetKeyspace { name: settings.keyspace.clone(), n, r, w, mode, regions, scope };
-    let has_regions = !set.regions.is_empty();
-    let result =
-        propose::propose(settings, connection, vec![ChangeKind::SetKeyspace(set)], propose).await;
-    match (result, n) {
-        (Err(failure), Some(n))
-            if !has_regions
-                && (r.is_none() || w.is_none())
-                && failure.code() == "ARGUMENT_INVALID" =>
-        {
-            let majority = n / 2 + 1;
-            let (r, w) = (r.unwrap_or(majority), w.unwrap_or(majority));
-            let advice = format!(
-                "R and W do not change with N, so set them too\nkvctl quorum set --n {n} --r {r} --w {w}"
-            );
-            Err(failure.state("nothing was changed").advice(advice))
-        }
-        (result, _) => result,
-    }
+    let name = settings.keyspace.clone();
+    let set = SetKeyspace { name, n, r, w, mode, regions, scope, ..SetKeyspace::default() };
+    propose::propose(settings, connection, vec![ChangeKind::SetKeyspace(set)], propose).await
 }
 
 /// Separator between the fields of the one-line comparison of current and proposed quorum settings.

@@ -180,6 +180,7 @@ async fn create(
             ChangeKind::CreateKeyspace(Keyspace {
                 name: args.name,
                 n,
+                n_origin: proto::v1::NOrigin::Automatic.into(),
                 mode: Mode::Linearizable.into(),
                 ..Keyspace::default()
             }),

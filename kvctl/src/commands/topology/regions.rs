@@ -102,5 +102,13 @@ fn without_region(keyspace: &Keyspace, region: &str) -> Result<ChangeKind, Failu
     let is_regional = keyspace.scope() == Scope::Regional && keyspace.mode() != Mode::Linearizable;
     let [r, w] =
         [keyspace.r, keyspace.w].map(|needed| is_regional.then_some(needed.min(largest_n)));
-    Ok(ChangeKind::SetKeyspace(SetKeyspace { name, regions, r, w, ..SetKeyspace::default() }))
+    let n_origin = keyspace.n_origin;
+    Ok(ChangeKind::SetKeyspace(SetKeyspace {
+        name,
+        regions,
+        r,
+        w,
+        n_origin,
+        ..SetKeyspace::default()
+    }))
 }

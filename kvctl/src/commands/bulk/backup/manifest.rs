@@ -2,12 +2,13 @@
 //! manifest is written after all data files.
 
 use crate::args::tunables::Tunables;
+use crate::commands::topology::keyspaces::DEFAULT_N;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::region::{
     RegionReplicas, regions_from_wire, regions_to_wire, scope_from_wire, scope_to_wire,
 };
-use proto::v1::{Compression, Conflicts, Keyspace, Mode, RedisDatabase, Scope};
+use proto::v1::{Compression, Conflicts, Keyspace, Mode, NOrigin, RedisDatabase, Scope};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -128,6 +129,9 @@ pub(super) struct KeyspaceSettings {
     pub regions: Vec<RegionReplicas>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<String>,
+    /// The origin of an N below 3. If it is absent, such an N is unconfirmed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub n_origin: Option<String>,
 }
 
 /// The manifest entry for one partition.
@@ -309,6 +313,8 @@ impl RedisMapping {
 
 impl KeyspaceSettings {
     pub(super) fn from_keyspace(keyspace: &Keyspace) -> Self {
+        let has_low_n =
+            keyspace.n < DEFAULT_N || keyspace.regions.iter().any(|count| count.n < DEFAULT_N);
         Self {
             name: keyspace.name.clone(),
             n: keyspace.n,
@@ -324,6 +330,21 @@ impl KeyspaceSettings {
             group_by: keyspace.group_by.clone(),
             regions: regions_from_wire(&keyspace.regions),
             scope: scope_from_wire(keyspace.scope()),
+            n_origin: has_low_n.then(|| keyspace.n_origin().as_str_name().to_owned()),
+        }
+    }
+
+    /// Returns the origin of N in a keyspace that is restored with `n` replicas.
+    fn choose_n_origin(&self, n: u32) -> NOrigin {
+        let recorded = self.n_origin.as_deref().and_then(NOrigin::from_str_name);
+        let has_low_n = self.n < DEFAULT_N || self.regions.iter().any(|count| count.n < DEFAULT_N);
+        let has_majority_quorums = (self.r, self.w) == (self.n / 2 + 1, self.n / 2 + 1);
+        match recorded {
+            Some(origin) if n == self.n || origin == NOrigin::Automatic => origin,
+            _ if has_low_n => NOrigin::Unconfirmed,
+            _ if n >= DEFAULT_N => NOrigin::Unspecified,
+            _ if has_majority_quorums => NOrigin::Automatic,
+            _ => NOrigin::Unconfirmed,
         }
     }
 
@@ -361,6 +382,7 @@ impl KeyspaceSettings {
         Ok(Keyspace {
             name: name.to_owned(),
             n,
+            n_origin: self.choose_n_origin(n).into(),
             r,
             w,
             mode: mode.into(),

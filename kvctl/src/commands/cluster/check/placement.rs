@@ -1,7 +1,8 @@
 //! Reviews how the quorum settings, the zones and the disks would cope with a failure.
 
 use super::Finding;
-use proto::v1::{ClusterView, Keyspace, LayoutView, Member, Mode, NodeView, Scope};
+use crate::commands::topology::keyspaces::DEFAULT_N;
+use proto::v1::{ClusterView, Keyspace, LayoutView, Member, Mode, NOrigin, NodeView, Scope};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the number of replicas in `region` that can fail while R and W are still met.
@@ -39,6 +40,41 @@ pub(super) fn review_quorums(view: &ClusterView) -> Option<Finding> {
     Finding::from_problems(
         fragile.map(|it| format!("{} (R={}, W={}) has no spare replica", it.name, it.r, it.w)),
         &fix,
+    )
+}
+
+/// Finds the keyspaces that have fewer replicas than their regions support, unless the operator has
+/// chosen that number.
+pub(super) fn review_low_n(layout: &LayoutView) -> Option<Finding> {
+    let raise = |region: &str, n: u32| {
+        let size = layout.members.iter().filter(|member| member.region == region).count();
+        if size >= DEFAULT_N as usize { n.max(DEFAULT_N) } else { n }
+    };
+    let format_flag = |keyspace: &Keyspace, adjust: &dyn Fn(&str, u32) -> u32| {
+        let counts = keyspace.regions.iter();
+        let counts =
+            counts.map(|count| format!("{}={}", count.region, adjust(&count.region, count.n)));
+        match Vec::from_iter(counts).join(",") {
+            counts if counts.is_empty() => format!("--n {}", adjust("", keyspace.n)),
+            counts => format!("--regions {counts}"),
+        }
+    };
+    let unconfirmed = Vec::from_iter(layout.keyspaces.iter().filter_map(|keyspace| {
+        let (current, raised) = (format_flag(keyspace, &|_, n| n), format_flag(keyspace, &raise));
+        (keyspace.n_origin() != NOrigin::Unspecified && current != raised).then_some((
+            &keyspace.name,
+            current,
+            raised,
+        ))
+    }));
+    let (name, current, raised) = unconfirmed.first()?;
+    Finding::from_problems(
+        unconfirmed.iter().map(|(name, ..)| {
+            format!("{name} has fewer than {DEFAULT_N} replicas although there are enough nodes")
+        }),
+        &format!(
+            "raise N, or confirm it by passing {current} instead, which requires protocol level 13: kvctl quorum set -k {name} {raised}"
+        ),
     )
 }
 

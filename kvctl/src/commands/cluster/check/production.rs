@@ -35,6 +35,7 @@ pub(super) async fn review(
     Ok(match rule {
         ProductionRule::FaultTolerant => placement::review_quorums(view),
         ProductionRule::ZoneSpread => placement::review_zones(&fetch_layout(connection).await?),
+        ProductionRule::NConfirmed => placement::review_low_n(&fetch_layout(connection).await?),
         ProductionRule::DiskHeadroom => {
             placement::review_disks(view, &fetch_layout(connection).await?)
         }
@@ -59,6 +60,7 @@ pub(super) fn describe_success(rule: ProductionRule, view: &ClusterView) -> Stri
     let text = match rule {
         ProductionRule::FaultTolerant => "every keyspace tolerates the loss of a replica",
         ProductionRule::ZoneSpread => "no fault-tolerant keyspace depends on one zone",
+        ProductionRule::NConfirmed => "no keyspace has an unconfirmed low N",
         ProductionRule::DiskHeadroom => "the disks have enough space after the loss of a node",
         ProductionRule::ClocksAgreed => "no live node reports clock skew",
         ProductionRule::Certs(_) => "no live node has an expiring certificate",

@@ -14,8 +14,8 @@ use kvd_core::health::rereplication::OUT_AFTER_DEFAULT_MS;
 use kvd_core::id::{ClusterId, Uid};
 use kvd_core::membership::feature;
 use kvd_core::placement::history::{History, HistoryError};
-use kvd_core::placement::layout::{Keyspace, Layout, Member, Quota};
-use kvd_core::placement::layout::{MEMBERS_UNGATED_MAX, REPLICAS_MAX, RegionId};
+use kvd_core::placement::layout::{DEFAULT_N, MEMBERS_UNGATED_MAX, REPLICAS_MAX, RegionId};
+use kvd_core::placement::layout::{Keyspace, Layout, Member, NOrigin, Quota};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
@@ -24,7 +24,7 @@ use proto::v1::{
     AdoptRequest, ErrorCode, IdentifyReply, IdentifyRequest, InitClusterRequest, Level, NewMember,
     Outcome,
 };
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,7 +92,10 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
             reason,
         ));
     }
-    let default = build_default_keyspace(request.default_keyspace, &members)?;
+    let mut default = build_default_keyspace(request.default_keyspace, &members)?;
+    if level < feature::Feature::NOrigins.level() {
+        default.n_origin = NOrigin::default();
+    }
     let layout = Layout::genesis(&request.name, members, default)
         .and_then(|it| {
             if level >= feature::Feature::OrderedLayouts.level() {
@@ -259,13 +262,24 @@ fn build_default_keyspace(
 ) -> Result<Keyspace, Failure> {
     let mut keyspace =
         proto::v1::Keyspace { name: "default".into(), ..requested.unwrap_or_default() };
+    let mut sizes = BTreeMap::<RegionId, u8>::new();
+    for member in members {
+        let size = sizes.entry(member.region.clone()).or_default();
+        *size = size.saturating_add(1);
+    }
     if keyspace.regions.is_empty() {
         let (n, mut total) = (std::mem::take(&mut keyspace.n), 0);
+        if n == 0 {
+            // Raising N would also change the quorums, so the operator decides if either is given.
+            keyspace.set_n_origin(match (keyspace.r, keyspace.w) {
+                (0, 0) => proto::v1::NOrigin::Automatic,
+                _ => proto::v1::NOrigin::Unconfirmed,
+            });
+        }
         let is_linearizable = keyspace.mode() == proto::v1::Mode::Linearizable;
         let mut seen = BTreeSet::new();
         for region in members.iter().map(|member| &member.region).filter(|it| seen.insert(*it)) {
-            let size = members.iter().filter(|member| member.region == *region).count();
-            let n = if n == 0 { size.min(3) as u32 } else { n };
+            let n = if n == 0 { sizes[region].min(DEFAULT_N).into() } else { n };
             let fits = !is_linearizable && n.saturating_add(total) <= REPLICAS_MAX.into();
             if total == 0 || fits {
                 keyspace
@@ -275,7 +289,9 @@ fn build_default_keyspace(
             }
         }
     }
-    keyspace_from_wire(keyspace, None)
+    let mut keyspace = keyspace_from_wire(keyspace, None)?;
+    keyspace.raise_automatic_n(&sizes);
+    Ok(keyspace)
 }
 
 async fn connect_replica_client(

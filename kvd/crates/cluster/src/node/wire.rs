@@ -7,8 +7,8 @@ use kvd_core::membership::sickness::Sickness;
 use kvd_core::membership::start::StartAnnouncement;
 use kvd_core::paxos::Ballot;
 use kvd_core::placement::layout::{
-    ConflictPolicy, DEFAULT_KEYSPACE, Keyspace, Layout, LayoutError, Mode, Quota, RegionCounts,
-    RegionId, TableKey,
+    ConflictPolicy, DEFAULT_KEYSPACE, Keyspace, Layout, LayoutError, Mode, NOrigin, Quota,
+    RegionCounts, RegionId, TableKey,
 };
 use kvd_core::value::Codec;
 use kvd_net::errors::{self, Failure};
@@ -83,6 +83,7 @@ pub fn keyspace_to_wire(keyspace: &Keyspace, layout: &Layout) -> v1::Keyspace {
     v1::Keyspace {
         name: keyspace.name.clone(),
         n: keyspace.n.into(),
+        n_origin: n_origin_to_wire(keyspace).into(),
         r: keyspace.r.into(),
         w: keyspace.w.into(),
         mode: mode.into(),
@@ -100,6 +101,23 @@ pub fn keyspace_to_wire(keyspace: &Keyspace, layout: &Layout) -> v1::Keyspace {
             (_, true) => v1::Scope::Regional.into(),
             _ => v1::Scope::Unspecified.into(),
         },
+    }
+}
+
+fn n_origin_to_wire(keyspace: &Keyspace) -> v1::NOrigin {
+    match keyspace.n_origin {
+        NOrigin::Automatic => v1::NOrigin::Automatic,
+        NOrigin::Unconfirmed if keyspace.has_low_n() => v1::NOrigin::Unconfirmed,
+        NOrigin::Unconfirmed | NOrigin::Explicit => v1::NOrigin::Unspecified,
+    }
+}
+
+/// Converts the origin of a requested N. It is the operator's choice unless the request says otherwise.
+pub fn n_origin_from_wire(origin: v1::NOrigin) -> NOrigin {
+    match origin {
+        v1::NOrigin::Unspecified => NOrigin::Explicit,
+        v1::NOrigin::Automatic => NOrigin::Automatic,
+        v1::NOrigin::Unconfirmed => NOrigin::Unconfirmed,
     }
 }
 
@@ -174,12 +192,13 @@ pub fn compression_from_wire(compression: i32) -> Result<Option<Codec>, Failure>
 
 /// Validates and converts a keyspace definition from a client. Zero values select the defaults.
 /// `layout` is the layout that the keyspace is added to, or `None` for the first keyspace of a
-/// cluster.
+/// cluster. The caller must clear the origin of N if some member cannot decode it.
 pub fn keyspace_from_wire(
     requested: v1::Keyspace,
     layout: Option<&Layout>,
 ) -> Result<Keyspace, Failure> {
     let compression = compression_from_wire(requested.compression)?;
+    let n_origin = n_origin_from_wire(requested.n_origin());
     let is_linearizable = requested.mode == v1::Mode::Linearizable as i32;
     let conflicts = match v1::Conflicts::try_from(requested.conflicts) {
         Ok(v1::Conflicts::Unspecified | v1::Conflicts::Siblings) if is_linearizable => {
@@ -219,6 +238,7 @@ pub fn keyspace_from_wire(
     }
     let mut keyspace = Keyspace {
         n: 0,
+        n_origin,
         regions: RegionCounts::default(),
         is_global: false,
         r: 0,
@@ -255,6 +275,10 @@ pub fn keyspace_from_wire(
     (keyspace.r, keyspace.w) =
         (or_default(requested.r, majority), or_default(requested.w, majority));
     keyspace.validate().map_err(|error| errors::layout_rejected(&error))?;
+    keyspace.set_n_origin(n_origin);
+    if let Some(layout) = layout {
+        keyspace.raise_automatic_n(&layout.region_capacities());
+    }
     Ok(keyspace)
 }
 

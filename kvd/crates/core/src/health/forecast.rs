@@ -4,11 +4,8 @@ use super::availability::NodeStates;
 use super::safety::{QuorumAvailability, compute_quorum_availability, count_live_copies};
 use crate::id::{KeyspaceId, Uid};
 use crate::placement::history::History;
-use crate::placement::layout::{Keyspace, Layout};
+use crate::placement::layout::{DEFAULT_N, Keyspace, Layout, NOrigin, RegionId};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The replication factor that a keyspace gets by default if the cluster is large enough.
-const RECOMMENDED_N: usize = 3;
 
 /// The effect of a change on the live replicas of one keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -84,19 +81,39 @@ pub fn compute_nominal_availability<'a>(
     keyspaces.map(evaluate).collect()
 }
 
-/// Returns the keyspaces whose replication factor has not kept up with a cluster that has grown from
-/// `members_before` nodes, each with the recommended factor. A keyspace with several replicas is
-/// included only if the former size of the cluster was its limit.
-pub fn find_outgrown_keyspaces(layout: &Layout, members_before: usize) -> Vec<(&Keyspace, u8)> {
-    let region_sizes = layout.regions();
-    let recommend = |keyspace: &Keyspace| {
-        let [(region, n)] = Vec::from_iter(keyspace.region_counts())[..] else { return None };
-        let (n, recommended) = (usize::from(n), RECOMMENDED_N.min(*region_sizes.get(region)?));
-        (n < recommended && (n == 1 || n == members_before)).then_some(recommended as u8)
+/// Returns the keyspaces whose low replication factor the operator must confirm or raise, because
+/// `child` gives one of their regions enough nodes for the default.
+pub fn find_unconfirmed_keyspaces<'a>(layout: &Layout, child: &'a Layout) -> Vec<&'a Keyspace> {
+    let (before, after) = (layout.region_capacities(), child.region_capacities());
+    let is_large = |sizes: &BTreeMap<RegionId, u8>, region: &RegionId| {
+        sizes.get(region).is_some_and(|size| *size >= DEFAULT_N)
     };
-    let keyspaces = layout.keyspaces().values();
-    let mut outgrown =
-        Vec::from_iter(keyspaces.filter_map(|keyspace| Some((keyspace, recommend(keyspace)?))));
+    let is_unconfirmed = |keyspace: &&Keyspace| {
+        keyspace.n_origin != NOrigin::Explicit
+            && keyspace.region_counts().any(|(region, n)| {
+                n < DEFAULT_N && !is_large(&before, region) && is_large(&after, region)
+            })
+    };
+    child.keyspaces().values().filter(is_unconfirmed).collect()
+}
+
+/// Returns the keyspaces whose replication factor has not kept up with a cluster that has grown from
+/// `members_before` nodes, each with a region that has too few replicas. A factor that the operator
+/// chose is included only if the former size of the cluster was its limit.
+pub fn find_outgrown_keyspaces(
+    layout: &Layout,
+    members_before: usize,
+) -> Vec<(&Keyspace, &RegionId)> {
+    let sizes = layout.region_capacities();
+    let is_outgrown = |keyspace: &Keyspace, region: &RegionId, n: u8| {
+        n < DEFAULT_N
+            && sizes.get(region).is_some_and(|size| n < *size)
+            && (keyspace.n_origin != NOrigin::Explicit || usize::from(n) == members_before)
+    };
+    let mut outgrown = Vec::from_iter(layout.keyspaces().values().filter_map(|keyspace| {
+        let found = keyspace.region_counts().find(|(region, n)| is_outgrown(keyspace, region, *n));
+        found.map(|(region, _)| (keyspace, region))
+    }));
     outgrown.sort_by_key(|&(keyspace, _)| &keyspace.name);
     outgrown
 }
@@ -139,15 +156,24 @@ mod tests {
     }
 
     #[test]
-    fn higher_n_is_recommended_for_one_copy_or_if_the_cluster_size_was_the_limit() {
-        let recommend = |n, members_before, members| {
-            let layout = make_layout(members, n);
-            find_outgrown_keyspaces(&layout, members_before).first().map(|(_, n)| *n)
+    fn low_n_is_reported_unless_the_operator_chose_it_freely() {
+        let make = |n_origin, n, members| {
+            let keyspace = Keyspace { n_origin, ..make_keyspace("default", n) };
+            apply(&make_layout(members, n), Change::SetKeyspace(keyspace))
         };
-        assert_eq!(recommend(1, 1, 2), Some(2));
-        assert_eq!(recommend(1, 4, 5), Some(3));
-        assert_eq!(recommend(2, 2, 3), Some(3));
-        assert_eq!(recommend(2, 3, 4), None);
-        assert_eq!(recommend(3, 3, 4), None);
+        // Whether the growth is reported, and whether it needs a confirmation.
+        let assess = |origin, n, members_before, members| {
+            let (before, after) = (make(origin, n, members_before), make(origin, n, members));
+            (
+                !find_outgrown_keyspaces(&after, members_before).is_empty(),
+                !find_unconfirmed_keyspaces(&before, &after).is_empty(),
+            )
+        };
+        assert_eq!(assess(NOrigin::Automatic, 1, 1, 2), (true, false));
+        assert_eq!(assess(NOrigin::Unconfirmed, 1, 2, 3), (true, true));
+        assert_eq!(assess(NOrigin::Unconfirmed, 2, 3, 4), (true, false));
+        assert_eq!(assess(NOrigin::Unconfirmed, 3, 3, 4), (false, false));
+        assert_eq!(assess(NOrigin::Explicit, 2, 2, 3), (true, false));
+        assert_eq!(assess(NOrigin::Explicit, 1, 4, 5), (false, false));
     }
 }

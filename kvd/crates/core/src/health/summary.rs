@@ -391,6 +391,7 @@ mod tests {
             stamp: 1,
             generation: 0,
             original_name: None,
+            n_origin: Default::default(),
             is_global: Default::default(),
             regions: Default::default(),
         }

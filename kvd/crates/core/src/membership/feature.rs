@@ -131,6 +131,11 @@ pub enum Feature {
     MultiKeyScripts,
     /// Listing the keys that are lost on every replica, and replacing them in a Paxos round.
     LostKeys,
+    /// The origin of a low replication factor, which uses a layout encoding that older nodes cannot
+    /// decode.
+    NOrigins,
+    /// Dropping only the hints whose writes are stored on enough replicas.
+    SafeHintDrops,
 }
 
 impl Feature {
@@ -149,6 +154,7 @@ impl Feature {
             Self::ConcurrentKeys | Self::SharedScripts => Level(10),
             Self::RunFiles | Self::FormerReplicas | Self::MultiKeyScripts => Level(11),
             Self::LostKeys => Level(12),
+            Self::NOrigins | Self::SafeHintDrops => Level(13),
             Self::Truncation => Level(7),
             Self::RedisDatabases | Self::KeepTtl => Level(8),
             Self::LargeClusters => Level(9),
@@ -180,6 +186,8 @@ impl Feature {
             Self::ConcurrentKeys => "the --concurrent-keys option",
             Self::MultiKeyScripts => "the --multi-key-scripts option",
             Self::LostKeys => "listing or replacing lost keys",
+            Self::NOrigins => "recording the origin of a replication factor",
+            Self::SafeHintDrops => "dropping hints without --force=data-loss",
             Self::SharedScripts => "sharing scripts between nodes",
             Self::RunFiles => "storing sorted runs in files",
             Self::FormerReplicas => "tracking former replicas",
@@ -311,7 +319,7 @@ mod tests {
 
     #[test]
     fn this_build_supports_its_newest_feature() {
-        assert_eq!(Feature::LostKeys.level(), Level::NEWEST);
+        assert_eq!(Feature::NOrigins.level(), Level::NEWEST);
     }
 
     #[test]

@@ -173,10 +173,11 @@ fn apply_proposed_settings(
     layout: &Layout,
 ) -> Result<Keyspace, Failure> {
     let mode = mode_from_wire(request.mode, keyspace.mode);
-    let [r, w] = [(request.r, keyspace.r), (request.w, keyspace.w)]
-        .map(|(requested, now)| replica_count_from_wire(requested, now));
-    let mut other = Keyspace { r, w, mode, ..keyspace.clone() };
+    let [r, w] = [request.r, request.w]
+        .map(|count| count.map(|count| replica_count_from_wire(Some(count), 0)));
+    let mut other = Keyspace { mode, ..keyspace.clone() };
     apply_replica_counts(&mut other, &SetKeyspace { n: request.n, ..Default::default() }, layout)?;
+    other.set_quorums(keyspace, r, w);
     other
         .validate()
         .map_err(|error| errors::invalid_argument("invalid quorum settings", error.to_string()))?;

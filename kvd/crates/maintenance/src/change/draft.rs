@@ -141,16 +141,11 @@ fn build_child_layout(
 /// Returns a message that explains how to lower a keyspace's replication factor to fit a cluster of
 /// size `nodes`.
 fn format_lower_n_advice(layout: &Layout, keyspace: &str, nodes: u8) -> String {
-    let Some(before) = layout.keyspace(keyspace).filter(|before| before.n > nodes) else {
-        return format!("use at most N={nodes}, or add nodes first");
-    };
-    let mut advice = format!("kvctl quorum set -k {keyspace} --n {nodes}");
-    for (flag, count) in [("--r", before.r), ("--w", before.w)] {
-        if count > nodes {
-            advice += &format!(" {flag} {nodes}");
-        }
+    if layout.keyspace(keyspace).is_some_and(|before| before.n > nodes) {
+        format!("kvctl quorum set -k {keyspace} --n {nodes}")
+    } else {
+        format!("use at most N={nodes}, or add nodes first")
     }
-    advice
 }
 
 /// Finds the operations with a joining node that `intent` removes or marks out before it has all of its data.

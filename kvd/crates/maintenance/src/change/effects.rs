@@ -10,7 +10,7 @@ use super::sizes::{DataMovement, SizeEstimates, check_disk_space};
 use super::{Planner, zones};
 use kvd_cluster::node::wire::{layout_to_ref, region_to_wire};
 use kvd_cluster::node::{Cluster, presence};
-use kvd_core::health::forecast::forecast_live_copies;
+use kvd_core::health::forecast::{find_unconfirmed_keyspaces, forecast_live_copies};
 use kvd_core::health::plan_risk::{PlanRisks, ProposedChange};
 use kvd_core::health::safety::min_live_copies;
 use kvd_core::health::summary::format_names;
@@ -30,6 +30,10 @@ pub(super) const FORCE_DATA_LOSS: &str = "data-loss";
 /// its replicas. Confirmation is needed because the unreachable replicas may still be accepting
 /// writes on the other side of a network partition.
 const FORCE_SECOND_MAJORITY: &str = "second-majority";
+
+/// The `--force` value required to grow a region to three nodes while a keyspace keeps a lower N that
+/// the operator has not confirmed.
+const FORCE_LOW_REPLICATION: &str = "low-replication";
 
 /// Builds the plan for a change that produces the layout `child`.
 pub(super) fn build_plan(
@@ -62,6 +66,11 @@ pub(super) fn build_plan(
         reduces_replicas: !reductions.is_empty(),
     };
     let risks = PlanRisks::assess(history, &members, change);
+
+    let mut forces = list_required_forces(&risks);
+    if intent.cancels.is_empty() && !find_unconfirmed_keyspaces(layout, child).is_empty() {
+        forces.push(FORCE_LOW_REPLICATION.to_owned());
+    }
 
     let mut lines = intent.lines.clone();
     if lines.is_empty() && moved.table_copies > 0 {
@@ -118,7 +127,7 @@ pub(super) fn build_plan(
         fullest_ratio_next: zones::compute_next_fullest_ratio(child),
         warnings,
         losses: list_losses(cluster, intent, &risks),
-        forces: list_required_forces(&risks),
+        forces,
         transitions: moved.transitions,
         region_transfers: list_region_transfers(child, &moved),
     })

@@ -7,7 +7,7 @@ use super::zones::DefaultZones;
 use super::{Planner, limits, ops, redis, regions, settings};
 use crate::repair::partitions;
 use kvd_cluster::membership::forming::{self, Candidate};
-use kvd_cluster::node::wire::{keyspace_from_wire, keyspace_to_wire, region_to_wire};
+use kvd_cluster::node::wire::{keyspace_to_wire, region_to_wire};
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::membership::feature::Feature;
@@ -78,7 +78,10 @@ pub(super) async fn resolve_changes(
         }
     }
     if !intent.dead.is_empty() || removes_full_node(node, cluster, &intent) {
-        keyspaces::fit_to_survivors(cluster, &mut intent)?;
+        keyspaces::fit_to_survivors(node, cluster, &mut intent)?;
+    }
+    if intent.cancels.is_empty() && intent.changes.iter().any(|it| matches!(it, Change::Add(_))) {
+        keyspaces::raise_automatic_n(cluster, &mut intent)?;
     }
     limits::check_note_size(&intent)?;
     intent.check_protocol_levels(node)?;
@@ -178,14 +181,13 @@ async fn resolve_change(
             resolve_set_node(&cluster.history, index, requested, intent)?
         }
         change::Change::CreateKeyspace(requested) => {
-            let keyspace = keyspace_from_wire(requested.clone(), Some(layout))?;
-            require_keyspace_features(node, &keyspace)?;
+            let keyspace = keyspaces::resolve_definition(node, requested.clone(), layout)?;
             intent.lines.push(describe_creation(&keyspace, layout));
             intent.undo.push(change_to_wire(change::Change::DropKeyspace(keyspace.name.clone())));
             intent.changes.push(Change::CreateKeyspace(keyspace));
         }
         change::Change::SetKeyspace(requested) => {
-            keyspaces::resolve_replication(cluster, requested, intent)?
+            keyspaces::resolve_replication(node, cluster, requested, intent)?
         }
         change::Change::ConfigureKeyspace(requested) => {
             keyspaces::resolve_value_settings(node, cluster, requested, intent)?

@@ -4,22 +4,41 @@
 use super::regions;
 use super::resolved::{ResolvedChanges, change_to_wire};
 use kvd_cluster::node::wire::{
-    compression_from_wire, keyspace_to_wire, mode_from_wire, mode_to_wire, regions_to_wire,
-    replica_count_from_wire,
+    compression_from_wire, keyspace_from_wire, keyspace_to_wire, mode_from_wire, mode_to_wire,
+    n_origin_from_wire, regions_to_wire, replica_count_from_wire,
 };
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::{
-    Change, ConflictPolicy, Keyspace, Layout, Mode, Quota, RegionId,
+    Change, ConflictPolicy, DEFAULT_N, Keyspace, Layout, Mode, NOrigin, Quota, RegionId,
 };
 use kvd_core::value::Codec;
 use kvd_net::errors::{self, Failure};
 use proto::v1::{self, ConfigureKeyspace, SetKeyspace, change};
 use std::collections::BTreeMap;
 
+/// Validates the definition of a keyspace that is added to `layout`.
+pub(super) fn resolve_definition(
+    node: &Node,
+    requested: v1::Keyspace,
+    layout: &Layout,
+) -> Result<Keyspace, Failure> {
+    let mut keyspace = keyspace_from_wire(requested, Some(layout))?;
+    require_keyspace_features(node, &keyspace)?;
+    let origin = keyspace.n_origin;
+    record_n_origin(node, &mut keyspace, origin);
+    Ok(keyspace)
+}
+
+/// Records the origin of a keyspace's N. It stays unconfirmed if some member could not decode it.
+fn record_n_origin(node: &Node, keyspace: &mut Keyspace, origin: NOrigin) {
+    let is_supported = node.has_feature(Feature::NOrigins);
+    keyspace.set_n_origin(if is_supported { origin } else { NOrigin::Unconfirmed });
+}
+
 /// Checks that every member supports the options that `keyspace` uses. A member that lacks support
 /// for an option could not decode the new layout.
-pub(super) fn require_keyspace_features(node: &Node, keyspace: &Keyspace) -> Result<(), Failure> {
+fn require_keyspace_features(node: &Node, keyspace: &Keyspace) -> Result<(), Failure> {
     if keyspace.quota.is_limited() {
         node.require_feature(Feature::Quotas)?;
     }
@@ -32,6 +51,7 @@ pub(super) fn require_keyspace_features(node: &Node, keyspace: &Keyspace) -> Res
 
 /// Resolves a change to a keyspace's replicas, quorums or mode.
 pub(super) fn resolve_replication(
+    node: &Node,
     cluster: &Cluster,
     requested: &SetKeyspace,
     intent: &mut ResolvedChanges,
@@ -48,36 +68,27 @@ pub(super) fn resolve_replication(
     let layout = &cluster.layout;
     let mut after = Keyspace { mode, ..before.clone() };
     regions::apply_replica_counts(&mut after, requested, layout)?;
-    // The old quorums mean something else once they span a different set of regions.
-    let is_rescoped =
-        before.is_global != after.is_global || (after.is_global && after.n != before.n);
-    let majority = (before.is_linearizable() || is_rescoped).then_some(after.quorum_n() / 2 + 1);
-    [after.r, after.w] = [(requested.r, before.r), (requested.w, before.w)]
-        .map(|(requested, now)| replica_count_from_wire(requested, majority.unwrap_or(now)));
+    let [r, w] = [requested.r, requested.w]
+        .map(|count| count.map(|count| replica_count_from_wire(Some(count), 0)));
+    after.set_quorums(before, r, w);
+    if requested.n.is_some() || !requested.regions.is_empty() {
+        record_n_origin(node, &mut after, n_origin_from_wire(requested.n_origin()));
+    } else if before.n_origin == NOrigin::Automatic && r.or(w).is_some() {
+        // Raising N would override the quorum that the operator has chosen.
+        after.set_n_origin(NOrigin::Unconfirmed);
+    }
     add_replication_change(layout, before, after, intent)
 }
 
 /// Lowers the replication factor of each keyspace for which too few nodes remain. A separate change
 /// could not do so, because it would wait for the dead or full nodes that are being removed.
 pub(super) fn fit_to_survivors(
+    node: &Node,
     cluster: &Cluster,
     intent: &mut ResolvedChanges,
 ) -> Result<(), Failure> {
     let layout = &cluster.layout;
-    let mut regions = BTreeMap::from_iter(layout.members().iter().map(|it| (it.uid, &it.region)));
-    for change in &intent.changes {
-        if let Change::Remove { uid, .. } | Change::Replace { uid, .. } = change {
-            regions.remove(uid);
-        }
-        if let Change::Add(member) | Change::Replace { with: member, .. } = change {
-            regions.insert(member.uid, &member.region);
-        }
-    }
-    let mut sizes = BTreeMap::<RegionId, u8>::new();
-    for region in regions.into_values() {
-        let size = sizes.entry(region.clone()).or_default();
-        *size = size.saturating_add(1);
-    }
+    let sizes = count_planned_nodes(layout, &intent.changes);
     for current in layout.keyspaces().values() {
         let before = find_planned_keyspace(cluster, &current.name, intent)?;
         let mut after = before.clone();
@@ -92,8 +103,17 @@ pub(super) fn fit_to_survivors(
         if before.is_linearizable() || before.is_global {
             (after.r, after.w) = (after.quorum_n() / 2 + 1, after.quorum_n() / 2 + 1);
         }
+        record_n_origin(node, &mut after, before.n_origin_after_reduction());
+        let remedy = if after.n_origin == NOrigin::Automatic
+            && before.quorum_n() <= DEFAULT_N
+            && !before.is_global
+        {
+            "it gets three replicas again in each region that grows to three nodes"
+        } else {
+            "after adding nodes, restore its N, R and W"
+        };
         intent.reductions.push(format!(
-            "keyspace {} is reduced from {} to {} because too few nodes remain; after adding nodes, restore its N, R and W",
+            "keyspace {} is reduced from {} to {} because too few nodes remain; {remedy}",
             before.name,
             before.n,
             proto::format::counted(after.n.into(), "replica"),
@@ -101,6 +121,43 @@ pub(super) fn fit_to_survivors(
         add_replication_change(layout, &before, after, intent)?;
     }
     Ok(())
+}
+
+/// Raises each automatic replication factor in the regions that the plan gives enough nodes.
+pub(super) fn raise_automatic_n(
+    cluster: &Cluster,
+    intent: &mut ResolvedChanges,
+) -> Result<(), Failure> {
+    let layout = &cluster.layout;
+    let sizes = count_planned_nodes(layout, &intent.changes);
+    for current in layout.keyspaces().values() {
+        if !intent.changes.contains(&Change::DropKeyspace(current.id())) {
+            let before = find_planned_keyspace(cluster, &current.name, intent)?;
+            let mut after = before.clone();
+            after.raise_automatic_n(&sizes);
+            add_replication_change(layout, &before, after, intent)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the number of nodes that each region has after `changes`, up to 255.
+fn count_planned_nodes(layout: &Layout, changes: &[Change]) -> BTreeMap<RegionId, u8> {
+    let mut regions = BTreeMap::from_iter(layout.members().iter().map(|it| (it.uid, &it.region)));
+    for change in changes {
+        if let Change::Remove { uid, .. } | Change::Replace { uid, .. } = change {
+            regions.remove(uid);
+        }
+        if let Change::Add(member) | Change::Replace { with: member, .. } = change {
+            regions.insert(member.uid, &member.region);
+        }
+    }
+    let mut sizes = BTreeMap::<RegionId, u8>::new();
+    for region in regions.into_values() {
+        let size = sizes.entry(region.clone()).or_default();
+        *size = size.saturating_add(1);
+    }
+    sizes
 }
 
 fn add_replication_change(
@@ -111,17 +168,22 @@ fn add_replication_change(
 ) -> Result<(), Failure> {
     after.validate().map_err(|error| errors::layout_rejected(&error))?;
     if after != *before {
-        intent.lines.push(format!(
-            "keyspace {} → {}",
-            format_quorum_settings(before, layout),
-            format_quorum_settings(&after, layout)
-        ));
-        let v1::Keyspace { regions, scope, .. } = keyspace_to_wire(before, layout);
+        let [old, new] = [before, &after].map(|keyspace| format_quorum_settings(keyspace, layout));
+        intent.lines.push(match after.n_origin {
+            _ if old != new => format!("keyspace {old} → {new}"),
+            NOrigin::Explicit => format!("keyspace {new}: confirm N, which stays when nodes join"),
+            NOrigin::Automatic => format!("keyspace {new}: raise N when a region has three nodes"),
+            NOrigin::Unconfirmed => {
+                format!("keyspace {new}: N needs a confirmation when nodes join")
+            }
+        });
+        let v1::Keyspace { regions, scope, n_origin, .. } = keyspace_to_wire(before, layout);
         intent.undo.push(change_to_wire(change::Change::SetKeyspace(SetKeyspace {
             name: before.name.clone(),
             n: regions.is_empty().then_some(before.n.into()),
             regions,
             scope,
+            n_origin,
             r: Some(before.r.into()),
             w: Some(before.w.into()),
             mode: Some(mode_to_wire(before.mode).into()),

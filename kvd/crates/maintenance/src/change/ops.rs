@@ -272,7 +272,7 @@ async fn list_operations(moves: &Arc<Rebalancer>, name: &str) -> Result<OpsReply
     ops.dedup_by(|a, b| a.id == b.id);
     for (layout_id, note) in collect_operation_notes(&cluster.history) {
         // The warnings describe the current layout, so they disappear once N has been raised.
-        if note.grows_from > 0 {
+        if (1..cluster.layout.members().len()).contains(&(note.grows_from as usize)) {
             let id = operation_id(layout_id, &note);
             for op in ops.iter_mut().filter(|op| op.id == id && op.state() != OpState::Cancelled) {
                 op.warnings = build_growth_warnings(&cluster.layout, note.grows_from as usize);

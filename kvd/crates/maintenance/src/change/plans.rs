@@ -6,13 +6,12 @@
 
 use super::draft::Draft;
 use super::effects::FORCE_DATA_LOSS;
-use super::keyspaces::{describe_creation, require_keyspace_features};
+use super::keyspaces::{describe_creation, resolve_definition};
 use super::resolved::change_to_wire;
 use super::{Planner, intent, ops, provisional, staleness};
 use kvd_cluster::membership::commit::{self, CommitError, CommitOptions};
 use kvd_cluster::membership::legacy;
 use kvd_cluster::node::Node;
-use kvd_cluster::node::wire::keyspace_from_wire;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Keyspace, Layout, LayoutError};
 use kvd_net::errors::{self, Failure};
@@ -236,8 +235,7 @@ pub async fn create_keyspace(
     node: &Arc<Node>,
     requested: proto::v1::Keyspace,
 ) -> Result<Keyspace, Failure> {
-    let keyspace = keyspace_from_wire(requested, Some(&node.cluster()?.layout))?;
-    require_keyspace_features(node, &keyspace)?;
+    let keyspace = resolve_definition(node, requested, &node.cluster()?.layout)?;
     legacy::require_majority_up(node).await?;
     provisional::check_none_pending(&*node.cluster()?)?;
     let note = encode_keyspace_creation_note(&keyspace, &node.cluster()?.layout);

@@ -1,13 +1,13 @@
 //! Describes how a plan affects the replicas and quorums of each keyspace.
 
-use kvd_cluster::node::wire::mode_to_wire;
+use kvd_cluster::node::wire::{mode_to_wire, regions_to_wire};
 use kvd_core::health::forecast::{
     LiveCopies, compute_nominal_availability, find_outgrown_keyspaces,
 };
 use kvd_core::health::safety::QuorumAvailability;
 use kvd_core::health::summary::format_names;
 use kvd_core::id::KeyspaceId;
-use kvd_core::placement::layout::{Keyspace, Layout};
+use kvd_core::placement::layout::{DEFAULT_N, Keyspace, Layout, NOrigin, RegionId};
 use proto::v1::{PlanKeyspace, QuorumMeaning};
 use std::collections::BTreeMap;
 
@@ -73,23 +73,49 @@ pub(crate) fn quorum_to_wire(keyspace: &Keyspace, meaning: QuorumAvailability) -
 /// Warns about the keyspaces that keep too few replicas although the cluster has grown from
 /// `members_before` nodes.
 pub(super) fn build_growth_warnings(layout: &Layout, members_before: usize) -> Vec<String> {
-    if layout.members().len() <= members_before {
-        return Vec::new();
-    }
     let outgrown = find_outgrown_keyspaces(layout, members_before);
     let (shown, others) = outgrown.split_at(outgrown.len().min(OUTGROWN_SHOWN));
 
-    let to_warning = |&(Keyspace { name, n, .. }, recommended): &(&Keyspace, u8)| {
-        let copies = if *n == 1 { "one copy".to_owned() } else { format!("{n} copies") };
-        let majority = recommended / 2 + 1;
-        format!(
-            "keyspace {name} still has only {copies} of its data, because adding nodes does not \
-             raise N; to keep {recommended} copies: kvctl quorum set -k {name} --n {recommended} \
-             --r {majority} --w {majority}"
-        )
-    };
+    let to_warning =
+        |&(keyspace, region): &(&Keyspace, &RegionId)| describe_low_n(layout, keyspace, region);
     let others = Vec::from_iter(others.iter().map(|(keyspace, _)| keyspace.name.clone()));
     let others = format_names(&others, "", "")
         .map(|names| format!("the same applies to {names}; to list each N: kvctl keyspaces list"));
     shown.iter().map(to_warning).chain(others).collect()
+}
+
+/// Describes the low replica count of `keyspace` in `region`, and the operator's choices.
+fn describe_low_n(layout: &Layout, keyspace: &Keyspace, region: &RegionId) -> String {
+    let (name, sizes) = (&keyspace.name, layout.region_capacities());
+    let supported_n = |region: &RegionId| sizes.get(region).map_or(0, |size| DEFAULT_N.min(*size));
+    let mut raised = keyspace.clone();
+    let counts = keyspace.region_counts().map(|(id, n)| (id.clone(), n.max(supported_n(id))));
+    raised.set_regions(counts.collect(), keyspace.is_global);
+    let [confirm, raise] = [keyspace, &raised].map(|keyspace| {
+        let counts = regions_to_wire(&keyspace.table(), layout);
+        let counts = Vec::from_iter(counts.iter().map(|it| format!("{}={}", it.region, it.n)));
+        if counts.len() > 1 {
+            format!("kvctl quorum set -k {name} --regions {}", counts.join(","))
+        } else {
+            format!("kvctl quorum set -k {name} --n {}", keyspace.n)
+        }
+    });
+
+    let has_one_copy = keyspace.region_counts().any(|(id, n)| id == region && n == 1);
+    let copies = if has_one_copy { "one copy" } else { "two copies" };
+    let mut problem = format!("keyspace {name} still has only {copies} of its data");
+    if keyspace.region_counts().count() > 1 {
+        problem += &format!(" in region {}", layout.region_name(region));
+    }
+    let target = supported_n(region);
+    let raise = format!("to keep {target} copies once the nodes have joined: {raise}");
+    match keyspace.n_origin {
+        NOrigin::Explicit => format!("{problem}, as configured; {raise}"),
+        NOrigin::Automatic if target < DEFAULT_N => {
+            format!("{problem}; it gets {DEFAULT_N} copies when a third node joins the region")
+        }
+        NOrigin::Automatic | NOrigin::Unconfirmed => {
+            format!("{problem}; if that is intended, confirm it with `{confirm}`; {raise}")
+        }
+    }
 }

@@ -3,7 +3,7 @@
 //! Numbers are big-endian. `text` is a length (u8) followed by that many bytes.
 //!
 //! ```text
-//! "KVDL"  version u8 = 1 to 10
+//! "KVDL"  version u8 = 1 to 11
 //! parents     count u8, each id [16]              ascending
 //! depth u64   cluster name text   partition bits u8
 //! spread u8, stamp u64                            since version 3
@@ -30,7 +30,8 @@
 //!             ttl_max_ms u64, group_by u8 (0: none), original name text (empty: not renamed;
 //!             these three since version 6),
 //!             is global u8, region count u8, each name text, n u8 (since version 7),
-//!             rate_max u32, size_max_bytes u64 (both since version 10)
+//!             rate_max u32, size_max_bytes u64 (both since version 10),
+//!             origin of N u8 (0 unconfirmed, 1 explicit, 2 automatic; since version 11)
 //!                                                 ascending by id
 //! dropped     count u16, each name text, stamp u64, generation u32 (since version 4),
 //!             group_by u8, was linearizable u8 (both since version 6)
@@ -53,15 +54,15 @@ use super::check::{check_ascending, check_keyspace_count, check_member_count};
 use super::keyspace::DroppedKeyspace;
 use super::limits::{
     PARTITION_BITS, REPLICAS_MAX, VERSION, VERSION_CHAIN, VERSION_COMPRESSED, VERSION_GENERATIONS,
-    VERSION_GROUPS, VERSION_LWW_TTL, VERSION_PLAIN, VERSION_REDIS, VERSION_REGIONS,
-    VERSION_SETTINGS, VERSION_STAMPED,
+    VERSION_GROUPS, VERSION_LWW_TTL, VERSION_N_ORIGIN, VERSION_PLAIN, VERSION_REDIS,
+    VERSION_REGIONS, VERSION_SETTINGS, VERSION_STAMPED,
 };
 use super::outages::{NodeOutage, Outages};
 use super::redis::{RedisEntry, RedisOptions, RedisState};
 use super::settings::Settings;
 use super::{
-    ConflictPolicy, Keyspace, LEGACY_SPREAD, Layout, LayoutError, Mode, Quota, RemovedNode,
-    STAMP_FIRST, hash_layout,
+    ConflictPolicy, Keyspace, LEGACY_SPREAD, Layout, LayoutError, Mode, NOrigin, Quota,
+    RemovedNode, STAMP_FIRST, hash_layout,
 };
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::member::Member;
@@ -165,6 +166,13 @@ impl Keyspace {
             out.extend(self.quota.rate_max.to_be_bytes());
             out.extend(self.quota.size_max_bytes.to_be_bytes());
         }
+        if version >= VERSION_N_ORIGIN {
+            out.push(match self.n_origin {
+                NOrigin::Unconfirmed => 0,
+                NOrigin::Explicit => 1,
+                NOrigin::Automatic => 2,
+            });
+        }
     }
 
     fn decode(bytes: &mut Reader<'_>, version: u8) -> Result<Self, LayoutError> {
@@ -206,7 +214,10 @@ impl Keyspace {
             }
             _ => Quota::default(),
         };
+        let n_origin =
+            if version >= VERSION_N_ORIGIN { read_n_origin(bytes)? } else { NOrigin::default() };
         Ok(Self {
+            n_origin,
             regions,
             quota,
             is_global: is_global == 1,
@@ -229,15 +240,23 @@ impl Keyspace {
 
     /// Decodes and validates the result of [`Self::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, LayoutError> {
-        let keyspace = Self::decode(&mut Reader::new(bytes), VERSION)?;
+        let reader = &mut Reader::new(bytes);
+        let mut keyspace = Self::decode(reader, VERSION_CHAIN)?;
+        if !reader.rest.is_empty() {
+            keyspace.n_origin = read_n_origin(reader)?;
+        }
         keyspace.validate().map(|()| keyspace)
     }
 
-    /// Encodes the keyspace.
+    /// Encodes the keyspace. The origin of N comes last, and is omitted unless it is recorded.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        self.encode(&mut bytes, VERSION);
+        self.encode(&mut bytes, if self.has_n_origin() { VERSION_N_ORIGIN } else { VERSION_CHAIN });
         bytes
+    }
+
+    fn has_n_origin(&self) -> bool {
+        self.n_origin != NOrigin::default()
     }
 }
 
@@ -484,6 +503,7 @@ impl Layout {
             || self.dropped.values().any(|it| it.group_by.is_some() || it.was_linearizable);
         let compressed = self.keyspaces.values().any(|keyspace| keyspace.compression.is_some());
         match () {
+            () if self.keyspaces.values().any(Keyspace::has_n_origin) => VERSION_N_ORIGIN,
             () if self.chain != Chain::default() || self.outages != Outages::default() => {
                 VERSION_CHAIN
             }
@@ -659,6 +679,15 @@ impl Layout {
 
 fn read_region(bytes: &mut Reader<'_>) -> Result<RegionId, LayoutError> {
     Ok(RegionId::new(&bytes.read_text()?))
+}
+
+fn read_n_origin(bytes: &mut Reader<'_>) -> Result<NOrigin, LayoutError> {
+    match bytes.read_u8()? {
+        0 => Ok(NOrigin::Unconfirmed),
+        1 => Ok(NOrigin::Explicit),
+        2 => Ok(NOrigin::Automatic),
+        _ => Err(LayoutError::Encoding),
+    }
 }
 
 fn read_separator(bytes: &mut Reader<'_>) -> Result<Option<u8>, LayoutError> {

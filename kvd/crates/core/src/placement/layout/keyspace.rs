@@ -3,6 +3,7 @@
 use super::error::LayoutError;
 use super::limits::{N_MAX, REPLICAS_MAX, VALUE_BYTES_MAX};
 use super::name::check_name;
+use super::replication::NOrigin;
 use crate::id::KeyspaceId;
 use crate::placement::region::{Consistency, RegionCounts, RegionId, TableKey};
 use crate::value::Codec;
@@ -56,6 +57,8 @@ pub struct Keyspace {
     pub name: String,
     /// The total number of replicas. Each region has between 1 and [`N_MAX`] of them.
     pub n: u8,
+    /// The reason why a region has fewer replicas than the default.
+    pub n_origin: NOrigin,
     /// The distribution of the replicas over regions.
     pub regions: RegionCounts,
     /// Whether one quorum spans several regions. Otherwise, each region has its own quorums.

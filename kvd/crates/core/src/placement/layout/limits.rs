@@ -74,7 +74,9 @@ pub const DEFAULT_KEYSPACE: &str = "default";
 pub(super) const DEPTH_MAX: u64 = 1 << 48;
 
 /// The latest encoding version.
-pub(super) const VERSION: u8 = VERSION_CHAIN;
+pub(super) const VERSION: u8 = VERSION_N_ORIGIN;
+/// The encoding version that adds the origin of a low replication factor.
+pub(super) const VERSION_N_ORIGIN: u8 = 11;
 /// The encoding version that adds the chain, the outage records and the quotas.
 pub(super) const VERSION_CHAIN: u8 = 10;
 /// The encoding version that adds the cluster settings.

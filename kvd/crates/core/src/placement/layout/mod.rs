@@ -21,6 +21,7 @@ mod name;
 mod outages;
 mod provisional;
 mod redis;
+mod replication;
 #[doc(hidden)]
 pub mod samples;
 mod settings;
@@ -44,6 +45,7 @@ pub use name::is_valid_name;
 pub use outages::{NodeOutage, OutageChange};
 pub use provisional::ProvisionalChange;
 pub use redis::RedisOptions;
+pub use replication::{DEFAULT_N, NOrigin};
 pub use settings::{validate_fallbacks_max, validate_full_mesh_max};
 
 use crate::id::{KeyspaceId, LayoutId, Uid};
@@ -221,7 +223,7 @@ impl Layout {
     }
 
     /// Returns the number of replicas of one partition that each region can hold.
-    fn region_capacities(&self) -> BTreeMap<RegionId, u8> {
+    pub fn region_capacities(&self) -> BTreeMap<RegionId, u8> {
         let sizes = self.regions().into_iter();
         sizes.map(|(region, size)| (region.clone(), size.min(N_MAX.into()) as u8)).collect()
     }

@@ -46,6 +46,7 @@ pub fn sample_keyspace(name: &str, n: u8) -> Keyspace {
         stamp,
         generation,
         original_name: None,
+        n_origin: Default::default(),
         is_global: Default::default(),
         regions: Default::default(),
     }

@@ -327,6 +327,7 @@ pub(crate) fn build_initial_layout(spec: ClusterSpec) -> Layout {
         stamp: 0,
         generation: 0,
         original_name: None,
+        n_origin: Default::default(),
         is_global: false,
         regions: RegionCounts::default(),
     };
