@@ -1,6 +1,6 @@
 //! Arguments of the commands for background maintenance, hints and certificates.
 
-use clap::Subcommand;
+use clap::{Subcommand, ValueEnum};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScrubCommand {
@@ -55,7 +55,12 @@ pub(crate) enum HintsCommand {
         node: Option<String>,
     },
     /// Discard the hints destined for a node. Requires --yes
-    #[command(after_help = "Examples:\n  kvctl hints drop --for n2 --yes")]
+    #[command(after_help = "\
+A hint can be the only copy of an acknowledged write, so each hint is first written to the replicas
+of its key. If fewer than W of them store it, the hint is kept and the command exits with code 12.
+
+Examples:
+  kvctl hints drop --for n2 --yes")]
     Drop {
         /// Discard only hints stored on this node
         #[arg(long, value_name = "NODE")]
@@ -66,7 +71,17 @@ pub(crate) enum HintsCommand {
         /// Succeed if the node is not a member
         #[arg(long)]
         if_exists: bool,
+        /// Discard the hints even if the named safety check fails
+        #[arg(long, value_enum, value_name = "CHECK")]
+        force: Option<HintCheck>,
     },
+}
+
+/// A safety check of `hints drop` that `--force` can override.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum HintCheck {
+    /// Discard hints without writing them to the replicas, which can lose acknowledged writes
+    DataLoss,
 }
 
 #[derive(Debug, Subcommand)]

@@ -191,9 +191,10 @@ fn dispatch<'a>(
                 HintsCommand::Pause { node } => (HintAction::Pause, node, None),
                 HintsCommand::Resume { node } => (HintAction::Resume, node, None),
                 HintsCommand::Replay { node } => (HintAction::Replay, node, None),
-                HintsCommand::Drop { node, target, if_exists } => {
+                HintsCommand::Drop { node, target, if_exists, force } => {
                     let filter = hints::HintFilter { node, target: Some(target) };
-                    return hints::drop_hints(settings, connection, filter, if_exists).boxed();
+                    return hints::drop_hints(settings, connection, filter, if_exists, force)
+                        .boxed();
                 }
             };
             hints::run(settings, connection, action, hints::HintFilter { node, target }).boxed()

@@ -282,7 +282,16 @@ fn overwrite_on_an_isolated_replica_survives_touches_of_the_old_value() {
                     (!stored_on_n3("marks", &marker).present).then_some(())
                 });
                 for target in ["n1", "n2"] {
-                    let drop = ["hints", "drop", "--for", target, "--node", "n3", "--yes"];
+                    let drop = [
+                        "hints",
+                        "drop",
+                        "--for",
+                        target,
+                        "--node",
+                        "n3",
+                        "--yes",
+                        "--force=data-loss",
+                    ];
                     run_ok(cluster.kvctl_via(2, &drop));
                 }
             });

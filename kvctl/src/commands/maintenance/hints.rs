@@ -1,6 +1,8 @@
 //! `hints list|pause|resume|replay|drop`: manages hinted handoff.
 
 use crate::advice;
+use crate::args::HintCheck;
+use crate::commands::topology::propose::require_protocol_level;
 use crate::config::Settings;
 use crate::confirm::{confirm_if_protected, confirmation_flag};
 use crate::connection::{Connection, RetryPolicy};
@@ -8,14 +10,18 @@ use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{CommandResult, Envelope, print_note};
+use crate::poller::Poller;
 use crate::time::{format_rfc3339, now_ms};
 use proto::duration;
 use proto::format::size;
 use proto::natural;
-use proto::v1::{HintAction, HintView, HintsReply, HintsRequest, NodeHints};
+use proto::v1::{HintAction, HintDropState, HintView, HintsReply, HintsRequest, NodeHints};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
+
+/// The lowest protocol level at which nodes keep the hints that may be the only copy of a write.
+const SAFE_DROP_LEVEL: u32 = 13;
 
 /// The JSON output for the hints that one node stores on behalf of another node.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -38,20 +44,105 @@ pub(crate) struct HintFilter {
     pub(crate) target: Option<String>,
 }
 
-/// Drops the hints that match the filter.
+impl HintFilter {
+    fn into_request(self, action: HintAction) -> HintsRequest {
+        let (node, target) = (self.node.unwrap_or_default(), self.target.unwrap_or_default());
+        HintsRequest { action: action.into(), node, target, allow_data_loss: false }
+    }
+}
+
+/// Drops the hints that match the filter, waits for the outcome, and prints the remaining hints.
 pub(crate) async fn drop_hints(
     settings: &Settings,
     connection: &Connection,
     filter: HintFilter,
     if_exists: bool,
+    force: Option<HintCheck>,
 ) -> Result<Exit, Failure> {
-    match run(settings, connection, HintAction::Drop, filter).await {
+    let allow_data_loss = force == Some(HintCheck::DataLoss);
+    if !settings.yes {
+        let effect = if allow_data_loss {
+            "the writes that no replica has stored will be lost"
+        } else {
+            "the target node will miss these writes until anti-entropy repairs them"
+        };
+        let message = format!("dropping hints requires confirmation: {effect}");
+        return Err(Failure::new(Exit::Unconfirmed, "CONFIRMATION_NEEDED", message)
+            .state("nothing was sent")
+            .advice(advice::format_rerun_command(&confirmation_flag(settings))));
+    }
+    if !allow_data_loss {
+        let feature = "hint drops without --force=data-loss";
+        require_protocol_level(connection, SAFE_DROP_LEVEL, feature).await?;
+    }
+
+    let request = HintsRequest { allow_data_loss, ..filter.into_request(HintAction::Drop) };
+    let started = match send(connection, &request).await {
         Err(failure) if if_exists && failure.code() == "NODE_UNKNOWN" => {
             print_note(settings, &format!("no hints were dropped: {failure}"));
-            print_hints(settings, &HintsReply::default()).map(|()| Exit::Ok)
+            return print_hints(settings, &HintsReply::default()).map(|()| Exit::Ok);
         }
-        result => result,
+        started => started?,
+    };
+    let reply = wait_for_drop(settings, connection, &request, &started).await?;
+    print_hints(settings, &reply)?;
+
+    if let Some(failure) = check_drop_outcome(&started, &reply) {
+        return Err(failure);
     }
+    Ok(choose_exit(&started).max(choose_exit(&reply)))
+}
+
+/// Polls until no node is dropping hints, or until an explicit `--timeout` expires.
+async fn wait_for_drop(
+    settings: &Settings,
+    connection: &Connection,
+    request: &HintsRequest,
+    started: &HintsReply,
+) -> Result<HintsReply, Failure> {
+    let list = HintsRequest { action: HintAction::List.into(), ..request.clone() };
+    let mut poller = Poller::new(settings.has_explicit_timeout.then_some(settings.timeout));
+    let mut reply = started.clone();
+    while reply.nodes.iter().any(|node| node.drop_state() == HintDropState::Running)
+        && poller.sleep_until_next_poll().await
+    {
+        reply = send(connection, &list).await?;
+    }
+    Ok(reply)
+}
+
+/// Returns an error if a node started to drop its hints and did not drop all of them.
+fn check_drop_outcome(started: &HintsReply, reply: &HintsReply) -> Option<Failure> {
+    let has_started = |name: &str| {
+        let mut nodes = started.nodes.iter();
+        nodes.any(|node| node.node == name && node.drop_state() != HintDropState::Unspecified)
+    };
+    let list_nodes = |states: &[HintDropState]| {
+        let nodes = reply.nodes.iter().filter(|node| {
+            node.error.is_empty() && states.contains(&node.drop_state()) && has_started(&node.node)
+        });
+        Vec::from_iter(nodes.map(|node| node.node.as_str())).join(", ")
+    };
+
+    let keeping = list_nodes(&[HintDropState::Incomplete]);
+    if !keeping.is_empty() {
+        let message = format!("some hints on {keeping} were not dropped");
+        let failure = Failure::new(Exit::Partial, "HINTS_KEPT", message)
+            .why("fewer than W replicas have stored their writes, so they may be the only copies")
+            .state("those hints were kept, and any others were dropped")
+            .advice(format!(
+                "start the replicas that are down, or accept the loss of acknowledged writes\n{}",
+                advice::format_rerun_command("--force=data-loss")
+            ));
+        return Some(failure);
+    }
+    let unfinished = list_nodes(&[HintDropState::Running, HintDropState::Unspecified]);
+    (!unfinished.is_empty()).then(|| {
+        Failure::new(Exit::Partial, "HINTS_KEPT", format!("hints remain on {unfinished}"))
+            .why("--timeout expired first, or the node restarted")
+            .state("some hints may have been dropped")
+            .advice("repeat the command")
+    })
 }
 
 /// Applies `action` to the hints that match the filter, then prints the hints that are still
@@ -62,31 +153,27 @@ pub(crate) async fn run(
     action: HintAction,
     filter: HintFilter,
 ) -> Result<Exit, Failure> {
-    if action == HintAction::Drop && !settings.yes {
-        let message = "dropping hints requires confirmation: the target node will miss these writes until \
-             anti-entropy repairs them";
-        return Err(Failure::new(Exit::Unconfirmed, "CONFIRMATION_NEEDED", message)
-            .state("nothing was sent")
-            .advice(advice::format_rerun_command(&confirmation_flag(settings))));
-    }
-    if !matches!(action, HintAction::List | HintAction::Drop) {
+    if action != HintAction::List {
         confirm_if_protected(settings, "controlling hint delivery").await?;
     }
-    let node = filter.node.unwrap_or_default();
-    let target = filter.target.unwrap_or_default();
-    let mut reply: HintsReply = connection
-        .call("querying hints", RetryPolicy::Read, |_| {
-            let (node, target) = (node.clone(), target.clone());
-            HintsRequest { action: action.into(), node, target }
-        })
-        .await?;
+    let reply = send(connection, &filter.into_request(action)).await?;
+    print_hints(settings, &reply)?;
+    Ok(choose_exit(&reply))
+}
+
+async fn send(connection: &Connection, request: &HintsRequest) -> Result<HintsReply, Failure> {
+    let mut reply: HintsReply =
+        connection.call("querying hints", RetryPolicy::Read, |_| request.clone()).await?;
     natural::sort_by_name(&mut reply.nodes, |node| &node.node);
     for node in &mut reply.nodes {
         natural::sort_by_name(&mut node.hints, |hint| &hint.target);
     }
-    print_hints(settings, &reply)?;
+    Ok(reply)
+}
+
+fn choose_exit(reply: &HintsReply) -> Exit {
     let unreachable = reply.nodes.iter().any(|node| !node.error.is_empty());
-    Ok(if unreachable { Exit::Partial } else { Exit::Ok })
+    if unreachable { Exit::Partial } else { Exit::Ok }
 }
 
 fn print_hints(settings: &Settings, reply: &HintsReply) -> Result<(), Failure> {

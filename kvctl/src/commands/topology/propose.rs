@@ -43,7 +43,7 @@ pub(crate) enum PlanOrigin {
 
 /// Fails unless the cluster has activated the protocol level that `features` require. An older node
 /// would report only that it does not know the type of the change.
-pub(super) async fn require_protocol_level(
+pub(crate) async fn require_protocol_level(
     connection: &Connection,
     level: u32,
     features: &str,

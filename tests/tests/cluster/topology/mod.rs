@@ -8,5 +8,6 @@ mod outages;
 mod placement;
 mod rejections;
 mod repeatable;
+mod replication;
 mod requests;
 mod scripts;

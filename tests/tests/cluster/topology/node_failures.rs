@@ -69,7 +69,11 @@ fn single_replica_writes_survive_a_join_and_are_reported_in_plans() {
     });
     let members = cluster.nodes[..2].iter().map(|node| format!("{}={}", node.name, node.address));
     let members: Vec<String> = members.collect();
-    run_ok(cluster.kvctl(&["cluster", "init", "--name", "test", "--yes"]).with_args(&members));
+    run_ok(
+        cluster
+            .kvctl(&["cluster", "init", "--name", "test", "--n", "2", "--yes"])
+            .with_args(&members),
+    );
     let two_of_two = ["--n", "2", "--r", "2", "--w", "2"];
     let create = ["keyspaces", "create", "both", "--mode", "strict"];
     run_ok(cluster.kvctl_via(0, &[&create[..], &two_of_two].concat()));
@@ -78,7 +82,10 @@ fn single_replica_writes_survive_a_join_and_are_reported_in_plans() {
     for i in 0..KEYS {
         put(&cluster, &client, "both", &format_test_key(i), b"v".to_vec(), Some(1)).unwrap();
     }
-    run_ok(cluster.kvctl_via(1, &["hints", "drop", "--for", "n1", "--node", "n2", "--yes"]));
+    run_ok(cluster.kvctl_via(
+        1,
+        &["hints", "drop", "--for", "n1", "--node", "n2", "--yes", "--force=data-loss"],
+    ));
     eventually("all hints to be dropped", || {
         let list = ["hints", "list", "--node", "n2", "-o", "json"];
         let hints = parse_json_output(&run_ok(cluster.kvctl_via(1, &list)));

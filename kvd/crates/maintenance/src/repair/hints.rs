@@ -1,7 +1,10 @@
 //! Hinted handoff (Dynamo, SOSP'07, section 4.6). Stored hints are delivered when their target node
 //! becomes reachable again. The delivery rate adapts to the target's load.
 
+mod discard;
+
 use bytes::Bytes;
+use discard::{Discards, Selection};
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_cluster::replica::{
     ReplicaTarget, is_layout_error, merge_remote, store_hint_remote, write_to_replicas,
@@ -9,6 +12,7 @@ use kvd_cluster::replica::{
 };
 use kvd_core::id::Uid;
 use kvd_core::key::Key;
+use kvd_core::membership::feature::Feature;
 use kvd_core::membership::round_trip::pipeline_depth;
 use kvd_core::placement::region::Consistency;
 use kvd_core::repair::merkle::Digest;
@@ -69,6 +73,7 @@ pub struct HintedHandoff {
     /// The times of the recent scans of the hints for nodes that are out but have kept partitions.
     last_redirect_at: Mutex<BTreeMap<Uid, Instant>>,
     wakeup: Notify,
+    discards: Discards,
     /// The last error from handing off hints while this node is leaving the cluster.
     handoff_error: Mutex<Option<String>>,
 }
@@ -83,6 +88,7 @@ impl HintedHandoff {
             awaiting_recovery: Mutex::default(),
             last_redirect_at: Mutex::default(),
             wakeup: Notify::new(),
+            discards: Discards::default(),
             handoff_error: Mutex::default(),
         })
     }
@@ -314,7 +320,11 @@ impl HintedHandoff {
                 member.uid.to_bytes().to_vec()
             }
         };
-        let params = HintsCall { action: request.action, target_uid: target.into() };
+        let HintsRequest { action, allow_data_loss, .. } = request;
+        if request.action() == HintAction::Drop && !allow_data_loss {
+            self.node.require_feature(Feature::SafeHintDrops)?;
+        }
+        let params = HintsCall { action, target_uid: target.into(), allow_data_loss };
         let extract = |answer| match answer {
             answer::Body::Hints(view) => Some(view),
             _ => None,
@@ -340,12 +350,15 @@ impl HintedHandoff {
                 self.wakeup.notify_one();
             }
             HintAction::Drop => {
-                for target in target.into_iter() {
-                    let this = Arc::clone(node);
-                    node.spawn(async move { drop_all_hints(&this, target).await });
+                let selection =
+                    if params.allow_data_loss { Selection::All } else { Selection::Replicated };
+                if let Some(target) = target {
+                    self.discards.start(node, target, selection);
                 }
             }
         }
+        // The state is read first, so that the totals include the effects of a finished request.
+        let drop_state = target.map(|target| self.discards.state(target)).unwrap_or_default();
         let totals = node.store.hint_totals();
         let name = |uid| node.cluster().map_or_else(|_| format!("{uid}"), |it| it.name_of(uid));
         let delivering_to = self.delivering_to.lock().clone();
@@ -363,6 +376,7 @@ impl HintedHandoff {
             paused: self.is_paused(),
             hints: kept.map(view).collect(),
             error: String::new(),
+            drop_state: drop_state.into(),
         }
     }
 }
@@ -460,26 +474,6 @@ async fn read_hint_page(
             return Some(intact);
         }
         after = last;
-    }
-}
-
-/// Drops all hints for `target`, and records that `target` is missing writes until it completes
-/// anti-entropy. Until then, `target` is not considered in sync, and the nodes that hold the
-/// missing writes are not considered safe to remove.
-async fn drop_all_hints(node: &Arc<Node>, target: Uid) {
-    let totals = node.store.hint_totals();
-    let keeps_some = totals.get(&target).is_some_and(|totals| totals.keys > 0);
-    if keeps_some && !matches!(node.store.record_overflow(target).await, Ok(Ok(()))) {
-        return;
-    }
-    while let Some(page) = read_hint_page(node, target, None).await
-        && !page.is_empty()
-    {
-        for (key, _) in page {
-            if !matches!(node.store.drop_hint(target, key, None).await, Ok(Ok(()))) {
-                return;
-            }
-        }
     }
 }
 
