@@ -300,6 +300,33 @@ fn invalid_requests_are_rejected_with_a_reason_and_store_nothing() {
 }
 
 #[test]
+fn body_with_a_coding_that_is_not_decoded_is_rejected() {
+    let cluster = Cluster::start(1);
+    let (node, path) = (&cluster.nodes[0], "/v1/kv/default/k");
+    send_put(node, path, &[("content-encoding", "Identity")], b"old");
+
+    let batch = br#"{"key":"k","value":"new"}"#;
+    for (method, path, body) in [("PUT", path, &b"new"[..]), ("POST", "/v1/kv/default", batch)] {
+        for codings in [&["gzip"][..], &["identity, br"], &["identity", "zstd"]] {
+            let headers = Vec::from_iter(codings.iter().map(|name| ("content-encoding", *name)));
+            let response = send_checked_request(node, method, path, &headers, body);
+            assert_eq!(response.status, 400, "{method} {codings:?}");
+            assert!(String::from_utf8_lossy(&response.body).contains("Content-Encoding"));
+        }
+    }
+    let put_chunked = |codings: &str| {
+        let head = format!("PUT {path} HTTP/1.1\r\nhost: kvd\r\nconnection: close\r\n");
+        let request = format!("{head}transfer-encoding: {codings}\r\n\r\n3\r\nnew\r\n0\r\n\r\n");
+        send_raw(&mut connect(&node.address), request.as_bytes(), false).status
+    };
+    assert_eq!(put_chunked("gzip, chunked"), 400);
+    assert_eq!(send_get(node, path).body, b"old");
+
+    assert_eq!(put_chunked("chunked"), 204);
+    assert_eq!(send_get(node, path).body, b"new");
+}
+
+#[test]
 fn probes_report_liveness_and_readiness() {
     let blank = Cluster::start_blank(2);
     assert_eq!(send_get(&blank.nodes[0], "/healthz").status, 200);

@@ -2,7 +2,10 @@
 //! not support, the request is rejected before it has any effect.
 
 use bytes::Bytes;
-use http::header::{CONTENT_RANGE, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
+use http::header::{
+    CONTENT_ENCODING, CONTENT_RANGE, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE,
+    TRANSFER_ENCODING,
+};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::protocol::{CONTEXT, REQUEST_ID};
@@ -171,6 +174,17 @@ impl Options {
                 "partial writes are not supported; a write replaces the whole value",
             ),
             (
+                "Content-Encoding",
+                is_write && has_other_coding(headers, &CONTENT_ENCODING, "identity"),
+                "kvd does not decode request bodies; send the body uncompressed, or omit the \
+                 header to store the compressed bytes",
+            ),
+            (
+                "Transfer-Encoding",
+                is_write && has_other_coding(headers, &TRANSFER_ENCODING, "chunked"),
+                "the only supported transfer coding is chunked",
+            ),
+            (
                 "If-Unmodified-Since",
                 headers.contains_key(IF_UNMODIFIED_SINCE) && is_write,
                 "values have no modification date; use If-Match with an ETag",
@@ -184,6 +198,14 @@ impl Options {
             None => Ok(options),
         }
     }
+}
+
+/// Returns whether any header called `name` lists a coding other than `supported`.
+fn has_other_coding(headers: &HeaderMap, name: &HeaderName, supported: &str) -> bool {
+    let lists = headers.get_all(name).into_iter().map(HeaderValue::as_bytes);
+    let mut codings =
+        lists.flat_map(|list| list.split(|byte| *byte == b',')).map(<[u8]>::trim_ascii);
+    codings.any(|coding| !coding.is_empty() && !coding.eq_ignore_ascii_case(supported.as_bytes()))
 }
 
 fn invalid_header_error(name: &str, reason: impl Into<String>) -> Failure {
