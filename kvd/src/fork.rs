@@ -14,12 +14,19 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 /// Runs the command. It opens no network connections.
-pub(crate) async fn run(ForkFlags { data_dir, name, members }: ForkFlags) -> anyhow::Result<()> {
+pub(crate) async fn run(flags: ForkFlags) -> anyhow::Result<()> {
+    let ForkFlags { data_dir, name, force, members } = flags;
     let path = data_dir.display().to_string();
     let store_dir = data_dir.join(STORE_DIR);
     ensure!(store_dir.is_dir(), "cannot fork {path}: it is not a kvd data directory");
     let addresses = BTreeMap::from_iter(members.iter().cloned());
     ensure!(addresses.len() == members.len(), "cannot fork {path}: a member is listed twice");
+    // Opening the store already modifies the directory.
+    ensure!(
+        force.is_some(),
+        "refusing to fork {path}: a fork cannot be undone, and the directory could never rejoin its \
+         cluster; nothing was changed. If it is a copy, add --force=irreversible"
+    );
     let config = Config::resolve(Flags { data_dir: Some(data_dir), ..Flags::default() })?;
     let open_disk = || Ok(Arc::new(RealDisk::new(&store_dir)?) as _);
     let (directory, store) = server::open_store(&config, open_disk, SEGMENT_BYTES)?;

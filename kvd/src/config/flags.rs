@@ -44,7 +44,8 @@ pub enum Command {
     /// Assign a copied data directory to a new, separate cluster.
     ///
     /// Run this command on a copy of each member, with the same name and addresses, before you start
-    /// the copies. Never run it on an original data directory, because it cannot be undone.
+    /// the copies. Never run it on an original data directory, because it cannot be undone. The
+    /// command requires --force=irreversible.
     Fork(ForkFlags),
     /// Recover the readable records in a damaged data directory, so that the node can start.
     ///
@@ -89,6 +90,9 @@ pub struct ForkFlags {
     /// Name of the new cluster.
     #[arg(long)]
     pub name: String,
+    /// Confirm that the directory is a copy, which can never rejoin its original cluster.
+    #[arg(long, value_name = "CHECK", value_parser = ["irreversible"])]
+    pub force: Option<String>,
     /// Name and new address of each member.
     #[arg(value_name = "NAME=HOST:PORT", required = true, value_parser = parse_member)]
     pub members: Vec<(String, String)>,

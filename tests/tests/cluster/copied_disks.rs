@@ -118,10 +118,33 @@ fn suspected_copy_rejects_clients_until_it_is_accepted() {
     eventually("the copy to accept a write", || put().status.success().then_some(()));
 }
 
-fn fork(node: &Node, members: &[String]) -> Output {
+fn build_fork_command(node: &Node, members: &[String]) -> Command {
     let mut command = Command::new(binary_path("kvd"));
     command.args(["fork", "--name", "staging", "--data-dir"]).arg(&node.data_dir).args(members);
-    command.output().unwrap()
+    command
+}
+
+fn fork(node: &Node, members: &[String]) -> Output {
+    build_fork_command(node, members).arg("--force=irreversible").output().unwrap()
+}
+
+#[test]
+fn fork_changes_nothing_unless_its_risk_is_named() {
+    let mut cluster = Cluster::start(1);
+    run_ok(cluster.kvctl(&["put", "k", "v"]));
+    let node = &mut cluster.nodes[0];
+    node.stop();
+    let read_identity = || std::fs::read(node.data_dir.join("identity.toml")).unwrap();
+    let identity = read_identity();
+
+    let output = build_fork_command(node, &[format!("n1={}", node.address)]).output().unwrap();
+
+    assert_exit_code(&output, 1);
+    assert!(to_string_lossy(&output.stderr).contains("add --force=irreversible"));
+    assert_eq!(read_identity(), identity);
+    node.start();
+    assert_eq!(run_ok(cluster.kvctl(&["get", "k"])), b"v");
+    assert!(!to_string_lossy(&run(cluster.kvctl(&["status"])).stdout).contains("staging"));
 }
 
 #[test]
