@@ -18,6 +18,7 @@ output=$(realpath "${2:-$root/docs/images}")
 for program in kvd kvctl kvtop; do
     [[ -x $bin/$program ]] || { echo "$bin/$program is missing or not executable" >&2; exit 2; }
 done
+[[ ! -e ${RECORDING:-} ]] || { echo "$RECORDING already exists" >&2; exit 2; }
 
 # Build first, so that compiling does not distort the recorded latencies.
 example=(--manifest-path "$root/Cargo.toml" -p kvtop --features pictures --example pictures)

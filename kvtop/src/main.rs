@@ -7,7 +7,7 @@ use kvtop::app::{App, Effect};
 use kvtop::args::{Args, ConnectOptions, OutputFormat};
 use kvtop::event::{ClickTarget, Event};
 use kvtop::keymap::Action;
-use kvtop::record::Recorder;
+use kvtop::record::{self, Recorder};
 use kvtop::run::CommandRunner;
 use kvtop::state::Millis;
 use kvtop::terminal::TerminalSession;
@@ -17,6 +17,7 @@ use kvtop::{feed, once, terminal, view};
 use proto_base::shutdown::shut_down_runtime;
 use std::fs::File;
 use std::io::{ErrorKind, IsTerminal, Write, stderr, stdout};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -65,6 +66,10 @@ fn run(args: Args) -> Result<u8> {
             return Ok(EXIT_USAGE);
         }
     };
+    if args.record.is_some() && !stdout().is_terminal() {
+        print_error("--record requires a terminal on stdout; nothing was recorded");
+        return Ok(EXIT_USAGE);
+    }
     let code = if args.once || !stdout().is_terminal() {
         runtime.block_on(print_one_frame(args, options, theme))
     } else {
@@ -152,7 +157,7 @@ async fn run_event_loop(
             _ = tick.tick() => Some(Event::Tick),
         };
         let Some(event) = event else { continue };
-        source.record(&event);
+        source.record(&event)?;
         match app.update(event, source.now()) {
             Effect::Quit => return Ok(0),
             Effect::Interval(interval) => source.feed.set_interval(interval),
@@ -183,7 +188,7 @@ struct EventSource {
     feed: feed::FeedHandle,
     /// The playback clock, when replaying a recording.
     clock: Option<feed::ReplayClock>,
-    recorder: Option<Recorder<File>>,
+    recorder: Option<(Recorder<File>, PathBuf)>,
 }
 
 impl EventSource {
@@ -191,10 +196,9 @@ impl EventSource {
         let recorder = match &args.record {
             None => None,
             Some(path) => {
-                let file = File::create(path).and_then(Recorder::new);
-                Some(
-                    file.with_context(|| format!("failed to create recording {}", path.display()))?,
-                )
+                let recorder = record::create_file(path).and_then(Recorder::new);
+                let failure = || format!("failed to create recording {}", path.display());
+                Some((recorder.with_context(failure)?, path.clone()))
             }
         };
         let (feed, clock) = match &args.replay {
@@ -223,14 +227,15 @@ impl EventSource {
         });
     }
 
-    /// Appends a feed event to the recording. If the write fails, for example because the disk is
-    /// full, recording stops but the dashboard keeps running.
-    fn record(&mut self, event: &Event) {
-        if let (Event::Feed(feed), Some(recorder)) = (event, &mut self.recorder)
-            && recorder.append(feed, unix_time_millis()).is_err()
-        {
-            self.recorder = None;
-        }
+    /// Appends a feed event to the recording. A failed write ends the session, because a recording
+    /// often runs unattended and a dashboard that still updates suggests that it is being saved.
+    fn record(&mut self, event: &Event) -> Result<()> {
+        let (Event::Feed(feed), Some((recorder, path))) = (event, &mut self.recorder) else {
+            return Ok(());
+        };
+        recorder.append(feed, unix_time_millis()).with_context(|| {
+            format!("failed to write recording {}, which ends at this point", path.display())
+        })
     }
 }
 

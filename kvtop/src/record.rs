@@ -10,7 +10,10 @@ use crate::state::{Millis, QuorumOptions};
 use prost::Message;
 use proto::v1::{GetSafetyRequest, QuorumMeaning};
 use serde_json::json;
+use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 
 /// The file signature, including the format version.
 const MAGIC: &[u8; 8] = b"kvtop\0\0\x01";
@@ -18,6 +21,26 @@ const MAGIC: &[u8; 8] = b"kvtop\0\0\x01";
 /// Maximum length of a record body, in bytes. It equals the maximum gRPC message size, so a longer
 /// body indicates a corrupt recording.
 const RECORD_BYTES_MAX: u32 = proto::MESSAGE_BYTES_MAX as u32;
+
+/// Creates a file for a new recording. Only its owner can read it, because recordings contain keys.
+/// An existing pipe or device is opened instead.
+///
+/// # Errors
+///
+/// Fails if a regular file already exists at `path`.
+pub fn create_file(path: &Path) -> io::Result<File> {
+    match File::options().write(true).create_new(true).mode(0o600).open(path) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_file() => {
+            let reason =
+                "the file already exists and was not changed; remove it or choose another name";
+            Err(io::Error::new(ErrorKind::AlreadyExists, reason))
+        }
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+            File::options().write(true).open(path)
+        }
+        created => created,
+    }
+}
 
 /// A writer that appends feed events to a recording.
 #[derive(Debug)]

@@ -5,6 +5,10 @@ use crate::fixture::server::{FakeNode, cluster};
 use crate::session::PtySession;
 use clap::CommandFactory;
 use rustix::process::Signal;
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
@@ -112,9 +116,7 @@ fn unreachable_cluster_promptly_causes_exit_code_6_and_no_output() {
 
 #[test]
 fn exit_codes_are_correct_when_stderr_is_unwritable() {
-    let full = || {
-        std::fs::File::options().write(true).open("/dev/full").expect("failed to open /dev/full")
-    };
+    let full = || File::options().write(true).open("/dev/full").expect("failed to open /dev/full");
     for (args, expected) in
         [(&["--endpoint", refusing_address()][..], 6), (&["--profile", "none"], 2)]
     {
@@ -317,6 +319,53 @@ fn terminal_is_restored_after_panic() {
 }
 
 /// Returns whether the output contains an SGR sequence that sets a color.
+fn start_recording(endpoint: &str, path: &Path) -> PtySession {
+    PtySession::start_with_args(&["--endpoint", endpoint, "--record", &path.to_string_lossy()], &[])
+}
+
+#[test]
+fn recording_is_private_and_never_overwritten() {
+    let directory = tempfile::tempdir().expect("failed to create a temporary directory");
+    let (path, (fakes, _scene)) = (directory.path().join("incident"), cluster(&[]));
+    start_recording(&fakes[0].address, &path).wait_for_text("LIVE").type_keys("q").expect_exit(0);
+    let recorded = fs::read(&path).expect("the recording exists");
+
+    let out = start_recording(&fakes[0].address, &path).expect_exit(1);
+
+    assert!(out.contains("already exists"), "{out}");
+    assert_eq!(fs::read(&path).expect("the recording exists"), recorded);
+    let mode = fs::metadata(&path).expect("the recording exists").permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
+}
+
+#[test]
+fn recording_requires_a_terminal() {
+    let directory = tempfile::tempdir().expect("failed to create a temporary directory");
+    let (path, (fakes, _scene)) = (directory.path().join("incident"), cluster(&[]));
+
+    let (code, _, err) =
+        run_kvtop(&["--endpoint", &fakes[0].address, "--record", &path.to_string_lossy()]);
+
+    assert_eq!(code, Some(2), "{err}");
+    assert!(err.contains("requires a terminal") && !path.exists(), "{err}");
+}
+
+#[test]
+fn failed_write_to_a_recording_ends_the_session() {
+    let directory = tempfile::tempdir().expect("failed to create a temporary directory");
+    let (path, (fakes, _scene)) = (directory.path().join("pipe"), cluster(&[]));
+    assert!(Command::new("mkfifo").arg(&path).status().expect("failed to run mkfifo").success());
+    let session = start_recording(&fakes[0].address, &path);
+
+    // Like a disk that fills up, the pipe accepts the header and rejects later writes.
+    let mut pipe = File::open(&path).expect("failed to open the pipe");
+    pipe.read_exact(&mut [0; 8]).expect("failed to read the header");
+    drop(pipe);
+
+    let out = session.expect_exit(1);
+    assert!(out.contains("failed to write recording") && is_terminal_restored(&out), "{out}");
+}
+
 fn has_color(out: &str) -> bool {
     let sequences = out.split("\x1b[").filter_map(|rest| {
         let end = rest.find(|c: char| c.is_ascii_alphabetic())?;

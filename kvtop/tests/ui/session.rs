@@ -23,11 +23,15 @@ pub(crate) struct PtySession {
 
 impl PtySession {
     pub(crate) fn start(endpoint: &str, variables: &[(&str, &str)]) -> Self {
+        Self::start_with_args(&["--endpoint", endpoint], variables)
+    }
+
+    pub(crate) fn start_with_args(args: &[&str], variables: &[(&str, &str)]) -> Self {
         let (terminal, device) = open().expect("failed to open a pseudo-terminal");
         terminal.resize(Size::new(24, 80)).expect("failed to resize the pseudo-terminal");
         let initial_settings = read_terminal_settings(&terminal);
         let child = Command::new(env!("CARGO_BIN_EXE_kvtop"))
-            .args(["--endpoint", endpoint])
+            .args(args)
             .env_clear()
             .envs([("LANG", "C.UTF-8"), ("TERM", "xterm-256color")])
             .envs(variables.iter().copied())
