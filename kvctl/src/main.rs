@@ -25,6 +25,7 @@ mod printable;
 mod region;
 mod replica;
 mod seeds;
+mod slips;
 mod text;
 mod time;
 mod topology;
@@ -60,7 +61,9 @@ fn main() -> ExitCode {
     {
         return failure.report(early_error_format()).into();
     }
-    let is_read_only = cli.command.properties().is_read_only;
+    if let Err(failure) = slips::check(&cli.command) {
+        return failure.report(early_error_format()).into();
+    }
     let settings = match Settings::resolve(&cli.global, &|name| std::env::var(name).ok()) {
         Ok(settings) => settings,
         Err(failure) => return failure.report(early_error_format()).into(),
@@ -75,14 +78,8 @@ fn main() -> ExitCode {
         Err(error) => Err(Failure::internal(format!("failed to start the async runtime: {error}"))),
     };
     let exit = exit.unwrap_or_else(|failure| failure.report(settings.error_format()));
-    // A read that succeeds was no mistake, but a delete succeeds even if its keys do not exist.
-    match (is_read_only, exit) {
-        (true, Exit::Ok) => {}
-        (false, Exit::Ok) => mention_similar_command(
-            &settings,
-            "deleted the keys with these names, and changed nothing else",
-        ),
-        _ => mention_similar_command(&settings, "the arguments were treated as keys"),
+    if exit != Exit::Ok {
+        mention_similar_command(&settings);
     }
     exit.into()
 }
@@ -95,11 +92,12 @@ fn reject_spelling(suggestion: &Suggestion) -> Exit {
 }
 
 /// Explains a command such as `kvctl get nodes`, which names keys although it resembles kubectl's.
-fn mention_similar_command(settings: &Settings, outcome: &str) {
+fn mention_similar_command(settings: &Settings) {
     if let Some(Suggestion { purpose, command }) = find_note(&args::Cli::command(), &process_args())
         && !settings.format.is_json()
     {
-        output::print_note(settings, &format!("note: {outcome}. To {purpose}: {command}"));
+        let note = format!("note: the arguments were treated as keys. To {purpose}: {command}");
+        output::print_note(settings, &note);
     }
 }
 

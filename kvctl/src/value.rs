@@ -131,12 +131,15 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
 }
 
 async fn read_file(path: &Path) -> Result<Bytes, Failure> {
-    match tokio::fs::read(path).await {
-        Ok(bytes) => Ok(bytes.into()),
-        Err(error) => {
-            Err(Failure::usage(format!("failed to read value file {}: {error}", path.display())))
-        }
+    let name = path.display();
+    let value = tokio::fs::read(path)
+        .await
+        .map_err(|error| Failure::usage(format!("failed to read value file {name}: {error}")))?;
+    // A path such as /dev/stdin or a shell's process substitution is a pipe.
+    if value.is_empty() && !path.is_file() {
+        return Err(empty_stream_error(&name.to_string()));
     }
+    Ok(value.into())
 }
 
 async fn read_stdin(is_explicit: bool) -> Result<Bytes, Failure> {
@@ -151,14 +154,27 @@ async fn read_stdin(is_explicit: bool) -> Result<Bytes, Failure> {
         .read_to_end(&mut value)
         .await
         .map_err(|error| Failure::usage(format!("failed to read stdin: {error}")))?;
+    if value.is_empty() {
+        return Err(empty_stream_error("standard input"));
+    }
     Ok(value.into())
+}
+
+fn empty_stream_error(name: &str) -> Failure {
+    Failure::usage(format!("no value was given, because {name} is empty"))
+        .why("the command that should have produced the value may have failed")
+        .state("nothing was written")
+        .advice(
+            "to store an empty value, pass '', or a regular file with --value-file\n\
+             kvctl put KEY ''",
+        )
 }
 
 /// Returns the reason why a value must not be read from stdin, or `None` if stdin is usable.
 ///
 /// Stdin is rejected if it is a terminal, the null device or a partially read file. A partially
 /// read file may be the input of an enclosing shell loop, which kvctl should not consume. A pipe is
-/// always accepted, because kvctl cannot tell whether another process has already read from it.
+/// always read, because kvctl cannot tell whether another process has already read from it.
 fn stdin_rejection_reason() -> Option<&'static str> {
     if io::stdin().is_terminal() {
         return Some("standard input is a terminal");

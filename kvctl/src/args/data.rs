@@ -97,16 +97,16 @@ fn parse_sibling_choice(text: &str) -> Result<SiblingChoice, String> {
 #[command(
     override_usage = "kvctl put [OPTIONS] KEY [VALUE]",
     after_help = "\
-The value comes from the VALUE argument (taken literally; it may start with -), --value-file,
---value-b64, --value-hex or stdin. Stdin is not used if it is a terminal, the null device or a file
-that has already been read from.
+The value comes from the VALUE argument, --value-file, --value-b64, --value-hex or stdin. Stdin is
+not used if it is a terminal, the null device or a file that has already been read from. Empty stdin
+is rejected. To store an empty value, pass '' or name an empty regular file with --value-file.
 
 Without --context, the key's current context is read first, so the put replaces the existing value.
 The put is rejected (exit 4) if the key has siblings.
 
 In a shell loop that reads from a pipe, a put without a value consumes the rest of the pipe. Add `<
-/dev/null` to prevent this. Use `--` to keep a key or value such as -q from being parsed as an
-option.
+/dev/null` to prevent this. A key or value that resembles an option, such as -q or --name, must
+follow `--`.
 
 Examples:
   kvctl put user:42 '{\"cart\":[1]}'
@@ -206,7 +206,8 @@ pub(crate) struct WriteQuorum {
 #[command(mut_arg("keys", |keys| keys.required_unless_present("prefix")))]
 #[command(after_help = "\
 Without --context, the key's current context is read first. The delete is rejected (exit 4) if the
-key has siblings, unless --resolve is given.
+key has siblings, unless --resolve is given. If the first of several keys is a word such as `node`
+or `keyspace`, the keys must follow `--`.
 
 With --prefix, the matching keys are listed and counted, and then deleted after confirmation. A value
 that is written after its key was listed is kept, except in a last-write-wins keyspace. The exit code

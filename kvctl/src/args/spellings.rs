@@ -12,7 +12,7 @@ pub(super) enum Meaning {
     /// The spelling means something else in kvd, or is dangerous. kvctl fails, and suggests this command
     /// for the given purpose.
     Advice(&'static str, &'static str),
-    /// The spelling is a valid key-value command, but probably a mistake. kvctl runs it, and mentions this
+    /// The spelling is a valid read, but probably a mistake. If the read fails, kvctl mentions this
     /// command for the given purpose.
     Note(&'static str, &'static str),
 }
@@ -70,6 +70,18 @@ pub(super) const SPELLINGS: &[(&str, Meaning)] = &[
     ("--user", Advice("authenticate", "--token-file FILE status")),
     ("--key", Advice("present a client certificate", "--tls-cert FILE --tls-key FILE status")),
     // Keys
+    (
+        "set node <node>",
+        Advice("change a node, or `put` to store the key", "nodes set <node> --weight WEIGHT"),
+    ),
+    (
+        "set keyspace <keyspace>",
+        Advice(
+            "change a keyspace, or `put` to store the key",
+            "keyspaces set <keyspace> --ttl TIME",
+        ),
+    ),
+    ("set quorum", Advice("change a quorum, or `put` to store the key", "quorum set --r N --w N")),
     ("set", Alias("put")),
     ("rm", Alias("delete")),
     ("del", Alias("delete")),
@@ -113,10 +125,6 @@ pub(super) const SPELLINGS: &[(&str, Meaning)] = &[
     ("get keyspaces", Note("list the keyspaces", "keyspaces list")),
     ("get namespaces", Note("list the keyspaces", "keyspaces list")),
     ("get events", Note("list the events", "events")),
-    ("delete node <node>", Note("remove a node", "nodes remove <node>")),
-    ("delete nodes <node>", Note("remove a node", "nodes remove <node>")),
-    ("delete keyspace <keyspace>", Note("delete a keyspace", "keyspaces delete <keyspace>")),
-    ("delete namespace <keyspace>", Note("delete a keyspace", "keyspaces delete <keyspace>")),
     // Monitoring
     ("health", Alias("check")),
     ("endpoint health", Alias("check")),

@@ -1,7 +1,8 @@
 //! Translates the spellings of other tools into kvctl's own.
 //!
 //! A command line is translated only if it fails to parse. A valid one therefore never changes
-//! its meaning: `put k -y` stores `-y`, and `get nodes` reads that key.
+//! its meaning: `get nodes` reads that key. [`crate::slips`] rejects the valid lines that are
+//! probably destructive mistakes.
 
 use super::spellings::{Meaning, SPELLINGS};
 use clap::Command;

@@ -8,7 +8,7 @@ fn aliases_read_and_write_the_same_keys() {
     let url = format!("http://{}/", node.address);
     let kvctl =
         |args: &[&str]| run_kvctl(closed_address(), &[&["--endpoints", &url], args].concat());
-    assert_exit(&kvctl(&["set", "k", "-y"]), 0);
+    assert_exit(&kvctl(&["set", "k", "--", "-y"]), 0);
     assert_eq!(run_kvctl(&node.address, &["get", "k"]).stdout, b"-y");
     assert_exit(&kvctl(&["rm", "k", "-y"]), 0);
     assert_exit(&run_kvctl(&node.address, &["exists", "k"]), 3);
@@ -37,6 +37,35 @@ fn get_nodes_reads_the_key_and_mentions_the_listing_only_if_there_is_none() {
     assert_exit(&run_kvctl(&node.address, &["put", "nodes", "3"]), 0);
     let found = run_kvctl(&node.address, &["get", "nodes"]);
     assert_eq!((as_utf8(&found.stdout), as_utf8(&found.stderr)), ("3", ""));
+}
+
+#[test]
+fn noun_after_delete_or_set_is_not_treated_as_a_key() {
+    let node = StubNode::start(1);
+    let kvctl = |line: &str| run_kvctl(&node.address, &Vec::from_iter(line.split(' ')));
+    assert_exit(&kvctl("put node v"), 0);
+    assert_exit(&kvctl("put n3 v"), 0);
+
+    for (line, commands) in [
+        ("delete node n3", &["nodes remove n3", "delete -- node n3"][..]),
+        ("delete node -- n3", &["delete -- node n3"]),
+        ("rm Nodes n3 --must-exist", &["nodes remove n3", "delete --must-exist -- Nodes n3"]),
+        ("delete keyspace n3 -y", &["keyspaces delete n3"]),
+        ("del region n3", &["regions remove n3"]),
+        ("set node n3", &["nodes set n3 --weight WEIGHT"]),
+    ] {
+        let output = kvctl(line);
+        assert_failure(&output, 2);
+        let stderr = as_utf8(&output.stderr);
+        for command in commands {
+            assert!(stderr.contains(&format!("try    kvctl {command}\n")), "{line}: {stderr}");
+        }
+    }
+    assert_eq!([kvctl("get node").stdout, kvctl("get n3").stdout], [b"v"; 2]);
+
+    assert_exit(&kvctl("delete -- node n3"), 0);
+    assert_eq!(kvctl("ls -o name").stdout, b"");
+    assert_exit(&kvctl("delete node"), 0);
 }
 
 #[test]

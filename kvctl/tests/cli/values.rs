@@ -16,7 +16,7 @@ fn invalid_context_causes_exit_code_4() {
 fn values_round_trip_byte_for_byte() {
     let node = StubNode::start(1);
     let every_byte: Vec<u8> = (0..=255).cycle().take(100_000).collect();
-    for value in [&every_byte[..], b"", b"text", b"\n", b"a\r\n\0"] {
+    for value in [&every_byte[..], b"text", b"\n", b"a\r\n\0"] {
         let put = run_kvctl_with_stdin(&node.address, &["put", "k"], value);
         assert_exit(&put, 0);
         assert!(put.stdout.is_empty() && put.stderr.is_empty());
@@ -38,7 +38,7 @@ fn missing_key_is_distinguished_from_empty_value() {
     assert_failure(&run_kvctl(&node.address, &["get", "k"]), 3);
     assert_failure(&run_kvctl(&node.address, &["get", "k", "-o", "json"]), 3);
     assert_exit(&run_kvctl(&node.address, &["exists", "k"]), 3);
-    assert_exit(&run_kvctl_with_stdin(&node.address, &["put", "k"], b""), 0);
+    assert_exit(&run_kvctl(&node.address, &["put", "k", ""]), 0);
     assert_exit(&run_kvctl(&node.address, &["get", "k"]), 0);
     assert_exit(&run_kvctl(&node.address, &["exists", "k"]), 0);
     assert_exit(&run_kvctl(&node.address, &["delete", "k", "--must-exist"]), 0);
@@ -180,13 +180,53 @@ fn omitted_value_is_not_treated_as_empty() {
         assert_eq!(as_utf8(&run_kvctl(at, &["get", key]).stdout), value);
     }
 
-    // A file, a pipe and explicitly requested stdin are valid values even if they are empty.
+    // An unread file is a valid value, unless an argument gives another.
     for (args, expected) in [(&["put", "k"][..], "a 1\nmode\nb 2\n"), (&["put", "k", ""], "")] {
         let mut put = build_kvctl_command(home.path(), at, args);
         assert_exit(&put.stdin(std::fs::File::open(&list).unwrap()).output().unwrap(), 0);
         assert_eq!(as_utf8(&run_kvctl(at, &["get", "k"]).stdout), expected);
     }
-    assert_exit(&run_kvctl_with_stdin(at, &["put", "k"], b""), 0);
-    assert_exit(&run_kvctl(at, &["put", "mode", "--value-file", "-"]), 0);
-    assert_eq!(run_kvctl(at, &["get", "mode"]).stdout, b"");
+}
+
+#[test]
+fn empty_input_does_not_blank_a_value() {
+    let (node, file) = (StubNode::start(1), tempfile::NamedTempFile::new().unwrap());
+    let at = node.address.as_str();
+    assert_exit(&run_kvctl(at, &["put", "cfg", "old"]), 0);
+
+    for source in [&[][..], &["--value-file", "-"], &["--value-file", "/dev/stdin"]] {
+        let output = run_kvctl_with_stdin(at, &[&["put", "cfg"], source].concat(), b"");
+        assert_failure(&output, 2);
+        assert!(as_utf8(&output.stderr).contains("try    kvctl put KEY ''\n"), "{output:?}");
+    }
+    assert_eq!(run_kvctl(at, &["get", "cfg"]).stdout, b"old");
+
+    assert_exit(&run_kvctl(at, &["put", "cfg", "--value-file", file.path().to_str().unwrap()]), 0);
+    let get = run_kvctl(at, &["get", "cfg"]);
+    assert_exit(&get, 0);
+    assert_eq!(get.stdout, b"");
+}
+
+#[test]
+fn misspelled_option_is_not_stored_as_the_value() {
+    let node = StubNode::start(1);
+    let at = node.address.as_str();
+    assert_exit(&run_kvctl(at, &["put", "cfg", "old"]), 0);
+
+    let options = ["--tll=5m", "--json", "-x", "-"];
+    for option in options {
+        let output = run_kvctl_with_stdin(at, &["put", "cfg", option, "--resolve"], b"new");
+        assert_failure(&output, 2);
+        let explicit = format!("try    kvctl put cfg --resolve -- {option}\n");
+        assert!(as_utf8(&output.stderr).contains(&explicit), "{output:?}");
+    }
+    assert_failure(&run_kvctl(at, &["put", "--key-hex", "636667", "-"]), 2);
+    assert_eq!(run_kvctl(at, &["get", "cfg"]).stdout, b"old");
+
+    let explicit = options.map(|option| vec!["--", option]);
+    let unambiguous = ["-1.5", "-----BEGIN", "- item"].map(|value| vec![value]);
+    for value in explicit.into_iter().chain(unambiguous) {
+        assert_exit(&run_kvctl(at, &[&["put", "cfg"], &value[..]].concat()), 0);
+        assert_eq!(as_utf8(&run_kvctl(at, &["get", "cfg"]).stdout), value[value.len() - 1]);
+    }
 }

@@ -201,7 +201,9 @@ fn binary_values_round_trip_through_stdin_and_stdout() {
     for (i, len) in [0, 1, 4096, 1 << 20].into_iter().enumerate() {
         let value = random_bytes(len);
         let key = format!("k{i}");
-        run_ok(cluster.kvctl_via(i % 3, &["put", &key]).stdin(&value));
+        // An empty value must be explicit.
+        let put: &[&str] = if len == 0 { &["put", &key, ""] } else { &["put", &key] };
+        run_ok(cluster.kvctl_via(i % 3, put).stdin(&value));
         assert!(run_ok(cluster.kvctl_via((i + 1) % 3, &["get", &key])) == value, "{len} bytes");
     }
     let missing = run(cluster.kvctl(&["get", "nothing"]));

@@ -1,0 +1,120 @@
+//! Rejects valid command lines that are probably mistakes and would destroy a value.
+//!
+//! Arguments after `--` are never rejected, so every key and value can still be spelled.
+
+use crate::args::translate::process_args;
+use crate::args::{Command, DeleteArgs, PutArgs};
+use crate::error::Failure;
+use proto::shell::quoted;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::slice;
+
+/// The nouns that other tools accept after `delete`, in the singular, with kvctl's command for each.
+/// `{}` stands for the argument that follows the noun.
+const NOUNS: [(&str, &str); 11] = [
+    ("node", "nodes remove {}"),
+    ("member", "nodes remove {}"),
+    ("keyspace", "keyspaces delete {}"),
+    ("namespace", "keyspaces delete {}"),
+    ("region", "regions remove {}"),
+    ("redis", "redis unmap {}"),
+    ("op", "ops cancel {}"),
+    ("operation", "ops cancel {}"),
+    ("hint", "hints drop --for {}"),
+    ("backup", "backup prune DIR --keep-last N"),
+    ("snapshot", "backup prune DIR --keep-last N"),
+];
+
+/// Fails if the command would treat a noun as a key to delete, or an option as a value to store.
+pub(crate) fn check(command: &Command) -> Result<(), Failure> {
+    match command {
+        Command::Delete(delete) => check_delete(delete),
+        Command::Put(put) => check_put(put),
+        _ => Ok(()),
+    }
+}
+
+fn check_delete(delete: &DeleteArgs) -> Result<(), Failure> {
+    let keys = &delete.keys.keys;
+    let [first, name, ..] = &keys[..] else { return Ok(()) };
+    let word = first.to_string_lossy().to_lowercase();
+    let found = NOUNS.iter().find(|(noun, _)| matches!(word.strip_prefix(noun), Some("" | "s")));
+    let Some((_, command)) = found.filter(|_| !are_after_separator(keys)) else { return Ok(()) };
+
+    let command = command.replace("{}", &quote(name));
+    Err(Failure::usage(format!("`delete {}` is ambiguous", quote(first)))
+        .why("`delete` treats every argument as a key; if these are keys, put `--` before them")
+        .state("nothing was deleted")
+        .advice(format!("kvctl {command}\n{}", format_with_separator(keys))))
+}
+
+fn check_put(put: &PutArgs) -> Result<(), Failure> {
+    // With an encoded key, the only positional argument is the value.
+    let has_encoded_key = put.key_b64.is_some() || put.key_hex.is_some();
+    let value = if has_encoded_key { &put.key } else { &put.value };
+    let Some(value) = value else { return Ok(()) };
+    let operands = slice::from_ref(value);
+    if !resembles_option(value.as_bytes()) || are_after_separator(operands) {
+        return Ok(());
+    }
+
+    let alternative = if value == "-" {
+        "to read the value from standard input, use `--value-file -`"
+    } else {
+        "kvctl put --help"
+    };
+    Err(Failure::usage(format!("{} is not an option of `put`", quote(value)))
+        .why("a value that resembles an option must follow `--`")
+        .state("nothing was written")
+        .advice(format!("{alternative}\n{}", format_with_separator(operands))))
+}
+
+/// Returns whether a value has the form of an option, or is the usual name of standard input.
+/// Negative numbers, PEM files and YAML documents also start with a hyphen, but do not qualify.
+fn resembles_option(value: &[u8]) -> bool {
+    match value {
+        [b'-'] => true,
+        [b'-', b'-', first, ..] | [b'-', first, ..] => first.is_ascii_alphabetic(),
+        _ => false,
+    }
+}
+
+/// Returns whether `--` precedes all of `operands`, which are the last positional arguments.
+fn are_after_separator(operands: &[OsString]) -> bool {
+    process_args().iter().skip_while(|arg| *arg != "--").skip(1).count() >= operands.len()
+}
+
+/// Returns the current command line with `operands` moved to its end, after `--`.
+fn format_with_separator(operands: &[OsString]) -> String {
+    let mut others = process_args().split_off(1);
+    for operand in operands {
+        if let Some(position) = others.iter().rposition(|arg| arg == operand) {
+            others.remove(position);
+        }
+    }
+    others.retain(|arg| arg != "--");
+    others.push("--".into());
+
+    let words = Vec::from_iter(others.iter().chain(operands).map(|word| quote(word)));
+    format!("kvctl {}", words.join(" "))
+}
+
+fn quote(word: &OsStr) -> String {
+    quoted(&word.to_string_lossy())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::Cli;
+    use clap::Parser;
+
+    #[test]
+    fn every_noun_suggests_a_valid_command() {
+        for (_, command) in NOUNS {
+            let line = format!("kvctl {}", command.replace("{}", "1").replace(" N", " 1"));
+            assert!(Cli::try_parse_from(line.split(' ')).is_ok(), "{line}");
+        }
+    }
+}
