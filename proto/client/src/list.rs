@@ -23,6 +23,7 @@ impl ListOptions {
     /// Selects the keys that start with `prefix`.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
         let prefix = Bytes::copy_from_slice(prefix.as_ref());
+        // Nodes below protocol level 13 allow gaps unless `require_complete` is set.
         let (limit, require_complete) = (PAGE_KEYS_MAX, true);
         Self(ScanRequest { prefix, limit, require_complete, ..ScanRequest::default() })
     }
@@ -55,7 +56,7 @@ impl ListOptions {
     /// Continues if fewer than R replicas of a partition respond. The listing may then omit keys or
     /// contain stale values.
     pub fn allow_incomplete(self) -> Self {
-        Self(ScanRequest { require_complete: false, ..self.0 })
+        Self(ScanRequest { require_complete: false, allow_gaps: true, ..self.0 })
     }
 }
 

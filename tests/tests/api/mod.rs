@@ -22,6 +22,7 @@ mod kvtop_figures;
 mod last_write_wins;
 mod linearizable;
 mod listener;
+mod listing_gaps;
 mod metrics;
 mod otlp;
 mod pipelines;

@@ -257,15 +257,14 @@ fn requests_fail_fast_with_details_when_two_of_three_nodes_are_down() {
     let status = cluster.block_on(async { client.kv().put(request).await }).unwrap_err();
     assert_eq!(detail(&status).map(|it| it.needed), Some(2), "{status:?}");
 
-    // A scan returns partial results, unless it requires complete ones.
-    let scan = |require_complete| {
-        let request =
-            ScanRequest { keyspace: "strict".into(), require_complete, ..Default::default() };
+    // A scan returns partial results only if it allows gaps.
+    let scan = |allow_gaps| {
+        let request = ScanRequest { keyspace: "strict".into(), allow_gaps, ..Default::default() };
         cluster.block_on(async { client.kv().scan(request).await })
     };
-    let page = scan(false).unwrap().into_inner();
+    let page = scan(true).unwrap().into_inner();
     assert_eq!((page.complete, page.missing), (false, vec!["n2".to_owned(), "n3".to_owned()]));
-    assert_eq!(detail(&scan(true).unwrap_err()).unwrap().code(), ErrorCode::QuorumUnmet);
+    assert_eq!(detail(&scan(false).unwrap_err()).unwrap().code(), ErrorCode::QuorumUnmet);
 
     cluster.nodes[1].start();
     cluster.wait_until_up(0, &["n1", "n2"]);

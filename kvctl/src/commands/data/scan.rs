@@ -52,7 +52,9 @@ pub(crate) async fn fetch_page(
             prefix: filter.prefix.clone(),
             partition: filter.partition,
             timeout_ms: server_timeout_ms(budget),
+            // Nodes below protocol level 13 read only `require_complete`.
             require_complete: filter.require_complete,
+            allow_gaps: !filter.require_complete,
             without_values: filter.keys_only,
             from: filter.from.clone(),
             to: filter.to.clone(),

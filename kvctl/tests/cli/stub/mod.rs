@@ -342,7 +342,7 @@ impl Kv for StubService {
         let mut state = self.values.lock().unwrap();
         state.scans += u32::from(scan.prefix == "back/");
         let complete = scan.prefix != "away/" && (scan.prefix != "back/" || state.scans > 3);
-        if scan.require_complete && !complete {
+        if !scan.allow_gaps && !complete {
             return Err(error_status(ErrorCode::QuorumUnmet, "n3 is down"));
         }
         let mut rest = state

@@ -459,7 +459,7 @@ class _Listing:
             "to": None if self.end is None else to_bytes(self.end),
             "reverse": self.reverse or None,
             "keys_only": self.keys_only or None,
-            "complete": self.on_missing is None or None,
+            "complete": self.on_missing is None,
             "limit": self.page_size if self.limit is None else min(self.page_size, self.limit),
             "after": self.cursor,
         }

@@ -86,6 +86,11 @@ async fn scan_page(
     request: ScanRequest,
     started: Instant,
 ) -> Result<ScanReply, Failure> {
+    if request.allow_gaps && request.require_complete {
+        let reason = "`allow_gaps` cannot be combined with `require_complete`";
+        return Err(errors::invalid_argument("conflicting scan options", reason));
+    }
+
     let locality = Locality::new(request.consistency, &request.region);
     let timeout_ms =
         scans.node.cluster()?.resolve_timeout_ms(&request.keyspace, locality, request.timeout_ms);
@@ -139,7 +144,7 @@ async fn scan_page(
         from,
         end,
         deadline,
-        require_complete: request.require_complete,
+        require_complete: !request.allow_gaps,
         page,
         responses: ResponseSummary::default(),
         empty_ranges: BTreeMap::new(),

@@ -155,13 +155,14 @@ pub fn repair_quorum_unmet(
     detail
 }
 
-/// Returns the error for a scan that set `require_complete` but did not reach a read quorum on
+/// Returns the error for a scan that does not allow gaps and did not reach a read quorum on
 /// `partition`. `reason` lists the error from each failed replica.
 pub fn scan_quorum_unmet(partition: u32, got: usize, needed: u8, reason: &[String]) -> Failure {
     let message = format!("scan of partition {partition} needed R={needed}, got {got}");
     let mut detail = new_failure(ErrorCode::QuorumUnmet, message, reason.join(", "));
     detail.advice =
-        "retry when the replicas are available, or allow an incomplete scan\nkvctl nodes list"
+        "retry when the replicas are available, or accept missing keys with `complete=false` in \
+         HTTP or `allow_gaps` in gRPC\nkvctl nodes list"
             .into();
     (detail.acks, detail.needed) = (got as u32, needed.into());
     detail

@@ -206,6 +206,9 @@ async fn list_keys(client: &Client, request: &Request) -> Result<Vec<Response>, 
         keyspace: request.keyspace.clone(),
         prefix: format!("{}/", request.group).into(),
         limit: request.page_size,
+        // A complete listing is the same with either option and with neither.
+        require_complete: request.page_size % 3 == 1,
+        allow_gaps: request.page_size % 3 == 2,
         timeout_ms: TIMEOUT_MS,
         consistency: request.consistency.into(),
         ..v1::ScanRequest::default()
