@@ -58,6 +58,8 @@ pub(crate) struct Settings {
     pub connect_timeout: Duration,
     pub stdout: StreamProperties,
     pub stderr: StreamProperties,
+    /// Whether stdout is a terminal or kvtop's command pane.
+    pub is_on_screen: bool,
     pub ascii: bool,
     pub quiet: bool,
     pub verbose: bool,
@@ -249,6 +251,7 @@ impl Settings {
                 .unwrap_or(DEFAULT_CONNECT_TIMEOUT),
             stdout: stream(terminal_size_of(io::stdout()), io::stdout().is_terminal()),
             stderr: stream(terminal_size_of(io::stderr()), io::stderr().is_terminal()),
+            is_on_screen: io::stdout().is_terminal() || flags.from_kvtop.is_some(),
             ascii: flags.ascii,
             quiet: flags.quiet,
             verbose: flags.verbose,

@@ -10,6 +10,7 @@ mod confirm;
 mod connection;
 mod context;
 mod counter;
+mod default_limit;
 mod encoding;
 mod error;
 mod exit;

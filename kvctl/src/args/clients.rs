@@ -15,7 +15,7 @@ pub(crate) struct ClientsArgs {
     /// Show only the requests that this node received
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
-    /// Maximum number of rows in each list, up to 100
-    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u8).range(1..=100))]
-    pub limit: u8,
+    /// Maximum number of rows in each list, up to 100 [default: all, or 10 in a table on a terminal]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub limit: Option<u32>,
 }

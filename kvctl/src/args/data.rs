@@ -334,9 +334,9 @@ pub(crate) struct LsArgs {
     /// List keys in descending order. Requires a prefix within a key group
     #[arg(long)]
     pub reverse: bool,
-    /// Maximum number of keys to list
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    pub limit: u32,
+    /// Maximum number of keys to list [default: all, or 100 in a table on a terminal]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub limit: Option<u32>,
     /// List keys without their values
     #[arg(long)]
     pub keys_only: bool,

@@ -249,9 +249,9 @@ pub(crate) enum Command {
     /// List the keys whose values are lost on every replica. Exits with code 11 if there are any
     #[command(after_help = "Examples:\n  kvctl lost-keys\n  kvctl lost-keys --limit 10000 -o json")]
     LostKeys {
-        /// List at most this many keys
-        #[arg(long, value_name = "COUNT", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
-        limit: u32,
+        /// List at most this many keys [default: all, or 1000 in a table on a terminal]
+        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+        limit: Option<u32>,
     },
     /// List and control hints (writes stored for unavailable replicas)
     #[command(subcommand)]

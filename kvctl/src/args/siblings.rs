@@ -17,9 +17,9 @@ Examples:
         /// List only keys with this prefix
         #[arg(long, value_name = "TEXT")]
         prefix: Option<OsString>,
-        /// Maximum number of keys to list
-        #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-        limit: u32,
+        /// Maximum number of keys to list [default: all, or 1000 in a table on a terminal]
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+        limit: Option<u32>,
     },
 }
 

@@ -4,8 +4,9 @@ use crate::docs::help::{list_commands, read_help};
 use proto::v1::{LayoutView, OpsAction};
 use serde_json::{Value, json};
 use std::fs;
-use std::process::Output;
-use tests::process::{Cluster, Node, run, to_string_lossy};
+use std::process::{Command, Output};
+use tests::http::send_request;
+use tests::process::{Cluster, Node, binary_path, run, to_string_lossy};
 use tests::topology::{
     assert_all_present, assert_exit_code, control_transfers, fetch_layout_view, get, has_member,
     parse_json_output, put, put_all,
@@ -225,6 +226,52 @@ fn truncated_listing_is_marked_in_json_and_on_stderr() {
         }
     }
     assert_eq!(run_json(&cluster, "events")["truncated"], false);
+}
+
+#[test(needs(SCRIPT))]
+fn only_a_table_on_a_screen_has_a_default_limit() {
+    let cluster = Cluster::start(1);
+    // The keys fill three pages, and each has two siblings.
+    let keys = Vec::from_iter((0..2100).map(|number| format!("k{number:04}")));
+    for value in ["v", "w"] {
+        for batch in keys.chunks(700) {
+            let put = |key| json!({ "key": key, "value": value, "context": "kvc1." });
+            let body = Value::from_iter(batch.iter().map(put)).to_string();
+            let (address, path) = (&cluster.nodes[0].address, "/v1/kv/default?timeout=60s");
+            assert_eq!(send_request(address, "POST", path, &[], body.as_bytes()).status, 200);
+        }
+    }
+    let print = |line: &str| to_string_lossy(&expect_exit(&cluster, 0, line).stdout);
+
+    for listing in ["ls", "siblings list"] {
+        let names = print(&format!("{listing} -o name"));
+        let mut sorted = Vec::from_iter(names.lines());
+        sorted.sort_unstable();
+        assert!(sorted == keys, "{listing} printed {} keys", sorted.len());
+    }
+    // A listing that is printed page by page equals one that is printed at once.
+    for format in ["table", "tsv", "jsonl", "json"] {
+        let [paged, whole] = ["", " --limit 5000"].map(|limit| {
+            let text = print(&format!("ls -o {format}{limit}"));
+            String::from_iter(
+                text.split_inclusive('\n').filter(|line| !line.contains("observed_at")),
+            )
+        });
+        assert!(paged == whole, "{format}");
+    }
+    assert_eq!(run_json(&cluster, "ls absent")["data"], json!([]));
+
+    let print_on_terminal = |line: &str| {
+        let mut script = Command::new("script");
+        script.args(["-qec", &format!("{} {line}", binary_path("kvctl").display()), "/dev/null"]);
+        script.env("KVCTL_ENDPOINTS", &cluster.nodes[0].address).env("HOME", cluster.dir());
+        to_string_lossy(&script.output().unwrap().stdout)
+    };
+    let count_keys = |text: String| text.lines().filter(|line| line.starts_with('k')).count();
+    assert_eq!(count_keys(print_on_terminal("ls")), 2 * 100);
+    assert_eq!(count_keys(print("--from-kvtop=read-only ls")), 2 * 100);
+    assert_eq!(count_keys(print_on_terminal("siblings list")), 1000);
+    assert_eq!(count_keys(print_on_terminal("ls -o name")), keys.len());
 }
 
 #[test]

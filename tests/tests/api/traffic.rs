@@ -38,9 +38,9 @@ fn every_transport_is_reported_through_another_node_and_keys_are_escaped() {
             send_request(&cluster.nodes[1].address, "POST", path, &[], batch.as_bytes());
         }
         run(cluster.kvctl_via(1, &["-k", "absent", "get", "k"]));
-        let report =
-            parse_json_output(&run_ok(cluster.kvctl_via(0, &["clients", "-o", "json"])))["data"]
-                .clone();
+        let output = run(cluster.kvctl_via(0, &["clients", "-o", "json"]));
+        assert_exit_code(&output, 12); // n3 is down
+        let report = parse_json_output(&output.stdout)["data"].clone();
         assert_eq!([&report["nodes_reporting"], &report["large_keys"][0]["bytes"]], [2, 9000]);
         let has = |keyspace: &str, rate: &str| {
             report["clients"]
@@ -55,7 +55,9 @@ fn every_transport_is_reported_through_another_node_and_keys_are_escaped() {
             && report["hot_keys"][0]["key"] == "k")
             .then_some(())
     });
-    for output in [run_ok(cluster.kvctl(&["clients"])), kvtop(&cluster).output().unwrap().stdout] {
+    for output in
+        [run(cluster.kvctl(&["clients"])).stdout, kvtop(&cluster).output().unwrap().stdout]
+    {
         let text = to_string_lossy(&output);
         assert!(
             text.contains("kvctl redis map 0 db0 --scripts")

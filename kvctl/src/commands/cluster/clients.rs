@@ -4,6 +4,7 @@ use crate::args::ClientsArgs;
 use crate::args::format::Format;
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
+use crate::default_limit::default_limit;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
@@ -13,6 +14,9 @@ use proto::traffic::{self, Section};
 use proto::v1::{GetTrafficRequest, TrafficReply};
 use schemars::JsonSchema;
 use serde::Serialize;
+
+/// The default number of rows in each table on a terminal.
+const TABLE_ROWS: u32 = 10;
 
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct TrafficJson {
@@ -97,7 +101,8 @@ pub(crate) async fn run(
     let mut report =
         fetch(connection, GetTrafficRequest { node: args.node.unwrap_or_default(), keyspace })
             .await?;
-    let limit = usize::from(args.limit);
+    let rows = args.limit.or(default_limit(settings, TABLE_ROWS)).unwrap_or(u32::MAX);
+    let limit = rows as usize;
     let lengths = [
         report.clients.len(),
         report.hot_keys.len(),
@@ -112,7 +117,7 @@ pub(crate) async fn run(
     report.slow_requests.truncate(limit);
     report.redis_rejections.truncate(limit);
     let sections = traffic::sections(&report);
-    traffic::describe_coverage(&report).inspect(|note| warn_incomplete(note));
+    let coverage = traffic::describe_coverage(&report);
     let names =
         std::collections::BTreeSet::from_iter(sections[0].rows.iter().map(|row| row[0].clone()));
     let envelope = &Envelope::from_view("kvctl.clients/v1", &view, to_json(report))
@@ -131,9 +136,17 @@ pub(crate) async fn run(
         }
     }
     if is_truncated {
-        warn_truncated(args.limit.into());
+        warn_truncated(rows);
     }
-    Ok(Exit::Ok)
+    let Some(coverage) = coverage else { return Ok(Exit::Ok) };
+    // A sparse cluster reports a sample of its nodes even if all of them are up.
+    if view.sparse {
+        warn_incomplete(&coverage);
+        return Ok(Exit::Ok);
+    }
+    Err(Failure::new(Exit::Partial, "INCOMPLETE", "some nodes did not report their clients")
+        .why(coverage)
+        .advice("kvctl status"))
 }
 
 async fn fetch(

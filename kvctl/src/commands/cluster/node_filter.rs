@@ -2,10 +2,11 @@
 //! A full mesh is filtered here, so that the options also work with older servers.
 
 use super::node_json::state_name;
-use crate::args::format::Format;
 use crate::args::{ListNodesArgs, NodeOrder, NodeStateFilter};
+use crate::config::Settings;
 use crate::connection::Connection;
 use crate::connection::views::{Freshness, PAGE_NODES_MAX, append_page};
+use crate::default_limit::default_limit;
 use crate::error::Failure;
 use proto::natural;
 use proto::shell::quoted;
@@ -16,11 +17,11 @@ const TABLE_ROWS: u32 = 100;
 
 /// Fetches a view of the selected nodes, in name order. `next_page` is set if more may follow.
 pub(super) async fn fetch_selected(
+    settings: &Settings,
     connection: &Connection,
     args: &ListNodesArgs,
-    format: Format,
 ) -> Result<ClusterView, Failure> {
-    let sparse_limit = choose_sparse_limit(args, format);
+    let sparse_limit = choose_sparse_limit(settings, args);
     let mut page = NodePage {
         limit: sparse_limit.unwrap_or(PAGE_NODES_MAX).min(PAGE_NODES_MAX),
         after: args.after.clone().unwrap_or_default(),
@@ -42,10 +43,9 @@ pub(super) async fn fetch_selected(
     }
 }
 
-/// Only a table in name order has a default limit. Scripts and other sort orders need every node.
-fn choose_sparse_limit(args: &ListNodesArgs, format: Format) -> Option<u32> {
-    let is_table = matches!(format, Format::Table | Format::Wide);
-    args.limit.or((is_table && args.sort == NodeOrder::Name).then_some(TABLE_ROWS))
+/// Only the name order has a default limit, because the other sort orders need every node.
+fn choose_sparse_limit(settings: &Settings, args: &ListNodesArgs) -> Option<u32> {
+    args.limit.or(default_limit(settings, TABLE_ROWS).filter(|_| args.sort == NodeOrder::Name))
 }
 
 fn retain_selected(view: &mut ClusterView, args: &ListNodesArgs, limit: usize) {
@@ -101,6 +101,7 @@ pub(super) fn format_next_command(args: &ListNodesArgs, after: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::args::format::Format;
     use clap::Parser;
 
     #[derive(Parser)]
@@ -137,12 +138,20 @@ mod tests {
     }
 
     #[test]
-    fn only_tables_in_name_order_have_a_default_limit() {
-        assert_eq!(choose_sparse_limit(&parse(""), Format::Table), Some(TABLE_ROWS));
-        assert_eq!(choose_sparse_limit(&parse("--sort disk"), Format::Table), None);
+    fn only_tables_on_a_terminal_in_name_order_have_a_default_limit() {
+        let settings = Settings::resolve(&Default::default(), &|_| None).unwrap();
+        let choose = |flags, format, is_on_screen| {
+            choose_sparse_limit(
+                &Settings { format, is_on_screen, ..settings.clone() },
+                &parse(flags),
+            )
+        };
+        assert_eq!(choose("", Format::Table, true), Some(TABLE_ROWS));
+        assert_eq!(choose("", Format::Table, false), None);
+        assert_eq!(choose("--sort disk", Format::Table, true), None);
         for format in [Format::Json, Format::Jsonl, Format::Tsv, Format::Name] {
-            assert_eq!(choose_sparse_limit(&parse(""), format), None);
-            assert_eq!(choose_sparse_limit(&parse("--limit 5"), format), Some(5));
+            assert_eq!(choose("", format, true), None);
+            assert_eq!(choose("--limit 5", format, true), Some(5));
         }
     }
 

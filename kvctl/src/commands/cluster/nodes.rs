@@ -29,7 +29,7 @@ pub(crate) async fn list(
     connection: &Connection,
     args: ListNodesArgs,
 ) -> Result<Exit, Failure> {
-    let mut view = node_filter::fetch_selected(connection, &args, settings.format).await?;
+    let mut view = node_filter::fetch_selected(settings, connection, &args).await?;
     let mut nodes = std::mem::take(&mut view.nodes);
     sort_nodes(&mut nodes, args.sort);
     let data: Vec<Node> =

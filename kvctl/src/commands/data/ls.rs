@@ -1,20 +1,27 @@
 //! `ls`: lists keys with a preview of their values. Keys within a key group are listed in sorted
 //! order.
 
-use super::scan::{ScanFilter, ScanResult};
+use super::scan::{Listing, PAGE, ScanFilter};
 use crate::args::LsArgs;
-use crate::commands::data::scan;
+use crate::args::format::Format;
 use crate::config::Settings;
 use crate::connection::Connection;
+use crate::default_limit::default_limit;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::table::{Cell, Table};
-use crate::output::{CommandResult, Envelope};
+use crate::output::{self, CommandResult, Envelope};
 use crate::time::format_rfc3339;
 use crate::{context, key, value};
 use proto::v1::{ScanItem, Sibling};
 use schemars::JsonSchema;
 use serde::Serialize;
+
+/// The text that follows the last key in JSON output.
+const JSON_END: &str = "\n  ]\n}\n";
+
+/// The default number of keys in a table on a terminal.
+const TABLE_ROWS: u32 = 100;
 
 /// The JSON output of `ls` for one key.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -70,26 +77,96 @@ impl ListedValue {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    args: LsArgs,
+    mut args: LsArgs,
 ) -> Result<Exit, Failure> {
     let filter = ScanFilter {
-        prefix: key::parse_prefix(args.prefix),
-        from: key::parse_prefix(args.from),
-        to: key::parse_prefix(args.to),
+        prefix: key::parse_prefix(args.prefix.take()),
+        from: key::parse_prefix(args.from.take()),
+        to: key::parse_prefix(args.to.take()),
         reverse: args.reverse,
         keys_only: args.keys_only,
         ..ScanFilter::default()
     };
-    let found = scan::collect_keys(settings, connection, filter, args.limit).await?;
-    print_keys(settings, &found, args.keys_only)?;
-    found.finish(args.limit)
+    let mut listing = Listing::new(settings, connection, filter);
+    if let Some(limit) = args.limit.or(default_limit(settings, TABLE_ROWS)) {
+        let items = listing.collect(limit).await?;
+        verify_checksums(&items, &args)?;
+        output::write(render(settings, &items, &args, listing.is_truncated())?.as_bytes())?;
+    } else {
+        print_all(settings, &mut listing, &args).await?;
+    }
+    listing.finish().await
 }
 
-fn print_keys(settings: &Settings, scan: &ScanResult, keys_only: bool) -> Result<(), Failure> {
-    let found = &scan.items;
-    for item in found.iter().filter(|_| !keys_only) {
+/// Prints each page as it arrives, because the keyspace may not fit in memory.
+async fn print_all(
+    settings: &Settings,
+    listing: &mut Listing<'_>,
+    args: &LsArgs,
+) -> Result<(), Failure> {
+    let mut printed = 0;
+    loop {
+        let page = match fetch_verified_page(listing, args).await {
+            Ok(Some(page)) if page.is_empty() => continue,
+            Ok(Some(page)) => page,
+            Ok(None) => break,
+            Err(failure) if printed == 0 => return Err(failure),
+            Err(mut failure) => {
+                failure.exit = Exit::Partial;
+                return Err(failure.state(format!("only the first {printed} keys were listed")));
+            }
+        };
+        let text = render(settings, &page, args, false)?;
+        let (head, rows) = split_page(&text, settings.format);
+        let separator = if settings.format == Format::Json { "," } else { "" };
+        output::write([if printed == 0 { head } else { separator }, rows].concat().as_bytes())?;
+        printed += page.len();
+    }
+
+    if printed == 0 {
+        output::write(render(settings, &[], args, false)?.as_bytes())
+    } else if settings.format == Format::Json {
+        output::write(JSON_END.as_bytes())
+    } else {
+        Ok(())
+    }
+}
+
+/// Splits a rendered page into the text that precedes its first key, and the text of its keys.
+fn split_page(text: &str, format: Format) -> (&str, &str) {
+    let (text, head_end) = match format {
+        Format::Jsonl | Format::Name => (text, None),
+        Format::Json => (text.trim_end_matches(JSON_END), text.find('[')),
+        Format::Table | Format::Wide | Format::Tsv | Format::Raw | Format::Svg => {
+            (text, text.find('\n'))
+        }
+    };
+    text.split_at(head_end.map_or(0, |index| index + 1))
+}
+
+async fn fetch_verified_page(
+    listing: &mut Listing<'_>,
+    args: &LsArgs,
+) -> Result<Option<Vec<ScanItem>>, Failure> {
+    let page = listing.next_page(PAGE).await?;
+    verify_checksums(page.as_deref().unwrap_or_default(), args)?;
+    Ok(page)
+}
+
+fn verify_checksums(items: &[ScanItem], args: &LsArgs) -> Result<(), Failure> {
+    for item in items.iter().filter(|_| !args.keys_only) {
         item.siblings.iter().try_for_each(|sibling| value::verify_checksum(&item.key, sibling))?;
     }
+    Ok(())
+}
+
+fn render(
+    settings: &Settings,
+    found: &[ScanItem],
+    args: &LsArgs,
+    is_truncated: bool,
+) -> Result<String, Failure> {
+    let keys_only = args.keys_only;
     let columns: &[&str] = match keys_only {
         true => &["KEY", "SIZE", "WRITTEN"],
         false => &["KEY", "SIZE", "WRITTEN", "VALUE"],
@@ -113,9 +190,9 @@ fn print_keys(settings: &Settings, scan: &ScanResult, keys_only: bool) -> Result
     let answer = CommandResult {
         names: found.iter().map(|item| key::to_display_string(&item.key)).collect(),
         envelope: &Envelope::without_cluster("kvctl.ls/v1", listed.collect::<Vec<_>>())
-            .with_truncation(scan.is_truncated),
+            .with_truncation(is_truncated),
         heading: String::new(),
         table,
     };
-    answer.print(settings)
+    answer.render(settings)
 }

@@ -4,7 +4,7 @@ use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::output::{warn_incomplete, warn_truncated};
+use crate::output::warn_truncated;
 use crate::poller::Poller;
 use crate::region::{Locality, find_regional};
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Maximum number of keys per page.
-const PAGE: usize = 1024;
+pub(super) const PAGE: usize = 1024;
 
 /// The key filter and page size of a scan.
 #[derive(Clone, Debug, Default)]
@@ -68,67 +68,113 @@ pub(crate) async fn fetch_page(
     }
 }
 
-/// The result of a scan with a key limit: the keys found, and whether the scan was complete.
-pub(crate) struct ScanResult {
-    pub items: Vec<ScanItem>,
-    /// Whether more keys exist beyond the limit.
-    pub is_truncated: bool,
+/// A scan that continues past unavailable replicas, and reports them when it finishes.
+pub(super) struct Listing<'a> {
+    settings: &'a Settings,
+    connection: &'a Connection,
+    filter: ScanFilter,
+    /// The cursor of the next page, or `None` after the last page.
+    cursor: Option<Bytes>,
+    /// The limit that truncated the listing, if any.
+    truncated_at: Option<u32>,
     is_complete: bool,
     missing: BTreeSet<String>,
 }
 
-/// Scans the keyspace and returns up to `limit` keys, skipping keys that have no value.
-pub(crate) async fn collect_keys(
-    settings: &Settings,
-    connection: &Connection,
-    mut filter: ScanFilter,
-    limit: u32,
-) -> Result<ScanResult, Failure> {
-    let (limit, mut cursor) = (limit as usize, Bytes::new());
-    let (items, missing) = (Vec::new(), BTreeSet::new());
-    let mut found = ScanResult { items, is_truncated: false, is_complete: true, missing };
-    loop {
-        // Request one extra key to detect whether there are more.
-        filter.limit = (limit + 1 - found.items.len()).min(PAGE) as u32;
-        let page = fetch_page(settings, connection, &filter, &cursor).await?;
-        found.items.extend(page.items.into_iter().filter(|item| !item.siblings.is_empty()));
-        found.is_complete &= page.complete;
-        found.missing.extend(page.missing);
-        found.is_truncated = found.items.len() > limit;
-        if found.is_truncated || page.next.is_empty() {
-            found.items.truncate(limit);
-            warn_about_unreachable_regions(settings, connection).await;
-            return Ok(found);
+impl<'a> Listing<'a> {
+    pub(super) fn new(
+        settings: &'a Settings,
+        connection: &'a Connection,
+        filter: ScanFilter,
+    ) -> Self {
+        Self {
+            settings,
+            connection,
+            filter,
+            cursor: Some(Bytes::new()),
+            truncated_at: None,
+            is_complete: true,
+            missing: BTreeSet::new(),
         }
-        cursor = page.next;
+    }
+
+    /// Returns the next page of up to `size` keys that have a value, or `None` after the last page.
+    /// A page can be empty.
+    pub(super) async fn next_page(
+        &mut self,
+        size: usize,
+    ) -> Result<Option<Vec<ScanItem>>, Failure> {
+        let Some(cursor) = &self.cursor else { return Ok(None) };
+        self.filter.limit = size.min(PAGE) as u32;
+        let mut page = fetch_page(self.settings, self.connection, &self.filter, cursor).await?;
+
+        self.cursor = Some(page.next).filter(|next| !next.is_empty());
+        self.is_complete &= page.complete;
+        self.missing.extend(page.missing);
+        page.items.retain(|item| !item.siblings.is_empty());
+        Ok(Some(page.items))
+    }
+
+    /// Returns the first `limit` keys.
+    pub(super) async fn collect(&mut self, limit: u32) -> Result<Vec<ScanItem>, Failure> {
+        let mut items = Vec::new();
+        // Request one extra key to detect whether there are more.
+        while let Some(page) = self.next_page(limit as usize - items.len() + 1).await? {
+            items.extend(page);
+            if self.apply_limit(&mut items, limit) {
+                break;
+            }
+        }
+        Ok(items)
+    }
+
+    /// Truncates `entries` to `limit`. Returns whether any were removed.
+    pub(super) fn apply_limit<T>(&mut self, entries: &mut Vec<T>, limit: u32) -> bool {
+        self.truncated_at = (entries.len() > limit as usize).then_some(limit);
+        entries.truncate(limit as usize);
+        self.is_truncated()
+    }
+
+    pub(super) fn is_truncated(&self) -> bool {
+        self.truncated_at.is_some()
+    }
+
+    /// Prints a note if a limit truncated the listing. Fails if the listing may be missing keys for
+    /// any other reason.
+    pub(super) async fn finish(self) -> Result<Exit, Failure> {
+        if let Some(limit) = self.truncated_at {
+            warn_truncated(limit);
+        }
+        if !self.is_complete {
+            return Err(incomplete_error("list", self.missing));
+        }
+        check_regions_reachable(self.settings, self.connection).await?;
+        Ok(Exit::Ok)
     }
 }
 
-/// Warns if a listing that is local only by default cannot have seen another region's writes.
-pub(crate) async fn warn_about_unreachable_regions(settings: &Settings, connection: &Connection) {
+/// Fails if a listing that is local only by default cannot have seen another region's writes.
+async fn check_regions_reachable(
+    settings: &Settings,
+    connection: &Connection,
+) -> Result<(), Failure> {
     if settings.locality == Locality::default()
         && let Ok(view) = connection.fetch_metadata().await
         && find_regional(&view, &settings.keyspace).is_some()
+        && let Some(region) = view
+            .regions
+            .iter()
+            .find(|region| region.nodes_up == 0 && region.keyspaces.contains(&settings.keyspace))
     {
-        let regions = view.regions.iter().filter(|it| it.keyspaces.contains(&settings.keyspace));
-        for name in regions.filter(|it| it.nodes_up == 0).map(|it| &it.name) {
-            let warning = format!(
-                "warning: region {name} is unreachable, so its recent writes are not listed"
-            );
-            warn_incomplete(&warning);
-        }
+        let name = &region.name;
+        let what = "the list may be missing keys or values";
+        return Err(Failure::new(Exit::Partial, "INCOMPLETE", what)
+            .why(format!("region {name} is unreachable, so its recent writes are not listed"))
+            .advice(
+                "to list only what this region stores, add --consistency local\nkvctl status",
+            ));
     }
-}
-
-impl ScanResult {
-    /// Prints a note if the output was truncated by the limit. Fails if the scan could not read
-    /// from enough replicas.
-    pub(crate) fn finish(self, limit: u32) -> Result<Exit, Failure> {
-        if self.is_truncated {
-            warn_truncated(limit);
-        }
-        if self.is_complete { Ok(Exit::Ok) } else { Err(incomplete_error("list", self.missing)) }
-    }
+    Ok(())
 }
 
 /// A scanner for full exports, which tries to read every page from a quorum of R replicas.

@@ -4,10 +4,9 @@
 mod change;
 mod set;
 
-use super::scan::ScanFilter;
+use super::scan::{Listing, ScanFilter};
 use crate::args::format::Format;
 use crate::args::{SaddArgs, SmembersArgs, SremArgs};
-use crate::commands::data::scan;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -74,24 +73,24 @@ pub(crate) async fn list(
     let set = Set::find(settings, connection, &args.set).await?;
     let filter =
         ScanFilter { prefix: set.prefix().clone(), keys_only: true, ..ScanFilter::default() };
-    let limit = args.limit.unwrap_or(u32::MAX);
-    let found = scan::collect_keys(settings, connection, filter, limit).await?;
-    let members: Vec<&[u8]> = found.items.iter().map(|item| set.member(&item.key)).collect();
+    let mut listing = Listing::new(settings, connection, filter);
+    let items = listing.collect(args.limit.unwrap_or(u32::MAX)).await?;
+    let members: Vec<&[u8]> = items.iter().map(|item| set.member(&item.key)).collect();
     if settings.format == Format::Raw {
         let lines: Vec<u8> = members.iter().flat_map(|it| [it, &b"\n"[..]].concat()).collect();
         output::write(&lines)?;
-        return found.finish(limit);
+        return listing.finish().await;
     }
     let listed: Vec<Member> = members.iter().map(|member| Member::from_bytes(member)).collect();
     let answer = CommandResult {
         names: members.iter().map(|member| key::to_display_string(member)).collect(),
         envelope: &Envelope::without_cluster("kvctl.smembers/v1", listed)
-            .with_truncation(found.is_truncated),
+            .with_truncation(listing.is_truncated()),
         heading: String::new(),
         table: Table::new(&[]),
     };
     // Print no header, because a reader of the lines would mistake it for a member.
     let format = if settings.format.is_json() { settings.format } else { Format::Name };
     answer.print(&Settings { format, ..settings.clone() })?;
-    found.finish(limit)
+    listing.finish().await
 }

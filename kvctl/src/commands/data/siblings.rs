@@ -1,23 +1,22 @@
 //! `siblings list`: lists the keys that have concurrent values.
 
-use super::scan::ScanFilter;
-use crate::commands::data::scan;
+use super::scan::{Listing, PAGE, ScanFilter};
 use crate::config::Settings;
 use crate::connection::Connection;
+use crate::default_limit::default_limit;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
 use crate::output::table::Table;
-use crate::output::{CommandResult, Envelope, warn_truncated};
+use crate::output::{CommandResult, Envelope};
 use crate::time::format_rfc3339;
-use bytes::Bytes;
 use proto::v1::ScanItem;
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::BTreeSet;
 use std::ffi::OsString;
 
-const PAGE: u32 = 1024;
+/// The default number of keys in a table on a terminal.
+const TABLE_ROWS: u32 = 1000;
 
 /// The JSON output for a key that has siblings.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -49,26 +48,19 @@ pub(crate) async fn list(
     settings: &Settings,
     connection: &Connection,
     prefix: Option<OsString>,
-    limit: u32,
+    limit: Option<u32>,
 ) -> Result<Exit, Failure> {
-    let filter =
-        ScanFilter { prefix: key::parse_prefix(prefix), limit: PAGE, ..ScanFilter::default() };
-    let (mut found, mut missing) = (Vec::new(), BTreeSet::new());
-    let (mut cursor, mut is_complete) = (Bytes::new(), true);
-    let is_truncated = loop {
-        let page = scan::fetch_page(settings, connection, &filter, &cursor).await?;
-        found.extend(page.items.iter().filter_map(Conflict::from_item));
-        is_complete &= page.complete;
-        missing.extend(page.missing);
-        if found.len() > limit as usize {
-            found.truncate(limit as usize);
-            break true;
+    let limit = limit.or(default_limit(settings, TABLE_ROWS)).unwrap_or(u32::MAX);
+    let filter = ScanFilter { prefix: key::parse_prefix(prefix), ..ScanFilter::default() };
+    let mut listing = Listing::new(settings, connection, filter);
+    let mut found = Vec::new();
+    while let Some(page) = listing.next_page(PAGE).await? {
+        found.extend(page.iter().filter_map(Conflict::from_item));
+        if listing.apply_limit(&mut found, limit) {
+            break;
         }
-        if page.next.is_empty() {
-            break false;
-        }
-        cursor = page.next;
-    };
+    }
+
     let mut table =
         Table::new(&["KEY", "VALUES", "SIZE", "NEWEST"]).with_optional_columns(&["SIZE", "NEWEST"]);
     for conflict in &found {
@@ -83,14 +75,10 @@ pub(crate) async fn list(
     let answer = CommandResult {
         names: found.iter().map(|conflict| conflict.key.clone()).collect(),
         envelope: &Envelope::without_cluster("kvctl.siblings.list/v1", found)
-            .with_truncation(is_truncated),
+            .with_truncation(listing.is_truncated()),
         heading: String::new(),
         table,
     };
     answer.print(settings)?;
-    scan::warn_about_unreachable_regions(settings, connection).await;
-    if is_truncated {
-        warn_truncated(limit);
-    }
-    if is_complete { Ok(Exit::Ok) } else { Err(scan::incomplete_error("list", missing)) }
+    listing.finish().await
 }

@@ -2,6 +2,7 @@
 
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
+use crate::default_limit::default_limit;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
@@ -10,6 +11,9 @@ use crate::output::{CommandResult, Envelope, print_note, warn_incomplete};
 use proto::v1::{ListLostKeysReply, ListLostKeysRequest, LostKey};
 use schemars::JsonSchema;
 use serde::Serialize;
+
+/// The default number of keys in a table on a terminal.
+const TABLE_ROWS: u32 = 1000;
 
 /// The JSON output for the lost keys of a cluster.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -31,12 +35,13 @@ struct LostKeyJson {
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
-    limit: u32,
+    limit: Option<u32>,
 ) -> Result<Exit, Failure> {
     if settings.has_keyspace_flag {
         return Err(Failure::usage("lost-keys does not support --keyspace")
             .why("it lists the lost keys of every keyspace"));
     }
+    let limit = limit.or(default_limit(settings, TABLE_ROWS)).unwrap_or(u32::MAX);
     let request = |_| ListLostKeysRequest { limit };
     let reply = connection.call("listing lost keys", RetryPolicy::Read, request).await?;
     print_keys(settings, &reply)?;

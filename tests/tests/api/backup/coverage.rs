@@ -43,7 +43,8 @@ fn backup_is_complete_only_if_it_covers_every_region() {
     assert_eq!(keyspaces[0]["keys"], "2", "the reachable changes must be backed up");
     expect(&cluster, 12, "-k carts dump --timeout 2s");
     expect(&cluster, 0, "-k carts dump --consistency local");
-    assert_contains(&expect(&cluster, 0, "-k carts ls").stderr, "region us is unreachable");
+    assert_contains(&expect(&cluster, 12, "-k carts ls").stderr, "region us is unreachable");
+    expect(&cluster, 0, "-k carts ls --consistency local");
     let restore_complete = format!("backup restore {} --exact --yes", complete.display());
     expect(&cluster, 5, &format!("{restore_complete} --timeout 2s"));
 
