@@ -6,4 +6,5 @@ pub(super) mod dump;
 mod gaps;
 pub(super) mod load;
 mod sources;
+mod spool;
 mod tree;

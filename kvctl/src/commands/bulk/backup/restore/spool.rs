@@ -1,14 +1,11 @@
 //! Temporary files that hold the keys of an exact restore, so that millions of keys do not have to
 //! fit in memory.
 
+use crate::commands::bulk::spool::Spool;
 use crate::error::Failure;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
-use tempfile::SpooledTempFile;
-
-/// Size in bytes up to which a spool stays in memory.
-const IN_MEMORY_BYTES_MAX: usize = 64 * 1024;
+use std::io::{self, Read};
 
 /// The intended number of backed-up keys per bucket. The digests of one bucket are loaded into
 /// memory at a time.
@@ -124,39 +121,6 @@ fn compute_digest(key: &[u8]) -> u128 {
     u128::from_be_bytes(bytes)
 }
 
-/// An unnamed temporary file that is written once and then read once.
-struct Spool(BufWriter<SpooledTempFile>);
-
-impl Spool {
-    fn new() -> Self {
-        Self(BufWriter::new(SpooledTempFile::new(IN_MEMORY_BYTES_MAX)))
-    }
-
-    fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        self.0.write_all(bytes).map_err(spool_error)
-    }
-
-    fn read_records<T>(
-        self,
-        read: fn(&mut BufReader<SpooledTempFile>) -> io::Result<T>,
-    ) -> Result<impl Iterator<Item = Result<T, Failure>>, Failure> {
-        let mut file = self.0.into_inner().map_err(|error| spool_error(error.into_error()))?;
-        file.rewind().map_err(spool_error)?;
-        let mut reader = BufReader::new(file);
-        Ok(std::iter::from_fn(move || match reader.fill_buf() {
-            Ok([]) => None,
-            Ok(_) => Some(read(&mut reader).map_err(spool_error)),
-            Err(error) => Some(Err(spool_error(error))),
-        }))
-    }
-}
-
-fn spool_error(error: io::Error) -> Failure {
-    Failure::file(&std::env::temp_dir(), &error)
-        .why("an exact restore stores the list of keys in temporary files")
-        .advice("set TMPDIR to a writable directory with enough free space")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -171,7 +135,7 @@ mod tests {
         for number in 5_000..20_000 {
             finder.add_stored(key(number), key(number + 1)).unwrap();
         }
-        assert!(finder.buckets.iter().all(|(backed_up, _)| backed_up.0.get_ref().is_rolled()));
+        assert!(finder.buckets.iter().all(|(backed_up, _)| backed_up.is_on_disk()));
         let mut found = Vec::new();
         let collect = |deletion: Deletion| {
             found.push((deletion.key, deletion.context));
