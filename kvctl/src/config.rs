@@ -43,6 +43,8 @@ pub(crate) struct Settings {
     /// Whether the keyspace was given on the command line. If it was not, some commands apply to
     /// all keyspaces.
     pub has_keyspace_flag: bool,
+    /// Whether the environment or the config file selects a keyspace.
+    pub has_configured_keyspace: bool,
     pub format: Format,
     /// The output format given on the command line, if any. A command fails if it does not support
     /// this format. In contrast, an unsupported format from the environment or the config file is
@@ -225,6 +227,9 @@ impl Settings {
             },
         };
         let settings = Self {
+            has_configured_keyspace: env("KVCTL_KEYSPACE").is_some()
+                || profile.keyspace.is_some()
+                || defaults.keyspace.is_some(),
             endpoints,
             has_endpoint_flag: !flags.endpoint.is_empty(),
             cluster_id: profile.cluster_id.or(defaults.cluster_id),

@@ -40,12 +40,16 @@ Examples:
     },
     /// Verify a backup's checksums. Exits with code 11 if the backup is corrupt or incomplete
     #[command(after_help = "Examples:\n  kvctl backup verify backups")]
-    Verify(BackupSelector),
+    Verify(VerifyArgs),
     /// Restore a backup into the original cluster or a different one
     #[command(after_help = "\
 Keys in the backup are restored to their backed-up values, including keys that were deleted later.
 Keys created after the backup are kept unless --exact is given. A missing keyspace is created with
 its original settings. If the restore is interrupted, run it again.
+
+By default, the newest backup of the connected cluster is restored. If DIR holds only the backups of
+one other cluster, the newest of them is restored, provided that the connected cluster has no
+other data in those keyspaces. Otherwise, select a backup with --backup or --cluster-id.
 
 Examples:
   kvctl backup restore backups --yes
@@ -66,9 +70,21 @@ Examples:
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct VerifyArgs {
+    #[command(flatten)]
+    pub which: BackupSelector,
+    /// Accept the backup even if it fails the named check
+    #[arg(long, value_enum, value_name = "CHECK")]
+    pub force: Option<VerifyCheck>,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
     pub which: BackupSelector,
+    /// Restore the backup even if it fails the named checks
+    #[arg(long, value_enum, value_name = "CHECK", value_delimiter = ',')]
+    pub force: Vec<RestoreCheck>,
     /// Use the last complete backup that finished by TIME. Specify a timestamp such as
     /// 2026-11-23T14:00Z, or an age such as 90m
     #[arg(long, value_name = "TIME", conflicts_with = "backup", value_parser = parse_past_time)]
@@ -139,18 +155,32 @@ pub(crate) struct BackupSelector {
     /// contains the selected keyspace]
     #[arg(long, value_name = "BACKUP")]
     pub backup: Option<String>,
-    /// Use the backup even if it fails the named validity check
-    #[arg(long, value_enum, value_name = "CHECK")]
-    pub force: Option<BackupCheck>,
+    /// Use the backups of the cluster whose ID starts with ID, as shown by `kvctl backup list -o
+    /// json`
+    #[arg(long, value_name = "ID", conflicts_with = "backup", value_parser = NonEmptyStringValueParser::new())]
+    pub cluster_id: Option<String>,
 }
 
-/// A backup validity check that `--force` can override.
+/// A check of `backup verify` that `--force` can override.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum BackupCheck {
+pub(crate) enum VerifyCheck {
+    /// Accept a backup that is marked as incomplete because some data could not be read
+    Incomplete,
+}
+
+/// A check of `backup restore` that `--force` can override.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum RestoreCheck {
     /// Accept a backup that is marked as incomplete because some data could not be read
     Incomplete,
     /// Let --exact delete keys although the backup may lack the writes of other regions
     Local,
+    /// Restore all keyspaces although KVCTL_KEYSPACE or the config file selects one
+    AllKeyspaces,
+    /// Accept a backup that lacks some keyspaces, which keep their current contents
+    MissingKeyspaces,
+    /// Restore into a keyspace of another kind, or from a strict keyspace into a sloppy one
+    Kind,
 }
 
 /// Parses a timestamp or an age into Unix milliseconds.

@@ -108,7 +108,7 @@ pub(crate) async fn run(
     match command {
         BackupCommand::Create { dir, full } => create::run(settings, connection, &dir, full).await,
         BackupCommand::List { dir } => list_backups(settings, &dir).await,
-        BackupCommand::Verify(selector) => verify::run(settings, selector).await,
+        BackupCommand::Verify(args) => verify::run(settings, args).await,
         BackupCommand::Restore(args) => restore::run(settings, connection, args).await,
         BackupCommand::Prune(args) => prune::run(settings, args).await,
     }

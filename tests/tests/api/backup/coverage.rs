@@ -54,7 +54,7 @@ fn backup_is_complete_only_if_it_covers_every_region() {
     let list_keys = || run_kvctl_ok(&cluster, "-k carts ls a/ --consistency each -o name");
     let assert_is_guarded = |state: &str| {
         assert_contains(&expect(&cluster, 0, &format!("backup list {at}")).stdout, state);
-        let restore = format!("backup restore {at} --yes --quiet");
+        let restore = format!("backup restore {at} -k carts --yes --quiet");
         assert_contains(&expect(&cluster, 0, &restore).stderr, "local to");
         assert_contains(
             &expect(&cluster, 8, &format!("{restore} --exact")).stderr,
@@ -71,7 +71,7 @@ fn backup_is_complete_only_if_it_covers_every_region() {
     edit_manifest(&local, "complete", true.into());
     assert_is_guarded("unknown-regions");
 
-    expect(&cluster, 0, &format!("backup restore {at} --yes --exact --force=local"));
+    expect(&cluster, 0, &format!("backup restore {at} -k carts --yes --exact --force=local"));
     assert_eq!(list_keys(), "a/eu\na/old\n");
     expect(&cluster, 0, &format!("{restore_complete} --consistency each"));
     assert_eq!(list_keys(), "a/old\n");

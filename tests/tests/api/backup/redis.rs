@@ -23,21 +23,21 @@ fn restore_recreates_redis_mappings_whose_numbers_are_free() {
         list_mappings(&cluster)
     };
     let cluster = Cluster::start_with(3, enable_redis);
-    let restore = |flags: &str| {
+    let restore = |flags: &str, exit| {
         let output =
             run_kvctl(&cluster, &format!("backup restore {} {flags}", dir.path().display()));
-        assert_exit_code(&output, 0);
+        assert_exit_code(&output, exit);
         output.stderr
     };
-    assert_contains(&restore("--dry-run"), "Redis database 0 would be mapped to db0");
-    assert_contains(&restore("--yes -k db1 --into copy"), "redis map 1 copy --weak-conditions");
+    assert_contains(&restore("--dry-run", 0), "Redis database 0 would be mapped to db0");
+    assert_contains(&restore("--yes -k db1 --into copy", 0), "redis map 1 copy --weak-conditions");
     assert!(list_mappings(&cluster).is_empty());
 
     eventually("database 1 to be mapped", || {
         run_kvctl(&cluster, "redis map 1 copy --yes").status.success().then_some(())
     });
     let occupied = list_mappings(&cluster).remove(0);
-    let printed = restore("--yes");
+    let printed = restore("--yes", 12);
     assert_contains(&printed, "mapped Redis database 0");
     assert_contains(&printed, "the database is mapped to keyspace copy");
     assert_contains(&printed, "redis map 1 db1 --weak-conditions");
@@ -53,7 +53,7 @@ fn restore_recreates_redis_mappings_whose_numbers_are_free() {
     eventually("database 1 to be unmapped", || {
         run_kvctl(&cluster, "redis unmap 1 --yes").status.success().then_some(())
     });
-    let printed = restore("--yes");
+    let printed = restore("--yes", 12);
     assert_contains(&printed, "redis map 1 db1 --weak-conditions");
     assert!(!to_string_lossy(&printed).contains("Redis database 0"));
     assert_eq!(list_mappings(&cluster), [original[0].clone()]);

@@ -1,5 +1,6 @@
 //! Tests for selecting a backup and its keys, and for dry runs and exact restores.
 
+use super::prune::edit_manifest;
 use super::{
     assert_contains, assert_stored_values, create_backup, dump_sorted_lines, generate_rows, now_ms,
     read_stored_values, run_kvctl, run_kvctl_ok, run_load,
@@ -89,11 +90,15 @@ fn backup_is_selected_by_time_and_by_keyspace() {
         (time(2, "made_at").to_owned(), "first"),
         (format!("{} --force=incomplete", time(2, "made_at")), "second"),
     ] {
-        run_kvctl_ok(&cluster, &format!("backup restore {at} --yes --at {options}"));
+        run_kvctl_ok(
+            &cluster,
+            &format!("backup restore {at} --yes --force=missing-keyspaces --at {options}"),
+        );
         assert_stored_values(&cluster, "default", "k", &[(expected, 0)]);
     }
     let partial = run_kvctl(&cluster, &format!("backup restore {at} --exact --dry-run"));
-    assert_contains(&partial.stderr, "not in this backup are not restored: other\n");
+    assert_exit_code(&partial, 8);
+    assert_contains(&partial.stderr, "would not be restored: other\n");
     let too_early = run_kvctl(&cluster, &format!("backup restore {at} --yes --at 1d"));
     assert_exit_code(&too_early, 3);
     assert_contains(&too_early.stderr, "has no complete backup that finished by");
@@ -252,8 +257,12 @@ fn unsafe_exact_restores_are_refused_before_anything_changes() {
     assert_refused("--exact -k default --prefix=", 2, "must not be empty");
     assert_refused("--exact -k default --prefix k --key k", 2, "cannot be used with");
     assert_refused("--at 1h --backup x", 2, "cannot be used with");
-    assert_refused("--exact -k default --into lww", 4, "cannot be restored exactly (pair)");
-    assert_refused("--exact -k default --into lww --dry-run", 12, "holds one per key");
+    assert_refused(
+        "--exact -k default --into lww --force=kind",
+        4,
+        "cannot be restored exactly (pair)",
+    );
+    assert_refused("--exact -k default --into lww --force=kind --dry-run", 12, "holds one per key");
     assert_eq!(describe_keyspace(&cluster, "lww"), "added=v");
 
     let other = Cluster::start(1);
@@ -359,7 +368,7 @@ fn restore_warns_about_different_settings_with_commands_that_resolve_them() {
         let at = dir.path().display();
         let output = run_kvctl(
             &cluster,
-            &format!("backup restore {at} -k {source} --into default --yes -q"),
+            &format!("backup restore {at} -k {source} --into default --yes -q --force=kind"),
         );
         assert_exit_code(&output, 0);
         to_string_lossy(&output.stderr)
@@ -385,8 +394,10 @@ fn restore_warns_about_different_settings_with_commands_that_resolve_them() {
 
     let restore = format!("backup restore {} --yes", dir.path().display());
     let endpoint = cluster.nodes[0].address.to_string();
-    let output =
-        run_kvctl(&cluster, &format!("{restore} -k locks --into tuned --endpoint {endpoint}"));
+    let output = run_kvctl(
+        &cluster,
+        &format!("{restore} -k locks --into tuned --force=kind --endpoint {endpoint}"),
+    );
     let warnings = to_string_lossy(&output.stderr);
     assert_contains(&output.stderr, "`kvctl --endpoint ");
     assert_eq!(warnings.matches("kvctl ").count(), warnings.matches("kvctl --endpoint ").count());
@@ -397,4 +408,162 @@ fn restore_warns_about_different_settings_with_commands_that_resolve_them() {
     let output = run_kvctl(&Cluster::start(1), &format!("{restore} -k locks -q"));
     assert_exit_code(&output, 0);
     assert_contains(&output.stderr, "locks gets N1 R1 W1 instead of the backup's N3 R2 W2");
+}
+
+/// Runs the command that an error suggests with `flag`.
+fn run_suggestion(cluster: &Cluster, error: &[u8], flag: &str) {
+    let error = to_string_lossy(error);
+    let mut commands = error.lines().filter_map(|line| line.strip_prefix("  try    kvctl "));
+    run_kvctl_ok(cluster, commands.find(|command| command.contains(flag)).expect(&error));
+}
+
+#[test]
+fn shared_location_never_supplies_the_backup_of_another_cluster() {
+    let [production, staging, replacement] = [1, 1, 1].map(Cluster::start);
+    let dir = tempfile::tempdir().unwrap();
+    let restore = format!("backup restore {} --yes -q", dir.path().display());
+    run_kvctl_ok(&production, "put k production");
+    let own = create_backup(&production, dir.path(), &[]);
+    run_all(&staging, "put k staging; put test staging");
+    create_backup(&staging, dir.path(), &[]);
+
+    run_kvctl_ok(&production, "put k damaged");
+    run_kvctl_ok(&production, &restore);
+    assert_eq!(describe_keyspace(&production, "default"), "k=production");
+
+    let manifest = parse_json_output(&fs::read(own.join("manifest.json")).unwrap());
+    let id = &manifest["cluster_id"].as_str().unwrap()[..8];
+    let verify = format!("backup verify {}", dir.path().display());
+    for command in [&restore, &verify] {
+        let refused = run_kvctl(&replacement, command);
+        assert_exit_code(&refused, 8);
+        assert_contains(&refused.stderr, id);
+    }
+    assert_eq!(describe_keyspace(&replacement, "default"), "");
+    let verified = run_kvctl(&replacement, &format!("{verify} --cluster-id {id}"));
+    assert_exit_code(&verified, 0);
+    assert_contains(&verified.stderr, own.file_name().unwrap().to_str().unwrap());
+    run_kvctl_ok(&replacement, &format!("{restore} --cluster-id {id} --at 0s"));
+    assert_eq!(describe_keyspace(&replacement, "default"), "k=production");
+}
+
+#[test]
+fn only_an_unused_cluster_is_presumed_to_replace_the_backed_up_one() {
+    let ([staging, target], dir) = ([1, 1].map(Cluster::start), tempfile::tempdir().unwrap());
+    let restore = format!("backup restore {} --yes -q", dir.path().display());
+    run_all(&staging, "put a staging; put b staging");
+    create_backup(&staging, dir.path(), &[]);
+
+    for key in ["a", "unrelated"] {
+        run_kvctl_ok(&target, &format!("put {key} own"));
+        assert_exit_code(&run_kvctl(&target, &restore), 8);
+        assert_eq!(describe_keyspace(&target, "default"), format!("{key}=own"));
+        run_kvctl_ok(&target, &format!("delete {key}"));
+    }
+
+    // The second run resembles the repetition of an interrupted restore.
+    for _ in 0..2 {
+        run_kvctl_ok(&target, &restore);
+        assert_eq!(describe_keyspace(&target, "default"), "a=staging b=staging");
+        run_kvctl_ok(&target, "delete b");
+    }
+
+    run_kvctl_ok(&target, "put a own");
+    run_suggestion(&target, &run_kvctl(&target, &restore).stderr, "--cluster-id");
+    assert_eq!(describe_keyspace(&target, "default"), "a=staging b=staging");
+}
+
+#[test]
+fn configured_keyspace_does_not_let_a_restore_overwrite_the_others() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    run_all(&cluster, "keyspaces create orders --n 1; -k orders put k old; put k old");
+    create_backup(&cluster, dir.path(), &[]);
+    run_all(&cluster, "-k orders put k new; put k new");
+    let restore = |keyspace: &str, flags: &[&str]| {
+        let args = [&["backup", "restore", dir.path().to_str().unwrap(), "--yes"], flags].concat();
+        run(cluster.kvctl(&args).with_env("KVCTL_KEYSPACE", keyspace))
+    };
+    let contents = || ["default", "orders"].map(|name| describe_keyspace(&cluster, name));
+
+    for keyspace in ["orders", "default"] {
+        assert_exit_code(&restore(keyspace, &[]), 2);
+        assert_eq!(contents(), ["k=new", "k=new"]);
+    }
+    run_suggestion(&cluster, &restore("orders", &[]).stderr, "--keyspace");
+    assert_eq!(contents(), ["k=new", "k=old"]);
+    assert_exit_code(&restore("orders", &["--force=all-keyspaces"]), 0);
+    assert_eq!(contents(), ["k=old", "k=old"]);
+}
+
+#[test]
+fn restore_does_not_silently_skip_the_keyspaces_that_a_backup_lacks() {
+    let ([lost, rebuilt], dir) = ([1, 1].map(Cluster::start), tempfile::tempdir().unwrap());
+    let restore = format!("backup restore {} --yes -q", dir.path().display());
+    run_all(&lost, "keyspaces create orders --n 1; -k orders put k v; put k v");
+    let whole = create_backup(&lost, dir.path(), &[]);
+    let suggestion = format!("--backup {}", whole.file_name().unwrap().display());
+    let partial = create_backup(&lost, dir.path(), &["-k", "orders"]);
+    let assert_refused = || {
+        for cluster in [&lost, &rebuilt] {
+            let refused = run_kvctl(cluster, &restore);
+            assert_exit_code(&refused, 8);
+            assert_contains(&refused.stderr, "would not be restored: default\n");
+            assert_contains(&refused.stderr, &suggestion);
+        }
+        assert_exit_code(&run_kvctl(&rebuilt, "keyspaces show orders"), 3);
+    };
+    assert_refused();
+    // Earlier releases did not record the omitted keyspaces.
+    edit_manifest(&partial, "omitted_keyspaces", Value::Null);
+    assert_refused();
+
+    let contents = || ["default", "orders"].map(|name| describe_keyspace(&rebuilt, name));
+    run_suggestion(&rebuilt, &run_kvctl(&rebuilt, &restore).stderr, "--force=missing-keyspaces");
+    assert_eq!(contents(), ["", "k=v"]);
+    run_kvctl_ok(&rebuilt, &format!("{restore} {suggestion}"));
+    assert_eq!(contents(), ["k=v", "k=v"]);
+
+    // A deleted keyspace is not missing, but an exact restore cannot roll back a new one.
+    run_kvctl_ok(&lost, "keyspaces delete orders --yes --force=data-loss");
+    create_backup(&lost, dir.path(), &[]);
+    run_kvctl_ok(&lost, "keyspaces create later --n 1");
+    run_kvctl_ok(&lost, &restore);
+    assert_exit_code(&run_kvctl(&lost, &format!("{restore} --exact")), 8);
+}
+
+#[test]
+fn restore_refuses_a_keyspace_with_other_guarantees() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let kinds = [
+        ("sloppy", "--mode sloppy"),
+        ("strict", "--mode strict"),
+        ("newest", "--conflicts newest"),
+        ("locks", "--mode linearizable"),
+    ];
+    for (name, flags) in kinds {
+        run_all(
+            &cluster,
+            &format!("keyspaces create {name} --n 1 {flags}; -k {name} put k {name}"),
+        );
+    }
+    create_backup(&cluster, dir.path(), &[]);
+    let restore = |source: &str, target: &str| {
+        let at = dir.path().display();
+        run_kvctl(&cluster, &format!("backup restore {at} -k {source} --into {target} --yes"))
+    };
+
+    for (source, target) in [
+        ("locks", "sloppy"),
+        ("locks", "strict"),
+        ("strict", "sloppy"),
+        ("sloppy", "newest"),
+        ("newest", "sloppy"),
+        ("sloppy", "locks"),
+    ] {
+        assert_exit_code(&restore(source, target), 8);
+        assert_eq!(describe_keyspace(&cluster, target), format!("k={target}"));
+    }
+    assert_exit_code(&restore("sloppy", "strict"), 0);
+    run_suggestion(&cluster, &restore("locks", "default").stderr, "--force=kind");
+    assert_eq!(describe_keyspace(&cluster, "default"), "k=locks");
 }

@@ -8,13 +8,14 @@ use super::storage::{
     is_archived, is_backup_id, parse_backup_id,
 };
 use crate::advice;
+use crate::args::BackupSelector;
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::print_note;
 use crate::time::format_rfc3339;
 use proto::shell::quoted;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A backup in storage, with its parsed manifest.
@@ -89,13 +90,11 @@ impl StoredBackup {
         Some(self)
     }
 
-    /// Returns whether this is a complete backup of the cluster and keyspaces that `other` covers.
+    /// Returns whether this is a complete backup of the keyspaces that `other` covers.
     fn can_replace(&self, other: &Self) -> bool {
         let (own, other) = (&self.manifest, &other.manifest);
-        let contains = |name: &str| own.keyspaces.iter().any(|kept| kept.policy.name == name);
         own.coverage() != Coverage::Incomplete
-            && own.cluster_id == other.cluster_id
-            && other.keyspaces.iter().all(|keyspace| contains(&keyspace.policy.name))
+            && other.keyspaces.iter().all(|keyspace| own.has_keyspace(&keyspace.policy.name))
     }
 
     /// Fails if the backup is incomplete. `can_force` is true if the error should suggest
@@ -146,15 +145,16 @@ pub(super) struct BackupQuery {
     /// The time by which the backup must have finished, in Unix milliseconds.
     pub finished_by_ms: Option<u64>,
     pub skips_incomplete: bool,
-    /// A cluster ID. Backups of other clusters are considered only if this cluster has none.
-    pub preferred_cluster: Option<String>,
+    /// A prefix of the ID of the cluster that the backup must belong to.
+    pub cluster_id: Option<String>,
 }
 
 impl BackupQuery {
-    /// Creates a query for the `--backup` and `--keyspace` options.
-    pub(super) fn new(settings: &Settings, name: Option<String>) -> Self {
+    /// Creates a query for the `--backup`, `--cluster-id` and `--keyspace` options.
+    pub(super) fn new(settings: &Settings, selector: &BackupSelector) -> Self {
         let keyspace = settings.has_keyspace_flag.then(|| settings.keyspace.clone());
-        Self { name, keyspace, ..Self::default() }
+        let (name, cluster_id) = (selector.backup.clone(), selector.cluster_id.clone());
+        Self { name, keyspace, cluster_id, ..Self::default() }
     }
 
     fn apply(&self, stored: StoredBackup) -> Option<StoredBackup> {
@@ -162,13 +162,45 @@ impl BackupQuery {
         let is_early_enough = self.finished_by_ms.is_none_or(|by| stored.manifest.end_ms() <= by);
         let is_skipped =
             self.skips_incomplete && stored.manifest.coverage() == Coverage::Incomplete;
-        (is_early_enough && !is_skipped).then_some(stored)
+        let prefix = self.cluster_id.as_deref().unwrap_or_default();
+        (is_early_enough && !is_skipped && stored.manifest.cluster_id.starts_with(prefix))
+            .then_some(stored)
     }
 
     /// Returns whether the name alone shows that a backup started too late.
     fn is_too_new(&self, id: &str) -> bool {
         self.finished_by_ms.is_some_and(|by| is_backup_id(id) && *id > *format_backup_id(by))
     }
+}
+
+/// The ID and the name of each cluster that has a readable backup in a location.
+pub(super) type Clusters = BTreeSet<(String, String)>;
+
+/// Returns the ID of the one cluster whose ID starts with `prefix`, or `None` if there are no
+/// readable backups.
+pub(super) fn select_cluster(
+    clusters: &Clusters,
+    prefix: Option<&str>,
+) -> Result<Option<String>, Failure> {
+    let ids = clusters.iter().map(|(id, _)| id);
+    let mut matching = BTreeSet::from_iter(ids.filter(|id| id.starts_with(prefix.unwrap_or(""))));
+    let failure = match (matching.len(), prefix) {
+        (0, Some(prefix)) if !clusters.is_empty() => {
+            let message = format!("there are no backups of cluster {prefix}");
+            Failure::new(Exit::NotFound, "BACKUP_UNKNOWN", message)
+        }
+        (0 | 1, _) => return Ok(matching.pop_first().cloned()),
+        _ => Failure::new(
+            Exit::Refused,
+            "BACKUP_AMBIGUOUS",
+            "the backups belong to several clusters",
+        ),
+    };
+    let found = Vec::from_iter(clusters.iter().map(|(id, name)| format!("{name} ({id})")));
+    Err(failure
+        .why(format!("found backups of {}", found.join(", ")))
+        .state("nothing was changed")
+        .advice("select one cluster with --cluster-id"))
 }
 
 /// The backups in one storage location. All methods block.
@@ -182,11 +214,13 @@ impl Catalog {
     pub(super) fn read_history(&self) -> Result<History, Failure> {
         let ids = self.list_ids()?;
         let (mut dates, mut predecessors) = (BTreeMap::new(), BTreeMap::new());
+        let mut clusters = Clusters::new();
         for id in &ids {
             match self.inspect(id)? {
                 Entry::Committed(stored) => {
                     dates.insert(id.clone(), stored.manifest.made_at_ms);
                     predecessors.insert(id.clone(), stored.manifest.misdated_backups);
+                    clusters.insert((stored.manifest.cluster_id, stored.manifest.cluster));
                 }
                 Entry::Archived(_) => {
                     dates.extend(parse_backup_id(id).map(|date| (id.clone(), date)));
@@ -194,7 +228,7 @@ impl Catalog {
                 Entry::Unfinished(_) | Entry::Unreadable(_) => {}
             }
         }
-        Ok(History::new(&ids, dates, &predecessors))
+        Ok(History::new(&ids, dates, &predecessors, clusters))
     }
 
     /// Returns the names of all backups, including unfinished ones, sorted by recorded date.
@@ -292,10 +326,20 @@ impl Catalog {
         }
 
         let history = self.read_history().ok()?;
-        let earlier_ids = history.ids.iter().rev().skip_while(|id| **id != stored.id);
-        earlier_ids
-            .filter_map(|id| self.read(id).ok()?.filter_by_keyspace(keyspace))
+        self.list_earlier(&history, stored)
+            .filter_map(|earlier| earlier.filter_by_keyspace(keyspace))
             .find(|earlier| earlier.can_replace(stored))
+    }
+
+    /// Returns the readable backups of the same cluster that precede `stored`, newest first.
+    pub(super) fn list_earlier(
+        &self,
+        history: &History,
+        stored: &StoredBackup,
+    ) -> impl Iterator<Item = StoredBackup> {
+        let ids = history.ids.iter().rev().skip_while(|id| **id != stored.id).skip(1);
+        ids.filter_map(|id| self.read(id).ok())
+            .filter(|earlier| earlier.manifest.cluster_id == stored.manifest.cluster_id)
     }
 
     /// Returns whether the location is the directory of one backup rather than a directory of
@@ -311,27 +355,35 @@ impl Catalog {
         if let Some(name) = &query.name {
             let mut ids = self.list_ids()?;
             ids.retain(|id| id == name);
-            return self.find_in(&History::new(&ids, BTreeMap::new(), &BTreeMap::new()), query);
+            return self.find_among(ids, query);
         }
         if self.is_single_backup()? {
             let id = self.location_name();
             let stored = StoredBackup::read(id.clone(), BackupFiles::new(&self.storage, ""))?;
+            let Manifest { cluster_id, cluster, .. } = &stored.manifest;
+            let clusters = Clusters::from([(cluster_id.clone(), cluster.clone())]);
+            select_cluster(&clusters, query.cluster_id.as_deref())?;
             return query.apply(stored).ok_or_else(|| self.no_match_error(query, &[id]));
         }
         self.find_in(&self.read_history()?, query)
     }
 
-    /// Selects one of the backups in `history`, as [`Self::find`] does.
+    /// Selects one of the backups in `history`, as [`Self::find`] does. Fails unless the query
+    /// identifies one cluster.
     pub(super) fn find_in(
         &self,
         history: &History,
         query: &BackupQuery,
     ) -> Result<StoredBackup, Failure> {
-        let mut ids = history.ids.clone();
-        let is_preferred = |stored: &StoredBackup| {
-            query.preferred_cluster.as_ref().is_none_or(|id| *id == stored.manifest.cluster_id)
-        };
-        let mut foreign = None;
+        select_cluster(&history.clusters, query.cluster_id.as_deref())?;
+        self.find_among(history.ids.clone(), query)
+    }
+
+    fn find_among(
+        &self,
+        mut ids: Vec<String>,
+        query: &BackupQuery,
+    ) -> Result<StoredBackup, Failure> {
         let mut skipped = Vec::new();
         for id in ids.iter().rev().filter(|id| !query.is_too_new(id)) {
             let stored = match self.inspect(id)? {
@@ -342,15 +394,9 @@ impl Catalog {
                     continue;
                 }
             };
-            match query.apply(stored) {
-                Some(stored) if is_preferred(&stored) => return Ok(stored),
-                other => foreign = foreign.or(other),
+            if let Some(stored) = query.apply(stored) {
+                return Ok(stored);
             }
-        }
-        if let (Some(stored), Some(preferred)) = (foreign, &query.preferred_cluster)
-            && self.find_newest(history, preferred)?.is_none()
-        {
-            return Ok(stored);
         }
         ids.retain(|id| !skipped.contains(id));
         Err(self.no_match_error(query, &ids))
@@ -444,25 +490,27 @@ mod tests {
         add_backup(&catalog, 40, "c1", "b", false);
         add_backup(&catalog, 50, "c2", "b", true);
 
-        assert_eq!(find(any()), Ok(50));
+        let of = |cluster: &str| BackupQuery { cluster_id: Some(cluster.to_owned()), ..any() };
+        assert_eq!(find(any()), Err("BACKUP_AMBIGUOUS"));
+        assert_eq!(find(of("c")), Err("BACKUP_AMBIGUOUS"));
+        assert_eq!([find(of("c1")), find(of("c2"))], [Ok(40), Ok(50)]);
         assert_eq!(find(BackupQuery { name: Some(format_backup_id(20)), ..any() }), Ok(20));
-        assert_eq!(find(BackupQuery { keyspace: Some("a".into()), ..any() }), Ok(20));
+        assert_eq!(find(BackupQuery { keyspace: Some("a".into()), ..of("c1") }), Ok(20));
         assert_eq!(
-            find(BackupQuery { keyspace: Some("z".into()), ..any() }),
+            find(BackupQuery { keyspace: Some("z".into()), ..of("c1") }),
             Err("KEYSPACE_UNKNOWN")
         );
         let at = |by, cluster: &str| BackupQuery {
             finished_by_ms: Some(by),
             skips_incomplete: true,
-            preferred_cluster: Some(cluster.to_owned()),
-            ..any()
+            ..of(cluster)
         };
         assert_eq!(find(at(34, "c1")), Ok(20), "a backup that was still running must be skipped");
         assert_eq!(find(at(35, "c1")), Ok(30));
         assert_eq!(find(at(99, "c1")), Ok(30));
         assert_eq!(find(BackupQuery { skips_incomplete: false, ..at(99, "c1") }), Ok(40));
         assert_eq!(find(at(19, "c1")), Err("BACKUP_UNKNOWN"), "c1 has backups of its own");
-        assert_eq!(find(at(99, "new")), Ok(50));
+        assert_eq!(find(at(99, "new")), Err("BACKUP_UNKNOWN"));
         let history = catalog.read_history().unwrap();
         assert_eq!(catalog.find_newest(&history, "c1").unwrap().unwrap().manifest.made_at_ms, 40);
         assert!(catalog.find_newest(&history, "new").unwrap().is_none());

@@ -150,6 +150,9 @@ pub(super) async fn run(
         failures.push(damaged_cluster_error());
     }
     missing.extend(pages.unavailable_nodes().unwrap_or_default());
+    let existing = view.keyspaces.iter().filter_map(|view| Some(&view.keyspace.as_ref()?.name));
+    let omitted = existing.filter(|name| !manifest.has_keyspace(name)).cloned().collect();
+    manifest.omitted_keyspaces = Some(omitted);
     manifest.update_format();
     manifest.missing = missing.into_iter().collect();
     manifest.complete = manifest.coverage() == Coverage::Complete;

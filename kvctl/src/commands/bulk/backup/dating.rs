@@ -3,6 +3,7 @@
 //! A new backup never inherits a date in the future. Instead, its manifest lists the backups that
 //! have such a date, so their order remains known on every machine and after that date has passed.
 
+use super::catalog::Clusters;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The largest difference between two clocks that are both considered correct.
@@ -13,9 +14,11 @@ pub(super) fn is_future(made_at_ms: u64, now_ms: u64) -> bool {
 }
 
 /// The backups in a location, in the order of their creation.
+#[derive(Default)]
 pub(super) struct History {
     /// The names of all backups, including unfinished ones, oldest first.
     pub ids: Vec<String>,
+    pub clusters: Clusters,
     /// The recorded creation times of the committed and the archived backups.
     dates: BTreeMap<String, u64>,
     /// The backups that a later backup lists as misdated.
@@ -37,6 +40,7 @@ impl History {
         by_date: &[String],
         dates: BTreeMap<String, u64>,
         predecessors: &BTreeMap<String, Vec<String>>,
+        clusters: Clusters,
     ) -> Self {
         let mut remaining = BTreeSet::from_iter(by_date);
         let (mut ids, mut misdated) = (Vec::new(), BTreeSet::new());
@@ -47,7 +51,7 @@ impl History {
             }
             ids.extend(remaining.take(id).cloned());
         }
-        Self { ids, dates, misdated }
+        Self { ids, clusters, dates, misdated }
     }
 
     /// Returns whether the recorded date of a backup is known to be too late.

@@ -43,6 +43,10 @@ pub(super) struct Manifest {
     /// Nodes that were unavailable while some of the data was read.
     pub missing: Vec<String>,
     pub keyspaces: Vec<KeyspaceBackup>,
+    /// The cluster's keyspaces that `--keyspace` left out. Backups from earlier releases lack this
+    /// field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub omitted_keyspaces: Option<Vec<String>>,
 }
 
 /// The manifest entry for one keyspace.
@@ -174,6 +178,7 @@ impl Manifest {
             complete: true,
             missing: Vec::new(),
             keyspaces: Vec::new(),
+            omitted_keyspaces: None,
         }
     }
 
@@ -212,6 +217,10 @@ impl Manifest {
     /// backup does not record it.
     pub(super) fn end_ms(&self) -> u64 {
         self.finished_at_ms.unwrap_or(self.made_at_ms)
+    }
+
+    pub(super) fn has_keyspace(&self, name: &str) -> bool {
+        self.keyspaces.iter().any(|keyspace| keyspace.policy.name == name)
     }
 
     /// Returns the lowest coverage of any keyspace.

@@ -2,7 +2,7 @@
 
 mod retention;
 
-use super::catalog::{Catalog, Entry};
+use super::catalog::{Catalog, Entry, select_cluster};
 use super::storage::{StorageWriter, is_backup_id, list_absent_files, run_blocking};
 use super::verify;
 use crate::args::PruneArgs;
@@ -182,7 +182,7 @@ fn build_plan(
         };
         decisions.push(PruneDecision { backup, cluster, delete: false, reason });
     }
-    let selected = select_cluster(&decisions, cluster)?;
+    let selected = select_cluster(&history.clusters, cluster)?;
     readable.retain(|(index, _)| {
         decisions[*index].cluster.as_ref().map(|it| &it.id) == selected.as_ref()
     });
@@ -212,35 +212,6 @@ fn build_plan(
         }
     }
     Ok(Plan { decisions, unreadable, retained })
-}
-
-/// Returns the ID of the one cluster whose ID starts with `prefix`, or `None` if there are no
-/// readable backups.
-fn select_cluster(
-    decisions: &[PruneDecision],
-    prefix: Option<&str>,
-) -> Result<Option<String>, Failure> {
-    let clusters = decisions.iter().filter_map(|it| it.cluster.as_ref());
-    let clusters = BTreeSet::from_iter(clusters.map(|it| (&it.id, &it.name)));
-    let ids = clusters.iter().map(|(id, _)| *id);
-    let mut matching = BTreeSet::from_iter(ids.filter(|id| id.starts_with(prefix.unwrap_or(""))));
-    let failure = match (matching.len(), prefix) {
-        (0, Some(prefix)) if !clusters.is_empty() => {
-            let message = format!("there are no backups of cluster {prefix}");
-            Failure::new(Exit::NotFound, "BACKUP_UNKNOWN", message)
-        }
-        (0 | 1, _) => return Ok(matching.pop_first().cloned()),
-        _ => Failure::new(
-            Exit::Refused,
-            "BACKUP_AMBIGUOUS",
-            "the backups belong to several clusters",
-        ),
-    };
-    let found = Vec::from_iter(clusters.iter().map(|(id, name)| format!("{name} ({id})")));
-    Err(failure
-        .why(format!("found backups of {}", found.join(", ")))
-        .state("nothing was changed")
-        .advice("select one cluster with --cluster-id"))
 }
 
 /// Verifies the newest backups, so that intact backups are not deleted in favor of corrupt ones.

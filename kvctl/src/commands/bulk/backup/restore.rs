@@ -19,13 +19,13 @@ use super::dating::is_future;
 use super::manifest::{Coverage, KeyspaceBackup};
 use super::records::BackupItems;
 use crate::advice;
-use crate::args::{BackupCheck, OnConflict, RestoreArgs};
+use crate::args::{OnConflict, RestoreArgs, RestoreCheck};
 use crate::commands::bulk::load::{
     self, Items, LoadCounts, LoadOptions, ReportFile, Source, TargetKeyspace,
 };
 use crate::commands::cluster::ring::fetch_layout;
 use crate::commands::topology::keyspaces;
-use crate::config::{DEFAULT_KEYSPACE, Settings};
+use crate::config::Settings;
 use crate::confirm::{ConfirmationPrompt, confirm};
 use crate::connection::Connection;
 use crate::connection::views::count_nodes;
@@ -41,8 +41,10 @@ use mappings::MappingPlan;
 use proto::duration;
 use proto::format::{counted, hex};
 use proto::region::format_counts;
+use proto::shell::quoted;
 use proto::v1::{ClusterView, Keyspace, RedisDatabase};
 use selection::KeySelection;
+use source::{Origin, SelectedBackup};
 use std::time::Duration;
 
 pub(crate) use changes::RestorePreview;
@@ -54,6 +56,8 @@ struct Restore<'a> {
     stored: StoredBackup,
     /// The arguments that select the backup in a suggested command.
     selector: String,
+    origin: Origin,
+    force: Vec<RestoreCheck>,
     options: LoadOptions,
     selection: KeySelection,
     is_exact: bool,
@@ -104,8 +108,10 @@ async fn restore_backup(
 ) -> Result<Exit, Failure> {
     validate_args(settings, &args)?;
     let selection = KeySelection::new(args.key.clone(), args.prefix.clone())?;
-    let (stored, selector) = source::select_backup(settings, connection, &args).await?;
-    let RestoreArgs { into, on_conflict, cap_ttl, integers, quorum, exact, dry_run, at, .. } = args;
+    let SelectedBackup { stored, selector, origin } =
+        source::select_backup(settings, connection, &args).await?;
+    let RestoreArgs { into, on_conflict, cap_ttl, integers, quorum, exact, dry_run, force, .. } =
+        args;
     let options = LoadOptions {
         parallel: None,
         on_conflict,
@@ -114,8 +120,17 @@ async fn restore_backup(
         quorum,
         warns_about_padded_keys: false,
     };
-    let restore =
-        Restore { settings, connection, stored, selector, options, selection, is_exact: exact };
+    let restore = Restore {
+        settings,
+        connection,
+        stored,
+        selector,
+        origin,
+        force,
+        options,
+        selection,
+        is_exact: exact,
+    };
     let databases = fetch_layout(connection).await?.redis_databases;
     let requested_ms = now_ms();
     let view = connection.fetch_overview().await?;
@@ -124,8 +139,14 @@ async fn restore_backup(
     // the log of an unattended restore must show which one was used.
     let unmuted = Settings { quiet: false, ..settings.clone() };
     print_note(&unmuted, &describe_source(&restore.stored, &view));
-    if exact && !dry_run && args.which.force != Some(BackupCheck::Local) {
+    if exact && !dry_run && !restore.force.contains(&RestoreCheck::Local) {
         restore.require_all_regions(&targets)?;
+    }
+    if exact
+        && !settings.has_keyspace_flag
+        && !restore.force.contains(&RestoreCheck::MissingKeyspaces)
+    {
+        restore.require_current_keyspaces(&view)?;
     }
     restore.stored.warn_about_omitted_regions(&unmuted);
     for warning in targets.iter().flat_map(|target| &target.differences) {
@@ -134,10 +155,15 @@ async fn restore_backup(
     let notes = if settings.yes || dry_run { settings } else { &unmuted };
     for target in &mut targets {
         // An ordinary restore of a whole keyspace needs the comparison only for its warnings.
-        let is_required = exact || dry_run || restore.selection != KeySelection::All;
+        let must_be_unused = origin == Origin::Presumed && target.exists;
+        let is_required =
+            exact || dry_run || must_be_unused || restore.selection != KeySelection::All;
         if is_required || target.exists && !notes.quiet {
             let compared = restore.compare(target).await;
             target.comparison = Some(compared.map_err(|it| it.state("nothing was changed"))?);
+        }
+        if must_be_unused {
+            restore.require_unused(target)?;
         }
     }
     if !dry_run {
@@ -145,9 +171,6 @@ async fn restore_backup(
     }
     for warning in targets.iter().flat_map(RestoreTarget::list_warnings) {
         print_note(notes, &format!("warning: {warning}"));
-    }
-    if (exact || at.is_some()) && !settings.has_keyspace_flag {
-        warn_about_uncovered_keyspaces(notes, &view, &targets);
     }
     if dry_run {
         return restore.print_preview(&view, &targets);
@@ -161,14 +184,16 @@ async fn restore_backup(
         prompt: "Restore this backup?".to_owned(),
     };
     confirm(settings, question).await?;
-    match restore.write_values(&targets, counts).await? {
-        Exit::Ok if exact => restore.delete_surplus(targets, counts).await,
+    let (values, configuration) = restore.write_values(&targets, counts).await?;
+    let exit = match values {
+        Exit::Ok if exact => restore.delete_surplus(targets, counts).await?,
         exit if exact => {
             print_note(&unmuted, "no keys were deleted, because some keys could not be restored");
-            Ok(exit)
+            exit
         }
-        exit => Ok(exit),
-    }
+        exit => exit,
+    };
+    Ok(if exit == Exit::Ok { configuration } else { exit })
 }
 
 fn validate_args(settings: &Settings, args: &RestoreArgs) -> Result<(), Failure> {
@@ -182,15 +207,18 @@ fn validate_args(settings: &Settings, args: &RestoreArgs) -> Result<(), Failure>
             Failure::usage(format!("{flag} requires --keyspace"))
                 .why("--keyspace selects which keyspace of the backup to restore")
         }
-        _ if args.exact && !settings.has_keyspace_flag && settings.keyspace != DEFAULT_KEYSPACE => {
-            Failure::usage("--exact requires --keyspace if a default keyspace is configured")
-                .why(format!(
-                    "without the flag, the restore covers all keyspaces, not only {}",
-                    settings.keyspace
-                ))
-                .advice("add --keyspace, or unset KVCTL_KEYSPACE and the profile's keyspace")
+        _ if settings.has_configured_keyspace
+            && !settings.has_keyspace_flag
+            && !args.force.contains(&RestoreCheck::AllKeyspaces) =>
+        {
+            let name = &settings.keyspace;
+            let [one, all] = [&format!("--keyspace {}", quoted(name)), "--force=all-keyspaces"]
+                .map(advice::format_rerun_command);
+            Failure::usage("a restore requires --keyspace if a default keyspace is configured")
+                .why(format!("without the flag, the restore covers all keyspaces, not only {name}"))
+                .advice(format!("{one}\n{all}"))
         }
-        _ if args.exact && args.which.force == Some(BackupCheck::Incomplete) => {
+        _ if args.exact && args.force.contains(&RestoreCheck::Incomplete) => {
             Failure::usage("--exact cannot be combined with --force=incomplete")
                 .why("keys that are missing from an incomplete backup would be deleted")
         }
@@ -201,25 +229,6 @@ fn validate_args(settings: &Settings, args: &RestoreArgs) -> Result<(), Failure>
         _ => return Ok(()),
     };
     Err(failure.state("nothing was changed"))
-}
-
-/// Warns about the keyspaces that keep their current contents. The selected backup may cover a
-/// single keyspace although the user expects the whole cluster to be rolled back.
-fn warn_about_uncovered_keyspaces(
-    settings: &Settings,
-    view: &ClusterView,
-    targets: &[RestoreTarget],
-) {
-    let names =
-        view.keyspaces.iter().filter_map(|view| Some(view.keyspace.as_ref()?.name.as_str()));
-    let uncovered =
-        Vec::from_iter(names.filter(|name| targets.iter().all(|it| it.name() != *name)));
-    if !uncovered.is_empty() {
-        let names = uncovered.join(", ");
-        let warning =
-            format!("warning: keyspaces that are not in this backup are not restored: {names}");
-        print_note(settings, &warning);
-    }
 }
 
 /// Returns an error if the comparison shows that a keyspace cannot be restored exactly.
@@ -258,6 +267,8 @@ impl Restore<'_> {
             };
             if existing.is_none() {
                 check_regions(&keyspace, view)?;
+            } else if !self.force.contains(&RestoreCheck::Kind) {
+                differences::require_same_kind(&backup.policy, &keyspace, &self.selector)?;
             }
             self.options.validate_quorum(&keyspace)?;
             if self.settings.has_keyspace_flag {
@@ -275,10 +286,37 @@ impl Restore<'_> {
                 destination: TargetKeyspace::new(keyspace, view.observed_at_ms, requested_ms),
                 exists: existing.is_some(),
                 comparison: None,
-                mappings: MappingPlan::new(backup, name, existing.is_some(), databases),
+                mappings: MappingPlan::new(
+                    backup,
+                    name,
+                    existing.is_some(),
+                    self.origin,
+                    databases,
+                ),
             });
         }
         Ok(targets)
+    }
+
+    /// Checks that an exact restore rolls back every keyspace, including any created since the backup.
+    fn require_current_keyspaces(&self, view: &ClusterView) -> Result<(), Failure> {
+        let names =
+            view.keyspaces.iter().filter_map(|view| Some(view.keyspace.as_ref()?.name.as_str()));
+        let missing = Vec::from_iter(names.filter(|name| !self.stored.manifest.has_keyspace(name)));
+        if missing.is_empty() {
+            return Ok(());
+        }
+        Err(source::missing_keyspaces_error(&self.stored, &missing, None))
+    }
+
+    /// Checks that `target` is empty, except for the keys that an earlier run has restored.
+    fn require_unused(&self, target: &RestoreTarget) -> Result<(), Failure> {
+        let Some(Comparison { changes, .. }) = &target.comparison else { return Ok(()) };
+        let in_use = [Change::Overwrite, Change::Delete, Change::Skip, Change::Unknown];
+        if in_use.iter().all(|change| changes.count(*change) == 0) {
+            return Ok(());
+        }
+        Err(source::foreign_backup_error(&self.stored, target.name()))
     }
 
     /// Checks that a key's absence from the backup proves that the key did not exist.
@@ -325,7 +363,8 @@ impl Restore<'_> {
             target: &target.destination,
             exists: target.exists,
             selection: &self.selection,
-            is_exact: self.is_exact,
+            // Only an exact comparison finds the keys that are not in the backup.
+            is_exact: self.is_exact || self.origin == Origin::Presumed,
         };
         let found =
             comparer.compare(self.read_selected_items(target), target.backup.key_count()).await?;
@@ -375,7 +414,8 @@ impl Restore<'_> {
             }
         }
         print_note(self.settings, "dry run: nothing was changed");
-        let mut exit = Exit::Ok;
+        let is_partial = targets.iter().any(|target| target.mappings.is_partial);
+        let mut exit = if is_partial { Exit::Partial } else { Exit::Ok };
         for failure in compared.filter_map(|(_, changes)| changes.first_failure.as_ref()) {
             failure.report(self.settings.error_format());
             exit = Exit::Partial;
@@ -420,12 +460,13 @@ impl Restore<'_> {
         details
     }
 
+    /// Returns the outcome for the values, and the outcome for the limits and Redis mappings.
     async fn write_values(
         &self,
         targets: &[RestoreTarget],
         counts: &mut LoadCounts,
-    ) -> Result<Exit, Failure> {
-        let mut exits = Vec::new();
+    ) -> Result<(Exit, Exit), Failure> {
+        let (mut exits, mut configuration) = (Vec::new(), Exit::Ok);
         for target in targets {
             if !target.exists {
                 keyspaces::create_keyspace(self.connection, &target.destination.keyspace).await?;
@@ -438,14 +479,18 @@ impl Restore<'_> {
                 .await?;
             exits.push(exit);
             if !target.exists {
-                limits::restore(&settings, self.connection, &target.backup.policy).await;
+                let limited =
+                    limits::restore(&settings, self.connection, &target.backup.policy).await;
+                configuration = configuration.max(limited);
             }
             // Mapping the databases last prevents Redis clients from using the keyspace during the load.
-            target.mappings.apply(self.settings, self.connection, exit == Exit::Ok).await;
+            let mapped =
+                target.mappings.apply(self.settings, self.connection, exit == Exit::Ok).await;
+            configuration = configuration.max(mapped);
         }
         let done = exits.iter().filter(|exit| **exit == Exit::Ok).count() as u64;
         exits.retain(|exit| *exit != Exit::Ok);
-        Ok(Exit::from_outcomes(done, &exits))
+        Ok((Exit::from_outcomes(done, &exits), configuration))
     }
 
     async fn delete_surplus(

@@ -4,7 +4,7 @@ use super::catalog::{BackupQuery, StoredBackup, warn_about_unfinished};
 use super::manifest::{CorruptFile, Coverage, DataFile};
 use super::records::corrupt_file_error;
 use super::storage::{describe_damage, run_blocking};
-use crate::args::{BackupCheck, BackupSelector};
+use crate::args::{VerifyArgs, VerifyCheck};
 use crate::config::Settings;
 use crate::error::Failure;
 use crate::exit::Exit;
@@ -33,17 +33,24 @@ pub(crate) struct VerifyReport {
     complete: bool,
 }
 
-pub(super) async fn run(settings: &Settings, selector: BackupSelector) -> Result<Exit, Failure> {
-    let catalog = super::open_catalog(settings, &selector.dir)?;
-    let query = BackupQuery::new(settings, selector.backup);
-    let stored = run_blocking(move || catalog.find(&query)).await?;
+pub(super) async fn run(settings: &Settings, args: VerifyArgs) -> Result<Exit, Failure> {
+    let catalog = super::open_catalog(settings, &args.which.dir)?;
+    let mut query = BackupQuery::new(settings, &args.which);
+    let profile_cluster = settings.cluster_id.clone();
+    let stored = run_blocking(move || {
+        if query.name.is_none() && !catalog.is_single_backup()? {
+            query.cluster_id = query.cluster_id.or(profile_cluster);
+        }
+        catalog.find(&query)
+    })
+    .await?;
     stored.skipped.iter().for_each(|id| warn_about_unfinished(settings, id));
     let mut damaged = find_corrupt_files(&stored).await?;
     let complete = stored.manifest.coverage() == Coverage::Complete;
     stored.warn_about_omitted_regions(settings);
-    let accepted = match selector.force {
-        Some(BackupCheck::Incomplete) => Ok(()),
-        Some(BackupCheck::Local) | None => stored.check_complete(Exit::NegativeResult, true, None),
+    let accepted = match args.force {
+        Some(VerifyCheck::Incomplete) => Ok(()),
+        None => stored.check_complete(Exit::NegativeResult, true, None),
     };
     let files = stored.manifest.files().count();
     let bytes = stored.manifest.file_bytes();

@@ -2,16 +2,18 @@
 //! them, so each warning includes the command that resolves the difference.
 
 use super::check_regions;
-use crate::advice::add_current_flags;
+use crate::advice::{add_current_flags, format_rerun_command};
 use crate::args::tunables::Tunables;
 use crate::commands::bulk::backup::manifest::KeyspaceSettings;
 use crate::config::DEFAULT_KEYSPACE;
 use crate::connection::views::count_nodes;
+use crate::error::Failure;
+use crate::exit::Exit;
 use crate::keyspace::{compression_name, conflicts_name, max_value_bytes, mode_name};
 use proto::region::{format_counts, scope_name};
 use proto::shell::quoted;
 use proto::ttl;
-use proto::v1::{ClusterView, Keyspace, Mode, Scope};
+use proto::v1::{ClusterView, Conflicts, Keyspace, Mode, Scope};
 
 /// The action that changes a setting.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,6 +44,45 @@ impl Setting {
                 value => value.unwrap_or("unset"),
             });
         format!("{} is {existing}, but {wanted} in the backup", self.flag)
+    }
+}
+
+/// Fails if `existing` does not give the guarantees of the backed-up keyspace, on which its
+/// applications rely. `selector` has the arguments that select the backup.
+pub(super) fn require_same_kind(
+    backup: &KeyspaceSettings,
+    existing: &Keyspace,
+    selector: &str,
+) -> Result<(), Failure> {
+    let name = &existing.name;
+    let wanted = backup.to_keyspace(name, u32::MAX)?;
+    let (kind, wanted_kind) = (describe_kind(existing), describe_kind(&wanted));
+    let (reason, remedy) = if kind != wanted_kind {
+        let settings = list_settings(existing, &build_wanted(backup, existing).unwrap_or(wanted));
+        let fixed = settings.iter().filter(|setting| setting.remedy == Remedy::Recreate);
+        let remedy = advise_recreating(name, &format_flags(fixed), backup, selector);
+        (format!("its kind is {kind}, but {wanted_kind} in the backup"), remedy)
+    } else if wanted.mode() == Mode::Strict && existing.mode() != Mode::Strict {
+        let reason = "its mode is sloppy, but strict in the backup".to_owned();
+        (reason, format_command("quorum set", &format!("--keyspace {name}"), "--mode strict"))
+    } else {
+        return Ok(());
+    };
+    let message = format!("keyspace {name} has different guarantees than the backed-up keyspace");
+    let rerun = format_rerun_command("--force=kind");
+    Err(Failure::new(Exit::Refused, "PLAN_REFUSED", message)
+        .why(reason)
+        .state("nothing was changed")
+        .advice(format!("{remedy}\n{rerun}")))
+}
+
+fn describe_kind(keyspace: &Keyspace) -> &'static str {
+    if keyspace.mode() == Mode::Linearizable {
+        "linearizable"
+    } else if keyspace.conflicts() == Conflicts::Newest {
+        "last-write-wins"
+    } else {
+        "siblings"
     }
 }
 

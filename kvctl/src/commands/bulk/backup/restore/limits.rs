@@ -6,19 +6,21 @@ use crate::commands::bulk::backup::manifest::KeyspaceSettings;
 use crate::commands::topology::propose::{apply_unattended, create_plan, retry_while_unsettled};
 use crate::config::Settings;
 use crate::connection::Connection;
+use crate::error::Failure;
+use crate::exit::Exit;
 use crate::output::print_note;
 use proto::v1::Change;
 use proto::v1::change::Change as ChangeKind;
 
-/// Sets the limits of the keyspace in `settings`. A failure does not stop the restore, but is printed
-/// even with `--quiet`.
+/// Sets the limits of the keyspace in `settings`. A failure does not stop the restore, but makes it
+/// partial.
 pub(super) async fn restore(
     settings: &Settings,
     connection: &Connection,
     backup: &KeyspaceSettings,
-) {
+) -> Exit {
     if backup.tunables == Tunables::default() {
-        return;
+        return Exit::Ok;
     }
     let name = &settings.keyspace;
     let flags = backup.tunables.format().into_iter();
@@ -32,13 +34,16 @@ pub(super) async fn restore(
         apply_unattended(connection, &create_plan(connection, vec![change.clone()]).await?).await
     };
     match retry_while_unsettled(connection, apply).await {
-        Ok(()) => print_note(settings, &format!("restored the limits: {flags}")),
+        Ok(()) => {
+            print_note(settings, &format!("restored the limits: {flags}"));
+            Exit::Ok
+        }
         Err(failure) => {
-            let warning = format!(
-                "warning: failed to restore the limits: {}; to set them, pass {flags} to `keyspaces set {name}`",
-                failure.summary()
-            );
-            print_note(&Settings { quiet: false, ..settings.clone() }, &warning);
+            let message = format!("failed to restore the limits of keyspace {name}");
+            Failure::new(Exit::Partial, "INCOMPLETE", message)
+                .why(failure.summary())
+                .advice(format!("kvctl keyspaces set {name} {flags}"))
+                .report(settings.error_format())
         }
     }
 }
