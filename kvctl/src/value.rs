@@ -127,7 +127,7 @@ fn format_type_label(sibling: &Sibling) -> String {
 /// Writes `bytes` to a user-specified path. The file is replaced atomically unless the path is a
 /// link, pipe or device.
 pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
-    proto::file::write(path, bytes, 0o666).map_err(|error| Failure::file(path, &error))
+    proto::file::write(path, bytes, 0o600).map_err(|error| Failure::file(path, &error))
 }
 
 async fn read_file(path: &Path) -> Result<Bytes, Failure> {

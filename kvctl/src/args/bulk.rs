@@ -19,13 +19,13 @@ gzip.
 
 FILE can also be a URL of the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss://
 for TLS. Strings are loaded with their TTLs. A linearizable keyspace also receives hashes, sets and
-sorted sets. Other keys are skipped and reported. The password can also be given in REDISCLI_AUTH.
+sorted sets. Other keys fail. The password can also be given in REDISCLI_AUTH.
 
 A line may set \"ttl\" (such as \"30m\", or \"0\" for no expiry) or \"expires_at_ms\". Without
 either, a line with a context never expires, and any other line gets the keyspace's default TTL.
 
 A key that already has the same value and expiry is not rewritten, so an interrupted load can be
-repeated. If a key occurs several times, the last line wins; only consecutive lines with the same
+repeated. A line fails if it repeats a key with another value; only consecutive lines with the same
 context are siblings. Failed keys are printed as JSONL on stdout, and the exit code is 12 if only
 some failed.
 
@@ -63,8 +63,8 @@ pub(crate) struct LoadArgs {
     /// Load FILE as ordinary JSON, even if it looks like an export from another store
     #[arg(long, conflicts_with_all = ["from", "tree"])]
     pub literal: bool,
-    /// Load every regular file under DIR, using the file's relative path as its key. Symbolic links
-    /// are not followed
+    /// Load every regular file under DIR, using the file's relative path as its key. DIR must not
+    /// contain symbolic links or special files
     #[arg(long, value_name = "DIR")]
     pub tree: Option<PathBuf>,
     /// Prefix to prepend to each key (requires --tree)
@@ -83,10 +83,41 @@ pub(crate) struct LoadArgs {
     /// are rejected
     #[arg(long)]
     pub cap_ttl: bool,
+    /// Load the input even if it fails the named checks
+    #[arg(long, value_enum, value_name = "CHECK", value_delimiter = ',')]
+    pub force: Vec<LoadCheck>,
     #[command(flatten)]
     pub integers: IntegerOptions,
     #[command(flatten)]
     pub quorum: WriteQuorum,
+}
+
+/// A check of `load` that `--force` can override.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum LoadCheck {
+    /// Accept an empty input
+    Empty,
+    /// Let a row replace an earlier row that has the same key
+    Repeats,
+    /// Skip symbolic links, special files, and Redis keys that the keyspace cannot store
+    Unsupported,
+    /// Load keys without their etcd lease or Consul session
+    Leases,
+    /// Load keys without their Consul flags
+    Flags,
+    /// Ignore the JSON fields that are not part of the dump format
+    UnknownFields,
+    /// Load only the keys of one node of a Redis Cluster
+    RedisCluster,
+}
+
+/// A check of `dump` that `--force` can override.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum DumpCheck {
+    /// Write values that expire, although a file does not record the expiry
+    Expiry,
+    /// Write Redis collections, although a file does not record the type
+    Type,
 }
 
 /// A store whose exports `load` can decode.
@@ -146,6 +177,16 @@ pub(crate) struct DumpArgs {
     /// removed
     #[arg(long, value_name = "DIR", conflicts_with = "hash")]
     pub tree: Option<PathBuf>,
+    /// Write files even for the keys that fail the named checks (requires --tree)
+    #[arg(
+        long,
+        value_enum,
+        value_name = "CHECK",
+        value_delimiter = ',',
+        requires = "tree",
+        conflicts_with = "hash"
+    )]
+    pub force: Vec<DumpCheck>,
     /// Print the SHA-256 digest and key of each value instead of its contents. The output is in
     /// token (key hash) order
     #[arg(long)]

@@ -122,7 +122,7 @@ fn repeated_load_is_idempotent() {
     // With many lines for a few keys loaded in parallel, the last line of each key wins.
     let line = |n: usize| format!("{{\"key\":\"n{}\",\"value\":\"{n}\"}}\n", n % 7);
     let lines: String = (0..500).map(line).collect();
-    load(lines.as_bytes(), "replace");
+    assert_exit(&run_kvctl_with_stdin(at, &["load", "-", "--force=repeats"], lines.as_bytes()), 0);
     for n in 493..500 {
         assert_eq!(as_utf8(&run_kvctl(at, &["get", &format!("n{}", n % 7)]).stdout), n.to_string());
     }
@@ -251,16 +251,6 @@ fn load_can_replace_key_at_sibling_limit() {
         let last = run_kvctl(at, &["get", "k", "--sibling", "newest"]).stdout;
         assert!(as_utf8(&last).starts_with(&format!("{round} ")), "{}", as_utf8(&last));
     }
-}
-
-#[test]
-fn load_warns_once_about_each_unknown_field() {
-    let node = StubNode::start(1);
-    let rows = br#"{"key":"a","value":"1","ttl_ms":5} {"key":"b","value":"2","ttl_ms":5}"#;
-    let load = run_kvctl_with_stdin(&node.address, &["load", "-"], rows);
-    assert_exit(&load, 0);
-    assert_eq!(as_utf8(&load.stderr).matches(r#"ignoring unknown field "ttl_ms""#).count(), 1);
-    assert_eq!(run_kvctl(&node.address, &["get", "b"]).stdout, b"2");
 }
 
 #[test]

@@ -93,8 +93,8 @@ fn assert_reports(output: &Output, exit: i32, expected: &str) {
 #[test]
 fn etcd_and_consul_exports_are_decoded() {
     let node = StubNode::start(1);
-    assert_reports(&load(&node, &["--from", "etcd", "-q"], ETCD), 0, "1 key had a lease");
-    assert_reports(&load(&node, &["--from", "consul", "-q"], CONSUL), 0, "1 key had Consul flags");
+    assert_exit(&load(&node, &["--from", "etcd", "--force=leases"], ETCD), 0);
+    assert_exit(&load(&node, &["--from", "consul", "--force=flags"], CONSUL), 0);
     assert_eq!(get(&node, "/a/b"), b"\xff\0");
     assert_eq!(get(&node, "empty"), b"");
     assert_eq!(get(&node, "app/port"), b"8080");
@@ -181,7 +181,11 @@ fn data_files_of_another_dynamodb_export_are_not_loaded() {
 #[test]
 fn one_key_is_reported_in_the_singular() {
     let node = StubNode::start(1);
-    assert_reports(&load(&node, &["--from", "consul"], CONSUL), 0, "loaded 1 key, ");
+    assert_reports(
+        &load(&node, &["--from", "consul", "--force=flags"], CONSUL),
+        0,
+        "loaded 1 key, ",
+    );
     assert_reports(&run_kvctl(&node.address, &["dump"]), 0, "dumped 1 key, ");
 }
 
@@ -217,7 +221,7 @@ fn exports_require_from_or_literal() {
     }
     assert!(run_kvctl(&node.address, &["dump"]).stdout.is_empty());
 
-    assert_exit(&load(&node, &["--literal"], CONSUL), 0);
+    assert_exit(&load(&node, &["--literal", "--force=unknown-fields"], CONSUL), 0);
     assert_eq!(get(&node, "app/port"), b"ODA4MA==");
 }
 
@@ -240,8 +244,9 @@ fn incomplete_or_mismatched_exports_fail() {
 fn rows_that_repeat_a_key_are_counted() {
     let (node, report) = (StubNode::start(1), tempfile::NamedTempFile::new().unwrap());
     let flags = ["-q", "--key", "id", "--value", "n", "--report", report.path().to_str().unwrap()];
-    let output = load(&node, &flags, "id,n\na,1\nb,2\na,3\na,4\n");
-    assert_reports(&output, 0, "2 rows repeated the key of an earlier row, such as a");
+    let output =
+        load(&node, &[&flags[..], &["--force=repeats"]].concat(), "id,n\na,1\nb,2\na,3\na,4\n");
+    assert_exit(&output, 0);
     assert_eq!(parse_json(&std::fs::read(&report).unwrap())["data"]["repeated"], 2);
     assert_eq!(get(&node, "a"), b"4");
 }

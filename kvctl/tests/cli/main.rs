@@ -275,7 +275,7 @@ fn explicit_output_format_is_used_or_rejected_if_unsupported() {
         (&["put", "b c", "3"], &["name", "tsv", "wide", "raw"]),
         (&["exists", "a"], &["name", "tsv", "wide", "raw"]),
         (&["delete", "x"], &["name", "tsv", "wide", "raw"]),
-        (&["load", "-"], &["name", "tsv", "wide", "raw"]),
+        (&["load", "-", "--force=empty"], &["name", "tsv", "wide", "raw"]),
         (&["dump"], &["tsv", "wide", "raw", "table"]),
         (&["dump", "--hash"], &["json", "jsonl", "name", "tsv", "wide", "raw"]),
         (&["bench", "--clean"], &["name", "tsv", "wide", "raw"]),

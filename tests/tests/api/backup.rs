@@ -1,6 +1,7 @@
 //! Tests for backup, restore, dump and load on real clusters.
 
 mod coverage;
+mod inputs;
 mod proxy;
 mod prune;
 mod redis;
@@ -289,7 +290,7 @@ fn restore_and_load_preserve_the_expiry_of_each_value() {
     // Only the expiry differs from the backup.
     run_kvctl_ok(&cluster, "-k source touch permanent --ttl 5m");
     run_kvctl_ok(&cluster, "-k source touch default --ttl 0");
-    run_kvctl_ok(&cluster, &format!("backup restore {at} --yes"));
+    run_kvctl_ok(&cluster, &format!("backup restore {at} -k source --yes"));
     assert_preserved("source");
 }
 
@@ -418,14 +419,14 @@ fn restored_counter_keeps_its_sum_and_expiry_and_accepts_increments() {
     run_kvctl_ok(&cluster, "keyspaces create locks --mode linearizable");
     for keyspace in ["default", "copy", "locks"] {
         let add = format!("incr hits -k {keyspace} --ttl 9h");
-        run_kvctl_ok(&cluster, &format!("{restore} --into {keyspace}"));
+        run_kvctl_ok(&cluster, &format!("{restore} --into {keyspace} --force=kind"));
         assert_eq!([(); 2].map(|()| run_kvctl_ok(&cluster, &add)), ["31\n", "32\n"], "{keyspace}");
         assert_exit_code(&run_load(&cluster, &format!("-k {keyspace}"), &dump), 0);
         assert_eq!(run_kvctl_ok(&cluster, &add), "31\n", "{keyspace}");
         assert_stored_values(&cluster, keyspace, "hits", &[("31", expiry)]);
     }
     run_kvctl_ok(&cluster, "keyspaces create lww --conflicts newest");
-    run_kvctl_ok(&cluster, &format!("{restore} --into lww"));
+    run_kvctl_ok(&cluster, &format!("{restore} --into lww --force=kind"));
     assert_stored_values(&cluster, "lww", "hits", &[("30", expiry)]);
 }
 
@@ -561,15 +562,6 @@ fn invalid_quorum_options_are_rejected_before_anything_is_written() {
     }
     assert_eq!(read_stored_values(&cluster, "locks", "k0"), []);
     assert_stored_values(&cluster, "default", "k", &[("new", 0)]);
-}
-
-#[test]
-fn dump_to_directory_tree_warns_that_expiry_is_not_recorded() {
-    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
-    run_kvctl_ok(&cluster, "put k v --ttl 1h");
-    let dump = run_kvctl(&cluster, &format!("dump --tree {}", dir.path().display()));
-    assert_exit_code(&dump, 0);
-    assert_contains(&dump.stderr, "does not record the expiry of 1 values");
 }
 
 #[test]

@@ -336,7 +336,7 @@ fn batches_and_loads_are_as_available_as_single_requests() {
     assert_exit_code(&load(&keys[..1], &["--on-conflict", "skip"]), 5);
     assert_exit_code(&load(&keys[..1], &["--strict"]), 5);
     let loaded = load(&keys, &[]);
-    assert_exit_code(&loaded, 0);
+    assert_exit_code(&loaded, 12);
     assert!(to_string_lossy(&loaded.stderr).contains("none of their replicas could be read"));
     let batch = unpack_get_results(send_get_batch(&cluster, via, &keys));
     assert!(

@@ -1,7 +1,7 @@
 //! `dump`: exports a keyspace as JSON, files, hashes or key names.
 
-use crate::args::DumpArgs;
 use crate::args::format::Format;
+use crate::args::{DumpArgs, DumpCheck};
 use crate::commands::bulk::gaps::describe_gaps;
 use crate::commands::bulk::{sources, tree};
 use crate::commands::cluster::ring::fetch_layout;
@@ -14,7 +14,7 @@ use crate::name_guard::NameGuard;
 use crate::output::progress::{Progress, ProgressTotals};
 use crate::{context, key, output, value};
 use bytes::Bytes;
-use proto::v1::{ScanItem, Scope};
+use proto::v1::{ScanItem, Scope, Sibling};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -38,11 +38,6 @@ struct Dumper<'a> {
     args: &'a DumpArgs,
     prefix: Bytes,
     tally: ProgressTotals,
-    /// Number of values with a TTL that were exported as individual files. The file output format
-    /// does not preserve expiry times.
-    expiring_files: u64,
-    /// Number of collections that were exported as files, which a load reads as strings.
-    collection_files: u64,
     names: NameGuard,
 }
 
@@ -58,8 +53,6 @@ pub(crate) async fn run(
         args: &args,
         prefix: key::parse_prefix(args.prefix.clone()),
         tally: ProgressTotals::default(),
-        expiring_files: 0,
-        collection_files: 0,
         names: NameGuard::default(),
     };
     let pages = FullScan::new(connection);
@@ -94,7 +87,7 @@ async fn prepare_scan(
     settings: &Settings,
     connection: &Connection,
 ) -> Result<Option<Failure>, Failure> {
-    let view = connection.fetch_metadata().await?;
+    let view = connection.fetch_overview().await?;
     let layout = fetch_layout(connection).await?;
     let mut keyspaces = view.keyspaces.clone();
     keyspaces.retain(|it| it.keyspace.as_ref().is_some_and(|it| it.name == settings.keyspace));
@@ -107,6 +100,13 @@ async fn prepare_scan(
     if let Some(region) = source.local_region {
         let warning = format!("warning: the dump omits writes that have not reached {region}");
         output::print_note(settings, &warning);
+    }
+    if view.keys_may_be_missing {
+        let failure =
+            Failure::new(Exit::Partial, "INCOMPLETE", "the dump may be missing keys or values")
+                .why("the cluster reports that keys may be missing after a data loss")
+                .advice("kvctl status");
+        return Ok(Some(failure));
     }
     let why = describe_gaps(&source.gaps);
     Ok((!source.gaps.is_empty()).then(|| incomplete_error("dump", source.gaps).why(why)))
@@ -160,10 +160,9 @@ impl Dumper<'_> {
                 )
                 .state("no file was written for this key"));
             };
+            self.check_file(&item.key, only)?;
             let relative_path = item.key.strip_prefix(self.prefix.as_ref()).unwrap_or(&item.key);
             tree::write_file(folder, relative_path, &only.value, &mut self.names)?;
-            self.expiring_files += u64::from(only.expires_at_ms > 0);
-            self.collection_files += u64::from(only.stored_type().is_collection());
         }
         for sibling in &item.siblings {
             let bytes = sibling.value.len() as u64;
@@ -189,6 +188,23 @@ impl Dumper<'_> {
         Ok(())
     }
 
+    /// Fails if a file would lose part of the value's meaning, unless the user accepts that.
+    fn check_file(&self, key: &[u8], value: &Sibling) -> Result<(), Failure> {
+        let is_checked = |check| !self.args.force.contains(&check);
+        let property = if value.expires_at_ms > 0 && is_checked(DumpCheck::Expiry) {
+            "expiry"
+        } else if value.stored_type().is_collection() && is_checked(DumpCheck::Type) {
+            "type"
+        } else {
+            return Ok(());
+        };
+        let message =
+            format!("a file cannot record the {property} of {}", key::to_display_string(key));
+        Err(Failure::new(Exit::Refused, "INCOMPLETE", message)
+            .state("no file was written for this key")
+            .advice(format!("omit --tree, or add --force={property} to write only the value")))
+    }
+
     /// Returns the output format specified with `-o` on the command line. Dumps ignore the
     /// configured default format.
     fn explicit_format(&self) -> Option<Format> {
@@ -204,18 +220,6 @@ impl Dumper<'_> {
             proto::format::size(bytes)
         );
         output::print_note(self.settings, &text);
-        if self.expiring_files > 0 {
-            let count = self.expiring_files;
-            let warning = format!("warning: --tree does not record the expiry of {count} values");
-            output::print_note(self.settings, &warning);
-        }
-        if self.collection_files > 0 {
-            let count = proto::format::counted(self.collection_files, "Redis collection");
-            output::print_note(
-                self.settings,
-                &format!("warning: --tree does not record the type of {count}"),
-            );
-        }
         let is_complete = incomplete.is_none();
         if let Some(failure) = incomplete {
             failure.report(self.settings.error_format());

@@ -24,7 +24,7 @@ mod target;
 mod unsettled;
 mod writer;
 
-use crate::args::{ExportFormat, LoadArgs};
+use crate::args::{ExportFormat, LoadArgs, LoadCheck, OnConflict};
 use crate::config::Settings;
 use crate::confirm::confirm_if_protected;
 use crate::connection::Connection;
@@ -34,6 +34,7 @@ use crate::output::progress::Progress;
 use batcher::Batcher;
 use loader::Loader;
 use reader::spawn_reader;
+use repeats::RejectedRepeats;
 use std::sync::Arc;
 use writer::KeyWriter;
 
@@ -68,19 +69,27 @@ async fn open_and_load(
     let asked = Arc::clone(&args);
     let omissions = redis::Omissions::default();
     let reported = omissions.clone();
-    let dropped = export::DroppedMetadata::default();
-    let counted = dropped.clone();
     let opened = tokio::task::spawn_blocking(move || {
-        redis::open_source(&asked, reported).unwrap_or_else(|| source::open_source(&asked, counted))
+        redis::open_source(&asked, reported).unwrap_or_else(|| source::open_source(&asked))
     })
     .await;
-    let mut source = opened.map_err(|error| Failure::internal(error.to_string())).flatten()?;
+    let mut source = match opened.map_err(|error| Failure::internal(error.to_string())).flatten() {
+        Err(failure)
+            if failure.code() == input::EMPTY && args.force.contains(&LoadCheck::Empty) =>
+        {
+            Source { items: Box::new(std::iter::empty()), total: None }
+        }
+        opened => opened?,
+    };
     omissions.adapt_to_target(connection, &settings.keyspace).await?;
+    if !args.force.contains(&LoadCheck::UnknownFields) {
+        source.items = Box::new(source.items.map(|item| item.map(source::reject_unknown_fields)));
+    }
 
     let repeats = repeats::Repeats::default();
     // A tree has no repeats, and those of a Redis scan are harmless.
     if args.tree.is_none() && !omissions.is_redis_source() {
-        source.items = repeats.track(source.items, args.from == Some(ExportFormat::Dynamodb));
+        source.items = repeats.track(source.items, select_rejected_repeats(&args));
     }
 
     let options = LoadOptions {
@@ -93,12 +102,23 @@ async fn open_and_load(
     };
     let exit = load_source(settings, connection, &options, source, counts).await;
 
-    repeats.report(counts);
+    let late_repeats = repeats.finish(counts).await;
     omissions.print(settings);
-    if let Some(format) = args.from {
-        dropped.print(format);
+    let exit = exit?;
+    late_repeats.map(|()| exit)
+}
+
+fn select_rejected_repeats(args: &LoadArgs) -> RejectedRepeats {
+    if args.force.contains(&LoadCheck::Repeats) {
+        RejectedRepeats::None
+    } else if args.from == Some(ExportFormat::Dynamodb) {
+        RejectedRepeats::All
+    } else if args.on_conflict == OnConflict::Sibling {
+        // Both rows are stored, or the later one fails because the keyspace has no siblings.
+        RejectedRepeats::None
+    } else {
+        RejectedRepeats::WithOtherValue
     }
-    exit
 }
 
 /// Writes all items from a source to the cluster, adds their outcomes to `counts` and returns the

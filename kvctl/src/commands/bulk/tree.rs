@@ -3,10 +3,14 @@
 use crate::error::Failure;
 use crate::name_guard::NameGuard;
 use std::ffi::OsStr;
-use std::fs;
+use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Component, Path, PathBuf};
+
+/// Only the owner may list a new directory, because its entries are named after keys.
+const DIRECTORY_MODE: u32 = 0o700;
 
 /// A regular file in a directory tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,10 +21,10 @@ pub(crate) struct TreeFile {
     pub length: u64,
 }
 
-/// Returns every regular file under `folder`, sorted by path. Symbolic links are not followed,
-/// because they could escape the tree or form cycles.
-pub(crate) fn list_files(folder: &Path) -> Result<Vec<TreeFile>, Failure> {
-    let mut found = Vec::new();
+/// Returns every regular file under `folder`, and the paths of the symbolic links and special
+/// files, both sorted. Links are not followed, because they could escape the tree or form cycles.
+pub(crate) fn list_files(folder: &Path) -> Result<(Vec<TreeFile>, Vec<PathBuf>), Failure> {
+    let (mut found, mut others) = (Vec::new(), Vec::new());
     let mut folders = vec![folder.to_owned()];
     while let Some(inside) = folders.pop() {
         let failed = |error: io::Error| Failure::file(&inside, &error);
@@ -37,11 +41,14 @@ pub(crate) fn list_files(folder: &Path) -> Result<Vec<TreeFile>, Failure> {
                     length: entry.metadata().map_err(failed)?.len(),
                     path,
                 });
+            } else {
+                others.push(entry.path());
             }
         }
     }
     found.sort_by(|a, b| a.relative_path.cmp(&b.relative_path));
-    Ok(found)
+    others.sort();
+    Ok((found, others))
 }
 
 /// Writes a file at the given relative path under `folder`, creating parent directories as needed.
@@ -98,7 +105,12 @@ fn create_parent_dirs(
     names: &mut NameGuard,
 ) -> Result<(), Failure> {
     let mut path = folder.to_owned();
-    fs::create_dir_all(&path).map_err(|error| Failure::file(&path, &error))?;
+    let mut builder = DirBuilder::new();
+    builder
+        .mode(DIRECTORY_MODE)
+        .recursive(true)
+        .create(&path)
+        .map_err(|error| Failure::file(&path, &error))?;
     for component in relative.parent().into_iter().flat_map(Path::components) {
         path.push(component);
         match fs::symlink_metadata(&path) {
@@ -108,7 +120,10 @@ fn create_parent_dirs(
                 return Err(Failure::file(&path, &error));
             }
             Err(_) => {
-                fs::create_dir(&path).map_err(|error| Failure::file(&path, &error))?;
+                builder
+                    .recursive(false)
+                    .create(&path)
+                    .map_err(|error| Failure::file(&path, &error))?;
                 names.record(&path);
             }
         }
@@ -131,11 +146,10 @@ mod tests {
         write_file(folder.path(), b"a", b"").unwrap();
         write_file(folder.path(), b"b/\xff", b"22").unwrap();
         std::os::unix::fs::symlink("/etc", folder.path().join("link")).unwrap();
-        let found: Vec<_> = list_files(folder.path())
-            .unwrap()
-            .into_iter()
-            .map(|file| (file.relative_path, file.length))
-            .collect();
+        let (files, others) = list_files(folder.path()).unwrap();
+        assert_eq!(others, [folder.path().join("link")]);
+        let found: Vec<_> =
+            files.into_iter().map(|file| (file.relative_path, file.length)).collect();
         assert_eq!(found, [(b"a".to_vec(), 0), (b"b/c".to_vec(), 1), (b"b/\xff".to_vec(), 2)]);
     }
 

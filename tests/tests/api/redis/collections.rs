@@ -31,7 +31,7 @@ fn types_survive_import_dump_load_and_restore() {
     populate(&mut source);
     source.check(&format!("HSET huge f {}", "x".repeat(2 << 20)), "1");
     let output = run(cluster.kvctl(&["load", "-k", "db0", &format!("redis://{}", redis.address)]));
-    assert_exit_code(&output, 0);
+    assert_exit_code(&output, 12);
     assert!(to_string_lossy(&output.stderr).contains("1 hash above the size limits"), "{output:?}");
     let mut client = RedisClient::select(&cluster.nodes[0], 0);
     check_contents(&mut client);

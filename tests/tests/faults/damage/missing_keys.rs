@@ -24,6 +24,7 @@ fn missing_keys_make_backups_incomplete_and_outlast_the_damaged_node() {
     let backups = cluster.dir().join("backups").display().to_string();
     assert_eq!(run(cluster.kvctl(&["backup", "create", &backups])).status.code(), Some(12));
     assert_eq!(run(cluster.kvctl(&["backup", "verify", &backups])).status.code(), Some(11));
+    assert_eq!(run(cluster.kvctl(&["dump", "-k", "data"])).status.code(), Some(12));
 
     let mut replacement = Node::new(cluster.dir(), "n4");
     replacement.start();

@@ -7,7 +7,7 @@ pub(super) const TOLERANCE_MS: u64 = 2_000;
 
 /// The expiry of a value, as specified in the load input. Values of the same variant are ordered
 /// from earliest to latest expiry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Hash, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Expiry {
     /// The value expires at this time, in Unix milliseconds.
     At(u64),

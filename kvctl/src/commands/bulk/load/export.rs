@@ -4,13 +4,13 @@ mod dynamodb;
 mod manifest;
 mod records;
 
-use super::input::{decode_input, open_input};
+use super::input::{EMPTY, decode_input, empty_input_error, open_input};
 use super::item::{ItemValues, Items, LoadItem, SourcePosition};
 use super::json::ObjectText;
-use crate::args::{ExportFormat, LoadArgs};
+use crate::args::{ExportFormat, LoadArgs, LoadCheck};
 use crate::encoding::from_base64;
 use crate::error::Failure;
-use crate::{key, output};
+use crate::key;
 use bytes::Bytes;
 use dynamodb::KeySchema;
 use proto::format::counted;
@@ -28,48 +28,33 @@ const KEYS_WITHOUT_VALUE_MAX: usize = 10_000;
 /// The fields of a JSON object, with their values unparsed.
 type Fields<'a> = BTreeMap<String, &'a RawValue>;
 
-/// Counts what an export could not carry over, shared between the reader thread and the command.
-#[derive(Clone, Default)]
-pub(super) struct DroppedMetadata(Arc<RecordCounts>);
-
+/// Counts the decoded records, so that an export without values can be detected.
 #[derive(Default)]
 struct RecordCounts {
     decoded: AtomicU64,
     with_value: AtomicU64,
-    /// The records that had an etcd lease or Consul flags, neither of which can be imported.
-    with_metadata: AtomicU64,
 }
 
-impl DroppedMetadata {
+impl RecordCounts {
     fn record(&self, entry: &Entry) {
-        self.0.decoded.fetch_add(1, Ordering::Relaxed);
-        self.0.with_value.fetch_add(u64::from(entry.has_value), Ordering::Relaxed);
-        self.0.with_metadata.fetch_add(u64::from(entry.has_metadata), Ordering::Relaxed);
+        self.decoded.fetch_add(1, Ordering::Relaxed);
+        self.with_value.fetch_add(u64::from(entry.has_value), Ordering::Relaxed);
     }
 
     fn has_only_keys(&self) -> bool {
-        self.0.decoded.load(Ordering::Relaxed) > 0 && self.0.with_value.load(Ordering::Relaxed) == 0
-    }
-
-    pub(super) fn print(&self, format: ExportFormat) {
-        let count = self.0.with_metadata.load(Ordering::Relaxed);
-        if count == 0 {
-            return;
-        }
-        let keys = counted(count, "key");
-        output::warn_incomplete(&if format == ExportFormat::Etcd {
-            format!(
-                "warning: {keys} had a lease, whose TTL is not in the export; such keys get the \
-                 keyspace's default TTL, or never expire if it has none"
-            )
-        } else {
-            format!("warning: {keys} had Consul flags, which kvd does not store")
-        });
+        self.decoded.load(Ordering::Relaxed) > 0 && self.with_value.load(Ordering::Relaxed) == 0
     }
 }
 
+/// The state that the files of one export share.
+struct Export {
+    format: ExportFormat,
+    decoder: Decoder,
+    force: Vec<LoadCheck>,
+    counts: RecordCounts,
+}
+
 /// Converts the records of one export format to keys and values.
-#[derive(Clone)]
 enum Decoder {
     Etcd,
     Consul,
@@ -81,7 +66,9 @@ struct Entry {
     value: Result<Vec<u8>, Failure>,
     /// Whether the record has a value field. etcd omits it for an empty value, and with `--keys-only`.
     has_value: bool,
-    has_metadata: bool,
+    /// Whether an etcd lease or a Consul session controls the lifetime of the key.
+    has_lease: bool,
+    has_flags: bool,
 }
 
 /// An element of `kvs` in the output of `etcdctl get -w json`, which omits empty fields.
@@ -104,6 +91,9 @@ struct ConsulRecord {
     key: String,
     #[serde(alias = "Flags")]
     flags: u64,
+    /// The session that holds the key's lock. Only the HTTP API returns it.
+    #[serde(alias = "Session")]
+    session: Option<String>,
     /// The HTTP API returns null for an empty value. `deserialize_with` keeps the field required.
     #[serde(alias = "Value", deserialize_with = "Option::deserialize")]
     value: Option<String>,
@@ -115,23 +105,22 @@ impl ConsulRecord {
     }
 }
 
-pub(super) fn open_items(
-    args: &LoadArgs,
-    format: ExportFormat,
-    dropped: DroppedMetadata,
-) -> Result<Items, Failure> {
-    let decoder = Decoder::new(args, format)?;
+pub(super) fn open_items(args: &LoadArgs, format: ExportFormat) -> Result<Items, Failure> {
+    let (decoder, force) = (Decoder::new(args, format)?, args.force.clone());
+    let export = Arc::new(Export { format, decoder, force, counts: RecordCounts::default() });
     let path = args.file.as_deref().unwrap_or(Path::new("-"));
     if format == ExportFormat::Etcd {
-        return reject_if_keys_only(read_file(path, format, decoder, dropped.clone())?, &dropped);
+        return reject_if_keys_only(read_file(path, Arc::clone(&export))?, &export.counts);
     }
     if format != ExportFormat::Dynamodb || !path.is_dir() {
-        return read_file(path, format, decoder, dropped);
+        return read_file(path, export);
     }
 
     let items = manifest::list_verified_files(path)?.into_iter().flat_map(move |path| {
-        let items = read_file(&path, format, decoder.clone(), dropped.clone())
-            .unwrap_or_else(|failure| Box::new(std::iter::once(Err(failure))));
+        // DynamoDB writes an empty file for an empty partition, which the manifest has confirmed.
+        let items = read_file(&path, Arc::clone(&export)).unwrap_or_else(|failure| {
+            Box::new((failure.code() != EMPTY).then_some(Err(failure)).into_iter())
+        });
         items
             .map(move |item| Ok(LoadItem { position: SourcePosition::File(path.clone()), ..item? }))
     });
@@ -140,7 +129,7 @@ pub(super) fn open_items(
 
 /// Reads ahead to the first value of an etcd export. An export without values would overwrite existing
 /// keys with empty values.
-fn reject_if_keys_only(mut items: Items, counts: &DroppedMetadata) -> Result<Items, Failure> {
+fn reject_if_keys_only(mut items: Items, counts: &RecordCounts) -> Result<Items, Failure> {
     let mut leading = Vec::new();
     for item in items.by_ref().take(KEYS_WITHOUT_VALUE_MAX) {
         leading.push(item);
@@ -160,44 +149,31 @@ fn reject_if_keys_only(mut items: Items, counts: &DroppedMetadata) -> Result<Ite
     Ok(Box::new(leading.into_iter().chain(items)))
 }
 
-fn read_file(
-    path: &Path,
-    format: ExportFormat,
-    decoder: Decoder,
-    dropped: DroppedMetadata,
-) -> Result<Items, Failure> {
+fn read_file(path: &Path, export: Arc<Export>) -> Result<Items, Failure> {
     let input = open_input(path)?;
     let text = decode_input(&input.name, input.reader)?;
-    let mut records = RecordReader::new(text.reader, format);
+    let mut records = RecordReader::new(text.reader, export.format);
+    if records.is_at_end().map_err(|error| Failure::usage(format!("{}: {error}", input.name)))? {
+        return Err(empty_input_error(&input.name));
+    }
     Ok(Box::new(std::iter::from_fn(move || {
         let record = records.next().map_err(|error| {
             Failure::usage(format!("{}: line {}: {error}", input.name, records.line()))
                 .state("only the records before this point were loaded")
-                .advice(format!("load {}", describe_complete_input(format)))
+                .advice(format!("load {}", describe_complete_input(export.format)))
         });
-        record.map(|record| Some(decoder.make_item(&record?, &dropped))).transpose()
+        record.map(|record| Some(export.make_item(&record?))).transpose()
     })))
 }
 
-impl Decoder {
-    fn new(args: &LoadArgs, format: ExportFormat) -> Result<Self, Failure> {
-        match format {
-            ExportFormat::Dynamodb => KeySchema::new(args).map(Self::Dynamodb),
-            _ if args.key.is_some() => {
-                Err(Failure::usage("--key, --sort-key and --value do not apply to etcd or Consul")
-                    .why("their exports already consist of keys and values")
-                    .state("nothing was loaded"))
-            }
-            ExportFormat::Etcd => Ok(Self::Etcd),
-            ExportFormat::Consul => Ok(Self::Consul),
-        }
-    }
-
-    fn make_item(&self, record: &ObjectText, dropped: &DroppedMetadata) -> LoadItem {
-        let (key, value) = match self.decode(&record.text) {
+impl Export {
+    fn make_item(&self, record: &ObjectText) -> LoadItem {
+        let (key, value) = match self.decoder.decode(&record.text) {
             Ok(entry) => {
-                dropped.record(&entry);
-                (Bytes::from(entry.key.clone()), key::validate(entry.key).and(entry.value))
+                self.counts.record(&entry);
+                let checked = self.check_metadata(&entry);
+                let key = Bytes::from(entry.key.clone());
+                (key, key::validate(entry.key).and(checked).and(entry.value))
             }
             Err(failure) => (Bytes::new(), Err(failure)),
         };
@@ -214,13 +190,44 @@ impl Decoder {
         }
     }
 
+    /// Fails if the entry has metadata that kvd cannot store, unless the user accepts its loss.
+    fn check_metadata(&self, entry: &Entry) -> Result<(), Failure> {
+        let failure = if entry.has_lease && !self.force.contains(&LoadCheck::Leases) {
+            let holder = if self.format == ExportFormat::Etcd { "a lease" } else { "a session" };
+            Failure::usage(format!("the key has {holder}, which kvd cannot import"))
+                .why("the export does not contain its TTL, so a lock or registration would outlive its holder")
+                .advice("add --force=leases to store such keys with the keyspace's default TTL, if any")
+        } else if entry.has_flags && !self.force.contains(&LoadCheck::Flags) {
+            Failure::usage("the key has Consul flags, which kvd does not store")
+                .advice("add --force=flags to store such keys without their flags")
+        } else {
+            return Ok(());
+        };
+        Err(failure.state("the key was not changed"))
+    }
+}
+
+impl Decoder {
+    fn new(args: &LoadArgs, format: ExportFormat) -> Result<Self, Failure> {
+        match format {
+            ExportFormat::Dynamodb => KeySchema::new(args).map(Self::Dynamodb),
+            _ if args.key.is_some() => {
+                Err(Failure::usage("--key, --sort-key and --value do not apply to etcd or Consul")
+                    .why("their exports already consist of keys and values")
+                    .state("nothing was loaded"))
+            }
+            ExportFormat::Etcd => Ok(Self::Etcd),
+            ExportFormat::Consul => Ok(Self::Consul),
+        }
+    }
+
     fn decode(&self, text: &[u8]) -> Result<Entry, Failure> {
         match self {
             Self::Etcd => {
                 let EtcdRecord { key, value, lease, .. } = parse_record(text, ExportFormat::Etcd)?;
                 let (key, has_value) = (from_base64(&key)?, value.is_some());
                 let value = from_base64(&value.unwrap_or_default());
-                Ok(Entry { key, value, has_value, has_metadata: lease != 0 })
+                Ok(Entry { key, value, has_value, has_lease: lease != 0, has_flags: false })
             }
             Self::Consul => {
                 let record: ConsulRecord = parse_record(text, ExportFormat::Consul)?;
@@ -229,13 +236,14 @@ impl Decoder {
                     key: record.key.into(),
                     value,
                     has_value: true,
-                    has_metadata: record.flags != 0,
+                    has_lease: record.session.is_some_and(|session| !session.is_empty()),
+                    has_flags: record.flags != 0,
                 })
             }
             Self::Dynamodb(schema) => {
                 let item = parse_record(text, ExportFormat::Dynamodb)?;
                 let (key, value) = (schema.build_key(&item)?, schema.build_value(&item));
-                Ok(Entry { key, value, has_value: true, has_metadata: false })
+                Ok(Entry { key, value, has_value: true, has_lease: false, has_flags: false })
             }
         }
     }

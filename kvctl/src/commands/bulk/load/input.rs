@@ -1,6 +1,7 @@
 //! Opens and decompresses the files that `load` reads.
 
 use crate::error::Failure;
+use crate::exit::Exit;
 use crate::text::{DecodedText, decode_source};
 use flate2::read::MultiGzDecoder;
 use std::fs::File;
@@ -8,6 +9,9 @@ use std::io::{self, Cursor, Read};
 use std::path::Path;
 
 pub(super) const STDIN: &str = "standard input";
+
+/// The code of the error for an empty input.
+pub(super) const EMPTY: &str = "INPUT_EMPTY";
 
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 
@@ -34,6 +38,13 @@ pub(super) fn open_input(path: &Path) -> Result<Input, Failure> {
     // A pipe has no meaningful size.
     let length = metadata.is_file().then_some(metadata.len());
     Ok(Input { name, reader: Box::new(file), length })
+}
+
+pub(super) fn empty_input_error(name: &str) -> Failure {
+    Failure::new(Exit::Usage, EMPTY, format!("{name} is empty"))
+        .why("the command that should have produced it may have failed")
+        .state("nothing was loaded")
+        .advice("if there are really no keys to load, add --force=empty")
 }
 
 /// Converts an input to UTF-8, after decompressing it if it is in gzip format.

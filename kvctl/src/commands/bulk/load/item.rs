@@ -38,7 +38,7 @@ pub(crate) enum ItemValues {
     InMemory(Vec<LoadValue>),
     File(TreeFile),
     Invalid(Failure),
-    /// A Redis value that the keyspace cannot store.
+    /// A Redis value that the keyspace cannot store, and that the user has chosen to skip.
     Unsupported,
 }
 

@@ -8,6 +8,7 @@ use super::reader::BudgetedItem;
 use super::report::LoadCounts;
 use super::target::TargetKeyspace;
 use super::writer::{KeyWriter, UNBATCHED_MAX};
+use crate::args::OnConflict;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -16,7 +17,6 @@ use crate::output::progress::{Progress, ProgressTotals};
 use crate::{key, output};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use std::collections::BTreeSet;
 use tokio::sync::mpsc;
 
 /// Default number of keys in flight for each node that receives batches, which is enough to fill a
@@ -29,9 +29,6 @@ const PARALLEL_MAX: usize = 32 * 1024;
 /// Maximum number of items that may be queued while waiting for an earlier write to the same key.
 /// Reading from the source pauses when this limit is reached.
 const WAITING_MAX: usize = 1024;
-
-/// Maximum number of distinct unknown JSON fields for which `kvctl load` prints a warning.
-const UNKNOWN_FIELDS_MAX: usize = 16;
 
 pub(super) struct Loader<'a> {
     pub settings: &'a Settings,
@@ -51,7 +48,6 @@ impl Loader<'_> {
         let parallel = self.options.parallel.unwrap_or_else(|| self.default_parallelism());
         let (mut queues, mut loading) = (KeyQueues::default(), FuturesUnordered::new());
         let (mut totals, mut stopped, mut at_end) = (LoadTotals::default(), None, false);
-        let mut reported_fields = BTreeSet::new();
         let mut checks_padding = self.options.warns_about_padded_keys;
         loop {
             let has_capacity = !at_end && loading.len() < parallel && queues.waiting < WAITING_MAX;
@@ -62,7 +58,6 @@ impl Loader<'_> {
                         at_end = true;
                     }
                     Some(Ok(next)) => {
-                        self.warn_about_unknown_fields(&next.item, &mut reported_fields, &progress);
                         checks_padding = checks_padding && !self.warn_if_padded(&next.item, &progress);
                         let first = queues.start_or_enqueue(next.item.key.clone(), next);
                         loading.extend(first.map(|item| self.writer.load_item(item)));
@@ -110,22 +105,6 @@ impl Loader<'_> {
         (PARALLEL_PER_NODE * nodes.unwrap_or(1)).clamp(PARALLEL_PER_NODE, PARALLEL_MAX)
     }
 
-    /// Prints one warning for each distinct unknown JSON field. Unknown fields are ignored, so the
-    /// warning helps the user notice a misspelled field name.
-    fn warn_about_unknown_fields(
-        &self,
-        item: &LoadItem,
-        reported: &mut BTreeSet<String>,
-        progress: &Progress,
-    ) {
-        for name in &item.unknown_fields {
-            if reported.len() < UNKNOWN_FIELDS_MAX && reported.insert(name.clone()) {
-                let warning = format!("warning: ignoring unknown field {name:?}");
-                progress.suspend(|| output::print_note(self.settings, &warning));
-            }
-        }
-    }
-
     /// Prints a warning and returns true if the key begins or ends with whitespace, which is easy
     /// to overlook in a table.
     fn warn_if_padded(&self, item: &LoadItem, progress: &Progress) -> bool {
@@ -166,13 +145,10 @@ impl Loader<'_> {
             text += &format!(", {} capped to the maximum TTL", totals.capped);
         }
         output::print_note(self.settings, &text);
-        if totals.blind > 0 && self.target.keeps_siblings() {
-            let warning = format!(
-                "warning: {} keys were written while none of their replicas could be read; \
-                 their earlier values, if any, will return as siblings",
-                totals.blind
-            );
-            output::print_note(self.settings, &warning);
+        let mut exits = totals.exits.clone();
+        let replaces = self.options.on_conflict == OnConflict::Replace;
+        if totals.blind > 0 && replaces && self.target.keeps_siblings() {
+            exits.push(blind_writes_error(totals.blind).report(self.settings.error_format()));
         }
         let done = keys + skipped - totals.unsupported;
         match stopped {
@@ -181,9 +157,21 @@ impl Loader<'_> {
                 failure.report(self.settings.error_format());
                 Ok(Exit::Partial)
             }
-            None => Ok(Exit::from_outcomes(done, &totals.exits)),
+            None => Ok(Exit::from_outcomes(done, &exits)),
         }
     }
+}
+
+fn blind_writes_error(count: u64) -> Failure {
+    let keys = proto::format::counted(count, "key");
+    Failure::new(
+        Exit::Partial,
+        "INCOMPLETE",
+        format!("the earlier values of {keys} were not replaced"),
+    )
+    .why("none of their replicas could be read")
+    .state("the new values are stored, and any earlier values will return as siblings")
+    .advice("repeat the command when all nodes are up")
 }
 
 fn unsettled_limit_error() -> Failure {

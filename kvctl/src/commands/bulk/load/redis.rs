@@ -7,10 +7,11 @@ use super::expiry::Expiry;
 use super::item::{ItemValues, LoadItem, LoadValue, SourcePosition};
 use super::source::Source;
 use super::target::{COLLECTION_REQUIREMENTS, TargetKeyspace};
-use crate::args::LoadArgs;
+use crate::args::{LoadArgs, LoadCheck};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
+use crate::exit::Exit;
 use crate::{key, output};
 use bytes::Bytes;
 use client::{Client, Reply};
@@ -25,28 +26,17 @@ use url::RedisUrl;
 /// The number of keys to request in each `SCAN`. Redis buffers the values of a whole page.
 const PAGE_KEYS: &[u8] = b"256";
 
-/// Maximum number of skipped keys of each type that are named in the warning.
-const NAMED_KEYS_MAX: usize = 100;
-
 /// The data that a load from Redis left out, shared between the reader thread and the command.
 #[derive(Clone, Default)]
 pub(super) struct Omissions(Arc<Mutex<OmittedData>>);
 
 #[derive(Default)]
 struct OmittedData {
-    keys_by_type: BTreeMap<String, SkippedKeys>,
-    /// The other databases that contain keys, such as `db1 (5 keys)`.
-    other_databases: Vec<String>,
-    is_cluster: bool,
+    /// The number of unsupported keys of each type.
+    keys_by_type: BTreeMap<String, usize>,
     is_redis_source: bool,
     /// The size limit for collections, or `None` if the keyspace cannot store them.
     collection_bytes_max: Option<usize>,
-}
-
-#[derive(Default)]
-struct SkippedKeys {
-    count: usize,
-    names: Vec<String>,
 }
 
 struct RedisItems {
@@ -55,8 +45,10 @@ struct RedisItems {
     cursor: Option<Vec<u8>>,
     /// The keys whose values and TTLs have been requested but not yet received.
     requested: VecDeque<(Vec<u8>, ValueType)>,
-    /// The skipped keys that have not yet been passed to the loader, which counts them.
-    skipped: Vec<Bytes>,
+    /// The unsupported keys that have not yet been passed to the loader, which counts them.
+    skipped: Vec<LoadItem>,
+    /// Whether an unsupported key is skipped. Otherwise it fails.
+    skips_unsupported: bool,
     omissions: Omissions,
 }
 
@@ -75,14 +67,45 @@ pub(super) fn open_source(
         }
         let mut client = Client::connect(&url)?;
         omissions.lock().is_redis_source = true;
-        omissions.lock().is_cluster =
-            read_info(&mut client, b"cluster")?.contains("cluster_enabled:1");
-        omissions.lock().other_databases =
-            list_other_databases(&read_info(&mut client, b"keyspace")?, url.database);
+        require_whole_source(&mut client, &url, args)?;
         let (cursor, requested) = (Some(b"0".to_vec()), VecDeque::new());
-        let items = RedisItems { client, cursor, requested, skipped: Vec::new(), omissions };
+        let skips_unsupported = args.force.contains(&LoadCheck::Unsupported);
+        let items = RedisItems {
+            client,
+            cursor,
+            requested,
+            skipped: Vec::new(),
+            skips_unsupported,
+            omissions,
+        };
         Ok(Source { items: Box::new(items), total: None })
     }))
+}
+
+/// Fails if the URL covers only part of the source's keys, unless the user has selected that part.
+fn require_whole_source(
+    client: &mut Client,
+    url: &RedisUrl,
+    args: &LoadArgs,
+) -> Result<(), Failure> {
+    let refusal = |message: &str| {
+        Failure::new(Exit::Refused, "INCOMPLETE", message).state("nothing was loaded")
+    };
+    if !args.force.contains(&LoadCheck::RedisCluster)
+        && read_info(client, b"cluster")?.contains("cluster_enabled:1")
+    {
+        return Err(refusal("the source is one node of a Redis Cluster")
+            .why("the keys of the other masters would not be loaded")
+            .advice("load every master separately, with --force=redis-cluster"));
+    }
+
+    let others = list_other_databases(&read_info(client, b"keyspace")?);
+    if url.database.is_none() && !others.is_empty() {
+        return Err(refusal("the URL does not select a Redis database")
+            .why(format!("these databases would not be loaded: {}", others.join(", ")))
+            .advice("load each database separately, and end the URL with its number, such as /0"));
+    }
+    Ok(())
 }
 
 /// Returns a section of `INFO`. It is empty if the user lacks the permission for that command,
@@ -95,13 +118,12 @@ fn read_info(client: &mut Client, section: &[u8]) -> Result<String, Failure> {
     })
 }
 
-/// Describes the databases in lines such as `db1:keys=5,expires=0`, except for `selected`.
-fn list_other_databases(info: &str, selected: u32) -> Vec<String> {
+/// Describes the databases in lines such as `db1:keys=5,expires=0`, except for the default one.
+fn list_other_databases(info: &str) -> Vec<String> {
     let describe = |line: &str| {
         let (database, statistics) = line.strip_prefix("db")?.split_once(":keys=")?;
         let keys: u64 = statistics.split(',').next()?.parse().ok()?;
-        (keys > 0 && database.parse() != Ok(selected))
-            .then(|| format!("db{database} ({})", counted(keys, "key")))
+        (keys > 0 && database != "0").then(|| format!("db{database} ({})", counted(keys, "key")))
     };
     info.lines().filter_map(describe).collect()
 }
@@ -136,35 +158,18 @@ impl Omissions {
         Ok(())
     }
 
-    /// Prints a warning for each kind of data that was left out, even with `--quiet`.
+    /// Prints the number of unsupported keys of each type.
     pub(super) fn print(&self, settings: &Settings) {
         let omitted = self.lock();
         let types = omitted.keys_by_type.iter();
-        let types = Vec::from_iter(types.map(|(name, keys)| count_type(keys.count, name)));
+        let types = Vec::from_iter(types.map(|(name, count)| count_type(*count, name)));
         if !types.is_empty() {
-            let types = types.join(", ");
-            output::warn_incomplete(&format!(
-                "warning: skipped keys that the keyspace cannot store: {types}"
-            ));
-        }
-        for (name, keys) in &omitted.keys_by_type {
-            let unnamed = keys.count - keys.names.len();
-            let rest = if unnamed > 0 { format!(" and {unnamed} more") } else { String::new() };
-            output::warn_incomplete(&format!("  {name}: {}{rest}", keys.names.join(", ")));
+            let note =
+                format!("not loaded, because the keyspace cannot store them: {}", types.join(", "));
+            output::print_note(settings, &note);
         }
         if omitted.keys_by_type.keys().any(|name| name.parse::<ValueType>().is_ok()) {
             output::print_note(settings, &format!("note: {COLLECTION_REQUIREMENTS}"));
-        }
-        if omitted.is_cluster {
-            let warning = "warning: the source is one node of a Redis Cluster; load every master";
-            output::warn_incomplete(warning);
-        }
-        if !omitted.other_databases.is_empty() {
-            output::warn_incomplete(&format!(
-                "warning: other databases were not loaded: {}; to load one, end the URL with its \
-                 number",
-                omitted.other_databases.join(", ")
-            ));
         }
     }
 
@@ -178,8 +183,8 @@ impl Iterator for RedisItems {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            if let Some(key) = self.skipped.pop() {
-                return Some(Ok(make_item(key, ItemValues::Unsupported, 0)));
+            if let Some(item) = self.skipped.pop() {
+                return Some(Ok(item));
             }
             let item = match self.requested.pop_front() {
                 Some((key, value_type)) => self.receive_item(key, value_type),
@@ -196,14 +201,17 @@ impl Iterator for RedisItems {
 
 impl RedisItems {
     fn skip(&mut self, key: &[u8], description: String) {
-        self.skipped.push(Bytes::copy_from_slice(key));
-
-        let mut omitted = self.omissions.lock();
-        let keys = omitted.keys_by_type.entry(description).or_default();
-        keys.count += 1;
-        if keys.names.len() < NAMED_KEYS_MAX {
-            keys.names.push(key::to_display_string(key));
-        }
+        let values = if self.skips_unsupported {
+            ItemValues::Unsupported
+        } else {
+            let failure =
+                Failure::usage(format!("the keyspace cannot store a Redis {description}"))
+                    .state("the key was not changed")
+                    .advice("add --force=unsupported to skip such keys");
+            ItemValues::Invalid(failure)
+        };
+        self.skipped.push(make_item(Bytes::copy_from_slice(key), values, 0));
+        *self.omissions.lock().keys_by_type.entry(description).or_default() += 1;
     }
 
     fn skip_oversized(&mut self, key: &[u8], value_type: ValueType) {

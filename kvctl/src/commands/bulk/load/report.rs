@@ -28,7 +28,8 @@ pub(crate) struct LoadCounts {
     pub loaded: u64,
     /// Number of keys that already had the values of the input.
     pub unchanged: u64,
-    /// Number of keys that were skipped, including expired keys and unsupported Redis keys.
+    /// Number of keys that were skipped, including expired keys and, with `--force=unsupported`,
+    /// unsupported Redis keys.
     pub skipped: u64,
     /// Number of keys whose values had all expired.
     pub expired: u64,
@@ -40,7 +41,7 @@ pub(crate) struct LoadCounts {
     pub failed: u64,
     /// Number of input rows that repeated the key of an earlier row.
     pub repeated: u64,
-    /// Whether the input had too many distinct keys for all repeats to be detected.
+    /// Always false, because every repeat is counted.
     pub repeated_is_lower_bound: bool,
     /// Total size of the values of the loaded keys.
     pub bytes: u64,

@@ -1,19 +1,21 @@
 //! Input sources of `load`: JSON, a table, a directory tree or another store's export.
 
 use super::expiry::Expiry;
-use super::export::{self, DroppedMetadata, reject_if_export};
-use super::input::{STDIN, decode_input, open_input};
+use super::export::{self, reject_if_export};
+use super::input::{STDIN, decode_input, empty_input_error, open_input};
 use super::item::{
     Columns, ItemValues, Items, LoadItem, LoadValue, SourcePosition, TEXT_BYTES_MAX,
 };
 use super::json::{ObjectReader, ObjectText};
 use super::table::{TableReader, parse_declared_separator, parse_header_columns};
-use crate::args::LoadArgs;
+use crate::args::{LoadArgs, LoadCheck};
 use crate::commands::bulk::tree::{self, TreeFile};
 use crate::encoding::from_base64;
 use crate::error::Failure;
+use crate::exit::Exit;
 use crate::{context, key};
 use bytes::Bytes;
+use proto::format::counted;
 use proto::shell::quoted;
 use proto::ttl;
 use proto::value_type::ValueType;
@@ -22,7 +24,7 @@ use serde_json::value::RawValue;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Cursor, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Maximum number of siblings grouped into one item. This limit and `SIBLINGS_BYTES_MAX` are both
 /// higher than what any keyspace accepts.
@@ -41,13 +43,16 @@ pub(crate) struct Source {
 
 /// Opens the input source selected by the arguments. This may block on a pipe, because it reads the
 /// first bytes to detect the format.
-pub(super) fn open_source(args: &LoadArgs, dropped: DroppedMetadata) -> Result<Source, Failure> {
+pub(super) fn open_source(args: &LoadArgs) -> Result<Source, Failure> {
     if let Some(format) = args.from {
-        return Ok(Source { items: export::open_items(args, format, dropped)?, total: None });
+        return Ok(Source { items: export::open_items(args, format)?, total: None });
     }
     if let Some(folder) = &args.tree {
         let prefix = key::parse_prefix(args.prefix.clone());
-        let files = tree::list_files(folder)?;
+        let (files, others) = tree::list_files(folder)?;
+        if !others.is_empty() && !args.force.contains(&LoadCheck::Unsupported) {
+            return Err(special_files_error(folder, &others));
+        }
         let total = files.iter().map(|file| file.length).sum();
         let items = files.into_iter().map(move |file| Ok(make_tree_item(&prefix, file)));
         return Ok(Source { items: Box::new(items), total: Some(total) });
@@ -57,6 +62,34 @@ pub(super) fn open_source(args: &LoadArgs, dropped: DroppedMetadata) -> Result<S
     let input = open_input(path)?;
     let (items, is_as_long) = parse_items(&input.name, input.reader, columns, args.literal)?;
     Ok(Source { items, total: input.length.filter(|_| is_as_long) })
+}
+
+/// Invalidates an item that has unknown fields, because one of them may be a misspelled TTL.
+pub(super) fn reject_unknown_fields(item: LoadItem) -> LoadItem {
+    let (Some(name), ItemValues::InMemory(_)) = (item.unknown_fields.first(), &item.values) else {
+        return item;
+    };
+    let failure = Failure::usage(format!("unknown field {name:?}"))
+        .state("the key was not changed")
+        .advice("rename the field, or add --force=unknown-fields to ignore it");
+    LoadItem { values: ItemValues::Invalid(failure), ..item }
+}
+
+fn special_files_error(folder: &Path, paths: &[PathBuf]) -> Failure {
+    const EXAMPLES_MAX: usize = 5;
+    let examples = paths.iter().take(EXAMPLES_MAX).map(|path| path.display().to_string());
+    let count = counted(paths.len() as u64, "path");
+    Failure::new(
+        Exit::Refused,
+        "INCOMPLETE",
+        format!("cannot load {count} in {}", folder.display()),
+    )
+    .why(format!(
+        "symbolic links and special files are not supported: {}",
+        Vec::from_iter(examples).join(", ")
+    ))
+    .state("nothing was loaded")
+    .advice("load a copy made with `cp -RL`, or add --force=unsupported to skip them")
 }
 
 fn make_tree_item(prefix: &Bytes, file: TreeFile) -> LoadItem {
@@ -90,6 +123,9 @@ fn parse_items(
     let mut text = decode_input(name, source)?;
     let mut head = Vec::new();
     let first = read_non_blank_line(&mut text.reader, &mut head).map_err(unusable)?;
+    if first.is_empty() {
+        return Err(empty_input_error(name));
+    }
     if first.starts_with(ZSTD_MAGIC) {
         return Err(Failure::usage(format!("{name} is compressed"))
             .advice(format!("zstd -dc {} | kvctl load -", quoted(name))));

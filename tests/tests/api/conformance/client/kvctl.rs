@@ -60,7 +60,8 @@ fn build_arguments(dir: &Path, request: &Request) -> Vec<String> {
         Op::Srem => &["srem", group, member],
         Op::Smembers => &["smembers", group],
         Op::Dump => &["dump", "--prefix", &prefix, &argument],
-        Op::Load => &["load", "-"],
+        // The input is empty if it is the dump of a group without keys.
+        Op::Load => &["load", "-", "--force=empty"],
         Op::Backup => &["backup", "create", backups],
         Op::Restore if request.items.iter().any(|it| matches!(it.action, Action::DeleteListed)) => {
             // The backup may be local, but every write has reached all regions.

@@ -11,7 +11,6 @@ pub(super) struct RecordReader<R> {
     /// The top-level object that is being read.
     object: Option<OpenObject>,
     is_in_array: bool,
-    is_empty: bool,
     /// Whether the latest envelope states that more records follow on another page.
     has_next_page: bool,
 }
@@ -29,7 +28,6 @@ impl<R: BufRead> RecordReader<R> {
             format,
             object: None,
             is_in_array: false,
-            is_empty: true,
             has_next_page: false,
         }
     }
@@ -38,10 +36,14 @@ impl<R: BufRead> RecordReader<R> {
         self.json.line
     }
 
+    /// Returns whether only whitespace remains.
+    pub(super) fn is_at_end(&mut self) -> io::Result<bool> {
+        Ok(self.json.peek_token()?.is_none())
+    }
+
     /// Returns the next record, or `None` at the end of a complete export.
     pub(super) fn next(&mut self) -> io::Result<Option<ObjectText>> {
         while let Some(byte) = self.json.peek_token()? {
-            self.is_empty = false;
             let record = if self.is_in_array {
                 self.read_element(byte)?
             } else if let Some(object) = self.object.take() {
@@ -127,10 +129,6 @@ impl<R: BufRead> RecordReader<R> {
         }
         if self.has_next_page {
             return Err(io::Error::other("the export is only one page of a longer result"));
-        }
-        // DynamoDB writes an empty file for an empty partition.
-        if self.is_empty && self.format != ExportFormat::Dynamodb {
-            return Err(io::Error::other("the input is empty"));
         }
         Ok(())
     }

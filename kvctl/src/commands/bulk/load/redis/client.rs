@@ -59,8 +59,8 @@ impl Client {
             }
             client.receive_text()?;
         }
-        if url.database > 0 {
-            client.send(&[&[b"SELECT", url.database.to_string().as_bytes()]])?;
+        if let Some(database @ 1..) = url.database {
+            client.send(&[&[b"SELECT", database.to_string().as_bytes()]])?;
             client.receive_text()?;
         }
         Ok(client)

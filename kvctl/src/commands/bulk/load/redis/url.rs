@@ -12,16 +12,21 @@ pub(super) struct RedisUrl {
     pub password: Option<Vec<u8>>,
     pub host: String,
     pub port: u16,
-    pub database: u32,
+    pub database: Option<u32>,
 }
 
 impl RedisUrl {
-    /// Returns `None` if `text` does not have a Redis scheme.
+    /// Returns `None` if `text` is not a URL. A URL with another scheme is an error, because it
+    /// would otherwise be reported as a missing file, together with its password.
     pub(super) fn parse(text: &str) -> Option<Result<Self, Failure>> {
-        let (scheme, rest) =
-            text.split_once("://").filter(|it| ["redis", "rediss"].contains(&it.0))?;
+        let (scheme, rest) = text.split_once("://").filter(|(scheme, _)| !scheme.contains('/'))?;
+        let url = match scheme.to_ascii_lowercase().as_str() {
+            "redis" => Self::parse_rest(false, rest),
+            "rediss" => Self::parse_rest(true, rest),
+            _ => None,
+        };
         // The error does not quote the URL, because it may contain a password.
-        Some(Self::parse_rest(scheme == "rediss", rest).ok_or_else(|| {
+        Some(url.ok_or_else(|| {
             Failure::usage("invalid Redis URL")
                 .why("expected redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]")
         }))
@@ -29,6 +34,10 @@ impl RedisUrl {
 
     fn parse_rest(uses_tls: bool, rest: &str) -> Option<Self> {
         let (credentials, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        // Errors show the address, so it must not include a query such as `?password=`.
+        if rest.contains(['?', '#', ',']) {
+            return None;
+        }
         // Like redis-cli, treat credentials without a colon as a password.
         let (user, password) = credentials.split_once(':').unwrap_or(("", credentials));
         let (address, database) = rest.split_once('/').unwrap_or((rest, ""));
@@ -42,7 +51,7 @@ impl RedisUrl {
             password: Some(percent_decode(password)?).filter(|it| !it.is_empty()),
             host: Some(host.trim_matches(['[', ']'])).filter(|it| !it.is_empty())?.to_owned(),
             port,
-            database: if database.is_empty() { 0 } else { database.parse().ok()? },
+            database: if database.is_empty() { None } else { Some(database.parse().ok()?) },
         })
     }
 }
@@ -66,10 +75,10 @@ mod tests {
         assert_eq!((&full.user[..], full.password), (&b"me"[..], Some(b"p@ss".to_vec())));
         assert_eq!(
             (full.uses_tls, &full.host[..], full.port, full.database),
-            (true, "::1", 7000, 3)
+            (true, "::1", 7000, Some(3))
         );
         let short = parse("redis://db").unwrap();
-        assert_eq!((short.password, short.port, short.database), (None, DEFAULT_PORT, 0));
+        assert_eq!((short.password, short.port, short.database), (None, DEFAULT_PORT, None));
         assert_eq!(
             [parse("redis://"), parse("redis://db/x"), parse("redis://:%4@db")],
             [None, None, None]
