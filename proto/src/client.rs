@@ -13,6 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, TryFutureExt};
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tonic::Status;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
@@ -31,6 +32,7 @@ pub struct Client {
     /// The `authorization` metadata, which is marked as sensitive and therefore hidden from `Debug`.
     authorization: Option<MetadataValue<Ascii>>,
     reports: Arc<rpc::NodeReports>,
+    disconnects: Arc<AtomicU64>,
 }
 
 /// The error returned when no endpoint is reachable. It lists each endpoint with its connection
@@ -104,9 +106,18 @@ impl Client {
                     check_transport(&endpoint, dial.tls.is_some())
                         .map_err(|why| DialError { why: why.into(), is_tls: true })?;
                 }
-                let channel = dial.channel(&endpoint, timeout, enable_keepalive).await?;
+                let disconnects = Arc::<AtomicU64>::default();
+                let channel = dial
+                    .counting_channel(
+                        &endpoint,
+                        timeout,
+                        enable_keepalive,
+                        Arc::clone(&disconnects),
+                    )
+                    .await?;
                 let authorization = token.map(BearerToken::to_metadata);
-                let client = Self { channel, endpoint, authorization, reports: Arc::default() };
+                let client =
+                    Self { channel, endpoint, authorization, reports: Arc::default(), disconnects };
                 accept(client.clone()).await.map(|()| client)
             }
         };
@@ -122,6 +133,12 @@ impl Client {
     /// Returns the endpoint that this client is connected to.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
+    }
+
+    /// Returns how often the connection has closed. The client reconnects silently, and the endpoint
+    /// may then lead to another node.
+    pub fn disconnects(&self) -> u64 {
+        self.disconnects.load(Ordering::Relaxed)
     }
 
     /// Makes a unary call. `timeout` is passed to the server as the call's deadline.
@@ -166,7 +183,7 @@ impl Client {
     /// Returns the percentage of requests that should prefer other nodes, according to the last response
     /// to [`Self::call`] or [`Self::send`]. It is 0 unless the node is sick.
     pub fn avoid_percent(&self) -> u8 {
-        self.reports.avoid_percent.load(std::sync::atomic::Ordering::Relaxed)
+        self.reports.avoid_percent.load(Ordering::Relaxed)
     }
 
     /// Wraps `message` in a request for [`Self::kv`] or [`Self::admin`]. The request carries this

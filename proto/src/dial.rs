@@ -15,6 +15,8 @@ use std::cell::RefCell;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
@@ -123,6 +125,18 @@ impl Dial {
         timeout: Duration,
         tune: impl FnOnce(Endpoint) -> Endpoint,
     ) -> Result<Channel, DialError> {
+        self.counting_channel(address, timeout, tune, Arc::default()).await
+    }
+
+    /// Opens a channel like [`Self::channel`], and increments `disconnects` whenever one of its
+    /// connections closes.
+    pub(crate) async fn counting_channel(
+        &self,
+        address: &str,
+        timeout: Duration,
+        tune: impl FnOnce(Endpoint) -> Endpoint,
+        disconnects: Arc<AtomicU64>,
+    ) -> Result<Channel, DialError> {
         // The connector handles TLS itself, so tonic sees a plaintext connection.
         let endpoint = Endpoint::from_shared(format!("http://{address}"));
         let mut endpoint =
@@ -131,7 +145,7 @@ impl Dial {
             // h2 measures this duration in real time, which would differ in a replay.
             endpoint = endpoint.http2_reset_stream_duration(Duration::MAX);
         }
-        self.open_channel(address, timeout, endpoint).await
+        self.open_channel(address, timeout, endpoint, disconnects).await
     }
 
     /// The future is boxed so that the HTTP/2 client is compiled only here, and not for each caller.
@@ -140,13 +154,15 @@ impl Dial {
         address: &str,
         timeout: Duration,
         endpoint: Endpoint,
+        disconnects: Arc<AtomicU64>,
     ) -> BoxFuture<'static, Result<Channel, DialError>> {
         let (dial, to) = (self.clone(), address.to_owned());
         let connector = tower::service_fn(move |_| {
-            let (dial, to) = (dial.clone(), to.clone());
+            let (dial, to, disconnects) = (dial.clone(), to.clone(), Arc::clone(&disconnects));
             async move {
-                let connected = dial.connect(&to, timeout).await;
-                connected.map(TokioIo::new)
+                let mut connection = dial.connect(&to, timeout).await?;
+                connection.disconnects = Some(disconnects);
+                Ok::<_, DialError>(TokioIo::new(connection))
             }
         });
         let connected = async move { endpoint.connect_with_connector(connector).await };
@@ -316,7 +332,12 @@ async fn exchange_greetings(
         }
         _ => return Err("is not a kvd node: it does not use HTTP/2".to_owned().into()),
     }
-    Ok(Connection { stream, unread_greeting: greeting.into(), preface_bytes_skipped: 0 })
+    Ok(Connection {
+        stream,
+        unread_greeting: greeting.into(),
+        preface_bytes_skipped: 0,
+        disconnects: None,
+    })
 }
 
 /// Returns whether `greeting`, the data received from the server so far, is long enough to identify
@@ -377,6 +398,16 @@ struct Connection {
     stream: Box<dyn Stream>,
     unread_greeting: Bytes,
     preface_bytes_skipped: usize,
+    /// The counter to increment when the connection closes.
+    disconnects: Option<Arc<AtomicU64>>,
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        if let Some(disconnects) = &self.disconnects {
+            disconnects.fetch_add(1, Ordering::Relaxed);
+        }
+    }
 }
 
 impl AsyncRead for Connection {
@@ -493,6 +524,7 @@ mod tests {
         let (near, mut far) = tokio::io::duplex(64);
         let received = Bytes::from_static(b"heard");
         let mut connection = Connection {
+            disconnects: None,
             stream: Box::new(near),
             unread_greeting: received,
             preface_bytes_skipped: 0,

@@ -1,5 +1,6 @@
 //! A connection to one node, and the detection of a node that has stopped responding.
 
+use super::pool::IDLE_AFTER;
 use crate::retry::{Fault, classify};
 use proto::bearer::BearerToken;
 use proto::client::{Client, Unreachable};
@@ -45,6 +46,8 @@ pub struct Link {
     opened_at: Instant,
     /// The time of the last response, in milliseconds since `opened_at`.
     responded_ms: AtomicU64,
+    /// The client's number of disconnects when the node's cluster was last verified.
+    verified_disconnects: AtomicU64,
     is_failed: AtomicBool,
     /// Whether the node failed a probe. The lock is held while a probe is in flight.
     is_frozen: tokio::sync::Mutex<bool>,
@@ -68,6 +71,7 @@ impl Dialer {
 impl Link {
     pub(super) fn new(client: Client, is_routed: bool) -> Arc<Self> {
         Arc::new(Self {
+            verified_disconnects: AtomicU64::new(client.disconnects()),
             client,
             is_routed,
             opened_at: Instant::now(),
@@ -97,6 +101,19 @@ impl Link {
     /// Records that the node has responded to a request.
     pub fn record_response(&self) {
         self.responded_ms.store(self.age().as_millis() as u64, Relaxed);
+    }
+
+    /// Records that the node has confirmed its cluster.
+    pub(super) fn record_verification(&self) {
+        self.verified_disconnects.store(self.client.disconnects(), Relaxed);
+        self.record_response();
+    }
+
+    /// Returns whether the connection can be used without verifying the node's cluster again. The
+    /// transport reconnects silently, and the address may have been reassigned in the meantime.
+    pub(super) fn is_verified(&self) -> bool {
+        self.idle_time() < IDLE_AFTER
+            && self.client.disconnects() == self.verified_disconnects.load(Relaxed)
     }
 
     pub(super) fn is_routed(&self) -> bool {

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout_at};
 const CONNECT_WAIT: Duration = Duration::from_millis(250);
 
 /// The time after which an unused connection may be evicted. It is also verified before its next
-/// use, because the transport reconnects silently and the address may have been reassigned.
+/// use, because it may have broken unnoticed.
 pub(super) const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// The time after which an unused connection to a sick node is verified, which also updates its health.
@@ -141,7 +141,7 @@ impl Pool {
                     // Counting this as a failure keeps requests from waiting for the verification.
                     (idle, failures) = (Some(Arc::clone(link)), slot.failures.max(1));
                 }
-                State::Ready(link) if link.idle_time() < IDLE_AFTER => {
+                State::Ready(link) if link.is_verified() => {
                     return Checkout::Ready(Arc::clone(link));
                 }
                 State::Ready(link) => idle = Some(Arc::clone(link)),
@@ -179,7 +179,7 @@ impl Pool {
             Some(client) => {
                 // An idle link is kept, so that new watches share its watch connections.
                 let link = idle.unwrap_or_else(|| Link::new(client, true));
-                link.record_response();
+                link.record_verification();
                 slot.state = State::Ready(link);
                 self.is_slow.store(false, Relaxed);
             }
@@ -194,7 +194,7 @@ impl Pool {
         let local = slots.values().filter(|slot| slot.region == node.region);
         let links = Vec::from_iter(local.filter_map(|slot| match &slot.state {
             State::Ready(link) if link.is_failed() || link.is_sick() => None,
-            State::Ready(link) if link.idle_time() < IDLE_AFTER => Some(link),
+            State::Ready(link) if link.is_verified() => Some(link),
             _ => None,
         }));
         let index = (crate::random::number() as usize).checked_rem(links.len())?;

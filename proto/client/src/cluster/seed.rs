@@ -2,7 +2,6 @@
 
 use super::Cluster;
 use super::link::Link;
-use super::pool::IDLE_AFTER;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use proto::client::{Client, Unreachable};
@@ -23,7 +22,7 @@ pub trait SeedSource: Send + Sync {
     /// Returns the endpoints in order of preference.
     fn endpoints(&self) -> Vec<String>;
 
-    /// Checks a new or idle connection before any request is sent on it.
+    /// Checks a new, idle or reopened connection before any request is sent on it.
     fn check<'a>(&'a self, client: &'a Client) -> BoxFuture<'a, Result<(), Rejection>>;
 }
 
@@ -100,13 +99,13 @@ impl SeedLink {
         let requested_at = Instant::now();
         let mut failure = self.failure.lock().await;
         if let Some(link) = self.current().filter(|link| !link.is_failed()) {
-            if link.idle_time() < IDLE_AFTER {
+            if link.is_verified() {
                 return Ok(link);
             }
             // The transport reconnects silently, and the endpoint may now lead to another cluster.
             let checked = timeout(IDLE_CHECK_TIMEOUT, cluster.check(link.client())).await;
             if matches!(checked, Ok(Ok(()))) {
-                link.record_response();
+                link.record_verification();
                 return Ok(link);
             }
             link.mark_failed();
