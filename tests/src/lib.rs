@@ -48,6 +48,7 @@ pub mod snapshots;
 pub mod sources;
 pub mod time;
 pub mod topology;
+pub mod tunnel;
 
 pub use tests_macros::test;
 

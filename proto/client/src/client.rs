@@ -33,6 +33,7 @@ pub struct ClientBuilder {
     region: Option<String>,
     connections_max: usize,
     discovers: bool,
+    allows_region_failover: bool,
 }
 
 struct FixedSeeds {
@@ -59,6 +60,7 @@ impl Client {
             region: None,
             connections_max: CONNECTIONS_DEFAULT,
             discovers: true,
+            allows_region_failover: false,
         }
     }
 
@@ -97,10 +99,15 @@ impl ClientBuilder {
         self
     }
 
-    /// Sends requests to the replicas in `region`. The default is the region of the first seed that
-    /// responds.
+    /// Sends requests to the replicas in `region`. The default is the region of the first seed.
     pub fn region(self, region: impl Into<String>) -> Self {
         Self { region: Some(region.into()), ..self }
+    }
+
+    /// Lets requests to a strict keyspace use another region's quorum while the client's region is
+    /// unreachable. Reads can then miss acknowledged writes. By default, such requests fail.
+    pub fn allow_region_failover(self) -> Self {
+        Self { allows_region_failover: true, ..self }
     }
 
     /// Limits the number of connections to discovered nodes. The default is 256. If the limit
@@ -110,7 +117,7 @@ impl ClientBuilder {
     }
 
     /// Sends all requests to the seeds, and never contacts the advertised addresses. The client
-    /// then checks neither the cluster nor the region of a seed.
+    /// then does not check that the seeds belong to the same cluster.
     pub fn without_discovery(self) -> Self {
         Self { discovers: false, ..self }
     }
@@ -138,6 +145,9 @@ impl ClientBuilder {
             region: self.region.clone(),
             connections_max: self.connections_max,
         });
+        if self.allows_region_failover {
+            cluster.allow_region_failover();
+        }
         cluster.select(Route::Any).await.map_err(|failure| CallError {
             cause: Cause::Unreachable(failure),
             unusable: Vec::new(),

@@ -58,6 +58,8 @@ pub struct Ring {
     cluster_id: Bytes,
     layout: LayoutRef,
     region: String,
+    /// Whether `region` is only that of the node that responded, because the first seed's is unknown.
+    is_region_assumed: bool,
     nodes: Arc<[Node]>,
     /// The names of the members outside `region`.
     remote_names: BTreeSet<String>,
@@ -115,6 +117,7 @@ impl Ring {
             cluster_id: Bytes::copy_from_slice(&view.cluster_id),
             layout: view.layout.unwrap_or_default(),
             region: region.to_owned(),
+            is_region_assumed: false,
             nodes,
             remote_names,
             keyspaces,
@@ -124,6 +127,25 @@ impl Ring {
     /// Returns the client's region, or an empty string if the cluster has never named a region.
     pub fn region(&self) -> &str {
         &self.region
+    }
+
+    /// Records that the client's own region is unknown, and may differ from this ring's.
+    pub(crate) fn with_assumed_region(self) -> Self {
+        Self { is_region_assumed: true, ..self }
+    }
+
+    pub(crate) fn is_region_assumed(&self) -> bool {
+        self.is_region_assumed
+    }
+
+    /// Returns whether a keyspace guarantees fresh reads only within each region. A keyspace that was
+    /// created after this layout may do so too.
+    pub(crate) fn may_be_strict_regional(&self, keyspace: &str) -> bool {
+        !self.remote_names.is_empty()
+            && self.placement(keyspace).is_none_or(|placement| {
+                let keyspace = &placement.keyspace;
+                keyspace.mode() == Mode::Strict && keyspace.scope() == Scope::Regional
+            })
     }
 
     /// Returns the members in the client's region.

@@ -114,7 +114,10 @@ fn run_web_server_test(pattern: &str) -> Cluster {
 fn python_client_fails_over_to_a_region_without_seeds() {
     let cluster = Cluster::start_in_regions(&["eu", "ap", "us"], |_| {});
     run_ok(cluster.kvctl(&["keyspaces", "create", "plain", "--regions", "eu=1,us=1"]));
+    let strict = ["keyspaces", "create", "strict", "--mode", "strict", "--regions", "eu=1,us=1"];
+    run_ok(cluster.kvctl(&strict));
     run_ok(cluster.kvctl(&["check", "--require", "no-ops", "--wait"]));
     wait_until_all_up(&cluster);
+    wait_until_protocol_level_active(&cluster);
     assert_tests_pass(&mut system_test_command(&cluster, "region_test.py"));
 }

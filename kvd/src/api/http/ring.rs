@@ -10,7 +10,7 @@ use kvd_maintenance::admin::view::build_layout_view;
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::window::report_time;
 use proto::format::hex;
-use proto::v1::{Conflicts, Keyspace, LayoutView, Member, Mode, RegionReplicas, Table};
+use proto::v1::{Conflicts, Keyspace, LayoutView, Member, Mode, RegionReplicas, Scope, Table};
 use serde_json::{Value, json};
 use tonic::body::Body;
 
@@ -79,6 +79,9 @@ fn ring_to_json(view: &LayoutView) -> Value {
         let table = view.tables.iter().position(is_used);
         let mut entry =
             json!({ "name": it.name, "kind": kind, "group_by": it.group_by, "table": table });
+        if it.mode() == Mode::Strict && it.scope() == Scope::Regional {
+            entry["strict_regional"] = json!(true);
+        }
         if it.rate_max > 0 {
             entry["rate_max"] = json!(it.rate_max);
         }

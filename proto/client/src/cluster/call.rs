@@ -98,6 +98,8 @@ pub(super) struct Runner<'a> {
     /// The requested delay, if a rate limit rejected the previous attempt.
     retry_after: Option<Duration>,
     log: Option<&'a AttemptLog>,
+    /// Whether the request has a consistency level, and therefore depends on the client's region.
+    pub(super) accesses_keys: bool,
 }
 
 impl<'a> Runner<'a> {
@@ -119,6 +121,7 @@ impl<'a> Runner<'a> {
             rejected_by: None,
             retry_after: None,
             log: None,
+            accesses_keys: matches!(call.route, Route::Key { .. }),
         }
     }
 
@@ -248,6 +251,14 @@ impl<'a> Runner<'a> {
     }
 
     async fn select_link(&mut self) -> Result<Arc<Link>, ConnectFailure> {
+        let link = self.select_node().await?;
+        if self.accesses_keys && self.cluster.must_learn_regions(&link) {
+            return Box::pin(self.cluster.learn_regions(link)).await;
+        }
+        Ok(link)
+    }
+
+    async fn select_node(&mut self) -> Result<Arc<Link>, ConnectFailure> {
         if !self.skips_replicas {
             let tried = &self.tried[self.pass_start..];
             if let Some(link) = self.cluster.select_replica(self.call.route, tried).await {

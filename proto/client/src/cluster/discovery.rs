@@ -44,6 +44,11 @@ impl Discovery {
         is_due
     }
 
+    /// Replaces the ring without recording a check.
+    pub(super) fn replace(&self, ring: Ring) {
+        self.0.lock().ring = Some(Arc::new(ring));
+    }
+
     /// Records a check, and the new ring if it found one.
     pub(super) fn finish_refresh(&self, ring: Option<Ring>) {
         let mut state = self.0.lock();
@@ -56,12 +61,13 @@ impl Discovery {
 
 /// Fetches the ring from a node. Returns `None` if the node has no newer layout than `known`.
 ///
-/// The client's region is `region` if it is set. Otherwise, it is the region of the first node that
-/// supplied a ring, for as long as that region exists.
+/// The client's region is `region` if it is set. Otherwise, it is the region of `first_seed`, for as
+/// long as that region exists. While that region is unknown, the responding node's is assumed.
 pub(super) async fn fetch_ring(
     client: &Client,
     known: Option<&Ring>,
     region: Option<&str>,
+    first_seed: &str,
 ) -> Result<Option<Ring>, Status> {
     let view = match known {
         Some(ring) if has_layout(client, ring).await => return Ok(None),
@@ -76,11 +82,27 @@ pub(super) async fn fetch_ring(
         }
     }
     let exists = |region: &&str| view.members.iter().any(|it| it.region == *region);
-    let region = match region.into_iter().chain(known.map(Ring::region)).find(exists) {
+    let confirmed = known.filter(|ring| !ring.is_region_assumed()).map(Ring::region);
+    let seed = view.members.iter().find(|member| member.address == first_seed);
+    // A seed that responds reports its own region, because a tunnel can have a member's address.
+    let is_first_seed = client.endpoint() == first_seed;
+    let advertised = seed.filter(|_| !is_first_seed).map(|member| member.region.as_str());
+    if let Some(region) = region.into_iter().chain(confirmed).chain(advertised).find(exists) {
+        let region = region.to_owned();
+        return Ok(Ring::new(view, &region));
+    }
+    let region = match known.map(Ring::region).filter(|region| !is_first_seed && exists(region)) {
         Some(region) => region.to_owned(),
         None => fetch_region(client, &view).await?,
     };
-    Ok(Ring::new(view, &region))
+    let is_only_region = view.members.iter().all(|member| member.region == region);
+    let ring = Ring::new(view, &region);
+    // If the confirmed region was removed, the client has no guarantee left to keep.
+    if is_first_seed || is_only_region || confirmed.is_some() {
+        Ok(ring)
+    } else {
+        Ok(ring.map(Ring::with_assumed_region))
+    }
 }
 
 /// Checks that a node belongs to the cluster of `ring`.

@@ -6,6 +6,7 @@
 mod call;
 mod discovery;
 mod hedge;
+mod home;
 mod identity;
 mod link;
 mod pool;
@@ -33,6 +34,7 @@ use proto::client::Client;
 use proto::rpc::Rpc;
 use proto::session::{self, SessionLease, SessionPool};
 use seed::SeedLink;
+use std::any::TypeId;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,8 +59,7 @@ pub struct Config {
     pub dialer: Dialer,
     /// How long a call keeps trying.
     pub retry_mode: RetryMode,
-    /// The region whose replicas receive requests. The default is the region of the first seed
-    /// that responds.
+    /// The region whose replicas receive requests. The default is the region of the first seed.
     pub region: Option<String>,
     /// Maximum number of connections to discovered nodes.
     pub connections_max: usize,
@@ -75,6 +76,7 @@ struct State {
     seed: SeedLink,
     pool: Arc<Pool>,
     discovery: Discovery,
+    home: home::Home,
     hedges: hedge::Hedges,
     writers: identity::Writers,
     sessions: SessionPool,
@@ -91,6 +93,7 @@ impl Cluster {
             seed: SeedLink::default(),
             pool,
             discovery: Discovery::default(),
+            home: home::Home::default(),
             hedges: hedge::Hedges::default(),
             writers: identity::Writers::default(),
             sessions: SessionPool::default(),
@@ -107,11 +110,12 @@ impl Cluster {
     /// Fails if no node supplies the layout. Calls are then sent to the seeds.
     pub fn discover(&self) -> BoxFuture<'_, Result<(), CallError>> {
         Box::pin(async {
+            self.confirm_region().await;
             let fetch = |link: &Arc<Link>, _: &Attempt| {
                 let (client, known) = (link.client().clone(), self.ring());
-                let region = self.config().region.clone();
+                let (region, seed) = (self.config().region.clone(), self.first_seed());
                 async move {
-                    discovery::fetch_ring(&client, known.as_deref(), region.as_deref()).await
+                    discovery::fetch_ring(&client, known.as_deref(), region.as_deref(), &seed).await
                 }
                 .boxed()
             };
@@ -176,13 +180,16 @@ impl Cluster {
     ) -> Result<R::Reply, CallError> {
         let start = |link: &Arc<Link>, attempt: &Attempt| {
             let (client, budget, mut request) = (link.client(), attempt.budget, request(attempt));
+            self.enforce_region(&mut request);
             let not_after_ms = match call.policy {
                 RetryPolicy::Read => None,
                 _ => log.open(&mut request, self, call, client.clock(), budget),
             };
             client.send_in_window(Box::new(request), Some(budget), not_after_ms)
         };
-        let reply = Runner::new(self, call).run_in_windows(&start, log);
+        let mut runner = Runner::new(self, call);
+        runner.accesses_keys = home::is_key_request(TypeId::of::<R>());
+        let reply = runner.run_in_windows(&start, log);
         R::decode_reply(reply.await?).map_err(|status| CallError {
             cause: Cause::Status(status),
             unusable: Vec::new(),

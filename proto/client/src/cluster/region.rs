@@ -4,6 +4,7 @@
 //! client's region could therefore miss a write that was sent to a seed in another region.
 
 use super::{Cluster, DISCOVERY_TIMEOUT, RetryMode, SeedSource};
+use crate::ring::Ring;
 use proto::client::Client;
 use proto::dial::DialError;
 use std::time::Duration;
@@ -20,12 +21,7 @@ impl Cluster {
             return false;
         }
         let Some(ring) = self.ring() else { return false };
-        if let Some(is_remote) = ring.is_remote_endpoint(client.endpoint()) {
-            return is_remote;
-        }
-        let Some(request) = ring.build_locate_request() else { return false };
-        let reply = timeout(LOCATE_TIMEOUT, client.call(request, None)).await;
-        matches!(reply, Ok(Ok(reply)) if ring.is_remote_member(&reply.viewpoint))
+        is_outside_region(client, &ring).await
     }
 
     /// Replaces a seed in another region if a node in the client's region is reachable.
@@ -63,4 +59,14 @@ impl Cluster {
         });
         endpoints
     }
+}
+
+/// Returns whether `client` is known to be connected to a node outside the region of `ring`.
+pub(super) async fn is_outside_region(client: &Client, ring: &Ring) -> bool {
+    if let Some(is_remote) = ring.is_remote_endpoint(client.endpoint()) {
+        return is_remote;
+    }
+    let Some(request) = ring.build_locate_request() else { return false };
+    let reply = timeout(LOCATE_TIMEOUT, client.call(request, None)).await;
+    matches!(reply, Ok(Ok(reply)) if ring.is_remote_member(&reply.viewpoint))
 }

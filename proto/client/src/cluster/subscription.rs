@@ -78,7 +78,9 @@ impl Subscription {
         let key = if request.key.is_empty() { &request.prefix } else { &request.key };
         let route = Route::Key { keyspace: &request.keyspace, key };
         let start = |link: &Arc<Link>, _: &Attempt| {
-            open_stream(Arc::clone(link), cluster.config().dialer.clone(), request.clone()).boxed()
+            let mut request = request.clone();
+            cluster.enforce_region(&mut request);
+            open_stream(Arc::clone(link), cluster.config().dialer.clone(), request).boxed()
         };
         let call = Call { route, policy: RetryPolicy::Read, timeout: self.timeout };
         let (stream, first) = cluster.run(call, &start).await?;

@@ -377,11 +377,9 @@ class Call:
         return max(0.0, min(self._scope.timeout / 3, self.backoff.deadline - time.monotonic()))
 
     def _format_target(self, request: Request, timeout: float) -> str:
-        parameters = {
-            **request.parameters,
-            "consistency": self._scope.consistency,
-            "region": self._scope.cluster.configured_region,
-        }
+        scope = self._scope
+        locality = scope.cluster.choose_locality(scope.keyspace, scope.consistency)
+        parameters = {**request.parameters, **locality}
         if request.wait is None:
             parameters["timeout"] = format_duration(timeout * _SERVER_TIMEOUT_SHARE)
         else:

@@ -27,6 +27,7 @@ class _BaseClient(Handle, Generic[R]):
         timeout: Duration = 10,
         consistency: Consistency | None = None,
         region: str | None = None,
+        allow_region_failover: bool = False,
         direct: bool = True,
         max_connections: int = 16,
         ca_file: FilePath | None = None,
@@ -43,6 +44,8 @@ class _BaseClient(Handle, Generic[R]):
             raise ValueError("seeds is empty; pass the address of at least one node")
         if max_connections < 1:
             raise ValueError(f"max_connections must be at least 1, but is {max_connections}")
+        if region and allow_region_failover:
+            raise ValueError("region cannot be combined with allow_region_failover")
         schemes, addresses = {scheme for scheme, _ in parsed}, [address for _, address in parsed]
         has_files = any(file is not None for file in (ca_file, cert_file, key_file))
         if ssl_context is not None and has_files:
@@ -63,6 +66,7 @@ class _BaseClient(Handle, Generic[R]):
             addresses,
             credentials,
             region=region or None,
+            allows_region_failover=allow_region_failover,
             is_direct=direct,
             connections_max=max_connections,
         )
@@ -83,7 +87,9 @@ class Client(_BaseClient[BlockingRuntime], Keyspace):
             progress for a third of this time is abandoned.
         consistency: The consistency level in a regional keyspace.
         region: The region whose replicas serve the requests. By default, the client prefers the
-            region of the first seed that responds, and leaves it only if none of its nodes is up.
+            region of the first seed, and leaves it only if none of its nodes is up.
+        allow_region_failover: Whether a strict keyspace may use another region's quorum, whose
+            reads can miss acknowledged writes. By default, such requests fail.
         direct: Whether to connect to discovered nodes. If False, only the seeds are contacted.
         max_connections: The maximum number of concurrent requests to one address. Each watch and
             each lock can use one more.

@@ -58,17 +58,19 @@ class Cluster:
         credentials: Credentials,
         *,
         region: str | None,
+        allows_region_failover: bool,
         is_direct: bool,
         connections_max: int,
     ) -> None:
         self.runtime = runtime
         self.ring: Ring | None = None
         self.clock: ClockSample | None = None
-        self.configured_region = region
         self.is_closed = False
         self.hedges = HedgeBudget()
         self.queues = Queues(runtime)
-        self._region = region
+        self._configured_region = self._region = region
+        self._is_region_confirmed = region is not None
+        self._allows_region_failover = allows_region_failover
         self._credentials = credentials
         self._is_direct = is_direct
         self._connections_max = connections_max
@@ -122,6 +124,21 @@ class Cluster:
         others.sort(key=lambda node: (not node.is_up, rank(node), node.probe_at))
         yield from sorted([*self._seeds, *others[:_SPARE_NODES]], key=lambda node: not node.is_up)
 
+    def choose_locality(self, keyspace: str, consistency: str | None) -> dict[str, str | None]:
+        """Returns the query parameters that select the quorum of a request.
+
+        A request to a strict keyspace names the client's region, because a node in another region
+        would use its own quorum and could miss an acknowledged write. While the client's region is
+        unknown, only a quorum in every region keeps that guarantee.
+        """
+        ring, region = self.ring, self._configured_region
+        if ring and not self._allows_region_failover and ring.may_be_strict_regional(keyspace):
+            if self._is_region_confirmed:
+                region = self._region
+            else:
+                consistency = "each"
+        return {"consistency": consistency, "region": region}
+
     async def open_connection(
         self, node: Node, deadline: float, interrupt: Interrupt | None = None
     ) -> Connection:
@@ -173,7 +190,7 @@ class Cluster:
             if time.monotonic() < deadline:
                 await self._probe(node, min(deadline, time.monotonic() + _PROBE_TIMEOUT_S))
 
-        # The first seed that responds determines the client's region.
+        # The seeds are probed in order, because the first one determines the client's region.
         for seed in self._seeds:
             await probe(seed)
             if seed.is_up:
@@ -280,14 +297,26 @@ class Cluster:
             if cluster_id is not None:
                 node.region = region or ""
             if ring is None or (self.ring is not None and ring.version < self.ring.version):
+                self._confirm_region()
                 return
             self._adopt(ring, region or "")
+            self._confirm_region()
         for spare in self._find_spares_to_probe(self._region):
             self._start_probe(spare)
 
+    def _confirm_region(self) -> None:
+        """Replaces the region of the first node that responded with the first seed's, if known."""
+        ring, seed = self.ring, self._seeds[0]
+        if self._is_region_confirmed or ring is None:
+            return
+        advertised = (it.region for it in ring.members if it.address == str(seed.address))
+        region = seed.region if seed.region in ring.regions else next(advertised, None)
+        if region is not None:
+            self._region = region
+        self._is_region_confirmed = region is not None or len(ring.regions) == 1
+
     def _adopt(self, ring: Ring, source_region: str) -> None:
-        regions = {member.region for member in ring.members}
-        if self.configured_region is None and self._region not in regions:
+        if self._configured_region is None and self._region not in ring.regions:
             self._region = source_region
         known = {node.address: node for node in self._list_nodes()}
         members = {}

@@ -9,6 +9,7 @@ from ._encoding import Json
 _REQUEST_HISTORY_LEVEL = 3
 _SESSIONS_LEVEL = 10
 _ATTEMPTS_LEVEL = 10
+_STRICT_REGIONAL_LEVEL = 13
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +32,7 @@ class _Placement:
     separator: bytes
     table: _Table
     rate_max: int
+    is_strict_regional: bool
 
 
 class Ring:
@@ -40,6 +42,7 @@ class Ring:
         self.etag = etag
         self.version = int(document["version"])
         self.members = [Member(str(it["address"]), str(it["region"])) for it in document["nodes"]]
+        self.regions = frozenset(member.region for member in self.members)
         self._level = int(document["protocol_level"])
         self._bits = int(document["partition_bits"])
         if not 1 <= self._bits <= 20:
@@ -47,7 +50,11 @@ class Ring:
         tables = [self._parse_table(table) for table in document["tables"]]
         self._placements = {
             it["name"]: _Placement(
-                it["kind"], it["group_by"].encode(), tables[it["table"]], int(it.get("rate_max", 0))
+                it["kind"],
+                it["group_by"].encode(),
+                tables[it["table"]],
+                int(it.get("rate_max", 0)),
+                bool(it.get("strict_regional")),
             )
             for it in document["keyspaces"]
         }
@@ -80,7 +87,7 @@ class Ring:
         placement = self._placements.get(keyspace)
         if placement is not None and "" not in placement.table.columns:
             return list(placement.table.columns)
-        return sorted({member.region for member in self.members})
+        return sorted(self.regions)
 
     def batch_items_max(self, keyspace: str, default: int) -> int:
         """Limits a batch, because a node then rejects requests until its token bucket refills."""
@@ -92,6 +99,15 @@ class Ring:
     def is_linearizable(self, keyspace: str) -> bool:
         placement = self._placements.get(keyspace)
         return placement is not None and placement.kind == "linearizable"
+
+    def may_be_strict_regional(self, keyspace: str) -> bool:
+        """Returns whether the keyspace may guarantee fresh reads only within each region."""
+        placement = self._placements.get(keyspace)
+        if placement is None:
+            return len(self.regions) > 1
+        if self._level < _STRICT_REGIONAL_LEVEL:  # the layout may not report the mode
+            return placement.kind != "linearizable" and len(placement.table.columns) > 1
+        return placement.is_strict_regional
 
     def may_rank_attempts(self, keyspace: str) -> bool:
         """Returns whether attempts may have last-write-wins ranks."""

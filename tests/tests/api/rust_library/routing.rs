@@ -1,17 +1,20 @@
 //! Tests that requests are sent directly to replicas, and that they succeed when that is impossible.
 
 use super::{connect, create_keyspaces};
+use futures_util::future::join_all;
 use futures_util::{FutureExt, TryStreamExt};
-use kvd_client::{Client, ErrorKind, Write};
+use kvd_client::cluster::Route;
+use kvd_client::{Client, ClientBuilder, ErrorKind, Write};
 use proto::dial::{Stream, simulate_network};
 use proto::v1::LocateRequest;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
-use tests::eventually;
 use tests::http::send_request;
 use tests::process::{Cluster, run_ok, to_string_lossy};
 use tests::topology::{apply_changes, make_add_change, wait_until_settled};
+use tests::tunnel::Tunnel;
+use tests::{WAIT_TIMEOUT, eventually};
 use tokio::net::TcpStream;
 
 /// Returns the number of client requests that each node has received for a keyspace.
@@ -129,6 +132,60 @@ fn client_fails_over_to_a_region_without_seeds_and_returns() {
         cluster.block_on(keyspace.get("single")).unwrap();
         (count_requests(&cluster, "both")[0] > 0).then_some(())
     });
+}
+
+#[test]
+fn strict_keyspace_leaves_its_region_only_if_that_is_allowed() {
+    let mut cluster = Cluster::start_in_regions(&["eu", "us"], |_| {});
+    create_keyspaces(&cluster, &["strict --mode strict --regions eu=1,us=1"]);
+    run_ok(cluster.kvctl(&["-k", "strict", "put", "k", "v", "--consistency", "each"]));
+    let [eu, us] = [0, 1].map(|index| cluster.nodes[index].address.clone());
+    let closed_proxy = Tunnel::open(&eu).address.clone();
+    let builder = |first: &String| Client::builder([first, &us]).timeout(Duration::from_secs(2));
+    let builders =
+        [&eu, &closed_proxy].map(|first| [builder(first), builder(first).without_discovery()]);
+    let open = |cluster: &Cluster, builder: ClientBuilder| {
+        cluster.block_on(builder.connect()).unwrap().keyspace("strict")
+    };
+    let mut keyspaces =
+        Vec::from_iter(builders.iter().flatten().map(|it| open(&cluster, it.clone())));
+    for keyspace in &keyspaces {
+        let entry = cluster.block_on(keyspace.with_timeout(WAIT_TIMEOUT).get("k"));
+        assert_eq!(entry.unwrap().values(), ["v"]);
+    }
+
+    cluster.nodes[0].kill();
+    keyspaces.extend(builders.iter().flatten().map(|builder| open(&cluster, builder.clone())));
+    cluster.block_on(join_all(keyspaces.iter().enumerate().map(async |(index, keyspace)| {
+        assert!(keyspace.get("k").await.is_err(), "client {index}");
+        assert!(keyspace.list("k").try_collect::<Vec<_>>().await.is_err(), "client {index}");
+        assert!(
+            keyspace.write_many([Write::put("batch", "v")]).await[0].is_err(),
+            "client {index}"
+        );
+    })));
+    for builder in builders.into_iter().flatten() {
+        let keyspace = open(&cluster, builder.allow_region_failover().timeout(WAIT_TIMEOUT));
+        assert_eq!(cluster.block_on(keyspace.get("k")).unwrap().values(), ["v"]);
+    }
+}
+
+#[test]
+fn reassigned_address_is_verified_before_its_next_use() {
+    let (mut cluster, stranger) = (Cluster::start(1), Cluster::start(1));
+    let client = connect(&cluster, 0);
+    let keyspace = client.keyspace("default").with_timeout(Duration::from_secs(2));
+    let route = Route::Key { keyspace: "default", key: b"k" };
+    let links =
+        [route, Route::Any].map(|it| cluster.block_on(client.cluster().select(it)).unwrap());
+    cluster.nodes[0].kill();
+    let _reassigned = Tunnel::open_at(cluster.nodes[0].address.clone(), &stranger.nodes[0].address);
+    eventually("the connections to close", || {
+        cluster.block_on(tokio::task::yield_now());
+        links.iter().all(|link| link.client().disconnects() > 0).then_some(())
+    });
+    assert!(cluster.block_on(keyspace.put("k", "v")).is_err());
+    assert_eq!(run_ok(stranger.kvctl(&["dump", "-q"])), b"", "another cluster received the write");
 }
 
 #[test]

@@ -48,6 +48,8 @@ impl<'a> Clients<'a> {
             let mut client = Client::builder(
                 (0..members).map(|it| address_of((first + it) % members).to_string()),
             );
+            // A session keeps generating load when its region is lost.
+            client = client.allow_region_failover();
             if self.rng.percent_chance(40) {
                 client = client.without_discovery();
             }
