@@ -1,10 +1,12 @@
 //! Resolves settings. In order of precedence, a setting comes from a flag, the environment, the
-//! profile, the top level of the config file, or the built-in default.
+//! profile, the top level of the config file, or the built-in default. For the settings that select
+//! the target and its credentials, an explicitly selected profile precedes the environment.
 
 use crate::advice;
 use crate::args::GlobalArgs;
 use crate::args::format::{Color, Format};
 use crate::args::units::parse_duration;
+use crate::connection::ConnectedCluster;
 use crate::error::{ErrorFormat, Failure};
 use crate::exit::Exit;
 use crate::region::Locality;
@@ -12,14 +14,17 @@ use clap::ValueEnum;
 use parking_lot::Mutex;
 use proto::bearer::{BearerToken, TokenSettings, TokenSource, redact};
 use proto::env::filled;
-use proto::profile::{Profiles, config_path, parse_endpoint, read_config, tls_files};
+use proto::profile::{
+    MISPLACED_PROTECTION, Profiles, RESOLVED_VARIABLE, config_path, parse_endpoint, read_config,
+    tls_files,
+};
 use proto::tls::{ClientFiles, ClientTls};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use terminal_size::{Height, Width, terminal_size_of};
 
@@ -36,9 +41,16 @@ pub(crate) struct Settings {
     /// Whether the endpoints were given on the command line rather than in the environment or a
     /// file.
     pub has_endpoint_flag: bool,
+    /// Whether no endpoint is configured, so that [`DEFAULT_ENDPOINT`] is used.
+    pub has_default_endpoint: bool,
+    /// The name of the active profile.
+    pub profile: Option<String>,
     /// The expected cluster ID, or a prefix of it. If set, kvctl refuses to use nodes of any other
     /// cluster.
     pub cluster_id: Option<String>,
+    /// The cluster that the command reached first. Confirmations name it, and all of the command's
+    /// later connections must lead to it. Clones of the settings share this value.
+    pub connected: Arc<OnceLock<ConnectedCluster>>,
     pub keyspace: String,
     /// Whether the keyspace was given on the command line. If it was not, some commands apply to
     /// all keyspaces.
@@ -51,6 +63,9 @@ pub(crate) struct Settings {
     /// not an error.
     pub format_flag: Option<Format>,
     pub locality: Locality,
+    /// Whether requests to a strict keyspace may use the quorum of another region than that of the
+    /// first endpoint.
+    pub allows_region_failover: bool,
     pub timeout: Duration,
     /// Whether the timeout was set by a flag, the environment or the config file.
     pub has_explicit_timeout: bool,
@@ -177,11 +192,16 @@ impl Settings {
         let (file, folder) = read_config_file(&env)?;
         let requested = flags.profile.clone().or_else(|| env("KVCTL_PROFILE"));
         let named = requested.clone().or_else(|| file.profiles.profile.clone());
-        let is_protection_misplaced = file.options.protected;
+        if file.options.protected {
+            return Err(Failure::new(Exit::Usage, "CONFIG", MISPLACED_PROTECTION));
+        }
         let options = file.options.select_profile(named.as_deref());
         let protected = named.clone().filter(|_| options.protected);
         let profile = file.profiles.get(requested.as_deref());
         let profile = profile.map_err(|reason| Failure::new(Exit::Usage, "CONFIG", reason))?;
+        let overridden =
+            file.profiles.list_overridden_variables(flags.profile.as_deref(), &file.tokens, &env);
+        let env = |name: &str| env(name).filter(|_| !overridden.contains(&name));
         let defaults = file.profiles.defaults;
         let given = ClientFiles {
             ca: flags.tls_ca.clone(),
@@ -205,13 +225,21 @@ impl Settings {
                 )
             })?;
 
-        let endpoints = none_if_empty(flags.endpoint.clone())
-            .or_else(|| {
-                env("KVCTL_ENDPOINTS").and_then(|list| none_if_empty(split_comma_list(&list)))
-            })
-            .or(profile.endpoints)
-            .or(defaults.endpoints)
-            .unwrap_or_else(|| vec![DEFAULT_ENDPOINT.to_owned()]);
+        let exported =
+            env("KVCTL_ENDPOINTS").and_then(|list| none_if_empty(split_comma_list(&list)));
+        let in_file = profile.endpoints.or(defaults.endpoints);
+        let is_profile_bypassed = flags.endpoint.is_empty()
+            && exported.is_some()
+            && in_file.is_some()
+            && exported != in_file
+            && env(RESOLVED_VARIABLE).is_none();
+        let yes = is_confirmed(flags, named.as_deref(), protected.is_some())?;
+        if is_profile_bypassed && let Some(name) = &flags.confirm {
+            return Err(bypassed_profile_error(name));
+        }
+        let endpoints = none_if_empty(flags.endpoint.clone()).or(exported).or(in_file);
+        let has_default_endpoint = endpoints.is_none();
+        let endpoints = endpoints.unwrap_or_else(|| vec![DEFAULT_ENDPOINT.to_owned()]);
         let endpoints = endpoints.iter().map(|endpoint| parse_endpoint(endpoint, tls.is_some()));
         let endpoints = endpoints.collect::<Result<_, _>>().map_err(Failure::usage)?;
         let timeout = parse_duration_setting("timeout", env("KVCTL_TIMEOUT").or(options.timeout))?;
@@ -226,13 +254,16 @@ impl Settings {
                 Color::Auto => is_terminal,
             },
         };
-        let settings = Self {
+        Ok(Self {
             has_configured_keyspace: env("KVCTL_KEYSPACE").is_some()
                 || profile.keyspace.is_some()
                 || defaults.keyspace.is_some(),
             endpoints,
             has_endpoint_flag: !flags.endpoint.is_empty(),
-            cluster_id: profile.cluster_id.or(defaults.cluster_id),
+            has_default_endpoint,
+            profile: named,
+            cluster_id: env("KVCTL_CLUSTER_ID").or(profile.cluster_id).or(defaults.cluster_id),
+            connected: Arc::default(),
             keyspace: flags
                 .keyspace
                 .clone()
@@ -247,6 +278,7 @@ impl Settings {
                 consistency: flags.consistency.unwrap_or_default(),
                 region: flags.local_region.clone().unwrap_or_default(),
             },
+            allows_region_failover: flags.allow_region_failover,
             timeout: flags.timeout.or(timeout).unwrap_or(DEFAULT_TIMEOUT),
             has_explicit_timeout: flags.timeout.or(timeout).is_some(),
             wait_timeout: flags.timeout,
@@ -260,7 +292,7 @@ impl Settings {
             ascii: flags.ascii,
             quiet: flags.quiet,
             verbose: flags.verbose,
-            yes: is_confirmed(flags, named.as_deref(), protected.is_some())?,
+            yes,
             protected,
             unattended: flags.no_input
                 || env("CI").is_some_and(|ci| ci == "true")
@@ -271,16 +303,7 @@ impl Settings {
             tls_files: files,
             token,
             interrupt_notice: InterruptNotice::default(),
-        };
-        // Warn instead of failing, because earlier releases accepted such files.
-        if is_protection_misplaced && !settings.quiet && !settings.format.is_json() {
-            let _ = writeln!(
-                io::stderr(),
-                "warning: `protected` has no effect at the top level of the config file; move it \
-                 to a [profiles.NAME] section"
-            );
-        }
-        Ok(settings)
+        })
     }
 
     /// Returns the format for printing errors.
@@ -325,6 +348,16 @@ fn is_confirmed(
             Err(Failure::usage(message).why(is).state("nothing was changed"))
         }
     }
+}
+
+/// Returns the error for `--confirm` with a default profile whose endpoints are not in use.
+fn bypassed_profile_error(profile: &str) -> Failure {
+    Failure::usage(format!("--confirm {profile} may not refer to the selected cluster"))
+        .why(format!("KVCTL_ENDPOINTS replaces the endpoints of the default profile {profile}"))
+        .state("nothing was changed")
+        .advice(format!(
+            "add --profile {profile} to use the profile's endpoints, or name a node with --endpoint"
+        ))
 }
 
 fn config_error(path: &Path, reason: &str) -> Failure {
@@ -421,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn precedence_is_flag_then_environment_then_profile_then_file() {
+    fn precedence_is_flag_then_selected_profile_then_environment_then_file() {
         let mut flags = GlobalArgs::default();
         let settings = resolve_with_env(&flags, &[]).unwrap();
         assert_eq!(settings.endpoints, ["file:1"]);
@@ -444,6 +477,9 @@ mod tests {
             ("KVCTL_OUTPUT", "json"),
         ];
         let settings = resolve_with_env(&flags, &vars).unwrap();
+        assert_eq!(settings.endpoints, ["prod:1", "prod2:7400"]);
+        assert_eq!(settings.keyspace, "of-file");
+        let settings = resolve_with_env(&flags, &vars[1..]).unwrap();
         assert_eq!(settings.endpoints, ["a:1", "b:2"]);
         assert_eq!(settings.keyspace, "of-env");
         assert_eq!(settings.format, Format::Json);

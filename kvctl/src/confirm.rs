@@ -1,8 +1,10 @@
 //! Confirmation prompts for changes. If prompting is not possible, the error suggests a command
-//! line that skips the prompt.
+//! line that skips the prompt. Both name the cluster that the command has reached, so a command
+//! fetches a cluster view before it asks.
 
 use crate::advice;
 use crate::config::Settings;
+use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::printable::escape_control_chars;
@@ -28,7 +30,7 @@ pub(crate) fn require_confirmable(settings: &Settings, action: &str) -> Result<(
     Err(Failure::new(
         Exit::Unconfirmed,
         "CONFIRMATION_NEEDED",
-        format!("{action} requires confirmation"),
+        format!("{action} requires confirmation{}", format_target(settings)),
     )
     .why("cannot prompt because there is no terminal, CI=true is set, or --no-input was given")
     .state("nothing was changed")
@@ -46,8 +48,9 @@ pub(crate) async fn confirm(
     if settings.yes {
         return Ok(());
     }
-    let shown: String =
-        question.details.iter().map(|line| escape_control_chars(line) + "\n").collect();
+    let target = settings.connected.get().map(|cluster| format!("Target: {cluster}"));
+    let lines = question.details.iter().chain(&target);
+    let shown: String = lines.map(|line| escape_control_chars(line) + "\n").collect();
     let choice = match &settings.protected {
         Some(profile) => format!("The profile is protected. Type {profile} to continue:"),
         None => "[y/N]".to_owned(),
@@ -75,12 +78,21 @@ pub(crate) async fn confirm(
 /// Asks for confirmation only if the active profile is protected.
 pub(crate) async fn confirm_if_protected(settings: &Settings, what: &str) -> Result<(), Failure> {
     let Some(profile) = &settings.protected else { return Ok(()) };
+    if !settings.yes && settings.connected.get().is_none() {
+        Connection::new(settings).fetch_metadata().await?;
+    }
     let ask = format!("Continue {what} in profile {profile}?");
     confirm(
         settings,
         ConfirmationPrompt { action: what.to_owned(), details: Vec::new(), prompt: ask },
     )
     .await
+}
+
+/// Returns a phrase such as " for cluster prod (5d0c91e2) at db1:7400". It is empty for a command that
+/// does not use an existing cluster.
+pub(crate) fn format_target(settings: &Settings) -> String {
+    settings.connected.get().map(|cluster| format!(" for {cluster}")).unwrap_or_default()
 }
 
 /// Returns the flag that confirms an action without a prompt.

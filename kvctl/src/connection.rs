@@ -10,7 +10,7 @@ use crate::config::{DEFAULT_ENDPOINT, Settings};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::region::Locality;
-use crate::seeds::Seeds;
+use crate::seeds::{Seeds, find_cache_folder};
 use crate::time::now_ms;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
@@ -27,7 +27,10 @@ use proto::legacy::TlsProblem;
 use proto::natural;
 use proto::rpc::Rpc;
 use proto::shell;
-use proto::v1::{AddReply, AddRequest, ClusterView, ErrorCode, ErrorDetail, Mode, NodeView};
+use proto::v1::{
+    AddReply, AddRequest, ClusterView, ErrorCode, ErrorDetail, GetLayoutRequest, Mode, NodeView,
+};
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -55,6 +58,23 @@ pub(crate) struct Connection {
     locality: Mutex<Locality>,
     /// The last address that the user was told about because it is not a configured endpoint.
     reported_failover: Mutex<String>,
+    has_reported_region: AtomicBool,
+}
+
+/// The identity of a cluster that a command has reached.
+#[derive(Clone, Debug)]
+pub(crate) struct ConnectedCluster {
+    name: String,
+    /// The cluster ID, in hexadecimal.
+    id: String,
+    /// The address through which the cluster was first reached.
+    address: String,
+}
+
+impl fmt::Display for ConnectedCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cluster {} ({:.8}) at {}", self.name, self.id, self.address)
+    }
 }
 
 /// The configured endpoints and the cached addresses of their cluster.
@@ -67,15 +87,14 @@ struct Endpoints {
 impl Connection {
     /// Creates a handle that connects lazily, when the first call is made.
     pub(crate) fn new(settings: &Settings) -> Self {
-        let cached =
-            settings.seeds.as_ref().and_then(|folder| Seeds::read(folder, &settings.endpoints));
-        Self::with_seeds(settings.clone(), cached)
+        Self::with_seeds(settings.clone(), Seeds::load(settings))
     }
 
     /// Creates a connection that uses only the configured endpoints and ignores the seed cache,
     /// which may hold the addresses of a different cluster.
     pub(crate) fn without_seed_cache(settings: &Settings) -> Self {
-        Self::with_seeds(Settings { cluster_id: None, ..settings.clone() }, None)
+        let connected = Arc::default();
+        Self::with_seeds(Settings { cluster_id: None, connected, ..settings.clone() }, None)
     }
 
     fn with_seeds(settings: Settings, cached: Option<Seeds>) -> Self {
@@ -94,6 +113,9 @@ impl Connection {
             region,
             connections_max: CONNECTIONS_DEFAULT,
         });
+        if endpoints.settings.allows_region_failover {
+            cluster.allow_region_failover();
+        }
         let (seen, is_full_mesh) = (AtomicBool::new(false), AtomicBool::new(false));
         Self {
             cluster,
@@ -103,6 +125,7 @@ impl Connection {
             routing: OnceCell::new(),
             locality,
             reported_failover: Mutex::default(),
+            has_reported_region: AtomicBool::new(false),
         }
     }
 
@@ -243,7 +266,8 @@ impl Connection {
     /// Fetches the member list if the cached list is stale.
     pub(crate) async fn refresh_seed_cache(&self) {
         let is_fresh = self.endpoints.cached().is_some_and(|it| it.is_fresh(now_ms()));
-        if self.seen.load(Ordering::Relaxed) || self.settings().seeds.is_none() || is_fresh {
+        let is_disabled = find_cache_folder(self.settings()).is_none();
+        if self.seen.load(Ordering::Relaxed) || is_disabled || is_fresh {
             return;
         }
         self.learn_seeds().await;
@@ -256,13 +280,14 @@ impl Connection {
             && !self.seen.swap(true, Ordering::Relaxed)
             && let Ok(view) = fetch_seed_view(link.client(), region, SEED_REFRESH_TIMEOUT).await
         {
+            self.endpoints.bind_to_cluster(&view, link.endpoint());
             self.cache_seeds(&view);
         }
     }
 
     fn cache_seeds(&self, view: &ClusterView) {
         self.seen.store(true, Ordering::Relaxed);
-        let cached = self.endpoints.cached();
+        let cached = self.endpoints.cached().filter(|cached| cached.cluster_id == hex(&view.id));
         let Some(seeds) = Seeds::from_view(view, cached.as_ref()) else {
             return;
         };
@@ -274,9 +299,7 @@ impl Connection {
         if cached.as_ref().is_some_and(same) {
             return;
         }
-        if let Some(folder) = &self.settings().seeds {
-            seeds.write(folder, &self.settings().endpoints);
-        }
+        seeds.store(self.settings(), view);
         // A long-running command needs the addresses itself if it loses its node.
         *self.endpoints.cached.lock() = Some(seeds);
     }
@@ -313,6 +336,22 @@ impl Connection {
         crate::output::print_note(self.settings(), &note);
     }
 
+    /// Explains, once, why a request to a strict keyspace failed on a node in another region.
+    fn report_enforced_region(&self, error: &CallError) {
+        let Cause::Status(status) = &error.cause else { return };
+        let settings = self.settings();
+        if proto::error::detail(status)
+            .is_some_and(|detail| detail.code() == ErrorCode::QuorumUnmet)
+            && self.cluster.is_region_enforced(&settings.keyspace)
+            && !self.has_reported_region.swap(true, Ordering::Relaxed)
+        {
+            let note = "note: a strict keyspace needs a quorum in the first endpoint's region, or in \
+                        every region if that region is unknown. Name a region with --local-region, or \
+                        accept stale reads with --allow-region-failover";
+            crate::output::print_note(settings, note);
+        }
+    }
+
     /// Switches to another node for later calls, if one is reachable.
     pub(crate) async fn switch_node(&self) {
         self.cluster.switch_seed().await;
@@ -347,6 +386,9 @@ impl Transport for Connection {
                 reply => {
                     if !self.settings().format.is_json() {
                         self.report_failover();
+                        if let Err(error) = &reply {
+                            self.report_enforced_region(error);
+                        }
                     }
                     return reply;
                 }
@@ -361,37 +403,65 @@ impl Endpoints {
         self.cached.lock().clone()
     }
 
-    /// Verifies a node's cluster ID before any data is read or written. The check is needed because
-    /// a cached address may have been reassigned to a node of another cluster, or because the
-    /// profile may require a specific cluster ID.
+    /// Records the cluster of `view` as the command's target, unless it already has one.
+    fn bind_to_cluster(&self, view: &ClusterView, address: &str) {
+        if !view.id.is_empty() {
+            self.settings.connected.get_or_init(|| ConnectedCluster {
+                name: view.name.clone(),
+                id: hex(&view.id),
+                address: address.to_owned(),
+            });
+        }
+    }
+
+    /// Verifies, before any data is read or written, that a node belongs to the cluster that the
+    /// user means: the one that the command has already reached, the one with the configured ID, or
+    /// the one that a configured endpoint belongs to.
     async fn check_cluster(&self, client: &Client) -> Result<(), Rejection> {
-        let given = self.settings.endpoints.iter().any(|e| e == client.endpoint());
-        let kept = self.cached().filter(|_| !given);
-        let Some(expected) = self
-            .settings
-            .cluster_id
-            .clone()
-            .or_else(|| kept.as_ref().map(|kept| kept.cluster_id.clone()))
-        else {
-            return Ok(());
-        };
+        let connected = self.settings.connected.get().map(|cluster| cluster.id.clone());
+        if let Some(expected) = connected.or_else(|| self.settings.cluster_id.clone()) {
+            return self.check_cluster_id(client, expected).await;
+        }
+        let is_configured = self.settings.endpoints.iter().any(|given| given == client.endpoint());
+        match self.cached() {
+            Some(cached)
+                if !is_configured
+                    && cached.addresses.iter().any(|address| address == client.endpoint()) =>
+            {
+                self.check_cluster_id(client, cached.cluster_id).await?;
+                self.check_endpoint_is_member(client).await
+            }
+            // The client library verifies the addresses that it discovers.
+            _ => Ok(()),
+        }
+    }
+
+    async fn check_cluster_id(&self, client: &Client, expected: String) -> Result<(), Rejection> {
         let limit = connect_timeout(&self.settings);
         let view = fetch_page_within(client, select_no_nodes(), limit).await;
-        let view = view.map_err(Rejection::NoClusterId)?;
-        let found = hex(&view.id);
+        let found = hex(&view.map_err(Rejection::NoClusterId)?.id);
         if found.is_empty() {
             return Err(Rejection::Blank);
         }
         if expected.is_empty() || !found.starts_with(expected.as_str()) {
             return Err(Rejection::WrongCluster { expected, found });
         }
-        if let Some(kept) = kept.filter(|kept| !kept.region.is_empty())
-            && let Ok(view) = include_viewpoint(client, view, limit).await
-            && let Some(warning) = kept.describe_region_change(&view)
-        {
-            crate::output::print_note(&self.settings, &warning);
-        }
         Ok(())
+    }
+
+    /// Checks that a cached node's cluster has a member at one of the configured endpoints.
+    async fn check_endpoint_is_member(&self, client: &Client) -> Result<(), Rejection> {
+        let limit = connect_timeout(&self.settings);
+        let layout =
+            tokio::time::timeout(limit, client.call(GetLayoutRequest {}, Some(limit))).await;
+        let layout = layout.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")));
+        let layout = layout.map_err(Rejection::NoClusterId)?;
+        let endpoints = &self.settings.endpoints;
+        if layout.members.iter().any(|member| endpoints.contains(&member.address)) {
+            return Ok(());
+        }
+        let expected = format!("at {}", endpoints.join(", "));
+        Err(Rejection::WrongCluster { expected, found: hex(&layout.cluster_id) })
     }
 }
 
@@ -413,11 +483,27 @@ impl SeedSource for Endpoints {
     }
 }
 
+/// Checks that an advertised address leads to the cluster of `view`. Behind a tunnel or NAT, it may
+/// lead to another one.
+pub(crate) async fn verify_address(
+    settings: &Settings,
+    view: &ClusterView,
+    address: &str,
+) -> Result<(), Failure> {
+    let found = fetch_metadata_at(settings, address).await?;
+    if found.id == view.id {
+        return Ok(());
+    }
+    let what = format!("{address} leads to cluster {} ({})", found.name, hex(&found.id));
+    Err(Failure::new(Exit::Refused, "CLUSTER_MISMATCH", what)
+        .why(format!("cluster {} advertises this address in another network", view.name))
+        .state("nothing was read or written"))
+}
+
 /// Returns the configured endpoints that lead to the cluster of `view`.
 pub(crate) async fn find_member_endpoints(settings: &Settings, view: &ClusterView) -> Vec<String> {
     let check = async |endpoint: &String| {
-        let found = fetch_metadata_at(settings, endpoint).await;
-        found.is_ok_and(|found| found.id == view.id).then(|| endpoint.clone())
+        verify_address(settings, view, endpoint).await.is_ok().then(|| endpoint.clone())
     };
     join_all(settings.endpoints.iter().map(check)).await.into_iter().flatten().collect()
 }

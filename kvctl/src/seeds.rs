@@ -1,6 +1,11 @@
 //! Caches the member addresses of previously contacted clusters, so that later commands work even
 //! if the configured endpoint is down.
+//!
+//! An endpoint such as a tunnel or the default address can lead to a different cluster each time, so
+//! the cache is used only if the settings identify the cluster: by its ID, or by the advertised
+//! address of a member.
 
+use crate::config::Settings;
 use crate::time::now_ms;
 use crate::value::sha256_hex;
 use proto::format::hex;
@@ -46,22 +51,35 @@ impl Seeds {
         })
     }
 
-    /// Returns a warning if `view` came from a node outside the region of the configured endpoints.
-    pub(crate) fn describe_region_change(&self, view: &ClusterView) -> Option<String> {
-        let (before, now) = (&self.region, connected_region(view));
-        (!before.is_empty() && before != now).then(|| {
-            format!("warning: failed over from region {before} to region {now}; local reads may miss recent writes")
-        })
+    /// Reads the cache entry for the configured endpoints, unless it may describe another cluster
+    /// than the one that the user means.
+    pub(crate) fn load(settings: &Settings) -> Option<Self> {
+        let seeds = Self::read(find_cache_folder(settings)?, &settings.endpoints)?;
+        let expected = settings.cluster_id.as_deref().unwrap_or_default();
+        seeds.cluster_id.starts_with(expected).then_some(seeds)
+    }
+
+    /// Stores the addresses that were extracted from `view`. If the settings do not identify the
+    /// cluster, the entry has no addresses, and serves only to delay the next refresh.
+    pub(crate) fn store(&self, settings: &Settings, view: &ClusterView) {
+        let Some(folder) = find_cache_folder(settings) else { return };
+        // A page of a sparse cluster may omit the endpoint. Membership is also checked before a
+        // cached address is used.
+        let may_identify_cluster = settings.cluster_id.is_some()
+            || view.sparse
+            || view.nodes.iter().any(|node| settings.endpoints.contains(&node.address));
+        let addresses = if may_identify_cluster { self.addresses.clone() } else { Vec::new() };
+        Self { addresses, ..self.clone() }.write(folder, &settings.endpoints);
     }
 
     /// Reads the cache entry for these endpoints. Returns `None` if it is missing or unreadable.
-    pub(crate) fn read(folder: &Path, endpoints: &[String]) -> Option<Self> {
+    fn read(folder: &Path, endpoints: &[String]) -> Option<Self> {
         let text = std::fs::read(cache_file_path(folder, endpoints)).ok()?;
         serde_json::from_slice(&text).ok()
     }
 
     /// Writes the cache entry, ignoring errors.
-    pub(crate) fn write(&self, folder: &Path, endpoints: &[String]) {
+    fn write(&self, folder: &Path, endpoints: &[String]) {
         let Ok(text) = serde_json::to_vec(self) else {
             return;
         };
@@ -74,6 +92,12 @@ impl Seeds {
     pub(crate) fn is_fresh(&self, now_ms: u64) -> bool {
         now_ms.abs_diff(self.at_ms) < FRESH_MS
     }
+}
+
+/// Returns the directory of the cache, or `None` if the cache must not be used.
+pub(crate) fn find_cache_folder(settings: &Settings) -> Option<&Path> {
+    let is_ambiguous = settings.has_default_endpoint && settings.cluster_id.is_none();
+    settings.seeds.as_deref().filter(|_| !is_ambiguous)
 }
 
 fn connected_region(view: &ClusterView) -> &str {
@@ -94,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failover_prefers_the_original_region_and_warns_when_it_leaves_it() {
+    fn failover_prefers_the_original_region() {
         let node = |name: &str| proto::v1::NodeView {
             name: name.into(),
             address: name.into(),
@@ -110,13 +134,25 @@ mod tests {
         let first = Seeds::from_view(&view("us1"), None).unwrap();
         let after_failover = Seeds::from_view(&view("eu1"), Some(&first)).unwrap();
         assert_eq!(after_failover.addresses, ["us1", "us2", "eu1"]);
-        assert_eq!(after_failover.describe_region_change(&view("us2")), None);
-        assert!(
-            after_failover
-                .describe_region_change(&view("eu1"))
-                .unwrap()
-                .contains("from region us to region eu")
-        );
+    }
+
+    #[test]
+    fn default_endpoint_uses_the_cache_only_for_a_configured_cluster_id() {
+        let home = tempfile::tempdir().unwrap();
+        let load = |cluster_id: &str| {
+            let env = |name: &str| match name {
+                "HOME" => Some(home.path().display().to_string()),
+                "KVCTL_CLUSTER_ID" => Some(cluster_id.to_owned()),
+                _ => None,
+            };
+            let settings = Settings::resolve(&Default::default(), &env).unwrap();
+            let addresses = vec![settings.endpoints[0].clone(), "a:1".into()];
+            let seeds =
+                Seeds { cluster_id: "5d0c".into(), addresses, region: String::new(), at_ms: 0 };
+            seeds.write(settings.seeds.as_deref().unwrap(), &settings.endpoints);
+            Seeds::load(&settings).is_some()
+        };
+        assert_eq!(["", "5d", "ff"].map(load), [false, true, false]);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::view::theme::{Background, Palette, Theme};
 use clap::{Parser, ValueEnum};
 use proto::bearer::{TokenSettings, TokenSource, redact};
 use proto::env::filled;
-use proto::profile::{Profiles, config_path, read_config, tls_files};
+use proto::profile::{MISPLACED_PROTECTION, Profiles, config_path, read_config, tls_files};
 use proto::tls::{ClientFiles, ClientTls};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -21,27 +21,28 @@ use std::time::Duration;
 #[derive(Debug, Parser)]
 #[command(name = "kvtop", version = proto::build::description(), after_help = EXIT_CODES)]
 pub struct Args {
-    /// Profile to use from kvctl's configuration file
-    #[arg(long, value_name = "NAME", env = "KVCTL_PROFILE")]
+    /// Profile to use from kvctl's configuration file. Its endpoints and credentials override the
+    /// environment [env: KVCTL_PROFILE]
+    #[arg(long, value_name = "NAME")]
     pub profile: Option<String>,
 
     /// Address of a node to connect to; may be repeated. kvtop discovers the rest of the cluster
     /// from the first node that responds [default: the profile's endpoints, or ports 7400 to 7402
-    /// on 127.0.0.1]
-    #[arg(long, value_name = "HOST:PORT", env = "KVCTL_ENDPOINTS", value_delimiter = ',',
-          value_parser = parse_endpoint)]
+    /// on 127.0.0.1] [env: KVCTL_ENDPOINTS]
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse_endpoint)]
     pub endpoint: Vec<String>,
 
-    /// Connect over TLS and verify node certificates against the CA in this PEM file
-    #[arg(long, value_name = "FILE", env = "KVCTL_TLS_CA")]
+    /// Connect over TLS and verify node certificates against the CA in this PEM file [env:
+    /// KVCTL_TLS_CA]
+    #[arg(long, value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
 
-    /// Client certificate (PEM) to present if the cluster requires one
-    #[arg(long, value_name = "FILE", env = "KVCTL_TLS_CERT")]
+    /// Client certificate (PEM) to present if the cluster requires one [env: KVCTL_TLS_CERT]
+    #[arg(long, value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
 
-    /// Private key for the client certificate (PEM)
-    #[arg(long, value_name = "FILE", env = "KVCTL_TLS_KEY")]
+    /// Private key for the client certificate (PEM) [env: KVCTL_TLS_KEY]
+    #[arg(long, value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
 
     /// Authenticate with the bearer token in this file [env: KVCTL_TOKEN_FILE, or KVCTL_TOKEN for
@@ -184,14 +185,18 @@ pub struct ConnectOptions {
     pub profile: Option<String>,
     /// Whether the user must type the profile name to confirm a change.
     pub protected: bool,
-    /// The expected prefix of the cluster ID, as configured in the profile. An empty prefix matches
-    /// any cluster.
+    /// The expected prefix of the cluster ID. An empty prefix matches any cluster.
     pub cluster_id: String,
+    /// The environment variables that the profile overrides, which kvctl must not inherit.
+    pub overridden_variables: Vec<&'static str>,
 }
 
 /// The `protected` setting of each profile in the configuration file.
 #[derive(Debug, Default, Deserialize)]
 struct ProfileProtections {
+    /// Invalid if set, because only a named profile can be protected.
+    #[serde(default)]
+    protected: bool,
     #[serde(default)]
     profiles: BTreeMap<String, ProfileProtection>,
 }
@@ -212,6 +217,7 @@ impl ConnectOptions {
             profile: None,
             protected: false,
             cluster_id: String::new(),
+            overridden_variables: Vec::new(),
         }
     }
 }
@@ -246,7 +252,15 @@ impl Args {
             tokens = toml::from_str(&text).map_err(|error| config_error(error.to_string()))?;
             folder = path.parent().map(Path::to_owned);
         }
-        let profile = profiles.get(self.profile.as_deref())?;
+        if guards.protected {
+            return Err(MISPLACED_PROTECTION.into());
+        }
+        let requested = self.profile.clone().or_else(|| variable("KVCTL_PROFILE"));
+        let profile = profiles.get(requested.as_deref())?;
+        let overridden_variables =
+            profiles.list_overridden_variables(self.profile.as_deref(), &tokens, &variable);
+        let variable =
+            |name: &str| variable(name).filter(|_| !overridden_variables.contains(&name));
         let given = ClientFiles {
             ca: self.tls_ca.clone(),
             cert: self.tls_cert.clone(),
@@ -256,7 +270,10 @@ impl Args {
         let tls = tls_files(given, &variable, folder.as_deref(), &profile.tls, &defaults.tls);
         let uses_tls = ClientTls::load(&tls).map_err(|error| error.to_string())?.is_some();
         let endpoints = match self.endpoint.as_slice() {
-            [] => profile.endpoints.or_else(|| defaults.endpoints.clone()),
+            [] => variable("KVCTL_ENDPOINTS")
+                .map(|list| list.split_terminator(',').map(str::to_owned).collect())
+                .or(profile.endpoints)
+                .or_else(|| defaults.endpoints.clone()),
             given => Some(given.to_vec()),
         };
         let endpoints = endpoints.unwrap_or_else(list_dev_endpoints);
@@ -264,16 +281,24 @@ impl Args {
             .iter()
             .map(|endpoint| proto::profile::parse_endpoint(endpoint, uses_tls))
             .collect::<Result<_, _>>()?;
-        let name = self.profile.clone().or_else(|| profiles.profile.clone());
+        let name = requested.or_else(|| profiles.profile.clone());
         let configured = tokens.token_file(name.as_deref(), folder.as_deref());
         let token = TokenSource::resolve(self.token_file.clone(), &variable, configured)
             .map_err(|error| error.to_string())?;
         token.as_ref().map(TokenSource::load).transpose().map_err(|error| error.to_string())?;
         let guard = name.as_ref().and_then(|name| guards.profiles.get(name));
         let protected = guard.is_some_and(|guard| guard.protected);
-        let cluster_id = profile.cluster_id.or_else(|| defaults.cluster_id.clone());
-        let cluster_id = cluster_id.unwrap_or_default();
-        Ok(ConnectOptions { endpoints, tls, token, profile: name, protected, cluster_id })
+        let cluster_id = variable("KVCTL_CLUSTER_ID").or(profile.cluster_id);
+        let cluster_id = cluster_id.or_else(|| defaults.cluster_id.clone()).unwrap_or_default();
+        Ok(ConnectOptions {
+            endpoints,
+            tls,
+            token,
+            profile: name,
+            protected,
+            cluster_id,
+            overridden_variables,
+        })
     }
 
     /// Returns the permissions that determine which kvctl commands the user may run from kvtop.

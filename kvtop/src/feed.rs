@@ -18,6 +18,7 @@ use crate::state::{DetailQuery, HISTORY_SPAN, Millis, PageQuery};
 use proto::bearer::TokenSource;
 use proto::client::{Client, race_connections};
 use proto::dial::Dial;
+use proto::format::hex;
 use proto::tls::{ClientFiles, ClientTls};
 use proto::v1::{ClusterView, GetClusterRequest, NodeState, WatchClusterRequest};
 use proto_base::backoff::{Backoff, jitter};
@@ -111,6 +112,7 @@ pub fn start(options: ConnectOptions, interval: Millis) -> FeedHandle {
         tls: options.tls,
         token: options.token,
         discovered: Vec::new(),
+        required_id: options.cluster_id.to_lowercase(),
         cluster: None,
         interval: paced,
         details: requested,
@@ -128,6 +130,8 @@ struct ClusterWatcher {
     token: Option<TokenSource>,
     /// The addresses of the known members. Nodes that are up are listed first.
     discovered: Vec<String>,
+    /// The configured prefix of the cluster ID, which may be empty.
+    required_id: String,
     /// ID of the monitored cluster.
     cluster: Option<Vec<u8>>,
     interval: watch::Receiver<Millis>,
@@ -180,7 +184,7 @@ impl ClusterWatcher {
     }
 
     /// Connects to the first member of the monitored cluster that responds. If no member responds,
-    /// falls back to a responding node that belongs to a different cluster or has not joined one.
+    /// falls back to a configured endpoint that leads to a different cluster or to a blank node.
     async fn connect_to_any(&self, lost: Option<&str>) -> Option<NodeConnection> {
         let endpoints = self.ordered_endpoints(lost);
         let total = endpoints.len();
@@ -194,6 +198,14 @@ impl ClusterWatcher {
                     FeedEvent::Trying { endpoint: endpoint.clone(), position: index + 1, total };
                 self.emit_event(trying).await;
                 match connect_to_node(endpoint, &self.tls, self.token.as_ref(), page).await {
+                    Ok(found) if !self.is_acceptable(&found.endpoint, &found.view) => {
+                        let reason = match hex(&found.view.id) {
+                            id if id.is_empty() => "does not belong to a cluster".to_owned(),
+                            id => format!("belongs to another cluster, {} ({id})", found.view.name),
+                        };
+                        self.emit_event(FeedEvent::Failed { endpoint: found.endpoint, reason })
+                            .await;
+                    }
                     Ok(found) if self.is_monitored_cluster(&found.view) => return Ok(found),
                     Ok(found) => drop(foreign_node.set(found)),
                     Err(failure) => self.emit_event(failure).await,
@@ -282,6 +294,13 @@ impl ClusterWatcher {
         if view.sparse {
             self.discovered.truncate(SPARSE_ADDRESSES_MAX);
         }
+    }
+
+    /// Returns whether the user may have meant the cluster at `endpoint`. A discovered address can
+    /// lead to an unrelated cluster, for example behind a tunnel or after it was reassigned.
+    fn is_acceptable(&self, endpoint: &String, view: &ClusterView) -> bool {
+        let has_required_id = view.id.is_empty() || hex(&view.id).starts_with(&self.required_id);
+        has_required_id && (self.configured.contains(endpoint) || self.is_monitored_cluster(view))
     }
 
     fn is_monitored_cluster(&self, view: &ClusterView) -> bool {
@@ -384,6 +403,7 @@ mod tests {
             tls: ClientFiles::default(),
             token: None,
             discovered: Vec::new(),
+            required_id: String::new(),
             cluster: None,
             interval: watch::channel(1_000).1,
             details: watch::channel(DetailQuery::default()).1,
@@ -405,6 +425,20 @@ mod tests {
             !follower.is_monitored_cluster(&of(b"")) && !follower.is_monitored_cluster(&of(b"1"))
         );
         assert!(follower.is_monitored_cluster(&of(b"2")));
+    }
+
+    #[test]
+    fn only_a_configured_endpoint_may_lead_to_another_cluster() {
+        let mut follower = make_watcher();
+        let of = |id: &'static [u8]| ClusterView { id: id.into(), ..Default::default() };
+        let (configured, discovered) = ("seed:9".to_owned(), "b:1".to_owned());
+        follower.discover_members(&of(&[1]));
+        assert!(follower.is_acceptable(&discovered, &of(&[1])));
+        assert!(!follower.is_acceptable(&discovered, &of(&[2])));
+        assert!(!follower.is_acceptable(&discovered, &of(&[])));
+        assert!(follower.is_acceptable(&configured, &of(&[2])));
+        follower.required_id = "01".into();
+        assert!(!follower.is_acceptable(&configured, &of(&[2])));
     }
 
     #[test]

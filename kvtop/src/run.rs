@@ -4,6 +4,7 @@
 use crate::args::ConnectOptions;
 use crate::event::Event;
 use proto::bearer::TokenSource;
+use proto::profile::RESOLVED_VARIABLE;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -30,6 +31,15 @@ const ENDPOINTS_MAX: usize = 8;
 /// Timeout for tab completion.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The cluster that the dashboard shows, to which kvctl is restricted.
+#[derive(Debug)]
+pub struct MonitoredCluster {
+    /// The cluster ID in hexadecimal, or an empty string if it is not known yet.
+    pub id: String,
+    /// The discovered node addresses.
+    pub addresses: Vec<String>,
+}
+
 /// A runner that executes kvctl commands and reports their output as events.
 #[derive(Debug)]
 pub struct CommandRunner {
@@ -37,6 +47,7 @@ pub struct CommandRunner {
     sender: mpsc::Sender<Event>,
     /// Environment variables that point kvctl at the monitored cluster.
     variables: Vec<(&'static str, String)>,
+    overridden_variables: Vec<&'static str>,
     token: Option<TokenSource>,
     configured_endpoints: Vec<String>,
     running: Option<JoinHandle<()>>,
@@ -49,6 +60,7 @@ impl CommandRunner {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         let variables = [
             ("KVCTL_PROFILE", options.profile.clone()),
+            (RESOLVED_VARIABLE, Some("1".into())),
             ("KVCTL_TLS_CA", path(&options.tls.ca)),
             ("KVCTL_TLS_CERT", path(&options.tls.cert)),
             ("KVCTL_TLS_KEY", path(&options.tls.key)),
@@ -56,15 +68,23 @@ impl CommandRunner {
         ];
         let variables = variables.into_iter().filter_map(|(name, value)| Some((name, value?)));
         let (variables, given) = (variables.collect(), options.endpoints.clone());
-        let token = options.token.clone();
-        Self { events, sender, variables, token, configured_endpoints: given, running: None }
+        let (token, overridden_variables) =
+            (options.token.clone(), options.overridden_variables.clone());
+        Self {
+            events,
+            sender,
+            variables,
+            overridden_variables,
+            token,
+            configured_endpoints: given,
+            running: None,
+        }
     }
 
-    /// Runs kvctl with the arguments `words`, and tags its events with `run_id`. `discovered` lists
-    /// the addresses of the known nodes.
-    pub fn run(&mut self, run_id: u64, words: Vec<String>, discovered: Vec<String>) {
+    /// Runs kvctl with the arguments `words`, and tags its events with `run_id`.
+    pub fn run(&mut self, run_id: u64, words: Vec<String>, cluster: MonitoredCluster) {
         self.stop();
-        let (command, sender) = (self.build_command(discovered), self.sender.clone());
+        let (command, sender) = (self.build_command(cluster), self.sender.clone());
         self.running = Some(tokio::spawn(async move {
             let exit_status = run_to_completion(command, &words, run_id, &sender).await;
             // Sending fails only if the input loop has exited.
@@ -90,8 +110,8 @@ impl CommandRunner {
     }
 
     /// Requests completions for the last of `words` through kvctl's shell completion interface.
-    pub fn request_completions(&self, words: Vec<String>, discovered: Vec<String>) {
-        let (mut command, sender) = (self.build_command(discovered), self.sender.clone());
+    pub fn request_completions(&self, words: Vec<String>, cluster: MonitoredCluster) {
+        let (mut command, sender) = (self.build_command(cluster), self.sender.clone());
         command.env("KVCTL_COMPLETE", "bash").env("_CLAP_IFS", "\n");
         command.env("_CLAP_COMPLETE_INDEX", words.len().to_string());
         command.args(["--", "kvctl"]).args(&words);
@@ -105,10 +125,22 @@ impl CommandRunner {
         });
     }
 
-    fn build_command(&self, discovered: Vec<String>) -> Command {
+    fn build_command(&self, cluster: MonitoredCluster) -> Command {
         let mut command = Command::new(find_kvctl_path());
-        let mut endpoints =
-            if discovered.is_empty() { self.configured_endpoints.clone() } else { discovered };
+        for name in &self.overridden_variables {
+            command.env_remove(name);
+        }
+        let mut endpoints = self.configured_endpoints.clone();
+        if !cluster.id.is_empty() {
+            command.env("KVCTL_CLUSTER_ID", cluster.id);
+            // The first endpoint determines kvctl's region, whichever node kvtop is connected to.
+            let others = endpoints.split_off(endpoints.len().min(1));
+            for address in cluster.addresses.into_iter().chain(others) {
+                if !endpoints.contains(&address) {
+                    endpoints.push(address);
+                }
+            }
+        }
         endpoints.truncate(ENDPOINTS_MAX);
         command.env("KVCTL_ENDPOINTS", endpoints.join(","));
         command.env_remove("CLICOLOR_FORCE").envs(self.variables.iter().map(|(n, v)| (n, v)));

@@ -1,11 +1,20 @@
 //! Connection profiles in the configuration file shared by kvctl and kvtop. Each tool ignores
 //! configuration keys that it does not recognize.
 
+use crate::bearer::{TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, TokenSettings};
 use crate::tls::ClientFiles;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+
+/// Set for a kvctl subprocess whose parent has already resolved the settings and passes them in the
+/// environment. `KVCTL_PROFILE` then does not override the other variables.
+pub const RESOLVED_VARIABLE: &str = "KVCTL_RESOLVED";
+
+/// The error for a configuration file whose `protected` setting would protect nothing.
+pub const MISPLACED_PROTECTION: &str = "`protected` has no effect at the top level of the config file; \
+     move it to a [profiles.NAME] section";
 
 /// The named connection profiles and their shared defaults.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -63,6 +72,41 @@ impl Profiles {
             let known: Vec<&str> = self.profiles.keys().map(String::as_str).collect();
             format!("unknown profile {name}; the config file defines: {}", known.join(", "))
         })
+    }
+
+    /// Returns the environment variables that must be ignored, because the user has selected a
+    /// profile with `--profile` (`flag`) or `KVCTL_PROFILE`.
+    ///
+    /// The profile overrides each variable whose setting it defines or inherits. If it overrides
+    /// `KVCTL_ENDPOINTS`, the cluster ID and the credentials in the environment are ignored too,
+    /// because they belong to those endpoints.
+    pub fn list_overridden_variables(
+        &self,
+        flag: Option<&str>,
+        tokens: &TokenSettings,
+        env: impl Fn(&str) -> Option<String>,
+    ) -> Vec<&'static str> {
+        let exported = env("KVCTL_PROFILE").filter(|_| env(RESOLVED_VARIABLE).is_none());
+        let name = flag.or(exported.as_deref());
+        let Some(profile) = name.and_then(|name| self.profiles.get(name)) else {
+            return Vec::new();
+        };
+        let defines = |is_set: fn(&Profile) -> bool| is_set(profile) || is_set(&self.defaults);
+        let is_redirected =
+            defines(|profile| profile.endpoints.is_some()) && env("KVCTL_ENDPOINTS").is_some();
+        let has_token = tokens.token_file(name, None).is_some();
+        let variables = [
+            ("KVCTL_ENDPOINTS", is_redirected),
+            ("KVCTL_KEYSPACE", defines(|profile| profile.keyspace.is_some())),
+            ("KVCTL_CLUSTER_ID", is_redirected || defines(|profile| profile.cluster_id.is_some())),
+            ("KVCTL_TLS_CA", is_redirected || defines(|profile| profile.tls.ca.is_some())),
+            ("KVCTL_TLS_CERT", is_redirected || defines(|profile| profile.tls.cert.is_some())),
+            ("KVCTL_TLS_KEY", is_redirected || defines(|profile| profile.tls.key.is_some())),
+            (TOKEN_VARIABLE, is_redirected || has_token),
+            (TOKEN_FILE_VARIABLE, is_redirected || has_token),
+        ];
+        let overridden = variables.into_iter().filter(|(_, is_overridden)| *is_overridden);
+        overridden.map(|(variable, _)| variable).collect()
     }
 }
 

@@ -74,11 +74,13 @@ pub(crate) struct Cli {
 
 /// Flags accepted by every command. Each setting is taken from the first source that defines it:
 /// the command line, the environment, the profile, the top level of the config file, and finally
-/// the built-in default.
+/// the built-in default. An explicitly selected profile takes precedence over the environment for
+/// the endpoints, the cluster ID, the keyspace and the credentials.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct GlobalArgs {
-    /// Name of the profile to load from the config file [env: KVCTL_PROFILE]
+    /// Name of the profile to load from the config file. Its endpoints, keyspace and credentials
+    /// override the environment [env: KVCTL_PROFILE]
     #[arg(long, global = true, value_name = "NAME")]
     pub profile: Option<String>,
     /// Address of any cluster node to connect to; may be repeated [env: KVCTL_ENDPOINTS,
@@ -91,9 +93,14 @@ pub(crate) struct GlobalArgs {
     /// Wait for a quorum in the local region (local) or in every region (each)
     #[arg(long, global = true, value_name = "LEVEL", value_parser = proto::region::parse_consistency)]
     pub consistency: Option<proto::v1::Consistency>,
-    /// Region to treat as local [default: the connected node's region]
+    /// Region to treat as local [default: the first endpoint's region in a strict keyspace, and
+    /// otherwise the connected node's]
     #[arg(long, global = true, value_name = "REGION")]
     pub local_region: Option<String>,
+    /// Let a strict keyspace use the quorum of another region than the first endpoint's. Reads can
+    /// then miss acknowledged writes
+    #[arg(long, global = true, conflicts_with = "local_region")]
+    pub allow_region_failover: bool,
     /// Output format [env: KVCTL_OUTPUT]
     #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
     pub output: Option<Format>,

@@ -52,6 +52,10 @@ pub(crate) async fn run(settings: Settings, command: Command) -> Result<Exit, Fa
             Failure::usage(message).why("they apply only to commands that read or write keys")
         );
     }
+    if settings.allows_region_failover && !properties.sends_key_requests {
+        return Err(Failure::usage("this command does not support --allow-region-failover")
+            .why("it applies only to commands that read or write keys"));
+    }
     let settings =
         cap_request_timeout(fall_back_to_supported_format(supported, settings), properties);
     let connection = Connection::new(&settings);

@@ -106,6 +106,9 @@ impl Connection {
         let (policy, timeout) = (RetryPolicy::Read, self.settings().timeout);
         let view = self.cluster.run(Call { route: Route::Any, policy, timeout }, &start).await;
         let mut view = view.map_err(|error| call_error(&error, "fetching the cluster state"))?;
+        if let Some(link) = self.cluster.seed() {
+            self.endpoints.bind_to_cluster(&view, link.endpoint());
+        }
         sort_view_by_name(&mut view);
         self.is_full_mesh.store(!view.sparse, Ordering::Relaxed);
         if has_all_nodes(&view) {

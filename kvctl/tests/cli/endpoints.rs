@@ -6,7 +6,7 @@ use proto::v1::ErrorCode;
 use std::time::{Duration, Instant};
 
 #[test]
-fn cached_member_address_is_used_when_endpoint_is_down() {
+fn cached_address_is_used_only_for_the_expected_cluster() {
     let (node, home) = (StubNode::start(1), tempfile::tempdir().unwrap());
     let both = format!("{},{}", closed_address(), node.address);
     // The cache is keyed by the set of endpoints, so one entry covers both.
@@ -29,13 +29,15 @@ fn cached_member_address_is_used_when_endpoint_is_down() {
     assert_failure(&refused, 8);
     assert!(self::as_utf8(&refused.stderr).starts_with("error[CLUSTER_MISMATCH]"));
 
-    // A cached address of the same cluster is accepted.
+    // The cached cluster has no member at the endpoint, so the user must identify it by its ID.
     let successor = StubNode::start(1);
     for entry in std::fs::read_dir(&seeds).unwrap().map(Result::unwrap) {
         let text = std::fs::read_to_string(entry.path()).unwrap();
         std::fs::write(entry.path(), text.replace(&other.address, &successor.address)).unwrap();
     }
-    let accepted = build_kvctl_command(home.path(), &dead, &["put", "k", "v"]).output().unwrap();
+    let mut put = build_kvctl_command(home.path(), &dead, &["put", "k", "v"]);
+    assert_failure(&put.output().unwrap(), 8);
+    let accepted = put.env("KVCTL_CLUSTER_ID", "0101").output().unwrap();
     assert_exit(&accepted, 0);
     let note = format!(
         "note: using {}, another node of the cluster, instead of {dead}\n",
@@ -238,5 +240,7 @@ fn protected_profile_requires_confirming_changes_by_name() {
     assert_exit(&run(&["keyspaces", "create", "b", "--profile", "test"]), 0);
     assert_exit(&run(&["put", "k", "v"]), 0);
     std::fs::write(&config, "protected = true").unwrap();
-    assert!(as_utf8(&run(&["status"]).stderr).contains("`protected` has no effect"));
+    let misplaced = run(&["status"]);
+    assert_failure(&misplaced, 2);
+    assert!(as_utf8(&misplaced.stderr).contains("`protected` has no effect"));
 }

@@ -2,6 +2,8 @@
 
 use super::{App, Effect, Permissions};
 use crate::keymap::{Action, Edit};
+use crate::run::MonitoredCluster;
+use proto::format::hex;
 use proto::shell::{self, quoted};
 use std::collections::VecDeque;
 
@@ -250,9 +252,9 @@ impl App {
         }
     }
 
-    /// Returns the node addresses to pass to kvctl as endpoints. Nodes that are up are listed
+    /// Returns the cluster and the node addresses to pass to kvctl. Nodes that are up are listed
     /// first.
-    pub fn kvctl_endpoints(&self) -> Vec<String> {
+    pub fn kvctl_endpoints(&self) -> MonitoredCluster {
         let nodes = self.live.iter().flat_map(|cluster| &cluster.nodes);
         let mut nodes: Vec<_> = nodes.filter(|node| !node.view.address.is_empty()).collect();
         // If a page has no live node, an empty list makes kvctl use the configured endpoints.
@@ -260,7 +262,10 @@ impl App {
         proto::sort::by_key(&mut nodes, |node| {
             (node.state() != proto::v1::NodeState::Up, !node.is_connected)
         });
-        nodes.into_iter().map(|node| node.view.address.clone()).collect()
+        MonitoredCluster {
+            id: self.live.as_ref().map(|cluster| hex(&cluster.view.id)).unwrap_or_default(),
+            addresses: nodes.into_iter().map(|node| node.view.address.clone()).collect(),
+        }
     }
 }
 

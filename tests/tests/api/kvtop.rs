@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use tests::eventually;
 use tests::process::{Cluster, binary_path, run, run_ok, to_string_lossy};
+use tests::tunnel::Tunnel;
 
 /// A private tmux session that runs kvtop. The terminal settings are recorded before kvtop starts
 /// and after it exits.
@@ -119,6 +120,24 @@ fn kvtop_passes_its_token_to_kvctl_and_does_not_record_it() {
         (recorded.matches("the only node is up").count() > 2).then_some(recorded)
     });
     assert!(!recorded.contains("permission denied") && !recorded.contains(&tokens.secret("app")));
+}
+
+#[test(needs(TMUX))]
+fn kvtop_does_not_use_a_discovered_address_of_another_cluster() {
+    let (mut cluster, stranger) = (Cluster::start(1), Cluster::start(1));
+    let advertised = cluster.nodes[0].address.clone();
+    let tunnel = Tunnel::open(&advertised);
+    let terminal =
+        Terminal::start(cluster.dir(), &format!("--admin --endpoint {}", tunnel.address));
+    terminal.wait_for_text(&["the only node is up"]);
+    drop(tunnel);
+    cluster.nodes[0].kill();
+    let _reassigned = Tunnel::open_at(advertised, &stranger.nodes[0].address);
+    terminal.type_text(":put k v");
+    terminal.press_keys(&["Enter"]);
+    terminal.wait_for_text(&["exit "]);
+    assert_eq!(run_ok(stranger.kvctl(&["dump", "-q"])), b"", "another cluster received the write");
+    terminal.wait_for_text(&["CLUSTER_MISMATCH"]);
 }
 
 #[test(needs(TMUX))]

@@ -41,6 +41,7 @@ fn delete_on_terminal(
         assert!(output.read_exact(&mut byte).is_ok(), "no prompt: {}", to_string_lossy(&shown));
         shown.extend(byte);
     }
+    assert!(to_string_lossy(&shown).contains("Target: cluster "), "{}", to_string_lossy(&shown));
     at_prompt();
     writeln!(input, "{answer}").unwrap();
     let mut rest = String::new();

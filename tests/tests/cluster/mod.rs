@@ -23,6 +23,7 @@ mod settings;
 mod sparse_rebalancing;
 mod sparse_status;
 mod sparse_tls;
+mod targets;
 mod threads;
 mod tombstone_gc;
 mod topology;

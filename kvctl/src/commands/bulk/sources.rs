@@ -8,7 +8,7 @@ use crate::poller::Poller;
 use crate::region::Locality;
 use proto::v1::{
     ClusterView, Consistency, GetKeyspaceUsageRequest, Keyspace, KeyspaceView, LayoutRef,
-    LayoutView, Scope,
+    LayoutView, Member, Scope,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,9 +54,13 @@ pub(super) async fn plan(
     let mut requested = settings.locality.or_each();
     if requested.consistency == Consistency::Local && requested.region.is_empty() {
         // Naming the region keeps a failover from switching to another one.
+        let is_first_endpoint = |member: &&Member| {
+            !settings.allows_region_failover && settings.endpoints.first() == Some(&member.address)
+        };
         let connected = layout.members.iter().find(|it| it.name == view.viewpoint);
+        let home = layout.members.iter().find(is_first_endpoint).or(connected);
         requested.region =
-            connected.or(layout.members.first()).map(|it| it.region.clone()).unwrap_or_default();
+            home.or(layout.members.first()).map(|it| it.region.clone()).unwrap_or_default();
     }
     let mut sources = Vec::from_iter(keyspaces.into_iter().map(|it| Source::new(it, &requested)));
     if settings.has_keyspace_flag {

@@ -1,22 +1,21 @@
 //! `debug bundle`: collects cluster diagnostics in one document for a bug report.
 
-use crate::args::Cli;
 use crate::config::Settings;
-use crate::connection::Connection;
 use crate::connection::views::Freshness;
+use crate::connection::{Connection, verify_address};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::http::HttpDialer;
 use crate::output::{self, Envelope};
 use bytes::Bytes;
-use clap::Parser;
 use hyper::Method;
-use proto::bearer::TokenSource;
-use proto::v1::NodePage;
+use proto::bearer::{TOKEN_FILE_VARIABLE, TOKEN_VARIABLE, TokenSource};
+use proto::format::hex;
+use proto::profile::RESOLVED_VARIABLE;
+use proto::v1::{ClusterView, NodePage};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
-use std::ffi::OsString;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
@@ -88,13 +87,15 @@ pub(crate) async fn collect_bundle(
     let view = connection.fetch_page_or_mesh(Freshness::Recent, &page).await?;
     let (mut answers, mut metrics) = (Vec::new(), Vec::new());
     for command in CLUSTER_COMMANDS {
-        answers.push(run_command(settings, command, None).await);
+        answers.push(run_command(settings, &view, command, None).await);
     }
     for node in &view.nodes {
         for command in PER_NODE_COMMANDS {
-            answers.push(run_command(settings, command, Some((&node.name, &node.address))).await);
+            answers.push(
+                run_command(settings, &view, command, Some((&node.name, &node.address))).await,
+            );
         }
-        let (text, error) = match fetch_metrics(settings, &node.address).await {
+        let (text, error) = match fetch_metrics(settings, &view, &node.address).await {
             Ok(text) => (text, String::new()),
             Err(error) => (String::new(), error),
         };
@@ -110,6 +111,7 @@ pub(crate) async fn collect_bundle(
 /// is recorded in the result, so that collection can continue.
 async fn run_command(
     settings: &Settings,
+    view: &ClusterView,
     command: &'static str,
     node: Option<(&String, &String)>,
 ) -> CommandOutput {
@@ -121,26 +123,11 @@ async fn run_command(
         error: String::new(),
     };
     let endpoints = node.map_or(settings.endpoints.join(","), |(_, address)| address.clone());
-    let mut args: Vec<OsString> = command.split(' ').map(OsString::from).collect();
-    args.extend(["-o", "json", "--no-input", "--endpoint"].map(OsString::from));
-    args.push(endpoints.into());
-    // `Settings` has the profile's values but not its name, so parse the arguments again. A profile
-    // set in the environment is inherited.
-    if let Some(profile) = Cli::try_parse().ok().and_then(|typed| typed.global.profile) {
-        args.extend(["--profile".into(), profile.into()]);
-    }
-    let files = &settings.tls_files;
-    for (flag, file) in [("ca", &files.ca), ("cert", &files.cert), ("key", &files.key)] {
-        if let Some(file) = file {
-            args.extend([format!("--tls-{flag}").into(), file.clone().into()]);
-        }
-    }
     let run = std::env::current_exe().map(|kvctl| {
         let mut kvctl = Command::new(kvctl);
-        if let Some(token) = &settings.token {
-            TokenSource::Value(token.clone()).pass_to(kvctl.as_std_mut());
-        }
-        kvctl.args(args).stdin(Stdio::null()).kill_on_drop(true).output()
+        pass_settings(&mut kvctl, settings, view);
+        kvctl.args(command.split(' ')).args(["-o", "json", "--no-input", "--endpoint", &endpoints]);
+        kvctl.stdin(Stdio::null()).kill_on_drop(true).output()
     });
     let output = match run {
         Ok(run) => tokio::time::timeout(COMMAND_TIMEOUT, run).await,
@@ -159,7 +146,28 @@ async fn run_command(
     captured
 }
 
-async fn fetch_metrics(settings: &Settings, address: &str) -> Result<String, String> {
+/// Makes a kvctl subprocess use the profile, keyspace and credentials of `settings`, and only the
+/// cluster of `view`. An empty variable counts as unset.
+fn pass_settings(kvctl: &mut Command, settings: &Settings, view: &ClusterView) {
+    kvctl.env(RESOLVED_VARIABLE, "1").env("KVCTL_CLUSTER_ID", hex(&view.id));
+    kvctl.env("KVCTL_PROFILE", settings.profile.as_deref().unwrap_or_default());
+    kvctl.env("KVCTL_KEYSPACE", &settings.keyspace);
+    let files = &settings.tls_files;
+    for (name, file) in [("CA", &files.ca), ("CERT", &files.cert), ("KEY", &files.key)] {
+        kvctl.env(format!("KVCTL_TLS_{name}"), file.clone().unwrap_or_default());
+    }
+    kvctl.env_remove(TOKEN_VARIABLE).env_remove(TOKEN_FILE_VARIABLE);
+    if let Some(token) = &settings.token {
+        TokenSource::Value(token.clone()).pass_to(kvctl.as_std_mut());
+    }
+}
+
+async fn fetch_metrics(
+    settings: &Settings,
+    view: &ClusterView,
+    address: &str,
+) -> Result<String, String> {
+    verify_address(settings, view, address).await.map_err(|failure| failure.summary())?;
     let dial = HttpDialer::new(settings)?;
     let ask = async {
         let mut node = dial.connect(address).await?;

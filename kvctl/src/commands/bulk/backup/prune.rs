@@ -247,6 +247,10 @@ async fn require_retained(catalog: &Catalog, plan: &Plan) -> Result<(), Failure>
 
 fn build_prompt(plan: &Plan) -> ConfirmationPrompt {
     let count = counted(plan.list_deleted().len() as u64, "backup");
+    let deleted = plan.decisions.iter().filter(|decision| decision.delete);
+    let cluster = deleted.filter_map(|decision| decision.cluster.as_ref()).next_back();
+    let owner = cluster.map(|cluster| format!(" of cluster {} ({:.8})", cluster.name, cluster.id));
+    let count = count + &owner.unwrap_or_default();
     let table = build_table(plan).render_aligned(false, false);
     ConfirmationPrompt {
         action: format!("deleting {count}"),

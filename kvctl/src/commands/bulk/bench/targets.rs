@@ -4,7 +4,7 @@ use super::router::Router;
 use crate::args::BenchArgs;
 use crate::commands::cluster::nodes::find_node;
 use crate::config::Settings;
-use crate::connection::find_member_endpoints;
+use crate::connection::{find_member_endpoints, verify_address};
 use crate::error::Failure;
 use crate::exit::Exit;
 use proto::v1::{ClusterView, NodeState, NodeView};
@@ -32,7 +32,11 @@ impl Targets {
         }
         if !args.via.is_empty() {
             let nodes = args.via.iter().map(|name| Ok(find_node(view, name)?.address.clone()));
-            return Ok(Self::unrouted(view, nodes.collect::<Result<_, Failure>>()?));
+            let addresses: Vec<String> = nodes.collect::<Result<_, Failure>>()?;
+            for address in &addresses {
+                verify_address(settings, view, address).await?;
+            }
+            return Ok(Self::unrouted(view, addresses));
         }
         let accepts = |node: &&NodeView| node.state() == NodeState::Up && !node.draining;
         let mut up = Vec::from_iter(view.nodes.iter().filter(accepts).map(|it| it.address.clone()));

@@ -62,12 +62,13 @@ pub(super) async fn run(
     let shown = key::to_display_string(&prefix);
     let selection = format!("with prefix {shown} in keyspace {}", settings.keyspace);
     let action = format!("deleting the keys {selection}");
+    let view = connection.fetch_metadata().await?;
     if !args.dry_run {
         // The listing can take long, so fail first if its result could not be confirmed.
         require_confirmable(settings, &action)?;
     }
     // A local listing omits keys that another region has written or extended.
-    if region::find_regional(&connection.fetch_metadata().await?, &settings.keyspace).is_some() {
+    if region::find_regional(&view, &settings.keyspace).is_some() {
         connection.set_locality(settings.locality.or_each());
     }
     let scan = FullScan::new(connection);
