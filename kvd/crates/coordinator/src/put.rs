@@ -3,7 +3,7 @@
 use super::register::{Interpreter, WriteOrigin};
 use super::stages::write;
 use super::write::{Arrival, ClientWrite, Origin};
-use super::{legacy, register};
+use super::{legacy, register, ttl};
 use bytes::Bytes;
 use kvd_cluster::node::call_flow::forwarded_flow;
 use kvd_cluster::node::{Node, clock_monitor};
@@ -95,7 +95,11 @@ pub async fn touch(
     window: WriteWindow,
     started: Instant,
 ) -> Result<WriteReply, Failure> {
-    let is_linearizable = node.cluster()?.keyspace(&request.keyspace)?.is_linearizable();
+    let keyspace = node.cluster()?.keyspace(&request.keyspace)?.clone();
+    let is_linearizable = keyspace.is_linearizable();
+    if !is_linearizable && let Err(failure) = ttl::require_touch_ttl(&keyspace, request.ttl_ms) {
+        return record_result(node, Err(failure), started);
+    }
     let result = if is_linearizable || node.has_feature(Feature::ObjectMetadata) {
         write(node, ClientWrite::Touch(request), Arrival::from_client(window, started)).await
     } else {

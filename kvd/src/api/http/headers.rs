@@ -27,15 +27,19 @@ const TTL: HeaderName = HeaderName::from_static("kvd-ttl");
 /// Request header that makes a put keep the expiry time of the current value.
 const KEEP_TTL: HeaderName = HeaderName::from_static("kvd-keep-ttl");
 
+/// Request header that sets the expiry time of a put's value, in Unix milliseconds.
+const EXPIRY: HeaderName = HeaderName::from_static("kvd-expiry");
+
 /// Request and response header with the type of a value that is not a string.
 pub(super) const VALUE_TYPE: HeaderName = HeaderName::from_static("kvd-value-type");
 
 /// The recognized `Kvd-` header names, without the prefix. The list includes response headers,
 /// because a client may copy them into a request. Any other `Kvd-` header is assumed to be
 /// misspelled or to belong to a later release.
-const KNOWN_HEADERS: [&str; 15] = [
+const KNOWN_HEADERS: [&str; 16] = [
     "attempt",
     "context",
+    "expiry",
     "keep-ttl",
     "not-after",
     "request-id",
@@ -91,6 +95,7 @@ pub(super) struct Options {
     pub(super) if_none_match: Option<EntityTags>,
     pub(super) ttl_ms: Option<u64>,
     pub(super) keep_ttl: bool,
+    pub(super) expires_at_ms: Option<u64>,
     pub(super) value_type: ValueType,
     /// The request ID, or empty if the client sent none.
     pub(super) request_id: Bytes,
@@ -109,8 +114,9 @@ impl Options {
                 .is_some_and(|option| !KNOWN_HEADERS.contains(&option))
         };
         if let Some(name) = headers.keys().find(is_unknown) {
-            let reason = "the supported headers are Kvd-Attempt, Kvd-Context, Kvd-Keep-Ttl, \
-                          Kvd-Not-After, Kvd-Request-Id, Kvd-Retry, Kvd-Ttl and Kvd-Value-Type";
+            let reason = "the supported headers are Kvd-Attempt, Kvd-Context, Kvd-Expiry, \
+                          Kvd-Keep-Ttl, Kvd-Not-After, Kvd-Request-Id, Kvd-Retry, Kvd-Ttl and \
+                          Kvd-Value-Type";
             return Err(errors::invalid_argument(&format!("unknown header {name}"), reason));
         }
         let request_id = parse_request_id_header(headers)?;
@@ -122,6 +128,7 @@ impl Options {
             if_none_match: parse_entity_tags(headers, &IF_NONE_MATCH),
             ttl_ms: parse_ttl_header(headers)?,
             keep_ttl: parse_or_default(headers, &KEEP_TTL)?,
+            expires_at_ms: parse_expiry_header(headers)?,
             value_type: parse_or_default(headers, &VALUE_TYPE)?,
             is_retry,
             attempt: attempt.map(|attempt| WriteAttempt { is_retry, ..attempt }),
@@ -139,6 +146,11 @@ impl Options {
                 "Kvd-Keep-Ttl",
                 options.keep_ttl && operation != Put,
                 "the header is supported only for PUT",
+            ),
+            (
+                "Kvd-Expiry",
+                options.expires_at_ms.is_some() && (operation != Put || options.ttl_ms.is_some()),
+                "the header is supported only for PUT, and cannot be combined with Kvd-Ttl",
             ),
             (
                 "Kvd-Value-Type",
@@ -313,6 +325,13 @@ fn parse_retry_header(headers: &HeaderMap, has_request_id: bool) -> Result<bool,
         )),
         Some(_) => Err(invalid_header_error("Kvd-Retry", "expected true or false")),
     }
+}
+
+fn parse_expiry_header(headers: &HeaderMap) -> Result<Option<u64>, Failure> {
+    let refused = || invalid_header_error("Kvd-Expiry", "expected a time in Unix milliseconds");
+    get_single_header_value(headers, &EXPIRY)?
+        .map(|text| text.parse().ok().filter(|at_ms| *at_ms > 0).ok_or_else(refused))
+        .transpose()
 }
 
 fn parse_ttl_header(headers: &HeaderMap) -> Result<Option<u64>, Failure> {

@@ -149,6 +149,7 @@ pub(super) async fn handle_put(
         retry: options.is_retry,
         adds: None,
         keep_ttl: options.keep_ttl,
+        expires_at_ms: options.expires_at_ms.unwrap_or(0),
         value_type: options.value_type as i32,
         w: params.parse_number("w")?,
         strict: params.parse_flag("strict")?,

@@ -234,6 +234,7 @@ impl ExecutedItem<'_> {
         let is_redis_touch = op == Op::Touch && request.transport == Transport::Redis;
         let is_unsupported = !(spec.allows(op, keyspace) || is_redis_touch)
             || rejects_consistency
+            || (op == Op::Touch && request.ttl_ms.is_none() && self.ttl_ms() == 0)
             || (is_whole && !request.options.iter().all(accepts))
             || (is_write && matches!(self.condition(), Some(Condition::Changed(_))))
             || (request.header == Some(ForeignHeader::ContentRange)

@@ -52,6 +52,12 @@ pub(super) async fn build_change(
                 "call Add instead",
             ));
         }
+        ClientWrite::Put(put) if put.expires_at_ms > 0 => {
+            return Err(errors::invalid_argument(
+                "a put cannot set an expiry time in a linearizable keyspace",
+                "the keyspace measures TTLs without a wall clock; set a TTL, or use keep_ttl",
+            ));
+        }
         ClientWrite::Put(put) => {
             let ends_ms = ends_ms()?;
             let value = value::encode_for_storage(keyspace.compression, put.value.clone(), until);

@@ -1,6 +1,7 @@
 //! A write request of any kind, as received from a client or forwarded to a peer.
 
 use super::arrival::{ForwardAttempt, Precedence};
+use crate::ttl::request_ttl_ms;
 use bytes::Bytes;
 use kvd_cluster::node::{Cluster, Locality, Node};
 use kvd_core::id::RequestId;
@@ -10,6 +11,7 @@ use kvd_core::placement::layout::Keyspace;
 use kvd_core::version::object::{AttemptTag, ForwardingId, Rank, RankRange, WriteAction};
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::window::WriteWindow;
+use kvd_runtime::clock;
 use proto::v1::{
     AddRequest, CoordinateCall, DeleteRequest, ProgramCall, PutRequest, TouchRequest, WriteAttempt,
     coordinate_call,
@@ -164,7 +166,12 @@ impl ClientWrite {
         let generation = keyspace.map(|it| it.generation);
         let timeout_ms = timeout.as_millis().max(1) as u32;
         let write = match self {
-            Self::Put(put) => Write::Put(PutRequest { timeout_ms, ..put }),
+            Self::Put(put) => {
+                // Nodes before version 0.12.0 ignore `expires_at_ms`, and need the remaining TTL.
+                let ttl_ms = keyspace
+                    .map_or(put.ttl_ms, |keyspace| request_ttl_ms(&put, keyspace, clock::now_ms()));
+                Write::Put(PutRequest { timeout_ms, ttl_ms, ..put })
+            }
             Self::Delete(delete) => Write::Delete(DeleteRequest { timeout_ms, ..delete }),
             // Earlier releases accept a forwarded `Add` only for a linearizable keyspace.
             Self::Add(add) if !keyspace.is_some_and(|it| it.is_linearizable()) => {

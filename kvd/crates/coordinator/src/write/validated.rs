@@ -2,7 +2,7 @@
 
 use super::arrival::{ForwardAttempt, Origin, Precedence};
 use super::request::{AttemptIdentity, ClientWrite, WriteFields};
-use crate::ttl::resolve_ttl_ms;
+use crate::ttl::{request_ttl_ms, resolve_ttl_ms};
 use bytes::Bytes;
 use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::peer::Peer;
@@ -106,7 +106,12 @@ impl ClientWrite {
         if is_lww && matches!(action, WriteAction::Add(_)) {
             return Err(errors::counters_unsupported(&keyspace.name));
         }
-        let ttl = value.map_or(Ok(None), |_| resolve_ttl_ms(&keyspace, fields.ttl_ms))?;
+        let now_ms = clock::now_ms();
+        let requested_ttl = match self {
+            Self::Put(put) => request_ttl_ms(put, &keyspace, now_ms),
+            _ => fields.ttl_ms,
+        };
+        let ttl = value.map_or(Ok(None), |_| resolve_ttl_ms(&keyspace, requested_ttl))?;
         require_features(node, &fields, ttl)?;
 
         // A duplicate tombstone is harmless, and a last-write-wins object has only one sibling.
@@ -118,7 +123,7 @@ impl ClientWrite {
             request,
             checksum: compute_value_checksum(key.bytes(), value.map(|value| &value[..])),
             rank: is_lww.then(|| fields.choose_rank(precedence)).transpose()?,
-            expires_at_ms: ttl.map(|ttl_ms| clock::now_ms() + ttl_ms),
+            expires_at_ms: ttl.map(|ttl_ms| now_ms + ttl_ms),
             attempt_tag: tag.filter(|_| is_sibling),
             value_type: Default::default(),
         };
@@ -186,7 +191,7 @@ impl ClientWrite {
         if put.keep_ttl {
             return Err(errors::invalid_argument(
                 "keep_ttl requires a linearizable keyspace",
-                "other keyspaces cannot read the expiry time and write the value atomically",
+                "in other keyspaces, read the value and send its expiry time with the put",
             ));
         }
         Ok(())
