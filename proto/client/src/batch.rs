@@ -9,7 +9,7 @@ use crate::cluster::{
 };
 use crate::entry::Entry;
 use crate::error::{Error, ErrorKind, Outcome};
-use crate::keyspace::Keyspace;
+use crate::keyspace::{Keyspace, LazyKind};
 use crate::write::{PreparedWrite, Write, WriteResult};
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
@@ -56,13 +56,14 @@ impl Keyspace {
         &self,
         writes: impl IntoIterator<Item = Write>,
     ) -> Vec<Result<WriteResult, Error>> {
-        let (mut results, mut blocked) = (Vec::new(), HashSet::new());
+        let (mut results, mut blocked, kind) = (Vec::new(), HashSet::new(), LazyKind::new());
         for round in split_into_rounds(writes) {
             let (mut prepared, mut keys) = (Vec::new(), HashMap::new());
             for (index, write) in round {
-                let write = match blocked.contains(write.key()) {
-                    true => Err(blocked_error()),
-                    false => self.prepare(write),
+                let write = if blocked.contains(write.key()) {
+                    Err(blocked_error())
+                } else {
+                    self.prepare(write, &kind).await
                 };
                 match write {
                     Ok(write) => {

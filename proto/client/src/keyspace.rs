@@ -5,12 +5,17 @@ use crate::cluster::{
 };
 use crate::entry::Entry;
 use crate::error::{Error, ErrorKind, Outcome};
+use crate::expiry::{Expiry, KeptExpiry};
 use crate::retry::backoff;
-use crate::write::{PreparedWrite, Write, WriteResult, ttl_to_ms};
+use crate::write::{PreparedWrite, Write, WriteResult};
 use bytes::Bytes;
-use proto::v1::{AddRequest, Consistency, GetRequest, PutRequest, TouchRequest};
+use proto::v1::{
+    self, AddRequest, Conflicts, Consistency, ErrorCode, ErrorDetail, GetLayoutRequest, GetRequest,
+    Mode, PutRequest, TouchRequest,
+};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 /// The maximum time for which one update of a key delays the client's next one.
@@ -31,15 +36,48 @@ pub struct Keyspace {
     pub(crate) r: Option<u32>,
     w: Option<u32>,
     strict: Option<bool>,
-    ttl_ms: Option<u64>,
+    expiry: Option<Expiry>,
+    allows_lost_updates: bool,
+}
+
+/// How a keyspace treats concurrent writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Siblings,
+    LastWriteWins,
+    Linearizable,
+}
+
+/// The kind of a keyspace, which an operation looks up at most once, and only if it needs it.
+pub(crate) type LazyKind = OnceCell<Result<Kind, Error>>;
+
+impl Kind {
+    fn of(keyspace: &v1::Keyspace) -> Self {
+        match (keyspace.mode(), keyspace.conflicts()) {
+            (Mode::Linearizable, _) => Self::Linearizable,
+            (_, Conflicts::Newest) => Self::LastWriteWins,
+            _ => Self::Siblings,
+        }
+    }
 }
 
 impl Keyspace {
     /// Creates a handle that uses the connections of `cluster`. Applications normally call
     /// [`Client::keyspace`](crate::Client::keyspace) instead.
     pub fn new(cluster: Cluster, name: String, timeout: Duration) -> Self {
-        let (consistency, region, r, w, strict, ttl_ms) = Default::default();
-        Self { cluster, name, timeout, consistency, region, r, w, strict, ttl_ms }
+        let (consistency, region, r, w, strict, expiry, allows_lost_updates) = Default::default();
+        Self {
+            cluster,
+            name,
+            timeout,
+            consistency,
+            region,
+            r,
+            w,
+            strict,
+            expiry,
+            allows_lost_updates,
+        }
     }
 
     /// Sets the time limit of each operation, including its retries. For a batch or listing, the
@@ -49,10 +87,23 @@ impl Keyspace {
         Self { timeout, ..self.clone() }
     }
 
-    /// Sets the TTL of puts, updates and new counters. Zero means no expiry.
+    /// Sets the TTL of puts, updates and new counters. A TTL of zero makes them fail.
     #[must_use]
     pub fn with_ttl(&self, ttl: Duration) -> Self {
-        Self { ttl_ms: Some(ttl_to_ms(ttl)), ..self.clone() }
+        Self { expiry: Some(Expiry::After(ttl)), ..self.clone() }
+    }
+
+    /// Makes puts, updates and new counters permanent, even if the keyspace has a default TTL.
+    #[must_use]
+    pub fn without_expiry(&self) -> Self {
+        Self { expiry: Some(Expiry::Never), ..self.clone() }
+    }
+
+    /// Allows [`Self::update`] in a last-write-wins keyspace, where it can overwrite a concurrent
+    /// write without an error.
+    #[must_use]
+    pub fn allow_lost_updates(&self) -> Self {
+        Self { allows_lost_updates: true, ..self.clone() }
     }
 
     /// Sets the regions whose quorums requests wait for.
@@ -120,7 +171,7 @@ impl Keyspace {
 
     /// Performs a put or delete with a context, a condition or a TTL.
     pub async fn write(&self, write: Write) -> Result<WriteResult, Error> {
-        self.send_write(&self.prepare(write)?, &AttemptLog::default()).await
+        self.write_with_kind(write, &LazyKind::new()).await
     }
 
     /// Reads a key, passes its values to `change`, and replaces them with the result. A result of
@@ -130,13 +181,14 @@ impl Keyspace {
     ///   updates become siblings, which the next update merges.
     /// - In a linearizable keyspace, the update is atomic. If another client writes first, `change`
     ///   is called again with the new value.
-    /// - In a last-write-wins keyspace, one of two concurrent updates is lost.
+    /// - In a last-write-wins keyspace, one of two concurrent updates would be lost, so the update
+    ///   fails with [`ErrorKind::InvalidArgument`] unless you call [`Self::allow_lost_updates`].
     ///
     /// One client's updates of a key run one at a time, so they do not conflict with each other
     /// unless one of them stalls. The time in that queue counts toward the timeout.
     ///
-    /// The new value does not inherit the TTL of the old one; see [`Self::with_ttl`].
-    /// A Redis collection keeps its type.
+    /// The new value expires when the longest-lived of the old values would have, unless you call
+    /// [`Self::with_ttl`] or [`Self::without_expiry`]. A Redis collection keeps its type.
     pub async fn update<V: Into<Bytes>>(
         &self,
         key: impl AsRef<[u8]>,
@@ -144,10 +196,18 @@ impl Keyspace {
     ) -> Result<Option<Bytes>, Error> {
         let (started, mut conflicts) = (Instant::now(), 0);
         let remaining = || self.timeout.saturating_sub(started.elapsed());
+        let kind = self.fetch_kind().await?;
+        if kind == Kind::LastWriteWins && !self.allows_lost_updates {
+            return Err(Error::invalid(format!(
+                "cannot update a key in last-write-wins keyspace {}, because concurrent updates \
+                 would be lost; use a siblings or linearizable keyspace, or call allow_lost_updates",
+                self.name
+            )));
+        }
         let mut ticket = self.cluster.update_queues().create_ticket(&self.name, key.as_ref());
         let stall = (self.timeout / 3).min(UPDATE_STALL_MAX);
         // The read and the write get at least 20% of the timeout.
-        let wait_max = self.timeout - self.timeout / 5;
+        let wait_max = remaining().saturating_sub(self.timeout / 5);
         if tokio::time::timeout(wait_max, ticket.wait(stall)).await.is_err() {
             let message = "timed out waiting for this client's other updates of the key";
             return Err(Error::new(ErrorKind::TimedOut, message));
@@ -159,16 +219,22 @@ impl Keyspace {
                 Some(value) => {
                     let value_type =
                         entry.siblings.first().map(|it| it.stored_type()).unwrap_or_default();
-                    Write::put(&entry.key, value.clone()).value_type(value_type)
+                    let expiry = match self.expiry {
+                        Some(expiry) => expiry,
+                        None => Expiry::Kept(
+                            KeptExpiry::from_siblings(&self.cluster, &entry.siblings, remaining())
+                                .await?,
+                        ),
+                    };
+                    Write::put(&entry.key, value.clone()).value_type(value_type).expiry(expiry)
                 }
                 None if entry.exists() => Write::delete(&entry.key),
                 // Another replica may have a value that the read missed or considered expired.
-                None if self.is_known_to(Placement::is_last_write_wins) => {
-                    Write::delete(&entry.key)
-                }
+                None if kind == Kind::LastWriteWins => Write::delete(&entry.key),
                 None => return Ok(None),
             };
-            let error = match self.with_timeout(remaining()).replace_entry(entry, write).await {
+            let (write, kind) = (write.context(entry.context), LazyKind::from(Ok(kind)));
+            let error = match self.with_timeout(remaining()).write_with_kind(write, &kind).await {
                 Ok(_) => return Ok(value),
                 Err(error) => error,
             };
@@ -191,6 +257,7 @@ impl Keyspace {
     pub async fn incr(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
         self.reject_write_quorum("an increment")?;
         let key = Bytes::copy_from_slice(key.as_ref());
+        let ttl_ms = self.expiry.map_or(Ok(None), Expiry::ttl_ms)?;
         let session = self.cluster.lease_session(&self.name, &key);
         let request_id = Bytes::copy_from_slice(&crate::random::request_id(session.as_ref())?);
         let request = |attempt: &Attempt| AddRequest {
@@ -200,7 +267,7 @@ impl Keyspace {
             timeout_ms: server_timeout_ms(attempt.budget),
             request_id: request_id.clone(),
             retry: attempt.is_retry,
-            ttl_ms: self.ttl_ms,
+            ttl_ms,
             consistency: self.consistency.into(),
             region: self.region.clone(),
         };
@@ -208,15 +275,24 @@ impl Keyspace {
         Ok(self.cluster.call(self.call(&key, policy), request).await?.number)
     }
 
-    /// Makes a key's value expire `ttl` from now. Zero means no expiry. Fails with
+    /// Makes a key's value expire `ttl` from now, which must not be zero. Fails with
     /// [`ErrorKind::NotFound`] if the key has no value.
     pub async fn touch(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<WriteResult, Error> {
+        self.set_expiry(key.as_ref(), Expiry::After(ttl)).await
+    }
+
+    /// Removes the TTL of a key's value. Fails like [`Self::touch`].
+    pub async fn persist(&self, key: impl AsRef<[u8]>) -> Result<WriteResult, Error> {
+        self.set_expiry(key.as_ref(), Expiry::Never).await
+    }
+
+    async fn set_expiry(&self, key: &[u8], expiry: Expiry) -> Result<WriteResult, Error> {
         self.reject_write_quorum("a touch")?;
-        let key = Bytes::copy_from_slice(key.as_ref());
+        let (key, ttl_ms) = (Bytes::copy_from_slice(key), expiry.ttl_ms()?);
         let request = |attempt: &Attempt| TouchRequest {
             keyspace: self.name.clone(),
             key: key.clone(),
-            ttl_ms: Some(ttl_to_ms(ttl)),
+            ttl_ms,
             timeout_ms: server_timeout_ms(attempt.budget),
             consistency: self.consistency.into(),
             region: self.region.clone(),
@@ -239,47 +315,61 @@ impl Keyspace {
         Entry::from_reply(key, reply, has_values)
     }
 
-    /// Performs `write` so that it replaces only the values of `entry`.
-    async fn replace_entry(&self, entry: Entry, write: Write) -> Result<WriteResult, Error> {
-        let started = Instant::now();
-        // Older releases return no context for a missing linearizable key.
-        let needs_condition = entry.context.is_empty()
-            && !entry.exists()
-            && !self.is_known_to(|placement| !placement.is_linearizable());
-        if needs_condition {
-            match self.write(write.clone().if_absent()).await {
-                // The keyspace has not been discovered, and other kinds reject the condition.
-                Err(error)
-                    if error.kind() == ErrorKind::InvalidArgument
-                        && error.outcome() == Outcome::NotApplied
-                        && !self.is_linearizable() => {}
-                result => return result,
-            }
-        }
-        let keyspace = self.with_timeout(self.timeout.saturating_sub(started.elapsed()));
-        match entry.context.is_empty() && entry.exists() {
-            true => keyspace.write(write).await,
-            false => keyspace.write(write.context(entry.context)).await,
-        }
+    async fn write_with_kind(&self, write: Write, kind: &LazyKind) -> Result<WriteResult, Error> {
+        self.send_write(&self.prepare(write, kind).await?, &AttemptLog::default()).await
     }
 
-    pub(crate) fn prepare(&self, write: Write) -> Result<PreparedWrite, Error> {
+    pub(crate) async fn prepare(
+        &self,
+        write: Write,
+        kind: &LazyKind,
+    ) -> Result<PreparedWrite, Error> {
         let session = self.cluster.lease_session(&self.name, write.key());
         let defaults = PutRequest {
             keyspace: self.name.clone(),
             w: self.w,
             strict: self.strict,
-            ttl_ms: self.ttl_ms,
             consistency: self.consistency.into(),
             region: self.region.clone(),
             ..PutRequest::default()
         };
-        let write = write.prepare(defaults, session)?;
-        if write.is_blind_delete() && !self.is_known_to(Placement::is_last_write_wins) {
-            let message = "a delete cannot have an empty context; skip it if the key had no value";
-            return Err(Error::invalid(message));
+        let mut write = write.prepare(defaults, self.expiry, session)?;
+        if !write.has_empty_context() {
+            return Ok(write);
+        }
+
+        // An empty context must not replace a value that the caller has not read.
+        let kind = Box::pin(kind.get_or_init(|| self.fetch_kind())).await.clone();
+        match kind.map_err(|error| error.in_doubt_if(write.is_in_doubt()))? {
+            Kind::Siblings | Kind::Linearizable if write.is_delete => {
+                let message =
+                    "a delete cannot have an empty context; skip it if the key had no value";
+                return Err(Error::invalid(message));
+            }
+            Kind::Linearizable => write.require_absence(),
+            Kind::Siblings | Kind::LastWriteWins => {}
         }
         Ok(write)
+    }
+
+    /// Returns the kind of the keyspace. Fetches the layout if the keyspace has not been discovered.
+    async fn fetch_kind(&self) -> Result<Kind, Error> {
+        let ring = self.cluster.ring();
+        if let Some(placement) = ring.as_ref().and_then(|ring| ring.placement(&self.name)) {
+            return Ok(Kind::of(placement.keyspace()));
+        }
+        let call = Call { route: Route::Any, policy: RetryPolicy::Read, timeout: self.timeout };
+        let layout = self.cluster.call(call, |_| GetLayoutRequest {}).await?;
+        let name = if self.name.is_empty() { "default" } else { &self.name };
+        layout.keyspaces.iter().find(|keyspace| keyspace.name == name).map(Kind::of).ok_or_else(
+            || {
+                Error::from_detail(ErrorDetail {
+                    code: ErrorCode::KeyspaceUnknown.into(),
+                    what: format!("keyspace {name} does not exist"),
+                    ..ErrorDetail::default()
+                })
+            },
+        )
     }
 
     pub(crate) async fn send_write(

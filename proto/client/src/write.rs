@@ -2,6 +2,7 @@
 
 use crate::cluster::{Attempt, server_timeout_ms};
 use crate::error::Error;
+use crate::expiry::Expiry;
 use bytes::Bytes;
 use proto::session::SessionLease;
 use proto::v1::{DeleteRequest, OnlyIf, PutRequest, WriteReply};
@@ -19,7 +20,7 @@ pub struct Write {
     value_type: ValueType,
     context: Option<Bytes>,
     only_if: OnlyIf,
-    ttl: Option<Duration>,
+    expiry: Option<Expiry>,
     request_id: Option<[u8; 16]>,
     is_retry: bool,
 }
@@ -62,7 +63,7 @@ impl Write {
             value_type: ValueType::String,
             context: None,
             only_if: OnlyIf::Unspecified,
-            ttl: None,
+            expiry: None,
             request_id: None,
             is_retry: false,
         }
@@ -71,19 +72,22 @@ impl Write {
     /// Replaces only the values that `context` covers. In a linearizable keyspace, the write fails
     /// if the key has changed since the context was issued.
     ///
-    /// A key that was never written has an empty context. A delete with that context fails with
+    /// An empty context covers no value. In a linearizable keyspace, a put with that context
+    /// succeeds only if the key has no value. A delete with that context fails with
     /// [`InvalidArgument`](crate::ErrorKind::InvalidArgument), because a node would remove values
     /// that the caller has not read. A last-write-wins keyspace ignores contexts.
-    ///
-    /// Do not pass the context of a failed condition. It is empty if the key has no value, which
-    /// makes a put unconditional. Use [`Self::if_unchanged_since`] instead.
     pub fn context(self, context: Bytes) -> Self {
         Self { context: Some(context), ..self }
     }
 
-    /// Sets the time to live of a put. Zero means no expiry.
+    /// Sets the time to live of a put. A TTL of zero makes the put fail.
     pub fn ttl(self, ttl: Duration) -> Self {
-        Self { ttl: Some(ttl), ..self }
+        self.expiry(Expiry::After(ttl))
+    }
+
+    /// Stores the value permanently, even if the keyspace has a default TTL.
+    pub fn without_expiry(self) -> Self {
+        self.expiry(Expiry::Never)
     }
 
     /// Writes only if the key has no value. Requires a linearizable keyspace.
@@ -131,14 +135,19 @@ impl Write {
         Self { value_type, ..self }
     }
 
-    /// Combines the write with the keyspace's options in `defaults`.
+    pub(crate) fn expiry(self, expiry: Expiry) -> Self {
+        Self { expiry: Some(expiry), ..self }
+    }
+
+    /// Combines the write with the keyspace's options in `defaults` and `default_expiry`.
     pub(crate) fn prepare(
         self,
         defaults: PutRequest,
+        default_expiry: Option<Expiry>,
         session: Option<SessionLease>,
     ) -> Result<PreparedWrite, Error> {
         let is_delete = self.value.is_none();
-        if is_delete && self.ttl.is_some() {
+        if is_delete && self.expiry.is_some() {
             return Err(Error::invalid("a delete cannot have a TTL"));
         }
         let value = self.value.unwrap_or_default();
@@ -162,10 +171,13 @@ impl Write {
             replace: self.context.is_none(),
             context: self.context.unwrap_or_default(),
             only_if: self.only_if.into(),
-            ttl_ms: self.ttl.map(ttl_to_ms).or(defaults.ttl_ms),
             request_id: Bytes::copy_from_slice(&request_id),
             retry: self.is_retry,
             ..defaults
+        };
+        let put = match self.expiry.or(default_expiry).filter(|_| !is_delete) {
+            Some(expiry) => expiry.apply(put)?,
+            None => put,
         };
         Ok(PreparedWrite { put, is_delete, session })
     }
@@ -195,9 +207,13 @@ impl PreparedWrite {
         self.put.replace && !self.is_conditional()
     }
 
-    /// Returns whether the write is a delete that would remove whatever its coordinator finds.
-    pub(crate) fn is_blind_delete(&self) -> bool {
-        self.is_delete && !self.put.replace && self.put.context.is_empty() && !self.is_conditional()
+    /// Returns whether the caller passed an empty context, which a node treats as no context.
+    pub(crate) fn has_empty_context(&self) -> bool {
+        !self.put.replace && self.put.context.is_empty() && !self.is_conditional()
+    }
+
+    pub(crate) fn require_absence(&mut self) {
+        self.put.set_only_if(OnlyIf::Absent);
     }
 
     /// Records an attempt with an unknown outcome, and the context that it reported having used.
@@ -259,11 +275,6 @@ impl From<WriteReply> for WriteResult {
     }
 }
 
-/// Converts a TTL to milliseconds. It rounds up, because 0 means no expiry.
-pub(crate) fn ttl_to_ms(ttl: Duration) -> u64 {
-    u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -274,7 +285,7 @@ mod tests {
 
     #[test]
     fn retry_keeps_the_request_id_and_pins_the_reported_context() {
-        let write = Write::put("k", "v").prepare(PutRequest::default(), None).unwrap();
+        let write = Write::put("k", "v").prepare(PutRequest::default(), None, None).unwrap();
         let first = write.to_put(&make_attempt(false, None));
         assert!(first.replace && !first.retry);
         assert_eq!((first.request_id[6] >> 4, first.request_id[8] >> 6), (4, 2), "a UUID");
@@ -289,17 +300,12 @@ mod tests {
     #[test]
     fn retry_never_changes_an_explicit_context_or_makes_a_delete_blind() {
         let retry = |write: Write, context| {
-            let write = write.prepare(PutRequest::default(), None).unwrap();
+            let write = write.prepare(PutRequest::default(), None, None).unwrap();
             let put = write.to_put(&make_attempt(true, Some(context)));
             (put.context, put.replace)
         };
         assert_eq!(retry(Write::put("k", "v").context("a".into()), "c"), ("a".into(), false));
         assert_eq!(retry(Write::put("k", "v").if_absent(), "c"), ("".into(), true));
         assert_eq!(retry(Write::delete("k"), ""), ("".into(), true));
-    }
-
-    #[test]
-    fn short_ttl_does_not_become_permanent() {
-        assert_eq!([0, 1, 1_000_001].map(Duration::from_nanos).map(ttl_to_ms), [0, 1, 2]);
     }
 }

@@ -5,6 +5,7 @@ mod contention;
 mod delays;
 mod locks;
 mod routing;
+mod updates;
 
 use super::tokens::Tokens;
 use futures_util::{StreamExt, TryStreamExt};

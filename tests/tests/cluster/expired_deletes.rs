@@ -72,7 +72,8 @@ fn every_delete_removes_a_value_that_an_unreachable_region_has_extended() {
         cluster.block_on(keyspace.delete("grpc")).unwrap();
         cluster.block_on(keyspace.write_many([Write::delete("batch")])).remove(0).unwrap();
     }
-    cluster.block_on(client.keyspace("db0").update("update", |_| None::<String>)).unwrap();
+    let newest = client.keyspace("db0").allow_lost_updates();
+    cluster.block_on(newest.update("update", |_| None::<String>)).unwrap();
     let mut redis = RedisClient::select(&cluster.nodes[EU], 0);
     let missing = redis.run("GET kept");
     redis.check("DEL del", "0");

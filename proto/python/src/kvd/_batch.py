@@ -11,13 +11,16 @@ from ._call import UNKNOWN_ATTEMPTS_MAX, Call, Request, Scope
 from ._cluster import Route
 from ._connection import Response
 from ._encoding import (
+    OMITTED,
     Data,
     Duration,
     Json,
+    Omitted,
     Parameters,
     check_context,
     format_ttl,
     optional_int,
+    resolve_condition,
     to_bytes,
 )
 from ._errors import BatchError, Error, Outcome, OutcomeUnknown, Unavailable, parse_error
@@ -52,7 +55,7 @@ class Put:
     value: Data
     _: KW_ONLY
     ttl: Duration | None = None
-    context: str | None = None
+    context: str | Omitted = OMITTED
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +64,7 @@ class Delete:
 
     key: Data
     _: KW_ONLY
-    context: str | None = None
+    context: str | Omitted = OMITTED
 
 
 Operation: TypeAlias = Get | Put | Delete
@@ -85,8 +88,10 @@ class _Item:
                 self.fields["ttl"] = format_ttl(operation.ttl)
         elif isinstance(operation, Delete):
             self.fields["delete"] = True
-        if not isinstance(operation, Get) and operation.context is not None:
-            self.fields["context"] = check_context(operation.context)
+        if not isinstance(operation, Get):
+            context = resolve_condition(operation.context, "context")
+            if context is not None:
+                self.fields["context"] = check_context(context)
         self.size = sum(len(str(field)) + 16 for field in self.fields.values())
 
 

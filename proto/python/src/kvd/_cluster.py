@@ -173,13 +173,7 @@ class Cluster:
         """Returns the cluster's time if writes to `keyspace` should use session request IDs."""
         if self.ring is None or self.clock is None or not self.ring.accepts_sessions(keyspace):
             return None
-        return self.estimate_time_ms()
-
-    def estimate_time_ms(self) -> int:
-        """Returns the cluster's time, or the local time if no node has reported its clock."""
-        if (clock := self.clock) is None:
-            return int(time.time() * 1000)
-        return clock.node_ms + int((time.monotonic() - clock.received_at) * 1000)
+        return self.clock.estimate_now_ms()
 
     async def probe_all(self, timeout: float) -> list[str]:
         """Probes the seeds and the region's nodes, and returns the addresses that are up."""

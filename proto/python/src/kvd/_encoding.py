@@ -1,10 +1,11 @@
 """Converts keys, values and durations to their HTTP forms, and JSON fields back."""
 
 import base64
+import enum
 import math
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 from urllib.parse import quote
 
 Data: TypeAlias = str | bytes | bytearray | memoryview
@@ -21,6 +22,18 @@ MALFORMED = (ValueError, LookupError, TypeError, AttributeError, OverflowError, 
 
 ABSENT = "absent"
 """The `if_match` argument that requires the key to have no value. It is not a valid context."""
+
+
+class Omitted(enum.Enum):
+    """The default of a condition. None cannot be, because a missing context is also None."""
+
+    OMITTED = enum.auto()
+
+    def __repr__(self) -> str:
+        return "<omitted>"
+
+
+OMITTED: Final = Omitted.OMITTED
 
 
 def to_bytes(data: Data) -> bytes:
@@ -44,8 +57,12 @@ def format_duration(seconds: float) -> str:
 
 
 def format_ttl(ttl: Duration) -> str:
-    seconds = to_seconds(ttl, "ttl", allow_zero=True)
-    return format_duration(seconds) if seconds else "0"
+    """Only the integer 0 means no expiry. Any other zero is a computed time that has run out."""
+    if type(ttl) is int and ttl == 0:
+        return "0"
+    if ttl in (0, timedelta(0)):
+        raise ValueError(f"ttl must be positive, but is {ttl!r}; the integer 0 means no expiry")
+    return format_duration(to_seconds(ttl, "ttl"))
 
 
 def quote_segment(data: str | bytes) -> str:
@@ -63,6 +80,16 @@ def format_query(parameters: Parameters) -> str:
         elif value is not None:
             pairs.append(f"{name}={quote(value, safe='')}")
     return "?" + "&".join(pairs) if pairs else ""
+
+
+def resolve_condition(condition: str | Omitted, name: str) -> str | None:
+    """Returns None only if the caller omitted the argument `name`."""
+    if condition is None:
+        raise ValueError(
+            f"{name} must not be None; omit it to write unconditionally, or pass the `condition` of"
+            " a ConditionFailed to if_match"
+        )
+    return None if condition is OMITTED else condition
 
 
 def check_context(context: str) -> str:

@@ -79,8 +79,7 @@ class ConditionFailed(Conflict):
     def context(self) -> str | None:
         """The context of the key's current value, or None if the key has no value.
 
-        Do not pass it to `if_match` or `context`, where None makes the write unconditional. Pass
-        `condition` to `if_match` instead.
+        To retry the write, pass `condition` to `if_match`, which rejects None.
         """
         context: str | None = self.details.get("context")
         return context

@@ -12,7 +12,16 @@ from typing import Any, Concatenate, Literal, ParamSpec, TypeAlias, TypeVar, ove
 from . import _operations
 from ._batch import Batch, Delete, Get, Operation, Put, Result
 from ._call import Backoff, Scope
-from ._encoding import Data, Duration, Parameters, to_bytes, to_seconds
+from ._encoding import (
+    OMITTED,
+    Data,
+    Duration,
+    Omitted,
+    Parameters,
+    resolve_condition,
+    to_bytes,
+    to_seconds,
+)
 from ._errors import (
     ConditionFailed,
     Error,
@@ -111,10 +120,10 @@ class AsyncKeyspace(Handle):
         value: Data,
         *,
         ttl: Duration | None = None,
-        context: str | None = None,
+        context: str | Omitted = OMITTED,
         if_absent: bool = False,
         if_present: bool = False,
-        if_match: str | None = None,
+        if_match: str | Omitted = OMITTED,
         w: int | None = None,
         strict: bool | None = None,
     ) -> Written:
@@ -122,18 +131,18 @@ class AsyncKeyspace(Handle):
 
         The conditions require a linearizable keyspace, and raise ConditionFailed if they are not
         met. `if_match` is the context of the version that the key must still have, or the
-        `condition` of a ConditionFailed. None means no condition, so never pass the `context` of a
-        ConditionFailed, which is None if the key has no value.
+        `condition` of a ConditionFailed. A `context` or condition that is None or empty raises
+        ValueError; omit it to write unconditionally.
         """
         return await _operations.write(
             self._scope,
             to_bytes(key),
             to_bytes(value),
             ttl=ttl,
-            context=context,
+            context=resolve_condition(context, "context"),
             if_absent=if_absent,
             if_present=if_present,
-            if_match=if_match,
+            if_match=resolve_condition(if_match, "if_match"),
             w=w,
             strict=strict,
         )
@@ -142,9 +151,9 @@ class AsyncKeyspace(Handle):
         self,
         key: Data,
         *,
-        context: str | None = None,
+        context: str | Omitted = OMITTED,
         if_present: bool = False,
-        if_match: str | None = None,
+        if_match: str | Omitted = OMITTED,
         w: int | None = None,
         strict: bool | None = None,
     ) -> Written:
@@ -153,9 +162,9 @@ class AsyncKeyspace(Handle):
             self._scope,
             to_bytes(key),
             None,
-            context=context,
+            context=resolve_condition(context, "context"),
             if_present=if_present,
-            if_match=if_match,
+            if_match=resolve_condition(if_match, "if_match"),
             w=w,
             strict=strict,
         )
@@ -166,7 +175,8 @@ class AsyncKeyspace(Handle):
         change: Callable[[list[bytes]], Data | None],
         *,
         ttl: Duration | None = None,
-        keep_ttl: bool = False,
+        keep_ttl: bool | None = None,
+        allow_lost_updates: bool = False,
         r: int | None = None,
         w: int | None = None,
         strict: bool | None = None,
@@ -176,14 +186,17 @@ class AsyncKeyspace(Handle):
         `change` receives an empty list for a missing key and must merge any siblings. If it returns
         None, the key is deleted. In a linearizable keyspace the update is atomic: `change` runs
         again if the key was written meanwhile, until the timeout raises ConditionFailed. In a
-        last-write-wins keyspace, a concurrent update can be lost.
+        last-write-wins keyspace, a concurrent update would be lost, so the call raises
+        InvalidRequest unless `allow_lost_updates` is true.
 
         One client's updates of a key run one at a time, so they do not conflict with each other.
         An update that times out while it waits for the others raises Unavailable.
 
-        A Redis collection keeps its type. With `keep_ttl`, the key keeps its expiry time, and `ttl`
-        applies only to a missing key. The time is exact only in a linearizable keyspace.
+        A Redis collection keeps its type. The key keeps its expiry time unless `ttl` is given. With
+        `keep_ttl=True`, `ttl` applies only to a missing key. With `keep_ttl=False`, the TTL is set
+        as in `put`.
         """
+        keep_ttl = ttl is None if keep_ttl is None else keep_ttl
         key, scope, started = to_bytes(key), self._scope, time.monotonic()
         backoff = Backoff(scope, started + scope.timeout)
         with scope.cluster.queues.create_ticket(("update", scope.keyspace, key)) as ticket:
@@ -197,6 +210,8 @@ class AsyncKeyspace(Handle):
             while True:
                 try:
                     entry = await _operations.read(scope, key, r)
+                    if not allow_lost_updates:
+                        await _operations.reject_lost_updates(scope)
                 except Error as error:
                     error.outcome = Outcome.NOT_APPLIED
                     raise
@@ -337,8 +352,8 @@ class Keyspace(Handle):
     """A handle for one keyspace. It is cheap to create, and threads can share it.
 
     Keys and values are bytes, or text that is stored as UTF-8. Durations are seconds or timedeltas.
-    A `ttl` of None uses the keyspace's default, and 0 means no expiry. `r`, `w` and `strict`
-    override the keyspace's quorum settings.
+    A `ttl` of None uses the keyspace's default. The integer 0 means no expiry, and any other zero
+    raises ValueError. `r`, `w` and `strict` override the keyspace's quorum settings.
     """
 
     read = _blocking(AsyncKeyspace.read)

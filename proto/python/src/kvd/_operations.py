@@ -17,12 +17,10 @@ from ._encoding import (
     optional_int,
     quote_segment,
 )
-from ._errors import InvalidRequest, NotFound, Unsupported
-from ._legacy import KEEP_TTL_UNSUPPORTED, TTL_TOO_LONG
+from ._errors import InvalidRequest, NotFound, Outcome
+from ._legacy import EXPIRY_UNSUPPORTED
 from ._request_ids import borrow_request_id, borrow_session_request_id
 from ._results import Entry, Sibling, Written, parse_entry, parse_siblings
-
-_UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 async def read(scope: Scope, key: bytes, r: int | None = None) -> Entry:
@@ -51,6 +49,7 @@ async def write(
     *,
     ttl: Duration | None = None,
     keep_ttl: bool = False,
+    expires_at_ms: int | None = None,
     value_type: str | None = None,
     context: str | None = None,
     if_absent: bool = False,
@@ -60,11 +59,15 @@ async def write(
     strict: bool | None = None,
 ) -> Written:
     """Puts `value`, or deletes the key if `value` is None."""
+    if if_absent is None or if_present is None:
+        raise ValueError("if_absent and if_present must be True or False, not None")
     if sum([context is not None, if_absent, if_present, if_match is not None]) > 1:
         raise ValueError("pass at most one of context, if_absent, if_present and if_match")
     headers = _ttl_header(ttl)
     if keep_ttl:
         headers["Kvd-Keep-Ttl"] = "true"
+    if expires_at_ms is not None:
+        headers["Kvd-Expiry"] = str(expires_at_ms)
     if value_type is not None:
         headers["Kvd-Value-Type"] = quote_segment(value_type)
     if context is not None:
@@ -114,30 +117,39 @@ async def replace(
     send = functools.partial(send, value_type=types.pop() if len(types) == 1 else None)
     if not keep_ttl or not entry.siblings:
         return await send(ttl=ttl)
-    # A revision identifies a linearizable keyspace even if the ring is unavailable.
-    if entry.siblings[0].revision is not None:
-        try:
-            return await send(keep_ttl=True)
-        except InvalidRequest as error:
-            is_older_node = error.details.get("what") == KEEP_TTL_UNSUPPORTED
-            if not (is_older_node or isinstance(error, Unsupported)):
-                raise
-    try:
-        return await send(ttl=_compute_remaining_ttl(entry, scope.cluster.estimate_time_ms()))
-    except InvalidRequest as error:
-        # Clock skew can put the remaining time of a recent write above the keyspace's maximum.
-        if (limit := TTL_TOO_LONG.fullmatch(str(error.details.get("why")))) is None:
-            raise
-    return await send(ttl=int(limit[1]) * _UNIT_SECONDS[limit[2]])
-
-
-def _compute_remaining_ttl(entry: Entry, now_ms: int) -> float:
-    """Returns the seconds until the last sibling expires, or 0 if a sibling never expires."""
     expiries = [it.expires_at_ms for it in entry.siblings if it.expires_at_ms is not None]
     if len(expiries) < len(entry.siblings):
-        return 0
-    # `now_ms` is rounded down, so frequent updates could otherwise postpone the expiry forever.
-    return max(max(expiries) - now_ms - 1, 1) / 1000
+        return await send(ttl=0)
+    # Only linearizable values have a revision.
+    if entry.siblings[0].revision is not None:
+        return await send(keep_ttl=True)
+    try:
+        return await send(expires_at_ms=max(expiries))
+    except InvalidRequest as error:
+        clock = scope.cluster.clock
+        if error.details.get("what") != EXPIRY_UNSUPPORTED or clock is None:
+            raise
+    # A node before version 0.12.0 needs the TTL that will remain when the put arrives.
+    arrival_ms = clock.estimate_now_ms() + int(clock.round_trip * 1000) + 1
+    return await send(ttl=max(max(expiries) - arrival_ms, 1) / 1000)
+
+
+async def reject_lost_updates(scope: Scope) -> None:
+    """Raises InvalidRequest unless the keyspace is known to detect concurrent writes."""
+    cluster, name = scope.cluster, scope.keyspace
+    if cluster.ring is None or name not in cluster.ring:
+        await cluster.probe_all(scope.timeout / 2)  # the keyspace may be newer than the ring
+    if cluster.ring is None or name not in cluster.ring:
+        reason = "no node reported its kind at /v1/ring, and it may be last-write-wins"
+    elif cluster.ring.is_last_write_wins(name):
+        reason = "it is last-write-wins"
+    else:
+        return
+    raise InvalidRequest(
+        f"cannot update a key in keyspace {name}: {reason}, so concurrent updates could be lost;"
+        " use a siblings or linearizable keyspace, or pass allow_lost_updates=True",
+        outcome=Outcome.NOT_APPLIED,
+    )
 
 
 async def increment(scope: Scope, key: bytes, by: int, ttl: Duration | None) -> int:

@@ -96,6 +96,10 @@ class Ring:
             return default
         return min(default, -(-placement.rate_max // 16))
 
+    def is_last_write_wins(self, keyspace: str) -> bool:
+        placement = self._placements.get(keyspace)
+        return placement is not None and placement.kind == "newest"
+
     def is_linearizable(self, keyspace: str) -> bool:
         placement = self._placements.get(keyspace)
         return placement is not None and placement.kind == "linearizable"

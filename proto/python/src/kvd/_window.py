@@ -26,6 +26,9 @@ class ClockSample:
     received_at: float
     round_trip: float
 
+    def estimate_now_ms(self) -> int:
+        return self.node_ms + int((time.monotonic() - self.received_at) * 1000)
+
     def lower_bound_ms(self, instant: float) -> int:
         """Returns a time that the node's clock will have passed at the monotonic `instant`."""
         elapsed_ms = int((instant - self.received_at) * 1000 * _CLOCK_RATE_MIN)

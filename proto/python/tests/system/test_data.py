@@ -1,6 +1,5 @@
 """Reads and writes. The conformance test covers the combinations of their options."""
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
@@ -72,31 +71,58 @@ class DataTest(ClusterTest):
         client.put("swapped", "mine", if_match=deleted.condition)
         self.assertEqual(client.get("swapped"), b"mine")
 
-    def test_update_can_keep_the_ttl(self):
+    def test_missing_condition_never_means_no_condition(self):
+        client = self.connect(keyspace="locks")
+        client.put("guarded", "theirs")
+        for missing in [None, ""]:
+            for option in ["if_match", "context"]:
+                self.assertRaises(ValueError, client.put, "guarded", "mine", **{option: missing})
+                self.assertRaises(ValueError, client.delete, "guarded", **{option: missing})
+            put = kvd.Put("guarded", "mine", context=missing)
+            self.assertRaises(ValueError, client.batch, [put])
+            self.assertRaises(ValueError, client.batch, [kvd.Delete("guarded", context=missing)])
+        self.assertRaises(ValueError, client.put, "guarded", "mine", if_absent=None)
+        self.assertRaises(kvd.ConditionFailed, client.put, "guarded", "mine", context="kvc1.")
+        [result] = client.batch([kvd.Put("guarded", "mine", context="kvc1.")])
+        self.assertIsInstance(result, kvd.ConditionFailed)
+        self.assertEqual(client.get("guarded"), b"theirs")
+
+    def test_last_write_wins_update_requires_accepting_lost_updates(self):
+        client = self.connect(keyspace="newest")
+        with self.assertRaisesRegex(kvd.InvalidRequest, "allow_lost_updates") as raised:
+            client.update("lossy", lambda _: "v")
+        self.assertEqual(raised.exception.outcome, kvd.Outcome.NOT_APPLIED)
+        self.assertIsNone(client.get("lossy"))
+        client.update("lossy", lambda _: "v", allow_lost_updates=True)
+        self.assertEqual(client.get("lossy"), b"v")
+
+    def test_update_removes_the_ttl_only_on_request(self):
         def update(client, **options):
+            if client.name == "newest":
+                options["allow_lost_updates"] = True
             client.update("session", lambda _: "v", **options)
             return client.read("session").siblings[0].expires_at_ms
 
         for keyspace in ["plain", "newest", "locks"]:
-            client, started = self.connect(keyspace=keyspace), time.monotonic()
+            client = self.connect(keyspace=keyspace)
             first = update(client, ttl=3600, keep_ttl=True)
-            kept = update(client, ttl=9, keep_ttl=True)
-            drift_max = 0 if keyspace == "locks" else (time.monotonic() - started) * 1000 + 1
-            self.assertLessEqual(abs(kept - first), drift_max)
-            self.assertIsNone(update(client))
+            self.assertIsNotNone(first)
+            with mock.patch("time.time", return_value=0):
+                self.assertEqual(update(client), first)
+            self.assertEqual(update(client, ttl=9, keep_ttl=True), first)
+            self.assertGreater(update(client, ttl=7200), first + 3_000_000)
+            self.assertIsNone(update(client, ttl=0))
             self.assertIsNone(update(client, ttl=9, keep_ttl=True))
 
-    def test_kept_ttl_is_capped_if_clock_skew_puts_it_above_the_maximum(self):
+    def test_update_keeps_the_maximum_ttl_instead_of_the_default(self):
         client = self.connect(keyspace="capped")
         client.put("session", "old", ttl=5400)
         [old] = client.read("session").siblings
-        with mock.patch(
-            "kvd._cluster.Cluster.estimate_time_ms", lambda _: old.expires_at_ms - 6_000_000
-        ):
-            client.update("session", lambda _: "new", keep_ttl=True)
+        client.update("session", lambda _: "new")
         [new] = client.read("session").siblings
-        self.assertEqual(new.value, b"new")
-        self.assertGreaterEqual(new.expires_at_ms, old.expires_at_ms)
+        self.assertEqual((new.value, new.expires_at_ms), (b"new", old.expires_at_ms))
+        client.update("session", lambda _: "new", keep_ttl=False)
+        self.assertLess(client.read("session").siblings[0].expires_at_ms, old.expires_at_ms)
 
     def test_update_keeps_the_type_of_a_collection(self):
         client, headers = self.connect(keyspace="locks"), {"Kvd-Value-Type": "set"}

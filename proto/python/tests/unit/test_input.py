@@ -32,6 +32,15 @@ class InputTest(FakeClusterTest):
         ttls = [0, 1e-9, 0.07, timedelta(minutes=1)]
         self.assertEqual([*map(format_ttl, ttls)], ["0", "1ms", "70ms", "60000ms"])
 
+    def test_computed_ttl_of_zero_is_rejected(self):
+        client = self.scripted_client()
+        for ttl in [timedelta(0), timedelta(microseconds=0.1), 0.0, False]:
+            self.assertRaises(ValueError, client.put, "k", "v", ttl=ttl)
+            self.assertRaises(ValueError, client.put_many, {"k": "v"}, ttl=ttl)
+            self.assertRaises(ValueError, client.touch, "k", ttl)
+            self.assertRaises(ValueError, client.incr, "k", ttl=ttl)
+        self.assertEqual(self.requests, [])
+
     def test_addresses_round_trip_or_are_rejected(self):
         for text, expected in [
             ("db", "db:7400"),

@@ -19,9 +19,16 @@ pub(super) async fn send(
     keyspace = request.w.map_or(keyspace.clone(), |w| keyspace.with_w(w));
     keyspace = request.strict.map_or(keyspace.clone(), |strict| keyspace.with_strict(strict));
     let (key, ttl) = (request.key(0), request.ttl_ms.map(Duration::from_millis));
-    keyspace = ttl.map_or(keyspace.clone(), |ttl| keyspace.with_ttl(ttl));
-    // The library rejects a delete with an empty context.
-    if matches!(request.items[0].action, Action::Delete)
+    keyspace = match ttl {
+        Some(Duration::ZERO) => keyspace.without_expiry(),
+        Some(ttl) => keyspace.with_ttl(ttl),
+        None => keyspace,
+    };
+    // The library rejects an empty context in a delete, and makes it a condition in a linearizable put.
+    let ring = client.cluster().ring();
+    let placement = ring.as_ref().and_then(|ring| ring.placement(&request.keyspace));
+    let may_be_linearizable = placement.is_none_or(|placement| placement.is_linearizable());
+    if (may_be_linearizable || matches!(request.items[0].action, Action::Delete))
         && request.context.as_ref().is_some_and(|context| context.bytes.is_empty())
     {
         return None;
@@ -39,6 +46,7 @@ pub(super) async fn send(
         (_, Action::Put(_) | Action::Delete) => {
             convert_write(keyspace.write(build_write(request, 0)).await)
         }
+        (_, Action::Touch) if ttl?.is_zero() => convert_write(keyspace.persist(key).await),
         (_, Action::Touch) => convert_write(keyspace.touch(key, ttl?).await),
         (_, &Action::Add(by)) if request.id.is_none() => {
             let sum = keyspace.incr(key, by).await;

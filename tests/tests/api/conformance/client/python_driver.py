@@ -54,17 +54,15 @@ def run(command):
         return {name: command[name] for name in names if command.get(name) is not None}
 
     def to_operation(index, item):
-        context = command.get("context") if index == 0 else None
+        context = select("context") if index == 0 else {}
         if "value" in item:
-            return kvd.Put(item["key"], base64.b64decode(item["value"]), ttl=ttl, context=context)
-        return (
-            kvd.Delete(item["key"], context=context) if "delete" in item else kvd.Get(item["key"])
-        )
+            return kvd.Put(item["key"], base64.b64decode(item["value"]), ttl=ttl, **context)
+        return kvd.Delete(item["key"], **context) if "delete" in item else kvd.Get(item["key"])
 
     keyspace = connect(command.get("seed")).keyspace(
         command["keyspace"], timeout=command["timeout_ms"] / 1000, **select("consistency")
     )
-    ttl = None if command.get("ttl_ms") is None else command["ttl_ms"] / 1000
+    ttl = command.get("ttl_ms") and command["ttl_ms"] / 1000  # None and 0 keep their meaning
     write = select("context", "if_absent", "if_present", "if_match", "w", "strict")
     item = command["items"][0]
     match command["op"]:
