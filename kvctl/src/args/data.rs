@@ -158,7 +158,7 @@ pub(crate) struct PutArgs {
     /// value must be in the JSON form that `kvctl get` prints
     #[arg(long)]
     pub keep_type: bool,
-    /// Give the new value the remaining TTL of the current one
+    /// Give the new value the expiry time of the current one
     #[arg(long, conflicts_with = "ttl")]
     pub keep_ttl: bool,
     /// Write the new causal context to this file
@@ -292,7 +292,8 @@ pub(crate) struct IncrArgs {
 pub(crate) struct TouchArgs {
     #[command(flatten)]
     pub key: KeyArg,
-    /// New time to live, such as 30m or 7d. Use 0 for no expiry [default: the keyspace's TTL]
+    /// New time to live, such as 30m or 7d. Use 0 for no expiry. Required unless the keyspace has a
+    /// default TTL
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     pub ttl: Option<u64>,
 }

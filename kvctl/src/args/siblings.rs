@@ -1,7 +1,7 @@
 //! Arguments of the commands that list and resolve siblings.
 
 use super::{KeyArg, WriteQuorum};
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use std::ffi::OsString;
 
 #[derive(Debug, Subcommand)]
@@ -67,7 +67,7 @@ pub(crate) struct ResolveArgs {
 #[command(after_help = "\
 Opens the value in $VISUAL, $EDITOR or vi, and replaces it with the saved file. A value written
 concurrently by another client is kept as a sibling. If the key has siblings, all of them are shown
-so that you can merge them.
+so that you can merge them. The value keeps its expiry time.
 
 Examples:
   kvctl edit config/app.json
@@ -77,6 +77,16 @@ pub(crate) struct EditArgs {
     pub key: KeyArg,
     #[command(flatten)]
     pub quorum: WriteQuorum,
+    /// Edit the value even if the named safety check fails
+    #[arg(long, value_enum, value_name = "CHECK")]
+    pub force: Option<EditCheck>,
+}
+
+/// A safety check of `edit` that `--force` can override.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum EditCheck {
+    /// Edit in a last-write-wins keyspace, where saving overwrites any concurrent write
+    LostUpdates,
 }
 
 /// The sibling that `resolve --pick` keeps.

@@ -49,6 +49,12 @@ pub(crate) async fn run(
         Some((_, context)) => Some(context),
         None => context_from_flags(&args.causality)?,
     };
+    if args.causality.context.is_some() && explicit_context.as_ref().is_some_and(Bytes::is_empty) {
+        return Err(Failure::usage("a delete cannot have an empty context")
+            .why("the key had no value when it was read, so the delete could only remove a later value")
+            .state("nothing was sent")
+            .advice("to delete whatever value the key has, omit --context"));
+    }
     if keys.len() > 1 && (args.causality.context.is_some() || args.if_context.is_some()) {
         return Err(Failure::usage("a context can only be used with a single key"));
     }

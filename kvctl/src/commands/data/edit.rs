@@ -2,19 +2,20 @@
 //! context from the read.
 
 use super::get::fetch_key;
-use super::write::{PutParams, print_write_result, remaining_ttl, send_put};
-use crate::args::EditArgs;
+use super::keyspace::fetch_keyspace;
+use super::write::{PutParams, print_write_result, send_put};
+use crate::args::{EditArgs, EditCheck};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::print_note;
-use crate::time::{format_time_of_day, now_ms};
+use crate::time::format_time_of_day;
 use crate::value::{check_size, is_text};
 use crate::{counter, key};
 use bytes::Bytes;
 use proto::env::filled;
-use proto::v1::Sibling;
+use proto::v1::{Conflicts, Mode, Sibling};
 use std::path::Path;
 use tokio::process::Command;
 
@@ -33,6 +34,9 @@ pub(crate) async fn run(
         return Err(Failure::new(Exit::Unconfirmed, "NO_TERMINAL", message).advice(format!(
             "kvctl get {key_arg} --context-out FILE\nkvctl put {key_arg} VALUE --context @FILE --keep-type --keep-ttl"
         )));
+    }
+    if args.force != Some(EditCheck::LostUpdates) {
+        check_conflicts_are_detected(settings, connection, &key_arg).await?;
     }
     let found = fetch_key(settings, connection, &key, None, false).await?;
     if !found.siblings.iter().all(|sibling| is_text(&sibling.value)) {
@@ -55,8 +59,14 @@ pub(crate) async fn run(
     let stored = async {
         check_no_markers(&value)?;
         check_size(value.len())?;
-        let ttl_ms = remaining_ttl(&found.siblings, now_ms());
-        let write = PutParams::new(&key, value, found.context, ttl_ms)?;
+        let mut write = PutParams::new(&key, value, found.context, None)?;
+        write.keep_expiry(connection, &found.siblings).await?;
+        if write.kept_expiry.is_some_and(|expiry| expiry.has_passed()) {
+            let message = format!("{} expired during the edit", key::to_display_string(&key));
+            return Err(Failure::new(Exit::NotFound, "KEY_UNKNOWN", message)
+                .state("nothing was written")
+                .advice(format!("kvctl put {key_arg} --value-file FILE --ttl TIME")));
+        }
         let value_type = found.siblings.first().map(Sibling::stored_type).unwrap_or_default();
         send_put(settings, connection, PutParams { value_type, ..write }, &args.quorum).await
     };
@@ -69,6 +79,23 @@ pub(crate) async fn run(
             Err(failure)
         }
     }
+}
+
+/// Refuses a last-write-wins keyspace, which ignores the context that protects a concurrent write.
+async fn check_conflicts_are_detected(
+    settings: &Settings,
+    connection: &Connection,
+    key_arg: &str,
+) -> Result<(), Failure> {
+    let keyspace = fetch_keyspace(settings, connection).await?;
+    if keyspace.mode() == Mode::Linearizable || keyspace.conflicts() != Conflicts::Newest {
+        return Ok(());
+    }
+    let message = format!("cannot edit safely in last-write-wins keyspace {}", keyspace.name);
+    Err(Failure::new(Exit::Refused, "LOST_UPDATES", message)
+        .why("saving would overwrite any value that another client writes during the edit")
+        .state("nothing was written")
+        .advice(format!("kvctl edit {key_arg} --force=lost-updates")))
 }
 
 /// Runs the editor and waits for it to exit. While the editor runs, kvctl ignores Ctrl-C so that

@@ -5,6 +5,7 @@ pub(super) mod edit;
 pub(super) mod exists;
 pub(super) mod get;
 pub(super) mod incr;
+mod keyspace;
 pub(super) mod ls;
 mod participants;
 pub(super) mod put;

@@ -3,19 +3,19 @@
 //! [`PutArgs`] has the flags and the help text.
 
 use super::get::{fetch_key, write_context_file};
+use super::keyspace::fetch_keyspace;
 use super::write::{
     PutParams, TRIES_MAX, check_replaceable, context_from_flags, parse_precondition,
-    print_write_result, read_current_values, remaining_ttl, send_put,
+    print_write_result, read_current_values, send_put,
 };
 use crate::args::{KeyArg, PutArgs};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::time::now_ms;
 use crate::{key, value};
 use bytes::Bytes;
-use proto::v1::{OnlyIf, Sibling, WriteReply};
+use proto::v1::{Mode, OnlyIf, Sibling, WriteReply};
 
 pub(crate) async fn run(
     settings: &Settings,
@@ -30,6 +30,14 @@ pub(crate) async fn run(
     let put = Put { settings, connection, args: &args, key: &key, value };
     let reply = match target {
         Target::Current => put.replace_current_value().await?,
+        // A linearizable keyspace would treat the empty context as no condition.
+        Target::Context { context, .. }
+            if context.is_empty()
+                && args.causality.context.is_some()
+                && fetch_keyspace(settings, connection).await?.mode() == Mode::Linearizable =>
+        {
+            put.send(context, OnlyIf::Absent).await?
+        }
         Target::Context { context, only_if } => put.send(context, only_if).await?,
     };
 
@@ -128,7 +136,7 @@ impl Put<'_> {
         send_put(self.settings, self.connection, write, &self.args.quorum).await
     }
 
-    /// Gives `write` the type or the remaining TTL of the current value. In a linearizable keyspace,
+    /// Gives `write` the type or the expiry time of the current value. In a linearizable keyspace,
     /// the write's context makes it fail if the key changes after this read.
     async fn keep_metadata(&self, write: &mut PutParams<'_>) -> Result<(), Failure> {
         let current = fetch_key(self.settings, self.connection, self.key, None, false).await?;
@@ -138,7 +146,13 @@ impl Put<'_> {
                 current.siblings.first().map(Sibling::stored_type).unwrap_or_default();
         }
         if self.args.keep_ttl {
-            write.ttl_ms = remaining_ttl(&current.siblings, now_ms());
+            // The value that the user read may have expired, and its replacement must not outlive it.
+            if current.siblings.is_empty() && self.args.causality.context.is_some() {
+                return Err(super::get::not_found_error(self.settings, self.key)
+                    .why("--keep-ttl with --context requires a value whose TTL can be kept")
+                    .state("nothing was written"));
+            }
+            write.keep_expiry(self.connection, &current.siblings).await?;
         }
         Ok(())
     }

@@ -2,14 +2,13 @@
 //! supplies an external command that merges them.
 
 use super::get::{fetch_key, fetch_metadata, not_found_error, siblings_error};
-use super::write::{PutParams, print_write_result, remaining_ttl, send_put};
+use super::write::{PutParams, print_write_result, send_put};
 use crate::args::{ResolveArgs, SiblingSelector};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::output::{self, print_note};
-use crate::time::now_ms;
 use crate::value::{SENDABLE_BYTES_MAX, check_size, sha256_hex};
 use crate::{counter, key};
 use bytes::Bytes;
@@ -75,8 +74,8 @@ pub(crate) async fn run(
             return output::write(&value).map(|()| Exit::Ok);
         }
         check_size(value.len())?;
-        let ttl_ms = remaining_ttl(&found.siblings, now_ms());
-        let write = PutParams::new(&key, value, found.context, ttl_ms)?;
+        let mut write = PutParams::new(&key, value, found.context, None)?;
+        write.keep_expiry(connection, &found.siblings).await?;
         let reply = send_put(settings, connection, write, &args.quorum).await?;
         if reply.siblings <= 1 {
             print_write_result(settings, "kvctl.resolve/v1", &key, reply)?;

@@ -1,5 +1,6 @@
 //! `touch`: changes the TTL of a value.
 
+use super::keyspace::fetch_keyspace;
 use super::write::print_write_result;
 use crate::args::TouchArgs;
 use crate::config::Settings;
@@ -15,6 +16,9 @@ pub(crate) async fn run(
     args: TouchArgs,
 ) -> Result<Exit, Failure> {
     let key = key::parse_one(args.key)?;
+    if args.ttl.is_none() {
+        check_default_ttl(settings, connection, &key::to_shell_argument(&key)).await?;
+    }
     let action = format!("touch {}", key::to_display_string(&key));
     let reply = connection
         // An abandoned attempt must not change the expiry of a later value.
@@ -28,4 +32,24 @@ pub(crate) async fn run(
         .await?;
     print_write_result(settings, "kvctl.touch/v1", &key, reply)?;
     Ok(Exit::Ok)
+}
+
+/// Fails unless the keyspace has a default TTL. Nodes before version 0.12.0 would make the value
+/// permanent instead of rejecting the touch.
+async fn check_default_ttl(
+    settings: &Settings,
+    connection: &Connection,
+    key_arg: &str,
+) -> Result<(), Failure> {
+    let keyspace = fetch_keyspace(settings, connection).await?;
+    if keyspace.ttl_ms > 0 || keyspace.ttl_max_ms > 0 {
+        return Ok(());
+    }
+    Err(Failure::usage("touch requires --ttl")
+        .why(format!("keyspace {} has no default TTL", keyspace.name))
+        .state("nothing was sent")
+        .advice(format!(
+            "to set a TTL: kvctl touch {key_arg} --ttl 30m\n\
+             to keep the value permanently: kvctl touch {key_arg} --ttl 0"
+        )))
 }

@@ -7,9 +7,11 @@ use crate::args::{ContextOptions, WriteQuorum};
 use crate::config::Settings;
 use crate::connection::{Connection, Route, server_timeout_ms};
 use crate::error::Failure;
+use crate::exit::Exit;
 use crate::replica::ReplicaResponse;
 use crate::{context, key, output};
 use bytes::Bytes;
+use kvd_client::KeptExpiry;
 use kvd_client::cluster::AttemptLog;
 use proto::v1::{GetReply, OnlyIf, PutRequest, Sibling, WriteReply};
 use proto::value_type::ValueType;
@@ -52,6 +54,8 @@ pub(crate) struct PutParams<'a> {
     pub request_id: Bytes,
     /// The TTL in milliseconds. 0 means no expiry, and `None` selects the keyspace's default.
     pub ttl_ms: Option<u64>,
+    /// The expiry of the replaced values, which overrides `ttl_ms`.
+    pub kept_expiry: Option<KeptExpiry>,
     pub explain: bool,
     /// Whether the write was already sent in a batch whose outcome is unknown.
     pub retry: bool,
@@ -75,11 +79,27 @@ impl<'a> PutParams<'a> {
             only_if: OnlyIf::Unspecified,
             request_id: generate_request_id()?,
             ttl_ms,
+            kept_expiry: None,
             explain: false,
             retry: false,
             log: AttemptLog::default(),
             value_type: Default::default(),
         })
+    }
+
+    /// Makes the value expire when the longest-lived of `siblings` would have.
+    pub(crate) async fn keep_expiry(
+        &mut self,
+        connection: &Connection,
+        siblings: &[Sibling],
+    ) -> Result<(), Failure> {
+        let timeout = connection.settings().timeout;
+        let kept = KeptExpiry::from_siblings(connection.cluster(), siblings, timeout).await;
+        self.kept_expiry = Some(kept.map_err(|error| {
+            Failure::new(Exit::Unreachable, "NODE_UNREACHABLE", error.to_string())
+                .state("nothing was written")
+        })?);
+        Ok(())
     }
 }
 
@@ -92,41 +112,38 @@ pub(crate) async fn send_put(
 ) -> Result<WriteReply, Failure> {
     let action = format!("put {}", key::to_display_string(write.key));
     let route = Route::Key { keyspace: &settings.keyspace, key: write.key };
+    let with_kept_expiry = |put| match write.kept_expiry {
+        Some(expiry) => expiry.apply(put),
+        None => put,
+    };
     connection
         .call_in(
             &write.log,
             &action,
             connection.write_policy(&settings.keyspace),
             route,
-            |attempt| PutRequest {
-                keyspace: settings.keyspace.clone(),
-                key: write.key.clone(),
-                value: write.value.clone(),
-                value_type: write.value_type as i32,
-                context: write.context.clone(),
-                w: quorum.w,
-                strict: strict_override(quorum),
-                timeout_ms: server_timeout_ms(attempt.budget),
-                request_id: write.request_id.clone(),
-                explain: write.explain,
-                replace: false,
-                ttl_ms: write.ttl_ms,
-                only_if: write.only_if.into(),
-                retry: write.retry || attempt.is_retry,
-                adds: None,
-                ..Default::default()
+            |attempt| {
+                with_kept_expiry(PutRequest {
+                    keyspace: settings.keyspace.clone(),
+                    key: write.key.clone(),
+                    value: write.value.clone(),
+                    value_type: write.value_type as i32,
+                    context: write.context.clone(),
+                    w: quorum.w,
+                    strict: strict_override(quorum),
+                    timeout_ms: server_timeout_ms(attempt.budget),
+                    request_id: write.request_id.clone(),
+                    explain: write.explain,
+                    replace: false,
+                    ttl_ms: write.ttl_ms,
+                    only_if: write.only_if.into(),
+                    retry: write.retry || attempt.is_retry,
+                    adds: None,
+                    ..Default::default()
+                })
             },
         )
         .await
-}
-
-/// Returns the TTL for a value that replaces `siblings`. The TTL makes the new value expire at the
-/// same time as the longest-lived sibling.
-pub(crate) fn remaining_ttl(siblings: &[Sibling], now_ms: u64) -> Option<u64> {
-    let ends = siblings.iter().map(|sibling| sibling.expires_at_ms);
-    // 0 means no expiry.
-    let last = ends.max_by_key(|at_ms| if *at_ms == 0 { u64::MAX } else { *at_ms })?;
-    Some(if last == 0 { 0 } else { last.saturating_sub(now_ms).max(1) })
 }
 
 /// A key's current values, and whether the read that returned them met the read quorum.
@@ -248,21 +265,4 @@ pub(crate) fn print_write_result(
         output::print_note(settings, &text);
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn replacement_keeps_the_latest_expiry() {
-        let of = |ends: &[u64]| {
-            let sibling = |at: &u64| Sibling { expires_at_ms: *at, ..Default::default() };
-            remaining_ttl(&ends.iter().map(sibling).collect::<Vec<_>>(), 1_000)
-        };
-        assert_eq!(of(&[]), None, "the keyspace default must apply");
-        assert_eq!(of(&[5_000, 3_000]), Some(4_000));
-        assert_eq!(of(&[5_000, 0]), Some(0), "the value must not expire");
-        assert_eq!(of(&[900]), Some(1), "an expired value must get the minimum TTL");
-    }
 }

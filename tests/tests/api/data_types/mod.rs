@@ -6,6 +6,7 @@
 mod clocks;
 mod contexts;
 mod counters;
+mod defaults;
 mod expired;
 mod fixture;
 mod nginx;
