@@ -1,9 +1,11 @@
 //! Builds the kvctl commands that are suggested in errors and hints. Each suggestion includes the
-//! connection flags of the current invocation, so that it targets the same cluster.
+//! connection flags of the current invocation, so that it targets the same cluster. Passwords and
+//! tokens are masked, because error output ends up in CI logs and bug reports.
 
 use crate::args::translate::{list_global_args, process_args};
 use crate::args::{Cli, GlobalArgs};
 use clap::{CommandFactory, Parser};
+use proto::bearer::{redact, redact_argument};
 use proto::shell::quoted;
 use std::path::Path;
 
@@ -16,7 +18,7 @@ pub(crate) fn add_current_flags(text: &str) -> String {
     if !text.contains("kvctl ") {
         return text.to_owned();
     }
-    add_flags_to_commands(text, &parse_global_args().unwrap_or_default())
+    redact(&add_flags_to_commands(text, &parse_global_args().unwrap_or_default()))
 }
 
 fn add_flags_to_commands(text: &str, global_args: &GlobalArgs) -> String {
@@ -60,7 +62,7 @@ pub(crate) fn format_rerun_command(flag: &str) -> String {
 fn format_command_line(args: impl Iterator<Item = String>, flag: &str) -> String {
     // `--no-input` is redundant once the added flag has removed the need for a prompt.
     let kept = args.skip(1).filter(|arg| arg != "--no-input" && !arg.starts_with("--from-kvtop="));
-    let mut words: Vec<String> = kept.map(|arg| quoted(&arg)).collect();
+    let mut words: Vec<String> = kept.map(|arg| quoted(&redact_argument(&arg))).collect();
     // After `--`, the flag would be parsed as a positional argument.
     let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
     words.insert(end, flag.to_owned());

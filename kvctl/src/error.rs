@@ -5,6 +5,7 @@ use crate::advice;
 use crate::exit::Exit;
 use crate::printable::escape_control_chars;
 use crate::replica::ReplicaResponse;
+use proto::bearer::redact;
 use proto::v1::{ErrorDetail, Outcome, ReplicaAnswer};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -103,7 +104,8 @@ impl Failure {
 
     /// Creates a failure for invalid arguments or configuration.
     pub(crate) fn usage(what: impl Into<String>) -> Self {
-        Self::new(Exit::Usage, "USAGE", what)
+        // The message often quotes an argument, which may contain a password.
+        Self::new(Exit::Usage, "USAGE", redact(&what.into()))
     }
 
     /// Creates a failure for an unexpected internal error.
@@ -318,11 +320,13 @@ impl fmt::Display for Failure {
 
 /// Prints a clap argument parsing error and returns the exit code for usage errors.
 pub(crate) fn report_usage_error(error: &clap::Error, json: bool) -> Exit {
+    let text = error.render().to_string();
     if !json {
-        let _ = error.print();
+        // Only clap can print the message in color, but it would repeat a password.
+        let redacted = redact(&text);
+        let _ = if redacted == text { error.print() } else { write!(io::stderr(), "{redacted}") };
         return Exit::Usage;
     }
-    let text = error.render().to_string();
     let what = text.split("\n\n").next().unwrap_or_default();
     let what = what.trim().trim_start_matches("error: ").replace('\n', " ");
     let format = ErrorFormat { json, ..ErrorFormat::default() };

@@ -25,6 +25,7 @@ mod poller;
 mod printable;
 mod region;
 mod replica;
+mod scratch;
 mod seeds;
 mod slips;
 mod text;

@@ -125,7 +125,7 @@ fn format_type_label(sibling: &Sibling) -> String {
 }
 
 /// Writes `bytes` to a user-specified path. The file is replaced atomically unless the path is a
-/// link, pipe or device.
+/// link, pipe or device. Only its owner can read a new file, because keys and values may be secrets.
 pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     proto::file::write(path, bytes, 0o600).map_err(|error| Failure::file(path, &error))
 }

@@ -103,6 +103,7 @@ impl Config {
             return Err("--redis-advertise requires --redis-listen");
         }
         redis::check_address(self.redis_listen.map(|it| it.0), &other_ports, may_be_public)?;
+        self.validate_anonymous_access()?;
         if self.connection_age == Some(Interval(None)) {
             return Err(
                 "connection_age cannot be off, because existing connections would keep using old \
@@ -111,6 +112,29 @@ impl Config {
         }
         if self.protocol_level() < Level::UNANNOUNCED {
             return Err("protocol_level_max must be 2 or more");
+        }
+        Ok(())
+    }
+
+    /// Checks that a node with TLS is open to anonymous clients only on request. TLS alone does not
+    /// authenticate clients, because they need not present a certificate.
+    fn validate_anonymous_access(&self) -> Result<(), &'static str> {
+        let allows_anonymous = self.allow_anonymous == Some(true);
+        if allows_anonymous && self.access.is_some() {
+            return Err(
+                "--allow-anonymous conflicts with --access, which rejects clients without \
+                 credentials; remove --allow-anonymous or KVD_ALLOW_ANONYMOUS",
+            );
+        }
+        let mut addresses = [Some(self.listen), self.redis_listen].into_iter().flatten();
+        let is_public = addresses.any(|address| !address.0.ip().is_loopback());
+        if is_public && self.tls_files().is_some() && self.access.is_none() && !allows_anonymous {
+            return Err(
+                "refusing to listen on a non-loopback address without access control, because TLS \
+                 alone lets any client read and delete all data: set --access, or accept that with \
+                 --allow-anonymous or KVD_ALLOW_ANONYMOUS=true; to create an access file, run: \
+                 kvd token create admin --grant '*=admin' --out admin.token > access.toml",
+            );
         }
         Ok(())
     }
@@ -208,6 +232,7 @@ mod tests {
             tls_cert: Some("c".into()),
             tls_key: Some("k".into()),
             tls_ca: Some("ca".into()),
+            allow_anonymous: Some(true),
             ..open
         };
         assert!(Config::resolve(tls.clone()).unwrap().tls_files().is_some());

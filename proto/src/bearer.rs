@@ -216,15 +216,34 @@ pub fn check_transport(address: &str, uses_tls: bool) -> Result<(), &'static str
     }
 }
 
-/// Replaces the secret of every token in `text` with asterisks. Use it for messages that quote user
-/// input, into which a token may have been pasted by mistake.
+/// Replaces the secret of every token and the password of every URL in `text` with asterisks. Use it
+/// for messages that quote user input.
 pub fn redact(text: &str) -> String {
-    let (mut redacted, mut rest) = (String::new(), text);
+    text.split_inclusive(char::is_whitespace).map(redact_argument).collect()
+}
+
+/// Like [`redact`], but for a single command-line argument, in which a password may contain spaces.
+pub fn redact_argument(argument: &str) -> String {
+    let argument = redact_url(argument).unwrap_or_else(|| argument.to_owned());
+    let (mut redacted, mut rest) = (String::new(), argument.as_str());
     while let Some((before, secret)) = rest.split_once(PREFIX) {
         rest = secret.trim_start_matches(is_secret_char);
         redacted.extend([before, PREFIX, &"*".repeat(secret.len() - rest.len())]);
     }
     redacted + rest
+}
+
+/// Returns `None` unless `text` contains a URL with credentials.
+fn redact_url(text: &str) -> Option<String> {
+    let (scheme, rest) = text.split_once("://")?;
+    // An HTTP path may contain `@`. In other URLs, a slash is more likely part of the password.
+    let is_http = scheme.ends_with("http") || scheme.ends_with("https");
+    let authority = if is_http { rest.split('/').next()? } else { rest };
+    let (credentials, location) = rest.split_at(authority.rfind('@')?);
+    // Credentials without a colon are a password.
+    let user = credentials.find(':').map_or("", |colon| &credentials[..=colon]);
+    // A usage line such as `[[USER]:PASSWORD@]HOST` has no secret.
+    (!credentials.ends_with(":PASSWORD")).then(|| format!("{scheme}://{user}***{location}"))
 }
 
 fn is_secret_char(c: char) -> bool {
@@ -261,6 +280,8 @@ mod tests {
         let output =
             format!("{source:?} {header:?} {metadata:?} {as_path} {as_path:?} {malformed}");
         assert!(!output.contains("abab"), "{output}");
+        assert_eq!(redact("s3://id:a/b@c/d redis://p@ss@h"), "s3://id:***@c/d redis://***@h");
+        assert_eq!(redact("https://h/@me or a@b"), "https://h/@me or a@b");
         assert_eq!(redact("a kvdt_x1, \"kvdt_kvdt_é\""), "a kvdt_**, \"kvdt_*****é\"");
     }
 

@@ -90,6 +90,8 @@ class ChartTest(SandboxTest):
             ("replicas=3", "set either tlsSecret"),
             ("insecure=true,tlsSecret=a", "set either tlsSecret"),
             ("insecure=true,accessSecret=a", "accessSecret requires tlsSecret"),
+            ("tlsSecret=a", "set either accessSecret"),
+            ("tlsSecret=a,accessSecret=a,allowAnonymous=true", "set either accessSecret"),
             ("insecure=true,env.KVD_LISTEN=a", "the chart manages"),
             ("insecure=true,backup.keep=3", "keep"),
             ("insecure=true,zones=true,render.initPod=true", "cannot assign zones"),
@@ -235,7 +237,7 @@ class ClusterTest(SandboxTest):
         self.assertGreaterEqual(min(pauses), 30, pauses)
 
     def test_upgrade_creates_the_cluster_only_if_the_installation_did_not(self):
-        upgrade = f"helm upgrade kvd {CHART} --reset-then-reuse-values"
+        upgrade = f"helm upgrade kvd {CHART} --reset-then-reuse-values --set allowAnonymous=true"
         sh(f"helm install kvd {extract_released_chart()} --set tlsSecret=absent")
         sh(f"{upgrade} --set tlsSecret=misspelled && {upgrade} --set tlsSecret=kvd-tls")
         sh("kubectl delete pod -l app=kvd")
@@ -246,7 +248,7 @@ class ClusterTest(SandboxTest):
         sh(f"{upgrade} --set image=kvd:next")
         wait_for("No resources found", "kubectl get job,pod -l app=kvd-init")
         for options in ["", "--dry-run=server"]:
-            manifests = sh(f"helm template kvd {CHART} --set tlsSecret=kvd-tls {options}")
+            manifests = sh(f"helm template kvd {CHART} {SECURED} {options}")
             self.assertNotIn("cluster init", manifests)
 
     def test_plain_manifests_create_a_cluster_and_upgrade_it(self):

@@ -256,6 +256,9 @@ pub(crate) enum Command {
     /// List the keys whose values are lost on every replica. Exits with code 11 if there are any
     #[command(after_help = "Examples:\n  kvctl lost-keys\n  kvctl lost-keys --limit 10000 -o json")]
     LostKeys {
+        /// Also list the other keys that had a corrupt copy, with the hashes that the logs show
+        #[arg(long)]
+        damaged: bool,
         /// List at most this many keys [default: all, or 1000 in a table on a terminal]
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         limit: Option<u32>,

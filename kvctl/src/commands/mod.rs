@@ -188,7 +188,11 @@ fn dispatch<'a>(
         Command::Scrub(ScrubCommand::Status { node }) => {
             jobs::run::<ScrubView>(settings, connection, JobAction::Status, node).boxed()
         }
-        Command::LostKeys { limit } => lost_keys::run(settings, connection, limit).boxed(),
+        Command::LostKeys { damaged, limit } => {
+            let selection =
+                if damaged { lost_keys::Selection::Damaged } else { lost_keys::Selection::Lost };
+            lost_keys::run(settings, connection, selection, limit).boxed()
+        }
         Command::Hints(action) => {
             let (action, node, target) = match action {
                 HintsCommand::List(filter) => (HintAction::List, filter.node, filter.target),

@@ -32,7 +32,7 @@ spec:
 apiVersion: v1
 kind: Pod
 metadata:
-  name: kvd-init-180233a3
+  name: kvd-init-aa32d4e1
   labels: { app: kvd-init }
 spec:
   restartPolicy: OnFailure

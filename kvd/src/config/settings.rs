@@ -160,12 +160,16 @@ settings! {
     #[arg(env = "KVD_TLS_CLIENT_CA", value_name = "FILE")]
     tls_client_ca: PathBuf;
     /// Access control file (TOML). The file grants read, write or admin permissions to clients,
-    /// based on their bearer tokens or the common name in their certificates. Requires TLS, unless
-    /// the node listens on a loopback address. By default, every client that can connect has full
-    /// access.
+    /// based on their bearer tokens or the common name in their certificates. On a non-loopback
+    /// address, an access file requires TLS, and TLS requires an access file or --allow-anonymous.
     #[arg(env = "KVD_ACCESS", value_name = "FILE")]
     access: PathBuf;
-    /// Allow listening on a non-loopback address without TLS.
+    /// Allow listening on a non-loopback address with TLS but without --access. Every client that
+    /// can connect has full access, even without a certificate.
+    #[arg(env = "KVD_ALLOW_ANONYMOUS", num_args = 0..=1, default_missing_value = "true")]
+    allow_anonymous: bool;
+    /// Allow listening on a non-loopback address without TLS. Every client that can connect has
+    /// full access.
     #[arg(env = "KVD_INSECURE", num_args = 0..=1, default_missing_value = "true")]
     insecure: bool;
     /// Comma-separated origins that may send cross-origin browser requests, such as

@@ -2,8 +2,8 @@
 //! writes its instructions and an empty line to a pipe on its standard output.
 
 use anyhow::{Context, bail};
+use kvd_runtime::permissions::private_file_options;
 use kvd_runtime::stderr::print_line;
-use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 use std::process::Stdio;
@@ -16,7 +16,7 @@ pub(super) const LOG_FILE: &str = "dev.log";
 /// Runs the current command again as a background process, and waits until its cluster is ready.
 pub(super) async fn start(dir: &Path) -> anyhow::Result<()> {
     let path = dir.join(LOG_FILE);
-    let log = File::options().create(true).append(true).open(&path);
+    let log = private_file_options().create(true).append(true).open(&path);
     let log = log.with_context(|| format!("cannot open {}", path.display()))?;
     let earlier_bytes = log.metadata()?.len() as usize;
     let mut supervisor = Command::new(std::env::current_exe()?)

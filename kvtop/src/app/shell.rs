@@ -165,7 +165,7 @@ impl App {
         shell.runs += 1;
         let run = shell.runs;
         let mut output = CommandOutput {
-            command: ["kvctl", line].join(" "),
+            command: ["kvctl", &proto::bearer::redact(line)].join(" "),
             run_command_line: run,
             ..CommandOutput::default()
         };

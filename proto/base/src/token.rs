@@ -1,4 +1,4 @@
-//! Tokens, which determine the position of a key on the ring.
+//! Tokens, which determine the position of a key on the ring, and the hashes that identify keys in logs.
 
 use md5::{Digest, Md5};
 use std::fmt;
@@ -38,6 +38,28 @@ impl Token {
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)
+    }
+}
+
+/// Identifies a key in logs, which must not contain the key itself because it may be a credential.
+///
+/// A [`Token`] cannot serve this purpose, because all keys of a key group share one. The hash is not
+/// keyed, so it confirms a correct guess of a key, but it does not reveal a random key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct KeyHash(u64);
+
+impl KeyHash {
+    /// Returns the hash of `key`.
+    pub fn of(key: &[u8]) -> Self {
+        // The prefix makes the hash unrelated to any digest that an application computes from the key.
+        let digest = Md5::new().chain_update(b"kvd-key:").chain_update(key).finalize();
+        Self((u128::from_be_bytes(digest.into()) >> 64) as u64)
+    }
+}
+
+impl fmt::Display for KeyHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
     }
 }
 

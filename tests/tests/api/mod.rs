@@ -36,6 +36,7 @@ mod redis;
 mod request_tracing;
 mod retries;
 mod rust_library;
+mod secrets;
 mod sets;
 mod tls;
 mod tokens;

@@ -1,5 +1,6 @@
 //! Tests for trace context propagation and the slow request log.
 
+use proto::token::KeyHash;
 use proto::v1::GetRequest;
 use rustix::process::Signal;
 use tests::eventually;
@@ -7,6 +8,10 @@ use tests::http::send_request;
 use tests::process::{Cluster, Node, run_ok};
 
 const TRACE_ID: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
+
+fn format_key_field(key: &str) -> String {
+    format!("key_hash=\"{}\"", KeyHash::of(key.as_bytes()))
+}
 
 fn wait_for_log_line(node: &Node, words: &[&str]) -> String {
     eventually(&format!("{words:?} in the log"), || {
@@ -27,7 +32,7 @@ fn slow_request_is_logged_with_its_trace_id_and_replica_timings() {
     assert_eq!(put("/v1/kv/default/quick?w=3").status, 204);
     cluster.nodes[2].signal(Signal::STOP);
     assert_eq!(put("/v1/kv/default/slow?w=3&timeout=600ms").status, 504);
-    let logged = wait_for_log_line(node, &["slow put", "key=\"slow\""]);
+    let logged = wait_for_log_line(node, &["slow put", &format_key_field("slow")]);
     for words in
         [TRACE_ID, "WARN", "local disk", "n2 ", "n3 ", "failed=\"QUORUM_UNMET\"", "took_ms="]
     {
@@ -42,7 +47,7 @@ fn slow_request_is_logged_with_its_trace_id_and_replica_timings() {
     assert!(cluster.block_on(async { client.kv().get(get).await }).is_err());
     assert!(wait_for_log_line(node, &["slow get"]).contains(TRACE_ID));
     cluster.nodes[2].signal(Signal::CONT);
-    assert!(!node.log().contains("key=\"quick\""), "a fast request must not be logged");
+    assert!(!node.log().contains(&format_key_field("quick")), "a fast request must not be logged");
 }
 
 #[test]
@@ -79,7 +84,8 @@ fn replicas_log_slow_writes_with_the_trace_id_of_the_request() {
             lines.find(is_slow_write).map(str::to_owned)
         });
         assert_eq!(logged.matches(&trace).count(), 1, "{logged}");
-        for words in ["queued; local disk ", "keyspace=\"pairs\"", "key=\"large\"", "took_ms="] {
+        let key = format_key_field("large");
+        for words in ["queued; local disk ", "keyspace=\"pairs\"", &key, "took_ms="] {
             assert!(logged.contains(words), "{words}: {logged}");
         }
     }

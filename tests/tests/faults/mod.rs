@@ -3,6 +3,7 @@
 mod alerts;
 mod checkers;
 mod damage;
+mod damaged_keys;
 mod data_directory;
 mod failure_detector;
 mod full_disk;

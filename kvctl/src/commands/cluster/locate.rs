@@ -1,4 +1,4 @@
-//! `locate`: shows the token, partition and preference list of a key.
+//! `locate`: shows the token, partition and preference list of a key, and its hash in the logs.
 
 use super::node_json::state_name;
 use super::nodes::format_state_cell;
@@ -12,6 +12,7 @@ use crate::key;
 use crate::output::table::Table;
 use crate::output::{CommandResult, Envelope};
 use proto::format::hex;
+use proto::token::KeyHash;
 use proto::v1::{LocateReply, LocateRequest};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -20,6 +21,8 @@ use serde::Serialize;
 pub(crate) struct KeyLocation {
     key: String,
     key_b64: String,
+    /// The hash that identifies the key in the logs.
+    key_hash: String,
     keyspace: String,
     token: String,
     partition: u32,
@@ -54,9 +57,10 @@ pub(crate) async fn run(
         })
         .await?;
     let heading = format!(
-        "key        {}  keyspace {}\ntoken      {}\npartition  #{}  tokens {} to {}\n",
+        "key        {}  keyspace {}\nkey hash   {}\ntoken      {}\npartition  #{}  tokens {} to {}\n",
         key::to_display_string(&key),
         settings.keyspace,
+        KeyHash::of(&key),
         hex(&reply.token),
         reply.partition,
         abbreviate_token(&reply.range_start),
@@ -114,6 +118,7 @@ fn build_key_location(settings: &Settings, key: &[u8], reply: &LocateReply) -> K
     KeyLocation {
         key: key::to_display_string(key),
         key_b64: to_base64(key),
+        key_hash: KeyHash::of(key).to_string(),
         keyspace: settings.keyspace.clone(),
         token: hex(&reply.token),
         partition: reply.partition,

@@ -45,7 +45,7 @@ pub(crate) async fn run(
             .advice(format!("kvctl get {key_arg} --out FILE")));
     }
     let before = build_editable_text(&found.siblings);
-    let folder = tempfile::Builder::new().prefix("kvctl-edit-").tempdir();
+    let folder = crate::scratch::create_private_dir("kvctl-edit-");
     let folder = folder.map_err(|error| Failure::file(&std::env::temp_dir(), &error))?;
     // Name the file after the key, so that the editor can detect its type.
     let path = folder.path().join(key::to_file_name(&key));

@@ -179,7 +179,8 @@ async fn run_merge_command(
         .why(reason)
         .state("nothing was written")
     };
-    let folder = tempfile::tempdir().map_err(|error| failed(error.to_string()))?;
+    let folder = crate::scratch::create_private_dir("kvctl-resolve-");
+    let folder = folder.map_err(|error| failed(error.to_string()))?;
     let (files, all) = write_sibling_files(folder.path(), siblings)?;
     let stdin = std::fs::File::open(&all).map_err(|error| Failure::file(&all, &error))?;
     let mut child = Command::new("sh")

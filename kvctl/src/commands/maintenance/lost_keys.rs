@@ -1,4 +1,4 @@
-//! `lost-keys`: lists the keys whose values are lost on every replica.
+//! `lost-keys`: lists the keys whose values are lost on every replica, or all damaged keys.
 
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy};
@@ -8,12 +8,22 @@ use crate::exit::Exit;
 use crate::key;
 use crate::output::table::Table;
 use crate::output::{CommandResult, Envelope, print_note, warn_incomplete};
+use proto::token::KeyHash;
+use proto::v1::lost_key::State;
 use proto::v1::{ListLostKeysReply, ListLostKeysRequest, LostKey};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 /// The default number of keys in a table on a terminal.
 const TABLE_ROWS: u32 = 1000;
+
+/// The keys to list.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Selection {
+    Lost,
+    /// The lost keys, and the others that had a corrupt copy.
+    Damaged,
+}
 
 /// The JSON output for the lost keys of a cluster.
 #[derive(Debug, JsonSchema, Serialize)]
@@ -30,11 +40,16 @@ struct LostKeyJson {
     keyspace: String,
     key: String,
     key_b64: String,
+    /// The hash that identifies the key in the logs.
+    key_hash: String,
+    /// `lost`, or with `--damaged` also `outdated`, `corrupt` or `repaired`.
+    state: String,
 }
 
 pub(crate) async fn run(
     settings: &Settings,
     connection: &Connection,
+    selection: Selection,
     limit: Option<u32>,
 ) -> Result<Exit, Failure> {
     if settings.has_keyspace_flag {
@@ -42,8 +57,13 @@ pub(crate) async fn run(
             .why("it lists the lost keys of every keyspace"));
     }
     let limit = limit.or(default_limit(settings, TABLE_ROWS)).unwrap_or(u32::MAX);
-    let request = |_| ListLostKeysRequest { limit };
+    let include_damaged = selection == Selection::Damaged;
+    let request = |_| ListLostKeysRequest { limit, include_damaged };
     let reply = connection.call("listing lost keys", RetryPolicy::Read, request).await?;
+    if include_damaged && !reply.includes_damaged {
+        return Err(Failure::usage("the node does not support --damaged")
+            .why("it runs a version before 0.12.0, whose log names the damaged keys"));
+    }
     print_keys(settings, &reply)?;
 
     if reply.truncated {
@@ -56,10 +76,10 @@ pub(crate) async fn run(
         );
         warn_incomplete(&note);
     }
-    if !reply.keys.is_empty() {
+    if reply.keys.iter().any(|listed| listed.state() == State::Lost) {
         print_note(
             settings,
-            "overwrite or delete these keys, or restore them: kvctl backup restore DIR --on-conflict skip",
+            "overwrite or delete the lost keys, or restore them: kvctl backup restore DIR --on-conflict skip",
         );
         return Ok(Exit::NegativeResult);
     }
@@ -71,11 +91,14 @@ fn print_keys(settings: &Settings, reply: &ListLostKeysReply) -> Result<(), Fail
         keyspace: lost.keyspace.clone(),
         key: key::to_display_string(&lost.key),
         key_b64: crate::encoding::to_base64(&lost.key),
+        key_hash: KeyHash::of(&lost.key).to_string(),
+        state: lost.state().as_str_name().to_lowercase(),
     };
     let keys = Vec::from_iter(reply.keys.iter().map(to_json));
-    let mut table = Table::new(&["KEYSPACE", "KEY"]);
+    let mut table = Table::new(&["KEYSPACE", "KEY", "HASH", "STATE"]);
     for lost in &keys {
-        table.add_row(vec![lost.keyspace.as_str().into(), lost.key.as_str().into()]);
+        let cells = [&lost.keyspace, &lost.key, &lost.key_hash, &lost.state];
+        table.add_row(cells.map(|cell| cell.as_str().into()).into());
     }
     let names = keys.iter().map(|lost| format!("{}/{}", lost.keyspace, lost.key)).collect();
     let incomplete_nodes = reply.incomplete_nodes.clone();

@@ -115,9 +115,9 @@ pub fn decode_verified(key: &Key, record: &Record) -> Result<Bytes, Failure> {
             Ok(value)
         }
         _ => {
-            let key = errors::format_key(key.bytes());
+            let key_hash = proto::token::KeyHash::of(key.bytes());
             Err(errors::internal_error(format!(
-                "corrupt value for key {key}: integrity check failed"
+                "corrupt value for the key with hash {key_hash}: integrity check failed"
             )))
         }
     }

@@ -19,8 +19,11 @@ updateStrategy: RollingUpdate
 tlsSecret: ""
 # Run without TLS. Any client that can reach a pod has full access.
 insecure: false
-# A secret with access.toml and admin.token, and with backup.token if backups are enabled.
+# A secret with access.toml and admin.token, and with backup.token if backups are enabled. With TLS,
+# it is required unless allowAnonymous is true.
 accessSecret: ""
+# Run with TLS but without access control. Any client that can reach a pod has full access.
+allowAnonymous: false
 
 # Spread the pods evenly across zones. You then create the cluster with kvctl, because a pod's zone is
 # not known until it has been scheduled.

@@ -145,6 +145,15 @@ impl Backend for NodeBackend {
 
     fn authenticate(&mut self, user: &[u8], token: &[u8]) -> Result<(), Error> {
         let (access, token) = (self.daemon.node.security.access.load(), PresentedToken::new(token));
+        // Accepting a password would suggest that it protects the data. A token is accepted, so that
+        // clients can start to send theirs before access control is enabled.
+        if !access.is_enabled() && token == PresentedToken::Malformed {
+            return Err(Error::invalid(
+                "AUTH <password> called without any password configured for the default user. \
+                 This node has no access file, so remove the password from the client, or start \
+                 the node with --access and use a kvd token",
+            ));
+        }
         let principal = access.authenticate(Credentials { certificate: None, token: Some(token) });
         let is_valid = principal.is_ok_and(|it| user == b"default" || user == it.name.as_bytes());
         if access.is_enabled() && !is_valid {

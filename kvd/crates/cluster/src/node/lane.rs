@@ -106,14 +106,22 @@ impl CallError {
         }
     }
 
-    /// Returns a short description of the error, for use in per-replica results.
+    /// Returns a short description of the error, for use in per-replica results. It may be logged, so
+    /// it omits the summary of an error that names the key.
     pub fn describe(&self) -> String {
         match self {
             Self::NotSent(reason) | Self::Lost(reason) => reason.clone(),
-            Self::Refused(detail) => match detail.why.as_str() {
-                "" => detail.what.clone(),
-                reason => format!("{}: {reason}", detail.what),
-            },
+            Self::Refused(detail) => {
+                let summary = match detail.code() {
+                    ErrorCode::KeyLost => "the value is lost",
+                    ErrorCode::QuorumUnmet => "quorum not met",
+                    _ => &detail.what,
+                };
+                match detail.why.as_str() {
+                    "" => summary.to_owned(),
+                    reason => format!("{summary}: {reason}"),
+                }
+            }
         }
     }
 }

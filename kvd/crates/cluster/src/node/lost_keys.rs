@@ -159,9 +159,7 @@ impl LostKeys {
         }
         let mut encoded = vec![u8::from(summary.has_unchecked)];
         for (key, _) in self.list().iter().filter(|(_, loss)| *loss != LossState::Suspected) {
-            encoded.put_u64(key.keyspace().0);
-            encoded.put_u32(key.bytes().len() as u32);
-            encoded.put_slice(key.bytes());
+            encode_key(key, &mut encoded);
         }
         encoded
     }
@@ -170,13 +168,24 @@ impl LostKeys {
     pub fn restore(&self, mut encoded: &[u8]) {
         let mut state = self.state.lock();
         state.needs_search |= encoded.try_get_u8().is_ok_and(|has_unchecked| has_unchecked != 0);
-        while let (Ok(keyspace), Ok(length)) = (encoded.try_get_u64(), encoded.try_get_u32())
-            && let Some(bytes) = encoded.split_off(..length as usize)
-            && let Ok(key) = Key::new(KeyspaceId(keyspace), Bytes::copy_from_slice(bytes))
-        {
-            state.insert(&key, LossState::Confirmed(None));
-        }
+        decode_keys(encoded).for_each(|key| state.insert(&key, LossState::Confirmed(None)));
     }
+}
+
+/// Appends `key` to a persisted list of keys.
+pub(super) fn encode_key(key: &Key, encoded: &mut Vec<u8>) {
+    encoded.put_u64(key.keyspace().0);
+    encoded.put_u32(key.bytes().len() as u32);
+    encoded.put_slice(key.bytes());
+}
+
+/// Decodes the keys that [`encode_key`] has appended, up to the first invalid one.
+pub(super) fn decode_keys(mut encoded: &[u8]) -> impl Iterator<Item = Key> {
+    std::iter::from_fn(move || {
+        let (keyspace, length) = (encoded.try_get_u64().ok()?, encoded.try_get_u32().ok()?);
+        let bytes = encoded.split_off(..length as usize)?;
+        Key::new(KeyspaceId(keyspace), Bytes::copy_from_slice(bytes)).ok()
+    })
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ mod call_faults;
 pub mod call_flow;
 pub mod clock_monitor;
 mod cluster;
+pub mod damaged_keys;
 pub(crate) mod decisions;
 pub mod delta_bases;
 mod duplicates;
@@ -111,6 +112,8 @@ pub struct Node {
     pub latest_loss: LatestLoss,
     /// The keys whose values are lost on every replica.
     pub lost_keys: lost_keys::LostKeys,
+    /// The keys whose local copies were found corrupt.
+    pub damaged_keys: damaged_keys::DamagedKeys,
     /// The proposer and acceptor state for linearizable keyspaces.
     pub paxos: PaxosState,
 
@@ -176,6 +179,7 @@ impl Node {
             read_eligibility: ReadEligibility::from_directory(&directory),
             latest_loss: LatestLoss::open(&store, &mut directory),
             lost_keys: Default::default(),
+            damaged_keys: Default::default(),
             features,
             paxos: PaxosState::new(Leases::open(&store, directory.path().into(), lease_bytes_max)),
             process: Process::start(&directory, &store),

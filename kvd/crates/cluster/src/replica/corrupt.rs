@@ -18,6 +18,7 @@ use kvd_net::errors::{self, Failure};
 use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use kvd_storage::{RepairStart, RepairTicket};
+use proto::token::KeyHash;
 use proto::v1::ReadCall;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,8 +83,10 @@ async fn try_repair(
         node.lost_keys.forget(key);
     }
     if !start.copy.is_partial() {
+        node.damaged_keys.record_intact(key);
         return Ok(Some(start.copy));
     }
+    node.damaged_keys.record_corrupt(key);
     let cluster = node.cluster()?;
     let sources = RebuildSources::for_key(node.uid, &cluster.history, key.keyspace(), key.token());
     let Some(sources) = sources else { return Ok(Some(Object::corrupt())) }; // the keyspace was dropped
@@ -104,8 +107,11 @@ async fn try_repair(
         RebuildOutcome::AwaitingReplication => Ok(None),
         RebuildOutcome::Unrecoverable => {
             if node.lost_keys.confirm(key, fingerprint) {
-                let key = key.bytes().escape_ascii();
-                tracing::error!(%key, "cannot repair corrupt record: no other node has this key");
+                let key_hash = KeyHash::of(key.bytes()).to_string();
+                tracing::error!(
+                    key_hash,
+                    "cannot repair corrupt record: no other node has this key"
+                );
             }
             Ok(Some(Object::corrupt()))
         }
@@ -120,14 +126,21 @@ async fn try_repair(
 
 /// Durably records that the repair of `key` may revert it to an earlier value.
 fn report_outdated_key(node: &Node, key: &Key) -> Result<(), Failure> {
-    let key = key.bytes().escape_ascii();
-    tracing::error!(%key, "the latest write to this key may be lost: too few of its copies are intact");
-    let reason = format!("too few copies of the key {key} were intact");
-    blocking::run_in_place(|| node.store.damage().report_unrecovered(&reason)).map_err(|error| {
-        errors::corrupt_copy(format!(
-            "cannot record the loss of the record's latest write: {error}"
-        ))
-    })
+    let key_hash = KeyHash::of(key.bytes()).to_string();
+    tracing::error!(
+        key_hash,
+        "the latest write to this key may be lost: too few of its copies are intact"
+    );
+    let reason = format!("too few copies of the key with hash {key_hash} were intact");
+    blocking::run_in_place(|| node.store.damage().report_unrecovered(&reason)).map_err(
+        |error| {
+            errors::corrupt_copy(format!(
+                "cannot record the loss of the record's latest write: {error}"
+            ))
+        },
+    )?;
+    node.damaged_keys.record_outdated(key);
+    Ok(())
 }
 
 /// Adds the copies on the other nodes to `rebuild`, until it has enough of them.
@@ -178,7 +191,9 @@ async fn store_rebuilt(
     if copy.is_partial() {
         return Ok(None);
     }
-    tracing::info!(key = %key.bytes().escape_ascii(), "repaired corrupt record from other replicas");
+    node.damaged_keys.record_intact(key);
+    let key_hash = KeyHash::of(key.bytes()).to_string();
+    tracing::info!(key_hash, "repaired corrupt record from other replicas");
     Ok(Some(copy))
 }
 

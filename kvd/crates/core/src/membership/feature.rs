@@ -136,6 +136,8 @@ pub enum Feature {
     NOrigins,
     /// Dropping only the hints whose writes are stored on enough replicas.
     SafeHintDrops,
+    /// Listing the keys that had a corrupt copy, and persisting those that may be outdated.
+    DamagedKeys,
 }
 
 impl Feature {
@@ -146,7 +148,6 @@ impl Feature {
             Self::RequestHistory => Level(3),
             Self::ObjectMetadata | Self::CounterTtl => Level(4),
             Self::RetryRecords | Self::LongHistory | Self::SparseMarks => Level(5),
-            Self::InitialValues | Self::ConfirmedLeases => Level(13),
             Self::Regions => Level(6),
             Self::ReceiptsAndHoles | Self::Quotas | Self::BackupRecords => Level(10),
             Self::Sessions => Level(proto_base::session::PROTOCOL_LEVEL),
@@ -154,7 +155,11 @@ impl Feature {
             Self::ConcurrentKeys | Self::SharedScripts => Level(10),
             Self::RunFiles | Self::FormerReplicas | Self::MultiKeyScripts => Level(11),
             Self::LostKeys => Level(12),
-            Self::NOrigins | Self::SafeHintDrops => Level(13),
+            Self::InitialValues
+            | Self::ConfirmedLeases
+            | Self::NOrigins
+            | Self::SafeHintDrops
+            | Self::DamagedKeys => Level(13),
             Self::Truncation => Level(7),
             Self::RedisDatabases | Self::KeepTtl => Level(8),
             Self::LargeClusters => Level(9),
@@ -188,6 +193,7 @@ impl Feature {
             Self::LostKeys => "listing or replacing lost keys",
             Self::NOrigins => "recording the origin of a replication factor",
             Self::SafeHintDrops => "dropping hints without --force=data-loss",
+            Self::DamagedKeys => "listing damaged keys",
             Self::SharedScripts => "sharing scripts between nodes",
             Self::RunFiles => "storing sorted runs in files",
             Self::FormerReplicas => "tracking former replicas",

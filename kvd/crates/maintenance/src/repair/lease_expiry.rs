@@ -147,7 +147,11 @@ async fn run_expiry_loop(node: &Arc<Node>) {
             }
             match proposer::expire_lease(node, &key, origin, clock::now() + timeout).await {
                 Ok(()) => node.paxos.leases.remove(&key, origin),
-                Err(why) => tracing::debug!(why = why.what, "failed to delete an expired value"),
+                Err(failure) => tracing::debug!(
+                    key_hash = proto::token::KeyHash::of(key.bytes()).to_string(),
+                    why = failure.why,
+                    "failed to delete an expired value"
+                ),
             }
         });
         let concurrency = CONCURRENT_EXPIRIES_MAX * pipeline_depth(longest_round / 2);

@@ -1,4 +1,5 @@
-//! Keeps this node's list of lost keys up to date, persists it, and reports it to operators.
+//! Keeps this node's lists of lost and damaged keys up to date, persists them, and reports them to
+//! operators.
 
 use kvd_cluster::node::lost_keys::{LossState, LossSummary};
 use kvd_cluster::node::{Cluster, Node, survey};
@@ -9,6 +10,7 @@ use kvd_net::errors::Failure;
 use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
 use proto::format::counted;
+use proto::v1::lost_key::State;
 use proto::v1::{Level, ListLostKeysReply, ListLostKeysRequest, LostKey, answer, call};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,6 +18,9 @@ use std::time::Duration;
 
 /// The node metadata key under which the list is persisted.
 const METADATA_KEY: &str = "lost_keys";
+
+/// The node metadata key under which the keys that may be outdated are persisted.
+const OUTDATED_METADATA_KEY: &str = "outdated_keys";
 
 /// Interval between checks, while any key is lost or suspected.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,7 +41,7 @@ const LIMIT_DEFAULT: usize = 1000;
 /// The maximum size of a listing, which stays below the gRPC message limit.
 const LISTING_BYTES_MAX: usize = 3 << 20;
 
-/// Loads the persisted list and starts the task that maintains it.
+/// Loads the persisted lists and starts the tasks that maintain them.
 pub fn start(node: &Arc<Node>) {
     let saved = node.store.node_metadata(METADATA_KEY).ok().flatten().unwrap_or_default();
     node.lost_keys.restore(&saved);
@@ -44,6 +49,31 @@ pub fn start(node: &Arc<Node>) {
         node.lost_keys.request_search(); // the store may have marked records as lost
     }
     node.spawn(Monitor { node: Arc::clone(node), saved, cursor: Vec::new() }.run());
+
+    let saved = node.store.node_metadata(OUTDATED_METADATA_KEY).ok().flatten().unwrap_or_default();
+    node.damaged_keys.restore(&saved);
+    node.spawn(persist_outdated_keys(Arc::clone(node), saved));
+}
+
+/// Persists the keys that may be outdated, until an operator has acknowledged their loss.
+#[boxed]
+async fn persist_outdated_keys(node: Arc<Node>, mut saved: Vec<u8>) {
+    loop {
+        node.damaged_keys.forget_outdated_if(|| !node.store.damage().is_unrecovered());
+        let encoded = node.damaged_keys.encode();
+        if encoded.is_empty() && saved.is_empty() {
+            node.damaged_keys.outdated_added().await;
+            continue;
+        }
+        if encoded != saved
+            && node.has_feature(Feature::DamagedKeys)
+            && let Ok(Ok(())) =
+                node.store.put_node_metadata(OUTDATED_METADATA_KEY, encoded.clone()).await
+        {
+            saved = encoded;
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
 }
 
 struct Monitor {
@@ -165,6 +195,9 @@ pub async fn handle_request(
     request: ListLostKeysRequest,
 ) -> Result<ListLostKeysReply, Failure> {
     node.require_feature(Feature::LostKeys)?;
+    if request.include_damaged {
+        node.require_feature(Feature::DamagedKeys)?;
+    }
     let cluster = node.cluster()?;
     let extract = |answer| match answer {
         answer::Body::LostKeys(listing) => Some(listing),
@@ -188,7 +221,7 @@ pub async fn handle_request(
     Ok(ListLostKeysReply { truncated: truncated || listing.truncated, incomplete_nodes, ..listing })
 }
 
-/// Lists the lost keys that this node stores.
+/// Lists the lost keys that this node stores, and on request its other damaged keys.
 pub fn list_local(
     node: &Node,
     cluster: &Cluster,
@@ -198,26 +231,33 @@ pub fn list_local(
         || !node.read_eligibility.is_eligible()
         || node.store.damage().is_unrecovered();
     let tracked = node.lost_keys.list().into_iter();
-    let keys = tracked.filter(|(_, loss)| *loss != LossState::Suspected).filter_map(|(key, _)| {
+    let lost = tracked.filter(|(_, loss)| *loss != LossState::Suspected);
+    let damaged = if request.include_damaged { node.damaged_keys.list() } else { Vec::new() };
+    let keys = lost.map(|(key, _)| (key, State::Lost)).chain(damaged).filter_map(|(key, state)| {
         let keyspace = cluster.layout.keyspace_by_id(key.keyspace())?.name.clone();
-        Some(LostKey { keyspace, key: key.bytes().clone() })
+        Some(LostKey { keyspace, key: key.bytes().clone(), state: state.into() })
     });
     let incomplete_nodes = Vec::from_iter(is_incomplete.then(|| node.name()));
     ListLostKeysReply { incomplete_nodes, ..build_listing(keys.collect(), request) }
 }
 
-/// Sorts and deduplicates `keys`, and returns as many as the limits allow.
-fn build_listing(keys: Vec<LostKey>, request: ListLostKeysRequest) -> ListLostKeysReply {
+/// Sorts `keys`, keeps the most severe state of each, and returns as many as the limits allow.
+fn build_listing(mut keys: Vec<LostKey>, request: ListLostKeysRequest) -> ListLostKeysReply {
     let limit = if request.limit == 0 { LIMIT_DEFAULT } else { request.limit as usize };
-    let sorted = BTreeSet::from_iter(keys.into_iter().map(|lost| (lost.keyspace, lost.key)));
-    let (mut listing, mut bytes) = (ListLostKeysReply::default(), 0);
-    for (keyspace, key) in sorted {
-        bytes += size_of::<LostKey>() + keyspace.len() + key.len();
+    keys.sort_by(|a, b| (a.state, &a.keyspace, &a.key).cmp(&(b.state, &b.keyspace, &b.key)));
+    let mut seen = BTreeSet::new();
+    keys.retain(|listed| seen.insert((listed.keyspace.clone(), listed.key.clone())));
+
+    let includes_damaged = request.include_damaged;
+    let (mut listing, mut bytes) =
+        (ListLostKeysReply { includes_damaged, ..Default::default() }, 0);
+    for listed in keys {
+        bytes += size_of::<LostKey>() + listed.keyspace.len() + listed.key.len();
         if listing.keys.len() == limit || bytes > LISTING_BYTES_MAX {
             listing.truncated = true;
             break;
         }
-        listing.keys.push(LostKey { keyspace, key });
+        listing.keys.push(listed);
     }
     listing
 }

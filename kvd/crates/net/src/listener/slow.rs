@@ -1,11 +1,12 @@
 //! The slow request log, which breaks down the latency of each slow request. It covers both client
-//! requests and calls from peers.
+//! requests and calls from peers. A key may be a credential, so only its hash is logged.
 
 use super::trace::Trace;
-use crate::errors::{Failure, format_key};
+use crate::errors::Failure;
 use kvd_runtime::clock;
 use kvd_runtime::sync::Mutex;
 use proto::error::code_name;
+use proto::token::KeyHash;
 use proto::v1::replica_answer::Verdict;
 use proto::v1::{ErrorCode, ReplicaAnswer};
 use std::cell::Cell;
@@ -151,13 +152,13 @@ impl SlowRequestLog {
                 None => format!("no response from {place}"),
             };
             let queue_wait = format_ms(began.duration_since(call.since));
-            let key = (!call.key.is_empty()).then(|| format_key(&call.key));
+            let key_hash = format_key_hash(&call.key);
             let keys = (call.keys > 1).then_some(call.keys);
             let took_ms = took.as_millis() as u64;
             tracing::warn!(
                 took_ms,
                 keyspace,
-                key,
+                key_hash,
                 keys,
                 failed,
                 left_out,
@@ -192,10 +193,10 @@ impl SlowRequestLog {
                 Err(failure) => (&failure.replicas[..], ""),
             };
             let RequestSummary { verb, keyspace, key } = summary;
-            let key = (!key.is_empty()).then(|| format_key(key));
+            let key_hash = format_key_hash(key);
             let went = format_time_breakdown(queue_wait, replicas, coordinator, &own_name());
             let took_ms = took.as_millis() as u64;
-            tracing::warn!(took_ms, keyspace, key, failed, left_out, "slow {verb}: {went}");
+            tracing::warn!(took_ms, keyspace, key_hash, failed, left_out, "slow {verb}: {went}");
         }
         outcome
     }
@@ -215,6 +216,10 @@ impl SlowRequestLog {
         lines.logged += 1;
         Some(Some(std::mem::take(&mut lines.suppressed)).filter(|left_out| *left_out > 0))
     }
+}
+
+fn format_key_hash(key: &[u8]) -> Option<String> {
+    (!key.is_empty()).then(|| KeyHash::of(key).to_string())
 }
 
 fn format_ms(time: Duration) -> String {

@@ -31,6 +31,7 @@ use kvd_core::version::object::Object;
 use kvd_runtime::metrics::{AtomicCounter, LatencyHistogram};
 use kvd_runtime::sync::{Mutex, RwLock};
 use kvd_runtime::worker::Worker;
+use proto_base::token::KeyHash;
 use proto_base::token::Token;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -423,8 +424,9 @@ impl StoreInner {
 
     pub(super) fn report_corrupt_record(&self, stored_key: &[u8], reason: &record::BadRecord) {
         self.corruption.bad_records.fetch_add(1, Ordering::Relaxed);
-        let key = record::parse_key(stored_key).map(|(_, _, key)| key.escape_ascii().to_string());
-        tracing::error!(key = key.as_deref().unwrap_or("?"), why = %reason, "found a corrupt record; it must be repaired from another replica");
+        let key_hash =
+            record::parse_key(stored_key).map(|(_, _, key)| KeyHash::of(key).to_string());
+        tracing::error!(key_hash, why = %reason, "found a corrupt record; it must be repaired from another replica");
         let is_hint = stored_key.get(UID_BYTES..).and_then(record::parse_consistent_key).is_some();
         if !is_hint {
             let _ = self.check_key(stored_key); // the caller's next operation fails

@@ -4,8 +4,11 @@
 {{- if and .Values.insecure .Values.accessSecret }}
 {{- fail "accessSecret requires tlsSecret, because tokens must not cross the network in plaintext" }}
 {{- end }}
+{{- if and .Values.tlsSecret (eq (empty .Values.accessSecret) (empty .Values.allowAnonymous)) }}
+{{- fail "set either accessSecret, or allowAnonymous=true to give every client that can reach a pod full access" }}
+{{- end }}
 {{- range keys .Values.env }}
-{{- if regexMatch "^KVD_(ACCESS|ADVERTISE|DATA_DIR|INSECURE|(METRICS_|REDIS_)?LISTEN|TLS_(CA|CERT|KEY))$" . }}
+{{- if regexMatch "^KVD_(ACCESS|ADVERTISE|ALLOW_ANONYMOUS|DATA_DIR|INSECURE|(METRICS_|REDIS_)?LISTEN|TLS_(CA|CERT|KEY))$" . }}
 {{- fail (print "env cannot set " . ", because the chart manages that setting") }}
 {{- end }}
 {{- end }}
@@ -66,6 +69,8 @@ spec:
             {{- end }}
             {{- if .Values.accessSecret }}
             - { name: KVD_ACCESS, value: /etc/kvd/access.toml }
+            {{- else if .Values.allowAnonymous }}
+            - { name: KVD_ALLOW_ANONYMOUS, value: "true" }
             {{- end }}
             {{- if .Values.monitoring.enabled }}
             - { name: KVD_METRICS_LISTEN, value: "[::]:7401" }
