@@ -87,8 +87,31 @@ pub(crate) fn parse_process_args() -> Result<Cli, ParseError> {
         let parser = build_command_for_help().help_template(format_summary(&root));
         parser.try_get_matches_from(translation.args).map_err(ParseError::Clap)
     })?;
+    if let Some(flag) = find_empty_target(&matches) {
+        let message = format!("{flag} must not be empty; it may come from an unset shell variable");
+        return Err(ParseError::Clap(root.error(clap::error::ErrorKind::InvalidValue, message)));
+    }
     Cli::from_arg_matches_mut(&mut matches)
         .map_err(|error| ParseError::Clap(error.format(&mut root)))
+}
+
+/// Returns an argument that selects the command's target and is empty. It would otherwise count as
+/// omitted, and select another cluster, the default keyspace or all nodes.
+fn find_empty_target(matches: &clap::ArgMatches) -> Option<&'static str> {
+    const TARGETS: [(&str, &str); 6] = [
+        ("endpoint", "--endpoint"),
+        ("profile", "--profile"),
+        ("keyspace", "--keyspace"),
+        ("local_region", "--local-region"),
+        ("node", "the node name"),
+        ("target", "--for"),
+    ];
+    let is_empty = |id: &str| {
+        let values = matches.try_get_raw(id).ok().flatten();
+        values.is_some_and(|mut values| values.all(|value| value.is_empty()))
+    };
+    let found = TARGETS.into_iter().find(|(id, _)| is_empty(id));
+    found.map(|(_, name)| name).or_else(|| find_empty_target(matches.subcommand()?.1))
 }
 
 /// Formats the output of `kvctl --help`, which fits on two screens. `kvctl help` is complete.

@@ -11,6 +11,7 @@ mod conformance;
 mod data_types;
 mod debug_bundle;
 mod doctor;
+mod empty_targets;
 mod expiry;
 mod hot_keys;
 mod http;
