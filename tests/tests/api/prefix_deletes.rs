@@ -115,3 +115,27 @@ fn prefix_delete_without_a_quorum_fails_and_can_be_repeated() {
     (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
     assert_eq!(parse_json_output(&run_ok(cluster.kvctl(&delete)))["deleted"], 2);
 }
+
+#[test]
+fn prefix_delete_is_partial_while_a_key_exists_only_in_hints() {
+    let mut cluster = Cluster::start(5);
+    let located = run_ok(cluster.kvctl(&["locate", "user7/token", "-o", "name"]));
+    let located = tests::process::to_string_lossy(&located);
+    let (replicas, others): (Vec<usize>, Vec<usize>) =
+        (0..5).partition(|at| located.lines().take(3).any(|name| name == cluster.nodes[*at].name));
+    let via = others[0];
+    run_ok(cluster.kvctl(&["hints", "pause"]));
+    replicas.iter().for_each(|at| cluster.nodes[*at].kill());
+    let names = Vec::from_iter(others.iter().map(|at| cluster.nodes[*at].name.clone()));
+    cluster.wait_until_up(via, &[&names[0], &names[1]]);
+    run_ok(cluster.kvctl_via(via, &["put", "user7/token", "secret", "--blind"]));
+    replicas.iter().for_each(|at| cluster.nodes[*at].start());
+    tests::topology::wait_until_all_up(&cluster);
+
+    let delete = ["delete", "--prefix", "user7/", "--yes", "--timeout", "2s"];
+    assert_eq!(tests::process::run(cluster.kvctl(&delete)).status.code(), Some(12));
+    run_ok(cluster.kvctl(&["hints", "resume"]));
+    tests::topology::wait_until_healed(&cluster);
+    run_ok(cluster.kvctl(&delete));
+    assert_eq!(tests::process::run(cluster.kvctl(&["get", "user7/token"])).status.code(), Some(3));
+}

@@ -101,6 +101,16 @@ fn restart_stops_at_a_failure_and_resumes_without_a_failed_request() {
     assert!(runtime.block_on(load).unwrap() > 8);
 }
 
+#[test]
+fn restart_of_all_nodes_is_partial_if_one_is_down() {
+    let mut cluster = Cluster::start_blank(3).init_with(&["--n", "3", "--r", "1", "--w", "1"]);
+    cluster.nodes[2].kill();
+    cluster.wait_until_up(0, &["n1", "n2"]);
+    let (output, restarted) = supervise(&mut cluster, &["--all"], REQUEST);
+    assert_exit_code(&output, 12);
+    assert!(restarted.contains("n1") && restarted.contains("n2"), "{restarted}");
+}
+
 #[test(long)]
 fn dead_node_blocks_only_the_nodes_that_its_partitions_need() {
     let mut cluster = Cluster::start_blank(5).init_with(&["--zone", "a,a,a,b,c"]);

@@ -108,7 +108,7 @@ impl Backlog {
 }
 
 /// Explains the result of [`Backlog::find_gaps`].
-pub(super) fn describe_gaps(nodes: &BTreeSet<String>) -> String {
+pub(crate) fn describe_gaps(nodes: &BTreeSet<String>) -> String {
     let nodes = Vec::from_iter(nodes.iter().map(String::as_str)).join(", ");
     format!(
         "acknowledged writes may exist only on nodes that are unreachable or have undelivered hints: {nodes}"

@@ -3,8 +3,8 @@
 pub(super) mod backup;
 pub(super) mod bench;
 pub(super) mod dump;
-mod gaps;
+pub(super) mod gaps;
 pub(super) mod load;
-mod sources;
+pub(super) mod sources;
 mod spool;
 mod tree;

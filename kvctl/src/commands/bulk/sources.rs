@@ -79,6 +79,22 @@ pub(super) async fn plan(
     }
 }
 
+/// Waits up to the timeout for the gaps of the keyspace in `settings` to close. Returns the nodes that
+/// may still hold the only copies of acknowledged writes.
+pub(crate) async fn wait_for_gaps(
+    settings: &Settings,
+    connection: &Connection,
+    view: &ClusterView,
+) -> Result<BTreeSet<String>, Failure> {
+    let layout = crate::commands::cluster::ring::fetch_layout(connection).await?;
+    let mut keyspaces = view.keyspaces.clone();
+    keyspaces.retain(|listed| {
+        listed.keyspace.as_ref().is_some_and(|keyspace| keyspace.name == settings.keyspace)
+    });
+    let sources = plan(settings, connection, view, &layout, keyspaces).await?;
+    Ok(sources.into_iter().flat_map(|source| source.gaps).collect())
+}
+
 /// Detects truncations. A backup scans each partition separately, so no cursor spans a keyspace.
 #[derive(Default)]
 pub(super) struct Generations {

@@ -54,7 +54,8 @@ pub(crate) async fn list(
 ) -> Result<Exit, Failure> {
     let reply = send_request(connection, false, node).await?;
     print_certs(settings, "kvctl.certs.list/v1", &reply)?;
-    Ok(Exit::Ok)
+    let is_partial = reply.nodes.iter().any(|view| !view.error.is_empty());
+    Ok(if is_partial { Exit::Partial } else { Exit::Ok })
 }
 
 pub(crate) async fn reload(

@@ -241,7 +241,7 @@ pub(crate) async fn review_and_apply(
         );
     }
     if let Some(rate) = throttle {
-        set_throttle(settings, connection, &op, rate).await;
+        set_throttle(connection, &op, rate).await?;
     }
     let id = op.id.clone();
     let exit = wait_and_print_op(settings, connection, view, op, apply).await?;
@@ -380,17 +380,15 @@ async fn explain_stale_plan(connection: &Connection, plan: &Plan, failure: Failu
     failure.field("differences", lines.clone().into()).lines(lines)
 }
 
-/// Sets the operation's per-node limit on the inbound transfer rate. If the request fails, prints a
-/// warning instead of returning an error.
-async fn set_throttle(settings: &Settings, connection: &Connection, op: &Op, rate: u64) {
-    if let Err(failure) =
-        op_calls::send_action(connection, OpsAction::Throttle, &op.id, Some(rate)).await
-    {
-        print_note(
-            settings,
-            &format!("warning: {} is running without the rate limit: {failure}", op.id),
-        );
-    }
+/// Sets the operation's per-node limit on the inbound transfer rate.
+async fn set_throttle(connection: &Connection, op: &Op, rate: u64) -> Result<(), Failure> {
+    let sent = op_calls::send_action(connection, OpsAction::Throttle, &op.id, Some(rate)).await;
+    sent.map(drop).map_err(|failure| {
+        Failure::new(Exit::Partial, "INCOMPLETE", "failed to set the rate limit")
+            .why(failure.summary())
+            .state(format!("{} is running without a limit", op.id))
+            .advice(format!("kvctl ops throttle {} {rate}B/s", op.id))
+    })
 }
 
 /// Waits for the operation to finish, unless `--no-wait` was given, and then prints the operation.

@@ -169,6 +169,7 @@ fn print_results(
         ]);
     }
     let is_blocked = results.iter().any(|it| it.state == "blocked");
+    let is_partial = results.iter().any(|result| result.state == "skipped");
     let names =
         results.iter().filter(|it| it.state != "skipped").map(|it| it.node.clone()).collect();
     CommandResult {
@@ -178,5 +179,11 @@ fn print_results(
         names,
     }
     .print(settings)?;
-    Ok(if is_blocked { Exit::NegativeResult } else { Exit::Ok })
+    if is_blocked {
+        Ok(Exit::NegativeResult)
+    } else if is_partial {
+        Ok(Exit::Partial)
+    } else {
+        Ok(Exit::Ok)
+    }
 }

@@ -3,7 +3,9 @@
 use super::bulk::{DeleteTotals, delete_listed_keys, format_examples};
 use super::list::DeleteList;
 use crate::args::DeleteArgs;
-use crate::commands::data::scan::{FullScan, ScanFilter};
+use crate::commands::bulk::gaps::describe_gaps;
+use crate::commands::bulk::sources::wait_for_gaps;
+use crate::commands::data::scan::{FullScan, ScanFilter, incomplete_error};
 use crate::config::Settings;
 use crate::confirm::{ConfirmationPrompt, confirm, require_confirmable};
 use crate::connection::Connection;
@@ -71,11 +73,15 @@ pub(super) async fn run(
     if region::find_regional(&view, &settings.keyspace).is_some() {
         connection.set_locality(settings.locality.or_each());
     }
+    let gaps = wait_for_gaps(settings, connection, &view).await?;
     let scan = FullScan::new(connection);
     let list = list_keys(settings, &scan, &prefix).await?;
     connection.set_locality(settings.locality.clone());
     let (matched, examples) = (list.key_count(), list.examples().to_vec());
-    let incomplete = scan.incomplete_error("listing");
+    let incomplete = scan.incomplete_error("listing").or_else(|| {
+        let why = describe_gaps(&gaps);
+        (!gaps.is_empty()).then(|| incomplete_error("listing", gaps).why(why))
+    });
     let keys = counted(matched, "key");
     let mut details = vec![format!("found {keys} ({}) {selection}", size(list.bytes()))];
     details.extend(format_examples(&examples, matched));
