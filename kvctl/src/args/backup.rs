@@ -179,6 +179,9 @@ pub(crate) enum RestoreCheck {
     AllKeyspaces,
     /// Accept a backup that lacks some keyspaces, which keep their current contents
     MissingKeyspaces,
+    /// Create a keyspace with fewer replicas than the backed-up one, if adding nodes would not restore
+    /// its settings
+    LowReplication,
     /// Restore into a keyspace of another kind, or from a strict keyspace into a sloppy one
     Kind,
 }

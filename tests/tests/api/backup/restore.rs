@@ -567,3 +567,15 @@ fn restore_refuses_a_keyspace_with_other_guarantees() {
     run_suggestion(&cluster, &restore("locks", "default").stderr, "--force=kind");
     assert_eq!(describe_keyspace(&cluster, "default"), "k=locks");
 }
+
+#[test]
+fn restore_does_not_lower_a_chosen_n_unless_forced() {
+    let (source, dir) = (Cluster::start(2), tempfile::tempdir().unwrap());
+    run_all(&source, "keyspaces create orders --n 2 --r 1 --w 2; -k orders put k v");
+    let saved = super::create_backup(&source, dir.path(), &[]);
+    let target = Cluster::start(1);
+    let restore = format!("backup restore {} -k orders --yes", saved.display());
+    assert_exit_code(&super::run_kvctl(&target, &restore), 8);
+    assert_exit_code(&super::run_kvctl(&target, "-k orders get k"), 3);
+    run_all(&target, &format!("{restore} --force=low-replication; -k orders get k"));
+}

@@ -267,6 +267,9 @@ impl Restore<'_> {
             };
             if existing.is_none() {
                 check_regions(&keyspace, view)?;
+                if !self.force.contains(&RestoreCheck::LowReplication) {
+                    differences::require_recoverable_n(&backup.policy, &keyspace)?;
+                }
             } else if !self.force.contains(&RestoreCheck::Kind) {
                 differences::require_same_kind(&backup.policy, &keyspace, &self.selector)?;
             }

@@ -5,6 +5,7 @@ use super::check_regions;
 use crate::advice::{add_current_flags, format_rerun_command};
 use crate::args::tunables::Tunables;
 use crate::commands::bulk::backup::manifest::KeyspaceSettings;
+use crate::commands::topology::keyspaces::DEFAULT_N;
 use crate::config::DEFAULT_KEYSPACE;
 use crate::connection::views::count_nodes;
 use crate::error::Failure;
@@ -13,7 +14,7 @@ use crate::keyspace::{compression_name, conflicts_name, max_value_bytes, mode_na
 use proto::region::{format_counts, scope_name};
 use proto::shell::quoted;
 use proto::ttl;
-use proto::v1::{ClusterView, Conflicts, Keyspace, Mode, Scope};
+use proto::v1::{ClusterView, Conflicts, Keyspace, Mode, NOrigin, Scope};
 
 /// The action that changes a setting.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -74,6 +75,24 @@ pub(super) fn require_same_kind(
         .why(reason)
         .state("nothing was changed")
         .advice(format!("{remedy}\n{rerun}")))
+}
+
+/// Fails if `created` has fewer replicas than the backed-up keyspace, unless it gets them back when the
+/// cluster grows.
+pub(super) fn require_recoverable_n(
+    backup: &KeyspaceSettings,
+    created: &Keyspace,
+) -> Result<(), Failure> {
+    let is_raised_later = created.n_origin() == NOrigin::Automatic && backup.n <= DEFAULT_N;
+    let Some(reduction) = describe_reduction(backup, created).filter(|_| !is_raised_later) else {
+        return Ok(());
+    };
+    let message = format!("the cluster has too few nodes for keyspace {}", created.name);
+    let rerun = format_rerun_command("--force=low-replication");
+    Err(Failure::new(Exit::Refused, "PLAN_REFUSED", message)
+        .why(reduction)
+        .state("nothing was changed")
+        .advice(format!("add nodes first, or accept fewer replicas\n{rerun}")))
 }
 
 fn describe_kind(keyspace: &Keyspace) -> &'static str {
