@@ -90,6 +90,13 @@ impl Config {
                  because credentials must not cross the network in plaintext",
             );
         }
+        if self.access.is_some() && !has_tls && !is_insecure {
+            return Err(
+                "--access requires TLS, because any local process could otherwise bypass it through \
+                 the node-to-node API: set --tls-cert, --tls-key and --tls-ca, or accept that with \
+                 --insecure",
+            );
+        }
         if is_exposed && !is_insecure {
             return Err(
                 "refusing to listen on a non-loopback address without TLS: set --tls-cert, \
@@ -240,6 +247,7 @@ mod tests {
         let access = Some("a.toml".into());
         let local = Flags { access, insecure: Some(true), ..Default::default() };
         assert!(Config::resolve(local.clone()).is_ok());
+        assert!(resolve_error(Flags { insecure: None, ..local.clone() }).contains("--insecure"));
         let remote = Flags { listen: Some("10.0.0.1:7400".parse().unwrap()), ..local };
         assert!(resolve_error(remote).contains("--access requires"));
         let age = Some("off".parse().unwrap());

@@ -687,11 +687,6 @@ fn log_security_status(config: &Config, tls: Option<&Tls>) {
              enable TLS with --tls-cert, --tls-key and --tls-ca",
             config.listen.0
         ),
-        None if config.access.is_some() => tracing::warn!(
-            "access control does not cover the node-to-node API, because nodes cannot authenticate \
-             each other without TLS; enable TLS unless every process that can reach {} is trusted",
-            config.listen.0
-        ),
         None => {}
     }
 }

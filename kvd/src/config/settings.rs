@@ -169,7 +169,8 @@ settings! {
     #[arg(env = "KVD_ALLOW_ANONYMOUS", num_args = 0..=1, default_missing_value = "true")]
     allow_anonymous: bool;
     /// Allow listening on a non-loopback address without TLS. Every client that can connect has
-    /// full access.
+    /// full access. On a loopback address, allow --access without TLS, although local processes can
+    /// bypass it.
     #[arg(env = "KVD_INSECURE", num_args = 0..=1, default_missing_value = "true")]
     insecure: bool;
     /// Comma-separated origins that may send cross-origin browser requests, such as

@@ -48,6 +48,7 @@ impl Tokens {
 
     pub(super) fn configure(&self, node: &mut Node) {
         node.env.push(("KVD_ACCESS", self.path("access.toml").display().to_string()));
+        node.env.push(("KVD_INSECURE", "true".into()));
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {

@@ -300,6 +300,7 @@ fn node_behind_a_rejecting_firewall_is_down_only_once_it_has_stopped() {
         create.args(["token", "create", "ops", "--grant", "*=admin", "--out"]).arg(token);
         fs::write(&access, create.output().unwrap().stdout).unwrap();
         cluster.nodes[1].kill();
+        cluster.nodes[1].env.push(("KVD_INSECURE", "true".into()));
         cluster.nodes[1].env.push(("KVD_ACCESS", access.display().to_string()));
         cluster.nodes[1].start();
         assert_exit_code(&run(cluster.kvctl_via(1, &["status"])), 10);
