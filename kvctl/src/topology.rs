@@ -144,6 +144,11 @@ impl Topology {
         if let Some(spread) = self.spread.filter(|spread| *spread != layout.spread) {
             let description = format!("~ spread {} -> {spread}", layout.spread);
             found.push(Difference::new(ChangeKind::Spread(spread), description));
+        } else if let Some(spread) = self.spread
+            && found.iter().flat_map(|difference| &difference.change.change).any(assigns_zone)
+        {
+            // The cluster would otherwise raise the declared value.
+            found.push(Difference::new(ChangeKind::Spread(spread), format!("= spread {spread}")));
         }
         found.extend(self.diff_settings(layout.settings.unwrap_or_default()));
         found
@@ -249,6 +254,14 @@ fn check_unique<'a>(noun: &str, mut names: impl Iterator<Item = &'a String>) -> 
     match names.find(|name| !seen.insert(*name)) {
         Some(twice) => Err(format!("{noun} {twice} is listed twice")),
         None => Ok(()),
+    }
+}
+
+fn assigns_zone(change: &ChangeKind) -> bool {
+    match change {
+        ChangeKind::Add(_) => true,
+        ChangeKind::Set(node) => node.zone.is_some(),
+        _ => false,
     }
 }
 

@@ -17,7 +17,7 @@ pub(crate) struct ApplyOptions {
     #[arg(long)]
     pub dry_run: bool,
     /// Apply the plan even if it fails the named safety check. The checks are data-loss,
-    /// second-majority, minority and low-replication
+    /// second-majority, minority, low-replication and zone-spread
     #[arg(long, value_name = "CHECK", value_delimiter = ',')]
     pub force: Vec<String>,
     /// Name for the operation, used as an idempotency key. If you repeat the command with the same

@@ -88,3 +88,23 @@ fn node_address_can_be_changed() {
     put(&cluster, &cluster.client(1), "default", "all", b"w".to_vec(), Some(3)).unwrap();
     run_ok(cluster.kvctl(&["check", "--wait", "--timeout", "60s"]));
 }
+
+#[test]
+fn replicas_span_the_zones_that_a_cluster_gains_and_keep_them() {
+    let cluster = Cluster::start_with(6, configure_fast_repair);
+    let client = cluster.client(0);
+    let zones = ["a", "a", "b", "b", "c", "c"];
+    let changes =
+        cluster.nodes.iter().zip(zones).map(|(node, zone)| make_zone_change(&node.name, zone));
+    apply_changes(&cluster, &client, changes.collect());
+    let layout = wait_until_settled(&cluster, "the zones", |layout| {
+        layout.members.iter().any(|member| member.zone == "c")
+    });
+    assert_eq!(min_zones_per_partition(&layout, 3), 3);
+
+    let removals = ["n5", "n6"].map(|node| make_remove_change(node, false));
+    let plan = request_plan(&cluster, &client, removals.into());
+    assert_eq!(plan.forces, ["zone-spread"]);
+    assert!(try_apply_plan(&cluster, &client, &plan, &[]).is_err());
+    try_apply_plan(&cluster, &client, &plan, &["zone-spread"]).unwrap();
+}

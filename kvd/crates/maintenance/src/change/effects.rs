@@ -35,6 +35,9 @@ const FORCE_SECOND_MAJORITY: &str = "second-majority";
 /// the operator has not confirmed.
 const FORCE_LOW_REPLICATION: &str = "low-replication";
 
+/// The `--force` value required to remove a zone that the replicas must span.
+const FORCE_ZONE_SPREAD: &str = "zone-spread";
+
 /// Builds the plan for a change that produces the layout `child`.
 pub(super) fn build_plan(
     planner: &Planner,
@@ -70,6 +73,11 @@ pub(super) fn build_plan(
     let mut forces = list_required_forces(&risks);
     if intent.cancels.is_empty() && !find_unconfirmed_keyspaces(layout, child).is_empty() {
         forces.push(FORCE_LOW_REPLICATION.to_owned());
+    }
+    // A zone whose nodes are dead is already lost.
+    let is_voluntary = intent.cancels.is_empty() && intent.dead.is_empty();
+    if is_voluntary && zones::lacks_required_zone(layout, child) {
+        forces.push(FORCE_ZONE_SPREAD.to_owned());
     }
 
     let mut lines = intent.lines.clone();

@@ -83,6 +83,9 @@ pub(super) async fn resolve_changes(
     if intent.cancels.is_empty() && intent.changes.iter().any(|it| matches!(it, Change::Add(_))) {
         keyspaces::raise_automatic_n(cluster, &mut intent)?;
     }
+    if intent.cancels.is_empty() {
+        node.offload(|| super::zones::raise_spread(&cluster.layout, &mut intent));
+    }
     limits::check_note_size(&intent)?;
     intent.check_protocol_levels(node)?;
     keyspaces::reject_mixed_truncation(&intent.changes)?;
@@ -232,11 +235,8 @@ async fn resolve_change(
         }
         change::Change::Rebalance(_) => intent.changes.push(Change::Rebalance),
         change::Change::Spread(zones) => {
-            let before = layout.spread();
             let spread = u8::try_from(*zones).unwrap_or(u8::MAX);
-            intent.lines.push(format!("spread {before} → {spread} zones"));
-            intent.undo.push(change_to_wire(change::Change::Spread(before.into())));
-            intent.changes.push(Change::Spread(spread));
+            super::zones::add_spread_change(layout.spread(), spread, intent);
         }
         change::Change::Undo(_) | change::Change::Cancel(_) => {
             return Err(errors::invalid_argument(

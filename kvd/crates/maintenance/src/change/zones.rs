@@ -1,6 +1,6 @@
 //! Chooses the zones of joining nodes, and checks how a plan spreads the replicas over zones.
 
-use super::resolved::ResolvedChanges;
+use super::resolved::{ResolvedChanges, change_to_wire};
 use kvd_core::health::summary::format_names;
 use kvd_core::placement::layout::{Change, Keyspace, Layout, Member, RegionId, TableKey};
 use kvd_core::placement::planner::max_imbalance_ppm;
@@ -64,6 +64,51 @@ impl<'a> DefaultZones<'a> {
     }
 }
 
+/// Raises the spread if the plan adds or rezones nodes, as far as no node becomes overloaded. Replicas
+/// could otherwise keep sharing a zone in a cluster that has gained more zones.
+pub(super) fn raise_spread(layout: &Layout, intent: &mut ResolvedChanges) {
+    let is_explicit = intent.changes.iter().any(|change| matches!(change, Change::Spread(_)));
+    let mut zones = BTreeSet::from_iter(layout.members().iter().map(|member| &member.zone));
+    let mut has_new_placement = false;
+    for change in &intent.changes {
+        if let Change::Add(member) | Change::Set(member) = change {
+            zones.insert(&member.zone);
+            has_new_placement |=
+                layout.member(member.uid).is_none_or(|old| old.zone != member.zone);
+        }
+    }
+    let before = layout.spread();
+    if is_explicit || !has_new_placement || zones.len() <= before.into() {
+        return;
+    }
+    // An invalid change is reported when the plan is built.
+    let Ok(child) = layout.with_changes(&intent.changes, Vec::new(), None) else { return };
+    let useful = find_largest_n(&child).into_iter().map(|(region, n)| {
+        let zones = BTreeSet::from_iter(child.members_in(region).into_iter().map(|node| node.zone));
+        n.min(zones.len().try_into().unwrap_or(u8::MAX))
+    });
+    let mut candidates = (before + 1..=useful.max().unwrap_or(0)).rev();
+    if let Some(spread) =
+        candidates.find(|spread| compute_fullest_ratio(&child, *spread) <= UNEVEN_RATIO)
+    {
+        add_spread_change(before, spread, intent);
+    }
+}
+
+/// Sets the spread. An unchanged value only keeps it from being raised.
+pub(super) fn add_spread_change(before: u8, spread: u8, intent: &mut ResolvedChanges) {
+    if spread != before {
+        intent.lines.push(format!("spread {before} → {spread} zones"));
+        intent.undo.push(change_to_wire(change::Change::Spread(before.into())));
+    }
+    intent.changes.push(Change::Spread(spread));
+}
+
+/// Returns whether `child` has lost a zone that its replicas must span.
+pub(super) fn lacks_required_zone(layout: &Layout, child: &Layout) -> bool {
+    count_zones(child) < count_zones(layout).min(effective_spread(child))
+}
+
 /// Fails if the plan requests a spread over more zones than the cluster has.
 pub(super) fn check_spread(intent: &ResolvedChanges, child: &Layout) -> Result<(), Failure> {
     let (zones, spread) = (count_zones(child), effective_spread(child));
@@ -79,7 +124,7 @@ pub(super) fn check_spread(intent: &ResolvedChanges, child: &Layout) -> Result<(
 pub(super) fn build_spread_warnings(layout: &Layout, child: &Layout) -> Vec<String> {
     let mut warnings = Vec::new();
     let (left, spread) = (count_zones(child), effective_spread(child));
-    if left < count_zones(layout).min(spread) {
+    if lacks_required_zone(layout, child) {
         let noun = if left == 1 { "zone is" } else { "zones are" };
         warnings.push(format!("replicas should span {spread} zones, but only {left} {noun} left"));
     }
