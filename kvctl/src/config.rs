@@ -208,7 +208,7 @@ impl Settings {
             cert: flags.tls_cert.clone(),
             key: flags.tls_key.clone(),
         };
-        let files = tls_files(given, &env, folder.as_deref(), &profile.tls, &defaults.tls);
+        let files = tls_files(given, env, folder.as_deref(), &profile.tls, &defaults.tls);
         let tls = ClientTls::load(&files).map_err(|error| {
             Failure::new(Exit::Usage, "CONFIG", error.to_string()).advice(
                 "use --tls-ca FILE, and add --tls-cert FILE and --tls-key FILE if the cluster \
@@ -216,7 +216,7 @@ impl Settings {
             )
         })?;
         let configured = file.tokens.token_file(named.as_deref(), folder.as_deref());
-        let token = TokenSource::resolve(flags.token_file.clone(), &env, configured)
+        let token = TokenSource::resolve(flags.token_file.clone(), env, configured)
             .and_then(|source| source.map(|source| source.load()).transpose())
             .map_err(|error| {
                 Failure::new(Exit::Usage, "CONFIG", error.to_string()).advice(

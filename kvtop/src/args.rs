@@ -267,7 +267,7 @@ impl Args {
             key: self.tls_key.clone(),
         };
         let defaults = &profiles.defaults;
-        let tls = tls_files(given, &variable, folder.as_deref(), &profile.tls, &defaults.tls);
+        let tls = tls_files(given, variable, folder.as_deref(), &profile.tls, &defaults.tls);
         let uses_tls = ClientTls::load(&tls).map_err(|error| error.to_string())?.is_some();
         let endpoints = match self.endpoint.as_slice() {
             [] => variable("KVCTL_ENDPOINTS")
@@ -283,7 +283,7 @@ impl Args {
             .collect::<Result<_, _>>()?;
         let name = requested.or_else(|| profiles.profile.clone());
         let configured = tokens.token_file(name.as_deref(), folder.as_deref());
-        let token = TokenSource::resolve(self.token_file.clone(), &variable, configured)
+        let token = TokenSource::resolve(self.token_file.clone(), variable, configured)
             .map_err(|error| error.to_string())?;
         token.as_ref().map(TokenSource::load).transpose().map_err(|error| error.to_string())?;
         let guard = name.as_ref().and_then(|name| guards.profiles.get(name));
