@@ -84,7 +84,9 @@ fn backup_is_incomplete_while_only_a_fallback_has_a_write() {
     run_kvctl_ok(&cluster, "hints pause");
     cluster.nodes[1].stop();
     cluster.wait_until_up(0, &["n1"]);
-    assert_exit_code(&run_load(&cluster, "-k single", &generate_rows(0..40, "v")), 0);
+    let loaded = run_load(&cluster, "-k single", &generate_rows(0..40, "v"));
+    assert_exit_code(&loaded, 12);
+    assert_contains(&loaded.stderr, "the new values are stored");
     cluster.nodes[1].start();
     (0..2).for_each(|via| cluster.wait_until_up(via, &["n1", "n2"]));
     let create = format!("-k single backup create {}/backups", cluster.dir().display());

@@ -1,6 +1,6 @@
 //! Lists the backups in a storage location, and selects the one that a command uses.
 
-use super::dating::History;
+use super::dating::{Clusters, History};
 use super::files::BackupFiles;
 use super::manifest::{self, CorruptFile, Coverage, Manifest};
 use super::storage::{
@@ -172,9 +172,6 @@ impl BackupQuery {
         self.finished_by_ms.is_some_and(|by| is_backup_id(id) && *id > *format_backup_id(by))
     }
 }
-
-/// The ID and the name of each cluster that has a readable backup in a location.
-pub(super) type Clusters = BTreeSet<(String, String)>;
 
 /// Returns the ID of the one cluster whose ID starts with `prefix`, or `None` if there are no
 /// readable backups.

@@ -3,7 +3,6 @@
 //! A new backup never inherits a date in the future. Instead, its manifest lists the backups that
 //! have such a date, so their order remains known on every machine and after that date has passed.
 
-use super::catalog::Clusters;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The largest difference between two clocks that are both considered correct.
@@ -12,6 +11,9 @@ pub(super) const SKEW_MAX_MS: u64 = 5 * 60_000;
 pub(super) fn is_future(made_at_ms: u64, now_ms: u64) -> bool {
     made_at_ms > now_ms.saturating_add(SKEW_MAX_MS)
 }
+
+/// The ID and the name of each cluster that has a readable backup in a location.
+pub(super) type Clusters = BTreeSet<(String, String)>;
 
 /// The backups in a location, in the order of their creation.
 #[derive(Default)]
