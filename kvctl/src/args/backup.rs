@@ -21,7 +21,7 @@ Credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or from an IA
 
 Examples:
   kvctl backup create backups
-  kvctl backup create backups --keyspace default --full")]
+  kvctl backup create default-backups --keyspace default --full")]
     Create {
         /// Directory or s3://BUCKET/PREFIX in which to store the backup. A missing directory is
         /// created
