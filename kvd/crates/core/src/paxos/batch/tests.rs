@@ -368,13 +368,35 @@ fn lease_survives_increments_and_stale_expiry_is_ignored() {
             let lease = model.and_then(|(_, lease)| lease);
             if lease == Some(leases.len()) {
                 let origin = key.register.version().unwrap();
-                leases.push(Lease { origin, ttl_ms, started_ms: origin.counter.ms() });
+                leases.push(Lease { origin, ttl_ms, started_ms: origin.counter.ms(), is_start_confirmed: false });
             }
             prop_assert_eq!(key.register.lease(), lease.map(|at| leases[at]));
             let stored = key.register.value().and_then(object::parse_integer);
             prop_assert_eq!(stored, model.map(|(sum, _)| sum));
         }
     });
+}
+
+#[test]
+fn only_a_confirmed_lease_becomes_overdue_and_a_slow_clock_cannot_move_it() {
+    const START_MS: u64 = 9_000_000;
+    for is_confirmed in [true, false] {
+        let mut key = TestRegister::new(true);
+        key.proposer = Proposer {
+            now_ms: START_MS,
+            keeps_ttl_origin: true,
+            keeps_times: true,
+            confirms_lease_start: is_confirmed,
+            ..key.proposer
+        };
+        key.apply(&make_put_with_ttl(make_request_id(1, 1), 8000));
+        (key.proposer.now_ms, key.proposer.confirms_lease_start) = (1000, false);
+        key.apply_increment(&make_increment(make_request_id(1, 2))).unwrap();
+
+        let lease = key.register.lease().unwrap();
+        let times = [None, Some(START_MS + 17_999), Some(START_MS + 18_000)];
+        assert_eq!(times.map(|now_ms| lease.is_overdue(now_ms)), [false, false, is_confirmed]);
+    }
 }
 
 fn in_session(session: u64, time_ms: u64) -> Change {
