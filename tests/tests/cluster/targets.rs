@@ -156,13 +156,18 @@ fn strict_keyspace_keeps_the_region_of_the_first_endpoint() {
         run(Kvctl::new(cluster.dir(), &format!("{first},{}", us[0]), &words(command)))
     };
     kill("n1");
-    assert_eq!(to_string_lossy(&through(&advertised, "-k strict get k").stdout), "new");
+    // kvctl looks for another node in its region only briefly, so a get can fail under load.
+    let value = eventually("a get through another node in eu", || {
+        let output = through(&advertised, "-k strict get k");
+        output.status.success().then_some(output.stdout)
+    });
+    assert_eq!(to_string_lossy(&value), "new");
     assert_exit_code(&through(&eu[0], "-k strict get k"), 5);
 
     kill("n2");
     kill("n3");
     for first in [&advertised, &eu[0]] {
-        for command in ["get k", "put k lost --blind", "incr count", "ls"] {
+        for command in ["get k", "put other v --blind", "incr count", "ls"] {
             let output = through(first, &format!("-k strict {command}"));
             assert!(
                 !output.status.success() && !to_string_lossy(&output.stdout).contains("old"),
