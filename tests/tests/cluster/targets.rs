@@ -91,6 +91,7 @@ fn every_confirmation_names_the_cluster() {
         "load -",
         "bench",
         "hints pause",
+        "hints drop --for n1",
         "nodes undrain n1",
     ] {
         let refused = run(cluster.kvctl(&words(command)));

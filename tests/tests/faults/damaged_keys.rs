@@ -23,20 +23,20 @@ fn list_states(cluster: &Cluster, arguments: &[&str]) -> Value {
     keys.map(|listed| json!([listed["key"], listed["state"]])).collect()
 }
 
-fn stop_all(cluster: &mut Cluster) {
-    cluster.nodes.iter_mut().for_each(|node| assert!(node.stop().success()));
-}
-
-#[test]
+#[test(long)]
 fn damaged_keys_are_logged_by_hash_and_listed_on_request() {
     let mut cluster = Cluster::start(3);
     wait_until_protocol_level_active(&cluster);
     run_ok(cluster.kvctl(&["keyspaces", "create", "strict", "--mode", "strict"]));
-    for (number, (key, ..)) in KEYS.into_iter().enumerate() {
-        let value = make_marker_value(number) + &"x".repeat(2000);
+    let make_value = |number| make_marker_value(number) + &"x".repeat(2000);
+    for ((key, ..), value) in KEYS.into_iter().zip([make_value(0), "earlier".into(), make_value(2)])
+    {
         run_ok(cluster.kvctl(&["put", "-k", "strict", key, &value, "--w", "3"]));
     }
-    stop_all(&mut cluster);
+    // The only intact copy of the second key will lack its latest write.
+    assert!(cluster.nodes[2].stop().success());
+    run_ok(cluster.kvctl(&["put", "-k", "strict", KEYS[1].0, &make_value(1)]));
+    cluster.nodes[..2].iter_mut().for_each(|node| assert!(node.stop().success()));
     for (number, (_, copies, _)) in KEYS.into_iter().enumerate() {
         for node in &cluster.nodes[..copies] {
             assert!(corrupt_value(&node.data_dir.join("store"), number) > 0);
@@ -74,7 +74,7 @@ fn damaged_keys_are_logged_by_hash_and_listed_on_request() {
     }
 
     // An outdated key stays listed across a restart, until the operator acknowledges the loss.
-    stop_all(&mut cluster);
+    cluster.nodes.iter_mut().for_each(|node| assert!(node.stop().success()));
     start_all(&mut cluster.nodes);
     wait_until_all_up(&cluster);
     let is_listed = || list_states(&cluster, &damaged).as_array().unwrap().contains(&expected[1]);

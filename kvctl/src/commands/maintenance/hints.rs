@@ -4,7 +4,7 @@ use crate::advice;
 use crate::args::HintCheck;
 use crate::commands::topology::propose::require_protocol_level;
 use crate::config::Settings;
-use crate::confirm::{confirm_if_protected, confirmation_flag};
+use crate::confirm::{confirm_if_protected, confirmation_flag, format_target};
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
@@ -66,7 +66,9 @@ pub(crate) async fn drop_hints(
         } else {
             "the target node will miss these writes until anti-entropy repairs them"
         };
-        let message = format!("dropping hints requires confirmation: {effect}");
+        connection.fetch_metadata().await?;
+        let target = format_target(settings);
+        let message = format!("dropping hints requires confirmation{target}: {effect}");
         return Err(Failure::new(Exit::Unconfirmed, "CONFIRMATION_NEEDED", message)
             .state("nothing was sent")
             .advice(advice::format_rerun_command(&confirmation_flag(settings))));
