@@ -18,7 +18,7 @@ pub use paging::Paging;
 pub use shell::{CommandOutput, ScrollPosition, Shell};
 
 use crate::change::AdminRequest;
-use crate::event::{ClickTarget, Event};
+use crate::event::{ClickTarget, Event, ReplayEnd};
 use crate::keymap::{Action, Edit};
 use crate::state::{
     Cluster, DetailQuery, Filter, LogEntry, Millis, Node, SampleHistory, SortColumn, Uid,
@@ -205,8 +205,8 @@ pub struct App {
     pub samples: usize,
     /// The filter that nodes and log entries must match to be shown.
     pub filter: Filter,
-    /// Whether a replay has reached the end of its recording.
-    pub has_replay_ended: bool,
+    /// The reason why the replay ended, if it has.
+    pub replay_end: Option<ReplayEnd>,
     /// Whether the user is editing the filter.
     filtering: bool,
     pub permissions: Permissions,
@@ -269,7 +269,7 @@ impl App {
             keyspace: None,
             samples: 0,
             filter: Filter::default(),
-            has_replay_ended: false,
+            replay_end: None,
             filtering: false,
             permissions: Permissions::Read,
             dialog: None,
@@ -296,8 +296,8 @@ impl App {
         self.now = self.now.max(then);
         match event {
             Event::Tick => Effect::None,
-            Event::ReplayEnded => {
-                self.has_replay_ended = true;
+            Event::ReplayEnded(end) => {
+                self.replay_end = Some(end);
                 Effect::None
             }
             Event::Key(action) | Event::Click(ClickTarget::Key(action)) => {
@@ -359,7 +359,7 @@ impl App {
         let last = self
             .live
             .as_ref()
-            .filter(|_| self.is_stale() || self.has_replay_ended)
+            .filter(|_| self.is_stale() || self.replay_end.is_some())
             .map(|cluster| cluster.received_at);
         self.paused_since().or(last).unwrap_or(self.now)
     }

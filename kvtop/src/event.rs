@@ -28,8 +28,8 @@ pub enum Event {
     Feed(FeedEvent),
     /// An update replayed from a recording, with its original timestamp.
     Replayed(FeedEvent, Millis),
-    /// The recording has no more updates.
-    ReplayEnded,
+    /// The replay has no more updates.
+    ReplayEnded(ReplayEnd),
     /// The response to an admin request. The first field is the request ID.
     AdminResponse(u64, AdminResponse),
     /// Output lines from a kvctl command. The first field identifies the kvctl invocation.
@@ -112,4 +112,13 @@ pub enum FeedEvent {
     QuorumOptions(QuorumOptions),
     /// The stream of cluster samples from `endpoint` ended.
     Lost { endpoint: String, reason: String },
+}
+
+/// The reason why a replay ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplayEnd {
+    /// Every record was replayed.
+    Complete,
+    /// A record is corrupt or cannot be read, so the later records were not replayed.
+    UnreadableRecord,
 }

@@ -1,7 +1,7 @@
 //! Replays a recorded session instead of fetching data from a live cluster.
 
 use super::FeedHandle;
-use crate::event::Event;
+use crate::event::{Event, ReplayEnd};
 use crate::record::RecordingReader;
 use crate::state::{DetailQuery, Millis, PageQuery};
 use std::fs::File;
@@ -48,16 +48,16 @@ pub fn start_replay(path: &Path, speed: f64) -> io::Result<(FeedHandle, ReplayCl
     let answers = sender.downgrade();
     // Use a thread, because file reads block and playback mostly sleeps.
     let playback = thread::spawn(move || {
-        let mut next = Some(first);
-        while let Some((at, feed)) = next {
+        let mut next = Ok(Some(first));
+        while let Ok(Some((at, feed))) = next {
             thread::sleep(clock.delay_until(at));
             if sender.blocking_send(Event::Replayed(feed, at)).is_err() {
                 return; // The dashboard has exited.
             }
-            // Treat corruption as the end of the file, since the earlier records are still useful.
-            next = recording.read_record().unwrap_or(None);
+            next = recording.read_record();
         }
-        _ = sender.blocking_send(Event::ReplayEnded);
+        let end = if next.is_ok() { ReplayEnd::Complete } else { ReplayEnd::UnreadableRecord };
+        _ = sender.blocking_send(Event::ReplayEnded(end));
         // Keep the channel open so that the last frame stays on screen until the user quits.
         while !sender.is_closed() {
             thread::sleep(Duration::from_millis(100));

@@ -2,7 +2,7 @@
 
 use crate::fixture::{START, Scene, draw, text};
 use kvtop::app::{App, Permissions};
-use kvtop::event::{Event, FeedEvent};
+use kvtop::event::{Event, FeedEvent, ReplayEnd};
 use kvtop::feed;
 use kvtop::keymap::Action;
 use kvtop::record::{Recorder, RecordingReader};
@@ -61,7 +61,7 @@ fn replay_is_labelled_and_stops_its_clock_at_the_end() {
     let render = |app: &App| text(&draw(app, &Theme::MONO, 120, 40));
     assert!(render(&app).contains("REPLAY") && !render(&app).contains("LIVE"));
 
-    app.update(Event::ReplayEnded, app.now);
+    app.update(Event::ReplayEnded(ReplayEnd::Complete), app.now);
     let last_frame = render(&app);
     app.update(Event::Tick, app.now + 600_000);
     assert!(last_frame.contains("REPLAY ended"), "{last_frame}");
@@ -88,11 +88,30 @@ async fn replay_delivers_events_in_order_and_keeps_channel_open() {
             other => panic!("{other:?}"),
         }
     }
-    assert!(matches!(handle.events.recv().await, Some(Event::ReplayEnded)));
+    assert!(matches!(handle.events.recv().await, Some(Event::ReplayEnded(ReplayEnd::Complete))));
     assert!(handle.events.try_recv().is_err() && !handle.events.is_closed());
     std::fs::write(&path, "something else").expect("failed to overwrite the file");
     assert!(
         feed::start_replay(&path, 1.0).is_err()
             && feed::start_replay(directory.path(), 1.0).is_err()
     );
+}
+
+#[tokio::test]
+async fn replay_reports_a_corrupt_record() {
+    let mut bytes = Vec::new();
+    let mut recorder = Recorder::new(&mut bytes).expect("writing to memory cannot fail");
+    let (at, first) = &make_feed_events(2)[0];
+    recorder.append(first, *at).expect("writing to memory cannot fail");
+    bytes.extend([0xff; 64]);
+    let file = tempfile::NamedTempFile::new().expect("failed to create a temporary file");
+    std::fs::write(&file, bytes).expect("failed to write the recording");
+
+    let (mut handle, _) = feed::start_replay(file.path(), 1.0).expect("the header is valid");
+    let mut app = App::new(&["n1:7400".to_owned()], 1_000, START);
+    while app.replay_end.is_none() {
+        app.update(handle.events.recv().await.expect("the channel stays open"), START);
+    }
+    let frame = text(&draw(&app, &Theme::MONO, 120, 40));
+    assert!(frame.contains("REPLAY stopped: unreadable record"), "{frame}");
 }

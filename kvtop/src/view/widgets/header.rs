@@ -2,6 +2,7 @@
 //! data.
 
 use crate::app::{App, ConnectionState, Permissions};
+use crate::event::ReplayEnd;
 use crate::state::{Cluster, Severity};
 use crate::view::canvas::Canvas;
 use crate::view::number::{clock, format_millis};
@@ -89,7 +90,7 @@ fn format_layout_agreement(cluster: &Cluster) -> (String, Severity) {
 fn build_right_segments(app: &App, theme: &Theme, max_width: usize) -> Vec<Segment> {
     let (text, highlighted) = format_connection_status(app, max_width);
     // While paused, the clock shows the time of the frozen display.
-    let shown = if app.has_replay_ended {
+    let shown = if app.replay_end.is_some() {
         app.displayed_time()
     } else {
         app.paused_since().unwrap_or(app.now)
@@ -125,7 +126,12 @@ fn format_connection_status(app: &App, max_width: usize) -> (String, bool) {
         None => ", waiting to retry".into(),
     };
     match &app.connection {
-        _ if app.has_replay_ended && app.paused_since().is_none() => ("REPLAY ended".into(), true),
+        _ if app.replay_end == Some(ReplayEnd::UnreadableRecord) => {
+            ("REPLAY stopped: unreadable record".into(), true)
+        }
+        _ if app.replay_end.is_some() && app.paused_since().is_none() => {
+            ("REPLAY ended".into(), true)
+        }
         ConnectionState::Live => match app.paused_since() {
             Some(since) => {
                 (format!("PAUSED {}", format_millis(app.now.saturating_sub(since))), true)
