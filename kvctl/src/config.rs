@@ -6,7 +6,6 @@ use crate::advice;
 use crate::args::GlobalArgs;
 use crate::args::format::{Color, Format};
 use crate::args::units::parse_duration;
-use crate::connection::ConnectedCluster;
 use crate::error::{ErrorFormat, Failure};
 use crate::exit::Exit;
 use crate::region::Locality;
@@ -21,6 +20,7 @@ use proto::profile::{
 use proto::tls::{ClientFiles, ClientTls};
 use serde::Deserialize;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,6 +43,8 @@ pub(crate) struct Settings {
     pub has_endpoint_flag: bool,
     /// Whether no endpoint is configured, so that [`DEFAULT_ENDPOINT`] is used.
     pub has_default_endpoint: bool,
+    /// Whether `KVCTL_ENDPOINTS` replaces the endpoints of the default profile.
+    pub is_profile_bypassed: bool,
     /// The name of the active profile.
     pub profile: Option<String>,
     /// The expected cluster ID, or a prefix of it. If set, kvctl refuses to use nodes of any other
@@ -182,6 +184,22 @@ impl FileOptions {
     }
 }
 
+/// The identity of a cluster that a command has reached.
+#[derive(Clone, Debug)]
+pub(crate) struct ConnectedCluster {
+    pub name: String,
+    /// The cluster ID, in hexadecimal.
+    pub id: String,
+    /// The address through which the cluster was first reached.
+    pub address: String,
+}
+
+impl fmt::Display for ConnectedCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cluster {} ({:.8}) at {}", self.name, self.id, self.address)
+    }
+}
+
 impl Settings {
     /// Resolves all settings. `env` looks up an environment variable.
     pub(crate) fn resolve(
@@ -261,6 +279,7 @@ impl Settings {
             endpoints,
             has_endpoint_flag: !flags.endpoint.is_empty(),
             has_default_endpoint,
+            is_profile_bypassed,
             profile: named,
             cluster_id: env("KVCTL_CLUSTER_ID").or(profile.cluster_id).or(defaults.cluster_id),
             connected: Arc::default(),
@@ -352,11 +371,12 @@ fn is_confirmed(
 
 /// Returns the error for `--confirm` with a default profile whose endpoints are not in use.
 fn bypassed_profile_error(profile: &str) -> Failure {
-    Failure::usage(format!("--confirm {profile} may not refer to the selected cluster"))
+    Failure::usage(format!("cannot verify that profile {profile} is the selected cluster"))
         .why(format!("KVCTL_ENDPOINTS replaces the endpoints of the default profile {profile}"))
         .state("nothing was changed")
         .advice(format!(
-            "add --profile {profile} to use the profile's endpoints, or name a node with --endpoint"
+            "name a node of the intended cluster with --endpoint, or add --profile {profile} to \
+             use the profile's cluster instead"
         ))
 }
 

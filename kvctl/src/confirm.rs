@@ -95,9 +95,13 @@ pub(crate) fn format_target(settings: &Settings) -> String {
     settings.connected.get().map(|cluster| format!(" for {cluster}")).unwrap_or_default()
 }
 
-/// Returns the flag that confirms an action without a prompt.
+/// Returns the flags that confirm an action without a prompt.
 pub(crate) fn confirmation_flag(settings: &Settings) -> String {
     match &settings.protected {
+        Some(profile) if settings.is_profile_bypassed => {
+            let endpoints = quoted(&settings.endpoints.join(","));
+            format!("--endpoint {endpoints} --confirm {}", quoted(profile))
+        }
         Some(profile) => format!("--confirm {}", quoted(profile)),
         None => "--yes".to_owned(),
     }

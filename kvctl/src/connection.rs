@@ -6,7 +6,7 @@
 pub(crate) mod batch;
 pub(crate) mod views;
 
-use crate::config::{DEFAULT_ENDPOINT, Settings};
+use crate::config::{ConnectedCluster, DEFAULT_ENDPOINT, Settings};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::region::Locality;
@@ -30,7 +30,6 @@ use proto::shell;
 use proto::v1::{
     AddReply, AddRequest, ClusterView, ErrorCode, ErrorDetail, GetLayoutRequest, Mode, NodeView,
 };
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -59,22 +58,6 @@ pub(crate) struct Connection {
     /// The last address that the user was told about because it is not a configured endpoint.
     reported_failover: Mutex<String>,
     has_reported_region: AtomicBool,
-}
-
-/// The identity of a cluster that a command has reached.
-#[derive(Clone, Debug)]
-pub(crate) struct ConnectedCluster {
-    name: String,
-    /// The cluster ID, in hexadecimal.
-    id: String,
-    /// The address through which the cluster was first reached.
-    address: String,
-}
-
-impl fmt::Display for ConnectedCluster {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cluster {} ({:.8}) at {}", self.name, self.id, self.address)
-    }
 }
 
 /// The configured endpoints and the cached addresses of their cluster.

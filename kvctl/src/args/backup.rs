@@ -155,8 +155,8 @@ pub(crate) struct BackupSelector {
     /// contains the selected keyspace]
     #[arg(long, value_name = "BACKUP")]
     pub backup: Option<String>,
-    /// Use the backups of the cluster whose ID starts with ID, as shown by `kvctl backup list -o
-    /// json`
+    /// Use the backups of the cluster whose ID starts with ID, as shown by
+    /// `kvctl backup list -o json`
     #[arg(long, value_name = "ID", conflicts_with = "backup", value_parser = NonEmptyStringValueParser::new())]
     pub cluster_id: Option<String>,
 }

@@ -139,7 +139,7 @@ pub(crate) struct IntegerOptions {
     #[arg(long)]
     pub sum_integers: bool,
     /// Treat integers as ordinary values that can be stored as siblings. Do not use this for
-    /// counters, because the next increment would sum the siblings
+    /// counters, because increments fail until the siblings are resolved
     #[arg(long)]
     pub plain_integers: bool,
 }

@@ -286,11 +286,15 @@ fn dispatch_keyspaces_command<'a>(
                 value_bytes_max: value_bytes_max.unwrap_or(0),
                 ..keyspace_from_options(&name, &policy, keyspaces::DEFAULT_N)
             });
-            if if_not_exists {
-                keyspaces::create_unless_present(settings, connection, keyspace).boxed()
-            } else {
-                keyspaces::create(settings, connection, keyspace).boxed()
+            async move {
+                let keyspace = keyspaces::fit_default_n(connection, &policy, keyspace).await?;
+                if if_not_exists {
+                    keyspaces::create_unless_present(settings, connection, keyspace).await
+                } else {
+                    keyspaces::create(settings, connection, keyspace).await
+                }
             }
+            .boxed()
         }
         KeyspacesCommand::Set { name, values, propose } => {
             keyspaces::set(settings, connection, name, values, propose).boxed()

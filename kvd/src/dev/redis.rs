@@ -101,7 +101,7 @@ fn list_missing_changes(
     }
     let current = layout.redis_databases.iter().find(|database| database.number == 0).context(
         "--non-atomic-multi and --multi-key-scripts apply to database 0, which is not mapped; omit \
-         them, and use `kvctl redis map`",
+         them, and see `kvctl redis map --help`",
     )?;
     let mut requested = current.clone();
     requested.non_atomic_multi |= flags.non_atomic_multi;

@@ -139,13 +139,14 @@ fn backup_can_be_restored_into_a_smaller_cluster() {
     assert_eq!(before[0].len(), 500 + 2 + 2 + 1);
 
     let cluster = Cluster::start(1);
-    assert_exit_code(&run(cluster.kvctl(&["backup", "restore", at, "--no-input"])), 9);
+    let restore = |flag| cluster.kvctl(&["backup", "restore", at, "--force=low-replication", flag]);
+    assert_exit_code(&run(restore("--no-input")), 9);
     assert!(
         dump_sorted_lines(&cluster, "default").is_empty(),
         "restore must not write without confirmation"
     );
     for _ in 0..2 {
-        run_ok(cluster.kvctl(&["backup", "restore", at, "--yes"]));
+        run_ok(restore("--yes"));
         assert_eq!(keyspaces.map(|keyspace| dump_sorted_lines(&cluster, keyspace)), before);
     }
     assert_eq!(to_string_lossy(&run_ok(cluster.kvctl(&["incr", "visits"]))).trim(), "16");

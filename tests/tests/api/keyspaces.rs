@@ -186,7 +186,7 @@ fn command_suggested_for_a_small_cluster_keeps_the_requested_settings() {
     for flags in
         ["--mode linearizable --group-by /", "--conflicts newest --ttl 1h30m --ttl-max 2h30m"]
     {
-        let output = run(kvctl(&cluster, &format!("keyspaces create k {flags}")));
+        let output = run(kvctl(&cluster, &format!("keyspaces create k --n 3 {flags}")));
         let message = to_string_lossy(&output.stderr);
         assert!(message.contains(&format!("kvctl keyspaces create k --n 1 {flags}")), "{message}");
     }

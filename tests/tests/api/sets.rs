@@ -167,7 +167,7 @@ fn sets_work_in_linearizable_keyspaces_and_with_ttls() {
 #[test]
 fn invalid_set_commands_are_rejected_with_a_hint() {
     let cluster = Cluster::start(1);
-    let create = "kvctl keyspaces create sets --n 1 --group-by /";
+    let create = "kvctl keyspaces create sets --group-by /";
     let error = expect_failure(&cluster, 2, &["sadd", "tags", "red"]);
     assert!(
         error.contains("keyspace default does not support sets") && error.contains(create),

@@ -288,8 +288,10 @@ fn whole_region_of_a_sparse_cluster_can_be_restored_or_moved() {
         restored.iter_mut().for_each(Node::start);
         restored.iter().for_each(wait_until_recovered);
         wait_until_all_up(&cluster);
-        let dump = run_ok(cluster.kvctl(&["dump", "--consistency", "each"]));
-        assert!(!to_string_lossy(&dump).contains("key_b64"), "{}", to_string_lossy(&dump));
+        // A region that was rolled back as a whole reports that keys may be missing.
+        let dump = run(cluster.kvctl(&["dump", "--consistency", "each"]));
+        assert!(to_string_lossy(&dump.stderr).contains("after a data loss"), "{dump:?}");
+        assert!(!to_string_lossy(&dump.stdout).contains("key_b64"), "{dump:?}");
     }
 
     assert!(cluster.nodes[9].stop().success());

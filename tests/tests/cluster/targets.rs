@@ -54,6 +54,15 @@ fn selected_profile_overrides_the_exported_cluster() {
     write_config(&production, &format!("profile = 'staging'\n{profile}"));
     assert_exit_code(&run(delete("")), 2);
     assert!(has_key(&production, "a/1"));
+
+    // The suggested confirmation keeps the exported cluster.
+    write_config(&production, &format!("profile = 'staging'\n{profile}protected = true\n"));
+    let refused = run(production.kvctl(&words("delete --prefix a/ -o json")));
+    let error = parse_json_output(&refused.stderr).to_string();
+    let flags = format!(" --endpoint {} --confirm staging", production.nodes[0].address);
+    assert!(error.contains(&flags), "{error}");
+    run_ok(production.kvctl(&words(&format!("delete --prefix a/{flags}"))));
+    assert!(!has_key(&production, "a/1"));
 }
 
 #[test]
@@ -168,13 +177,14 @@ fn strict_keyspace_keeps_the_region_of_the_first_endpoint() {
     kill("n2");
     kill("n3");
     for first in [&advertised, &eu[0]] {
-        for command in ["get k", "put other v --blind", "incr count", "ls"] {
+        for command in ["get k", "put other v --blind", "incr count"] {
             let output = through(first, &format!("-k strict {command}"));
             assert!(
                 !output.status.success() && !to_string_lossy(&output.stdout).contains("old"),
                 "{command}: {output:?}"
             );
         }
+        assert_exit_code(&through(first, "-k strict ls"), 12);
         let explained = to_string_lossy(&through(first, "-k strict get k").stderr);
         assert!(explained.contains("--allow-region-failover"), "{explained}");
         assert_eq!(through(first, "-k strict get k --allow-region-failover").stdout, b"old");

@@ -77,7 +77,7 @@ fn to_safe_relative_path(relative_path: &[u8]) -> Result<&Path, Failure> {
             crate::exit::Exit::Refused,
             "KEY_NOT_A_PATH",
             format!(
-                "key {} is not a valid path inside the directory: {reason}",
+                "\"{}\" is not a valid path inside the directory: {reason}",
                 crate::key::to_display_string(relative_path)
             ),
         ))

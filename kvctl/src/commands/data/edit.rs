@@ -65,7 +65,7 @@ pub(crate) async fn run(
             let message = format!("{} expired during the edit", key::to_display_string(&key));
             return Err(Failure::new(Exit::NotFound, "KEY_UNKNOWN", message)
                 .state("nothing was written")
-                .advice(format!("kvctl put {key_arg} --value-file FILE --ttl TIME")));
+                .advice(format!("kvctl put {key_arg} --value-file FILE --ttl 1h")));
         }
         let value_type = found.siblings.first().map(Sibling::stored_type).unwrap_or_default();
         send_put(settings, connection, PutParams { value_type, ..write }, &args.quorum).await

@@ -17,6 +17,7 @@ use proto::v1::{GetReply, GetRequest, Sibling};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::io::{self, IsTerminal, Write};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 /// The JSON output of `get`.
@@ -74,7 +75,9 @@ pub(crate) async fn run(
     let keys = key::parse_many(args.keys.clone())?;
     validate_args(settings, &args, keys.len())?;
     if let Some(folder) = &args.out_dir {
-        std::fs::create_dir_all(folder).map_err(|error| Failure::file(folder, &error))?;
+        // The file names are keys, so other users must not list them.
+        let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
+        created.map_err(|error| Failure::file(folder, &error))?;
     }
     if let [key] = keys.as_slice() {
         return get_key(settings, connection, &args, key).await;

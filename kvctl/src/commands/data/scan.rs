@@ -272,7 +272,7 @@ pub(crate) fn incomplete_error(
         format!("the {output_name} may be missing keys or values"),
     )
     .why(format!("{reason}; damaged or unavailable nodes: {}", missing.join(", ")))
-    .state(format!("the data in the {output_name} is intact"))
+    .state(format!("the {output_name} has the data of the other nodes, which may be outdated"))
     .advice(
         "run the command again after the unavailable nodes recover and any lost keys are replaced\n\
          kvctl status",

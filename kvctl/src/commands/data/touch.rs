@@ -8,7 +8,7 @@ use crate::connection::{Connection, RetryPolicy, server_timeout_ms};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
-use proto::v1::TouchRequest;
+use proto::v1::{Mode, TouchRequest};
 
 pub(crate) async fn run(
     settings: &Settings,
@@ -42,7 +42,8 @@ async fn check_default_ttl(
     key_arg: &str,
 ) -> Result<(), Failure> {
     let keyspace = fetch_keyspace(settings, connection).await?;
-    if keyspace.ttl_ms > 0 || keyspace.ttl_max_ms > 0 {
+    // The node rejects every touch in a linearizable keyspace, and explains the alternative.
+    if keyspace.ttl_ms > 0 || keyspace.ttl_max_ms > 0 || keyspace.mode() == Mode::Linearizable {
         return Ok(());
     }
     Err(Failure::usage("touch requires --ttl")

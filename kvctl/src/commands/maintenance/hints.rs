@@ -92,7 +92,10 @@ pub(crate) async fn drop_hints(
     if let Some(failure) = check_drop_outcome(&started, &reply) {
         return Err(failure);
     }
-    Ok(choose_exit(&started).max(choose_exit(&reply)))
+    // The target is usually down, and it holds no hints for itself.
+    let mut holders = started.nodes.iter().chain(&reply.nodes);
+    let is_partial = holders.any(|node| !node.error.is_empty() && node.node != request.target);
+    Ok(if is_partial { Exit::Partial } else { Exit::Ok })
 }
 
 /// Polls until no node is dropping hints, or until an explicit `--timeout` expires.

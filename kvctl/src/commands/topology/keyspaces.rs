@@ -3,10 +3,11 @@
 use super::unchanged::Unchanged;
 use super::{existing, propose};
 use crate::args::format::Format;
-use crate::args::{ApplyOptions, ProposeOptions, ValueOptions};
+use crate::args::{ApplyOptions, KeyspaceOptions, ProposeOptions, ValueOptions};
 use crate::commands::cluster::ring::fetch_layout;
 use crate::config::Settings;
 use crate::confirm::confirm_if_protected;
+use crate::connection::views::count_nodes;
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
@@ -21,7 +22,7 @@ use proto::format::{last_backup, limits, rate, size};
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
     ConfigureKeyspace, Conflicts, CreateKeyspaceRequest, GetKeyspaceUsageRequest, Keyspace,
-    KeyspaceUsage, KeyspaceView, Mode,
+    KeyspaceUsage, KeyspaceView, Mode, NOrigin,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -73,6 +74,22 @@ pub(crate) async fn show(
     };
     answer.print(settings)?;
     Ok(Exit::Ok)
+}
+
+/// Lowers N to the size of a small cluster, unless the user has chosen N or a quorum. The cluster
+/// raises such an N again when it grows.
+pub(crate) async fn fit_default_n(
+    connection: &Connection,
+    options: &KeyspaceOptions,
+    keyspace: Keyspace,
+) -> Result<Keyspace, Failure> {
+    if options.n.or(options.r).or(options.w).is_some() || !options.placement.regions.is_empty() {
+        return Ok(keyspace);
+    }
+    Ok(match count_nodes(&connection.fetch_overview().await?) as u32 {
+        n @ 1..DEFAULT_N => Keyspace { n, n_origin: NOrigin::Automatic.into(), ..keyspace },
+        _ => keyspace,
+    })
 }
 
 pub(crate) async fn create(

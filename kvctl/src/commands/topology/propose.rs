@@ -267,11 +267,11 @@ async fn confirm_plan(
         let _ = write!(io::stderr(), "{text}");
     }
     let as_json = || serde_json::to_value(plan).unwrap_or_default();
-    require_confirmable(settings, &format!("changing cluster {cluster}"))
+    require_confirmable(settings, "applying the plan")
         .and_then(|()| check_safety_overrides(plan, apply))
         .map_err(|failure| failure.field("plan", as_json()))?;
     let question = ConfirmationPrompt {
-        action: format!("changing cluster {cluster}"),
+        action: "applying the plan".to_owned(),
         details: Vec::new(),
         prompt: format!("Apply to {cluster}?"),
     };

@@ -66,7 +66,7 @@ pub(crate) fn check_several_keys(database: &Database, subject: &str) -> Result<(
         return Ok(());
     }
     Err(Error::unsupported(format!(
-        "{subject} with several keys cannot be atomic; to run it one key at a time: {}",
+        "{subject} with several keys cannot be atomic; to allow it without atomicity: {}",
         format_map_command(&Database { non_atomic_multi: true, ..database.clone() })
     )))
 }

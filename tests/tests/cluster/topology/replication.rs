@@ -61,13 +61,16 @@ fn assert_readable(cluster: &Cluster, keyspace: &str) {
 fn third_node_raises_an_automatic_n_but_not_an_explicit_one() {
     let mut cluster = Cluster::start_blank(1).init_with(&["--mode", "strict"]);
     expect(&cluster, "keyspaces create cache --n 1", 0);
+    expect(&cluster, "keyspaces create orders", 0);
     put_all(&cluster, &cluster.client(0), "default", KEYS, "v");
 
     let second = start_spare(&mut cluster);
     expect(&cluster, &format!("nodes add {second} --yes"), 0);
     assert_eq!(fetch_quorums(&cluster, "default"), (1, 1, 1));
+    expect(&cluster, "keyspaces create orders --if-not-exists", 0);
     let third = start_spare(&mut cluster);
     expect(&cluster, &format!("nodes add {third} --yes --op-id grow"), 0);
+    assert_eq!(fetch_quorums(&cluster, "orders"), (3, 2, 2));
     assert_eq!(fetch_quorums(&cluster, "default"), (3, 2, 2));
     assert_eq!(fetch_quorums(&cluster, "cache"), (1, 1, 1));
     wait_for_copies(&cluster, "default", 3);
@@ -255,7 +258,7 @@ fn dropping_hints_keeps_the_only_copies_of_a_write_unless_forced() {
             put(cluster, &client, keyspace, &format_test_key(index), value, None).unwrap();
         }
     };
-    let drop = "hints drop --for n2 --node n1 --yes";
+    let drop = "hints drop --for n2 --yes";
 
     // n1 is a replica of `mirrored`, so these hints are redundant.
     write_without_n2(&mut cluster, "mirrored");

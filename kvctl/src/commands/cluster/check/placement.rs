@@ -68,12 +68,13 @@ pub(super) fn review_low_n(layout: &LayoutView) -> Option<Finding> {
         ))
     }));
     let (name, current, raised) = unconfirmed.first()?;
+    let command = format!("kvctl quorum set -k {name}");
     Finding::from_problems(
         unconfirmed.iter().map(|(name, ..)| {
             format!("{name} has fewer than {DEFAULT_N} replicas although there are enough nodes")
         }),
         &format!(
-            "raise N, or confirm it by passing {current} instead, which requires protocol level 13: kvctl quorum set -k {name} {raised}"
+            "to keep N, which requires protocol level 13, run `{command} {current}`; to raise it: {command} {raised}"
         ),
     )
 }

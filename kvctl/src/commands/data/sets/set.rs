@@ -3,7 +3,6 @@
 use crate::args::SetMemberArgs;
 use crate::config::Settings;
 use crate::connection::Connection;
-use crate::connection::views::count_nodes;
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::key;
@@ -90,11 +89,7 @@ impl Set {
 fn find_group_delimiter(view: &ClusterView, name: &str) -> Result<String, Failure> {
     let keyspaces = || view.keyspaces.iter().filter_map(|view| view.keyspace.as_ref());
     let has_groups = |keyspace: &&Keyspace| !keyspace.group_by.is_empty();
-    let copies = match count_nodes(view) {
-        few @ 1..3 => format!(" --n {few}"),
-        _ => String::new(),
-    };
-    let create = |name: &str| format!("kvctl keyspaces create {name}{copies} --group-by /");
+    let create = |name: &str| format!("kvctl keyspaces create {name} --group-by /");
     let Some(keyspace) = keyspaces().find(|keyspace| keyspace.name == name) else {
         let message = format!("keyspace {name} does not exist");
         return Err(Failure::new(Exit::NotFound, "KEYSPACE_UNKNOWN", message).advice(create(name)));

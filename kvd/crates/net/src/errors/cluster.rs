@@ -17,10 +17,10 @@ pub fn keyspace_not_found(name: &str, layout: &Layout) -> Failure {
         format!("keyspace {name:?} does not exist"),
         reason,
     );
-    unknown.advice = match layout.members().len() {
-        _ if !is_valid_name(name) => "kvctl keyspaces list".into(),
-        few @ ..3 => format!("kvctl keyspaces create {name} --n {few}"),
-        _ => format!("kvctl keyspaces create {name}"),
+    unknown.advice = if is_valid_name(name) {
+        format!("kvctl keyspaces create {name}")
+    } else {
+        "kvctl keyspaces list".into()
     };
     mark_not_applied(unknown)
 }

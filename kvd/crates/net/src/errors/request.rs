@@ -62,7 +62,8 @@ pub fn conflicting_integers(key: &[u8], count: usize) -> Failure {
         format!("key {} has {count} conflicting integers", format_key(key)),
         "an increment cannot choose between values that were written concurrently",
     );
-    failure.advice = "get the key, and put the correct value with the returned context\n\
+    failure.advice = "get the key, and put the correct value with the returned context, or run: \
+                      kvctl put KEY VALUE --resolve\n\
                       if the key is a counter from kvd 0.1.0 or from its dump, convert it: \
                       kvctl resolve KEY --sum-integers"
         .into();

@@ -83,8 +83,8 @@ pub(super) fn require_recoverable_n(
     backup: &KeyspaceSettings,
     created: &Keyspace,
 ) -> Result<(), Failure> {
-    let is_raised_later = created.n_origin() == NOrigin::Automatic && backup.n <= DEFAULT_N;
-    let Some(reduction) = describe_reduction(backup, created).filter(|_| !is_raised_later) else {
+    let reduction = describe_reduction(backup, created);
+    let Some(reduction) = reduction.filter(|_| !is_raised_later(backup, created)) else {
         return Ok(());
     };
     let message = format!("the cluster has too few nodes for keyspace {}", created.name);
@@ -93,6 +93,10 @@ pub(super) fn require_recoverable_n(
         .why(reduction)
         .state("nothing was changed")
         .advice(format!("add nodes first, or accept fewer replicas\n{rerun}")))
+}
+
+fn is_raised_later(backup: &KeyspaceSettings, created: &Keyspace) -> bool {
+    created.n_origin() == NOrigin::Automatic && backup.n <= DEFAULT_N
 }
 
 fn describe_kind(keyspace: &Keyspace) -> &'static str {
@@ -155,11 +159,18 @@ pub(super) fn list_warnings(
 /// Returns a warning if `created` has fewer replicas than `backup`, because the cluster is smaller.
 pub(super) fn describe_reduction(backup: &KeyspaceSettings, created: &Keyspace) -> Option<String> {
     let (KeyspaceSettings { n, r, w, .. }, name) = (backup, &created.name);
+    let remedy = if is_raised_later(backup, created) {
+        format!("N is raised automatically when the cluster has {DEFAULT_N} nodes")
+    } else {
+        format!(
+            "To match the backup, add the missing nodes and run: \
+             kvctl quorum set --keyspace {name} --n {n} --r {r} --w {w}"
+        )
+    };
     (created.n < *n).then(|| {
         add_current_flags(&format!(
             "keyspace {name} gets N{} R{} W{} instead of the backup's N{n} R{r} W{w}, because the \
-             cluster has too few nodes. To match the backup, add the missing nodes and run: \
-             kvctl quorum set --keyspace {name} --n {n} --r {r} --w {w}",
+             cluster has too few nodes. {remedy}",
             created.n, created.r, created.w
         ))
     })

@@ -42,7 +42,7 @@ pub(super) async fn restore(
             let message = format!("failed to restore the limits of keyspace {name}");
             Failure::new(Exit::Partial, "INCOMPLETE", message)
                 .why(failure.summary())
-                .advice(format!("kvctl keyspaces set {name} {flags}"))
+                .advice(format!("kvctl keyspaces set {name} ") + &flags)
                 .report(settings.error_format())
         }
     }

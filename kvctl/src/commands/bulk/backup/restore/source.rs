@@ -116,7 +116,17 @@ fn select_newest(
     }
 
     let own = BackupQuery { cluster_id: Some(own_id.to_owned()), ..query.clone() };
-    let stored = catalog.find_in(history, &own)?;
+    let stored = catalog.find_in(history, &own).map_err(|failure| {
+        let others = history.clusters.iter().filter(|(id, _)| id != own_id);
+        let others = Vec::from_iter(others.map(|(id, name)| format!("{id:.8} ({name})")));
+        if others.is_empty() || !matches!(failure.code(), "KEYSPACE_UNKNOWN" | "BACKUP_UNKNOWN") {
+            return failure;
+        }
+        failure.why(format!(
+            "only this cluster's backups were searched; --cluster-id selects another cluster: {}",
+            others.join(", ")
+        ))
+    })?;
     let alternatives = catalog.find_alternatives(history, query, own_id)?;
     if alternatives.is_empty() {
         return Ok(stored);
@@ -214,7 +224,9 @@ pub(super) fn foreign_backup_error(stored: &StoredBackup, keyspace: &str) -> Fai
         "BACKUP_AMBIGUOUS",
         format!("backup {id} belongs to another cluster"),
     )
-    .why(format!("the data of {cluster} would replace or join other data in keyspace {keyspace}"))
+    .why(format!(
+        "the data of {cluster} would overwrite or be mixed with the data in keyspace {keyspace}"
+    ))
     .state("nothing was changed")
     .advice(format!("if that is intended, name the source cluster\n{rerun}"))
 }

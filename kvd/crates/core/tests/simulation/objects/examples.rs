@@ -72,13 +72,18 @@ fn plain_value_converted_to_a_counter_keeps_its_expiry_and_is_counted_once() {
 }
 
 #[test]
-fn numeric_siblings_conflict_until_an_increment_sums_them() {
+fn numeric_siblings_conflict_until_a_client_replaces_them() {
     let [mut a, mut b] = make_two_nodes();
     let legacy = |by| WriteIntent { uses_metadata: false, ..make_increment(by, None) };
     a.apply(&legacy(10), 1);
     b.apply(&legacy(20), 1);
     sync_nodes(&mut a, &mut b);
     assert_eq!((collect_visible_values(&a.copy, 2).len(), a.copy.metadata().is_empty()), (2, true));
+    let rejection = a.try_apply(&make_increment(1, None), 2).unwrap_err();
+    assert_eq!(rejection, WriteRejection::ConflictingIntegers(2));
+
+    a.apply(&make_put(&read_context(&a, 2), "30", None), 2);
+    sync_nodes(&mut a, &mut b);
     let before = read_context(&b, 2);
     a.apply(&make_increment(1, None), 3);
     assert_single_value(&a.copy, 3, "31", None);
