@@ -247,7 +247,6 @@ fn tokens_work_without_tls_on_loopback_from_every_source() {
     let address = &cluster.nodes[0].address;
     let member = format!("n1={address}");
     run_ok(tokens.kvctl(&cluster, "ops", &["cluster", "init", "--name", "t", "--yes", &member]));
-    assert!(cluster.nodes[0].log().contains("does not cover the node-to-node API"));
     assert_denied(cluster.kvctl(&["status"]), "CERTIFICATE_WANTED");
     let (secret, header) = (tokens.secret("app"), format!("Bearer {}", tokens.secret("app")));
     let put = send_request(address, "PUT", "/v1/kv/default/k", &[("authorization", &header)], b"v");

@@ -274,11 +274,11 @@ fn select_siblings<'a>(
             let mut advice = format!(
                 "kvctl get {key_arg} --sibling 0\nkvctl get {key_arg} -o json\nkvctl put {key_arg} VALUE --resolve"
             );
-            if siblings.iter().all(crate::counter::may_be_counter_part) {
-                advice.insert_str(
-                    0,
-                    &format!("if this is a counter: kvctl resolve {key_arg} --sum-integers\n"),
-                );
+            if siblings.iter().any(|it| !it.is_from_put && !it.is_counter)
+                && siblings.iter().all(|it| crate::counter::parse_integer(&it.value).is_some())
+            {
+                let convert = format!("kvctl resolve {key_arg} --sum-integers");
+                advice.insert_str(0, &format!("if this is a counter from kvd 0.1.0: {convert}\n"));
             }
             Err(siblings_error(key, siblings, &advice).state("nothing was written to stdout"))
         }

@@ -87,7 +87,10 @@ pub(crate) async fn fit_default_n(
         return Ok(keyspace);
     }
     Ok(match count_nodes(&connection.fetch_overview().await?) as u32 {
-        n @ 1..DEFAULT_N => Keyspace { n, n_origin: NOrigin::Automatic.into(), ..keyspace },
+        n @ 1..DEFAULT_N => {
+            let (r, w, n_origin) = (n / 2 + 1, n / 2 + 1, NOrigin::Automatic.into());
+            Keyspace { n, r, w, n_origin, ..keyspace }
+        }
         _ => keyspace,
     })
 }

@@ -107,7 +107,7 @@ pub(super) async fn handle_get(
         several => {
             let summary = format!("{} has {} values", format_key(&key), several.len());
             let is_integer = |text: &str| text.trim().parse::<i64>().is_ok();
-            let may_be_counter = several.iter().any(|it| !it.is_from_put)
+            let may_be_counter = several.iter().any(|it| !it.is_from_put && !it.is_counter)
                 && several.iter().all(|it| str::from_utf8(&it.value).is_ok_and(is_integer));
             let advice = match may_be_counter {
                 false => {

@@ -122,7 +122,8 @@ fn first_requests_after_a_suspend_use_the_new_time() {
     create_database(&cluster, 1, "--mode linearizable", "");
     let mut clients = Vec::from_iter(cluster.nodes.iter().map(|it| RedisClient::select(it, 0)));
     let mut locks = RedisClient::select(&cluster.nodes[0], 1);
-    locks.check("SET lock owner EX 600", "OK");
+    locks.check("SET lock owner EX 86400", "OK");
+    locks.check("SET token secret EX 600", "OK");
     // Each node is the first to receive a request once. It forwards the keys that it does not store.
     for (hours, client) in (1..).zip(&mut clients) {
         client.check("SET old v EX 600", "OK");
@@ -135,7 +136,8 @@ fn first_requests_after_a_suspend_use_the_new_time() {
         }
         client.check("GET old", "(nil)");
     }
-    // Only the monotonic clock counts toward a lease.
+    // The suspends end only the lease that they have made overdue.
+    locks.check("GET token", "(nil)");
     locks.check("SET lock thief NX", "(nil)");
     locks.check("GET lock", "owner");
 }

@@ -38,13 +38,13 @@ fn replica_placement_follows_zone_changes() {
         assert!(!copy.clock.is_empty(), "n3 is missing {}", format_test_key(i));
     }
 
-    // Whether zone c's last node is removed or moved, the plan warns that replicas will span fewer
-    // zones than configured.
-    for one_zone_less in [make_remove_change("n3", false), make_zone_change("n3", "b")] {
-        let planned = request_plan(&cluster, &client, vec![one_zone_less]);
-        assert!(planned.warnings.iter().any(|it| it.contains("zones")), "{:?}", planned.warnings);
+    // Removing or moving zone c's last node makes the replicas span fewer zones than configured.
+    let [removal, rezoning] = [make_remove_change("n3", false), make_zone_change("n3", "b")]
+        .map(|change| request_plan(&cluster, &client, vec![change]));
+    for planned in [&removal, &rezoning] {
+        assert_eq!(planned.forces, ["zone-spread"]);
     }
-    apply_changes(&cluster, &client, vec![make_zone_change("n3", "b")]);
+    try_apply_plan(&cluster, &client, &rezoning, &["zone-spread"]).unwrap();
     let two = wait_until_settled(&cluster, "no zone c", |layout| {
         layout.members.iter().all(|it| it.zone != "c")
     });
