@@ -9,6 +9,9 @@ use proto::v1::{Compression, Conflicts, Keyspace, KeyspaceUsage, KeyspaceView, M
 use schemars::JsonSchema;
 use serde::Serialize;
 
+/// The replication factor for a keyspace that does not specify one.
+pub(crate) const DEFAULT_N: u32 = 3;
+
 /// Builds a keyspace definition from command-line flags. The read and write quorums default to a
 /// majority of the replicas.
 pub(crate) fn keyspace_from_options(

@@ -22,7 +22,7 @@ use crate::config::{DEFAULT_TIMEOUT, Settings};
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::exit::Exit;
-use crate::keyspace::keyspace_from_options;
+use crate::keyspace::{DEFAULT_N, keyspace_from_options};
 use crate::region::Locality;
 use bulk::{backup, bench, dump, load};
 use clap::ValueEnum;
@@ -284,7 +284,7 @@ fn dispatch_keyspaces_command<'a>(
         KeyspacesCommand::Create { name, policy, value_bytes_max, tunables, if_not_exists } => {
             let keyspace = tunables.apply_to(Keyspace {
                 value_bytes_max: value_bytes_max.unwrap_or(0),
-                ..keyspace_from_options(&name, &policy, keyspaces::DEFAULT_N)
+                ..keyspace_from_options(&name, &policy, DEFAULT_N)
             });
             async move {
                 let keyspace = keyspaces::fit_default_n(connection, &policy, keyspace).await?;

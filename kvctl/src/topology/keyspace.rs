@@ -6,7 +6,7 @@ use crate::args::units::{parse_rate_limit, parse_size_limit};
 use crate::args::{KeyspaceOptions, RegionOptions};
 use crate::error::Failure;
 use crate::keyspace::{
-    compression_name, conflicts_name, keyspace_from_options, max_value_bytes, mode_name,
+    DEFAULT_N, compression_name, conflicts_name, keyspace_from_options, max_value_bytes, mode_name,
 };
 use crate::region::scope_from_wire;
 use clap::ValueEnum;
@@ -16,9 +16,6 @@ use proto::v1::change::Change as ChangeKind;
 use proto::v1::{ConfigureKeyspace, Keyspace, NOrigin, SetKeyspace};
 use serde::Deserialize;
 use std::num::NonZeroU32;
-
-/// The replication factor for a keyspace that does not specify one.
-const DEFAULT_N: u32 = 3;
 
 /// A keyspace entry in the topology file. If a setting is omitted, an existing keyspace keeps its
 /// current value and a new keyspace gets the default.

@@ -2,10 +2,11 @@
 
 use crate::args::format::Format;
 use crate::args::{DumpArgs, DumpCheck};
-use crate::commands::bulk::gaps::describe_gaps;
-use crate::commands::bulk::{sources, tree};
+use crate::commands::bulk::tree;
 use crate::commands::cluster::ring::fetch_layout;
+use crate::commands::data::gaps::describe_gaps;
 use crate::commands::data::scan::{FullScan, ScanFilter, incomplete_error};
+use crate::commands::data::sources;
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;

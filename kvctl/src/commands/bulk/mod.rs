@@ -3,8 +3,6 @@
 pub(super) mod backup;
 pub(super) mod bench;
 pub(super) mod dump;
-pub(super) mod gaps;
 pub(super) mod load;
-pub(super) mod sources;
 mod spool;
 mod tree;

@@ -3,6 +3,7 @@
 pub(super) mod delete;
 pub(super) mod edit;
 pub(super) mod exists;
+pub(super) mod gaps;
 pub(super) mod get;
 pub(super) mod incr;
 mod keyspace;
@@ -13,6 +14,7 @@ pub(super) mod resolve;
 pub(super) mod scan;
 pub(super) mod sets;
 pub(super) mod siblings;
+pub(super) mod sources;
 pub(super) mod touch;
 pub(super) mod watch;
 pub(super) mod write;

@@ -1,9 +1,9 @@
 //! Checks for `--if-not-exists` that an existing node or keyspace has the requested settings. An
 //! omitted option stands for its default.
 
-use super::keyspaces::DEFAULT_N;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::keyspace::DEFAULT_N;
 use crate::topology::{Entries, list_keyspace_settings, list_node_settings};
 use proto::region::quorum_n;
 use proto::v1::{Keyspace, Member, Mode, NOrigin, NewMember, Scope};

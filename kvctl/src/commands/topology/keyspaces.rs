@@ -12,8 +12,8 @@ use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
 use crate::exit::Exit;
 use crate::keyspace::{
-    KeyspaceJson, compression_from_arg, compression_name, conflicts_name, max_value_bytes,
-    mode_name,
+    DEFAULT_N, KeyspaceJson, compression_from_arg, compression_name, conflicts_name,
+    max_value_bytes, mode_name,
 };
 use crate::output::table::{Cell, Table, Tone};
 use crate::output::{CommandResult, Envelope, print_note};
@@ -26,9 +26,6 @@ use proto::v1::{
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// The default replication factor.
-pub(crate) const DEFAULT_N: u32 = 3;
 
 pub(crate) async fn list(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = connection.fetch_overview().await?;

@@ -12,10 +12,10 @@ use super::manifest::{
 use super::records::{self, DataFileWriter};
 use super::storage::{ARCHIVED, Draft, format_backup_id, run_blocking};
 use super::throttle::Throttle;
-use crate::commands::bulk::gaps::describe_gaps;
-use crate::commands::bulk::sources::{self, Generations, Source};
 use crate::commands::cluster::ring::fetch_layout;
+use crate::commands::data::gaps::describe_gaps;
 use crate::commands::data::scan::{FullScan, ScanFilter};
+use crate::commands::data::sources::{self, Generations, Source};
 use crate::config::Settings;
 use crate::connection::{Connection, RetryPolicy, Route, server_timeout_ms};
 use crate::error::Failure;

@@ -2,9 +2,9 @@
 //! manifest is written after all data files.
 
 use crate::args::tunables::Tunables;
-use crate::commands::topology::keyspaces::DEFAULT_N;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::keyspace::DEFAULT_N;
 use crate::region::{
     RegionReplicas, regions_from_wire, regions_to_wire, scope_from_wire, scope_to_wire,
 };

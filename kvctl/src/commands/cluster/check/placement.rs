@@ -1,7 +1,7 @@
 //! Reviews how the quorum settings, the zones and the disks would cope with a failure.
 
 use super::Finding;
-use crate::commands::topology::keyspaces::DEFAULT_N;
+use crate::keyspace::DEFAULT_N;
 use proto::v1::{ClusterView, Keyspace, LayoutView, Member, Mode, NOrigin, NodeView, Scope};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,31 +50,32 @@ pub(super) fn review_low_n(layout: &LayoutView) -> Option<Finding> {
         let size = layout.members.iter().filter(|member| member.region == region).count();
         if size >= DEFAULT_N as usize { n.max(DEFAULT_N) } else { n }
     };
-    let format_flag = |keyspace: &Keyspace, adjust: &dyn Fn(&str, u32) -> u32| {
-        let counts = keyspace.regions.iter();
+    let format_command = |keyspace: &Keyspace, adjust: &dyn Fn(&str, u32) -> u32| {
+        let (name, counts) = (&keyspace.name, keyspace.regions.iter());
         let counts =
             counts.map(|count| format!("{}={}", count.region, adjust(&count.region, count.n)));
-        match Vec::from_iter(counts).join(",") {
-            counts if counts.is_empty() => format!("--n {}", adjust("", keyspace.n)),
-            counts => format!("--regions {counts}"),
-        }
+        let (flag, value) = match Vec::from_iter(counts).join(",") {
+            counts if counts.is_empty() => ("--n", adjust("", keyspace.n).to_string()),
+            counts => ("--regions", counts),
+        };
+        ["kvctl", "quorum set -k", name, flag, &value].join(" ")
     };
     let unconfirmed = Vec::from_iter(layout.keyspaces.iter().filter_map(|keyspace| {
-        let (current, raised) = (format_flag(keyspace, &|_, n| n), format_flag(keyspace, &raise));
+        let current = format_command(keyspace, &|_, n| n);
+        let raised = format_command(keyspace, &raise);
         (keyspace.n_origin() != NOrigin::Unspecified && current != raised).then_some((
             &keyspace.name,
             current,
             raised,
         ))
     }));
-    let (name, current, raised) = unconfirmed.first()?;
-    let command = format!("kvctl quorum set -k {name}");
+    let (_, current, raised) = unconfirmed.first()?;
     Finding::from_problems(
         unconfirmed.iter().map(|(name, ..)| {
             format!("{name} has fewer than {DEFAULT_N} replicas although there are enough nodes")
         }),
         &format!(
-            "to keep N, which requires protocol level 13, run `{command} {current}`; to raise it: {command} {raised}"
+            "to keep N, which requires protocol level 13, run `{current}`; to raise it: {raised}"
         ),
     )
 }

@@ -3,9 +3,9 @@
 use super::bulk::{DeleteTotals, delete_listed_keys, format_examples};
 use super::list::DeleteList;
 use crate::args::DeleteArgs;
-use crate::commands::bulk::gaps::describe_gaps;
-use crate::commands::bulk::sources::wait_for_gaps;
+use crate::commands::data::gaps::describe_gaps;
 use crate::commands::data::scan::{FullScan, ScanFilter, incomplete_error};
+use crate::commands::data::sources::wait_for_gaps;
 use crate::config::Settings;
 use crate::confirm::{ConfirmationPrompt, confirm, require_confirmable};
 use crate::connection::Connection;

@@ -94,11 +94,10 @@ fn describe_low_n(layout: &Layout, keyspace: &Keyspace, region: &RegionId) -> St
     let [confirm, raise] = [keyspace, &raised].map(|keyspace| {
         let counts = regions_to_wire(&keyspace.table(), layout);
         let counts = Vec::from_iter(counts.iter().map(|it| format!("{}={}", it.region, it.n)));
-        let command = format!("kvctl quorum set -k {name}");
         if counts.len() > 1 {
-            format!("{command} --regions {}", counts.join(","))
+            ["kvctl", "quorum set -k", name, "--regions", &counts.join(",")].join(" ")
         } else {
-            format!("{command} --n {}", keyspace.n)
+            format!("kvctl quorum set -k {name} --n {}", keyspace.n)
         }
     });
 

@@ -5,11 +5,11 @@ use super::check_regions;
 use crate::advice::{add_current_flags, format_rerun_command};
 use crate::args::tunables::Tunables;
 use crate::commands::bulk::backup::manifest::KeyspaceSettings;
-use crate::commands::topology::keyspaces::DEFAULT_N;
 use crate::config::DEFAULT_KEYSPACE;
 use crate::connection::views::count_nodes;
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::keyspace::DEFAULT_N;
 use crate::keyspace::{compression_name, conflicts_name, max_value_bytes, mode_name};
 use proto::region::{format_counts, scope_name};
 use proto::shell::quoted;
@@ -243,7 +243,7 @@ fn list_settings(existing: &Keyspace, wanted: &Keyspace) -> Vec<Setting> {
     settings
 }
 
-fn format_command(subcommand: &str, keyspace: &str, flags: &str) -> String {
+pub(super) fn format_command(subcommand: &str, keyspace: &str, flags: &str) -> String {
     ["kvctl", subcommand, keyspace, flags].join(" ")
 }
 

@@ -1,6 +1,7 @@
 //! Restores the limits of a keyspace that the restore created. They are set after the values have been
 //! loaded, because a full keyspace could not be restored under its own size limit.
 
+use super::differences::format_command;
 use crate::args::tunables::Tunables;
 use crate::commands::bulk::backup::manifest::KeyspaceSettings;
 use crate::commands::topology::propose::{apply_unattended, create_plan, retry_while_unsettled};
@@ -42,7 +43,7 @@ pub(super) async fn restore(
             let message = format!("failed to restore the limits of keyspace {name}");
             Failure::new(Exit::Partial, "INCOMPLETE", message)
                 .why(failure.summary())
-                .advice(format!("kvctl keyspaces set {name} ") + &flags)
+                .advice(format_command("keyspaces set", name, &flags))
                 .report(settings.error_format())
         }
     }

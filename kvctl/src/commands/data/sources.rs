@@ -1,6 +1,6 @@
 //! Decides which regions a backup or dump reads, and detects problems that no scan page reveals.
 
-use crate::commands::bulk::gaps::{Backlog, survey};
+use crate::commands::data::gaps::{Backlog, survey};
 use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::Failure;
@@ -13,7 +13,7 @@ use proto::v1::{
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A keyspace to export.
-pub(super) struct Source {
+pub(crate) struct Source {
     pub keyspace: Keyspace,
     pub partitions: u32,
     pub locality: Locality,
@@ -44,7 +44,7 @@ impl Source {
 }
 
 /// Plans the export of `keyspaces`, and waits up to the timeout for their gaps to close.
-pub(super) async fn plan(
+pub(crate) async fn plan(
     settings: &Settings,
     connection: &Connection,
     view: &ClusterView,
@@ -97,14 +97,14 @@ pub(crate) async fn wait_for_gaps(
 
 /// Detects truncations. A backup scans each partition separately, so no cursor spans a keyspace.
 #[derive(Default)]
-pub(super) struct Generations {
+pub(crate) struct Generations {
     layout: Option<LayoutRef>,
     by_keyspace: BTreeMap<String, u32>,
 }
 
 impl Generations {
     /// Returns the current generation of a keyspace, if it exists and the server reports it.
-    pub(super) async fn fetch(
+    pub(crate) async fn fetch(
         &mut self,
         connection: &Connection,
         keyspace: &str,
