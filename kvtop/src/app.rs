@@ -15,7 +15,7 @@ pub use choices::{Choice, NextStep};
 pub use dialog::{Confirmation, Dialog, DialogStep};
 pub use drill_down::DrillDown;
 pub use paging::Paging;
-pub use shell::{CommandOutput, ScrollPosition, Shell};
+pub use shell::{CommandOutput, MonitoredCluster, ScrollPosition, Shell};
 
 use crate::change::AdminRequest;
 use crate::event::{ClickTarget, Event, ReplayEnd};

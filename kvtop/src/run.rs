@@ -1,6 +1,7 @@
 //! Runs kvctl as a child process, one command at a time. The child has no terminal, so it never
 //! prompts for input. Its output is delivered to the UI as events.
 
+use crate::app::MonitoredCluster;
 use crate::args::ConnectOptions;
 use crate::event::Event;
 use proto::bearer::TokenSource;
@@ -30,15 +31,6 @@ const ENDPOINTS_MAX: usize = 8;
 
 /// Timeout for tab completion.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The cluster that the dashboard shows, to which kvctl is restricted.
-#[derive(Debug)]
-pub struct MonitoredCluster {
-    /// The cluster ID in hexadecimal, or an empty string if it is not known yet.
-    pub id: String,
-    /// The discovered node addresses.
-    pub addresses: Vec<String>,
-}
 
 /// A runner that executes kvctl commands and reports their output as events.
 #[derive(Debug)]

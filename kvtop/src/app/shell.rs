@@ -2,7 +2,6 @@
 
 use super::{App, Effect, Permissions};
 use crate::keymap::{Action, Edit};
-use crate::run::MonitoredCluster;
 use proto::format::hex;
 use proto::shell::{self, quoted};
 use std::collections::VecDeque;
@@ -13,6 +12,15 @@ const HISTORY_MAX: usize = 100;
 /// Maximum number of output lines kept. Older lines are dropped, because some commands stream
 /// output indefinitely.
 const LINES_MAX: usize = 5_000;
+
+/// The cluster that the dashboard shows, to which kvctl is restricted.
+#[derive(Debug)]
+pub struct MonitoredCluster {
+    /// The cluster ID in hexadecimal, or an empty string if it is not known yet.
+    pub id: String,
+    /// The discovered node addresses.
+    pub addresses: Vec<String>,
+}
 
 /// Number of columns per horizontal scroll step.
 const HORIZONTAL_STEP: usize = 16;
