@@ -1,6 +1,5 @@
 //! A connection to one node, and the detection of a node that has stopped responding.
 
-use super::pool::IDLE_AFTER;
 use crate::retry::{Fault, classify};
 use proto::bearer::BearerToken;
 use proto::client::{Client, Unreachable};
@@ -13,6 +12,10 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
+
+/// The time after which an unused connection may be evicted. It is also verified before its next
+/// use, because it may have broken unnoticed.
+pub(super) const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// Maximum number of unary calls in flight per connection, which is a node's limit on streams.
 const CALLS_MAX: usize = 128;

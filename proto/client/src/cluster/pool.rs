@@ -3,7 +3,7 @@
 //! Connections are opened in the background. A request waits only briefly for a new connection. It
 //! does not wait for a node that has failed before, so an unreachable address causes no delay.
 
-use super::link::Link;
+use super::link::{IDLE_AFTER, Link};
 use crate::ring::Node;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -18,10 +18,6 @@ use tokio::time::{Instant, timeout_at};
 
 /// How long after the start of a connection attempt requests still wait for it.
 const CONNECT_WAIT: Duration = Duration::from_millis(250);
-
-/// The time after which an unused connection may be evicted. It is also verified before its next
-/// use, because it may have broken unnoticed.
-pub(super) const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// The time after which an unused connection to a sick node is verified, which also updates its health.
 const SICK_IDLE_AFTER: Duration = Duration::from_secs(2);
