@@ -1,5 +1,8 @@
 //! The kvd gRPC API, its client, and code shared by the command-line tools.
 //!
+//! **This crate is internal to kvd**, and can change in any release. The stable Rust API is the
+//! `kvd-client` crate, including the types that it re-exports from here.
+//!
 //! - [`v1`] is generated from `kv.proto`, `admin.proto` and `replica.proto`.
 //! - [`token`] places a key on the ring.
 //! - [`bearer`] parses and loads bearer tokens.

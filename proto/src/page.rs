@@ -1,7 +1,6 @@
 //! Attaches a [`NodePage`] to a `GetCluster` or `WatchCluster` call.
 //!
-//! The page is sent as call metadata. A field would remove `Copy` from the request messages, and so
-//! break the programs that use them.
+//! The page is sent as call metadata, which is where released nodes and clients expect it.
 
 use crate::rpc::{Request, Rpc};
 use crate::v1::{ClusterView, GetClusterRequest, NodePage};

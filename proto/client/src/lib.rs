@@ -6,6 +6,10 @@
 //!
 //! All methods must be called within a tokio runtime.
 //!
+//! The items at the root of this crate, including the re-exported ones, are the stable Rust API of
+//! kvd. The rest of the `proto` crate is internal, and can change in any release. So can the
+//! [`cluster`] and [`bulk`] modules, which expose its types for `kvctl`.
+//!
 //! ```no_run
 //! # async fn example() -> Result<(), kvd_client::Error> {
 //! let client = kvd_client::Client::connect(["127.0.0.1:7400"]).await?;

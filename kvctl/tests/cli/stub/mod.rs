@@ -521,6 +521,27 @@ impl Admin for StubService {
         Ok(Response::new(EventsReply { nodes }))
     }
 
+    async fn list_lost_keys(
+        &self,
+        _: Request<ListLostKeysRequest>,
+    ) -> Result<Response<ListLostKeysReply>, Status> {
+        Err(Status::unimplemented("not needed here"))
+    }
+
+    async fn reserve_restart(
+        &self,
+        _: Request<ReserveRestartRequest>,
+    ) -> Result<Response<ReserveRestartReply>, Status> {
+        Err(Status::unimplemented("not needed here"))
+    }
+
+    async fn record_backup(
+        &self,
+        _: Request<RecordBackupRequest>,
+    ) -> Result<Response<RecordBackupReply>, Status> {
+        Err(Status::unimplemented("not needed here"))
+    }
+
     async fn compact(&self, _: Request<CompactRequest>) -> Result<Response<CompactReply>, Status> {
         Err(Status::unimplemented("not needed here"))
     }
