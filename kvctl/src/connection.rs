@@ -23,10 +23,10 @@ use parking_lot::Mutex;
 use proto::client::Client;
 use proto::dial::Dial;
 use proto::format::hex;
-use proto::legacy::TlsProblem;
 use proto::natural;
 use proto::rpc::Rpc;
 use proto::shell;
+use proto::tls::TlsProblem;
 use proto::v1::{
     AddReply, AddRequest, ClusterView, ErrorCode, ErrorDetail, GetLayoutRequest, Mode, NodeView,
 };
@@ -536,12 +536,12 @@ pub(crate) fn connect_error(failure: &ConnectFailure) -> Failure {
             "none of the reachable nodes belongs to a cluster yet",
         )
         .advice(shell::advise_blank_node()),
-        None if failure.nodes.is_tls => Failure::new(
+        None if let Some(problem) = failure.nodes.tls => Failure::new(
             Exit::NotPermitted,
             "TLS",
             "could not establish a TLS connection to any node",
         )
-        .advice(suggest_tls_fix(&reason)),
+        .advice(suggest_tls_fix(problem)),
         None => {
             let is_default =
                 failure.nodes.tried.iter().any(|(endpoint, _)| endpoint == DEFAULT_ENDPOINT);
@@ -597,51 +597,28 @@ fn connect_timeout(settings: &Settings) -> Duration {
 
 /// Suggests a fix for a failed TLS handshake, depending on whether kvctl rejected the server's
 /// certificate or the server rejected kvctl's.
-fn suggest_tls_fix(reason: &str) -> &'static str {
-    match TlsProblem::from_message(reason) {
-        Some(TlsProblem::NodeUsesPlaintext) => {
+fn suggest_tls_fix(problem: TlsProblem) -> &'static str {
+    match problem {
+        TlsProblem::NodeUsesPlaintext => {
             "remove --tls-ca (or KVCTL_TLS_CA, or tls.ca in the profile), or start the nodes with \
              --tls-cert"
         }
-        Some(TlsProblem::NodeRequiresTls) => "kvctl --tls-ca FILE status",
-        Some(TlsProblem::ClientCertificate) => {
+        TlsProblem::TlsRequired => "kvctl --tls-ca FILE status",
+        TlsProblem::ClientCertificate => {
             "use a client certificate that is currently valid and signed by a CA that the nodes trust\n\
              kvctl --tls-cert FILE --tls-key FILE status"
         }
-        Some(TlsProblem::UntrustedIssuer) => {
+        TlsProblem::UntrustedIssuer => {
             "specify the CA that signed the node certificates\nkvctl --tls-ca FILE status"
         }
-        Some(TlsProblem::Validity) => {
+        TlsProblem::Validity => {
             "install new certificates on the nodes and send SIGHUP to reload them, or correct this \
              machine's clock"
         }
-        Some(TlsProblem::WrongName) => {
+        TlsProblem::WrongName => {
             "issue node certificates for this host name, or connect using a name in the current certificates\n\
              kvctl --endpoint HOST:PORT status"
         }
-        _ => "kvctl --tls-ca FILE --tls-cert FILE --tls-key FILE status",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn tls_advice_matches_the_reason() {
-        for reason in ["requires TLS: specify the CA", "speaks TLS: connect over https"] {
-            assert_eq!(suggest_tls_fix(reason), "kvctl --tls-ca FILE status", "{reason}");
-        }
-        for (reason, advice) in [
-            ("does not use TLS", "remove --tls-ca"),
-            ("requires a client certificate", "use a client certificate"),
-            ("rejected our certificate: it has expired or is not valid yet", "use a client"),
-            ("presented a certificate that is not signed by a trusted CA", "specify the CA"),
-            ("presented a certificate that expired", "install new certificates"),
-            ("presented a certificate that is not valid yet", "install new certificates"),
-            ("presented a certificate for a different name", "issue node certificates"),
-        ] {
-            assert!(suggest_tls_fix(reason).starts_with(advice), "{reason}");
-        }
+        TlsProblem::Other => "kvctl --tls-ca FILE --tls-cert FILE --tls-key FILE status",
     }
 }

@@ -156,10 +156,6 @@ impl Failure {
         words.outcome = outcome;
         (words.acks, words.needed) = (detail.acks, detail.needed);
         words.replicas = detail.replicas;
-        // Earlier releases do not mention replacing a node that lost its data directory.
-        if words.code == "BLANK" && proto::legacy::omits_node_replacement(&words.advice) {
-            words.advice = proto::shell::advise_blank_node();
-        }
         if let Some(force_flag) = words.advice.split(' ').find(|word| word.starts_with("--force="))
         {
             words.advice =

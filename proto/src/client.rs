@@ -4,6 +4,7 @@ use crate::MESSAGE_BYTES_MAX;
 use crate::bearer::{BearerToken, check_transport};
 use crate::dial::{Dial, DialError};
 use crate::rpc::{self, Rpc};
+use crate::tls::TlsProblem;
 use crate::v1::admin_client::AdminClient;
 use crate::v1::kv_client::KvClient;
 use crate::window::{ClockSample, NOT_AFTER_HEADER};
@@ -42,8 +43,8 @@ pub struct Client {
 pub struct Unreachable {
     /// Each endpoint and the reason why connecting to it failed.
     pub tried: Vec<(String, String)>,
-    /// Whether every endpoint failed with a TLS error.
-    pub is_tls: bool,
+    /// The cause if every endpoint failed with a TLS error.
+    pub tls: Option<TlsProblem>,
 }
 
 impl Client {
@@ -104,7 +105,7 @@ impl Client {
             async move {
                 if token.is_some() {
                     check_transport(&endpoint, dial.tls.is_some())
-                        .map_err(|why| DialError { why: why.into(), is_tls: true })?;
+                        .map_err(|why| DialError::new_tls(TlsProblem::TlsRequired, why))?;
                 }
                 let disconnects = Arc::<AtomicU64>::default();
                 let channel = dial
@@ -125,9 +126,10 @@ impl Client {
             Ok(client) => return Ok(client),
             Err(failed) => failed,
         };
-        let is_tls = !failed.is_empty() && failed.iter().all(|refused| refused.is_tls);
+        // `None` is the minimum if any error is not a TLS error.
+        let tls = failed.iter().map(|refused| refused.tls).min().flatten();
         let tried = endpoints.iter().cloned().zip(failed.into_iter().map(|refused| refused.why));
-        Err(Unreachable { tried: tried.collect(), is_tls })
+        Err(Unreachable { tried: tried.collect(), tls })
     }
 
     /// Returns the endpoint that this client is connected to.

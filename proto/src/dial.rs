@@ -6,7 +6,7 @@
 //! protocol.
 
 use crate::error::root_cause;
-use crate::tls::{ClientTls, is_of_tls, words};
+use crate::tls::{ClientTls, TlsProblem, words};
 use bytes::Bytes;
 use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
@@ -74,19 +74,23 @@ pub struct Dial {
 pub struct DialError {
     /// The error message.
     pub why: String,
-    /// Whether this is a TLS error, which a retry cannot fix.
-    pub is_tls: bool,
+    /// The cause if this is a TLS error, which a retry cannot fix.
+    pub tls: Option<TlsProblem>,
 }
 
 impl DialError {
-    fn new_tls(why: impl Into<String>) -> Self {
-        Self { why: why.into(), is_tls: true }
+    pub(crate) fn new_tls(problem: TlsProblem, why: impl Into<String>) -> Self {
+        Self { why: why.into(), tls: Some(problem) }
+    }
+
+    fn from_handshake(error: &io::Error) -> Self {
+        Self { why: words(error), tls: TlsProblem::from_io_error(error) }
     }
 }
 
 impl From<String> for DialError {
     fn from(why: String) -> Self {
-        Self { why, is_tls: false }
+        Self { why, tls: None }
     }
 }
 
@@ -229,7 +233,7 @@ impl Dial {
         };
         match connector.connect(name, tcp).await {
             Ok(uses_tls) => Ok(Box::new(uses_tls)),
-            Err(error) => Err(DialError { why: words(&error), is_tls: is_of_tls(&error) }.into()),
+            Err(error) => Err(DialError::from_handshake(&error).into()),
         }
     }
 
@@ -283,7 +287,8 @@ fn parse_server_name(address: &str) -> Result<ServerName<'static>, DialError> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
     ServerName::try_from(host.to_owned()).map_err(|_| {
-        DialError::new_tls(format!("cannot be used with TLS: {host:?} is not a valid server name"))
+        let why = format!("cannot be used with TLS: {host:?} is not a valid server name");
+        DialError::new_tls(TlsProblem::Other, why)
     })
 }
 
@@ -307,7 +312,7 @@ async fn exchange_greetings(
     if let Err(error) = exchange.await
         && greeting.is_empty()
     {
-        return Err(DialError { why: words(&error), is_tls: is_of_tls(&error) });
+        return Err(DialError::from_handshake(&error));
     }
     match greeting.get(3) {
         Some(&FRAME_SETTINGS) => {
@@ -327,6 +332,7 @@ async fn exchange_greetings(
         _ if greeting.is_empty() => return Err("closed the connection".to_owned().into()),
         _ if greeting[0] == TLS_ALERT => {
             return Err(DialError::new_tls(
+                TlsProblem::TlsRequired,
                 "requires TLS: specify the CA that signed its certificate",
             ));
         }
@@ -381,7 +387,7 @@ fn goaway_to_error(goaway: &[u8]) -> DialError {
     let why =
         if message.is_empty() { "closed the connection".into() } else { message.into_owned() };
     let is_tls = goaway.get(FRAME_HEADER_BYTES + 7) == Some(&INADEQUATE_SECURITY);
-    DialError { why, is_tls }
+    DialError { why, tls: is_tls.then_some(TlsProblem::TlsRequired) }
 }
 
 /// A bidirectional byte stream.
@@ -503,7 +509,8 @@ mod tests {
         assert!(why(b"").await.contains("closed the connection"));
         let goaway = b"\0\0\x0d\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cwords";
         assert_eq!(why(goaway).await, "words");
-        assert_eq!(why(sending_away("TLS is spoken here").leak()).await, "TLS is spoken here");
+        let rejected = connect_to_server_sending(sending_away("reworded").leak()).await.err();
+        assert_eq!(rejected, Some(DialError::new_tls(TlsProblem::TlsRequired, "reworded")));
     }
 
     #[cfg(target_os = "linux")] // other systems have only one IPv4 loopback address

@@ -11,7 +11,6 @@
 //! - [`context`] encodes causal contexts as text.
 //! - [`dial`] opens a connection to one node, and [`tls`] configures TLS for it.
 //! - [`error`] encodes and decodes the typed error detail that every failed call carries.
-//! - [`legacy`] has the error messages that programs depend on.
 //! - [`profile`] reads the connection profiles of kvctl and kvtop.
 //! - [`mod@file`] writes output files at user-supplied paths.
 //! - [`histogram`] defines the buckets of latency histograms.
@@ -36,7 +35,7 @@ pub mod file;
 pub mod format;
 pub mod health;
 pub mod histogram;
-pub mod legacy;
+mod legacy;
 pub mod natural;
 pub mod op;
 pub mod ownership;
@@ -85,9 +84,9 @@ pub fn disk_used_percent(total_bytes: u64, free_bytes: u64) -> Option<u64> {
 }
 
 /// Returns the disk usage, in percent, that is too high for a node, given its `disk_warn_percent`
-/// field. Releases that do not report the field are assumed to use their default.
+/// field, which is 0 in old recordings.
 pub fn disk_threshold_percent(reported: u32) -> u32 {
-    if reported == 0 { 85 } else { reported }
+    if reported == 0 { legacy::DISK_WARN_PERCENT } else { reported }
 }
 
 impl v1::Sibling {

@@ -1,5 +1,6 @@
 //! Helpers that derive the completion state, progress and stall count of a cluster operation.
 
+use crate::legacy;
 use crate::v1::{Op, OpState, OpSummary};
 
 /// Returns whether the operation is done or cancelled.
@@ -17,17 +18,11 @@ pub fn progress(op: &Op) -> f64 {
     if op.state() == OpState::Done {
         return 1.0;
     }
-    // Older releases do not report progress. Estimate it from copies, or from transitions if no
-    // data moves.
-    let by_copies = || {
-        let moving = op.pairs.iter().flat_map(|pair| &pair.moving);
-        let moving: f64 = moving.map(|it| it.progress_ratio).filter(|it| it.is_finite()).sum();
-        match (op.copies_total, op.transitions_total) {
-            (0, total) => compute_fraction_done(op.transitions_closed as f64, total),
-            (total, _) => compute_fraction_done(op.copies_done as f64 + moving, total),
-        }
+    let estimate = || {
+        let (done, total) = legacy::count_work(op);
+        compute_fraction_done(done, total)
     };
-    normalize_reported_progress(op.progress_ratio).or_else(by_copies).unwrap_or(0.0)
+    normalize_reported_progress(op.progress_ratio).or_else(estimate).unwrap_or(0.0)
 }
 
 /// Returns the progress of an operation from its summary in the cluster view, or `None` if it is

@@ -1,9 +1,9 @@
 //! A node's share of the ring, as kvctl and kvtop display it.
 
+use crate::legacy;
 use crate::v1::{NodeView, Ownership};
 
-/// Returns a node's share of the copies of all keyspaces. An older release reports only the default keyspace.
+/// Returns a node's share of the copies of all keyspaces.
 pub fn of(node: &NodeView) -> Ownership {
-    let NodeView { copies, share_ratio, fair_ratio, ownership, .. } = *node;
-    ownership.unwrap_or(Ownership { copies, share_ratio, fair_ratio, deviation_max: 0.0 })
+    node.ownership.unwrap_or_else(|| legacy::default_keyspace_ownership(node))
 }

@@ -105,7 +105,7 @@ pub fn safety(plan: &Plan) -> String {
     let live = match keyspaces::describe_lost_replicas(&plan.keyspaces) {
         _ if loses => "data would be LOST, see below".to_owned(),
         Some(description) => description,
-        // An older release reports only the minimum over all keyspaces.
+        // A plan file from an earlier release has only the minimum over all keyspaces.
         None if least < now => keyspaces::describe_lower_minimum(now, least),
         None => "no partition loses a live replica".to_owned(),
     };

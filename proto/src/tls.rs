@@ -315,9 +315,57 @@ pub fn words(error: &io::Error) -> String {
     }
 }
 
-/// Returns whether an I/O error was caused by TLS rather than by the underlying connection.
-pub fn is_of_tls(error: &io::Error) -> bool {
-    error.get_ref().is_some_and(|inner| inner.is::<Error>())
+/// The reason why a TLS connection could not be established. If endpoints fail for different
+/// reasons, the one that is declared first is reported.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum TlsProblem {
+    /// The client uses TLS, but the node does not.
+    NodeUsesPlaintext,
+    /// The node or the client's token requires TLS, but the client does not use it.
+    TlsRequired,
+    /// The node did not accept the client's certificate, or the client has none.
+    ClientCertificate,
+    /// The node's certificate is not signed by a trusted CA.
+    UntrustedIssuer,
+    /// The node's certificate has expired or is not valid yet.
+    Validity,
+    /// The node's certificate is for another name.
+    WrongName,
+    /// Any other TLS error.
+    Other,
+}
+
+impl TlsProblem {
+    /// Classifies a connection error. Returns `None` if the underlying connection failed.
+    pub(crate) fn from_io_error(error: &io::Error) -> Option<Self> {
+        use CertificateError as Bad;
+        Some(match error.get_ref()?.downcast_ref::<Error>()? {
+            Error::InvalidMessage(
+                InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion,
+            ) => Self::NodeUsesPlaintext,
+            Error::AlertReceived(
+                AlertDescription::CertificateRequired
+                | AlertDescription::UnknownCA
+                | AlertDescription::CertificateExpired
+                | AlertDescription::UnsupportedCertificate
+                | AlertDescription::BadCertificate
+                | AlertDescription::CertificateRevoked
+                | AlertDescription::CertificateUnknown
+                | AlertDescription::AccessDenied,
+            ) => Self::ClientCertificate,
+            Error::InvalidCertificate(Bad::UnknownIssuer) => Self::UntrustedIssuer,
+            Error::InvalidCertificate(
+                Bad::Expired
+                | Bad::ExpiredContext { .. }
+                | Bad::NotValidYet
+                | Bad::NotValidYetContext { .. },
+            ) => Self::Validity,
+            Error::InvalidCertificate(
+                Bad::NotValidForName | Bad::NotValidForNameContext { .. },
+            ) => Self::WrongName,
+            _ => Self::Other,
+        })
+    }
 }
 
 fn describe_tls_error(error: &Error) -> String {
@@ -450,6 +498,24 @@ mod tests {
             [span(5), span(600), span(86_400), span(864_000)],
             ["5 s", "10 min", "24 h", "10 days"]
         );
+    }
+
+    #[test]
+    fn tls_errors_are_classified() {
+        use TlsProblem::*;
+        for (error, expected) in [
+            (Error::InvalidMessage(InvalidMessage::InvalidContentType), NodeUsesPlaintext),
+            (Error::AlertReceived(AlertDescription::CertificateRequired), ClientCertificate),
+            (Error::AlertReceived(AlertDescription::CertificateExpired), ClientCertificate),
+            (CertificateError::UnknownIssuer.into(), UntrustedIssuer),
+            (CertificateError::Expired.into(), Validity),
+            (CertificateError::NotValidYet.into(), Validity),
+            (CertificateError::NotValidForName.into(), WrongName),
+            (Error::DecryptError, Other),
+        ] {
+            assert_eq!(TlsProblem::from_io_error(&io::Error::other(error)), Some(expected));
+        }
+        assert_eq!(TlsProblem::from_io_error(&io::ErrorKind::ConnectionReset.into()), None);
     }
 
     #[test]

@@ -4,7 +4,6 @@
 //! write's precedence after that time. The time refers to the node's clock, so the client's wall
 //! clock is irrelevant.
 
-use crate::legacy;
 use crate::v1::{ErrorCause, ErrorDetail};
 use parking_lot::Mutex;
 use std::time::Duration;
@@ -20,15 +19,12 @@ pub const TIME_HEADER: &str = "kvd-time";
 /// The response header of an admin call with the cluster's active protocol level.
 pub const LEVEL_HEADER: &str = "kvd-protocol-level";
 
-/// The summary of the error for a write that missed its window. Prefer [`is_expired`].
-pub const EXPIRED: &str = legacy::WRITE_WINDOW_EXPIRED;
-
 /// Covers the node's rounding to milliseconds, so that the next write gets a higher timestamp.
 const ROUNDING_MS: u64 = 2;
 
 /// Returns whether a write failed because it missed its window.
 pub fn is_expired(detail: &ErrorDetail) -> bool {
-    legacy::find_cause(detail) == ErrorCause::WriteWindowExpired
+    detail.cause() == ErrorCause::WriteWindowExpired
 }
 
 /// A reading of a node's wall clock.

@@ -159,7 +159,7 @@ impl Error {
         let kind = match &failure.rejection {
             Some(Rejection::WrongCluster { .. }) => ErrorKind::WrongCluster,
             Some(Rejection::NoClusterId(status)) => Self::from_status(status).kind,
-            None if failure.nodes.is_tls => ErrorKind::PermissionDenied,
+            None if failure.nodes.tls.is_some() => ErrorKind::PermissionDenied,
             Some(Rejection::Blank) | None => ErrorKind::Unavailable,
         };
         Self::new(kind, failure.nodes.to_string())

@@ -10,7 +10,6 @@ use kvd_core::version::object::ForwardingId;
 use kvd_net::errors::{self, Failure};
 use kvd_net::listener::window::WriteWindow;
 use kvd_runtime::clock;
-use proto::legacy::find_cause;
 use proto::v1::{
     CoordinateManyCall, ErrorCause, ErrorCode, Outcome, WriteReply, answer, call, put_outcome,
 };
@@ -219,9 +218,7 @@ fn classify_error(error: &CallError) -> ForwardFailure {
     };
     let CallError::Refused(failure) = error else { return ForwardFailure::NoResponse };
     match failure.code() {
-        Overloaded if find_cause(failure) != ErrorCause::ForwardedWriteExpired => {
-            ForwardFailure::Busy
-        }
+        Overloaded if failure.cause() != ErrorCause::ForwardedWriteExpired => ForwardFailure::Busy,
         LayoutStale | Overloaded => ForwardFailure::Stale,
         DiskFull | Draining | RecordBad | StorageFailed => ForwardFailure::Unavailable,
         ConditionFailed | ContextInvalid | ContextMismatch | KeyInvalid | KeyLost | NotANumber

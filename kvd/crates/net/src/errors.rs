@@ -35,7 +35,7 @@ pub fn with_cause(mut failure: Failure, cause: ErrorCause) -> Failure {
 fn mark_not_applied(mut failure: Failure) -> Failure {
     failure.outcome = Outcome::NotApplied.into();
     if failure.state.is_empty() {
-        failure.state = proto::legacy::NOTHING_WRITTEN.into();
+        failure.state = "no data was written".into();
     }
     failure
 }

@@ -1,13 +1,12 @@
 //! Converts kvd's errors into Redis errors.
 
 use kvd_redis::{Error, ErrorKind};
-use proto::legacy::find_cause;
 use proto::v1::{ErrorCause, ErrorCode, ErrorDetail, Outcome};
 
 /// Converts the failure of a request that had no effect.
 pub(super) fn to_error(failure: &ErrorDetail) -> Error {
     let kind = match failure.code() {
-        ErrorCode::Overloaded if find_cause(failure) == ErrorCause::ReadMemoryExhausted => {
+        ErrorCode::Overloaded if failure.cause() == ErrorCause::ReadMemoryExhausted => {
             ErrorKind::ReadMemory
         }
         ErrorCode::CertificateWanted => {

@@ -230,7 +230,7 @@ impl<'a> Runner<'a> {
                 }
                 Some(Err(failure)) => {
                     // A retry cannot fix a certificate, but a node that was skipped may recover.
-                    let is_final = failure.nodes.is_tls && self.rejecting.is_empty();
+                    let is_final = failure.nodes.tls.is_some() && self.rejecting.is_empty();
                     let may_retry = self.persists && !is_final;
                     (self.explain_unreachable(failure), may_retry)
                 }

@@ -123,7 +123,7 @@ impl Cluster {
                 link.mark_failed();
                 let reason = format!("did not report its layout: {}", status.message());
                 let tried = vec![(link.endpoint().to_owned(), reason)];
-                let nodes = Unreachable { tried, is_tls: false };
+                let nodes = Unreachable { tried, tls: None };
                 return Err(ConnectFailure { nodes, rejection: None });
             }
         };

@@ -23,7 +23,6 @@ use prost::Message;
 use proto::PEER_MESSAGE_BYTES_MAX;
 use proto::client::root_cause;
 use proto::dial::Dial;
-use proto::legacy::find_cause;
 use proto::v1::replica_client::ReplicaClient;
 use proto::v1::{Answer, Call, ErrorCause, ErrorCode, LinkReply, LinkRequest, Stamp, answer, call};
 use std::collections::BTreeSet;
@@ -342,9 +341,7 @@ impl Link {
                 Err(status) => {
                     match proto::error::detail(&status) {
                         Some(it) if it.code() == ErrorCode::Removed => self.record_removal_report(),
-                        Some(it) if find_cause(&it) == ErrorCause::ClusterSplit => {
-                            self.record_split()
-                        }
+                        Some(it) if it.cause() == ErrorCause::ClusterSplit => self.record_split(),
                         Some(it) if it.code() == ErrorCode::Stranger => self.introduce(),
                         Some(it) if it.code() == ErrorCode::NodeUnreachable => {
                             claims::on_suspected(&self.node)

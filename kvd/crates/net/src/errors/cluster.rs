@@ -173,7 +173,7 @@ pub fn layouts_diverged(epoch: u64) -> Failure {
     let reason = format!(
         "the two nodes have different versions of layout {epoch}, as happens when both sides of a forced recovery survive"
     );
-    let mut failure = new_failure(ErrorCode::Stranger, proto::legacy::CLUSTER_SPLIT, reason);
+    let mut failure = new_failure(ErrorCode::Stranger, "the cluster has split into two", reason);
     failure.set_cause(proto::v1::ErrorCause::ClusterSplit);
     failure.state = "both sides keep their data".into();
     failure.advice = "kvctl status".into();

@@ -3,7 +3,6 @@
 use super::{Failure, mark_not_applied, new_failure, with_cause};
 use kvd_core::placement::layout::Keyspace;
 use proto::format::{counted, size, size_limit};
-use proto::legacy;
 use proto::shell;
 use proto::shell::quoted;
 use proto::v1::{ErrorCause, ErrorCode, Outcome};
@@ -133,8 +132,8 @@ pub fn keyspace_not_ready(reason: &str) -> Failure {
 
 /// Returns the error for a request that was rejected because the node is overloaded.
 pub fn node_overloaded(reason: &str) -> Failure {
-    let mut overloaded = new_failure(ErrorCode::Overloaded, legacy::OVERLOADED, reason);
-    overloaded.advice = legacy::OVERLOADED_ADVICE.into();
+    let mut overloaded = new_failure(ErrorCode::Overloaded, "this node is overloaded", reason);
+    overloaded.advice = "retry after a short delay, or use another node".into();
     mark_not_applied(overloaded)
 }
 
@@ -188,19 +187,22 @@ pub fn node_reported_removed() -> Failure {
 
 /// Returns the error for a forwarded write whose deadline passed before this node could apply it.
 pub fn forwarded_write_expired() -> Failure {
-    with_cause(node_overloaded(legacy::FORWARDED_WRITE_EXPIRED), ErrorCause::ForwardedWriteExpired)
+    let reason = "the forwarded write was delayed for too long to be applied safely";
+    with_cause(node_overloaded(reason), ErrorCause::ForwardedWriteExpired)
 }
 
 /// Returns the error for a request that did not get the memory for a large value in time.
 pub fn read_memory_exhausted() -> Failure {
-    with_cause(node_overloaded(legacy::READ_MEMORY_EXHAUSTED), ErrorCause::ReadMemoryExhausted)
+    let reason = "timed out waiting for the memory to read a large value (see --client-mib)";
+    with_cause(node_overloaded(reason), ErrorCause::ReadMemoryExhausted)
 }
 
 /// Returns the error for a write whose precedence was not chosen before its `Kvd-Not-After` time.
 pub fn write_window_expired() -> Failure {
     let reason =
         "the write was delayed past its Kvd-Not-After time and could replace a later write";
-    let mut expired = new_failure(ErrorCode::Overloaded, legacy::WRITE_WINDOW_EXPIRED, reason);
+    // The manual documents this summary, because HTTP clients receive no `ErrorCause`.
+    let mut expired = new_failure(ErrorCode::Overloaded, "the write window has expired", reason);
     expired.advice = "retry the write".into();
     mark_not_applied(with_cause(expired, ErrorCause::WriteWindowExpired))
 }

@@ -135,7 +135,8 @@ pub fn checksum_failed() -> Failure {
 /// requests no expiry also exceeds the maximum.
 pub fn ttl_too_long(keyspace: &Keyspace) -> Failure {
     let max_ttl = ttl::text(keyspace.ttl_max_ms);
-    let reason = proto::legacy::format_ttl_limit(&keyspace.name, keyspace.ttl_max_ms);
+    // Version 0.11.0 of the Python library parses the maximum from this text.
+    let reason = format!("the maximum TTL in keyspace {} is {max_ttl}", keyspace.name);
     let mut rejection = invalid_argument("the TTL is too long", reason);
     rejection.advice =
         format!("use a TTL of {max_ttl} or less, or omit it to use the keyspace's default");

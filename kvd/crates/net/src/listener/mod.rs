@@ -764,7 +764,7 @@ async fn accept_tls(
 }
 
 /// Tells a client that connected without TLS that this port requires TLS. The error response uses
-/// the client's protocol. `kvctl` matches on the text "speaks TLS" in the response.
+/// the client's protocol. Version 0.11.0 of `kvctl` matches on the text "speaks TLS".
 async fn reject_plaintext(stream: &mut TcpStream, is_redis: bool) {
     const MESSAGE: &str = "speaks TLS: connect over https, with the CA that signed its certificate";
     let mut received = [0; PREFACE.len()];
