@@ -17,7 +17,7 @@ use futures_util::future::{BoxFuture, join_all};
 use kvd_client::bulk::Transport;
 use kvd_client::cluster::{
     Attempt, AttemptLog, CONNECTIONS_DEFAULT, Call, CallError, Cause, Cluster, Config,
-    ConnectFailure, Dialer, Rejection, RetryMode, SeedSource, learn_clock,
+    ConnectFailure, Dialer, Rejection, RetryMode, SeedSource,
 };
 use parking_lot::Mutex;
 use proto::client::Client;
@@ -350,18 +350,8 @@ impl Transport for Connection {
         request: impl Fn(&Attempt) -> R + Send + Sync,
     ) -> Result<R::Reply, CallError> {
         let locality = self.locality();
-        let timeout = &self.settings().timeout;
+        let timeout = self.settings().timeout;
         let request = |attempt: &Attempt| locality.apply(request(attempt));
-        let started = Instant::now();
-        if policy == RetryPolicy::OrderedWrite && !self.routing.initialized() {
-            let link = self.cluster.select(route).await.map_err(|failure| CallError {
-                cause: Cause::Unreachable(failure),
-                unusable: Vec::new(),
-                is_in_doubt: false,
-            })?;
-            learn_clock(link.client(), connect_timeout(self.settings()).min(*timeout / 2)).await;
-        }
-        let timeout = timeout.saturating_sub(started.elapsed());
         loop {
             match self.cluster.call_in(log, Call { route, policy, timeout }, &request).await {
                 // A bulk command slows down to the keyspace's rate limit instead of failing.

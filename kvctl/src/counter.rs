@@ -1,7 +1,7 @@
 //! Detects sibling values that may be contributions to a counter.
 //!
-//! Below protocol level 4, a counter is stored as plain integer siblings whose sum is its value. They
-//! cannot be distinguished from siblings created by conflicting puts.
+//! kvd 0.1.0 stored a counter as plain integer siblings whose sum is its value. They cannot be
+//! distinguished from siblings created by conflicting puts.
 
 use proto::v1::Sibling;
 

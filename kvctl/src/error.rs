@@ -39,7 +39,6 @@ struct FailureMessage {
     lines: Vec<String>,
     /// Additional fields included in JSON output.
     fields: Map<String, Value>,
-    is_unimplemented: bool,
 }
 
 /// The error document printed on stderr when the output format is JSON.
@@ -135,11 +134,11 @@ impl Failure {
                     .why(proto::client::root_cause(status))
                     .advice("retry the command\nkvctl status")
             }
-            _ => {
-                let mut failure = Self::new(exit, "INTERNAL", format!("{action} failed"));
-                failure.message.is_unimplemented = status.code() == tonic::Code::Unimplemented;
-                failure.why(format!("{:?}: {}", status.code(), status.message()))
-            }
+            _ => Self::new(exit, "INTERNAL", format!("{action} failed")).why(format!(
+                "{:?}: {}",
+                status.code(),
+                status.message()
+            )),
         }
     }
 
@@ -211,11 +210,6 @@ impl Failure {
     /// Returns whether a write may have been stored even though it was not acknowledged.
     pub(crate) fn is_outcome_unknown(&self) -> bool {
         self.message.outcome == Some(Outcome::Unknown)
-    }
-
-    /// Returns whether the node does not implement the RPC, because it runs an older release.
-    pub(crate) fn is_unimplemented(&self) -> bool {
-        self.message.is_unimplemented
     }
 
     /// Formats the failure's description and cause as a single line.

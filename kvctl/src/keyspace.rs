@@ -178,8 +178,7 @@ impl KeyspaceJson {
             gets_fail: Some(view.gets_fail),
             puts_fail: Some(view.puts_fail),
             no_margin: Some(view.no_margin),
-            // A kvd version that does not report the margin does not report this count either.
-            by_fallbacks: view.margin.map(|_| view.by_fallbacks),
+            by_fallbacks: Some(view.by_fallbacks),
             ..Self::from_settings(&view.keyspace.clone().unwrap_or_default())
         }
     }

@@ -75,9 +75,6 @@ impl Locality {
             ScanRequest,
             GetManyRequest
         );
-        if let Some(batch) = request.downcast_mut::<v1::PutManyRequest>() {
-            batch.puts.iter_mut().for_each(|put| self.apply_to_any(put));
-        }
         if let Some(batch) = request.downcast_mut::<v1::WriteManyRequest>() {
             for write in batch.writes.iter_mut().filter_map(|item| item.write.as_mut()) {
                 match write {

@@ -2,7 +2,7 @@
 
 use std::sync::{LazyLock, OnceLock};
 
-pub use proto_base::PROTOCOL_LEVEL;
+pub use proto_base::{PROTOCOL_LEVEL, PROTOCOL_LEVEL_MIN};
 
 /// The version of all programs in the workspace.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

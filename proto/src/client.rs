@@ -182,6 +182,11 @@ impl Client {
         self.reports.clock.sample()
     }
 
+    /// Returns the protocol level that the node last reported in response to an admin call, or 0.
+    pub fn protocol_level(&self) -> u32 {
+        self.reports.protocol_level.load(Ordering::Relaxed)
+    }
+
     /// Returns the percentage of requests that should prefer other nodes, according to the last response
     /// to [`Self::call`] or [`Self::send`]. It is 0 unless the node is sick.
     pub fn avoid_percent(&self) -> u8 {

@@ -6,13 +6,13 @@
 //! is [`Client::call`](crate::client::Client::call).
 
 use crate::health::AVOID_HEADER;
-use crate::window::NodeClock;
+use crate::window::{LEVEL_HEADER, NodeClock};
 use crate::{MESSAGE_BYTES_MAX, v1};
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use prost::Message;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
@@ -111,6 +111,7 @@ methods! {
 pub(crate) struct NodeReports {
     pub(crate) clock: NodeClock,
     pub(crate) avoid_percent: AtomicU8,
+    pub(crate) protocol_level: AtomicU32,
 }
 
 /// Sends a unary request and returns the reply without decoding it. `timeout` is passed to the
@@ -140,6 +141,10 @@ pub(crate) fn send(
         let result = grpc.unary(request, path, ErasedCodec).await;
         let headers = result.as_ref().map_or_else(Status::metadata, tonic::Response::metadata);
         reports.clock.record(headers, sent_at);
+        if let Some(level) = headers.get(LEVEL_HEADER).and_then(|it| it.to_str().ok()?.parse().ok())
+        {
+            reports.protocol_level.store(level, Ordering::Relaxed);
+        }
         let percent = headers.get(AVOID_HEADER).and_then(|it| it.to_str().ok()?.parse().ok());
         // An error may not come from the node.
         if let Some(percent) = percent.or(result.is_ok().then_some(0)) {

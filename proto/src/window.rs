@@ -32,8 +32,6 @@ pub fn is_expired(detail: &ErrorDetail) -> bool {
 pub struct ClockSample {
     node_ms: u64,
     received_at: Instant,
-    /// The highest protocol level that the node has reported, or 0.
-    pub protocol_level: u32,
     /// The duration of the fastest call that has reported the clock.
     pub round_trip: Duration,
 }
@@ -67,8 +65,6 @@ impl NodeClock {
         let mut sample = self.0.lock();
         let fastest = sample.as_ref().map_or(Duration::MAX, |it| it.round_trip);
         let round_trip = fastest.min(received_at - sent_at);
-        let reported = response.get(LEVEL_HEADER).and_then(|it| it.to_str().ok()?.parse().ok());
-        let protocol_level = reported.max(sample.map(|it| it.protocol_level)).unwrap_or(0);
-        *sample = Some(ClockSample { node_ms, received_at, protocol_level, round_trip });
+        *sample = Some(ClockSample { node_ms, received_at, round_trip });
     }
 }

@@ -31,7 +31,7 @@ the siblings. It receives them on standard input, each starting on a new line, a
 is written. If the key is modified concurrently, the command runs again with the new siblings.
 
 Without --plain-integers, --pick refuses several integers if one of them is a counter or was written
-below protocol level 9. To sum them, use --sum-integers.
+before the cluster was upgraded from kvd 0.1.0. To sum them, use --sum-integers.
 
 Examples:
   kvctl resolve cart:7 --pick newest

@@ -97,13 +97,6 @@ impl Tunables {
         }
     }
 
-    /// Returns whether a rate limit or a size limit is set. kvctl then checks the protocol level, because
-    /// an older node would ignore the setting.
-    pub(crate) fn has_limit(self) -> bool {
-        let Self { rate_max, size_max_bytes } = self;
-        rate_max.unwrap_or(0) > 0 || size_max_bytes.unwrap_or(0) > 0
-    }
-
     /// Formats every setting, always in the same order.
     pub(crate) fn format(self) -> Vec<FormattedTunable> {
         let Self { rate_max, size_max_bytes } = self;

@@ -22,6 +22,7 @@ pub(super) struct Version {
 }
 
 pub(crate) async fn run(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
+    connection.cluster().allow_any_level();
     let view = connection.fetch_metadata().await.ok();
     let protocol_level = view.as_ref().map(|view| view.protocol_level).filter(|level| *level > 0);
     let version = Version {

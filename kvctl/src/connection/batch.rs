@@ -14,10 +14,6 @@ struct Item {
 }
 
 impl BatchItem for Item {
-    fn is_delete(&self) -> bool {
-        matches!(self.write, Write::Delete(_))
-    }
-
     fn build(&self, attempt: &Attempt) -> Write {
         let retry = attempt.is_retry;
         match self.write.clone() {

@@ -25,7 +25,7 @@ const SPARSE_SEEDS: u32 = 16;
 pub(crate) enum Freshness {
     /// Recent heartbeats are sufficient.
     Recent,
-    /// The connected node probes the nodes first. Older releases ignore this.
+    /// The connected node probes the nodes first.
     Probed,
 }
 
@@ -87,7 +87,7 @@ impl Connection {
         Ok(view)
     }
 
-    /// Fetches one page, without events. Older releases ignore `page` and return every node.
+    /// Fetches one page, without events.
     pub(crate) async fn fetch_page(
         &self,
         freshness: Freshness,
@@ -136,10 +136,7 @@ pub(super) fn select_no_nodes() -> NodePage {
 
 /// Returns the number of nodes in the cluster, including those outside the view's page.
 pub(crate) fn count_nodes(view: &ClusterView) -> usize {
-    match view.zones.as_slice() {
-        [] => view.nodes.len(),
-        zones => zones.iter().map(|zone| zone.nodes as usize).sum(),
-    }
+    view.zones.iter().map(|zone| zone.nodes as usize).sum()
 }
 
 /// Returns the number of nodes that are up, including those outside the view's page.
@@ -236,8 +233,6 @@ mod tests {
     fn counts_include_nodes_outside_the_page() {
         let count = |it: &ClusterView| (count_nodes(it), count_nodes_up(it), has_all_nodes(it));
         assert_eq!(count(&make_page(2)), (2, 2, false));
-        let older_server = ClusterView { zones: Vec::new(), ..make_page(2) };
-        assert_eq!(count(&older_server), (1, 1, true));
     }
 
     #[test]

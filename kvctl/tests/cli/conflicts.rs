@@ -109,13 +109,6 @@ fn picking_an_integer_sibling_requires_plain_integers_flag() {
 }
 
 #[test]
-fn increment_with_ttl_fails_if_node_does_not_support_it() {
-    let refused = run_kvctl(&start_node_with_siblings(&[]).address, &["incr", "k", "--ttl", "1m"]);
-    assert_failure(&refused, 8);
-    assert!(as_utf8(&refused.stderr).contains("protocol level 4"), "{}", as_utf8(&refused.stderr));
-}
-
-#[test]
 fn increment_is_retried_only_in_a_linearizable_keyspace() {
     let node = StubNode::start(1);
     let lost = run_kvctl(&node.address, &["incr", "k"]);

@@ -5,10 +5,9 @@ use proto::v1::{Consistency, ErrorCode};
 use serde_json::{Value, json};
 use std::process::Output;
 
-/// Starts a stub node that accepts batch deletes and stores `count` keys under each prefix.
+/// Starts a stub node that stores `count` keys under each prefix.
 fn start_with_keys(prefixes: &[(&str, usize)]) -> StubNode {
     let node = StubNode::start(1);
-    node.plans.lock().unwrap().accepts_batch_deletes = true;
     let mut rows = String::new();
     for (prefix, count) in prefixes {
         for number in 0..*count {
@@ -40,23 +39,20 @@ fn parse_error(output: &Output) -> Value {
 }
 
 #[test]
-fn prefix_delete_removes_only_matching_keys_on_new_and_old_nodes() {
-    for is_new in [true, false] {
-        let node = start_with_keys(&[("a/", 1100), ("ab", 1)]);
-        node.plans.lock().unwrap().accepts_batch_deletes = is_new;
-        let flags = ["--yes", "--w", "1", "--strict", "--consistency", "each"];
-        let output = delete_prefix(&node, "a/", &flags);
-        assert_exit(&output, 0);
-        let summary = "deleted 1100 keys with prefix a/ in keyspace default\n";
-        assert!(output.stdout.is_empty() && as_utf8(&output.stderr).ends_with(summary));
-        assert_eq!(list_keys(&node), ["ab0000"]);
-        let deletes = &node.plans.lock().unwrap().deletes;
-        assert_eq!(deletes.len(), 1100);
-        for (delete, is_batched) in deletes {
-            assert!(*is_batched == is_new && !delete.context.is_empty() && !delete.retry);
-            let options = (delete.w, delete.strict, delete.consistency());
-            assert_eq!(options, (Some(1), Some(true), Consistency::Each));
-        }
+fn prefix_delete_removes_only_matching_keys() {
+    let node = start_with_keys(&[("a/", 1100), ("ab", 1)]);
+    let flags = ["--yes", "--w", "1", "--strict", "--consistency", "each"];
+    let output = delete_prefix(&node, "a/", &flags);
+    assert_exit(&output, 0);
+    let summary = "deleted 1100 keys with prefix a/ in keyspace default\n";
+    assert!(output.stdout.is_empty() && as_utf8(&output.stderr).ends_with(summary));
+    assert_eq!(list_keys(&node), ["ab0000"]);
+    let deletes = &node.plans.lock().unwrap().deletes;
+    assert_eq!(deletes.len(), 1100);
+    for (delete, is_batched) in deletes {
+        assert!(*is_batched && !delete.context.is_empty() && !delete.retry);
+        let options = (delete.w, delete.strict, delete.consistency());
+        assert_eq!(options, (Some(1), Some(true), Consistency::Each));
     }
 }
 
@@ -166,27 +162,25 @@ fn unusable_temporary_directory_fails_before_anything_is_deleted() {
 }
 
 #[test]
-fn srem_sends_batches_and_falls_back_to_single_deletes() {
-    for is_new in [true, false] {
-        let node = start_with_keys(&[("s/", 3)]);
-        node.plans.lock().unwrap().keyspace.group_by = "/".into();
-        node.plans.lock().unwrap().accepts_batch_deletes = is_new;
-        assert_exit(&run_kvctl(&node.address, &["srem", "s", "0000", "0002"]), 0);
-        assert_eq!(list_keys(&node), ["s/0001"]);
-        let deletes = &node.plans.lock().unwrap().deletes;
-        assert_eq!(Vec::from_iter(deletes.iter().map(|(_, is_batched)| *is_batched)), [is_new; 2]);
-    }
+fn srem_sends_batches() {
+    let node = start_with_keys(&[("s/", 3)]);
+    node.plans.lock().unwrap().keyspace.group_by = "/".into();
+    assert_exit(&run_kvctl(&node.address, &["srem", "s", "0000", "0002"]), 0);
+    assert_eq!(list_keys(&node), ["s/0001"]);
+    let deletes = &node.plans.lock().unwrap().deletes;
+    assert_eq!(Vec::from_iter(deletes.iter().map(|(_, is_batched)| *is_batched)), [true; 2]);
 }
 
 #[test]
-fn lost_batch_is_retried_on_an_old_node_with_the_same_request_ids() {
-    let (new, old) = (StubNode::start(1), StubNode::start(1));
-    new.plans.lock().unwrap().loses_batches = true;
-    for node in [&new, &old] {
+fn lost_batch_is_retried_on_another_node_with_the_same_request_ids() {
+    let (first, second) = (StubNode::start(1), StubNode::start(1));
+    first.plans.lock().unwrap().loses_batches = true;
+    for node in [&first, &second] {
         node.plans.lock().unwrap().keyspace.group_by = "/".into();
     }
-    let endpoints = format!("{},{}", new.address, old.address);
+    let endpoints = format!("{},{}", first.address, second.address);
     assert_exit(&run_kvctl(&endpoints, &["srem", "s", "a"]), 0);
-    let [lost, retried] = [new, old].map(|node| node.plans.lock().unwrap().deletes.remove(0).0);
+    let [lost, retried] =
+        [first, second].map(|node| node.plans.lock().unwrap().deletes.remove(0).0);
     assert!(retried.retry && !lost.retry && retried.request_id == lost.request_id);
 }

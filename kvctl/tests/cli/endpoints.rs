@@ -244,3 +244,44 @@ fn protected_profile_requires_confirming_changes_by_name() {
     assert_failure(&misplaced, 2);
     assert!(as_utf8(&misplaced.stderr).contains("`protected` has no effect"));
 }
+
+#[test]
+fn cluster_below_level_12_is_rejected_before_any_write() {
+    for (level, reason) in [(Some(11), "uses protocol level 11"), (None, "does not report")] {
+        let node = StubNode::start(1);
+        node.plans.lock().unwrap().protocol_level = level;
+        for command in [
+            "get k",
+            "put k v",
+            "delete k",
+            "incr k --ttl 1m",
+            "watch k",
+            "status",
+            "nodes undrain n1",
+        ] {
+            let output = run_kvctl(&node.address, &Vec::from_iter(command.split(' ')));
+            assert_failure(&output, 8);
+            let error = as_utf8(&output.stderr);
+            assert!(error.contains("UPGRADE_REQUIRED") && error.contains(reason), "{error}");
+        }
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let library = runtime.block_on(kvd_client::Client::connect([&node.address]));
+        assert_eq!(library.unwrap_err().kind(), kvd_client::ErrorKind::Unsupported);
+        let version = run_kvctl(&node.address, &["version", "-o", "json"]);
+        assert_eq!(parse_json(&version.stdout)["data"]["kvd"], "0.0.0-fake");
+        let state = node.plans.lock().unwrap();
+        assert!(state.puts.is_empty() && state.deletes.is_empty() && state.drained.is_empty());
+    }
+}
+
+#[test]
+fn level_of_a_blank_node_is_checked_only_after_it_creates_a_cluster() {
+    let node = StubNode::start_rejecting(ErrorCode::Blank);
+    node.plans.lock().unwrap().protocol_level = Some(2);
+    let put = run_kvctl(&node.address, &["put", "k", "v"]);
+    assert!(as_utf8(&put.stderr).starts_with("error[BLANK]"), "{put:?}");
+    let member = format!("n1={}", node.address);
+    let init = run_kvctl(&node.address, &["cluster", "init", "--name", "old", &member, "--yes"]);
+    assert_failure(&init, 12);
+    assert!(as_utf8(&init.stderr).contains("was created, but is too old"), "{init:?}");
+}

@@ -561,11 +561,11 @@ fn check_reports_each_rule_and_exits_with_code_11_on_failure() {
     let expected = "\
 RULE       OK   REASON
 no-ops     yes  no operation is in progress
-margin>=0  no   default #2 has 1 too few live replicas for R and W
+margin>=0  no   default #3 has 1 too few live replicas for R and W
 lag<10s    no   n1 may be missing writes
 ";
     assert_eq!(as_utf8(&margin.stdout), expected);
-    node.plans.lock().unwrap().margin = Some(1);
+    node.plans.lock().unwrap().margin = 1;
     assert_exit(&check("margin>=1"), 0);
     let two = check("margin>=2");
     assert_exit(&two, 11);
@@ -669,7 +669,8 @@ fn status_shows_which_nodes_are_safe_to_stop() {
 #[test]
 fn rebalance_runs_only_if_imbalance_exceeds_threshold() {
     let node = StubNode::start(1);
-    let near = NodeView { share_ratio: 0.52, fair_ratio: 0.5, ..Default::default() };
+    let ownership = Some(proto::v1::Ownership { deviation_max: 0.04, ..Default::default() });
+    let near = NodeView { ownership, ..Default::default() };
     node.plans.lock().unwrap().node = near;
     let done = run_kvctl(&node.address, &["rebalance", "--threshold", "5%"]);
     assert_exit(&done, 0);

@@ -17,6 +17,9 @@ pub mod value_type;
 /// The highest protocol level that this build supports. See `docs/operations/upgrades.md`.
 pub const PROTOCOL_LEVEL: u32 = 13;
 
+/// The lowest protocol level that this build supports, which is that of version 0.11.0.
+pub const PROTOCOL_LEVEL_MIN: u32 = 12;
+
 /// The maximum size of a key, in bytes.
 pub const KEY_BYTES_MAX: usize = 4 * 1024;
 

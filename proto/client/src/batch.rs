@@ -217,10 +217,6 @@ struct Item<'a> {
 }
 
 impl BatchItem for Item<'_> {
-    fn is_delete(&self) -> bool {
-        self.write.is_delete
-    }
-
     fn build(&self, attempt: &Attempt) -> batch_write::Write {
         if self.write.is_delete {
             batch_write::Write::Delete(self.write.to_delete(attempt))

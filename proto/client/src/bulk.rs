@@ -13,8 +13,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use proto::rpc::Rpc;
 use proto::v1::{
-    BatchWrite, ErrorDetail, PutManyRequest, PutOutcome, WriteManyRequest, WriteReply, batch_write,
-    put_outcome,
+    BatchWrite, ErrorDetail, PutOutcome, WriteManyRequest, WriteReply, batch_write, put_outcome,
 };
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -39,9 +38,6 @@ pub trait Transport: Sync {
 
 /// A put or delete in a batch.
 pub trait BatchItem: Send + Sync {
-    /// Returns whether [`Self::build`] returns a delete.
-    fn is_delete(&self) -> bool;
-
     /// Builds the request for one attempt.
     fn build(&self, attempt: &Attempt) -> batch_write::Write;
 
@@ -54,8 +50,7 @@ pub trait BatchItem: Send + Sync {
     fn record_unknown_outcome(&mut self, _context: Option<&Bytes>) {}
 }
 
-/// How writes with a transient error are retried. In every mode, the writes are resent individually
-/// if the node does not support the batch.
+/// How writes with a transient error are retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recovery {
     /// Resend each failed write individually.
@@ -155,29 +150,15 @@ impl<'a> BatchCall<'a> {
     ) -> Result<Vec<PutOutcome>, CallError> {
         let route = self.node.map_or(Route::Any, Route::Node);
         let was_repeated = AtomicBool::new(false);
-        // Older releases accept only puts in a batch.
-        let response = if pending.iter().any(|it| it.write.is_delete()) {
-            let request = |attempt: &Attempt| {
-                was_repeated.fetch_or(attempt.is_retry, Relaxed);
-                let writes = pending.iter().map(|it| BatchWrite { write: Some(it.build(attempt)) });
-                let timeout_ms = server_timeout_ms(attempt.budget);
-                WriteManyRequest { writes: writes.collect(), timeout_ms }
-            };
-            transport.send(log, self.policy, route, request).await.map(|reply| reply.outcomes)
-        } else {
-            let request = |attempt: &Attempt| {
-                was_repeated.fetch_or(attempt.is_retry, Relaxed);
-                let puts = pending.iter().map(|it| match it.build(attempt) {
-                    batch_write::Write::Put(put) => put,
-                    batch_write::Write::Delete(_) => unreachable!("the batch has no deletes"),
-                });
-                PutManyRequest {
-                    puts: puts.collect(),
-                    timeout_ms: server_timeout_ms(attempt.budget),
-                }
-            };
-            transport.send(log, self.policy, route, request).await.map(|reply| reply.outcomes)
+        let request = |attempt: &Attempt| {
+            was_repeated.fetch_or(attempt.is_retry, Relaxed);
+            let writes = pending.iter().map(|it| BatchWrite { write: Some(it.build(attempt)) });
+            WriteManyRequest {
+                writes: writes.collect(),
+                timeout_ms: server_timeout_ms(attempt.budget),
+            }
         };
+        let response = transport.send(log, self.policy, route, request).await.map(|it| it.outcomes);
         if was_repeated.into_inner() || response.as_ref().is_err_and(|error| error.is_in_doubt) {
             pending.iter_mut().for_each(|it| it.was_request_in_doubt = true);
         }
@@ -250,8 +231,7 @@ impl<'a> BatchCall<'a> {
             }
             _ if self.recovery == Recovery::AtSeedOrIndividually => true,
             // The request was not repeated, but some of its writes may be repeatable.
-            _ if self.policy == RetryPolicy::Once && error.is_transient() => true,
-            _ => error.kind() == ErrorKind::Unsupported,
+            _ => self.policy == RetryPolicy::Once && error.is_transient(),
         };
         let resend = (should_resend && is_safe).then_some(item_log);
         Some(Box::new(ItemFailure { cause, is_in_doubt: item.is_in_doubt, resend }))
@@ -323,10 +303,6 @@ mod tests {
     }
 
     impl BatchItem for Delete {
-        fn is_delete(&self) -> bool {
-            true
-        }
-
         fn build(&self, _: &Attempt) -> batch_write::Write {
             batch_write::Write::Delete(Default::default())
         }

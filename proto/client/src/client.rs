@@ -2,7 +2,7 @@
 
 use crate::cluster::{
     CONNECTIONS_DEFAULT, CallError, Cause, Cluster, Config, Dialer, Rejection, RetryMode, Route,
-    SeedSource,
+    SeedSource, check_level,
 };
 use crate::error::Error;
 use crate::keyspace::Keyspace;
@@ -127,7 +127,8 @@ impl ClientBuilder {
     ///
     /// # Errors
     ///
-    /// Fails if no seed is reachable, or if the region does not exist or cannot be confirmed.
+    /// Fails if no seed is reachable, if the cluster is below the protocol level of kvd 0.11.0, or if
+    /// the region does not exist or cannot be confirmed.
     pub async fn connect(self) -> Result<Client, Error> {
         if self.seeds.is_empty() {
             return Err(Error::invalid("at least one seed is required"));
@@ -135,11 +136,9 @@ impl ClientBuilder {
         if self.region.is_some() && !self.discovers {
             return Err(Error::invalid("a region requires discovery"));
         }
+        let probe_timeout = self.dialer.timeout;
         let cluster = Cluster::new(Config {
-            seeds: Arc::new(FixedSeeds {
-                endpoints: self.seeds,
-                probe_timeout: self.dialer.timeout,
-            }),
+            seeds: Arc::new(FixedSeeds { endpoints: self.seeds, probe_timeout }),
             dialer: self.dialer,
             retry_mode: RetryMode::UntilDeadline,
             region: self.region.clone(),
@@ -148,11 +147,12 @@ impl ClientBuilder {
         if self.allows_region_failover {
             cluster.allow_region_failover();
         }
-        cluster.select(Route::Any).await.map_err(|failure| CallError {
+        let seed = cluster.select(Route::Any).await.map_err(|failure| CallError {
             cause: Cause::Unreachable(failure),
             unusable: Vec::new(),
             is_in_doubt: false,
         })?;
+        check_level(seed.client(), probe_timeout).await.map_err(|it| Error::from_status(&it))?;
         let discovered = if self.discovers { cluster.discover().await } else { Ok(()) };
         if let Some(region) = self.region {
             discovered?;

@@ -45,7 +45,7 @@ pub enum ErrorKind {
     InvalidArgument,
     /// Authentication, authorization or the TLS handshake failed.
     PermissionDenied,
-    /// The nodes run a release that does not support the operation.
+    /// The cluster's protocol level is too low for this library or for the operation.
     Unsupported,
     /// The reachable nodes belong to a different cluster than the one that the client first used.
     WrongCluster,

@@ -41,13 +41,12 @@ impl KeptExpiry {
         if last.expires_at_ms == 0 {
             return Ok(Self { ttl_ms: Some(0), ..Self::default() });
         }
-        // This also rejects the releases that would ignore `keep_ttl`, which report no time.
-        let clock = fetch_clock(cluster, timeout).await?;
         if last.revision > 0 {
             // The TTL applies only if the linearizable value has expired since it was read.
             return Ok(Self { ttl_ms: Some(1), keep_ttl: true, ..Self::default() });
         }
         // Nodes before version 0.12.0 ignore the expiry time, and use the remaining TTL instead.
+        let clock = fetch_clock(cluster, timeout).await?;
         let arrival_ms = clock.estimate_now_ms() + clock.round_trip.as_millis() as u64 + 1;
         let ttl_ms = last.expires_at_ms.saturating_sub(arrival_ms).max(1);
         Ok(Self { ttl_ms: Some(ttl_ms), expires_at_ms: last.expires_at_ms, keep_ttl: false })

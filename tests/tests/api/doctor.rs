@@ -62,14 +62,14 @@ fn findings_clear_when_they_are_fixed_and_only_complete_backups_count() {
 #[test]
 fn protocol_cap_on_every_node_is_reported_until_it_is_removed() {
     let mut cluster =
-        Cluster::start_with(2, |node| node.env.push(("KVD_PROTOCOL_LEVEL_MAX", "11".into())));
+        Cluster::start_with(2, |node| node.env.push(("KVD_PROTOCOL_LEVEL_MAX", "12".into())));
     let check = ["check", "--require", "same-version"];
     for index in 0..2 {
         wait_until_all_up(&cluster);
         let output = run(cluster.kvctl_via(index, &check));
         assert_exit_code(&output, 11);
         let report = to_string_lossy(&output.stdout);
-        let expected = format!("n{} is capped at protocol level 11", index + 1);
+        let expected = format!("n{} is capped at protocol level 12", index + 1);
         assert!(report.contains(&expected), "{report}");
 
         let node = &mut cluster.nodes[index];

@@ -201,13 +201,3 @@ fn limits_can_be_declared_and_undone() {
         assert_exit_code(&run(kvctl(&cluster, &format!("plan diff --file {file}"))), 2);
     }
 }
-
-#[test]
-fn limits_require_the_newest_protocol_level() {
-    let cluster =
-        Cluster::start_with(1, |node| node.env.push(("KVD_PROTOCOL_LEVEL_MAX", "9".into())));
-    for command in ["set default --rate-max 5 --yes", "create new --n 1 --size-max 1MB"] {
-        assert_exit_code(&run(kvctl(&cluster, &format!("keyspaces {command}"))), 8);
-    }
-    assert_eq!(limits(&cluster, "default"), json!([null, null]));
-}

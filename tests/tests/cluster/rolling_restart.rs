@@ -312,7 +312,7 @@ fn node_behind_a_rejecting_firewall_is_down_only_once_it_has_stopped() {
 }
 
 #[test(long, needs(OLD_RELEASE))]
-fn rolling_upgrade_warns_that_it_has_no_reservation() {
+fn rolling_restart_upgrades_the_previous_release() {
     let mut cluster = Cluster::start_with(3, |node| node.program = Some(old_release_path()));
     run_ok(cluster.kvctl(&["nodes", "drain", "n1", "--yes"]));
     assert_exit_code(&run(restart_via(&cluster, 2, &["n2", "--dry-run"], "false")), 11);
@@ -320,6 +320,4 @@ fn rolling_upgrade_warns_that_it_has_no_reservation() {
     let (output, restarted) = supervise(&mut cluster, &["--all"], REQUEST);
     assert_exit_code(&output, 0);
     assert_eq!(restarted, "n1 n2 n3");
-    let notes = to_string_lossy(&output.stderr);
-    assert!(notes.contains("a concurrent restart cannot be detected"), "{notes}");
 }

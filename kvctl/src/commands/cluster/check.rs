@@ -3,7 +3,7 @@
 mod placement;
 mod production;
 
-use super::{ring, safety};
+use super::safety;
 use crate::args::CheckArgs;
 use crate::args::rule::Rule;
 use crate::commands::cluster::{fresh_view, lag, nodes};
@@ -17,7 +17,7 @@ use crate::output::{CommandResult, Envelope};
 use crate::poller::Poller;
 use proto::duration;
 use proto::format::counted;
-use proto::v1::{ClusterView, Keyspace, Level, NodeSafety, NodeState, NodeView, Scope};
+use proto::v1::{ClusterView, Level, NodeSafety, NodeState, NodeView, Scope};
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -151,10 +151,7 @@ pub(super) async fn fetch_inputs(
         }
         false => Vec::new(),
     };
-    let margins = match needs(|rule| matches!(rule, Rule::Margin(_))) {
-        true => fetch_margins(connection, &view).await?,
-        false => Vec::new(),
-    };
+    let margins = list_margins(&view);
     let mut findings = BTreeMap::new();
     for rule in rules {
         if let Rule::Production(rule) = rule {
@@ -215,44 +212,17 @@ async fn confirm_first_violation(
     Ok(None)
 }
 
-/// Fetches the availability margin (the number of replica failures that can be tolerated) of each
+/// Returns the availability margin (the number of replica failures that can be tolerated) of each
 /// keyspace.
-///
-/// Older kvd versions do not report margins, so this function computes them from the number of live
-/// replicas of each partition. The cluster view contains those counts only for the `default`
-/// keyspace. Each other keyspace requires an additional request.
-async fn fetch_margins(
-    connection: &Connection,
-    view: &ClusterView,
-) -> Result<Vec<Margin>, Failure> {
-    let mut margins = Vec::new();
-    for seen in &view.keyspaces {
-        let Some(keyspace) = &seen.keyspace else { continue };
-        if let Some(spare) = seen.margin {
-            let (keyspace, partition) = (keyspace.name.clone(), seen.margin_partition as usize);
-            margins.push(Margin { keyspace, partition, spare: spare.into() });
-            continue;
-        }
-        let live: Vec<u32> = match keyspace.name.as_str() {
-            "default" => view.live_copies.iter().map(|live| u32::from(*live)).collect(),
-            name => {
-                let reply = ring::fetch_partitions(connection, name, None).await?;
-                reply.partitions.iter().map(|partition| partition.live).collect()
-            }
-        };
-        margins.extend(compute_margin(keyspace, &live));
-    }
-    Ok(margins)
-}
-
-fn compute_margin(keyspace: &Keyspace, live: &[u32]) -> Option<Margin> {
-    let needed = i64::from(keyspace.r.max(keyspace.w));
-    let worst = live.iter().enumerate().min_by_key(|(_, live)| **live);
-    worst.map(|(partition, live)| Margin {
-        keyspace: keyspace.name.clone(),
-        partition,
-        spare: i64::from(*live) - needed,
-    })
+fn list_margins(view: &ClusterView) -> Vec<Margin> {
+    let margins = view.keyspaces.iter().filter_map(|seen| {
+        Some(Margin {
+            keyspace: seen.keyspace.as_ref()?.name.clone(),
+            partition: seen.margin_partition as usize,
+            spare: seen.margin?.into(),
+        })
+    });
+    margins.collect()
 }
 
 pub(super) fn evaluate_rules(
@@ -596,11 +566,11 @@ mod tests {
 
     #[test]
     fn margin_fails_while_a_region_with_its_own_quorums_is_unreachable() {
-        use proto::v1::{KeyspaceView, RegionView};
+        use proto::v1::{Keyspace, KeyspaceView, RegionView};
         let passes = |scope: Scope, nodes_up| {
             let keyspace = Keyspace { name: "a".into(), scope: scope.into(), ..Default::default() };
             let mut inputs = make_inputs(NodeView::default());
-            inputs.margins.extend(compute_margin(&keyspace, &[1]));
+            inputs.margins.push(Margin { keyspace: "a".into(), partition: 0, spare: 1 });
             inputs.view.keyspaces =
                 vec![KeyspaceView { keyspace: Some(keyspace), ..Default::default() }];
             inputs.view.regions =
@@ -612,18 +582,18 @@ mod tests {
     }
 
     #[test]
-    fn margin_is_the_minimum_over_all_keyspaces_and_partitions() {
-        let keyspace =
-            |name: &str, w| Keyspace { name: name.into(), n: 3, r: 2, w, ..Default::default() };
+    fn margin_is_the_minimum_over_all_keyspaces() {
+        let margin =
+            |name: &str, partition, spare| Margin { keyspace: name.into(), partition, spare };
         let mut inputs = make_inputs(NodeView::default());
         assert!(!parse_and_evaluate(&inputs, "margin>=0").0, "an unknown margin must fail");
-        inputs.margins.extend(compute_margin(&keyspace("default", 2), &[3, 2, 3]));
+        inputs.margins.push(margin("default", 1, 0));
         assert_eq!(
             parse_and_evaluate(&inputs, "margin>=0"),
             (true, "default #1 has a margin of 0".into())
         );
         assert!(!parse_and_evaluate(&inputs, "margin>=1").0);
-        inputs.margins.extend(compute_margin(&keyspace("billing", 3), &[2, 3, 3]));
+        inputs.margins.push(margin("billing", 0, -1));
         assert_eq!(
             parse_and_evaluate(&inputs, "margin>=0"),
             (false, "billing #0 has 1 too few live replicas for R and W".into())

@@ -153,16 +153,7 @@ async fn fetch(
     connection: &Connection,
     request: GetTrafficRequest,
 ) -> Result<TrafficReply, Failure> {
-    match connection.call("fetching the traffic", RetryPolicy::Read, |_| request.clone()).await {
-        Err(failure) if failure.is_unimplemented() => Err(Failure::new(
-            Exit::Refused,
-            "UPGRADE_REQUIRED",
-            "the node does not track its clients",
-        )
-        .why("it runs an older release")
-        .advice("upgrade the node\nkvctl hot")),
-        result => result,
-    }
+    connection.call("fetching the traffic", RetryPolicy::Read, |_| request.clone()).await
 }
 
 fn build_table(section: &Section) -> Table {

@@ -9,11 +9,10 @@ use crate::error::Failure;
 use crate::poller::Poller;
 use proto::v1::{ClusterView, GetLayoutRequest, LayoutView, NodeState, NodeView};
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// Time to wait for fresh status from every node. Nodes exchange their status every second.
+/// Time to wait for the liveness state of every node. Nodes exchange their status every second.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(2500);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The number of node names in one request. They are sent as metadata, whose size is limited.
 const NAMES_PER_PAGE: usize = 100;
@@ -21,8 +20,7 @@ const NAMES_PER_PAGE: usize = 100;
 /// Fetches a cluster view after probing every node. The `silent` field is set for each node that
 /// did not respond.
 pub(crate) async fn fetch(connection: &Connection) -> Result<ClusterView, Failure> {
-    let view = wait_for_liveness(|| connection.fetch_all_nodes(Freshness::Probed)).await?;
-    ensure_fresh(connection, view).await
+    wait_for_liveness(|| connection.fetch_all_nodes(Freshness::Probed)).await
 }
 
 /// Like [`fetch`], but returns only the named nodes if the cluster is sparse.
@@ -34,7 +32,7 @@ pub(crate) async fn fetch_nodes(
     let view =
         wait_for_liveness(|| connection.fetch_page_or_mesh(Freshness::Probed, &page)).await?;
     connection.learn_seeds().await;
-    ensure_fresh(connection, view).await
+    Ok(view)
 }
 
 /// Probes the nodes that share a partition with a node in a sparse view, and adds them to the view.
@@ -92,35 +90,6 @@ async fn wait_for_liveness<F: Future<Output = Result<ClusterView, Failure>>>(
     }
 }
 
-async fn ensure_fresh(
-    connection: &Connection,
-    mut view: ClusterView,
-) -> Result<ClusterView, Failure> {
-    if view.asked || view.sparse {
-        return Ok(view);
-    }
-    // Older kvd versions do not probe their peers, so wait for status newer than this request.
-    let (since_ms, until) = (view.observed_at_ms, Instant::now() + STATUS_TIMEOUT);
-    while view.nodes.iter().any(|node| has_stale_status(&view, node, since_ms))
-        && Instant::now() < until
-    {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        view = connection.fetch_all_nodes(Freshness::Probed).await?;
-    }
-    let late: Vec<bool> =
-        view.nodes.iter().map(|node| has_stale_status(&view, node, since_ms)).collect();
-    for (node, _) in view.nodes.iter_mut().zip(late).filter(|(_, late)| *late) {
-        node.silent = "no recent status received".to_owned();
-    }
-    Ok(view)
-}
-
-/// Returns whether a node is marked as up but has not reported its status since `since_ms`. Always
-/// returns false for the node that kvctl is connected to, because that node has just responded.
-fn has_stale_status(view: &ClusterView, node: &NodeView, since_ms: u64) -> bool {
-    node.state() == NodeState::Up && node.name != view.viewpoint && node.stats_at_ms <= since_ms
-}
-
 /// Describes the nodes that are marked as up but are unresponsive or shutting down, and the first node
 /// whose state is unknown. Safety checks must not count these nodes as either available or stopped.
 pub(crate) fn describe_unreliable_nodes(view: &ClusterView) -> Option<String> {
@@ -161,26 +130,6 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(list_co_replicas(&layout, &["n0".to_owned()].into()), ["n1", "n4", "n5"]);
-    }
-
-    #[test]
-    fn node_without_a_newer_status_report_is_stale() {
-        let node = |name: &str, state: NodeState, stats_at_ms| NodeView {
-            name: name.into(),
-            state: state.into(),
-            stats_at_ms,
-            ..Default::default()
-        };
-        let nodes = vec![
-            node("n1", NodeState::Up, 0),
-            node("n2", NodeState::Up, 101),
-            node("n3", NodeState::Up, 100),
-            node("n4", NodeState::Down, 5),
-        ];
-        let view = ClusterView { nodes, viewpoint: "n1".into(), ..Default::default() };
-        let late: Vec<bool> =
-            view.nodes.iter().map(|node| has_stale_status(&view, node, 100)).collect();
-        assert_eq!(late, [false, false, true, false]);
     }
 
     #[test]

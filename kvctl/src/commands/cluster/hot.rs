@@ -103,10 +103,7 @@ fn explain_missing_report(node: &NodeView) -> Option<String> {
     let reason = match (&node.stats, node.state()) {
         _ if !node.silent.is_empty() => node.silent.as_str(),
         (_, state) if state != NodeState::Up => "is not up",
-        (Some(NodeStats { hot: None, .. }), _) => {
-            "runs an earlier release that does not track hot keys"
-        }
-        (None, _) => "has not reported any statistics",
+        (None | Some(NodeStats { hot: None, .. }), _) => "has not reported any statistics",
         _ => return None,
     };
     Some(format!("{}: {reason}", node.name))
@@ -178,6 +175,6 @@ mod tests {
             explain_missing_report(&node("did not respond", Some(hot))).unwrap(),
             "n2: did not respond"
         );
-        assert!(explain_missing_report(&node("", None)).unwrap().contains("earlier release"));
+        assert!(explain_missing_report(&node("", None)).unwrap().contains("has not reported"));
     }
 }

@@ -1,5 +1,5 @@
 //! Selects the nodes that `nodes list` prints. A sparse cluster is filtered and paged by the server.
-//! A full mesh is filtered here, so that the options also work with older servers.
+//! A full mesh is filtered here, because kvctl fetches all of its nodes anyway.
 
 use super::node_json::state_name;
 use crate::args::{ListNodesArgs, NodeOrder, NodeStateFilter};

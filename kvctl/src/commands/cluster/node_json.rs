@@ -155,7 +155,6 @@ pub(crate) const MEMBER: &str = "member";
 /// Returns the name of a membership state in JSON output.
 pub(crate) fn membership_name(membership: Membership) -> &'static str {
     match membership {
-        // A kvd version that does not report membership has only full members.
         Membership::Member | Membership::Unspecified => MEMBER,
         Membership::Joining => "joining",
         Membership::Leaving => "leaving",

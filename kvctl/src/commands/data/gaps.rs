@@ -13,18 +13,15 @@ use std::time::Duration;
 /// Minimum timeout of a request for which the server waits for unresponsive nodes.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Sends a request that polls other nodes. Returns `None` if the server is too old to support it.
+/// Sends a request that polls other nodes.
 pub(super) async fn survey<R: Rpc + Default>(
     connection: &Connection,
     action: &str,
-) -> Result<Option<R::Reply>, Failure> {
+) -> Result<R::Reply, Failure> {
     let timeout = connection.settings().timeout.max(SURVEY_TIMEOUT);
     let call = Call { route: Route::Any, policy: RetryPolicy::Read, timeout };
     let reply = connection.cluster().call(call, |_: &Attempt| R::default()).await;
-    match reply.map_err(|error| call_error(&error, action)) {
-        Err(failure) if failure.is_unimplemented() => Ok(None),
-        reply => reply.map(Some),
-    }
+    reply.map_err(|error| call_error(&error, action))
 }
 
 /// The unreachable nodes and the undelivered hints of a cluster.
@@ -40,7 +37,7 @@ impl Backlog {
     pub(super) async fn fetch(connection: &Connection, until_ms: u64) -> Result<Self, Failure> {
         let reply = survey::<HintsRequest>(connection, "listing hints").await?;
         let mut backlog = Self::default();
-        for NodeHints { node, hints, error, .. } in reply.unwrap_or_default().nodes {
+        for NodeHints { node, hints, error, .. } in reply.nodes {
             for hint in hints.into_iter().filter(|it| it.keys > 0 && it.since_ms <= until_ms) {
                 backlog.holders.entry(hint.target).or_default().push(node.clone());
             }

@@ -11,9 +11,6 @@ use proto::v1::AddRequest;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// The minimum protocol level that supports a TTL on increments.
-const TTL_LEVEL: u32 = 4;
-
 /// The JSON output of `incr`.
 #[derive(Debug, JsonSchema, Serialize)]
 pub(crate) struct IncrOutput {
@@ -35,9 +32,6 @@ pub(crate) async fn run(
     args: IncrArgs,
 ) -> Result<Exit, Failure> {
     let key = key::parse_one(args.key)?;
-    if args.ttl.is_some() {
-        require_ttl_support(connection).await?;
-    }
     let action = format!("incr {}", key::to_display_string(&key));
     let request = AddRequest {
         keyspace: settings.keyspace.clone(),
@@ -63,18 +57,4 @@ pub(crate) async fn run(
     };
     output::print_json(settings, &answer)?;
     Ok(Exit::Ok)
-}
-
-/// Returns an error if the cluster does not support a TTL on counter increments. Older nodes would
-/// silently ignore the TTL and create a counter that never expires.
-async fn require_ttl_support(connection: &Connection) -> Result<(), Failure> {
-    let view = connection.fetch_metadata().await.map_err(|it| it.state("nothing was changed"))?;
-    if view.protocol_level >= TTL_LEVEL {
-        return Ok(());
-    }
-    let message = format!("an increment with a TTL requires protocol level {TTL_LEVEL}");
-    Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", message)
-        .why("the cluster has not activated the required protocol level yet")
-        .state("nothing was changed")
-        .advice("kvctl nodes list -o wide"))
 }

@@ -103,7 +103,7 @@ pub(crate) struct Generations {
 }
 
 impl Generations {
-    /// Returns the current generation of a keyspace, if it exists and the server reports it.
+    /// Returns the current generation of a keyspace, if it exists.
     pub(crate) async fn fetch(
         &mut self,
         connection: &Connection,
@@ -114,7 +114,7 @@ impl Generations {
             let usage =
                 survey::<GetKeyspaceUsageRequest>(connection, "fetching the keyspace generations")
                     .await?;
-            let keyspaces = usage.unwrap_or_default().keyspaces.into_iter();
+            let keyspaces = usage.keyspaces.into_iter();
             *self = Self {
                 layout,
                 by_keyspace: keyspaces.map(|it| (it.name, it.generation)).collect(),

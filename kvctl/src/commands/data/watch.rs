@@ -95,7 +95,7 @@ async fn follow(
                     continue;
                 }
             },
-            Err(error) => explain_unimplemented(call_error(&error, "watch")),
+            Err(error) => call_error(&error, "watch"),
         };
         let is_permanent =
             matches!(failure.exit, Exit::Usage | Exit::NotFound | Exit::NotPermitted);
@@ -109,15 +109,6 @@ async fn follow(
         }
         connection.switch_node().await;
     }
-}
-
-fn explain_unimplemented(failure: Failure) -> Failure {
-    if !failure.is_unimplemented() {
-        return failure;
-    }
-    Failure::new(Exit::Refused, "UPGRADE_REQUIRED", "the node does not support watches")
-        .why("it runs an older release of kvd")
-        .advice("upgrade the node, or select another with --endpoint HOST:PORT")
 }
 
 /// Converts replies to events and prints them.

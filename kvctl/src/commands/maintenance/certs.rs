@@ -109,12 +109,6 @@ fn print_certs(
              still work; copy the same files to every node, then run: kvctl certs reload",
         );
     }
-    let is_uncompared = |it: &&CertsView| (it.tls || it.access) && it.trust.is_none();
-    if let count @ 1.. = reply.nodes.iter().filter(is_uncompared).count() {
-        let note =
-            format!("cannot compare the files of {count} of the nodes until all are upgraded");
-        print_note(settings, &note);
-    }
     Ok(())
 }
 

@@ -2,7 +2,6 @@
 
 use crate::advice;
 use crate::args::HintCheck;
-use crate::commands::topology::propose::require_protocol_level;
 use crate::config::Settings;
 use crate::confirm::{confirm_if_protected, confirmation_flag, format_target};
 use crate::connection::{Connection, RetryPolicy};
@@ -73,9 +72,15 @@ pub(crate) async fn drop_hints(
             .state("nothing was sent")
             .advice(advice::format_rerun_command(&confirmation_flag(settings))));
     }
-    if !allow_data_loss {
-        let feature = "hint drops without --force=data-loss";
-        require_protocol_level(connection, SAFE_DROP_LEVEL, feature).await?;
+    if !allow_data_loss && connection.fetch_metadata().await?.protocol_level < SAFE_DROP_LEVEL {
+        let what = "the cluster does not support hint drops without --force=data-loss yet";
+        return Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", what)
+            .why(format!("they require protocol level {SAFE_DROP_LEVEL} on every node"))
+            .state("nothing was changed")
+            .advice(
+                "upgrade the nodes that are below that level, or raise their --protocol-level-max\n\
+                 kvctl nodes list -o wide",
+            ));
     }
 
     let request = HintsRequest { allow_data_loss, ..filter.into_request(HintAction::Drop) };

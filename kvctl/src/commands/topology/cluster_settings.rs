@@ -1,6 +1,6 @@
 //! `cluster settings`, `cluster set` and `nodes hold`.
 
-use super::propose::{propose, require_protocol_level};
+use super::propose::propose;
 use crate::args::{ClusterSettingFlags, HoldNodeArgs, ProposeOptions};
 use crate::commands::cluster::export::SettingsJson;
 use crate::commands::cluster::ring::fetch_layout;
@@ -13,9 +13,6 @@ use crate::output::{CommandResult, Envelope};
 use proto::plan::{format_interval, format_limit};
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{ClusterSettings, HoldNode};
-
-/// The lowest protocol level that supports cluster settings.
-const SETTINGS_LEVEL: u32 = 9;
 
 pub(crate) async fn show(settings: &Settings, connection: &Connection) -> Result<Exit, Failure> {
     let view = connection.fetch_view().await?;
@@ -45,7 +42,6 @@ pub(crate) async fn set(
     ClusterSettingFlags { fallbacks_max, full_mesh_max, out_after }: ClusterSettingFlags,
     options: ProposeOptions,
 ) -> Result<Exit, Failure> {
-    require_protocol_level(connection, SETTINGS_LEVEL, "cluster settings").await?;
     let change = ChangeKind::SetCluster(ClusterSettings {
         fallbacks_max,
         full_mesh_max,

@@ -15,6 +15,7 @@ use crate::keyspace::keyspace_from_options;
 use crate::output::{CommandResult, Envelope, print_note};
 use crate::poller::Poller;
 use futures_util::future::try_join_all;
+use proto::build::PROTOCOL_LEVEL_MIN;
 use proto::profile::with_port;
 use proto::v1::{
     ClusterView, InitClusterRequest, Keyspace, NOrigin, NewMember, NodeState, NodeView,
@@ -50,12 +51,15 @@ pub(crate) async fn run(settings: &Settings, args: InitArgs) -> Result<Exit, Fai
         }
         created => created?,
     };
-    if view.regions.is_empty()
-        && request.members.iter().any(|it| !["", "default"].contains(&&it.region[..]))
-    {
-        let message = format!("cluster {} was created, but without regions", view.name);
-        let reason = "the node that created it runs an earlier release that does not support them";
-        return Err(Failure::new(Exit::Partial, "UPGRADE_REQUIRED", message).why(reason));
+    // Blank nodes are exempt from the client's level check.
+    if view.protocol_level < PROTOCOL_LEVEL_MIN {
+        let message = format!("cluster {} was created, but is too old for this client", view.name);
+        return Err(Failure::new(Exit::Partial, "UPGRADE_REQUIRED", message)
+            .why(format!(
+                "it is below protocol level {PROTOCOL_LEVEL_MIN} (kvd 0.11.0), so its nodes may have ignored \
+                 options"
+            ))
+            .advice("upgrade the nodes, and create the cluster again on empty data directories"));
     }
     sort_view_by_name(&mut view);
     let nodes: Vec<Node> =

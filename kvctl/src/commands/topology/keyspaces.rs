@@ -21,8 +21,8 @@ use proto::duration;
 use proto::format::{last_backup, limits, rate, size};
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
-    ConfigureKeyspace, Conflicts, CreateKeyspaceRequest, GetKeyspaceUsageRequest, Keyspace,
-    KeyspaceUsage, KeyspaceView, Mode, NOrigin,
+    ConfigureKeyspace, CreateKeyspaceRequest, GetKeyspaceUsageRequest, Keyspace, KeyspaceUsage,
+    KeyspaceView, Mode, NOrigin,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -139,39 +139,13 @@ fn print_created(settings: &Settings, created: &Keyspace) -> Result<Exit, Failur
     Ok(Exit::Ok)
 }
 
-/// Creates a keyspace and checks that the requested settings took effect. The check is needed
-/// because a node that runs an older release silently ignores settings that it does not support.
 pub(crate) async fn create_keyspace(
     connection: &Connection,
     keyspace: &Keyspace,
 ) -> Result<Keyspace, Failure> {
-    let name = &keyspace.name;
-    let action = format!("creating keyspace {name}");
-    if !keyspace.regions.is_empty() {
-        super::regions::require_region_support(connection).await?;
-    }
-    propose::require_limit_support(connection, [&ChangeKind::CreateKeyspace(keyspace.clone())])
-        .await?;
-    let created = connection
-        .call(&action, RetryPolicy::Once, |_| {
-            let keyspace = Some(keyspace.clone());
-            CreateKeyspaceRequest { keyspace }
-        })
-        .await?;
-    let keeps_siblings =
-        created.conflicts() != keyspace.conflicts() && keyspace.conflicts() == Conflicts::Newest;
-    let newer = |it: &Keyspace| (it.group_by.clone(), it.ttl_max_ms);
-    if keeps_siblings || newer(&created) != newer(keyspace) {
-        let so = match keeps_siblings {
-            true => "it keeps siblings instead of using last-write-wins",
-            false => "without key groups or a maximum TTL",
-        };
-        let message = format!("keyspace {name} was created, but {so}");
-        let reason =
-            "the node that created it runs an earlier release that does not support these settings";
-        return Err(Failure::new(Exit::Partial, "KEYSPACE_OTHERWISE", message).why(reason));
-    }
-    Ok(created)
+    let action = format!("creating keyspace {}", keyspace.name);
+    let request = |_| CreateKeyspaceRequest { keyspace: Some(keyspace.clone()) };
+    connection.call(&action, RetryPolicy::Once, request).await
 }
 
 pub(crate) async fn set(
@@ -226,8 +200,7 @@ async fn exists(connection: &Connection, name: &str) -> Result<bool, Failure> {
     Ok(fetch_layout(connection).await?.keyspaces.iter().any(|keyspace| keyspace.name == name))
 }
 
-/// Fetches the usage of each keyspace if the output format includes it. A failure is only a warning,
-/// because older nodes do not report usage.
+/// Fetches the usage of each keyspace if the output format includes it. A failure is only a warning.
 async fn fetch_usage(
     settings: &Settings,
     connection: &Connection,

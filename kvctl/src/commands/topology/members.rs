@@ -96,9 +96,6 @@ pub(crate) async fn add(
             return wait_for_earlier_join(settings, connection, args).await;
         }
     }
-    if !args.region.is_empty() {
-        super::regions::require_region_support(connection).await?;
-    }
     let changes = members.into_iter().map(ChangeKind::Add).collect();
     propose::propose(settings, connection, changes, args.propose).await
 }
@@ -238,12 +235,7 @@ pub(crate) async fn rebalance(
 /// Returns a message stating that the cluster is balanced, or `None` if any node deviates from its
 /// fair share by more than `threshold`.
 fn describe_if_balanced(view: &ClusterView, threshold: f64) -> Option<String> {
-    let far = |node: &NodeView| match node.ownership {
-        Some(ownership) => ownership.deviation_max,
-        // An older release reports only the default keyspace.
-        None if node.fair_ratio > 0.0 => (node.share_ratio / node.fair_ratio - 1.0).abs(),
-        None => 0.0,
-    };
+    let far = |node: &NodeView| node.ownership.map_or(0.0, |it| it.deviation_max);
     let worst = view.nodes.iter().max_by(|a, b| far(a).total_cmp(&far(b)))?;
     let off = far(worst);
     (off <= threshold).then(|| {
@@ -600,8 +592,11 @@ mod tests {
 
     #[test]
     fn balance_depends_on_the_largest_deviation() {
-        let node = |share_ratio| NodeView { share_ratio, fair_ratio: 0.5, ..Default::default() };
-        let view = ClusterView { nodes: vec![node(0.5), node(0.46)], ..Default::default() };
+        let node = |deviation_max| NodeView {
+            ownership: Some(v1::Ownership { deviation_max, ..Default::default() }),
+            ..Default::default()
+        };
+        let view = ClusterView { nodes: vec![node(0.0), node(0.08)], ..Default::default() };
         assert!(describe_if_balanced(&view, 0.05).is_none());
         assert!(describe_if_balanced(&view, 0.09).unwrap().contains("8.0%"));
     }

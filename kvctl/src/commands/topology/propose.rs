@@ -3,7 +3,6 @@
 
 use super::{op_output, plan_view, wait};
 use crate::advice;
-use crate::args::tunables::Tunables;
 use crate::args::{ApplyOptions, ProposeOptions};
 use crate::change::Change;
 use crate::commands::cluster::op_calls;
@@ -25,10 +24,6 @@ use std::io::{self, Write};
 
 /// Maximum length, in bytes, of the requester name (`user@host`) that is recorded in the audit log.
 const BY_BYTES_MAX: usize = 64;
-/// The lowest protocol level that supports automatic re-replication.
-const REREPLICATION_LEVEL: u32 = 10;
-/// The lowest protocol level that supports rate limits and size limits.
-const LIMITS_LEVEL: u32 = 10;
 /// Maximum number of times that a plan is recreated because another change was decided first.
 const REPLANS_MAX: usize = 8;
 
@@ -39,42 +34,6 @@ pub(crate) enum PlanOrigin {
     File,
     /// This command. The plan is recreated as long as its effects stay the same.
     Command,
-}
-
-/// Fails unless the cluster has activated the protocol level that `features` require. An older node
-/// would report only that it does not know the type of the change.
-pub(crate) async fn require_protocol_level(
-    connection: &Connection,
-    level: u32,
-    features: &str,
-) -> Result<(), Failure> {
-    if connection.fetch_view().await?.protocol_level >= level {
-        return Ok(());
-    }
-    let what = format!("the cluster does not support {features} yet");
-    Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", what)
-        .why(format!("they require protocol level {level} on every node"))
-        .state("nothing was changed")
-        .advice(
-            "upgrade the nodes that are below that level, or raise their --protocol-level-max\n\
-             kvctl nodes list -o wide",
-        ))
-}
-
-/// Fails if a change sets a rate limit or a size limit that an older node would silently ignore.
-pub(super) async fn require_limit_support(
-    connection: &Connection,
-    changes: impl IntoIterator<Item = &ChangeKind>,
-) -> Result<(), Failure> {
-    let sets_limit = changes.into_iter().any(|change| match change {
-        ChangeKind::CreateKeyspace(keyspace) => Tunables::from_keyspace(keyspace).has_limit(),
-        ChangeKind::ConfigureKeyspace(set) => Tunables::from_change(set).has_limit(),
-        _ => false,
-    });
-    if sets_limit {
-        require_protocol_level(connection, LIMITS_LEVEL, "keyspace limits").await?;
-    }
-    Ok(())
 }
 
 /// Plans the changes and applies the plan if the user confirms it.
@@ -167,17 +126,6 @@ pub(crate) async fn create_plan(
     connection: &Connection,
     changes: Vec<v1::Change>,
 ) -> Result<Plan, Failure> {
-    // An older node would silently ignore the setting.
-    let is_rereplication = |it: &v1::Change| match &it.change {
-        Some(ChangeKind::SetCluster(set)) => set.out_after_ms() > 0,
-        other => matches!(other, Some(ChangeKind::Hold(_))),
-    };
-    if changes.iter().any(is_rereplication) {
-        require_protocol_level(connection, REREPLICATION_LEVEL, "out_after and maintenance holds")
-            .await?;
-    }
-    let kinds = Vec::from_iter(changes.iter().flat_map(|it| &it.change));
-    require_limit_support(connection, kinds).await?;
     let request = MakePlanRequest { changes };
     let plan = connection.call("creating a plan", RetryPolicy::Read, |_| request.clone()).await?;
     Plan::from_wire(&plan)
@@ -195,8 +143,7 @@ pub(crate) async fn apply_unattended(connection: &Connection, plan: &Plan) -> Re
     apply_or_replan(connection, plan, &apply).await.map(drop)
 }
 
-/// Retries a rejected change until the timeout. The previous layout may still be propagating, and a new
-/// cluster may not have activated its protocol level yet.
+/// Retries a rejected change until the timeout. The previous layout may still be propagating.
 pub(crate) async fn retry_while_unsettled<F: Future<Output = Result<(), Failure>>>(
     connection: &Connection,
     change: impl Fn() -> F,
@@ -204,8 +151,7 @@ pub(crate) async fn retry_while_unsettled<F: Future<Output = Result<(), Failure>
     let mut poller = Poller::new(Some(connection.settings().timeout));
     loop {
         let Err(failure) = change().await else { return Ok(()) };
-        let may_be_transient =
-            matches!(failure.code(), "PLAN_REFUSED" | "PLAN_STALE" | "UPGRADE_REQUIRED");
+        let may_be_transient = matches!(failure.code(), "PLAN_REFUSED" | "PLAN_STALE");
         if !may_be_transient || !poller.sleep_until_next_poll().await {
             return Err(failure);
         }

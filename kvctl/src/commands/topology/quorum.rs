@@ -114,9 +114,6 @@ async fn run_set(
     propose: ProposeOptions,
 ) -> Result<Exit, Failure> {
     let mode = mode.map(|mode| safety::mode_to_proto(mode).into());
-    if !regions.is_empty() {
-        super::regions::require_region_support(connection).await?;
-    }
     let scope = scope.unwrap_or_default().into();
     let name = settings.keyspace.clone();
     let set = SetKeyspace { name, n, r, w, mode, regions, scope, ..SetKeyspace::default() };

@@ -1,8 +1,6 @@
 //! `redis create`, `redis list`, `redis map` and `redis unmap`.
 
-use super::propose::{
-    apply_unattended, create_plan, propose, require_protocol_level, retry_while_unsettled,
-};
+use super::propose::{apply_unattended, create_plan, propose, retry_while_unsettled};
 use crate::advice::format_rerun_command;
 use crate::args::{RedisCommand, RedisCreateArgs, RedisFlag, RedisMapArgs, SeveralKeysFlags};
 use crate::commands::cluster::ring::fetch_layout;
@@ -17,15 +15,6 @@ use proto::v1::change::Change as ChangeKind;
 use proto::v1::{Change, Keyspace, Mode, RedisDatabase};
 use schemars::JsonSchema;
 use serde::Serialize;
-
-/// The lowest protocol level that supports Redis databases.
-const REDIS_LEVEL: u32 = 8;
-
-/// The lowest protocol level that supports `--concurrent-keys`. Older nodes would ignore the option.
-const CONCURRENT_KEYS_LEVEL: u32 = 10;
-
-/// The lowest protocol level that supports `--multi-key-scripts`.
-const MULTI_KEY_SCRIPTS_LEVEL: u32 = 11;
 
 const ONE_REGION: &str = "note: all replicas will be in one region. To choose the regions, first create the \
     keyspace with --mode linearizable and --regions.";
@@ -60,7 +49,6 @@ pub(crate) async fn run(
         RedisCommand::Map(args) => map(settings, connection, args).await,
         RedisCommand::Unmap { database, propose: options, .. } => {
             let mapping = RedisDatabase { number: database.into(), ..Default::default() };
-            require_support(connection, &mapping).await?;
             propose(settings, connection, vec![ChangeKind::MapRedisDatabase(mapping)], options)
                 .await
         }
@@ -92,7 +80,6 @@ async fn map(
     if let Some(flag) = args.without.iter().find(|flag| named.contains(flag)) {
         return Err(Failure::usage(format!("--{flag} conflicts with --without {flag}")));
     }
-    require_support(connection, &mapping).await?;
 
     // Keeping an unnamed flag could keep a risk that the user meant to remove, and dropping it could
     // disable a library that ignores errors.
@@ -148,7 +135,6 @@ async fn create(
     if !(args.atomic_only || mapping.non_atomic_multi || mapping.multi_key_scripts) {
         return Err(atomicity_choice_error());
     }
-    require_support(connection, &mapping).await?;
     let layout = fetch_layout(connection).await?;
     let current = layout.redis_databases.iter().find(|it| it.number == mapping.number);
     if let Some(current) = current.filter(|it| **it != mapping) {
@@ -189,23 +175,11 @@ async fn create(
     propose(settings, connection, changes, args.propose).await
 }
 
-async fn require_support(connection: &Connection, mapping: &RedisDatabase) -> Result<(), Failure> {
-    let (level, features) = if mapping.multi_key_scripts {
-        (MULTI_KEY_SCRIPTS_LEVEL, "mappings with --multi-key-scripts")
-    } else if mapping.concurrent_keys {
-        (CONCURRENT_KEYS_LEVEL, "mappings with --concurrent-keys")
-    } else {
-        (REDIS_LEVEL, "Redis databases")
-    };
-    require_protocol_level(connection, level, features).await
-}
-
 /// Maps a database without confirmation. Fails if the database is mapped to another keyspace.
 pub(crate) async fn map_if_free(
     connection: &Connection,
     mapping: &RedisDatabase,
 ) -> Result<(), Failure> {
-    require_support(connection, mapping).await?;
     retry_while_unsettled(connection, || try_map_if_free(connection, mapping)).await
 }
 

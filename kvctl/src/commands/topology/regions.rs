@@ -12,21 +12,6 @@ use crate::exit::Exit;
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{Keyspace, Membership, Mode, RemoveNode, RenameRegion, Scope, SetKeyspace};
 
-/// The lowest protocol level that supports regions.
-const REGIONS_LEVEL: u32 = 6;
-
-/// Fails unless the cluster supports regions. An older node would ignore them.
-pub(super) async fn require_region_support(connection: &Connection) -> Result<(), Failure> {
-    let level = connection.fetch_metadata().await?.protocol_level;
-    if level >= REGIONS_LEVEL {
-        return Ok(());
-    }
-    Err(Failure::new(Exit::Refused, "UPGRADE_REQUIRED", "the cluster does not support regions yet")
-        .why(format!("regions require protocol level {REGIONS_LEVEL} on every node"))
-        .state("nothing was changed")
-        .advice("kvctl nodes list -o wide"))
-}
-
 pub(crate) async fn rename(
     settings: &Settings,
     connection: &Connection,
@@ -34,7 +19,6 @@ pub(crate) async fn rename(
     name: String,
     options: ProposeOptions,
 ) -> Result<Exit, Failure> {
-    require_region_support(connection).await?;
     let rename = ChangeKind::RenameRegion(RenameRegion { region, name });
     propose(settings, connection, vec![rename], options).await
 }

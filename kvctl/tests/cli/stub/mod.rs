@@ -291,46 +291,42 @@ impl Kv for StubService {
         &self,
         request: Request<WriteManyRequest>,
     ) -> Result<Response<WriteManyReply>, Status> {
-        let deletes = request.into_inner().writes.into_iter().map(|item| match item.write {
-            Some(batch_write::Write::Delete(delete)) => delete,
-            other => panic!("expected a delete, but got {other:?}"),
-        });
-        {
-            let mut plans = self.plans.lock().unwrap();
-            if plans.loses_batches {
-                plans.deletes.extend(deletes.map(|delete| (delete, true)));
-                return Err(Status::unavailable("connection lost"));
-            }
-            if !plans.accepts_batch_deletes {
-                return Err(Status::unimplemented(""));
-            }
-        }
-        let outcomes = deletes.map(|delete| PutOutcome {
-            outcome: Some(match self.apply_delete(delete, true) {
+        let mut outcomes = Vec::new();
+        let is_lost = self.plans.lock().unwrap().loses_batches;
+        for item in request.into_inner().writes {
+            let result = match item.write.unwrap() {
+                batch_write::Write::Put(put) if is_lost => {
+                    self.plans.lock().unwrap().puts.push(put);
+                    continue;
+                }
+                batch_write::Write::Delete(delete) if is_lost => {
+                    self.plans.lock().unwrap().deletes.push((delete, true));
+                    continue;
+                }
+                batch_write::Write::Put(put) => {
+                    self.put(Request::new(put)).await.map(Response::into_inner)
+                }
+                batch_write::Write::Delete(delete) => self.apply_delete(delete, true),
+            };
+            let outcome = match result {
                 Ok(reply) => put_outcome::Outcome::Stored(reply),
                 Err(status) => put_outcome::Outcome::Failed(proto::error::detail(&status).unwrap()),
-            }),
-        });
-        Ok(Response::new(WriteManyReply { outcomes: outcomes.collect() }))
+            };
+            outcomes.push(PutOutcome { outcome: Some(outcome) });
+        }
+        if is_lost {
+            return Err(Status::unavailable("connection lost"));
+        }
+        Ok(Response::new(WriteManyReply { outcomes }))
     }
 
-    // Like an earlier release, the stub does not support batches, so each key is requested
-    // individually.
-
+    /// Fails, so that each key is requested individually.
     async fn get_many(&self, _: Request<GetManyRequest>) -> Result<Response<GetManyReply>, Status> {
         Err(Status::unimplemented(""))
     }
 
-    async fn put_many(
-        &self,
-        request: Request<PutManyRequest>,
-    ) -> Result<Response<PutManyReply>, Status> {
-        let mut plans = self.plans.lock().unwrap();
-        if plans.loses_batches {
-            plans.puts.extend(request.into_inner().puts);
-            return Err(Status::unavailable("connection lost"));
-        }
-        Err(Status::unimplemented(""))
+    async fn put_many(&self, _: Request<PutManyRequest>) -> Result<Response<PutManyReply>, Status> {
+        Err(Status::unimplemented("not needed here"))
     }
 
     async fn touch(&self, _: Request<TouchRequest>) -> Result<Response<WriteReply>, Status> {
@@ -387,8 +383,11 @@ impl Admin for StubService {
             (plans.verdict.clone(), plans.running_op_summaries(), node, others, plans.margin)
         };
         let (keyspace, _) = self.keyspace_and_live_replicas();
+        let protocol_level = self.plans.lock().unwrap().protocol_level.unwrap_or(0);
         Ok(Response::new(ClusterView {
             name: "fake".into(),
+            protocol_level,
+            zones: vec![ZoneView { nodes: others.len() as u32 + 1, ..Default::default() }],
             id: vec![self.cluster; 16].into(),
             viewpoint: "n1".into(),
             layout: Some(LayoutRef { depth: 1, ..Default::default() }),
@@ -412,11 +411,10 @@ impl Admin for StubService {
                 keyspace: Some(keyspace),
                 partitions: 4,
                 no_margin: 4,
-                margin,
+                margin: Some(margin),
                 margin_partition: 3,
                 ..Default::default()
             }],
-            live_copies: vec![1, 1, 0, 1].into(),
             ..Default::default()
         }))
     }
@@ -465,6 +463,16 @@ impl Admin for StubService {
         &self,
         request: Request<LocateRequest>,
     ) -> Result<Response<LocateReply>, Status> {
+        if request.get_ref().key.is_empty() {
+            let plans = self.plans.lock().unwrap();
+            let is_blank = plans.closed == Some(ErrorCode::Blank);
+            let code = if is_blank { ErrorCode::Blank } else { ErrorCode::KeyInvalid };
+            let mut status = error_status(code, "cannot locate the key");
+            if let Some(level) = plans.protocol_level {
+                status.metadata_mut().insert(proto::window::LEVEL_HEADER, level.into());
+            }
+            return Err(status);
+        }
         let token = proto::token::Token::of(&request.get_ref().key);
         let partition = token.partition(2);
         let (first, last) = proto::token::Token::range(partition, 2);
@@ -504,7 +512,7 @@ impl Admin for StubService {
     }
 
     async fn hints(&self, _: Request<HintsRequest>) -> Result<Response<HintsReply>, Status> {
-        Err(Status::unimplemented("not needed here"))
+        Ok(Response::new(HintsReply::default()))
     }
 
     async fn certs(&self, request: Request<CertsRequest>) -> Result<Response<CertsReply>, Status> {

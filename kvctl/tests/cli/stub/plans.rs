@@ -24,13 +24,12 @@ pub(crate) struct StubState {
     /// Number of `GetSafety` RPCs that the stub has received.
     pub(crate) safety_requests: u32,
     pub(crate) requests: u32,
-    /// The quorum margin that the stub reports for the `default` keyspace. `None` simulates an
-    /// older kvd version that does not report it.
-    pub(crate) margin: Option<i32>,
+    /// The quorum margin that the stub reports for the `default` keyspace.
+    pub(crate) margin: i32,
+    /// The protocol level that the stub reports. `None` simulates a release that reports none.
+    pub(crate) protocol_level: Option<u32>,
     pub(crate) keyspace: Keyspace,
     pub(crate) replicas_up: u32,
-    /// Whether the stub implements `WriteMany`. Earlier releases do not.
-    pub(crate) accepts_batch_deletes: bool,
     /// Every delete request that the stub has executed or lost, and whether it was in a batch.
     pub(crate) deletes: Vec<(DeleteRequest, bool)>,
     /// Deletes of keys that start with this prefix fail with this error code.
@@ -66,10 +65,10 @@ impl Default for StubState {
             safe: true,
             safety_requests: 0,
             requests: 0,
-            margin: None,
+            margin: -1,
+            protocol_level: Some(proto::build::PROTOCOL_LEVEL_MIN),
             keyspace: make_default_keyspace(),
             replicas_up: 1,
-            accepts_batch_deletes: false,
             deletes: Vec::new(),
             failing_deletes: None,
             loses_batches: false,

@@ -1,5 +1,6 @@
 //! Runs one call: selects a node for each attempt, and applies the decisions of [`Retries`].
 
+use super::level::{check_level, is_level_confirmed};
 use super::link::Link;
 use super::seed::{ConnectFailure, SeedSource};
 use super::window::AttemptLog;
@@ -15,6 +16,7 @@ use prost::Message;
 use proto::v1::{ErrorCode, ErrorDetail, Outcome, PutManyReply, PutOutcome, put_outcome};
 use proto::window::is_expired;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -220,7 +222,13 @@ impl<'a> Runner<'a> {
                             None => break previous.unwrap_or_else(|| Cause::Status(timed_out())),
                         },
                     };
-                    match self.attempt(&link, start).await {
+                    let is_supported = is_level_confirmed(link.client())
+                        || self.cluster.0.allows_any_level.load(Relaxed);
+                    let result = match is_supported {
+                        true => self.attempt(&link, start).await,
+                        false => Box::pin(self.attempt_with_level_check(&link, start)).await,
+                    };
+                    match result {
                         Ok(reply) => return Ok(reply),
                         Err(status) => {
                             let may_retry = self.record_failure(&link, &status);
@@ -314,6 +322,25 @@ impl<'a> Runner<'a> {
 
     fn probe_interval(&self) -> Duration {
         (self.call.timeout / 8).clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL_MAX)
+    }
+
+    /// Makes an attempt on a node that has not reported a supported protocol level. A call
+    /// without effects does not wait a round trip for the check.
+    async fn attempt_with_level_check<T>(
+        &self,
+        link: &Arc<Link>,
+        start: StartAttempt<'_, T>,
+    ) -> Result<T, Status> {
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        let limit = self.cluster.config().dialer.timeout.min(remaining / 2);
+        let (check, attempt) = (check_level(link.client(), limit), self.attempt(link, start));
+        // Other unary calls with this policy include idempotent admin actions, such as a drain.
+        if self.call.policy == RetryPolicy::Read && (self.accesses_keys || self.log.is_none()) {
+            let (checked, reply) = tokio::join!(biased; check, attempt);
+            return checked.and(reply);
+        }
+        check.await?;
+        attempt.await
     }
 
     async fn attempt<T>(&self, link: &Arc<Link>, start: StartAttempt<'_, T>) -> Result<T, Status> {

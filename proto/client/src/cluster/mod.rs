@@ -8,6 +8,7 @@ mod discovery;
 mod hedge;
 mod home;
 mod identity;
+mod level;
 mod link;
 mod pool;
 mod region;
@@ -19,10 +20,12 @@ pub use crate::paging::PageSizer;
 pub use crate::retry::{RetryMode, RetryPolicy, may_succeed_elsewhere, server_timeout_ms};
 pub use crate::ring::{Node, Placement, Ring, Route};
 pub use call::{Attempt, Call, CallError, Cause, StartAttempt};
+pub(crate) use level::check_level;
 pub use link::{Dialer, Link};
 pub use seed::{ConnectFailure, Rejection, SeedSource};
 pub use subscription::Subscription;
-pub use window::{AttemptLog, learn_clock};
+pub use window::AttemptLog;
+pub(crate) use window::learn_clock;
 
 use crate::queue::KeyQueues;
 use call::Runner;
@@ -32,10 +35,11 @@ use futures_util::future::BoxFuture;
 use pool::Pool;
 use proto::client::Client;
 use proto::rpc::Rpc;
-use proto::session::{self, SessionLease, SessionPool};
+use proto::session::{SessionLease, SessionPool};
 use seed::SeedLink;
 use std::any::TypeId;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 /// The default maximum number of connections to discovered nodes.
@@ -82,6 +86,7 @@ struct State {
     sessions: SessionPool,
     update_queues: KeyQueues,
     lock_queues: KeyQueues,
+    allows_any_level: AtomicBool,
 }
 
 impl Cluster {
@@ -99,7 +104,14 @@ impl Cluster {
             sessions: SessionPool::default(),
             update_queues: KeyQueues::default(),
             lock_queues: KeyQueues::default(),
+            allows_any_level: AtomicBool::new(false),
         }))
+    }
+
+    /// Lets later calls reach a cluster whose protocol level is too low, for example to report its
+    /// version. By default, they fail with `UPGRADE_REQUIRED`.
+    pub fn allow_any_level(&self) {
+        self.0.allows_any_level.store(true, Relaxed);
     }
 
     /// Fetches the ring and enables routing. Later calls refresh the ring in the background, even
@@ -131,8 +143,8 @@ impl Cluster {
         })
     }
 
-    /// Returns a session request ID for a write, if the cluster accepts one and the keyspace may be
-    /// linearizable. The timestamp comes from a node, because the client's clock may be wrong.
+    /// Returns a session request ID for a write, if the keyspace may be linearizable. The timestamp
+    /// comes from a node, because the client's clock may be wrong.
     pub fn lease_session(&self, keyspace: &str, key: &[u8]) -> Option<SessionLease> {
         if self
             .ring()
@@ -141,9 +153,7 @@ impl Cluster {
             return None;
         }
         let clock = self.0.seed.current()?.client().clock()?;
-        (clock.protocol_level >= session::PROTOCOL_LEVEL).then(|| {
-            self.0.sessions.lease(key, clock.estimate_now_ms(), crate::random::wide_number)
-        })
+        Some(self.0.sessions.lease(key, clock.estimate_now_ms(), crate::random::wide_number))
     }
 
     /// Returns the most recently discovered ring.

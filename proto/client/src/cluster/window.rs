@@ -23,7 +23,7 @@ const ALLOWANCE_PER_WRITE_US: u64 = 1000;
 const ALLOWANCE_PER_BYTE_US: u64 = 1;
 
 /// Requests the node's clock unless it is known, so that writes have a window even without discovery.
-pub async fn learn_clock(client: &proto::client::Client, timeout: Duration) {
+pub(crate) async fn learn_clock(client: &proto::client::Client, timeout: Duration) {
     if client.clock().is_none() {
         // A rejection reports the clock too, and the write itself reports a failed connection.
         let _ = tokio::time::timeout(timeout, client.call(LocateRequest::default(), None)).await;

@@ -6,7 +6,7 @@ use tests::dev::DevCluster;
 use tests::eventually;
 use tests::http::send_request;
 use tests::process::{Cluster, reserve_ports, run, run_ok, to_string_lossy};
-use tests::redis::{RedisClient, create_database, enable_redis};
+use tests::redis::RedisClient;
 use tests::topology::{assert_exit_code, parse_json_output};
 
 #[test(quick)]
@@ -199,22 +199,6 @@ fn check_mapping_commands(cluster: &Cluster) {
     RedisClient::select(&cluster.nodes[2], 1).check("GET new", "v");
     run_ok(kvctl("keyspaces delete db2 --yes --force=data-loss"));
     assert_eq!(list(), "0 1 ");
-}
-
-#[test]
-fn mapping_requires_the_protocol_level_on_every_node() {
-    let mut cluster = Cluster::start_with(2, |node| {
-        enable_redis(node);
-        node.env.extend((node.name == "n2").then(|| ("KVD_PROTOCOL_LEVEL_MAX", "7".into())));
-    });
-    let output = run(cluster.kvctl(&["redis", "map", "0", "default", "--yes"]));
-    assert!(to_string_lossy(&output.stderr).contains("protocol level 8"), "{output:?}");
-    cluster.nodes[1].stop();
-    cluster.nodes[1].env.pop();
-    cluster.nodes[1].start();
-    tests::topology::wait_until_all_up(&cluster);
-    create_database(&cluster, 0, "--conflicts newest --n 2", "");
-    RedisClient::select(&cluster.nodes[1], 0).check("SET k v", "OK");
 }
 
 #[test(quick)]

@@ -50,9 +50,6 @@ const GET_KEYS: usize = 256;
 /// in full instead of incrementally.
 const FILES_MAX: usize = 8;
 
-/// The lowest protocol level at which the cluster records backups.
-const RECORD_LEVEL: u32 = 10;
-
 pub(super) async fn run(
     settings: &Settings,
     connection: &Connection,
@@ -158,9 +155,7 @@ pub(super) async fn run(
     manifest.complete = manifest.coverage() == Coverage::Complete;
     manifest.finished_at_ms = Some((now_ms() + date.clock_lag_ms).max(manifest.made_at_ms));
     let manifest = run_blocking(move || new.commit(&manifest).map(|()| manifest)).await?;
-    if view.protocol_level >= RECORD_LEVEL {
-        record_backup(settings, connection, &manifest).await;
-    }
+    record_backup(settings, connection, &manifest).await;
     let id = format_backup_id(manifest.made_at_ms);
     let files = BackupFiles::new(&storage, &id);
     let found = StoredBackup { id, files, manifest, corrupt_manifest: None, skipped: Vec::new() };

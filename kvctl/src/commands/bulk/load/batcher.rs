@@ -1,5 +1,5 @@
 //! Batches the gets and puts of concurrently loaded keys by the replica that receives them. If a
-//! batch fails or the node does not support batches, each request is retried individually.
+//! batch fails, each request is retried individually.
 
 use super::expiry::Expiry;
 use super::queues::{Batch, Queues};
@@ -57,10 +57,6 @@ struct ExpiringPut<'a> {
 }
 
 impl BatchItem for ExpiringPut<'_> {
-    fn is_delete(&self) -> bool {
-        false
-    }
-
     fn build(&self, attempt: &Attempt) -> batch_write::Write {
         batch_write::Write::Put(PutRequest {
             ttl_ms: self.target.ttl_ms(self.put.expiry),

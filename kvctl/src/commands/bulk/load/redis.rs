@@ -153,7 +153,7 @@ impl Omissions {
         if self.is_redis_source() {
             let target = TargetKeyspace::fetch(connection, keyspace).await?;
             self.lock().collection_bytes_max =
-                target.stores_collections().then_some(target.keyspace.value_bytes_max as usize);
+                target.is_linearizable().then_some(target.keyspace.value_bytes_max as usize);
         }
         Ok(())
     }

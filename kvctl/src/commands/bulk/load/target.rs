@@ -11,7 +11,7 @@ use proto::ttl;
 use proto::v1::{Conflicts, Keyspace, Mode};
 
 pub(super) const COLLECTION_REQUIREMENTS: &str =
-    "hashes, sets and sorted sets require a linearizable keyspace and protocol level 10";
+    "hashes, sets and sorted sets require a linearizable keyspace";
 
 /// The keyspace that `kvctl load` writes to, and the offset between the cluster's clock and the
 /// local clock.
@@ -20,8 +20,6 @@ pub(crate) struct TargetKeyspace {
     /// Offset of the cluster's clock from the local clock, in milliseconds. The offset is needed
     /// because expiry times are evaluated against the cluster's clock.
     clock_offset_ms: i64,
-    /// Whether some nodes would store a collection as a string.
-    has_old_nodes: bool,
 }
 
 impl TargetKeyspace {
@@ -39,8 +37,7 @@ impl TargetKeyspace {
             .state("nothing was loaded")
             .advice("kvctl keyspaces list")
         })?;
-        let has_old_nodes = view.protocol_level < proto::value_type::PROTOCOL_LEVEL;
-        Ok(Self { has_old_nodes, ..Self::new(keyspace, view.observed_at_ms, sent_ms) })
+        Ok(Self::new(keyspace, view.observed_at_ms, sent_ms))
     }
 
     /// Creates a target. `cluster_ms` is the cluster's time in the response to a request that was
@@ -48,24 +45,16 @@ impl TargetKeyspace {
     pub(crate) fn new(keyspace: Keyspace, cluster_ms: u64, sent_ms: u64) -> Self {
         // A timestamp within the round trip is no evidence that the clocks differ.
         let local_ms = cluster_ms.clamp(sent_ms, now_ms().max(sent_ms));
-        Self {
-            keyspace,
-            has_old_nodes: false,
-            clock_offset_ms: cluster_ms.wrapping_sub(local_ms) as i64,
-        }
+        Self { keyspace, clock_offset_ms: cluster_ms.wrapping_sub(local_ms) as i64 }
     }
 
     pub(crate) fn is_linearizable(&self) -> bool {
         self.keyspace.mode() == Mode::Linearizable
     }
 
-    pub(super) fn stores_collections(&self) -> bool {
-        self.is_linearizable() && !self.has_old_nodes
-    }
-
     pub(super) fn check_types(&self, values: &[LoadValue]) -> Result<(), Failure> {
         match values.iter().find_map(|it| it.value_type.collection_name()) {
-            Some(name) if !self.stores_collections() => Err(Failure::usage(format!(
+            Some(name) if !self.is_linearizable() => Err(Failure::usage(format!(
                 "keyspace {} cannot store a {name}",
                 self.keyspace.name
             ))
@@ -174,11 +163,7 @@ mod tests {
         const HOUR_MS: u64 = 3_600_000;
         let keyspace = Keyspace { ttl_max_ms: HOUR_MS, ..Keyspace::default() };
         for clock_offset_ms in [-86_400_000, 86_400_000] {
-            let target = TargetKeyspace {
-                has_old_nodes: false,
-                keyspace: keyspace.clone(),
-                clock_offset_ms,
-            };
+            let target = TargetKeyspace { keyspace: keyspace.clone(), clock_offset_ms };
             let value = |at_ms| LoadValue {
                 bytes: "v".into(),
                 expiry: Expiry::At(at_ms),

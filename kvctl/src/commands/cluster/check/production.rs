@@ -15,10 +15,6 @@ use std::time::Duration;
 /// A major and a minor version number.
 type Release = (u32, u32);
 
-/// The protocol levels of the earlier releases that can be capped.
-const EARLIER_RELEASES: [(Release, u32); 4] =
-    [((0, 8), 9), ((0, 9), 10), ((0, 10), 11), ((0, 11), 12)];
-
 /// Fetches the data for `rule`, and returns its finding, if any.
 pub(super) async fn review(
     connection: &Connection,
@@ -222,23 +218,19 @@ fn review_versions(view: &ClusterView) -> Option<Finding> {
     )
 }
 
-/// A node reports only its capped level, so the cap is inferred from its version.
+/// A node reports only its capped level, so the cap is inferred from its version. A version that is
+/// at least kvctl's own supports kvctl's level, and 0.11.0 cannot be capped in a usable cluster.
 fn describe_protocol_cap(node: &NodeView) -> Option<String> {
-    let (reported, supported) = (node.protocol_level, find_supported_level(&node.version)?);
-    (reported > 0 && reported < supported).then(|| {
+    let is_current = parse_release(&node.version)? >= parse_release(build::VERSION)?;
+    (is_current && (1..build::PROTOCOL_LEVEL).contains(&node.protocol_level)).then(|| {
         format!(
-            "{} is capped at protocol level {reported}, but version {} supports {supported}",
-            node.name, node.version
+            "{} is capped at protocol level {}, but version {} supports {}",
+            node.name,
+            node.protocol_level,
+            node.version,
+            build::PROTOCOL_LEVEL
         )
     })
-}
-
-/// Returns the protocol level of a version. For a version newer than kvctl, this is a lower bound.
-fn find_supported_level(version: &str) -> Option<u32> {
-    let version = parse_release(version)?;
-    let current = (parse_release(build::VERSION)?, build::PROTOCOL_LEVEL);
-    let releases = EARLIER_RELEASES.into_iter().chain([current]);
-    releases.filter(|(release, _)| *release <= version).map(|(_, level)| level).max()
 }
 
 fn parse_release(version: &str) -> Option<Release> {
@@ -285,22 +277,13 @@ mod tests {
     use proto::v1::{NodeStats, StorageStats};
 
     #[test]
-    fn cap_is_detected_in_every_documented_release() {
+    fn cap_is_inferred_from_the_version() {
         let is_capped = |version: &str, protocol_level| {
             let node = NodeView { version: version.into(), protocol_level, ..Default::default() };
             describe_protocol_cap(&node).is_some()
         };
-        let page = include_str!("../../../../../docs/operations/upgrades.md");
-        let releases = Vec::from_iter(page.lines().filter_map(|row| {
-            let mut cells = row.strip_prefix("| ")?.split([' ', ',', '|']);
-            let level: u32 = cells.next()?.parse().ok()?;
-            Some((cells.find(|cell| !cell.is_empty())?, level))
-        }));
-        assert_eq!(releases.last().unwrap().1, build::PROTOCOL_LEVEL);
-        for (version, level) in releases {
-            assert!(!is_capped(version, level) && !is_capped(version, 0), "{version}");
-            assert_eq!(is_capped(version, level - 1), level > 2, "{version}");
-        }
+        assert!(!is_capped("0.11.0", 12) && is_capped(build::VERSION, 12));
+        assert!(!is_capped(build::VERSION, build::PROTOCOL_LEVEL) && !is_capped(build::VERSION, 0));
         assert!(is_capped("99.0.0", build::PROTOCOL_LEVEL - 1));
     }
 

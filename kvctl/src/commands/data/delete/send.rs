@@ -8,16 +8,11 @@ use crate::connection::{Connection, Route, server_timeout_ms};
 use crate::error::Failure;
 use crate::key;
 use bytes::Bytes;
+use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{FutureExt, StreamExt};
-use kvd_client::bulk::{ItemFailure, split_into_batches};
-use kvd_client::cluster::{AttemptLog, Node};
+use kvd_client::bulk::split_into_batches;
+use kvd_client::cluster::{Attempt, AttemptLog, Node};
 use proto::v1::{DeleteRequest, WriteReply, batch_write};
-use std::sync::atomic::{AtomicBool, Ordering};
-
-/// Maximum number of concurrent single deletes per batch, if the node does not accept deletes in
-/// batches.
-const SINGLE_DELETES_MAX: usize = 64;
 
 /// Number of consecutive keys that are sorted into batches by destination. A listing is in token
 /// order, so these keys belong to few partitions.
@@ -50,17 +45,31 @@ pub(crate) async fn send_delete(
     delete: DeleteRequest,
 ) -> Result<WriteReply, Failure> {
     let (keyspace, request_id) = (settings.keyspace.clone(), generate_request_id()?);
-    send_single(connection, AttemptLog::default(), DeleteRequest { keyspace, request_id, ..delete })
-        .await
+    let delete = DeleteRequest { keyspace, request_id, ..delete };
+    let action = format!("delete {}", key::to_display_string(&delete.key));
+    let route = Route::Key { keyspace: &delete.keyspace, key: &delete.key };
+    let request = |attempt: &Attempt| {
+        let context = match &attempt.context {
+            Some(used) if delete.replace && !used.is_empty() => used.clone(),
+            _ if delete.replace && !attempt.is_retry => Bytes::new(),
+            _ => delete.context.clone(),
+        };
+        DeleteRequest {
+            context,
+            timeout_ms: server_timeout_ms(attempt.budget),
+            retry: delete.retry || attempt.is_retry,
+            ..delete.clone()
+        }
+    };
+    let policy = connection.write_policy(&delete.keyspace);
+    connection.call_in(&AttemptLog::default(), &action, policy, route, request).await
 }
 
-/// Sends batches of deletes to the selected keyspace. If a node does not accept deletes in batches,
-/// that batch and all later ones are sent as single deletes.
+/// Sends batches of deletes to the selected keyspace.
 pub(crate) struct BatchDeleter<'a> {
     settings: &'a Settings,
     connection: &'a Connection,
     quorum: &'a WriteQuorum,
-    can_batch: AtomicBool,
 }
 
 impl<'a> BatchDeleter<'a> {
@@ -69,7 +78,7 @@ impl<'a> BatchDeleter<'a> {
         connection: &'a Connection,
         quorum: &'a WriteQuorum,
     ) -> Self {
-        Self { settings, connection, quorum, can_batch: AtomicBool::new(true) }
+        Self { settings, connection, quorum }
     }
 
     /// Deletes any number of distinct keys. Yields each key with its result, in no particular order.
@@ -98,32 +107,13 @@ impl<'a> BatchDeleter<'a> {
             Ok(ids) => ids,
             Err(failure) => return vec![Err(failure); deletions.len()],
         };
-        let request = |index: usize| self.build_request(&deletions[index], &ids[index]);
-        let indexes = 0..deletions.len();
-        if !self.can_batch.load(Ordering::Relaxed) {
-            let send = |index| send_single(self.connection, AttemptLog::default(), request(index));
-            return stream::iter(indexes).map(send).buffered(SINGLE_DELETES_MAX).collect().await;
-        }
-        let writes = indexes.map(request).map(batch_write::Write::Delete).collect();
+        let requests = deletions.iter().zip(&ids).map(|(it, id)| self.build_request(it, id));
+        let writes = requests.map(batch_write::Write::Delete).collect();
         let replies = self.connection.write_batch(&self.settings.keyspace, node, writes).await;
-        let results = replies.into_iter().enumerate().map(|(index, reply)| match reply {
-            Ok(reply) => std::future::ready(Ok(reply)).left_future(),
-            Err(failure) => self.resend_or_fail(request(index), *failure).boxed().right_future(),
-        });
-        stream::iter(Vec::from_iter(results)).buffered(SINGLE_DELETES_MAX).collect().await
-    }
-
-    async fn resend_or_fail(
-        &self,
-        delete: DeleteRequest,
-        failure: ItemFailure,
-    ) -> Result<WriteReply, Failure> {
-        let Some(log) = failure.resend else { return Err(item_error(&failure, "delete keys")) };
-        self.can_batch.store(false, Ordering::Relaxed);
-        // A newer node may have received the batch before the connection failed over.
-        let retry = failure.is_in_doubt;
-        let reply = send_single(self.connection, log, DeleteRequest { retry, ..delete }).await;
-        reply.map_err(|failure| if retry { failure.with_unknown_outcome() } else { failure })
+        replies
+            .into_iter()
+            .map(|reply| reply.map_err(|it| item_error(&it, "delete keys")))
+            .collect()
     }
 
     fn build_request(&self, deletion: &Deletion, request_id: &Bytes) -> DeleteRequest {
@@ -138,28 +128,4 @@ impl<'a> BatchDeleter<'a> {
             ..DeleteRequest::default()
         }
     }
-}
-
-async fn send_single(
-    connection: &Connection,
-    log: AttemptLog,
-    delete: DeleteRequest,
-) -> Result<WriteReply, Failure> {
-    let action = format!("delete {}", key::to_display_string(&delete.key));
-    let route = Route::Key { keyspace: &delete.keyspace, key: &delete.key };
-    connection
-        .call_in(&log, &action, connection.write_policy(&delete.keyspace), route, |attempt| {
-            let context = match &attempt.context {
-                Some(used) if delete.replace && !used.is_empty() => used.clone(),
-                _ if delete.replace && !attempt.is_retry => Bytes::new(),
-                _ => delete.context.clone(),
-            };
-            DeleteRequest {
-                context,
-                timeout_ms: server_timeout_ms(attempt.budget),
-                retry: delete.retry || attempt.is_retry,
-                ..delete.clone()
-            }
-        })
-        .await
 }

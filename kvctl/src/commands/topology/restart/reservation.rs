@@ -3,12 +3,10 @@
 use crate::commands::topology::propose::format_requester;
 use crate::connection::{Connection, RetryPolicy};
 use crate::error::Failure;
-use crate::output::print_note;
 use proto::v1::{
     NodeView, ReservationAction, ReserveRestartReply, ReserveRestartRequest, RestartReservation,
 };
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The interval between renewals, and the time limit of each. A reservation lasts for 30 seconds.
@@ -22,7 +20,6 @@ const CONFLICT_PAUSE_MS_MAX: u32 = 200;
 pub(super) struct Reservation<'a> {
     connection: &'a Connection,
     request: ReserveRestartRequest,
-    has_warned: AtomicBool,
 }
 
 impl<'a> Reservation<'a> {
@@ -38,27 +35,12 @@ impl<'a> Reservation<'a> {
             nodes: nodes.iter().map(|node| node.name.clone()).collect(),
             ..Default::default()
         };
-        Self { connection, request, has_warned: AtomicBool::new(false) }
+        Self { connection, request }
     }
 
     /// Acquires the reservation, or confirms that it is still held. Returns the obstacle, if any.
     pub(super) async fn acquire(&self) -> Result<Option<String>, Failure> {
-        let reply = match self.send(ReservationAction::Acquire).await {
-            Err(failure) if failure.is_unimplemented() => ReserveRestartReply {
-                unsupported: vec!["the connected node".into()],
-                ..Default::default()
-            },
-            reply => reply?,
-        };
-        if let Some(node) = reply.unsupported.first()
-            && !self.has_warned.swap(true, Ordering::Relaxed)
-        {
-            let warning = format!(
-                "warning: {node} runs a release without restart reservations, so a concurrent \
-                 restart cannot be detected; do not start another one until this one has finished"
-            );
-            print_note(self.connection.settings(), &warning);
-        }
+        let reply = self.send(ReservationAction::Acquire).await?;
         if let Some(rival) = reply.rival {
             let pause_ms = getrandom::u32().unwrap_or_default() % CONFLICT_PAUSE_MS_MAX;
             tokio::time::sleep(Duration::from_millis(pause_ms.into())).await;

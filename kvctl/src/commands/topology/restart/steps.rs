@@ -326,27 +326,10 @@ pub(super) async fn find_risk(
     if let Some(running) = safety::describe_running_node(connection, &view, &names).await {
         return Ok(Some(running));
     }
-    // Older releases count drained nodes as available, so they are named too.
-    let is_other = |other: &&NodeView| nodes.iter().all(|node| node.name != other.name);
-    let drained = view.nodes.iter().filter(|it| it.draining && it.state() == NodeState::Up);
-    let drained = Vec::from_iter(drained.filter(is_other));
-    let request = GetSafetyRequest {
-        stop: nodes.iter().chain(&drained).map(|it| it.name.clone()).collect(),
-        ..Default::default()
-    };
-    let reply = safety::fetch_safety_report(connection, request.clone()).await?;
-    if let (None, Some(other)) = (&reply.together, drained.first()) {
-        return Ok(Some(format!("{} is drained", other.name)));
-    }
-    let single = reply.nodes.into_iter().find(|it| request.stop == [it.node.as_str()]);
-    let safety = reply.together.or(single).ok_or_else(|| {
-        Failure::new(
-            Exit::Refused,
-            "UPGRADE_REQUIRED",
-            "cannot check whether a whole zone is safe to stop",
-        )
-        .why("the connected node runs an older release, which requires omitting --by-zone")
-    })?;
+    let stop = nodes.iter().map(|node| node.name.clone()).collect();
+    let request = GetSafetyRequest { stop, ..Default::default() };
+    let safety = safety::fetch_safety_report(connection, request).await?.together;
+    let safety = safety.ok_or_else(|| Failure::internal("the safety report has no result"))?;
     if safety.safe || safety.down {
         return Ok(None);
     }
