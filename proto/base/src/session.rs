@@ -9,9 +9,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::sync::Arc;
 
-/// The protocol level from which a cluster accepts session request IDs.
-pub const PROTOCOL_LEVEL: u32 = 10;
-
 const TIME_BITS: u32 = 52;
 const TIME_MASK: u64 = (1 << TIME_BITS) - 1;
 const MARKER: u128 = 0x800_0800 << TIME_BITS;

@@ -2,9 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The lowest protocol level that supports types other than [`ValueType::String`].
-pub const PROTOCOL_LEVEL: u32 = 10;
-
 /// The type of a value. The numbers appear on disk and in gRPC messages.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
