@@ -18,6 +18,7 @@ mod help_groups;
 mod http;
 mod key;
 mod keyspace;
+mod legacy;
 mod name_guard;
 mod output;
 mod plan_file;

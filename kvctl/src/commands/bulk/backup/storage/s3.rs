@@ -16,12 +16,13 @@ mod service;
 mod transport;
 
 use super::{
-    Draft, FileReader, Storage, StorageWriter, StoredFile, UNFINISHED_PREFIX, format_backup_id,
-    is_backup_id, list_absent_files,
+    Draft, FileReader, Storage, StorageWriter, StoredFile, format_backup_id, is_backup_id,
+    list_absent_files,
 };
 use crate::commands::bulk::backup::manifest::{self, DataFile, Manifest};
 use crate::error::Failure;
 use crate::exit::Exit;
+use crate::legacy;
 use client::{Client, Listing};
 use config::S3Url;
 use download::Download;
@@ -40,9 +41,6 @@ const COMMITTED: &str = ".committed";
 
 /// The objects that show that a backup was committed, in the order of their deletion.
 const COMMIT_FILES: [&str; 3] = [COMMITTED, manifest::COPY_NAME, manifest::NAME];
-
-/// Name prefix of the marker that earlier releases put next to a backup before deleting it.
-const DELETING_PREFIX: &str = ".deleting-";
 
 /// Size of the largest object that S3 copies in one request.
 const COPY_BYTES_MAX: u64 = 5 << 30;
@@ -185,8 +183,7 @@ fn is_claim(file: &StoredFile) -> bool {
 
 /// Returns the backup that a legacy marker refers to, or `None` if the object is not such a marker.
 fn parse_marker(name: &str) -> Option<&str> {
-    let unfinished = || Some(name.strip_prefix(UNFINISHED_PREFIX)?.split_once('_')?.0);
-    name.strip_prefix(DELETING_PREFIX).or_else(unfinished).filter(|id| is_backup_id(id))
+    legacy::parse_s3_marker(name).filter(|id| is_backup_id(id))
 }
 
 struct S3Draft {
