@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from ._attempts import Attempts
-from ._cluster import Cluster, Route, WrongCluster
+from ._cluster import Cluster, OutdatedCluster, Route, WrongCluster
 from ._connection import NETWORK_ERRORS, Response
 from ._encoding import MALFORMED, Parameters, format_duration, format_query, quote_segment
 from ._errors import (
@@ -27,7 +27,7 @@ from ._node import Node
 from ._process import rng
 from ._queue import Ticket
 from ._runtime import Interrupt, Runtime
-from ._window import ClockSample, Windows, is_window_unsupported, parse_clock
+from ._window import ClockSample, Windows, parse_clock
 
 T = TypeVar("T")
 
@@ -140,9 +140,6 @@ class Call:
                 raise
             except Error as failure:
                 self.record_failure(failure)
-                if is_window_unsupported(failure):
-                    node.clock = None
-                    continue
                 is_retryable = isinstance(failure, Unavailable | OutcomeUnknown | Unsupported)
                 is_retryable |= isinstance(failure.__cause__, NETWORK_ERRORS)
                 # A node's explanation is more useful than a later connection failure.
@@ -182,7 +179,7 @@ class Call:
         lost attempt that read its context after the retry could replace the retry's successor.
         """
         ring = self._scope.cluster.ring
-        if ring is None or not ring.accepts_attempts():
+        if ring is None:
             return False
         return _reads_context(request) or ring.may_rank_attempts(self._scope.keyspace)
 
@@ -290,10 +287,14 @@ class Call:
                     stack.enter_context(hedge.interrupt.covering(connection.stream))
             except NETWORK_ERRORS as cause:
                 is_rejected = _is_tls_rejection(cause)
-                self._is_misconfigured &= is_rejected or isinstance(cause, WrongCluster)
+                self._is_misconfigured &= is_rejected or isinstance(
+                    cause, WrongCluster | OutdatedCluster
+                )
                 if not self._is_interrupted():
                     cluster.mark_down(node, cause)
-                kind = AccessDenied if is_rejected else Unavailable
+                kind: type[Error] = AccessDenied if is_rejected else Unavailable
+                if isinstance(cause, OutdatedCluster):
+                    kind = Unsupported
                 message = f"cannot connect to {node.address}: {cause}"
                 raise _fail_locally(kind, message, request) from cause
 
@@ -358,14 +359,14 @@ class Call:
             not_after_ms = self.windows.open(clock, request.items, len(request.body), limit)
             headers["Kvd-Not-After"] = str(not_after_ms)
         ring = self._scope.cluster.ring
-        if ring is not None and ring.accepts_attempts() and "Kvd-Request-Id" in request.headers:
+        if ring is not None and "Kvd-Request-Id" in request.headers:
             reads_context = _reads_context(request)
             headers["Kvd-Attempt"] = self.attempts.begin(not_after_ms, reads_context=reads_context)
         return headers
 
     def _needs_window(self, request: Request) -> bool:
         """Returns whether a delayed attempt of the request could replace a later write."""
-        if not request.is_write or request.is_increment or not self.windows.is_supported:
+        if not request.is_write or request.is_increment:
             return False
         if "If-Match" in request.headers or "If-None-Match" in request.headers:
             return False

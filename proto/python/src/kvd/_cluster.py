@@ -32,12 +32,18 @@ _EARLY_REFRESH_INTERVAL_S = 1.0
 _PROBE_TIMEOUT_S = 3.0
 _PROBES_MAX = 8
 _SPARE_NODES = 2
+_LEVEL_MIN = 12
+"""The protocol level of kvd 0.11.0. An older node can silently ignore request options."""
 
 _log = logging.getLogger("kvd")
 
 
 class WrongCluster(ConnectionError):
     """The peer belongs to another cluster."""
+
+
+class OutdatedCluster(ConnectionError):
+    """The peer's cluster is below the minimum protocol level."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,11 +173,12 @@ class Cluster:
         self._suspects.add(node)
 
     def has_request_history(self, keyspace: str) -> bool:
-        return self.ring is not None and self.ring.has_request_history(keyspace)
+        """Returns whether a retry takes effect at most once and returns the original result."""
+        return self.ring is not None and self.ring.is_linearizable(keyspace)
 
     def estimate_session_time_ms(self, keyspace: str) -> int | None:
         """Returns the cluster's time if writes to `keyspace` should use session request IDs."""
-        if self.ring is None or self.clock is None or not self.ring.accepts_sessions(keyspace):
+        if self.clock is None or not self.has_request_history(keyspace):
             return None
         return self.clock.estimate_now_ms()
 
@@ -279,6 +286,13 @@ class Cluster:
         self.clock = node.clock or self.clock
         cluster_id, region = (response.headers.get(it) for it in ("kvd-cluster-id", "kvd-region"))
         ring = _parse_ring(response) if cluster_id and response.status == 200 else None
+        if found := _describe_outdated_node(response, ring):
+            connection.is_reusable = False
+            raise OutdatedCluster(
+                f"{found}, but level {_LEVEL_MIN} (kvd 0.11.0) or later is required; upgrade the"
+                " nodes and remove any lower --protocol-level-max, or use a library from the"
+                " cluster's release"
+            )
         with self._mutex.get():
             self._cluster_id = self._cluster_id or cluster_id
             if cluster_id is not None and cluster_id != self._cluster_id:
@@ -343,6 +357,15 @@ async def _get(
     return await connection.exchange(
         "GET", path, headers, b"", stall_timeout=timeout, deadline=deadline
     )
+
+
+def _describe_outdated_node(response: Response, ring: Ring | None) -> str | None:
+    if ring is not None and ring.level < _LEVEL_MIN:
+        return f"uses protocol level {ring.level}"
+    # A proxy that blocks the path sends no error code.
+    if response.status == 404 and response.error_document().get("code") == "ARGUMENT_INVALID":
+        return "runs a release that does not report its protocol level"
+    return None
 
 
 def _parse_ring(response: Response) -> Ring | None:

@@ -4,7 +4,6 @@ import enum
 from collections.abc import Sequence
 
 from ._encoding import ABSENT, Json, decode_field
-from ._legacy import BATCH_DELETES_UNSUPPORTED
 
 
 class Outcome(enum.Enum):
@@ -51,7 +50,7 @@ class InvalidRequest(Error):
 
 
 class Unsupported(InvalidRequest):
-    """The nodes run a release that does not support the operation."""
+    """The cluster's protocol level is too low for this library or for the operation."""
 
 
 class AccessDenied(Error):
@@ -166,12 +165,6 @@ def parse_error(document: Json, status: int | None, *, is_write: bool) -> Error:
     kind = _CLASS_BY_CODE.get(code or "") or _CLASS_BY_STATUS.get(status or 0, Error)
     if status == 408:
         kind = Unavailable
-    elif status == 404 and code == "ARGUMENT_INVALID":
-        kind = Unsupported
-        message = f"the node does not support this operation, so upgrade it: {parts[0]}"
-    elif status == 400 and BATCH_DELETES_UNSUPPORTED in message:
-        kind = Unsupported
-        message = "the node does not support deletes in a batch, so upgrade it"
     outcome = None
     if is_write:
         outcome = next((it for it in Outcome if it.value == document.get("outcome")), None)

@@ -25,7 +25,6 @@ from ._errors import (
     Outcome,
     OutcomeUnknown,
     Unavailable,
-    Unsupported,
     is_from_truncation,
     mark_unknown,
 )
@@ -45,7 +44,6 @@ _OWNER_BYTES_MAX = 512
 """A failed condition reports the current value only if it is at most 1 KiB."""
 
 _UNRESOLVED_ATTEMPTS_MAX = 3
-_POLL_INTERVAL_S = 0.25
 _CONTENTION_DELAY_S = 0.02
 """Limits the rate of attempts on a lock that is free again as soon as an attempt has failed."""
 
@@ -344,21 +342,12 @@ class _BaseLock(Generic[E]):
         # A new watch starts with the current state. An earlier cursor might describe a free lock,
         # and would then miss another client's acquisition and release.
         async with AsyncWatch(self._scope, self._key) as watch:
-            can_watch, has_waited = True, False
+            has_waited = False
             while (remaining := deadline - time.monotonic()) > 0:
-                if can_watch:
-                    try:
-                        entries = await watch.poll(min(remaining, WAIT_S))
-                    except Unsupported:
-                        can_watch = False
-                        continue
-                    except Unavailable:
-                        # A node can be at its limit of watchers and still serve reads.
-                        entries = [await _operations.read(self._scope, self._key)]
-                else:
-                    await self._scope.runtime.sleep(
-                        min(remaining, _POLL_INTERVAL_S * rng.uniform(0.5, 1.5))
-                    )
+                try:
+                    entries = await watch.poll(min(remaining, WAIT_S))
+                except Unavailable:
+                    # A node can be at its limit of watchers and still serve reads.
                     entries = [await _operations.read(self._scope, self._key)]
                 if entries and entries[-1].values in ([], [own_value]):
                     if not has_waited:

@@ -18,9 +18,11 @@ from ._encoding import (
     quote_segment,
 )
 from ._errors import InvalidRequest, NotFound, Outcome
-from ._legacy import EXPIRY_UNSUPPORTED
 from ._request_ids import borrow_request_id, borrow_session_request_id
 from ._results import Entry, Sibling, Written, parse_entry, parse_siblings
+
+_EXPIRY_UNSUPPORTED = "unknown header kvd-expiry"
+"""The summary with which a node of version 0.11.0 rejects `Kvd-Expiry`."""
 
 
 async def read(scope: Scope, key: bytes, r: int | None = None) -> Entry:
@@ -127,7 +129,7 @@ async def replace(
         return await send(expires_at_ms=max(expiries))
     except InvalidRequest as error:
         clock = scope.cluster.clock
-        if error.details.get("what") != EXPIRY_UNSUPPORTED or clock is None:
+        if error.details.get("what") != _EXPIRY_UNSUPPORTED or clock is None:
             raise
     # A node before version 0.12.0 needs the TTL that will remain when the put arrives.
     arrival_ms = clock.estimate_now_ms() + int(clock.round_trip * 1000) + 1

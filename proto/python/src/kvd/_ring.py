@@ -6,9 +6,6 @@ from dataclasses import dataclass
 
 from ._encoding import Json
 
-_REQUEST_HISTORY_LEVEL = 3
-_SESSIONS_LEVEL = 10
-_ATTEMPTS_LEVEL = 10
 _STRICT_REGIONAL_LEVEL = 13
 
 
@@ -43,7 +40,7 @@ class Ring:
         self.version = int(document["version"])
         self.members = [Member(str(it["address"]), str(it["region"])) for it in document["nodes"]]
         self.regions = frozenset(member.region for member in self.members)
-        self._level = int(document["protocol_level"])
+        self.level = int(document["protocol_level"])
         self._bits = int(document["partition_bits"])
         if not 1 <= self._bits <= 20:
             raise ValueError("the number of partitions is out of range")
@@ -109,25 +106,14 @@ class Ring:
         placement = self._placements.get(keyspace)
         if placement is None:
             return len(self.regions) > 1
-        if self._level < _STRICT_REGIONAL_LEVEL:  # the layout may not report the mode
+        if self.level < _STRICT_REGIONAL_LEVEL:  # the layout may not report the mode
             return placement.kind != "linearizable" and len(placement.table.columns) > 1
         return placement.is_strict_regional
 
     def may_rank_attempts(self, keyspace: str) -> bool:
         """Returns whether attempts may have last-write-wins ranks."""
         placement = self._placements.get(keyspace)
-        return self.accepts_attempts() and (placement is None or placement.kind == "newest")
-
-    def has_request_history(self, keyspace: str) -> bool:
-        """Returns whether a retry takes effect at most once and returns the original result."""
-        return self.is_linearizable(keyspace) and self._level >= _REQUEST_HISTORY_LEVEL
-
-    def accepts_sessions(self, keyspace: str) -> bool:
-        return self.is_linearizable(keyspace) and self._level >= _SESSIONS_LEVEL
-
-    def accepts_attempts(self) -> bool:
-        """Returns whether every node accepts the `Kvd-Attempt` header."""
-        return self._level >= _ATTEMPTS_LEVEL
+        return placement is None or placement.kind == "newest"
 
     def _parse_table(self, document: Json) -> _Table:
         n, slots = int(document["n"]), array("H", document["slots"])

@@ -7,8 +7,10 @@ import time
 from dataclasses import dataclass
 
 from ._errors import Error, Outcome
-from ._legacy import WRITE_WINDOW_EXPIRED, WRITE_WINDOWS_UNSUPPORTED
 from ._runtime import Runtime
+
+_EXPIRED = "the write window has expired"
+"""The documented summary of a missed window, for which HTTP has no error code."""
 
 _WINDOW_MIN_S = 1.0
 _ALLOWANCE_PER_WRITE_S = 1e-3
@@ -42,16 +44,10 @@ def parse_clock(headers: dict[str, str], round_trip: float) -> ClockSample | Non
         return None
 
 
-def is_window_unsupported(error: Error) -> bool:
-    """Returns whether an older node rejected the header. A proxy can hide nodes of two releases."""
-    return error.details.get("what") == WRITE_WINDOWS_UNSUPPORTED
-
-
 class Windows:
     """The windows of the attempts of one call."""
 
     def __init__(self, deadline: float) -> None:
-        self.is_supported = True
         self._deadline = deadline
         self._start = self._end = self._lost_until = time.monotonic()
         self._length_min = 0.0
@@ -70,11 +66,9 @@ class Windows:
     def record_failure(self, error: Error) -> None:
         if error.code is None and error.outcome is Outcome.UNKNOWN:
             self._lost_until = max(self._lost_until, self._end)
-        elif error.details.get("what") == WRITE_WINDOW_EXPIRED:
+        elif error.details.get("what") == _EXPIRED:
             # Widening after other failures would only prolong the wait for a lost attempt.
             self._length_min = 2 * (max(self._end, time.monotonic()) - self._start)
-        elif is_window_unsupported(error):
-            self.is_supported = False
 
     async def wait_for_lost_attempts(self, runtime: Runtime) -> None:
         """Waits until no node accepts the attempts that got no response."""

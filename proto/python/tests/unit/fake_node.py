@@ -26,12 +26,12 @@ def lines(*documents):
     return 200, {}, "\n".join(map(json.dumps, documents)).encode()
 
 
-def make_ring(nodes, version=1, level=5):
+def make_ring(nodes, version=1):
     """Returns a ring in which every node holds every key."""
     count = len(nodes)
     return {
         "version": version,
-        "protocol_level": level,
+        "protocol_level": 12,
         "partition_bits": 1,
         "nodes": [{"address": node.address, "region": ""} for node in nodes],
         "keyspaces": [
@@ -103,7 +103,7 @@ class FakeNode(ThreadingHTTPServer):
         self.address = f"127.0.0.1:{self.server_port}"
         self.ring, self.cluster_id, self.is_frozen = None, "ours", False
         self.script, self.requests, self.connections = [STORED], [], []
-        self.ring_headers = {}
+        self.ring_headers, self.reply_without_ring = {}, (404, {}, b"blocked by a proxy")
         threading.Thread(target=self.serve_forever, args=[0.01], daemon=True).start()
 
     def reply(self, request):
@@ -113,7 +113,7 @@ class FakeNode(ThreadingHTTPServer):
             return 200, {}, b"ok"
         if request.path == "/v1/ring":
             if self.ring is None:
-                return failure(404, "ARGUMENT_INVALID")
+                return self.reply_without_ring
             headers = {"Kvd-Cluster-Id": self.cluster_id, "ETag": f'"{self.ring["version"]}"'}
             headers |= self.ring_headers
             is_current = request.headers.get("If-None-Match") == headers["ETag"]

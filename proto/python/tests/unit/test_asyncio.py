@@ -82,7 +82,7 @@ class CancellationTest(FakeClusterTest, unittest.IsolatedAsyncioTestCase):
             ("default", lines({"context": "kvc1."}), lambda it: it.delete_many(["k"])),
         ]:
             [node] = self.start_nodes(1, reply)
-            node.ring["protocol_level"], node.ring_headers = 10, {"Kvd-Time": 0}
+            node.ring_headers = {"Kvd-Time": 0}
             client = self.connect([node], keyspace=keyspace)
             await client.discover()
             await write(client)

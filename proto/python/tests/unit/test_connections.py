@@ -56,13 +56,26 @@ class DiscoveryTest(FakeClusterTest):
         put_all(client)
         self.assertEqual(len(seed.requests), len(KEYS))
 
-    def test_node_of_another_cluster_or_an_older_release_receives_no_request(self):
-        seed, foreign, old = self.start_separate_nodes(3)
-        foreign.cluster_id, old.ring = "theirs", None
+    def test_node_of_another_or_an_unknown_cluster_receives_no_request(self):
+        seed, foreign, hidden = self.start_separate_nodes(3)
+        foreign.cluster_id, hidden.ring = "theirs", None
         client = self.connect([seed])
         self.assertEqual(client.discover(), [seed.address])
         put_all(client)
         self.assertEqual(len(seed.requests), len(KEYS))
+
+    def test_cluster_below_level_12_receives_no_request(self):
+        capped, ancient = self.start_nodes(2)
+        capped.ring["protocol_level"] = 11
+        ancient.ring, ancient.reply_without_ring = None, failure(404, "ARGUMENT_INVALID")
+        for node, reason in [(capped, "uses protocol level 11"), (ancient, "does not report")]:
+            client = self.connect([node], timeout=600)
+            error = self.assert_fails(
+                kvd.Unsupported, kvd.Outcome.NOT_APPLIED, client.put, "k", "v"
+            )
+            self.assertIn(reason, str(error))
+            self.assert_fails(kvd.Unsupported, None, client.get, "k")
+        self.assertEqual(self.requests, [])
 
     def test_cluster_is_checked_again_on_every_new_connection(self):
         seed, other = self.start_separate_nodes(2)

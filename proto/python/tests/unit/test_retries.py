@@ -4,7 +4,7 @@ import json
 import pickle
 
 import kvd
-from fake_node import DISCONNECT, FOUND, FREEZE, STORED, FakeClusterTest, failure, lines, make_ring
+from fake_node import DISCONNECT, FOUND, FREEZE, STORED, FakeClusterTest, failure, lines
 from kvd._request_ids import borrow_session_request_id
 
 NOT_APPLIED, UNKNOWN = kvd.Outcome.NOT_APPLIED, kvd.Outcome.UNKNOWN
@@ -76,10 +76,8 @@ class SingleWriteTest(FakeClusterTest):
         self.assertEqual(vars(pickle.loads(pickle.dumps(error))), vars(error))
 
     def test_increment_in_doubt_is_retried_only_with_a_request_history(self):
-        for keyspace, level in [("default", 5), ("new", 5), ("exact", 2)]:
+        for keyspace in ["default", "new"]:
             nodes = self.start_nodes(2, REFUSED, DISCONNECT, (200, {}, b"7"))
-            for node in nodes:
-                node.ring = make_ring(nodes, level=level)
             client = self.connect(nodes, keyspace=keyspace)
             self.assert_fails(kvd.OutcomeUnknown, UNKNOWN, client.incr, "k")
             self.assertEqual(len(self.requests), 2)
@@ -128,13 +126,6 @@ class BatchTest(FakeClusterTest):
         client = self.scripted_client(lines({"error": REFUSED[2]}), lines(WRITTEN))
         client.batch([kvd.Put("k", "v"), kvd.Delete("k")])
         self.assertEqual(["delete" in body[0] for body in self.bodies()], [False, False, True])
-
-    def test_delete_skips_older_nodes_and_fails_if_there_are_only_those(self):
-        older = failure(400, "ARGUMENT_INVALID", "not_applied", why="unknown field `delete`, ...")
-        client = self.scripted_client(older, lines(WRITTEN), older)
-        self.assertEqual(client.delete_many(["k"]), 1)
-        [error] = client.batch([kvd.Delete("k")])
-        self.assertEqual((type(error), error.outcome), (kvd.Unsupported, NOT_APPLIED))
 
     def test_oversized_value_does_not_fail_other_items(self):
         def reply(request):

@@ -8,7 +8,6 @@ from fake_node import DISCONNECT, FREEZE, STORED, FakeClusterTest, eventually, f
 
 HELD = failure(412, "CONDITION_FAILED", "not_applied", value="other", context="kvc1.theirs")
 TRUNCATED = failure(400, "CONTEXT_MISMATCH", "not_applied")
-NO_ENDPOINT = failure(404, "ARGUMENT_INVALID")
 
 
 def changes(cursor, reset=False, more=False, **values):
@@ -50,12 +49,6 @@ class WatchTest(FakeClusterTest):
         watch.close()
         reader.join(60)
         self.assertEqual((reader.is_alive(), seen), (False, [None]))
-
-    def test_watch_skips_older_nodes_and_fails_if_there_are_only_those(self):
-        client = self.scripted_client(NO_ENDPOINT, changes("1", reset=True, k="v"), NO_ENDPOINT)
-        watch = client.watch("k")
-        self.assertEqual(next(watch).value, b"v")
-        self.assert_fails(kvd.Unsupported, None, next, watch)
 
 
 class LockTest(FakeClusterTest):

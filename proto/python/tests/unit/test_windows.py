@@ -35,7 +35,7 @@ class WindowTest(FakeClusterTest):
     def test_retry_starts_after_the_window_of_the_lost_attempt(self):
         for kind in ["newest", "siblings"]:
             [node] = self.start_nodes(1, DISCONNECT, STORED)
-            node.ring["protocol_level"], node.ring["keyspaces"][0]["kind"] = 10, kind
+            node.ring["keyspaces"][0]["kind"] = kind
             node.ring_headers = {"Kvd-Time": 0}
             client = self.connect([node], timeout=60, direct=False)
             client.discover()
@@ -50,10 +50,3 @@ class WindowTest(FakeClusterTest):
         client = self.client_with_clock(lines({"error": EXPIRED}), lines({"context": "kvc1.new"}))
         client.put_many({"k": "v"})
         self.assertGreater(int(self.sent("Kvd-Not-After")[1]), 1900)
-
-    def test_older_nodes_receive_no_window(self):
-        self.scripted_client(STORED).put("k", "v")
-        self.assertEqual(self.sent("Kvd-Not-After"), [None])
-        older = failure(400, "ARGUMENT_INVALID", "not_applied", what="unknown header kvd-not-after")
-        self.client_with_clock(older, STORED).put("k", "v")
-        self.assertEqual([it is None for it in self.sent("Kvd-Not-After")], [False, True])
