@@ -103,8 +103,7 @@ impl Exit {
             return Self::from_code(detail.code());
         }
         match status.code() {
-            // tonic reports a client-side timeout as `Cancelled`.
-            Code::DeadlineExceeded | Code::Cancelled => Self::TimedOut,
+            _ if kvd_client::cluster::is_timeout(status) => Self::TimedOut,
             Code::Unavailable => Self::Unreachable,
             Code::PermissionDenied | Code::Unauthenticated => Self::NotPermitted,
             // The status came from the transport rather than the server, so the connection broke.
@@ -193,6 +192,9 @@ mod tests {
         assert_eq!(exit(Code::DeadlineExceeded), Exit::TimedOut);
         assert_eq!(exit(Code::Cancelled), Exit::TimedOut);
         assert_eq!(exit(Code::Unavailable), Exit::Unreachable);
+        let mut closed = Status::cancelled("x");
+        closed.set_source(std::sync::Arc::new(std::io::Error::other("connection closed")));
+        assert_eq!(Exit::from_status(&closed), Exit::Unreachable);
         assert_eq!(exit(Code::PermissionDenied), Exit::NotPermitted);
         assert_eq!(exit(Code::Unimplemented), Exit::Internal);
     }

@@ -157,6 +157,11 @@ pub(crate) fn classify(status: &Status) -> (Fault, bool) {
     }
 }
 
+/// Returns whether an attempt ran out of time, as opposed to losing its connection.
+pub fn is_timeout(status: &Status) -> bool {
+    classify(status).0 == Fault::TimedOut
+}
+
 pub(crate) fn classify_detail(detail: &ErrorDetail) -> Fault {
     match detail.code() {
         ErrorCode::Blank => Fault::Rejecting("does not belong to a cluster yet"),

@@ -17,7 +17,9 @@ mod subscription;
 mod window;
 
 pub use crate::paging::PageSizer;
-pub use crate::retry::{RetryMode, RetryPolicy, may_succeed_elsewhere, server_timeout_ms};
+pub use crate::retry::{
+    RetryMode, RetryPolicy, is_timeout, may_succeed_elsewhere, server_timeout_ms,
+};
 pub use crate::ring::{Node, Placement, Ring, Route};
 pub use call::{Attempt, Call, CallError, Cause, StartAttempt};
 pub(crate) use level::check_level;
