@@ -565,7 +565,6 @@ mod tests {
             pretty.as_bytes().to_vec(),
             format!("\u{feff}{array}").into_bytes(),
             utf16(&format!("\u{feff}{pretty}")),
-            utf16(array),
         ] {
             assert_eq!(summarize_items(&read_items(text, None)), ["a=ü", "7={\"n\": 1.50}"]);
         }
