@@ -1,6 +1,8 @@
 //! Parses `redis://` and `rediss://` URLs.
 
 use crate::error::Failure;
+use percent_encoding::percent_decode_str;
+use url::Url;
 
 const DEFAULT_PORT: u16 = 6379;
 
@@ -19,49 +21,37 @@ impl RedisUrl {
     /// Returns `None` if `text` is not a URL. A URL with another scheme is an error, because it
     /// would otherwise be reported as a missing file, together with its password.
     pub(super) fn parse(text: &str) -> Option<Result<Self, Failure>> {
-        let (scheme, rest) = text.split_once("://").filter(|(scheme, _)| !scheme.contains('/'))?;
-        let url = match scheme.to_ascii_lowercase().as_str() {
-            "redis" => Self::parse_rest(false, rest),
-            "rediss" => Self::parse_rest(true, rest),
-            _ => None,
-        };
+        text.split_once("://").filter(|(scheme, _)| !scheme.contains('/'))?;
         // The error does not quote the URL, because it may contain a password.
-        Some(url.ok_or_else(|| {
+        Some(Url::parse(text).ok().and_then(|url| Self::from_url(&url)).ok_or_else(|| {
             Failure::usage("invalid Redis URL")
                 .why("expected redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]")
+                .advice("percent-encode any /, ? or # in the password, or give it in REDISCLI_AUTH")
         }))
     }
 
-    fn parse_rest(uses_tls: bool, rest: &str) -> Option<Self> {
-        let (credentials, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
-        // Errors show the address, so it must not include a query such as `?password=`.
-        if rest.contains(['?', '#', ',']) {
+    fn from_url(url: &Url) -> Option<Self> {
+        // Errors show the address. If a password has an unescaped `?` or `#`, or follows the host
+        // as in `host,password=`, the address would include a part of it.
+        if !matches!(url.scheme(), "redis" | "rediss")
+            || url.query().or(url.fragment()).is_some()
+            || url.host_str()?.contains(',')
+        {
             return None;
         }
         // Like redis-cli, treat credentials without a colon as a password.
-        let (user, password) = credentials.split_once(':').unwrap_or(("", credentials));
-        let (address, database) = rest.split_once('/').unwrap_or((rest, ""));
-        let (host, port) = match address.rsplit_once(':').filter(|_| !address.ends_with(']')) {
-            Some((host, port)) => (host, port.parse().ok()?),
-            None => (address, DEFAULT_PORT),
-        };
+        let (user, password) =
+            url.password().map_or(("", url.username()), |it| (url.username(), it));
+        let database = url.path().trim_start_matches('/');
         Some(Self {
-            uses_tls,
-            user: percent_decode(user)?,
-            password: Some(percent_decode(password)?).filter(|it| !it.is_empty()),
-            host: Some(host.trim_matches(['[', ']'])).filter(|it| !it.is_empty())?.to_owned(),
-            port,
+            uses_tls: url.scheme() == "rediss",
+            user: percent_decode_str(user).collect(),
+            password: (!password.is_empty()).then(|| percent_decode_str(password).collect()),
+            host: url.host_str()?.trim_matches(['[', ']']).to_owned(),
+            port: url.port().unwrap_or(DEFAULT_PORT),
             database: if database.is_empty() { None } else { Some(database.parse().ok()?) },
         })
     }
-}
-
-fn percent_decode(text: &str) -> Option<Vec<u8>> {
-    let is_valid = text
-        .split('%')
-        .skip(1)
-        .all(|rest| rest.as_bytes().get(..2).and_then(proto::format::from_hex).is_some());
-    is_valid.then(|| percent_encoding::percent_decode_str(text).collect())
 }
 
 #[cfg(test)]
@@ -79,10 +69,14 @@ mod tests {
         );
         let short = parse("redis://db").unwrap();
         assert_eq!((short.password, short.port, short.database), (None, DEFAULT_PORT, None));
-        assert_eq!(
-            [parse("redis://"), parse("redis://db/x"), parse("redis://:%4@db")],
-            [None, None, None]
-        );
+        assert_eq!(parse("redis://secret@db").unwrap().password.unwrap(), b"secret");
         assert!(RedisUrl::parse("backup.jsonl").is_none());
+    }
+
+    #[test]
+    fn url_is_rejected_if_a_password_could_be_mistaken_for_the_address() {
+        for rest in ["", "db/x", "me:12/34@db", "me:12?34@db", "se#cret@db", "db,password=secret"] {
+            assert!(RedisUrl::parse(&format!("redis://{rest}")).unwrap().is_err(), "{rest}");
+        }
     }
 }
