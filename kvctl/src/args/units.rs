@@ -1,5 +1,6 @@
 //! Parsers for durations, sizes, rates and ratios in arguments.
 
+use bytesize::ByteSize;
 use proto::duration;
 use std::time::Duration;
 
@@ -57,31 +58,13 @@ pub(crate) fn parse_ratio(text: &str) -> Result<f64, String> {
 
 /// Parses a byte count with a unit, such as `100B` or `4KiB`.
 pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
-    let factor: u64 = match unit {
-        "B" => 1,
-        "KB" | "kB" => 1_000,
-        "MB" => 1_000_000,
-        "GB" => 1_000_000_000,
-        "TB" => 1_000_000_000_000,
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        "GiB" => 1 << 30,
-        "TiB" => 1 << 40,
-        _ => {
-            return Err(
-                "expected a whole number with a unit (B, KB, MB, GB, TB, KiB, MiB, GiB or TiB)"
-                    .to_owned(),
-            );
-        }
-    };
-    number
-        .parse::<u64>()
-        .ok()
-        .and_then(|number| number.checked_mul(factor))
-        .filter(|bytes| *bytes > 0)
-        .ok_or_else(|| "expected a positive size that fits in 64 bits".to_owned())
+    // `1G` and a bare number are ambiguous, and `1Gb` usually means bits.
+    let size = text.parse::<ByteSize>().ok().filter(|_| text.ends_with('B'));
+    match size.ok_or("expected a number with a unit (B, KB, MB, GB, TB, KiB, MiB, GiB or TiB)")?.0 {
+        // The parser saturates.
+        0 | u64::MAX => Err("expected a positive size that fits in 64 bits".to_owned()),
+        bytes => Ok(bytes),
+    }
 }
 
 #[cfg(test)]
@@ -105,13 +88,14 @@ mod tests {
             ("60MiB", 60 << 20),
             ("500KB/s", 500_000),
             ("1GiB/s", 1 << 30),
+            ("1.5kB", 1_500),
             ("7B/s", 7),
             ("0", 0),
             ("none", 0),
         ] {
             assert_eq!(parse_rate(text), Ok(bytes), "{text}");
         }
-        for bad in ["", "60", "MiB/s", "-1MiB", "1.5MiB", "60mib", "0MiB/s", "99999999999999GiB"] {
+        for bad in ["", "60", "MiB/s", "-1MiB", "1M", "60Mb/s", "0MiB/s", "99999999999999GiB"] {
             assert!(parse_rate(bad).is_err(), "{bad}");
         }
     }
