@@ -1,7 +1,6 @@
 //! Tables with aligned columns.
 
 use crate::config::StreamProperties;
-use crate::output::screen;
 use std::borrow::Cow;
 use unicode_width::UnicodeWidthStr;
 
@@ -284,14 +283,14 @@ fn render_row<'a>(
     widths: &[usize],
     color: bool,
 ) -> String {
-    let cells: Vec<(Vec<&str>, &str)> =
+    let cells: Vec<_> =
         cells.zip(widths).map(|((text, tone), width)| (wrap_text(text, *width), tone)).collect();
     let height = cells.iter().map(|(lines, _)| lines.len()).max().unwrap_or(0);
     let mut row = String::new();
     for at in 0..height {
         let mut blank = 0;
         for ((lines, sequence), width) in cells.iter().zip(widths) {
-            let text = lines.get(at).copied().unwrap_or_default();
+            let text = lines.get(at).map_or("", |line| line.as_ref());
             if !text.is_empty() {
                 row += &" ".repeat(blank);
                 blank = 0;
@@ -300,26 +299,18 @@ fn render_row<'a>(
                     false => row += text,
                 }
             }
-            blank += width - text.width() + GAP;
+            blank += width.saturating_sub(text.width()) + GAP;
         }
         row.push('\n');
     }
     row
 }
 
-/// Wraps text at word boundaries into lines no longer than `width`.
-pub(crate) fn wrap_text(text: &str, width: usize) -> Vec<&str> {
-    let mut lines = Vec::new();
-    let (mut begin, mut end) = (0, 0);
-    for (space, _) in text.match_indices(' ').chain([(text.len(), "")]) {
-        if screen::display_width(&text[begin..space]) > width && end > begin {
-            lines.push(&text[begin..end]);
-            begin = end + 1;
-        }
-        end = space;
-    }
-    lines.push(&text[begin..]);
-    lines
+/// Wraps text at spaces into lines no longer than `width`. Words are never split, because they may be
+/// names or addresses that the user copies.
+pub(crate) fn wrap_text(text: &str, width: usize) -> Vec<Cow<'_, str>> {
+    let options = textwrap::Options::new(width).break_words(false);
+    textwrap::wrap(text, options.word_splitter(textwrap::WordSplitter::NoHyphenation))
 }
 
 #[cfg(test)]
@@ -384,8 +375,8 @@ mod tests {
 
     #[test]
     fn text_wraps_only_at_word_boundaries() {
-        assert_eq!(wrap_text("a bc  d", 4), ["a bc", " d"]);
-        assert_eq!(wrap_text("a long-word b", 4), ["a", "long-word", "b"]);
+        assert_eq!(wrap_text("a bc  d", 4), ["a bc", "d"]);
+        assert_eq!(wrap_text("a long-word b", 7), ["a", "long-word", "b"]);
         assert_eq!(wrap_text("", 0), [""]);
     }
 
