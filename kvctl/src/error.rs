@@ -272,9 +272,10 @@ impl Failure {
 
     fn render_text(&self, format: ErrorFormat) -> String {
         let words = &self.message;
-        let (on, off) = if format.color { ("\x1b[1;31m", "\x1b[0m") } else { ("", "") };
+        let style = console::Style::new().red().bold().force_styling(format.color);
+        let label = style.apply_to(format!("error[{}]", words.code));
         let what = escape_control_chars(&words.what);
-        let mut text = format!("{on}error[{}]{off}: {what}\n", words.code);
+        let mut text = format!("{label}: {what}\n");
         for line in &words.lines {
             text += &format!("  {}\n", escape_control_chars(line));
         }

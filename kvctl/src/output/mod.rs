@@ -143,7 +143,7 @@ fn render(
 /// Word-wraps `text` to a width of `columns`. Indented lines are not wrapped, because they contain
 /// diagrams or commands that the user may copy.
 fn wrap_heading(text: &str, columns: usize) -> String {
-    let stays = |line: &str| line.starts_with(' ') || screen::display_width(line) <= columns;
+    let stays = |line: &str| line.starts_with(' ') || console::measure_text_width(line) <= columns;
     let line = |line: &str| match stays(line) {
         true => format!("{line}\n"),
         false => wrap_text(line, columns.saturating_sub(2)).join("\n  ") + "\n",

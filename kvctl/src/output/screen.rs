@@ -1,7 +1,7 @@
 //! Redraws text in place on a terminal.
 
+use console::measure_text_width;
 use std::fmt::Write;
-use unicode_width::UnicodeWidthChar;
 
 /// Tracks the terminal rows used by the last frame, so that the next frame can overwrite them.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ impl Screen {
         let available_rows = height.saturating_sub(1).max(1);
         let (mut rows, lines) = (0, text.lines().count());
         for (at, line) in text.lines().enumerate() {
-            let line_rows = display_width(line).div_ceil(columns.max(1)).max(1);
+            let line_rows = measure_text_width(line).div_ceil(columns.max(1)).max(1);
             let is_last = at + 1 == lines;
             if rows + line_rows > available_rows || (!is_last && rows + line_rows == available_rows)
             {
@@ -37,21 +37,6 @@ impl Screen {
         self.rows = rows;
         sent
     }
-}
-
-/// Returns the display width of a line, ignoring colour escape sequences.
-pub(crate) fn display_width(line: &str) -> usize {
-    let mut in_sequence = false;
-    let mut width = 0;
-    for c in line.chars() {
-        match c {
-            '\x1b' => in_sequence = true,
-            'm' if in_sequence => in_sequence = false,
-            c if !in_sequence => width += c.width().unwrap_or(0),
-            _ => {}
-        }
-    }
-    width
 }
 
 #[cfg(test)]

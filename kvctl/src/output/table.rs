@@ -1,6 +1,7 @@
 //! Tables with aligned columns.
 
 use crate::config::StreamProperties;
+use console::Style;
 use std::borrow::Cow;
 use unicode_width::UnicodeWidthStr;
 
@@ -46,6 +47,8 @@ pub(crate) struct Cell {
 pub(crate) enum Tone {
     #[default]
     Plain,
+    Heading,
+    Progress,
     Warning,
     Alarm,
 }
@@ -61,12 +64,15 @@ impl From<proto::v1::Level> for Tone {
 }
 
 impl Tone {
-    /// Returns the escape sequence that enables this colour.
-    pub(crate) fn escape_sequence(self) -> &'static str {
+    /// Returns the style of this tone, which has no effect unless `color` is true.
+    pub(crate) fn style(self, color: bool) -> Style {
+        let style = Style::new().force_styling(color);
         match self {
-            Self::Plain => "",
-            Self::Warning => "\x1b[33m",
-            Self::Alarm => "\x1b[1;31m",
+            Self::Plain => style,
+            Self::Heading => style.dim(),
+            Self::Progress => style.cyan(),
+            Self::Warning => style.yellow(),
+            Self::Alarm => style.red().bold(),
         }
     }
 }
@@ -246,11 +252,10 @@ impl Table {
     }
 
     fn render_columns(&self, shown: &[usize], widths: &[usize], color: bool) -> String {
-        let titles = shown.iter().map(|at| (self.columns[*at].title.as_ref(), "\x1b[2m"));
+        let titles = shown.iter().map(|at| (self.columns[*at].title.as_ref(), Tone::Heading));
         let mut text = render_row(titles, widths, color);
         for row in &self.rows {
-            let cells =
-                shown.iter().map(|at| (row[*at].text.as_str(), row[*at].tone.escape_sequence()));
+            let cells = shown.iter().map(|at| (row[*at].text.as_str(), row[*at].tone));
             text += &render_row(cells, widths, color);
         }
         text
@@ -279,7 +284,7 @@ impl Table {
 
 /// Renders one table row. The row spans multiple lines if any of its cells is wrapped.
 fn render_row<'a>(
-    cells: impl Iterator<Item = (&'a str, &'a str)>,
+    cells: impl Iterator<Item = (&'a str, Tone)>,
     widths: &[usize],
     color: bool,
 ) -> String {
@@ -289,15 +294,12 @@ fn render_row<'a>(
     let mut row = String::new();
     for at in 0..height {
         let mut blank = 0;
-        for ((lines, sequence), width) in cells.iter().zip(widths) {
+        for ((lines, tone), width) in cells.iter().zip(widths) {
             let text = lines.get(at).map_or("", |line| line.as_ref());
             if !text.is_empty() {
                 row += &" ".repeat(blank);
                 blank = 0;
-                match color && !sequence.is_empty() {
-                    true => row += &format!("{sequence}{text}\x1b[0m"),
-                    false => row += text,
-                }
+                row += &tone.style(color).apply_to(text).to_string();
             }
             blank += width.saturating_sub(text.width()) + GAP;
         }
@@ -383,9 +385,8 @@ mod tests {
     #[test]
     fn colour_does_not_affect_alignment() {
         let coloured = sample_table().render_aligned(false, true);
-        assert!(coloured.contains("\x1b[1;31mdown\x1b[0m"));
-        let plain =
-            coloured.replace("\x1b[1;31m", "").replace("\x1b[2m", "").replace("\x1b[0m", "");
+        assert!(coloured.contains("\x1b[31m\x1b[1mdown\x1b[0m"));
+        let plain = console::strip_ansi_codes(&coloured);
         assert_eq!(plain, sample_table().render_aligned(false, false));
     }
 

@@ -192,13 +192,11 @@ fn print_lines(settings: &Settings, seen: &[ObservedEvent]) -> Result<(), Failur
     let line = |event: &ObservedEvent| match settings.format {
         Format::Json | Format::Jsonl => to_json_line(event),
         _ => {
-            let (on, off) = match tone_for_level(event.level).escape_sequence() {
-                on if settings.stdout.color && !on.is_empty() => (on, "\x1b[0m"),
-                _ => ("", ""),
-            };
+            let level =
+                tone_for_level(event.level).style(settings.stdout.color).apply_to(event.level);
             let (text, nodes) =
                 (escape_control_chars(&event.text), escape_control_chars(&event.nodes.join(" ")));
-            Ok(format!("{}  {on}{:<8}{off}  {text}  ({nodes})\n", event.at, event.level))
+            Ok(format!("{}  {level:<8}  {text}  ({nodes})\n", event.at))
         }
     };
     let lines = seen.iter().map(line).collect::<Result<String, Failure>>()?;

@@ -189,7 +189,7 @@ fn build_status_table(settings: &Settings, view: &ClusterView, safety: &SafetyBy
 /// 48/77 copies`.
 fn format_op_lines(settings: &Settings, ops: &[OpSummary], now_ms: u64) -> String {
     let sign = if settings.ascii { ">" } else { "»" };
-    let (on, off) = if settings.stdout.color { ("\x1b[36m", "\x1b[0m") } else { ("", "") };
+    let sign = Tone::Progress.style(settings.stdout.color).apply_to(sign);
     let line = |op: &OpSummary| {
         let mut words = format!("{} {}", op.id, op.line);
         if op.more_lines > 0 {
@@ -211,7 +211,7 @@ fn format_op_lines(settings: &Settings, ops: &[OpSummary], now_ms: u64) -> Strin
                 escape_control_chars(&describe_stall(settings, stuck, now_ms))
             )
         });
-        format!("{on}{sign}{off} {}\n", escape_control_chars(&words)) + &stuck.unwrap_or_default()
+        format!("{sign} {}\n", escape_control_chars(&words)) + &stuck.unwrap_or_default()
     };
     ops.iter().map(line).collect()
 }
@@ -238,12 +238,9 @@ pub(crate) fn format_cluster_header(view: &ClusterView) -> String {
 fn format_health_summary(settings: &Settings, verdict: &Verdict) -> String {
     let (name, sign, plain, tone) = severity_style(verdict.level());
     let sign = if settings.ascii { plain } else { sign };
-    let (on, off) = match tone.escape_sequence() {
-        on if settings.stdout.color && !on.is_empty() => (on, "\x1b[0m"),
-        _ => ("", ""),
-    };
-    let word = name.to_uppercase();
-    let mut text = format!("{on}{sign} {word}{off}  {}", escape_control_chars(&verdict.headline));
+    let label =
+        tone.style(settings.stdout.color).apply_to(format!("{sign} {}", name.to_uppercase()));
+    let mut text = format!("{label}  {}", escape_control_chars(&verdict.headline));
     if !verdict.impact.is_empty() {
         text += &format!(": {}", escape_control_chars(&verdict.impact));
     }

@@ -74,8 +74,7 @@ pub(crate) fn render(
         text += &format!("  {name:<7}  {}\n", escape_control_chars(&description));
     }
     let marked = |text: &str, tone: Tone| {
-        let shown = escape_control_chars(text);
-        if stream.color { format!("{}{shown}\x1b[0m", tone.escape_sequence()) } else { shown }
+        tone.style(stream.color).apply_to(escape_control_chars(text)).to_string()
     };
     let (warning, alarm) = if settings.ascii { ("!", "X") } else { ("▲", "✖") };
     for message in &plan.warnings {
