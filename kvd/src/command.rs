@@ -1,7 +1,7 @@
 //! The entry point of the `kvd` command, which either runs a subcommand or starts a node.
 
 use crate::config::{
-    CertsCommand, Cli, Command, Config, ConfigError, Flags, TokenCommand, inspect, service,
+    CertsCommand, Cli, Command, Config, ConfigError, Flags, TokenCommand, inspect,
 };
 use crate::{certs, dev, exit, fork, salvage, server, token};
 use kvd_runtime::threads::{peer_worker_count, set_parallelism, shut_down_runtime};
@@ -55,7 +55,7 @@ fn run_node(flags: Flags) -> ExitCode {
     // The systemd unit and the container image set this variable, which is easy to overlook.
     if std::env::var_os("KVD_DATA_DIR").is_some_and(|dir| dir == config.data_dir)
         && let Some(file) = file
-        && let Some(warning) = service::describe_ignored_data_dir(&file, &config.data_dir)
+        && let Some(warning) = inspect::describe_ignored_data_dir(&file, &config.data_dir)
     {
         tracing::warn!("{warning}");
     }

@@ -10,7 +10,6 @@ mod flags;
 pub mod inspect;
 mod memory;
 pub mod redis;
-pub(crate) mod service;
 mod settings;
 mod values;
 

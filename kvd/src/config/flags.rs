@@ -108,8 +108,8 @@ fn parse_member(text: &str) -> Result<(String, String), String> {
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
     /// Check that a node can start with this configuration. Exits with code 2 if a setting is
-    /// invalid, or with code 1 if a file named in the configuration cannot be used. If the
-    /// systemd service is installed, run this as root to also check the service's access to the files.
+    /// invalid, or with code 1 if a file named in the configuration cannot be used. Run this
+    /// as the user that runs the node, so that the same file permissions apply.
     Check(Box<Flags>),
     /// Print the effective configuration as TOML, with the source of each setting.
     Show(Box<Flags>),

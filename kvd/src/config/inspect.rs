@@ -1,11 +1,11 @@
 //! The `config` subcommands, which validate the effective configuration or print it with the
 //! source of each setting.
 
-use super::{Bounded, Cli, Config, ConfigCommand, Flags, service};
+use super::{Bounded, Cli, Config, ConfigCommand, Flags, read_config_file};
 use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command};
-use kvd_runtime::{platform, stderr};
+use kvd_runtime::platform;
 use std::fmt::Write;
 use std::path::Path;
 
@@ -16,7 +16,11 @@ use std::path::Path;
 /// If the configuration is invalid, returns the same error that the node would report at startup.
 pub fn run(subcommand: ConfigCommand) -> anyhow::Result<()> {
     match subcommand {
-        ConfigCommand::Check(flags) => check(*flags),
+        ConfigCommand::Check(flags) => {
+            Config::resolve(*flags)?.load_security_files()?;
+            println!("configuration is valid");
+            Ok(())
+        }
         ConfigCommand::Show(flags) => {
             let path = flags.config.clone();
             let config = Config::resolve(*flags)?;
@@ -29,19 +33,16 @@ pub fn run(subcommand: ConfigCommand) -> anyhow::Result<()> {
     }
 }
 
-/// Checks the configuration and the files that it names. Problems that affect only the systemd
-/// service are warnings, because the file may be intended for another use.
-fn check(flags: Flags) -> anyhow::Result<()> {
-    let file = flags.config.clone();
-    let config = Config::resolve(flags)?;
-    config.load_security_files()?;
-    let warnings = service::find_warnings(&config, file.as_deref());
-    for warning in &warnings {
-        stderr::print_line(&format!("warning: {warning}"));
-    }
-    let caveat = if warnings.is_empty() { "" } else { ", but may not work with kvd.service" };
-    println!("configuration is valid{caveat}");
-    Ok(())
+/// Returns a warning if `file` sets a data directory other than `effective`, the value of
+/// `KVD_DATA_DIR`.
+pub(crate) fn describe_ignored_data_dir(file: &Path, effective: &Path) -> Option<String> {
+    let ignored = read_config_file(file).ok()?.data_dir.filter(|dir| dir != effective)?;
+    let (file, ignored, effective) = (file.display(), ignored.display(), effective.display());
+    Some(format!(
+        "data_dir in {file} is ignored, because KVD_DATA_DIR overrides it: the data is stored in \
+         {effective}, not in {ignored}. To move it, stop the node, move the directory, and set \
+         KVD_DATA_DIR and ReadWritePaths with: systemctl edit kvd"
+    ))
 }
 
 /// Renders the configuration as TOML, with the source of each setting in a trailing comment.
