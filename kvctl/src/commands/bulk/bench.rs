@@ -6,7 +6,6 @@ mod ledger;
 mod live;
 mod records;
 mod report;
-mod rng;
 mod router;
 mod schedule;
 mod servers;

@@ -1,7 +1,6 @@
 //! Benchmark clients. Each has one request in flight.
 
 use super::ledger::{Ledger, ReadViolation, check_read};
-use super::rng::Rng;
 use super::router::Router;
 use super::schedule::Schedule;
 use super::stats::ShardedStats;
@@ -16,6 +15,8 @@ use parking_lot::Mutex;
 use proto::bearer::BearerToken;
 use proto::client;
 use proto::dial::Dial;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -122,7 +123,9 @@ impl Client {
         schedule: Arc<Schedule>,
         measurement_start: Instant,
     ) -> Self {
-        let mut rng = Rng::new(self.run.options.records.run as u64 ^ (self.number as u64) << 32);
+        let mut rng = SmallRng::seed_from_u64(
+            self.run.options.records.run as u64 ^ (self.number as u64) << 32,
+        );
         while let Some(due) = schedule.next().await {
             let next = self.run.workload.next_request(&mut rng, &self.run.ledger);
             let outcome = self.send_request(next).await;

@@ -1,9 +1,10 @@
 //! Generates benchmark keys and values. Each value encodes the sequence number of the put that
 //! wrote it, so that reads can be verified byte for byte.
 
-use super::rng::Rng;
 use crate::args::SizeRange;
 use bytes::Bytes;
+use rand::rngs::SmallRng;
+use rand::{Rng, RngExt, SeedableRng};
 
 /// Prefix of all keys that `bench` writes.
 pub(super) const PREFIX: &str = "kvctl-bench/";
@@ -39,15 +40,11 @@ impl RecordGenerator {
     /// Generates a deterministic, incompressible value from a key index and a put sequence number.
     pub(super) fn generate_value(&self, key: u64, put: u32) -> Bytes {
         let seed = u64::from(self.run) << 32 ^ u64::from(put);
-        let mut rng = Rng::new(Rng::new(seed).next() ^ key);
-        let SizeRange { min: least, max: most } = self.sizes;
-        let length = least as usize + rng.next_below(u64::from(most - least) + 1) as usize;
-        let mut value = Vec::with_capacity(length + 12);
-        value.extend(put.to_le_bytes());
-        while value.len() < length {
-            value.extend(rng.next().to_le_bytes());
-        }
-        value.truncate(length);
+        let mut rng = SmallRng::seed_from_u64(SmallRng::seed_from_u64(seed).next_u64() ^ key);
+        let length = rng.random_range(self.sizes.min..=self.sizes.max) as usize;
+        let mut value = vec![0; length];
+        rng.fill_bytes(&mut value);
+        value.iter_mut().zip(put.to_le_bytes()).for_each(|(byte, number)| *byte = number);
         value.into()
     }
 

@@ -2,8 +2,13 @@
 //! caller supplies the random number generator.
 
 use super::ledger::Ledger;
-use super::rng::Rng;
 use crate::args::{Distribution, WorkloadMix};
+use rand::RngExt;
+use rand::rngs::SmallRng;
+use rand_distr::Zipf;
+
+/// The Zipfian skew constant, as in YCSB.
+const SKEW: f64 = 0.99;
 
 /// A type of benchmark request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,8 +71,8 @@ impl Workload {
     }
 
     /// Chooses the operation and key of the next request.
-    pub(super) fn next_request(self, rng: &mut Rng, ledger: &Ledger) -> NextRequest {
-        let percent = rng.next_below(100);
+    pub(super) fn next_request(self, rng: &mut SmallRng, ledger: &Ledger) -> NextRequest {
+        let percent = rng.random_range(0..100);
         let operation = match self.mix {
             WorkloadMix::A if percent < 50 => Operation::Put,
             WorkloadMix::B | WorkloadMix::D if percent < 5 => Operation::Put,
@@ -84,12 +89,12 @@ impl Workload {
         NextRequest { operation, key }
     }
 
-    fn choose_key(self, rng: &mut Rng, ledger: &Ledger) -> u64 {
+    fn choose_key(self, rng: &mut SmallRng, ledger: &Ledger) -> u64 {
         let given = ledger.allocated_keys();
         let key = match self.distribution {
-            Distribution::Uniform => return rng.next_below(given),
-            Distribution::Zipfian => return rng.next_zipfian(given),
-            Distribution::Latest => given - 1 - rng.next_zipfian(given),
+            Distribution::Uniform => return rng.random_range(0..given),
+            Distribution::Zipfian => return draw_zipfian(rng, given),
+            Distribution::Latest => given - 1 - draw_zipfian(rng, given),
         };
         // The first put of the newest keys may still be in flight.
         let exists = |key: &u64| !self.has_inserts() || ledger.last_acknowledged_put(*key) > 0;
@@ -97,13 +102,21 @@ impl Workload {
     }
 }
 
+/// Returns a Zipf-distributed index below `keys`, with 0 as the most likely value.
+fn draw_zipfian(rng: &mut SmallRng, keys: u64) -> u64 {
+    let ranks = Zipf::new(keys as f64, SKEW).expect("a benchmark has at least one key");
+    // Rounding can push the rank past the last key.
+    (rng.sample(ranks) as u64).min(keys) - 1
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rand::SeedableRng;
 
     fn draw_requests(mix: WorkloadMix, ledger: &Ledger) -> Vec<NextRequest> {
         let workload = Workload::new(mix, None);
-        let mut rng = Rng::new(3);
+        let mut rng = SmallRng::seed_from_u64(3);
         (0..10_000).map(|_| workload.next_request(&mut rng, ledger)).collect()
     }
 
@@ -124,6 +137,14 @@ mod tests {
             let found = drawn.iter().filter(|next| next.operation == operation).count();
             assert!(found.abs_diff(percent * 100) < 200, "{mix:?}: {found} of {}", drawn.len());
         }
+    }
+
+    #[test]
+    fn first_key_has_its_zipfian_share() {
+        let drawn = draw_requests(WorkloadMix::C, &Ledger::new(100, 0));
+        let expected = 10_000.0 / (1..=100).map(|rank| f64::from(rank).powf(-0.99)).sum::<f64>();
+        let found = drawn.iter().filter(|next| next.key == 0).count();
+        assert!(found.abs_diff(expected as usize) < 150, "found {found}, expected {expected}");
     }
 
     #[test]
