@@ -175,8 +175,9 @@ fn validate_documents(schema: &Value, printed: &[u8], description: &str) -> usiz
     let documents = serde_json::Deserializer::from_slice(printed).into_iter::<Value>();
     let check = |document: Result<Value, _>| {
         let document = document.unwrap();
-        let errors = find_violations(schema, &document);
-        assert!(errors.is_empty(), "{description}: {errors:#?}\n{document:#}");
+        if let Some(violations) = find_violations(schema, &document) {
+            panic!("{description}: {violations}\n{document:#}");
+        }
     };
     documents.map(check).count()
 }

@@ -189,7 +189,7 @@ fn load_and_restore_write_a_report() {
 
     let schema = run_json(&cluster, "schema kvctl.load.report/v1");
     let document = parse_json_output(&fs::read(cluster.dir().join("report.json")).unwrap());
-    assert!(tests::json_schema::find_violations(&schema, &document).is_empty());
+    assert_eq!(tests::json_schema::find_violations(&schema, &document), None);
 }
 
 #[test]
