@@ -3,6 +3,10 @@
 //!
 //! A duration consists of one or more components, ordered from the largest unit to the smallest,
 //! such as `500ms`, `1.5s` or `1h30m`. Range checks are left to the caller.
+//!
+//! The parser receives client input, so `humantime` 2.4 is not safe here. It panics on
+//! `18446744073709551615s1000ms`, reads `1M` as a month and `1 5s` as 15 seconds, and rejects
+//! `1.333h`. `fundu` cannot require a unit, and reads `1h30` as an hour and 30 seconds.
 
 use std::time::Duration;
 

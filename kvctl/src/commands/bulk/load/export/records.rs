@@ -1,5 +1,9 @@
 //! Splits an export into records without holding it in memory. etcd and `aws dynamodb scan` wrap
 //! all of their records in one JSON object, called the envelope here.
+//!
+//! Every byte of an export passes through this module. A `serde_json` visitor needs over ten times
+//! the CPU time, because it reads a stream byte by byte, and must run on its own thread to feed an
+//! iterator.
 
 use super::super::json::{ObjectReader, ObjectText, check_length};
 use crate::args::ExportFormat;

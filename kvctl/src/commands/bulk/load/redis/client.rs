@@ -1,4 +1,8 @@
 //! A blocking RESP2 client that reads replies one element at a time.
+//!
+//! The `redis` crate buffers each reply whole, without a size limit. `STRLEN` could guard a string,
+//! but `HLEN` and its equivalents count only elements, so a hash with large fields could exhaust the
+//! memory. This client discards oversized data as it arrives.
 
 use super::url::RedisUrl;
 use crate::error::Failure;
