@@ -317,7 +317,7 @@ impl ClusterWatcher {
                 endpoints.push(endpoint.clone());
             }
         }
-        proto::sort::by_key(&mut endpoints, |endpoint| lost == Some(endpoint.as_str()));
+        endpoints.sort_by_key(|endpoint| lost == Some(endpoint.as_str()));
         endpoints
     }
 

@@ -9,11 +9,11 @@ use crate::view::{self};
 use proto::format::hex;
 use proto::op::progress;
 use proto::v1::{KeyspaceView, Membership, NodeState, Op, OpSummary};
-use ratatui_core::buffer::Buffer;
-use ratatui_core::layout::Rect;
-use ratatui_core::style::{Color, Modifier};
+use ratatui::backend::IntoCrossterm;
+use ratatui::buffer::{Buffer, Cell};
+use ratatui::layout::Rect;
+use ratatui::style::{Color, Style};
 use serde_json::{Value, json};
-use std::fmt::Write;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -76,20 +76,20 @@ pub fn render_text(app: &App, theme: &Theme, size: (u16, u16)) -> String {
 
 /// Renders the frame with ANSI colors and text attributes.
 pub fn render_ansi(app: &App, theme: &Theme, size: (u16, u16)) -> String {
+    // The theme has already applied NO_COLOR, which `--color always` overrides.
+    crossterm::style::force_color_output(true);
+    let style_of = |cell: &Cell| {
+        let [fg, bg] = [cell.fg, cell.bg].map(|color| (color != Color::Reset).then_some(color));
+        Style { fg, bg, add_modifier: cell.modifier, ..Style::new() }
+    };
     let buf = render_frame(app, theme, size);
     let mut text = String::new();
     for row in buffer_rows(&buf) {
-        let mut style = String::new();
-        for cell in row {
-            let needed = format_sgr_parameters(cell.fg, cell.bg, cell.modifier);
-            if needed != style {
-                // Writing to a string cannot fail.
-                let _ = write!(text, "\x1b[0{needed}m");
-                style = needed;
-            }
-            text.push_str(cell.symbol());
+        for run in row.chunk_by(|left, right| style_of(left) == style_of(right)) {
+            let symbols = String::from_iter(run.iter().map(Cell::symbol));
+            text += &style_of(&run[0]).into_crossterm().apply(symbols).to_string();
         }
-        text.push_str(if style.is_empty() { "\n" } else { "\x1b[0m\n" });
+        text.push('\n');
     }
     text
 }
@@ -238,44 +238,8 @@ fn render_frame(app: &App, theme: &Theme, (columns, rows): (u16, u16)) -> Buffer
     buf
 }
 
-fn buffer_rows(buf: &Buffer) -> impl Iterator<Item = &[ratatui_core::buffer::Cell]> {
+fn buffer_rows(buf: &Buffer) -> impl Iterator<Item = &[Cell]> {
     buf.content.chunks(usize::from(buf.area.width.max(1)))
-}
-
-/// Formats colors and text attributes as the parameters of an ANSI SGR escape sequence. Each
-/// parameter is preceded by `;`.
-fn format_sgr_parameters(fg: Color, bg: Color, modifier: Modifier) -> String {
-    let modifiers = [(Modifier::BOLD, ";1"), (Modifier::DIM, ";2"), (Modifier::REVERSED, ";7")];
-    let mut codes: String = modifiers
-        .into_iter()
-        .filter(|(m, _)| modifier.contains(*m))
-        .map(|(_, code)| code)
-        .collect();
-    codes.extend(format_sgr_color(fg, FOREGROUND));
-    codes.extend(format_sgr_color(bg, BACKGROUND));
-    codes
-}
-
-/// The first SGR codes that set a foreground color and a background color.
-const FOREGROUND: u8 = 30;
-const BACKGROUND: u8 = 40;
-
-fn format_sgr_color(color: Color, base: u8) -> Option<String> {
-    use Color::{
-        Black, Blue, Cyan, DarkGray, Gray, Green, LightBlue, LightCyan, LightGreen, LightMagenta,
-        LightRed, LightYellow, Magenta, Red, White, Yellow,
-    };
-    const NORMAL: [Color; 8] = [Black, Red, Green, Yellow, Blue, Magenta, Cyan, Gray];
-    const BRIGHT: [Color; 8] =
-        [DarkGray, LightRed, LightGreen, LightYellow, LightBlue, LightMagenta, LightCyan, White];
-    match color {
-        Color::Rgb(r, g, b) => Some(format!(";{};2;{r};{g};{b}", base + 8)),
-        Color::Indexed(index) => Some(format!(";{};5;{index}", base + 8)),
-        named => {
-            let mut codes = (base..).zip(NORMAL).chain((base + 60..).zip(BRIGHT));
-            codes.find(|(_, known)| *known == named).map(|(code, _)| format!(";{code}"))
-        }
-    }
 }
 
 fn live_replicas_to_json(cluster: &Cluster) -> Value {

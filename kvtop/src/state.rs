@@ -191,7 +191,7 @@ impl Cluster {
                 Node::new(seen, load, &view)
             })
             .collect();
-        proto::sort::by(&mut self.nodes, |a, b| natural::order(&a.view.name, &b.view.name));
+        self.nodes.sort_by(|a, b| natural::order(&a.view.name, &b.view.name));
         point.set_gauges(compute_gauges(&self.nodes, &view));
         if now.saturating_sub(before) <= gap_max {
             self.history.push(point);

@@ -1,6 +1,6 @@
 //! Terminal setup and teardown. The terminal is restored on every exit path, including a panic.
 
-use base64::prelude::{BASE64_STANDARD, Engine};
+use crossterm::clipboard::CopyToClipboard;
 use crossterm::cursor::{Hide, Show};
 use crossterm::style::Print;
 use crossterm::terminal::{
@@ -8,10 +8,10 @@ use crossterm::terminal::{
     disable_raw_mode, enable_raw_mode,
 };
 use crossterm::{execute, queue};
-use ratatui_core::buffer::Buffer;
-use ratatui_core::layout::Rect;
-use ratatui_core::terminal::{Terminal, TerminalOptions, Viewport};
-use ratatui_crossterm::CrosstermBackend;
+use ratatui::backend::CrosstermBackend;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
+use ratatui::{Terminal, TerminalOptions, Viewport};
 use std::io::{self, Stdout, Write, stdout};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -72,8 +72,7 @@ impl TerminalSession {
 
     /// Copies text to the clipboard through the terminal.
     pub fn copy_to_clipboard(&mut self, text: &str) -> io::Result<()> {
-        stdout().write_all(encode_clipboard_sequence(text).as_bytes())?;
-        stdout().flush()
+        execute!(stdout(), CopyToClipboard::to_clipboard_from(text))
     }
 
     /// Enables or disables mouse reporting. Disabling it lets the user select text with the
@@ -81,12 +80,6 @@ impl TerminalSession {
     pub fn set_mouse_capture(&mut self, on: bool) -> io::Result<()> {
         execute!(stdout(), Print(if on { MOUSE_ON } else { MOUSE_OFF }))
     }
-}
-
-/// Returns the OSC 52 escape sequence that copies `text` to the clipboard. OSC 52 also works in
-/// remote sessions.
-fn encode_clipboard_sequence(text: &str) -> String {
-    format!("\x1b]52;c;{}\x07", BASE64_STANDARD.encode(text))
 }
 
 /// Returns the terminal size in columns and rows. If the terminal does not report a size, as with
@@ -157,11 +150,6 @@ mod tests {
         let set = |name: &str| Some(if name == "LINES" { "50" } else { "wide" }.to_owned());
         assert_eq!(size_with_fallback((0, 0), set), (80, 50));
         assert_eq!(size_with_fallback((100, 0), set), (100, 50));
-    }
-
-    #[test]
-    fn clipboard_sequence_is_base64_osc52() {
-        assert_eq!(encode_clipboard_sequence("kvctl status"), "\x1b]52;c;a3ZjdGwgc3RhdHVz\x07");
     }
 
     #[test]

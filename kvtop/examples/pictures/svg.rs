@@ -2,8 +2,8 @@
 //! a font would leave gaps between cells.
 
 use kvtop::view::theme::Background;
-use ratatui_core::buffer::{Buffer, Cell};
-use ratatui_core::style::{Color, Modifier};
+use ratatui::buffer::{Buffer, Cell};
+use ratatui::style::{Color, Modifier};
 use std::collections::BTreeMap;
 
 /// The width and the height of a cell, in pixels.

@@ -116,10 +116,7 @@ impl App {
             by.then_with(|| by_name(a, b))
         };
         let mut nodes: Vec<&Node> = cluster.nodes.iter().collect();
-        proto::sort::by(
-            &mut nodes,
-            |a, b| if self.reversed { compare(b, a) } else { compare(a, b) },
-        );
+        nodes.sort_by(|a, b| if self.reversed { compare(b, a) } else { compare(a, b) });
         nodes
     }
 }

@@ -267,9 +267,7 @@ impl App {
         let mut nodes: Vec<_> = nodes.filter(|node| !node.view.address.is_empty()).collect();
         // If a page has no live node, an empty list makes kvctl use the configured endpoints.
         nodes.retain(|node| !self.is_sparse() || node.state() == proto::v1::NodeState::Up);
-        proto::sort::by_key(&mut nodes, |node| {
-            (node.state() != proto::v1::NodeState::Up, !node.is_connected)
-        });
+        nodes.sort_by_key(|node| (node.state() != proto::v1::NodeState::Up, !node.is_connected));
         MonitoredCluster {
             id: self.live.as_ref().map(|cluster| hex(&cluster.view.id)).unwrap_or_default(),
             addresses: nodes.into_iter().map(|node| node.view.address.clone()).collect(),

@@ -141,7 +141,7 @@ impl Log {
         match found.and_then(|at| self.entries.get_mut(at)) {
             Some(entry) if !new.seen_by.is_empty() => {
                 entry.seen_by.extend(new.seen_by);
-                proto::sort::by(&mut entry.seen_by, |a, b| natural::order(a, b));
+                entry.seen_by.sort_by(|a, b| natural::order(a, b));
             }
             _ => self.entries.insert(place, new),
         }

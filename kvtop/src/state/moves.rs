@@ -53,7 +53,7 @@ impl Operations {
     /// Returns the finished operations, most recently finished first.
     pub fn finished(&self) -> Vec<&Op> {
         let mut ended: Vec<&Op> = self.reply.ops.iter().filter(|op| is_over(op)).collect();
-        proto::sort::by_key(&mut ended, |op| std::cmp::Reverse((op.ended_at_ms, op.at_ms)));
+        ended.sort_by_key(|op| std::cmp::Reverse((op.ended_at_ms, op.at_ms)));
         ended
     }
 

@@ -142,7 +142,7 @@ impl Ring {
         let others = count.into_iter().enumerate().filter(|(it, count)| *it != slot && *count > 0);
         let mut shared: Vec<(&str, usize)> =
             others.map(|(it, count)| (self.members[it].name.as_str(), count)).collect();
-        proto::sort::by_key(&mut shared, |(_, count)| Reverse(*count));
+        shared.sort_by_key(|(_, count)| Reverse(*count));
         shared
     }
 

@@ -1,6 +1,12 @@
-//! Dashboard rendering. The code in this module reads the application state but never modifies it.
+//! Renders the dashboard with ratatui. This module reads the application state but never modifies it.
+//!
+//! A screen is a function that splits its area with `Layout` and renders widgets into the parts.
+//! To add one, add a [`Screen`] variant with its tab and key, and call the function from
+//! `render_screen`, which supplies the header, the tabs and the key hints. `screens/log.rs` is a
+//! short example.
 
-mod canvas;
+mod clicks;
+mod context;
 pub mod number;
 mod screens;
 mod text;
@@ -8,15 +14,21 @@ pub mod theme;
 mod widgets;
 
 use crate::app::{App, Screen};
-use canvas::Canvas;
-use ratatui_core::buffer::Buffer;
-use ratatui_core::layout::Rect;
+use context::{RenderContext, SizeClass};
+use ratatui::buffer::Buffer;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::{Layout, Rect};
+use ratatui::widgets::Widget;
 use screens::{
-    dialog, help, keyspaces, lag, log, moves, node, nodes, output, overview, requests, ring,
+    dialog, help, keyspaces, lag, log, moves, node, nodes, output, overview, regions, requests,
+    ring, traffic,
 };
 use theme::Theme;
+use widgets::key_hints::KeyHints;
+use widgets::status_line::StatusLine;
+use widgets::{chrome, page_line, pane};
 
-pub use canvas::ClickMap;
+pub use clicks::ClickMap;
 pub use screens::moves::op_state_name;
 pub use widgets::health_summary::health_name;
 
@@ -24,70 +36,68 @@ pub use widgets::health_summary::health_name;
 pub const NO_CLUSTER_ADVICE: &str =
     "to connect to another node, pass --endpoint HOST:PORT; to start a local cluster, run: kvd dev";
 
-/// Draws the dashboard into `area` and returns its clickable regions.
+/// Renders the dashboard into `area` and returns its clickable regions.
 pub fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> ClickMap {
     let area = area.intersection(buf.area);
+    let mut clicks = ClickMap::default();
     if area.is_empty() {
-        return ClickMap::default();
+        return clicks;
     }
-    let mut canvas = Canvas::new(buf);
-    let on = &mut canvas;
-    let body = widgets::page_line::draw(app, theme, area, on);
+
+    let [above, last_line] = Layout::vertical([Fill(1), Length(1)]).areas(area);
+    let mut screen = area;
+    if let Some(page) = page_line::build(app, theme, area.width).filter(|_| !above.is_empty()) {
+        page.render(last_line, buf);
+        screen = above;
+    }
     match app.help {
-        Some(from) => help::render(app, from, theme, body, on),
-        None => match app.screen {
-            Screen::Overview => overview::render(app, theme, body, on),
-            Screen::Ring => ring::render(app, theme, body, on),
-            Screen::Lag => lag::render(app, theme, body, on),
-            Screen::Nodes => nodes::render_list(app, theme, body, on),
-            Screen::Keyspaces => keyspaces::render(app, theme, body, on),
-            Screen::Requests => requests::render(app, theme, body, on),
-            Screen::Log => log::render(app, theme, body, on),
-            Screen::Regions => screens::regions::render(app, theme, body, on),
-            Screen::Zones => screens::regions::render_zones(app, theme, body, on),
-            Screen::Traffic => screens::traffic::render(app, theme, body, on),
-            Screen::Moves => moves::render(app, theme, body, on),
-            Screen::Node => node::render(app, theme, body, on),
-        },
+        Some(offset) => help::render(app, offset, theme, screen, buf),
+        None => clicks = render_screen(app, theme, screen, buf),
     }
+
+    // An overlay disables the clickable regions of the screen behind it.
     if let Some(output) = &app.shell.output {
-        output::render(output, theme, area, on);
+        output::render(output, theme, area, buf);
+        clicks = ClickMap::default();
     }
     if let Some(dialog) = &app.dialog {
-        dialog::render(app, dialog, theme, area, on);
-    } else if let Some(line) = &app.shell.line {
-        output::draw_prompt(line, &app.shell.candidates, theme, area, on);
-    } else if app.is_typing() {
-        draw_filter_prompt(app, theme, area, on);
-    } else if let Some(notice) = app.notice() {
-        draw_status_line(&format!(" {notice}"), theme, area, on);
+        clicks = dialog::render(app, dialog, theme, area, buf);
+    } else {
+        StatusLine { app, theme }.render(last_line, buf);
     }
-    let click_map = canvas.finish();
     theme.apply_ascii_fallback(buf);
-    click_map
+    clicks
 }
 
-/// Draws the filter input line, followed by example filter terms if there is space for them.
-fn draw_filter_prompt(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let text = format!(" /{}_", app.filter.text());
-    let keys = "zone:a  state!=up  lag>10s  disk>70   Enter apply  Esc clear ";
-    let max_width = usize::from(area.width).saturating_sub(text::width(&text));
-    let gap = max_width.saturating_sub(text::width(keys));
-    let keys = if gap > 1 { " ".repeat(gap) + keys } else { String::new() };
-    draw_status_line(&(text + &keys), theme, area, buf);
-}
+fn render_screen(app: &App, theme: &Theme, area: Rect, buf: &mut Buffer) -> ClickMap {
+    let (size, mut clicks) = (SizeClass::from_area(area), ClickMap::default());
+    let body = chrome::render(app, theme, size, area, buf, &mut clicks);
+    let hints = size.has_borders().then(|| KeyHints::for_screen(app, theme, size, area.width));
+    let Some(cluster) = app.cluster() else {
+        let [_, last_line] = Layout::vertical([Fill(1), Length(1)]).areas(area);
+        hints.render(last_line, buf);
+        return clicks;
+    };
 
-/// Draws `text` over the bottom line of the screen.
-fn draw_status_line(text: &str, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let line = Rect { y: area.bottom() - 1, height: 1, ..area };
-    let gap = usize::from(area.width).saturating_sub(text::width(text));
-    buf.reset_area(line);
-    text::draw_text(
-        buf,
-        line,
-        line.x,
-        line.y,
-        &(text.to_owned() + &" ".repeat(gap)),
-        theme.reversed(),
-    );
+    let render_body = match app.screen {
+        Screen::Overview => overview::render,
+        Screen::Ring => ring::render,
+        Screen::Lag => lag::render,
+        Screen::Nodes => nodes::render,
+        Screen::Keyspaces => keyspaces::render,
+        Screen::Requests => requests::render,
+        Screen::Log => log::render,
+        Screen::Regions => regions::render,
+        Screen::Zones => regions::render_zones,
+        Screen::Traffic => traffic::render,
+        Screen::Moves => moves::render,
+        Screen::Node => node::render,
+    };
+    let context = RenderContext::new(app, cluster, theme, size, clicks);
+    render_body(&context, body, buf);
+    hints.render(pane::footer(body), buf);
+    if app.is_stale() {
+        buf.set_style(body, theme.dim());
+    }
+    context.into_click_map()
 }

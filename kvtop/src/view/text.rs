@@ -1,30 +1,15 @@
-//! Text helpers for drawing, measuring, truncating, wrapping and dimming.
+//! Measures, shortens and wraps text. Unlike ratatui's clipping, these functions never cut a figure.
 
-use super::canvas::Canvas;
-use ratatui_core::layout::Rect;
-use ratatui_core::style::{Modifier, Style};
+use textwrap::{Options, WordSeparator, WordSplitter, WrapAlgorithm};
 use unicode_width::UnicodeWidthStr;
 
-/// Draws `text` at (`x`, `y`), clipped to `area`. A figure that does not fit is replaced with `…`.
-/// Returns the x position just past the end of the text.
-pub(super) fn draw_text(
-    buf: &mut Canvas<'_>,
-    area: Rect,
-    x: u16,
-    y: u16,
-    text: &str,
-    style: Style,
-) -> u16 {
-    let area = area.intersection(buf.area);
-    if x < area.x || x >= area.right() || y < area.y || y >= area.bottom() {
-        return x;
-    }
-    let max_width = usize::from(area.right() - x);
+/// Clips `text` to `max_width` columns. A figure that does not fit is replaced with `…`.
+pub(super) fn clip_to_width(text: &str, max_width: usize) -> String {
     let fitting = take_columns(text, max_width);
     let splits_word = text[fitting.len()..].starts_with(|next| next != ' ');
-    match splits_word.then(|| find_last_figure(fitting)).flatten() {
-        Some(start) => buf.set_stringn(x, y, format!("{}…", &text[..start]), max_width, style).0,
-        None => buf.set_stringn(x, y, text, max_width, style).0,
+    match find_last_figure(fitting).filter(|_| splits_word) {
+        Some(start) => format!("{}…", &text[..start]),
+        None => fitting.to_owned(),
     }
 }
 
@@ -63,46 +48,29 @@ pub(super) fn truncate_to_width(text: &str, max_width: usize) -> String {
     format!("{}…", &text[..end])
 }
 
-/// Wraps `text` at word boundaries into at most `lines` lines of at most `max_width` columns each.
-pub(super) fn wrap(text: &str, max_width: usize, lines: usize) -> Vec<String> {
-    let mut wrapped: Vec<String> = Vec::new();
-    // Preserve double spaces, which separate fields.
-    let mut words = text.trim().split(' ').peekable();
-    if text.trim().is_empty() {
-        return wrapped;
+/// Returns the longest suffix of `text` that fits in `max_width` columns, for a text input.
+pub(super) fn keep_end(text: &str, max_width: usize) -> &str {
+    let mut suffixes = text.char_indices().map(|(start, _)| &text[start..]);
+    suffixes.find(|suffix| width(suffix) <= max_width).unwrap_or_default()
+}
+
+/// Wraps `text` at spaces into at most `lines_max` lines of at most `max_width` columns each.
+pub(super) fn wrap(text: &str, max_width: usize, lines_max: usize) -> Vec<String> {
+    if text.trim().is_empty() || lines_max == 0 {
+        return Vec::new();
     }
-    while wrapped.len() < lines && words.peek().is_some() {
-        let mut line = String::new();
-        let last = wrapped.len() + 1 == lines;
-        while let Some(word) = words.peek() {
-            let joined =
-                if line.is_empty() { (*word).to_owned() } else { format!("{line} {word}") };
-            if width(&joined) > max_width && !line.is_empty() && !last {
-                break;
-            }
-            line = joined;
-            words.next();
-        }
-        wrapped.push(truncate_to_width(&line, max_width));
+    // Addresses, flags and node names must stay in one piece.
+    let options = Options::new(max_width)
+        .word_separator(WordSeparator::AsciiSpace)
+        .word_splitter(WordSplitter::NoHyphenation)
+        .wrap_algorithm(WrapAlgorithm::FirstFit)
+        .break_words(false);
+    let mut lines = textwrap::wrap(text.trim(), options);
+    if lines.len() > lines_max {
+        let overflow = lines.split_off(lines_max - 1).join(" ");
+        lines.push(overflow.into());
     }
-    wrapped
-}
-
-/// Dims `area` to mark its contents as stale.
-pub(super) fn dim_area(area: Rect, buf: &mut Canvas<'_>) {
-    let area = area.intersection(buf.area);
-    buf.set_style(area, Style::new().add_modifier(Modifier::DIM));
-}
-
-/// Returns `area` without a margin of one column on each side.
-pub(super) fn inset(area: Rect) -> Rect {
-    Rect { x: area.x + area.width.min(1), width: area.width.saturating_sub(2), ..area }
-}
-
-/// Returns `area` without its first `lines` lines.
-pub(super) fn area_below(area: Rect, lines: u16) -> Rect {
-    let lines = lines.min(area.height);
-    Rect { y: area.y + lines, height: area.height - lines, ..area }
+    lines.iter().map(|line| truncate_to_width(line, max_width)).collect()
 }
 
 #[cfg(test)]
@@ -115,6 +83,13 @@ mod tests {
         assert_eq!(wrap("one two three four", 9, 2), ["one two", "three fo…"]);
         assert_eq!(wrap("unbreakable", 5, 2), ["unbr…"]);
         assert_eq!(wrap("", 5, 2), Vec::<String>::new());
+        assert_eq!(wrap("a  b pass --tls-ca", 12, 3), ["a  b pass", "--tls-ca"]);
         assert_eq!(truncate_to_width("abc", 0), "");
+    }
+
+    #[test]
+    fn clipping_never_leaves_part_of_a_figure() {
+        let clipped = [3, 8, 11].map(|max_width| clip_to_width("live 11/128 now", max_width));
+        assert_eq!(clipped, ["liv", "live …", "live 11/128"]);
     }
 }

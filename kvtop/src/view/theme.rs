@@ -2,9 +2,9 @@
 //! usable without color. Red and amber are reserved for problems.
 
 use crate::state::Severity;
-use ratatui_core::buffer::Buffer;
-use ratatui_core::layout::Rect;
-use ratatui_core::style::{Color, Modifier, Style};
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
+use ratatui::style::{Color, Modifier, Style};
 
 /// The color capability of a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -115,6 +115,14 @@ fn unreachable_cluster_promptly_causes_exit_code_6_and_no_output() {
 }
 
 #[test]
+fn copied_command_is_sent_to_the_terminal() {
+    let (fakes, _scene) = cluster(&[]);
+    let session = PtySession::start(&fakes[0].address, &[]).wait_for_text("prod-eu");
+    // The sequence starts with "kvctl " in Base64.
+    session.type_keys("y").wait_for_text("\x1b]52;c;a3ZjdGwg").type_keys("q").expect_exit(0);
+}
+
+#[test]
 fn exit_codes_are_correct_when_stderr_is_unwritable() {
     let full = || File::options().write(true).open("/dev/full").expect("failed to open /dev/full");
     for (args, expected) in
@@ -146,6 +154,10 @@ fn once_mode_prints_a_frame_and_reports_health_in_exit_code() {
     let coloured = spawn_kvtop(build_kvtop_command(
         &[&once[..], &["--size", "120x40", "-o", "ansi"]].concat(),
     ));
+    let mut forced =
+        build_kvtop_command(&[&once[..], &["--color", "always", "-o", "ansi"]].concat());
+    forced.env("NO_COLOR", "1");
+    let forced = spawn_kvtop(forced);
     let mut mono = build_kvtop_command(&[&once[..], &["-o", "ansi"]].concat());
     mono.env("NO_COLOR", "1");
     let (mono, json) = (
@@ -164,9 +176,10 @@ fn once_mode_prints_a_frame_and_reports_health_in_exit_code() {
 
     let (code, out, _) = coloured();
     assert_eq!(code, Some(11));
-    assert!(out.contains("▲ DEGRADED") && out.contains(";48;5;172m ▲"), "{out}");
+    assert!(out.contains("▲ DEGRADED") && out.contains("\x1b[48;5;172m"), "{out}");
+    assert!(has_color(&forced().1), "--color always must override NO_COLOR");
     let (_, out, _) = mono();
-    assert!(!out.contains(";38;") && out.contains("\x1b[0;1m"), "{out}");
+    assert!(!has_color(&out) && out.contains("\x1b[1m"), "{out}");
 
     let (code, out, _) = json();
     assert_eq!(code, Some(11));
@@ -318,7 +331,6 @@ fn terminal_is_restored_after_panic() {
     );
 }
 
-/// Returns whether the output contains an SGR sequence that sets a color.
 fn start_recording(endpoint: &str, path: &Path) -> PtySession {
     PtySession::start_with_args(&["--endpoint", endpoint, "--record", &path.to_string_lossy()], &[])
 }
@@ -366,6 +378,7 @@ fn failed_write_to_a_recording_ends_the_session() {
     assert!(out.contains("failed to write recording") && is_terminal_restored(&out), "{out}");
 }
 
+/// Returns whether the output contains an SGR sequence that sets a color.
 fn has_color(out: &str) -> bool {
     let sequences = out.split("\x1b[").filter_map(|rest| {
         let end = rest.find(|c: char| c.is_ascii_alphabetic())?;

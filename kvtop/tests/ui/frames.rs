@@ -8,7 +8,7 @@ use kvtop::event::Event;
 use kvtop::keymap::{Action, BINDINGS};
 use kvtop::view::theme::{Palette, Theme};
 use proto::v1::{RegionLink, RegionTraffic, RegionView};
-use ratatui_core::style::{Color, Modifier};
+use ratatui::style::{Color, Modifier};
 use rustix::time::{ClockId, clock_gettime};
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -96,6 +96,13 @@ pub(crate) fn make_traffic_app(mut app: App) -> App {
     app.update(Event::Feed(kvtop::event::FeedEvent::Traffic(Box::new(report))), app.now);
     press_keys(&mut app, &[Action::Traffic]);
     app
+}
+
+#[test]
+fn narrow_traffic_table_clips_only_its_last_column() {
+    let app = make_traffic_app(app_with_samples(&Scene::new(3, &[]), 3));
+    let frame = text(&draw(&app, &Theme::MONO, 50, 12));
+    assert!(frame.contains("token:ap…  sessions  9.00k") && frame.contains("errors"), "{frame}");
 }
 
 #[test]
@@ -351,7 +358,7 @@ fn text_is_identical_with_and_without_color() {
     }
 }
 
-fn list_words(buf: &ratatui_core::buffer::Buffer) -> Vec<String> {
+fn list_words(buf: &ratatui::buffer::Buffer) -> Vec<String> {
     let frame = text(buf);
     let words = frame.split(|symbol: char| !symbol.is_ascii_graphic());
     words.filter(|word| !word.is_empty()).map(str::to_owned).collect()

@@ -11,8 +11,8 @@ use kvtop::view::theme::{Background, Palette, Theme};
 use proptest::prelude::*;
 use proto::v1::RemoveNode;
 use proto::v1::change::Change as ChangeKind;
-use ratatui_core::buffer::Buffer;
-use ratatui_core::layout::Rect;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
 use test_support::tier::by_tier;
 use unicode_width::UnicodeWidthStr;
 

@@ -2,7 +2,7 @@
 
 use crate::fixture::{Scene, app_with_details, draw, text};
 use crate::frames::{make_cut_region_app, make_regional_app, make_traffic_app, press_keys};
-use kvtop::app::App;
+use kvtop::app::{App, Permissions};
 use kvtop::keymap::Action;
 use kvtop::view::theme::{Palette, Theme};
 use std::collections::BTreeSet;
@@ -90,6 +90,23 @@ fn checks_find_an_empty_pane_and_a_clipped_figure() {
     let frame = "╭─ Lag ─┬─ Log ─╮\n│ n7 4m2│       │\n╰───────┴───────╯\n";
     assert_eq!(find_empty_panes(frame), ["Log "]);
     assert_eq!(find_clipped_figures(frame, 17, &["4m27s"].into()), ["4m2"]);
+}
+
+#[test]
+fn tiny_terminals_never_cause_a_panic() {
+    let mut app = make_traffic_app(app_with_details(&Scene::growing(), 3));
+    app.permissions = Permissions::Admin { cluster_id: String::new(), protected: None };
+    let overlays: [&[Action]; 3] = [&[Action::Help], &[Action::Admin], &[Action::Command]];
+    for keys in VIEWS.into_iter().chain(overlays) {
+        let mut app = app.clone();
+        press_keys(&mut app, keys);
+        // These sizes include the smallest of each layout.
+        for width in [0, 1, 2, 3, 24, 30, 50, 72] {
+            for height in [0, 1, 2, 3, 6, 12, 20] {
+                draw(&app, &Theme::MONO, width, height);
+            }
+        }
+    }
 }
 
 #[test]

@@ -8,8 +8,8 @@ use kvtop::event::{ClickTarget, Event, FeedEvent};
 use kvtop::keymap::Action;
 use kvtop::state::SortColumn;
 use kvtop::view::{self, theme::Theme};
-use ratatui_core::buffer::Buffer;
-use ratatui_core::layout::Rect;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
 
 fn type_keys(app: &mut App, keys: &str) {
     for c in keys.chars() {

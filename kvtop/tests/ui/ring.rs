@@ -3,8 +3,8 @@
 use crate::fixture::{START, Scene, app_with_details, app_with_samples, draw, sample, text};
 use kvtop::app::App;
 use kvtop::view::theme::{Background, Hue, Palette, Theme};
-use ratatui_core::buffer::Buffer;
-use ratatui_core::style::Color;
+use ratatui::buffer::Buffer;
+use ratatui::style::Color;
 use std::collections::BTreeSet;
 
 const SIZES: [(u16, u16); 3] = [(80, 24), (120, 36), (200, 60)];

@@ -1,17 +1,22 @@
 //! Renders the admin dialog, in which the user chooses an action, reviews its plan and confirms it.
 
-use crate::app::{App, Confirmation, Dialog, DialogStep, NextStep};
+use crate::app::{App, Choice, Confirmation, Dialog, DialogStep, NextStep};
 use crate::change::AdminAction;
 use crate::event::ClickTarget;
 use crate::state::Severity;
-use crate::view::canvas::Canvas;
-use crate::view::text::{draw_text, truncate_to_width, width, wrap};
+use crate::view::clicks::ClickMap;
+use crate::view::text::{keep_end, truncate_to_width, wrap};
 use crate::view::theme::{Theme, severity_symbol};
-use crate::view::widgets::chrome::TextLines;
-use crate::view::widgets::frame::{self, PaneRow};
+use crate::view::widgets::key_hints::KeyHints;
+use crate::view::widgets::pane::{self, inset};
 use crate::view::widgets::plan;
-use ratatui_core::layout::Rect;
-use ratatui_core::style::Style;
+use crate::view::widgets::status_text::{StatusText, TextLines};
+use ratatui::buffer::Buffer;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::{Layout, Rect};
+use ratatui::style::Stylize;
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{Clear, List, ListState, Widget};
 
 /// Maximum width of the dialog, in columns. The limit keeps lines short enough to read easily.
 const COLUMNS_MAX: u16 = 96;
@@ -19,64 +24,50 @@ const COLUMNS_MAX: u16 = 96;
 /// Maximum number of lines that a wrapped message may occupy.
 const WRAPPED_MAX: usize = 8;
 
-/// Draws the dialog on top of the contents of `area`.
-pub(crate) fn render(app: &App, dialog: &Dialog, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+/// Renders the dialog on top of the contents of `area`, and returns its clickable regions.
+pub(crate) fn render(
+    app: &App,
+    dialog: &Dialog,
+    theme: &Theme,
+    area: Rect,
+    buf: &mut Buffer,
+) -> ClickMap {
     let framed = area.width >= 24 && area.height >= 6;
     let columns = if framed { area.width.min(COLUMNS_MAX) } else { area.width };
     let available = usize::from(columns).saturating_sub(if framed { 4 } else { 0 }).max(1);
-    let body = wrap_lines(&build_body_lines(app, dialog), available);
+    let mut body = wrap_lines(&build_body_lines(app, dialog), available);
     // Leave room for the button row, a blank line and two borders.
     let around = if framed { 4 } else { 1 };
     let height = (body.len() as u16).saturating_add(around).clamp(1, area.height);
-    let place = Rect {
+    let popup = Rect {
         x: area.x + (area.width - columns) / 2,
         y: area.y + (area.height - height) / 2,
         width: columns,
         height,
     };
-    buf.clear_for_overlay(place);
-    let inside = match framed {
-        true => {
-            let bands = [PaneRow::single(format_title(dialog), height - 2)];
-            let foot = if matches!(dialog.step, DialogStep::Finished { .. }) {
-                "Esc close"
-            } else {
-                "Esc cancel"
-            };
-            let inside = frame::draw(place, &bands, foot, theme, buf)[0];
-            Rect { x: inside.x + 1, width: inside.width.saturating_sub(2), ..inside }
-        }
-        false => place,
-    };
-    let last =
-        Rect { y: inside.bottom().saturating_sub(1), height: inside.height.min(1), ..inside };
-    let above = Rect { height: inside.height.saturating_sub(if framed { 2 } else { 1 }), ..inside };
-    match &dialog.step {
-        DialogStep::Choose { choices, row } => {
-            let words: Vec<&str> = choices.iter().map(|choice| choice.label.as_str()).collect();
-            draw_menu(&words, *row, theme, above, buf);
-            let command = choices.get(*row).map_or_else(String::new, |choice| match &choice.next {
-                NextStep::Prompt(form) => format!("prompts for {}", form.prompt()),
-                NextStep::Perform(action) => action.equivalent_command(),
-            });
-            draw_text(
-                buf,
-                last,
-                last.x,
-                last.y,
-                &truncate_to_width(&command, available),
-                theme.dim(),
-            );
-        }
-        _ => {
-            let overflow = body.len().saturating_sub(usize::from(above.height));
-            let visible = body.iter().skip(dialog.scroll_offset.min(overflow));
-            for (y, (text, level)) in (above.y..above.bottom()).zip(visible) {
-                draw_text(buf, above, above.x, y, text, theme.severity_style(*level));
-            }
-            draw_controls(app, dialog, overflow > 0, theme, last, buf);
-        }
+
+    Clear.render(popup, buf);
+    let mut inside = popup;
+    if framed {
+        inside = inset(pane::render(&format_title(dialog), theme, popup, buf));
+        let is_finished = matches!(dialog.step, DialogStep::Finished { .. });
+        KeyHints::new(if is_finished { "Esc close" } else { "Esc cancel" }, theme)
+            .render(pane::footer(popup), buf);
     }
+    let [content, controls] =
+        Layout::vertical([Fill(1), Length(1)]).spacing(u16::from(framed)).areas(inside);
+
+    if let DialogStep::Choose { choices, row } = &dialog.step {
+        let command = choices.get(*row).map_or_else(String::new, |choice| match &choice.next {
+            NextStep::Prompt(form) => format!("prompts for {}", form.prompt()),
+            NextStep::Perform(action) => action.equivalent_command(),
+        });
+        truncate_to_width(&command, available).dim().render(controls, buf);
+        return render_menu(choices, *row, theme, content, buf);
+    }
+    let overflow = body.len().saturating_sub(content.height.into());
+    StatusText::new(body.split_off(dialog.scroll_offset.min(overflow)), theme).render(content, buf);
+    render_controls(app, dialog, overflow > 0, theme, controls, buf)
 }
 
 fn format_title(dialog: &Dialog) -> String {
@@ -157,53 +148,52 @@ fn wrap_lines(body: &TextLines, available: usize) -> TextLines {
     body.iter().flat_map(lines).collect()
 }
 
-/// Draws the menu, scrolled so that the focused row is visible.
-fn draw_menu(rows: &[&str], row: usize, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let available = usize::from(area.height);
-    let from = (row + 1).saturating_sub(available);
-    for (y, (at, text)) in (area.y..area.bottom()).zip(rows.iter().enumerate().skip(from)) {
-        let line = Rect { y, height: 1, ..area };
-        let mark = if at == row { ">" } else { " " };
-        let text = truncate_to_width(&format!("{mark} {text}"), usize::from(area.width));
-        draw_text(buf, line, line.x, y, &text, Style::new());
-        if at == row {
-            buf.set_style(line, theme.reversed());
-        }
-        buf.add_click_region(line, ClickTarget::DialogItem(at));
+/// Renders the menu, scrolled so that the focused row is visible.
+fn render_menu(
+    choices: &[Choice],
+    focused: usize,
+    theme: &Theme,
+    area: Rect,
+    buf: &mut Buffer,
+) -> ClickMap {
+    let max_width = usize::from(area.width).saturating_sub(2);
+    let list = List::new(choices.iter().map(|choice| truncate_to_width(&choice.label, max_width)))
+        .highlight_symbol("> ")
+        .highlight_style(theme.reversed());
+    let mut state = ListState::default().with_selected(Some(focused));
+    ratatui::widgets::StatefulWidget::render(list, area, buf, &mut state);
+
+    let mut clicks = ClickMap::default();
+    for (index, line) in (state.offset()..choices.len()).zip(area.rows()) {
+        clicks.add(line, ClickTarget::DialogItem(index));
     }
+    clicks
 }
 
-/// Draws the bottom row of the dialog, which contains either a text input or the buttons.
-fn draw_controls(
+/// Renders the bottom row of the dialog, which contains either a text input or the buttons.
+fn render_controls(
     app: &App,
     dialog: &Dialog,
     scrolls: bool,
     theme: &Theme,
     area: Rect,
-    buf: &mut Canvas<'_>,
-) {
-    let mut x = area.x;
-    let mut button = |text: &str, place: usize, focus: bool, buf: &mut Canvas<'_>| {
-        let mark = if focus { ">" } else { " " };
-        let style = if focus { theme.reversed() } else { Style::new() };
-        let end = draw_text(buf, area, x, area.y, &format!("{mark}{text} "), style);
-        buf.add_click_region(
-            Rect { x, width: end.saturating_sub(x), ..area },
-            ClickTarget::DialogItem(place),
-        );
-        x = end + 2;
+    buf: &mut Buffer,
+) -> ClickMap {
+    let (mut line, mut clicks) = (Line::default(), ClickMap::default());
+    let mut add_button = |index: usize, text: &str, is_focused: bool| {
+        let button = match is_focused {
+            true => Span::styled(format!(">{text} "), theme.reversed()),
+            false => Span::raw(format!(" {text} ")),
+        };
+        let button_area =
+            Rect { x: area.x + line.width() as u16, width: button.width() as u16, ..area };
+        clicks.add(button_area.intersection(area), ClickTarget::DialogItem(index));
+        line.extend([button, Span::raw("  ")]);
     };
     match &dialog.step {
         DialogStep::Input { typed, .. } => {
-            let available = usize::from(area.width).saturating_sub(2);
-            draw_text(
-                buf,
-                area,
-                x,
-                area.y,
-                &format!("{}_", truncate_start(typed, available)),
-                theme.reversed(),
-            );
+            let typed = keep_end(typed, usize::from(area.width).saturating_sub(2));
+            line.push_span(Span::styled(format!("{typed}_"), theme.reversed()));
         }
         DialogStep::Confirm(Confirmation {
             required_text: name,
@@ -211,33 +201,23 @@ fn draw_controls(
             apply_focused: false,
             ..
         }) if !name.is_empty() => {
-            let text = format!("type {name} to apply: {}_", truncate_start(typed, 24));
-            draw_text(buf, area, x, area.y, &text, theme.bold());
+            let text = format!("type {name} to apply: {}_", keep_end(typed, 24));
+            line.push_span(Span::styled(text, theme.bold()));
         }
         DialogStep::Confirm(confirmation) => {
-            button("Cancel", 0, !confirmation.apply_focused, buf);
             let name = app.cluster().map_or("", |cluster| &cluster.view.name);
-            button(
-                &format!("Apply to {}", truncate_to_width(name, 24)),
+            add_button(0, "Cancel", !confirmation.apply_focused);
+            add_button(
                 1,
+                &format!("Apply to {}", truncate_to_width(name, 24)),
                 confirmation.apply_focused,
-                buf,
             );
             let scroll = if scrolls { ", ↑ ↓ scroll" } else { "" };
-            draw_text(buf, area, x, area.y, &format!("← → choose{scroll}, Enter"), theme.dim());
+            line.push_span(format!("← → choose{scroll}, Enter").dim());
         }
-        DialogStep::Finished { .. } => button("Close", 0, true, buf),
+        DialogStep::Finished { .. } => add_button(0, "Close", true),
         DialogStep::Wait { .. } | DialogStep::Choose { .. } => {}
     }
-}
-
-/// Returns the longest suffix of `text` that fits in `available` columns.
-fn truncate_start(text: &str, available: usize) -> String {
-    let mut rest = text;
-    while width(rest) > available {
-        let mut chars = rest.chars();
-        chars.next();
-        rest = chars.as_str();
-    }
-    rest.to_owned()
+    line.render(area, buf);
+    clicks
 }

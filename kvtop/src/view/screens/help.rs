@@ -3,42 +3,32 @@
 use crate::app::App;
 use crate::keymap::{Action, BINDINGS, PAGE_BINDINGS};
 use crate::state::{STATS_AGE_MAX, Severity};
-use crate::view::canvas::Canvas;
 use crate::view::number::format_interval;
-use crate::view::text::{draw_text, truncate_to_width};
+use crate::view::text::truncate_to_width;
 use crate::view::theme::{Theme, severity_symbol};
-use crate::view::widgets::frame;
+use crate::view::widgets::key_hints::KeyHints;
+use crate::view::widgets::pane;
 use proto::health::{self, Thresholds};
-use ratatui_core::layout::Rect;
-use ratatui_core::style::Style;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
+use ratatui::style::Style;
+use ratatui::text::Line;
+use ratatui::widgets::{Paragraph, Widget};
 
-/// Draws the full-screen help. If the text does not fit on the screen, `from` is the scroll offset
-/// in lines.
-pub(crate) fn render(app: &App, from: u16, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let lines = build_help_lines(app);
-    let framed = area.height >= 10 && area.width >= 30;
-    let inside = if framed {
-        let band = [frame::PaneRow::single(
-            format!("kvtop {} help", env!("CARGO_PKG_VERSION")),
-            area.height - 2,
-        )];
-        frame::draw(area, &band, "↑↓ scroll  Esc close  q quit", theme, buf)[0]
-    } else {
-        area
-    };
-    let overflow = lines.len().saturating_sub(usize::from(inside.height));
-    let visible = lines.iter().skip(usize::from(from).min(overflow));
-    for (y, line) in (inside.y..inside.bottom()).zip(visible) {
-        let style = if line.starts_with(' ') { Style::new() } else { theme.bold() };
-        draw_text(
-            buf,
-            inside,
-            inside.x,
-            y,
-            &truncate_to_width(line, usize::from(inside.width)),
-            style,
-        );
+/// Renders the full-screen help, scrolled down by at most `offset` lines.
+pub(crate) fn render(app: &App, offset: u16, theme: &Theme, area: Rect, buf: &mut Buffer) {
+    let mut inside = area;
+    if area.height >= 10 && area.width >= 30 {
+        inside =
+            pane::render(concat!("kvtop ", env!("CARGO_PKG_VERSION"), " help"), theme, area, buf);
+        KeyHints::new("↑↓ scroll  Esc close  q quit", theme).render(pane::footer(area), buf);
     }
+    let lines = Vec::from_iter(build_help_lines(app).iter().map(|line| {
+        let style = if line.starts_with(' ') { Style::new() } else { theme.bold() };
+        Line::styled(truncate_to_width(line, inside.width.into()), style)
+    }));
+    let overflow = (lines.len() as u16).saturating_sub(inside.height);
+    Paragraph::new(lines).scroll((offset.min(overflow), 0)).render(inside, buf);
 }
 
 fn build_help_lines(app: &App) -> Vec<String> {

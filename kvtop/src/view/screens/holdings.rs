@@ -2,15 +2,19 @@
 //! how many of them are live.
 
 use crate::state::{Node, Ring, Severity, reported_severity};
-use crate::view::canvas::Canvas;
+use crate::view::context::RenderContext;
 use crate::view::number::UNKNOWN;
-use crate::view::text::{draw_text, truncate_to_width};
-use crate::view::theme::{MOVING, Theme, severity_symbol};
+use crate::view::text::truncate_to_width;
+use crate::view::theme::{MOVING, severity_symbol};
 use crate::view::widgets::cells::format_share;
-use crate::view::widgets::chrome::TextLines;
-use crate::view::widgets::table::{Column, RenderContext, RowTable};
+use crate::view::widgets::pane::inset;
+use crate::view::widgets::status_text::TextLines;
+use crate::view::widgets::table::{Column, RankedTable};
 use proto::v1::{Membership, MoveNode, NodeState};
-use ratatui_core::layout::Rect;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
+use ratatui::style::Stylize;
+use ratatui::widgets::Widget;
 use std::collections::BTreeMap;
 
 /// Maximum displayed length of a node name. Longer names would crowd out the other columns.
@@ -76,20 +80,18 @@ pub(crate) fn format_share_change(change: &MoveNode, context: &RenderContext<'_>
     shares.map(|share| format_share(share, context)).join(" → ")
 }
 
-/// Draws the table of a node's partitions, with their replicas and live replica counts.
-pub(crate) fn draw_partitions(
+/// Renders the table of a node's partitions, with their replicas and live replica counts.
+pub(crate) fn render_partitions(
     node: &Node,
     keyspace: &str,
     ring: &Ring,
     context: &RenderContext<'_>,
-    theme: &Theme,
     area: Rect,
-    buf: &mut Canvas<'_>,
+    buf: &mut Buffer,
 ) {
     let holds_any = |slot: &usize| ring.replica_positions(*slot).iter().any(Option::is_some);
     let Some(slot) = ring.find_slot(&node.uid).filter(holds_any) else {
-        draw_text(buf, area, area.x + 1, area.y, "no replicas of this keyspace", theme.dim());
-        return;
+        return "no replicas of this keyspace".dim().render(inset(area), buf);
     };
     let by_uid: BTreeMap<&[u8], &Node> =
         context.cluster.nodes.iter().map(|node| (&node.uid[..], node)).collect();
@@ -147,9 +149,8 @@ pub(crate) fn draw_partitions(
             }
         })
         .collect();
-    proto::sort::by_key(&mut rows, |held| (held.live, held.partition));
-    RowTable { rows: &rows, from: 0, selected: None, noun: "partitions", columns: &PARTITIONS }
-        .draw(context, theme, area, buf);
+    rows.sort_by_key(|held| (held.live, held.partition));
+    RankedTable::new(context, &PARTITIONS, &rows, "partitions").render(area, buf);
 }
 
 /// A row in the table of a node's partitions.

@@ -1,21 +1,22 @@
 //! The keyspaces screen, which shows each keyspace's size, its request rates and its availability
 //! under its current and alternative quorum settings.
 
-use crate::app::App;
 use crate::state::{Severity, mode_name};
-use crate::view::canvas::Canvas;
+use crate::view::context::{RenderContext, SizeClass};
 use crate::view::number::{UNKNOWN, bytes, count, rate};
-use crate::view::text::{area_below, draw_text, truncate_to_width};
-use crate::view::theme::{Theme, severity_symbol};
-use crate::view::widgets::chrome::{
-    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines,
-};
+use crate::view::text::truncate_to_width;
+use crate::view::theme::severity_symbol;
 use crate::view::widgets::columns::format_known;
-use crate::view::widgets::frame;
-use crate::view::widgets::table::{Column, RenderContext, RowTable};
+use crate::view::widgets::pane::{self, inset};
+use crate::view::widgets::status_text::{StatusText, TextLines};
+use crate::view::widgets::table::{Column, RankedTable};
 use crate::view::widgets::trends::{self, Trends};
 use proto::v1::{KeyspaceUsage, KeyspaceView, Mode, QuorumMeaning};
-use ratatui_core::layout::Rect;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::{Layout, Rect};
+use ratatui::style::Stylize;
+use ratatui::widgets::Widget;
 
 /// The height of the pane with the alternative quorums and their legend.
 const OPTIONS_HEIGHT: u16 = 11;
@@ -76,57 +77,41 @@ const QUORUM_COLUMNS: [Column<QuorumMeaning>; 8] = [
     Column::left("reads see latest write", 1, 23, format_quorum_overlap_cell),
 ];
 
-/// Draws the keyspaces view.
-pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let table = |context: &RenderContext<'_>, inside: Rect, buf: &mut Canvas<'_>| {
-        draw_keyspaces(app, context, theme, inside, buf);
-    };
-    match SizeClass::from_area(area) {
-        SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, build_tiny_lines),
-        SizeClass::Brief => chrome::draw_brief(app, theme, area, true, buf, table),
-        SizeClass::Pane => chrome::draw_single_pane(app, theme, area, "Keyspaces", buf, table),
-        SizeClass::Full => draw_full(app, theme, area, buf),
+pub(crate) fn render(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let theme = context.theme;
+    match context.size {
+        SizeClass::Tiny => StatusText::tiny(build_tiny_lines(context), theme).render(area, buf),
+        SizeClass::Brief => build_table(context).render(area, buf),
+        SizeClass::Pane => {
+            build_table(context).render(pane::render("Keyspaces", theme, area, buf), buf)
+        }
+        SizeClass::Full => render_full(context, area, buf),
     }
 }
 
-fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) =
-        draw_header_and_health(app, theme, area, true, chrome::HEADLINE_ONLY, buf)
-    else {
-        return;
-    };
-    let context = RenderContext::new(app, cluster);
-    let inside = chrome::draw_outline(app, body, theme, buf);
-    let needed_height = cluster.view.keyspaces.len() as u16 + 1;
-    let list_lines = needed_height.min(inside.height.saturating_sub(9)).max(2);
-    let (list, rest) = frame::split_top(inside, list_lines, theme, buf);
-    let has_charts = rest.height > OPTIONS_HEIGHT + trends::HEIGHT_MIN;
-    let (options, charts) =
-        frame::split_top(rest, if has_charts { OPTIONS_HEIGHT } else { rest.height }, theme, buf);
+fn render_full(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let theme = context.theme;
+    let needed_height = context.cluster.view.keyspaces.len() as u16 + 1;
+    let list_lines = needed_height.min(pane::inner(area).height.saturating_sub(9)).max(2);
+    let [list, rest] = pane::split_top(area, list_lines);
+    let has_charts = pane::inner(rest).height > OPTIONS_HEIGHT + trends::HEIGHT_MIN;
+    let [options, charts] =
+        pane::split_top(rest, if has_charts { OPTIONS_HEIGHT } else { rest.height });
 
-    let name = app.selected_keyspace().unwrap_or(UNKNOWN);
+    let name = context.app.selected_keyspace().unwrap_or(UNKNOWN);
     let title =
         format!("{}: alternative quorums, given current node states", truncate_to_width(name, 24));
-    frame::draw_title(list, "Keyspaces", theme, buf);
-    draw_keyspaces(app, &context, theme, list, buf);
-    frame::draw_title(options, &title, theme, buf);
-    draw_quorum_options(&context, name, theme, options, buf);
-    Trends::for_requests(app, cluster).draw(theme, charts, buf);
-    dim_if_stale(app, body, buf);
+    build_table(context).render(pane::render("Keyspaces", theme, list, buf), buf);
+    render_quorum_options(context, name, pane::render(&title, theme, options, buf), buf);
+    Trends::for_requests(context).render(charts, buf);
 }
 
-/// Draws the titled pane that summarizes the keyspaces in the overview.
-pub(crate) fn draw_summary(
-    context: &RenderContext<'_>,
-    theme: &Theme,
-    pane: Rect,
-    buf: &mut Canvas<'_>,
-) {
-    let mut rows = context.cluster.view.keyspaces.clone();
-    proto::sort::by_key(&mut rows, |view| view.gets_fail == 0 && view.puts_fail == 0);
-    frame::draw_title(pane, "Keyspaces", theme, buf);
-    RowTable { rows: &rows, from: 0, selected: None, noun: "keyspaces", columns: &SUMMARY_COLUMNS }
-        .draw(context, theme, pane, buf);
+/// Renders the pane that summarizes the keyspaces in the overview.
+pub(crate) fn render_summary_pane(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let mut rows = Vec::from_iter(&context.cluster.view.keyspaces);
+    rows.sort_by_key(|view| view.gets_fail == 0 && view.puts_fail == 0);
+    let inside = pane::render("Keyspaces", context.theme, area, buf);
+    RankedTable::new(context, &SUMMARY_COLUMNS, rows, "keyspaces").render(inside, buf);
 }
 
 fn build_tiny_lines(context: &RenderContext<'_>) -> TextLines {
@@ -137,30 +122,17 @@ fn build_tiny_lines(context: &RenderContext<'_>) -> TextLines {
     context.cluster.view.keyspaces.iter().map(line).collect()
 }
 
-fn draw_keyspaces(
-    app: &App,
-    context: &RenderContext<'_>,
-    theme: &Theme,
-    area: Rect,
-    buf: &mut Canvas<'_>,
-) {
-    let (rows, chosen) = (&context.cluster.view.keyspaces, Some(app.selected_keyspace_row()));
+fn build_table<'a>(context: &'a RenderContext<'a>) -> RankedTable<'a, KeyspaceView> {
+    let rows = &context.cluster.view.keyspaces;
     let has_limits = rows.iter().any(|view| !format_limits_cell(view, context).0.is_empty());
     let columns = &KEYSPACE_COLUMNS[..KEYSPACE_COLUMNS.len() - usize::from(!has_limits)];
-    RowTable { rows, from: 0, selected: chosen, noun: "keyspaces", columns }
-        .draw(context, theme, area, buf);
+    RankedTable::new(context, columns, rows, "keyspaces")
+        .select(Some(context.app.selected_keyspace_row()))
 }
 
-fn draw_quorum_options(
-    context: &RenderContext<'_>,
-    name: &str,
-    theme: &Theme,
-    area: Rect,
-    buf: &mut Canvas<'_>,
-) {
+fn render_quorum_options(context: &RenderContext<'_>, name: &str, area: Rect, buf: &mut Buffer) {
     let Some(options) = context.cluster.quorum_options(name, context.local_now) else {
-        draw_text(buf, area, area.x + 1, area.y, "? waiting for quorum analysis", theme.dim());
-        return;
+        return "? waiting for quorum analysis".dim().render(inset(area), buf);
     };
     let mut keyspaces = context.cluster.view.keyspaces.iter().flat_map(|view| &view.keyspace);
     let is_linearizable =
@@ -183,17 +155,10 @@ fn draw_quorum_options(
         (options.to_vec(), words)
     };
 
-    let rows = Rect { height: area.height.min(options.len() as u16 + 1), ..area };
-    RowTable {
-        rows: &options,
-        from: 0,
-        selected: None,
-        noun: "settings",
-        columns: &QUORUM_COLUMNS,
-    }
-    .draw(context, theme, rows, buf);
-    let legend: TextLines = words.into_iter().map(|text| (text, Severity::Ok)).collect();
-    draw_lines(&legend, theme, area_below(area, rows.height + 1), buf);
+    let [table, rest] = Layout::vertical([Length(options.len() as u16 + 1), Fill(1)]).areas(area);
+    RankedTable::new(context, &QUORUM_COLUMNS, &options, "settings").render(table, buf);
+    let legend = [String::new()].into_iter().chain(words).map(|text| (text, Severity::Ok));
+    StatusText::new(legend.collect(), context.theme).render(inset(rest), buf);
 }
 
 // === cells ===

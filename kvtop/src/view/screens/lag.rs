@@ -3,23 +3,27 @@
 
 use crate::app::App;
 use crate::state::{Cluster, Lag, Millis, Node, RepairSummary, Severity, find_worst_replica_lag};
-use crate::view::canvas::Canvas;
+use crate::view::context::{RenderContext, SizeClass};
 use crate::view::number::{bytes, count, format_millis, rate};
-use crate::view::text::{area_below, draw_text, inset, truncate_to_width, width};
+use crate::view::text::{truncate_to_width, width};
 use crate::view::theme::{Hue, Theme, severity_symbol};
 use crate::view::widgets::cells::{format_lag_cell, format_node_lag_cell};
-use crate::view::widgets::chrome::{
-    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines,
-};
+use crate::view::widgets::chrome;
 use crate::view::widgets::columns::{self, format_known};
-use crate::view::widgets::frame;
 use crate::view::widgets::meter::Meter;
-use crate::view::widgets::table::{self, Cell, Column, RenderContext};
-use crate::view::widgets::token_strip::{self, Mark};
+use crate::view::widgets::pane::{self, inset};
+use crate::view::widgets::status_text::{StatusText, TextLines};
+use crate::view::widgets::table::{self, Cell, Column, NodeTable};
+use crate::view::widgets::token_strip::{Mark, TokenStrip};
 use crate::view::widgets::trends::{self, Trends};
 use proto::format::counted;
 use proto::v1::NodeState;
-use ratatui_core::layout::Rect;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::{Layout, Rect};
+use ratatui::style::Stylize;
+use ratatui::text::Span;
+use ratatui::widgets::Widget;
 
 /// The height of the hints and anti-entropy panes, and of the pane with the partitions.
 const DETAILS_HEIGHT: u16 = 4;
@@ -39,25 +43,19 @@ const COLUMNS: [Column; 10] = [
     columns::ZONE.ranked(7),
 ];
 
-/// Draws the lag view.
-pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let table = |at: &RenderContext<'_>, inside: Rect, buf: &mut Canvas<'_>| {
-        table::render(app, at.cluster, &COLUMNS, theme, inside, buf);
-    };
-    match SizeClass::from_area(area) {
-        SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, |at| build_tiny_lines(app, at)),
-        SizeClass::Brief => chrome::draw_brief(app, theme, area, true, buf, table),
-        SizeClass::Pane => {
-            chrome::draw_single_pane(
-                app,
-                theme,
-                area,
-                &chrome::format_list_title(app, "Lag by node", "worst first"),
-                buf,
-                table,
-            );
+pub(crate) fn render(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let (app, theme) = (context.app, context.theme);
+    let table = NodeTable { context, columns: &COLUMNS };
+    match context.size {
+        SizeClass::Tiny => {
+            StatusText::tiny(build_tiny_lines(app, context), theme).render(area, buf)
         }
-        SizeClass::Full => draw_full(app, theme, area, buf),
+        SizeClass::Brief => table.render(area, buf),
+        SizeClass::Pane => {
+            let title = chrome::format_list_title(app, "Lag by node", "worst first");
+            table.render(pane::render(&title, theme, area, buf), buf);
+        }
+        SizeClass::Full => render_full(context, area, buf),
     }
 }
 
@@ -69,48 +67,41 @@ fn build_tiny_lines(app: &App, at: &RenderContext<'_>) -> TextLines {
     app.visible_nodes().into_iter().map(line).collect()
 }
 
-fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) =
-        draw_header_and_health(app, theme, area, true, chrome::HEADLINE_ONLY, buf)
-    else {
-        return;
-    };
-    let legend = "lag: age of the oldest missing write   hints: missed writes that peers hold";
-    draw_text(buf, inset(body), body.x + 1, body.y, legend, theme.dim());
-    let inside = chrome::draw_outline(app, area_below(body, 1), theme, buf);
+fn render_full(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let (app, theme) = (context.app, context.theme);
+    let [legend, area] = Layout::vertical([Length(1), Fill(1)]).areas(area);
+    "lag: age of the oldest missing write   hints: missed writes that peers hold"
+        .dim()
+        .render(inset(legend), buf);
 
     // The table has priority, and the charts use the lines that it does not need.
-    let upper_lines = inside.height.saturating_sub(DETAILS_HEIGHT + STRIP_HEIGHT + 2);
-    let (upper, lower) = frame::split_top(inside, upper_lines, theme, buf);
+    let upper_lines = pane::inner(area).height.saturating_sub(DETAILS_HEIGHT + STRIP_HEIGHT + 2);
+    let [upper, lower] = pane::split_top(area, upper_lines);
     let needed = table::preferred_height(app).max(2).min((upper_lines * 3 / 5).max(14));
     let has_charts = upper_lines > needed + trends::HEIGHT_MIN;
-    let (nodes, charts) =
-        frame::split_top(upper, if has_charts { needed } else { upper_lines }, theme, buf);
-    let (details, strip) = frame::split_top(lower, DETAILS_HEIGHT, theme, buf);
-    let (hints, rounds) = frame::split_left(details, details.width / 2, theme, buf);
+    let [nodes, charts] = pane::split_top(upper, if has_charts { needed } else { upper_lines });
+    let [details, strip] = pane::split_top(lower, DETAILS_HEIGHT);
+    let [hints, rounds] = pane::split_left(details, pane::inner(details).width / 2);
 
-    let context = RenderContext::new(app, cluster);
-    draw_table_title(app, cluster, theme, nodes, buf);
-    table::render(app, cluster, &COLUMNS, theme, nodes, buf);
-    Trends::for_lag(app, cluster).draw(theme, charts, buf);
-    if let Some(node) = app.focused_node() {
-        frame::draw_title(hints, &format!("Hints for {}", node.view.name), theme, buf);
-        draw_lines(&build_hint_lines(node, &context, hints.width), theme, hints, buf);
-    }
-    frame::draw_title(rounds, "Anti-entropy", theme, buf);
-    draw_lines(
-        &build_anti_entropy_lines(app, cluster, context.now, rounds.width),
-        theme,
-        rounds,
-        buf,
-    );
-    draw_lag_strip(app, &context, theme, strip, buf);
-    dim_if_stale(app, body, buf);
+    render_table_pane(context, nodes, buf);
+    Trends::for_lag(context).render(charts, buf);
+
+    let node = app.focused_node();
+    let title = node.map(|node| format!("Hints for {}", node.view.name)).unwrap_or_default();
+    let hints = pane::render(&title, theme, hints, buf);
+    let lines = node.map(|node| build_hint_lines(node, context, hints.width)).unwrap_or_default();
+    StatusText::new(lines, theme).render(inset(hints), buf);
+
+    let rounds = pane::render("Anti-entropy", theme, rounds, buf);
+    let lines = build_anti_entropy_lines(app, context.cluster, context.now, rounds.width);
+    StatusText::new(lines, theme).render(inset(rounds), buf);
+    render_strip_pane(context, strip, buf);
 }
 
-fn draw_table_title(app: &App, cluster: &Cluster, theme: &Theme, pane: Rect, buf: &mut Canvas<'_>) {
+fn render_table_pane(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let (app, cluster, theme) = (context.app, context.cluster, context.theme);
     let is_in_sync = |node: &Node| node.lag() == Lag::InSync;
-    let (badge, severity) =
+    let (badge, severity): (String, _) =
         match Vec::from_iter(cluster.nodes.iter().filter(|node| node.is_behind()))[..] {
             [] if cluster.nodes.iter().all(is_in_sync) => {
                 ("no node is behind".into(), Severity::Ok)
@@ -120,7 +111,9 @@ fn draw_table_title(app: &App, cluster: &Cluster, theme: &Theme, pane: Rect, buf
             ref nodes => (format!("{} nodes are behind", nodes.len()), Severity::Warn),
         };
     let title = chrome::format_list_title(app, "Replica lag", "worst first");
-    frame::draw_title_and_badge(pane, &title, (&badge, theme.status_style(severity)), theme, buf);
+    let badge = Span::styled(badge, theme.status_style(severity));
+    let inside = pane::render_with_badge(&title, badge, theme, area, buf);
+    NodeTable { context, columns: &COLUMNS }.render(inside, buf);
 }
 
 /// Builds a text summary of the hints awaiting delivery to `node`. The summary lists the nodes that
@@ -180,7 +173,7 @@ fn format_hint_holders(cluster: &Cluster, node: &Node) -> Vec<String> {
         (keys > 0).then(|| (keys, format!("{} ({}{old})", holder.view.name, count(keys))))
     };
     let mut holders: Vec<_> = cluster.nodes.iter().filter_map(kept).collect();
-    proto::sort::by_key(&mut holders, |(keys, _)| std::cmp::Reverse(*keys));
+    holders.sort_by_key(|(keys, _)| std::cmp::Reverse(*keys));
     holders.into_iter().map(|(_, text)| text).collect()
 }
 
@@ -261,40 +254,28 @@ fn build_anti_entropy_lines(
     rows_of_text
 }
 
-/// Draws the pane that shows the worst lag of each partition in token order.
-fn draw_lag_strip(
-    app: &App,
-    context: &RenderContext<'_>,
-    theme: &Theme,
-    pane: Rect,
-    buf: &mut Canvas<'_>,
-) {
+/// Renders the pane that shows the worst lag of each partition in token order.
+fn render_strip_pane(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
     const TITLE: &str = "Lag in token order";
-    let (cluster, now) = (context.cluster, context.now);
-    let Some(lags) =
-        cluster.partition_lags(context.local_now).filter(|_| !app.required_details().is_paced)
-    else {
-        let text = if app.required_details().is_paced {
+    let (theme, now) = (context.theme, context.now);
+    let is_paced = context.app.required_details().is_paced;
+    let Some(lags) = context.cluster.partition_lags(context.local_now).filter(|_| !is_paced) else {
+        let text = if is_paced {
             "? not polled in a sparse cluster; open a node for its complete lag"
         } else {
             "? waiting for per-partition lag"
         };
-        frame::draw_title(pane, TITLE, theme, buf);
-        draw_text(buf, pane, pane.x + 1, pane.y, text, theme.dim());
-        return;
+        return text.dim().render(inset(pane::render(TITLE, theme, area, buf)), buf);
     };
 
-    let summary = summarize_partitions(
-        lags,
-        context,
-        usize::from(pane.width).saturating_sub(TITLE.len() + 6),
-    );
-    frame::draw_title_and_badge(pane, TITLE, (&summary, theme.note_style()), theme, buf);
-    let marks = token_strip::draw(lags.len(), inset(pane), buf, |partitions| {
+    let max_width = usize::from(pane::inner(area).width).saturating_sub(TITLE.len() + 6);
+    let badge = Span::styled(summarize_partitions(lags, context, max_width), theme.note_style());
+    let inside = pane::render_with_badge(TITLE, badge, theme, area, buf);
+    let strip = TokenStrip::new(lags.len(), |partitions| {
         let worst = lags[partitions].iter().max_by_key(|lag| lag.rank(now)).copied();
         select_lag_mark(worst.unwrap_or(Lag::Unknown), now, theme)
     });
-    token_strip::draw_axis(&marks, theme, area_below(inset(pane), 1), buf);
+    strip.render(inset(inside), buf);
 }
 
 fn summarize_partitions(lags: &[Lag], context: &RenderContext<'_>, max_width: usize) -> String {

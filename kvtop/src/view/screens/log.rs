@@ -3,41 +3,24 @@
 use crate::app::App;
 use crate::event::ClickTarget;
 use crate::state::{LogCoverage, LogEntry};
-use crate::view::canvas::Canvas;
+use crate::view::context::{RenderContext, SizeClass};
 use crate::view::number::{UNKNOWN, clock, format_millis};
-use crate::view::text::draw_text;
-use crate::view::theme::Theme;
-use crate::view::widgets::chrome::{
-    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_panes,
-};
 use crate::view::widgets::event_log;
-use crate::view::widgets::frame::PaneRow;
-use crate::view::widgets::table::RenderContext;
-use ratatui_core::layout::Rect;
+use crate::view::widgets::pane::{self, inset};
+use crate::view::widgets::status_text::{StatusText, TextLines};
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
+use ratatui::widgets::Widget;
 
-/// Draws the log view.
-pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let list = |context: &RenderContext<'_>, inside: Rect, buf: &mut Canvas<'_>| {
-        draw_entries(app, context, theme, inside, buf);
-    };
-    match SizeClass::from_area(area) {
+pub(crate) fn render(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let (app, theme) = (context.app, context.theme);
+    match context.size {
         SizeClass::Tiny => {
-            chrome::draw_tiny(app, theme, area, buf, |context| build_tiny_lines(app, context))
+            StatusText::tiny(build_tiny_lines(app, context), theme).render(area, buf)
         }
-        SizeClass::Brief => chrome::draw_brief(app, theme, area, true, buf, list),
-        SizeClass::Pane => {
-            chrome::draw_single_pane(app, theme, area, &format_title(app), buf, list)
-        }
-        SizeClass::Full => {
-            let Some((cluster, body)) =
-                draw_header_and_health(app, theme, area, true, chrome::HEADLINE_ONLY, buf)
-            else {
-                return;
-            };
-            let bands = [PaneRow::single(format_title(app), body.height.saturating_sub(2))];
-            let inside = draw_panes(app, &bands, true, body, theme, buf);
-            draw_entries(app, &RenderContext::new(app, cluster), theme, inside[0], buf);
-            dim_if_stale(app, body, buf);
+        SizeClass::Brief => render_entries(context, area, buf),
+        SizeClass::Pane | SizeClass::Full => {
+            render_entries(context, pane::render(&format_title(app), theme, area, buf), buf);
         }
     }
 }
@@ -57,8 +40,8 @@ fn format_title(app: &App) -> String {
     }
 }
 
-/// Describes which nodes supplied the displayed events. If the connected node runs an older kvd
-/// version, only that node's own events are available.
+/// Describes which nodes supplied the displayed events. Only the connected node's events are
+/// available in a large sparse cluster, and in a recording of an old release.
 fn describe_event_sources(app: &App) -> String {
     let Some(cluster) = app.cluster() else { return UNKNOWN.into() };
     match cluster.log.coverage() {
@@ -79,28 +62,16 @@ fn build_tiny_lines(app: &App, context: &RenderContext<'_>) -> TextLines {
     app.visible_log_entries().iter().map(line).collect()
 }
 
-/// Draws as many log entries as fit in the pane, starting at the current scroll offset.
-fn draw_entries(
-    app: &App,
-    context: &RenderContext<'_>,
-    theme: &Theme,
-    area: Rect,
-    buf: &mut Canvas<'_>,
-) {
-    let events = app.visible_log_entries();
-    if events.is_empty() {
-        draw_text(buf, area, area.x + 1, area.y, "no events", theme.dim());
-    }
-    for (y, entry) in (area.y..area.bottom()).zip(events.iter().skip(app.log_scroll)) {
+/// Renders as many log entries as fit, starting at the current scroll offset.
+fn render_entries(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let (app, text_area) = (context.app, inset(area));
+    let mut lines = Vec::new();
+    for (entry, row) in app.visible_log_entries().into_iter().skip(app.log_scroll).zip(area.rows())
+    {
         let age = format!("{} ago", format_millis(context.now.saturating_sub(entry.at_ms)));
-        let line = Rect { y, height: 1, ..area };
-        event_log::draw_entry(
-            entry,
-            &format!("{}  {age:>10}", clock(entry.at_ms)),
-            theme,
-            line,
-            buf,
-        );
-        buf.add_click_region(Rect { y, height: 1, ..area }, ClickTarget::Time(entry.at_ms));
+        let time = format!("{}  {age:>10}", clock(entry.at_ms));
+        lines.push(event_log::format_entry(entry, time, context.theme, text_area.width));
+        context.add_click_region(row, ClickTarget::Time(entry.at_ms));
     }
+    event_log::to_paragraph(lines).render(text_area, buf);
 }

@@ -2,27 +2,28 @@
 //! including their active and stuck transfers, and lists finished operations.
 
 use super::holdings::format_share_change;
-use crate::app::App;
 use crate::state::{
     Cluster, Millis, Operations, Severity, is_affected_by_operation, is_moving,
     is_transfer_complete,
 };
-use crate::view::canvas::Canvas;
+use crate::view::context::{RenderContext, SizeClass};
 use crate::view::number::{UNKNOWN, bytes, clock, format_byte_progress, format_millis};
-use crate::view::text::{area_below, draw_text, inset, truncate_to_width, width};
-use crate::view::theme::{Hue, MOVING, Theme, severity_symbol};
-use crate::view::widgets::chrome::{
-    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines,
-};
-use crate::view::widgets::frame::{self, PaneRow};
+use crate::view::text::{clip_to_width, truncate_to_width, width};
+use crate::view::theme::{Hue, MOVING, severity_symbol};
 use crate::view::widgets::meter::Meter;
-use crate::view::widgets::table::{Column, RenderContext, RowTable};
+use crate::view::widgets::pane::{self, inset};
+use crate::view::widgets::status_text::{StatusText, TextLines};
+use crate::view::widgets::table::{Column, RankedTable};
 use crate::view::widgets::trends::{self, Trends};
 use crate::view::widgets::{ring_diagram, ring_health};
 use proto::op::{progress, stuck_count, summary_progress};
 use proto::v1::{MoveNode, MovePair, Moving, Op, OpState, OpSummary, Stuck};
-use ratatui_core::layout::Rect;
-use ratatui_core::style::Style;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::{Layout, Rect};
+use ratatui::style::Stylize;
+use ratatui::text::Span;
+use ratatui::widgets::Widget;
 
 /// The width and the height that the ring and the charts must leave for the tables.
 const TABLES_MIN: (u16, u16) = (81, 18);
@@ -37,6 +38,8 @@ const STATE_WIDTH_MAX: usize = 25;
 /// Minimum width reserved for an operation's description, in columns. If necessary, the operator's
 /// name is omitted to keep this width available.
 const DESCRIPTION_WIDTH_MIN: usize = 16;
+
+const FINISHED_TITLE: &str = "Finished operations, newest first";
 
 const PAIR_COLUMNS: [Column<PairRow>; 6] = [
     Column::left("from → to", 0, 9, format_node_pair_cell),
@@ -65,40 +68,22 @@ const FINISHED_COLUMNS: [Column<Op>; 6] = [
     Column::left("by", 3, 4, |op, _| (truncate_to_width(&op.by, 20), Severity::Ok)),
 ];
 
-/// Draws the Moves view, which shows the progress of rebalancing operations.
-pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    match SizeClass::from_area(area) {
-        SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, build_tiny_lines),
-        SizeClass::Brief => {
-            chrome::draw_brief(app, theme, area, true, buf, |context, rest, buf| {
-                draw_compact(context, theme, rest, buf);
-            })
-        }
-        SizeClass::Pane => {
-            chrome::draw_single_pane(app, theme, area, "Moves", buf, |context, inside, buf| {
-                draw_compact(context, theme, inside, buf);
-            })
-        }
-        SizeClass::Full => {
-            let Some((cluster, body)) =
-                draw_header_and_health(app, theme, area, true, chrome::HEADLINE_ONLY, buf)
-            else {
-                return;
-            };
-            let context = RenderContext::new(app, cluster);
-            match context
-                .cluster
-                .operations(context.local_now)
-                .and_then(|operations| Some((operations, operations.in_progress().next()?)))
-            {
-                Some((operations, op)) => {
-                    draw_running_operation(app, operations, op, &context, theme, body, buf)
-                }
-                None => draw_idle(app, &context, theme, body, buf),
-            }
-            dim_if_stale(app, body, buf);
-        }
+pub(crate) fn render(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let theme = context.theme;
+    match context.size {
+        SizeClass::Tiny => StatusText::tiny(build_tiny_lines(context), theme).render(area, buf),
+        SizeClass::Brief => render_compact(context, area, buf),
+        SizeClass::Pane => render_compact(context, pane::render("Moves", theme, area, buf), buf),
+        SizeClass::Full => match find_running_operation(context) {
+            Some((operations, op)) => render_running_operation(operations, op, context, area, buf),
+            None => render_idle(context, area, buf),
+        },
     }
+}
+
+fn find_running_operation<'a>(context: &RenderContext<'a>) -> Option<(&'a Operations, &'a Op)> {
+    let operations = context.cluster.operations(context.local_now)?;
+    Some((operations, operations.in_progress().next()?))
 }
 
 /// Formats a one-line summary of the running operations in the latest cluster sample. Returns
@@ -177,33 +162,35 @@ fn build_tiny_lines(context: &RenderContext<'_>) -> TextLines {
     text_lines
 }
 
-/// Draws the Moves view as plain text lines, for terminals that are too small for bordered panes.
-fn draw_compact(context: &RenderContext<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((operations, op)) = context
-        .cluster
-        .operations(context.local_now)
-        .and_then(|operations| Some((operations, operations.in_progress().next()?)))
-    else {
-        let text_lines = build_idle_lines(context);
-        draw_lines(&text_lines, theme, area, buf);
-        return draw_finished_ops(
-            context,
-            theme,
-            area_below(area, text_lines.len() as u16 + 1),
-            buf,
-        );
+/// Renders the Moves view as a few lines and a table, for terminals that are too small for several panes.
+fn render_compact(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let Some((operations, op)) = find_running_operation(context) else {
+        let mut lines = build_idle_lines(context);
+        lines.push((String::new(), Severity::Ok));
+        return render_finished_ops(context, render_summary(lines, context, area, buf), buf);
     };
     let max_width = usize::from(area.width).saturating_sub(2);
-    let mut text_lines = format_op_title(op, context, max_width);
-    text_lines
-        .push((format!("{}  {}", format_percent_complete(op), format_progress(op)), Severity::Ok));
-    text_lines.push((format_rate_line(op, max_width), Severity::Ok));
-    text_lines.extend(build_blocker_lines(op, context).into_iter().take(2));
-    draw_lines(&text_lines, theme, area, buf);
-    let rows = build_pair_rows(operations, op);
-    let rest = area_below(area, text_lines.len() as u16);
-    RowTable { rows: &rows, from: 0, selected: None, noun: "pairs", columns: &PAIR_COLUMNS }
-        .draw(context, theme, rest, buf);
+    let mut lines = vec![
+        format_op_title(op, context, max_width),
+        (format!("{}  {}", format_percent_complete(op), format_progress(op)), Severity::Ok),
+        (format_rate_line(op, max_width), Severity::Ok),
+    ];
+    lines.extend(build_blocker_lines(op, context).into_iter().take(2));
+    let rest = render_summary(lines, context, area, buf);
+    RankedTable::new(context, &PAIR_COLUMNS, &build_pair_rows(operations, op), "pairs")
+        .render(rest, buf);
+}
+
+/// Renders `lines` at the top of `area`, and returns the area below them.
+fn render_summary(
+    lines: TextLines,
+    context: &RenderContext<'_>,
+    area: Rect,
+    buf: &mut Buffer,
+) -> Rect {
+    let [summary, rest] = Layout::vertical([Length(lines.len() as u16), Fill(1)]).areas(area);
+    StatusText::new(lines, context.theme).render(inset(summary), buf);
+    rest
 }
 
 /// Builds the lines shown when no operation is running, or when the details of the running
@@ -228,119 +215,89 @@ fn build_idle_lines(context: &RenderContext<'_>) -> TextLines {
     }
 }
 
-fn draw_idle(
-    app: &App,
-    context: &RenderContext<'_>,
-    theme: &Theme,
-    body: Rect,
-    buf: &mut Canvas<'_>,
-) {
-    let text_lines = build_idle_lines(context);
-    draw_lines(&text_lines, theme, body, buf);
-    let inside = chrome::draw_outline(app, area_below(body, text_lines.len() as u16), theme, buf);
+fn render_idle(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let area = render_summary(build_idle_lines(context), context, area, buf);
     let operations = context.cluster.operations(context.local_now);
     let lines = operations
         .map_or(0, |operations| operations.finished().len())
         .clamp(6, TABLES_MIN.1.into());
-    let finished = draw_side_panes(app, context, lines as u16 + 1, theme, inside, buf);
-    frame::draw_title(finished, "Finished operations, newest first", theme, buf);
-    draw_finished_ops(context, theme, finished, buf);
+    let [ring, finished, charts] = split_side_panes(area, lines as u16 + 1);
+
+    ring_health::render_ring_pane(context, ring, buf);
+    render_finished_ops(context, pane::render(FINISHED_TITLE, context.theme, finished, buf), buf);
+    Trends::for_moves(context).render(charts, buf);
 }
 
-/// Draws the ring and the charts if the screen has space for them, and returns the pane that remains.
-/// It has at least `table_lines` lines, if possible.
-fn draw_side_panes(
-    app: &App,
-    context: &RenderContext<'_>,
-    table_lines: u16,
-    theme: &Theme,
-    inside: Rect,
-    buf: &mut Canvas<'_>,
-) -> Rect {
-    let chart_lines = inside.height.saturating_sub(table_lines).min(inside.height * 2 / 5);
-    let upper_lines =
-        if chart_lines > trends::HEIGHT_MIN { inside.height - chart_lines } else { inside.height };
-    let (upper, charts) = frame::split_top(inside, upper_lines, theme, buf);
-    Trends::for_moves(app, context.cluster).draw(theme, charts, buf);
+/// Returns the areas of the ring, the tables and the charts. The ring and the charts are empty unless
+/// they leave `table_lines` lines and enough columns for the tables.
+fn split_side_panes(area: Rect, table_lines: u16) -> [Rect; 3] {
+    let lines = pane::inner(area).height;
+    let chart_lines = lines.saturating_sub(table_lines).min(lines * 2 / 5);
+    let upper_lines = if chart_lines > trends::HEIGHT_MIN { lines - chart_lines } else { lines };
+    let [upper, charts] = pane::split_top(area, upper_lines);
 
-    let ring_lines = (upper.width.saturating_sub(TABLES_MIN.0) / 2).min(upper.height);
+    let ring_lines = (pane::inner(upper).width.saturating_sub(TABLES_MIN.0) / 2).min(upper_lines);
     if ring_lines < ring_diagram::LINES_MIN {
-        return upper;
+        return [Rect::ZERO, upper, charts];
     }
-    let (ring, rest) = frame::split_left(upper, ring_diagram::pane_width(ring_lines), theme, buf);
-    ring_health::draw_ring_pane(app, context, theme, ring, buf);
-    rest
+    let [ring, tables] = pane::split_left(upper, ring_diagram::pane_width(ring_lines));
+    [ring, tables, charts]
 }
 
-fn draw_finished_ops(context: &RenderContext<'_>, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+fn render_finished_ops(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
     let Some(operations) = context.cluster.operations(context.local_now) else {
-        draw_text(buf, area, area.x + 1, area.y, "? waiting for operation history", theme.dim());
-        return;
+        return "? waiting for operation history".dim().render(inset(area), buf);
     };
-    let ended: Vec<Op> = operations.finished().into_iter().take(64).cloned().collect();
-    if ended.is_empty() {
-        draw_text(buf, area, area.x + 1, area.y, "no finished operations on record", theme.dim());
-        return;
+    let finished = operations.finished();
+    if finished.is_empty() {
+        return "no finished operations on record".dim().render(inset(area), buf);
     }
-    RowTable {
-        rows: &ended,
-        from: 0,
-        selected: None,
-        noun: "operations",
-        columns: &FINISHED_COLUMNS,
-    }
-    .draw(context, theme, area, buf);
+    RankedTable::new(context, &FINISHED_COLUMNS, finished.into_iter().take(64), "operations")
+        .render(area, buf);
 }
 
-fn draw_running_operation(
-    app: &App,
+fn render_running_operation(
     operations: &Operations,
     op: &Op,
     context: &RenderContext<'_>,
-    theme: &Theme,
-    body: Rect,
-    buf: &mut Canvas<'_>,
+    area: Rect,
+    buf: &mut Buffer,
 ) {
-    let below = draw_progress(operations, op, context, theme, inset(body), buf);
-    let inside = chrome::draw_outline(app, area_below(body, below.y - body.y), theme, buf);
-    let rest = draw_side_panes(app, context, TABLES_MIN.1, theme, inside, buf);
-    let max_width = usize::from(rest.width) + 2;
+    let theme = context.theme;
+    let [progress, area] = Layout::vertical([Length(3), Fill(1)]).areas(area);
+    let [ring, tables, charts] = split_side_panes(area, TABLES_MIN.1);
+    render_progress(operations, op, context, progress, buf);
+    ring_health::render_ring_pane(context, ring, buf);
+
     let rows = build_pair_rows(operations, op);
-    let (shares, blockers) = (
-        build_share_lines(op, context, max_width.saturating_sub(4)),
-        build_blocker_lines(op, context),
-    );
-    let waiting: u64 = op.nodes.iter().map(|node| node.waiting).fold(0, u64::saturating_add);
-    let queue = [build_queue_lines(op), blockers].concat();
-    let heights = allocate_pane_heights(
-        rest.height + 2,
+    let shares = build_share_lines(op, context, usize::from(tables.width).saturating_sub(4));
+    let queue = [build_queue_lines(op), build_blocker_lines(op, context)].concat();
+    let [pair_lines, share_lines, queue_lines, finished_lines] = allocate_pane_heights(
+        tables.height,
         rows.len(),
         shares.len(),
         queue.len(),
         operations.finished().len(),
     );
-    let mut bands = vec![
-        PaneRow::single("Transfers by node pair", heights[0]),
-        PaneRow::single("Share of replicas: before, now, after", heights[1]),
-        PaneRow::single(format!("Queue: {waiting} replicas not yet verified"), heights[2]),
-    ];
-    if heights[3] > 0 {
-        bands.push(PaneRow::single("Finished operations, newest first", heights[3]));
-    }
-    let inside = frame::split_rows(rest, &bands, theme, buf);
-    RowTable {
-        rows: &rows,
-        from: app.moves_scroll,
-        selected: None,
-        noun: "pairs",
-        columns: &PAIR_COLUMNS,
-    }
-    .draw(context, theme, inside[0], buf);
-    draw_lines(&truncate_share_lines(shares, heights[1]), theme, inside[1], buf);
-    draw_lines(&queue, theme, inside[2], buf);
-    if heights[3] > 0 {
-        draw_finished_ops(context, theme, inside[3], buf);
-    }
+    let [pairs_pane, rest] = pane::split_top(tables, pair_lines);
+    let [shares_pane, rest] = pane::split_top(rest, share_lines);
+    let [queue_pane, finished_pane] =
+        pane::split_top(rest, if finished_lines > 0 { queue_lines } else { rest.height });
+
+    let inside = pane::render("Transfers by node pair", theme, pairs_pane, buf);
+    RankedTable::new(context, &PAIR_COLUMNS, &rows, "pairs")
+        .offset(context.app.moves_scroll)
+        .render(inside, buf);
+
+    let inside = pane::render("Share of replicas: before, now, after", theme, shares_pane, buf);
+    StatusText::new(truncate_share_lines(shares, share_lines), theme).render(inset(inside), buf);
+
+    let waiting = op.nodes.iter().map(|node| node.waiting).fold(0, u64::saturating_add);
+    let title = format!("Queue: {waiting} replicas not yet verified");
+    StatusText::new(queue, theme).render(inset(pane::render(&title, theme, queue_pane, buf)), buf);
+
+    render_finished_ops(context, pane::render(FINISHED_TITLE, theme, finished_pane, buf), buf);
+    Trends::for_moves(context).render(charts, buf);
 }
 
 /// Divides the available height among the transfer, data share, queue and history panes. All
@@ -366,42 +323,40 @@ fn allocate_pane_heights(
     [rest - spare, shares, queue + spare, last]
 }
 
-/// Draws the operation's title, progress bar and rate, and returns the remaining area.
-fn draw_progress(
+/// Renders the operation's title, progress bar and rate in three lines.
+fn render_progress(
     operations: &Operations,
     op: &Op,
     context: &RenderContext<'_>,
-    theme: &Theme,
-    body: Rect,
-    buf: &mut Canvas<'_>,
-) -> Rect {
-    let max_width = usize::from(body.width);
-    let mut y = body.y;
-    for (text, level) in format_op_title(op, context, max_width) {
-        draw_text(buf, body, body.x, y, &text, theme.severity_style(level).patch(theme.bold()));
-        y += 1;
-    }
+    area: Rect,
+    buf: &mut Buffer,
+) {
+    let (theme, max_width) = (context.theme, usize::from(inset(area).width));
+    let [title_line, bar_line, rate_line] = Layout::vertical([Length(1); 3]).areas(area);
+    let (title, severity) = format_op_title(op, context, max_width);
+    Span::styled(title, theme.severity_style(severity).patch(theme.bold()))
+        .render(inset(title_line), buf);
+
     // The details are polled separately, so they can be older than the summary that the chart shows.
     let summary = context.cluster.view.ops.iter().find(|summary| summary.id == op.id);
     let ratio = summary.and_then(summary_progress).unwrap_or(0.0).max(progress(op));
     let amounts = format!(" {:>3}%  {}", (ratio * 100.0) as u64, format_progress(op));
-    let columns = max_width.saturating_sub(width(&amounts)).min(60);
-    Meter { ratio, hue: Hue::Green }.draw(theme, Rect::new(body.x, y, columns as u16, 1), buf);
-    let x = body.x + columns as u16;
-    draw_text(buf, body, x, y, &amounts, Style::new());
-    let others = operations.in_progress().count() - 1;
-    let others = match others {
+    let columns = max_width.saturating_sub(width(&amounts)).min(60) as u16;
+    let [bar, figures] = Layout::horizontal([Length(columns + 1), Fill(1)]).areas(bar_line);
+    Meter { ratio, hue: Hue::Green }.to_gauge(columns, theme).render(bar, buf);
+    Span::raw(clip_to_width(&amounts, figures.width.into())).render(figures, buf);
+
+    let others = match operations.in_progress().count() - 1 {
         0 => String::new(),
         others => format!("   {others} more in progress"),
     };
-    let max_width = max_width.saturating_sub(width(&others));
-    draw_text(buf, body, body.x, y + 1, &(format_rate_line(op, max_width) + &others), Style::new());
-    area_below(body, y + 2 - body.y)
+    let rate = format_rate_line(op, max_width.saturating_sub(width(&others)));
+    Span::raw(rate + &others).render(inset(rate_line), buf);
 }
 
 /// Formats an operation's title line, such as `op-7f3a  + n13 zone a, ..  by alice  running 16m48s
 /// 1 stuck`. If the line is too long, the description is truncated before any other part.
-fn format_op_title(op: &Op, context: &RenderContext<'_>, max_width: usize) -> TextLines {
+fn format_op_title(op: &Op, context: &RenderContext<'_>, max_width: usize) -> (String, Severity) {
     let age = format_millis(context.now.saturating_sub(op.at_ms));
     let mut tail = format!("  {} {age}", op_state_name(op.state()));
     let stuck = format_stuck_summary(op);
@@ -417,7 +372,7 @@ fn format_op_title(op: &Op, context: &RenderContext<'_>, max_width: usize) -> Te
         ..8 => format!("{}{tail}", op.id),
         left => format!("{}  {}{tail}", op.id, describe_op(op, left)),
     };
-    vec![(truncate_to_width(&text, max_width), level)]
+    (truncate_to_width(&text, max_width), level)
 }
 
 fn describe_op(op: &Op, max_width: usize) -> String {
@@ -510,7 +465,7 @@ fn build_share_lines(op: &Op, context: &RenderContext<'_>, max_width: usize) -> 
     let mut changing: Vec<&MoveNode> =
         op.nodes.iter().filter(|node| is_affected_by_operation(node)).collect();
     let by = |node: &MoveNode| (node.share_after - node.share_before).abs();
-    proto::sort::by(&mut changing, |a, b| by(b).total_cmp(&by(a)));
+    changing.sort_by(|a, b| by(b).total_cmp(&by(a)));
     if changing.is_empty() {
         return vec![("no share changes".into(), Severity::Ok)];
     }
@@ -642,7 +597,7 @@ fn build_pair_rows(operations: &Operations, op: &Op) -> Vec<PairRow> {
             stuck_since: stuck_since(pair),
         })
         .collect();
-    proto::sort::by_key(&mut rows, |row| match () {
+    rows.sort_by_key(|row| match () {
         () if is_transfer_complete(&row.pair) => 3,
         () if !row.pair.why.is_empty() => 0,
         () if row.pair.moving.is_empty() => 2,

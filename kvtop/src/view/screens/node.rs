@@ -7,26 +7,27 @@ use crate::state::{
     Cluster, Millis, Node, STATS_AGE_MAX, Severity, count_by_other_live_replicas,
     partitions_below_quorum_if_stopped,
 };
-use crate::view::canvas::Canvas;
+use crate::view::context::{RenderContext, SizeClass};
 use crate::view::number::{
     UNKNOWN, bytes, clock, count, format_millis, format_usage, latency, rate,
 };
-use crate::view::text::{area_below, draw_text, truncate_to_width, width, wrap};
+use crate::view::text::{truncate_to_width, width, wrap};
 use crate::view::theme::{Hue, Theme, severity_symbol};
 use crate::view::widgets::cells::{
     count_hints, format_last_verified_cell, format_node_lag_cell, format_state_cell,
 };
-use crate::view::widgets::chrome::{
-    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines, draw_panes,
-};
 use crate::view::widgets::columns::{format_disk_latency_cell, format_share_cell};
-use crate::view::widgets::frame::PaneRow;
 use crate::view::widgets::meter::Meter;
-use crate::view::widgets::table::RenderContext;
+use crate::view::widgets::pane::{self, inset};
+use crate::view::widgets::status_text::{StatusText, TextLines};
 use crate::view::widgets::trends::{self, Trends};
 use proto::v1::NodeState;
-use ratatui_core::layout::Rect;
-use ratatui_core::style::Style;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::{Layout, Rect};
+use ratatui::style::Stylize;
+use ratatui::text::{Line, Span};
+use ratatui::widgets::Widget;
 
 /// Height of each row of panes, in lines.
 const PANE_HEIGHT: u16 = 5;
@@ -34,115 +35,96 @@ const PANE_HEIGHT: u16 = 5;
 /// The number of lines that the charts must leave for the event log.
 const LOG_LINES_MIN: u16 = 3;
 
-/// Draws the detail view of the selected node.
-pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let node = app.selected_node();
-    let title = node.map_or_else(|| "Nodes".into(), |node| format!("Nodes > {}", node.view.name));
-    match SizeClass::from_area(area) {
-        SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, |at| {
-            node.map(|node| build_tiny_lines(node, at, area.width)).unwrap_or_default()
-        }),
-        SizeClass::Brief => chrome::draw_brief(app, theme, area, false, buf, |at, rest, buf| {
-            let text_lines = node.map(|node| {
-                let stopped = build_stop_impact_lines(node, at, rest.width);
-                [
-                    build_title_line(node, rest.width),
-                    build_state_line(node, at.now),
-                    stopped,
-                    build_metric_lines(node, at),
-                ]
-                .concat()
-            });
-            // A column to the left, as inside a box.
-            let wide = Rect { x: rest.x.saturating_sub(1), width: rest.width + 2, ..rest };
-            let wide = wide.intersection(Rect { width: rest.width, ..rest });
-            draw_lines(&text_lines.unwrap_or_default(), theme, wide, buf);
-        }),
-        SizeClass::Pane => {
-            chrome::draw_single_pane(app, theme, area, &title, buf, |at, inside, buf| {
-                let text_lines = node.map(|node| {
-                    let seen_by = build_peer_state_lines(node, inside.width);
-                    let stopped = build_stop_impact_lines(node, at, inside.width);
-                    let log = build_event_lines(at.cluster, node);
-                    [
-                        build_state_line(node, at.now),
-                        stopped,
-                        build_metric_lines(node, at),
-                        seen_by,
-                        log,
-                    ]
-                    .concat()
-                });
-                draw_lines(&text_lines.unwrap_or_default(), theme, inside, buf);
-            })
+pub(crate) fn render(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let Some(node) = context.app.selected_node() else { return };
+    let theme = context.theme;
+    match context.size {
+        SizeClass::Tiny => {
+            StatusText::new(build_tiny_lines(node, context), theme).render(area, buf)
         }
-        SizeClass::Full => draw_full(app, theme, area, buf),
+        SizeClass::Brief => {
+            let lines =
+                [build_summary_lines(node, context, area.width), build_metric_lines(node, context)];
+            StatusText::new(lines.concat(), theme).render(inset(area), buf);
+        }
+        SizeClass::Pane => {
+            let inside = pane::render(&format!("Nodes > {}", node.view.name), theme, area, buf);
+            let lines = [
+                build_state_line(node, context.now),
+                build_stop_impact_lines(node, context, inside.width),
+                build_metric_lines(node, context),
+                build_peer_state_lines(node, inside.width),
+                build_event_lines(context.cluster, node),
+            ];
+            StatusText::new(lines.concat(), theme).render(inset(inside), buf);
+        }
+        SizeClass::Full => render_full(node, context, area, buf),
     }
 }
 
 /// Builds a two-line summary of the node's state and lag, for very small terminals.
-fn build_tiny_lines(node: &Node, at: &RenderContext<'_>, area_width: u16) -> TextLines {
+fn build_tiny_lines(node: &Node, at: &RenderContext<'_>) -> TextLines {
     let (state, level) = format_state_cell(node, at.now);
     let (lag, lag_level) = format_node_lag_cell(node, at);
-    let text_lines =
-        [(format!("{} {state}", node.view.name), level), (format!("lag {lag}"), lag_level)];
-    text_lines
-        .map(|(text, level)| (truncate_to_width(&text, usize::from(area_width)), level))
-        .into()
+    vec![(format!("{} {state}", node.view.name), level), (format!("lag {lag}"), lag_level)]
 }
 
-fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) =
-        draw_header_and_health(app, theme, area, true, chrome::HEADLINE_ONLY, buf)
-    else {
-        return;
-    };
-    let Some(node) = app.selected_node() else { return };
-    let now = cluster.connected_node_time(app.displayed_time());
-    let mut rest = body;
-    let at = RenderContext::new(app, cluster);
-    let text_lines = [
-        build_title_line(node, body.width),
-        build_state_line(node, now),
-        build_stop_impact_lines(node, &at, body.width),
-    ];
-    for (text, level) in text_lines.concat() {
-        let max_width = usize::from(rest.width);
-        let style = if level == Severity::Ok { Style::new() } else { theme.severity_style(level) };
-        draw_text(buf, rest, rest.x + 1, rest.y, &truncate_to_width(&text, max_width - 1), style);
-        rest = area_below(rest, 1);
-    }
-    let copies = count_partitions_by_other_replicas(app, cluster, node);
-    let load = build_load_lines(node, &at);
-    let upper = PANE_HEIGHT.max(load.len() as u16);
-    let free = rest.height.saturating_sub(4 + upper);
-    let below_panes = (copies.len().clamp(4, 8) as u16).min(free);
+/// Builds the lines that identify the node, and describe its state and whether it is safe to stop.
+fn build_summary_lines(node: &Node, at: &RenderContext<'_>, area_width: u16) -> TextLines {
+    [
+        build_title_line(node, area_width),
+        build_state_line(node, at.now),
+        build_stop_impact_lines(node, at, area_width),
+    ]
+    .concat()
+}
+
+fn render_full(node: &Node, context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let theme = context.theme;
+    let summary = build_summary_lines(node, context, area.width);
+    let [top, area] = Layout::vertical([Length(summary.len() as u16), Fill(1)]).areas(area);
+    let [_margin, top] = Layout::horizontal([Length(1), Fill(1)]).areas(top);
+    StatusText::new(summary, theme).render(top, buf);
+
+    let counts = count_partitions_by_other_replicas(context.app, context.cluster, node);
+    let load = build_load_lines(node, context);
+    let upper_lines = PANE_HEIGHT.max(load.len() as u16);
+    let free = area.height.saturating_sub(4 + upper_lines);
+    let middle_lines = (counts.len().clamp(4, 8) as u16).min(free);
     let mut storage = build_storage_lines(node);
-    storage.truncate((free - below_panes).saturating_sub(2).into()); // its border and one event
-    let storage_height = if storage.is_empty() { 0 } else { storage.len() as u16 + 1 };
-    let events = free - below_panes - storage_height;
+    storage.truncate((free - middle_lines).saturating_sub(2).into()); // its border and one event
+    let storage_lines = storage.len() as u16;
+    let spare = free - middle_lines - if storage.is_empty() { 0 } else { storage_lines + 1 };
     // Charts use the space that remains after reserving a few lines for the log.
-    let chart_lines = events.saturating_sub((events / 5).max(LOG_LINES_MIN) + 1);
-    let has_charts = chart_lines >= trends::HEIGHT_MIN;
-    let mut bands = vec![
-        PaneRow::pair("State as seen by peers", format_load_title(node, now), upper),
-        PaneRow::pair(format_replicas_title(node, &at), "Lag", below_panes),
-    ];
-    bands.extend((!storage.is_empty()).then(|| PaneRow::single("Storage", storage_height - 1)));
-    bands.extend(has_charts.then(|| PaneRow::single("", chart_lines)));
-    bands.push(PaneRow::single(format!("Events that mention {}", node.view.name), 0));
-    let inside = draw_panes(app, &bands, true, rest, theme, buf);
-    draw_lines(&build_peer_state_lines(node, inside[0].width), theme, inside[0], buf);
-    draw_lines(&load, theme, inside[1], buf);
-    draw_replica_counts(&copies, theme, inside[2], buf);
-    draw_lines(&build_lag_lines(node, &at, inside[3].width), theme, inside[3], buf);
-    let last = inside.len() - 1;
-    draw_lines(&storage, theme, inside[4], buf);
-    if has_charts {
-        Trends::for_node(app, cluster, node).draw(theme, inside[last - 1], buf);
-    }
-    draw_lines(&build_event_lines(cluster, node), theme, inside[last], buf);
-    dim_if_stale(app, body, buf);
+    let chart_lines = spare.saturating_sub((spare / 5).max(LOG_LINES_MIN) + 1);
+
+    let split_if = |is_shown: bool, area, lines| {
+        if is_shown { pane::split_top(area, lines) } else { [Rect::ZERO, area] }
+    };
+    let halve = |row: Rect| pane::split_left(row, row.width.saturating_sub(3) / 2);
+    let [upper, rest] = pane::split_top(area, upper_lines);
+    let [middle, rest] = pane::split_top(rest, middle_lines);
+    let [storage_pane, rest] = split_if(storage_lines > 0, rest, storage_lines);
+    let [charts, events] = split_if(chart_lines >= trends::HEIGHT_MIN, rest, chart_lines);
+    let ([peers, load_pane], [replicas, lag]) = (halve(upper), halve(middle));
+
+    let render_text_pane = |title: &str, lines: TextLines, area: Rect, buf: &mut Buffer| {
+        StatusText::new(lines, theme).render(inset(pane::render(title, theme, area, buf)), buf);
+    };
+    render_text_pane(
+        "State as seen by peers",
+        build_peer_state_lines(node, pane::inner(peers).width),
+        peers,
+        buf,
+    );
+    render_text_pane(&format_load_title(node, context.now), load, load_pane, buf);
+    let replicas = pane::render(&format_replicas_title(node, context), theme, replicas, buf);
+    render_replica_counts(&counts, theme, replicas, buf);
+    render_text_pane("Lag", build_lag_lines(node, context, pane::inner(lag).width), lag, buf);
+    render_text_pane("Storage", storage, storage_pane, buf);
+    Trends::for_node(context, node).render(charts, buf);
+    let title = format!("Events that mention {}", node.view.name);
+    render_text_pane(&title, build_event_lines(context.cluster, node), events, buf);
 }
 
 /// Builds the title line of the node detail screen. The line starts with the node's name, followed
@@ -387,39 +369,37 @@ fn count_partitions_by_other_replicas(app: &App, cluster: &Cluster, node: &Node)
     reply_data.map(|reply| count_by_other_live_replicas(reply, &node.view.name)).unwrap_or_default()
 }
 
-fn draw_replica_counts(count: &[usize], theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    if count.is_empty() {
-        let text = "? waiting for replica status";
-        draw_text(buf, area, area.x + 1, area.y, text, theme.dim());
-        return;
+fn render_replica_counts(counts: &[usize], theme: &Theme, area: Rect, buf: &mut Buffer) {
+    let area = inset(area);
+    if counts.is_empty() {
+        return "? waiting for replica status".dim().render(area, buf);
     }
-    let mut area = area;
-    if usize::from(area.height) > count.len() {
-        draw_text(buf, area, area.x + 1, area.y, "partitions of keyspace default", theme.dim());
-        area = area_below(area, 1);
-    }
-    let (n, all) = (count.len(), count.iter().sum::<usize>().max(1));
-    let digits = all.to_string().len();
-    for (y, (live, partitions)) in (area.y..area.bottom()).zip(count.iter().enumerate().rev()) {
-        let head = format!(" {live}/{n} live elsewhere ");
-        let tail = format!(" {partitions:>digits$}");
-        let max_width = usize::from(area.width).saturating_sub(width(&head) + width(&tail) + 1);
+    let has_caption = usize::from(area.height) > counts.len();
+    let [caption, bars] = Layout::vertical([Length(has_caption.into()), Fill(1)]).areas(area);
+    "partitions of keyspace default".dim().render(caption, buf);
+
+    let (n, all) = (counts.len(), counts.iter().sum::<usize>().max(1));
+    let figure_width = all.to_string().len() as u16 + 1;
+    for ((live, partitions), line) in counts.iter().enumerate().rev().zip(bars.rows()) {
         // Without this node, only these replicas remain.
-        let level = match (partitions, live) {
+        let severity = match (partitions, live) {
             (0, _) => Severity::Ok,
             (_, 0) if n > 1 => Severity::Critical,
             (_, live) if live + 1 < n => Severity::Warn,
             _ => Severity::Ok,
         };
-        let style = theme.severity_style(level);
-        let x = draw_text(buf, area, area.x, y, &head, style);
+        let style = theme.severity_style(severity);
+        let [bar, figure] = Layout::horizontal([Fill(1), Length(figure_width)]).areas(line);
+        let label = Span::styled(format!("{live}/{n} live elsewhere"), style);
         let meter = Meter {
             ratio: *partitions as f64 / all as f64,
-            hue: Hue::for_severity(level, Hue::Green),
+            hue: Hue::for_severity(severity, Hue::Green),
         };
-        meter.draw(theme, Rect::new(x, y, max_width as u16, 1), buf);
-        let x = x + max_width as u16;
-        draw_text(buf, area, x, y, &tail, style);
+        meter
+            .to_gauge(bar.width.saturating_sub(label.width() as u16 + 1), theme)
+            .label(label)
+            .render(bar, buf);
+        Line::styled(partitions.to_string(), style).right_aligned().render(figure, buf);
     }
 }
 

@@ -2,18 +2,21 @@
 
 use super::compact;
 use crate::app::App;
-use crate::state::{Cluster, Millis, Node, Severity};
-use crate::view::canvas::Canvas;
+use crate::state::{Millis, Node, Severity};
+use crate::view::context::{RenderContext, SizeClass};
 use crate::view::number::{UNKNOWN, format_millis};
-use crate::view::text::{draw_text, truncate_to_width, width};
-use crate::view::theme::Theme;
-use crate::view::widgets::chrome::{self, SizeClass};
+use crate::view::text::{truncate_to_width, width};
+use crate::view::widgets::chrome;
 use crate::view::widgets::columns::{self, format_known, format_name};
-use crate::view::widgets::frame;
-use crate::view::widgets::table::{self, Column};
+use crate::view::widgets::pane::{self, inset};
+use crate::view::widgets::table::{self, Column, NodeTable};
 use crate::view::widgets::trends::{self, Trends};
 use proto::v1::NodeState;
-use ratatui_core::layout::Rect;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::{Layout, Rect};
+use ratatui::text::Span;
+use ratatui::widgets::Widget;
 
 const COLUMNS: [Column; 27] = [
     columns::NAME,
@@ -53,14 +56,9 @@ pub(crate) fn preferred_height(app: &App) -> u16 {
     table::preferred_height(app) + u16::from(app.selected_row().is_some())
 }
 
-/// Draws the title of a node table, with the number of nodes that are up.
-pub(crate) fn draw_title(
-    app: &App,
-    cluster: &Cluster,
-    theme: &Theme,
-    pane: Rect,
-    buf: &mut Canvas<'_>,
-) {
+/// Renders the pane of a node table, with the number of nodes that are up. Returns the area inside it.
+pub(crate) fn render_pane(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) -> Rect {
+    let (app, cluster, theme) = (context.app, context.cluster, context.theme);
     let (up, all) = if app.paging.query.location_name().is_some() && !cluster.view.sparse {
         let covered = cluster.nodes.iter().filter(|node| app.paging.query.covers(&node.view));
         (covered.clone().filter(|node| node.state() == NodeState::Up).count(), covered.count())
@@ -69,62 +67,48 @@ pub(crate) fn draw_title(
     };
     let style = theme.status_style(if up < all { Severity::Warn } else { Severity::Ok });
     let title = chrome::format_list_title(app, "Nodes", "problems first");
-    frame::draw_title_and_badge(pane, &title, (&format!("{up} of {all} up"), style), theme, buf);
-}
-
-/// Draws a node table, and a line of details if a node is selected.
-pub(crate) fn render(
-    app: &App,
-    cluster: &Cluster,
-    columns: &'static [Column],
-    theme: &Theme,
-    area: Rect,
-    buf: &mut Canvas<'_>,
-) {
-    let now = cluster.connected_node_time(app.displayed_time());
-    let mut rows = area;
-    if let (Some(row), 4..) = (app.selected_row(), area.height) {
-        rows.height -= 1;
-        let text = format_detail_line(
-            app.visible_nodes()[row],
-            now,
-            usize::from(area.width).saturating_sub(2),
-        );
-        draw_text(buf, area, area.x + 1, area.bottom() - 1, &text, theme.note_style());
-    }
-    table::render(app, cluster, columns, theme, rows, buf);
-}
-
-/// Draws the nodes view with as many columns as fit.
-pub(crate) fn render_list(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let roomy = match SizeClass::from_area(area) {
-        SizeClass::Tiny => return compact::draw_tiny(app, theme, area, buf),
-        SizeClass::Brief => return compact::draw_brief(app, theme, area, buf),
-        size => size == SizeClass::Full,
-    };
-    let lines = if roomy { [2, 6, 2] } else { chrome::HEADLINE_ONLY };
-    let Some((cluster, body)) = chrome::draw_header_and_health(app, theme, area, roomy, lines, buf)
-    else {
-        return;
-    };
-    let keys = chrome::format_key_hints(app, usize::from(body.width), roomy);
-    let inside = frame::draw_outline(body, &keys, theme, buf);
-    let charted = app
-        .focused_node()
-        .filter(|_| roomy && inside.height > preferred_height(app) + trends::HEIGHT_MIN);
-    let (table, charts) = frame::split_top(
-        inside,
-        charted.map_or(inside.height, |_| preferred_height(app)),
+    pane::render_with_badge(
+        &title,
+        Span::styled(format!("{up} of {all} up"), style),
         theme,
+        area,
         buf,
-    );
+    )
+}
 
-    draw_title(app, cluster, theme, table, buf);
-    render(app, cluster, &COLUMNS, theme, table, buf);
-    if let Some(node) = charted {
-        Trends::for_node(app, cluster, node).draw(theme, charts, buf);
+/// Renders a node table, and a line of details if a node is selected.
+pub(crate) fn render_table(
+    context: &RenderContext<'_>,
+    columns: &'static [Column],
+    mut area: Rect,
+    buf: &mut Buffer,
+) {
+    if let (Some(row), 4..) = (context.app.selected_row(), area.height) {
+        let [table, details] = Layout::vertical([Fill(1), Length(1)]).areas(area);
+        let details = inset(details);
+        let text =
+            format_detail_line(context.app.visible_nodes()[row], context.now, details.width.into());
+        Span::styled(text, context.theme.note_style()).render(details, buf);
+        area = table;
     }
-    chrome::dim_if_stale(app, body, buf);
+    NodeTable { context, columns }.render(area, buf);
+}
+
+pub(crate) fn render(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let has_space = match context.size {
+        SizeClass::Tiny => return compact::render_tiny(context, area, buf),
+        SizeClass::Brief => return compact::render_brief(context, area, buf),
+        SizeClass::Pane => false,
+        SizeClass::Full => {
+            pane::inner(area).height > preferred_height(context.app) + trends::HEIGHT_MIN
+        }
+    };
+    let charted = context.app.focused_node().filter(|_| has_space);
+    let [table, charts] =
+        pane::split_top(area, charted.map_or(area.height, |_| preferred_height(context.app)));
+
+    render_table(context, &COLUMNS, render_pane(context, table, buf), buf);
+    charted.map(|node| Trends::for_node(context, node)).render(charts, buf);
 }
 
 /// Formats the line of details shown for the selected node, truncated to `max_width` columns.

@@ -1,20 +1,20 @@
 //! The overview screen, which shows ring ownership, replica lag and node health together.
 
 use super::{compact, keyspaces, moves, nodes};
-use crate::app::App;
-use crate::state::Cluster;
-use crate::view::canvas::Canvas;
-use crate::view::text::{area_below, draw_text};
-use crate::view::theme::Theme;
-use crate::view::widgets::chrome::{
-    self, SizeClass, dim_if_stale, draw_header_and_health, format_key_hints,
-};
-use crate::view::widgets::frame::{self, PaneRow};
-use crate::view::widgets::table::{Column, RenderContext};
+use crate::view::context::{RenderContext, SizeClass};
+use crate::view::text::clip_to_width;
+use crate::view::widgets::pane::{self, inset};
+use crate::view::widgets::table::Column;
+use crate::view::widgets::token_strip::TokenStrip;
 use crate::view::widgets::trends::{self, Trends};
-use crate::view::widgets::{columns, event_log, request_rates, ring_diagram, ring_health, zones};
-use ratatui_core::layout::Rect;
-use ratatui_core::style::Style;
+use crate::view::widgets::{
+    chrome, columns, event_log, request_rates, ring_diagram, ring_health, zones,
+};
+use ratatui::buffer::Buffer;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::{Layout, Rect};
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{Paragraph, Widget};
 
 const COLUMNS: [Column; 16] = [
     columns::NAME,
@@ -39,176 +39,120 @@ const COLUMNS: [Column; 16] = [
 /// fits six nodes.
 const SPARSE_TABLE_MIN: u16 = 8;
 
-/// Maximum number of lines for the headline, the impact and the next step.
-const HEALTH_LINES: [usize; 3] = [3, 7, 2];
-
 /// The smallest area in which the ring has a column of its own.
 const TWO_COLUMNS_MIN: (u16, u16) = (104, 24);
 
 /// The width that a pane needs for typical events.
 const EVENTS_WIDTH_MIN: u16 = 56;
 
-/// Draws the overview.
-pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    match SizeClass::from_area(area) {
-        SizeClass::Tiny => compact::draw_tiny(app, theme, area, buf),
-        SizeClass::Brief => compact::draw_brief(app, theme, area, buf),
-        SizeClass::Pane => draw_single_pane(app, theme, area, buf),
-        SizeClass::Full => draw_full(app, theme, area, buf),
+pub(crate) fn render(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    match context.size {
+        SizeClass::Tiny => compact::render_tiny(context, area, buf),
+        SizeClass::Brief => compact::render_brief(context, area, buf),
+        SizeClass::Pane => {
+            render_single_pane(context, render_operations_line(context, area, buf), buf)
+        }
+        SizeClass::Full => {
+            let area = render_operations_line(context, area, buf);
+            let inside = pane::inner(area);
+            if inside.width >= TWO_COLUMNS_MIN.0 && inside.height >= TWO_COLUMNS_MIN.1 {
+                render_two_columns(context, area, buf);
+            } else {
+                render_two_rows(context, area, buf);
+            }
+        }
     }
 }
 
-fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = draw_header_and_health(app, theme, area, true, HEALTH_LINES, buf)
-    else {
-        return;
-    };
-    let body = draw_operations_line(app, cluster, theme, body, buf);
-    let inside = chrome::draw_outline(app, body, theme, buf);
-    let context = RenderContext::new(app, cluster);
-    if inside.width >= TWO_COLUMNS_MIN.0 && inside.height >= TWO_COLUMNS_MIN.1 {
-        draw_two_columns(app, &context, theme, inside, buf);
-    } else {
-        draw_two_rows(app, &context, theme, inside, buf);
-    }
-    dim_if_stale(app, body, buf);
-}
-
-/// Draws the ring beside the nodes, and charts below them.
-fn draw_two_rows(
-    app: &App,
-    context: &RenderContext<'_>,
-    theme: &Theme,
-    inside: Rect,
-    buf: &mut Canvas<'_>,
-) {
+/// Renders the ring beside the nodes, and charts below them.
+fn render_two_rows(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let inside = pane::inner(area);
     let ring_lines = (inside.width * 3 / 20)
         .min(inside.height * 3 / 5)
         .max(ring_diagram::LINES_MIN)
         .min(inside.height);
-    let table_lines = preferred_table_height(app, context.cluster)
-        .min(inside.height.saturating_sub(trends::HEIGHT_MIN + 1));
-    let upper_lines = ring_lines.max(table_lines);
+    let table_lines = preferred_table_height(context);
+    let upper_lines =
+        ring_lines.max(table_lines.min(inside.height.saturating_sub(trends::HEIGHT_MIN + 1)));
     let has_charts = inside.height > upper_lines + trends::HEIGHT_MIN;
-    let (upper, charts) =
-        frame::split_top(inside, if has_charts { upper_lines } else { inside.height }, theme, buf);
+    let [upper, charts] = pane::split_top(area, if has_charts { upper_lines } else { area.height });
+    let [ring, right] = pane::split_left(upper, ring_diagram::pane_width(ring_lines));
+    let [nodes, events] = pane::split_top(right, table_lines);
 
-    let (ring, right) = frame::split_left(upper, ring_diagram::pane_width(ring_lines), theme, buf);
-    ring_health::draw_ring_pane(app, context, theme, ring, buf);
-    let events = draw_nodes(app, context.cluster, right.height, theme, right, buf);
-    if !events.is_empty() {
-        event_log::render(context.cluster, theme, events, buf);
-    }
-    Trends::for_overview(app, context.cluster, charts).draw(theme, charts, buf);
+    ring_health::render_ring_pane(context, ring, buf);
+    render_nodes_pane(context, nodes, buf);
+    event_log::render_pane(context, events, buf);
+    Trends::for_overview(context, charts).render(charts, buf);
 }
 
-/// Draws the ring and the keyspaces on the left, and the nodes and the charts on the right.
-fn draw_two_columns(
-    app: &App,
-    context: &RenderContext<'_>,
-    theme: &Theme,
-    inside: Rect,
-    buf: &mut Canvas<'_>,
-) {
-    let cluster = context.cluster;
+/// Renders the ring and the keyspaces on the left, and the nodes and the charts on the right.
+fn render_two_columns(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let (cluster, theme, inside) = (context.cluster, context.theme, pane::inner(area));
     let ring_lines = (inside.width / 6).min(inside.height - 7);
-    let (left, right) = frame::split_left(inside, ring_diagram::pane_width(ring_lines), theme, buf);
+    let [left, right] = pane::split_left(area, ring_diagram::pane_width(ring_lines));
 
-    let (ring, rest) = frame::split_top(left, ring_lines, theme, buf);
-    let (strip, rest) = frame::split_top(rest, 2, theme, buf);
+    let [ring, rest] = pane::split_top(left, ring_lines);
+    let [strip, rest] = pane::split_top(rest, 2);
     let keyspace_lines = cluster.view.keyspaces.len().min(8) as u16 + 1;
-    let has_events_left = left.width >= EVENTS_WIDTH_MIN && rest.height > keyspace_lines + 2;
-    let (keyspaces, mut events) = frame::split_top(
-        rest,
-        if has_events_left { keyspace_lines } else { rest.height },
-        theme,
-        buf,
-    );
-    ring_health::draw_ring_pane(app, context, theme, ring, buf);
-    ring_health::draw_strip_pane(cluster, theme, strip, buf);
-    keyspaces::draw_summary(context, theme, keyspaces, buf);
+    let has_events_left = pane::inner(rest).width >= EVENTS_WIDTH_MIN
+        && pane::inner(rest).height > keyspace_lines + 2;
+    let [keyspaces, mut events] =
+        pane::split_top(rest, if has_events_left { keyspace_lines } else { rest.height });
 
-    let mut charts = draw_nodes(app, cluster, right.height * 3 / 5, theme, right, buf);
-    let event_lines = charts.height.saturating_sub(16).min(charts.height / 4);
+    let table_lines = preferred_table_height(context).min(inside.height * 3 / 5);
+    let [nodes, mut charts] = pane::split_top(right, table_lines);
+    let chart_lines = pane::inner(charts).height;
+    let event_lines = chart_lines.saturating_sub(16).min(chart_lines / 4);
     if !has_events_left && event_lines >= 2 {
-        (charts, events) = frame::split_top(charts, charts.height - event_lines - 1, theme, buf);
+        [charts, events] = pane::split_top(charts, chart_lines - event_lines - 1);
     }
-    if !events.is_empty() {
-        event_log::render(cluster, theme, events, buf);
-    }
-    Trends::for_overview(app, cluster, charts).draw(theme, charts, buf);
+
+    ring_health::render_ring_pane(context, ring, buf);
+    let strip = pane::render("Live replicas in token order", theme, strip, buf);
+    TokenStrip::live_replicas(cluster, theme).render(inset(strip), buf);
+    keyspaces::render_summary_pane(context, keyspaces, buf);
+    render_nodes_pane(context, nodes, buf);
+    Trends::for_overview(context, charts).render(charts, buf);
+    event_log::render_pane(context, events, buf);
 }
 
 /// Returns the height of the node table, which follows a table of zones in a sparse cluster.
-fn preferred_table_height(app: &App, cluster: &Cluster) -> u16 {
-    let nodes = nodes::preferred_height(app).max(2);
-    if cluster.view.sparse { nodes.max(SPARSE_TABLE_MIN).saturating_mul(2) } else { nodes }
+fn preferred_table_height(context: &RenderContext<'_>) -> u16 {
+    let nodes = nodes::preferred_height(context.app).max(2);
+    if context.cluster.view.sparse { nodes.max(SPARSE_TABLE_MIN).saturating_mul(2) } else { nodes }
 }
 
-/// Draws the node table in at most `lines_max` lines of `pane`, and returns the pane that remains below it.
-fn draw_nodes(
-    app: &App,
-    cluster: &Cluster,
-    lines_max: u16,
-    theme: &Theme,
-    pane: Rect,
-    buf: &mut Canvas<'_>,
-) -> Rect {
-    let (table, rest) =
-        frame::split_top(pane, preferred_table_height(app, cluster).min(lines_max), theme, buf);
-    nodes::draw_title(app, cluster, theme, table, buf);
-    let table = zones::draw(app, cluster, theme, SPARSE_TABLE_MIN, table, buf);
-    nodes::render(app, cluster, &COLUMNS, theme, table, buf);
+fn render_nodes_pane(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let inside = nodes::render_pane(context, area, buf);
+    let table = zones::render(context, SPARSE_TABLE_MIN, inside, buf);
+    nodes::render_table(context, &COLUMNS, table, buf);
+}
+
+/// Renders a summary line of the running operations, if any, and returns the area below it.
+fn render_operations_line(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) -> Rect {
+    let max_width = usize::from(area.width).saturating_sub(1);
+    let Some(text) = moves::format_operations_summary(context.cluster, context.now, max_width)
+    else {
+        return area;
+    };
+    let [line, rest] = Layout::vertical([Length(1), Fill(1)]).areas(area);
+    Span::styled(format!(" {text}"), context.theme.note_style()).render(line, buf);
     rest
 }
 
-/// Draws a summary line of the running operations, if any, and returns the area below it.
-fn draw_operations_line(
-    app: &App,
-    cluster: &Cluster,
-    theme: &Theme,
-    body: Rect,
-    buf: &mut Canvas<'_>,
-) -> Rect {
-    const LABEL: &str = " ";
-    let max_width = usize::from(body.width).saturating_sub(LABEL.len());
-    let now = cluster.connected_node_time(app.displayed_time());
-    let Some(text) = moves::format_operations_summary(cluster, now, max_width) else { return body };
-    draw_text(buf, body, body.x, body.y, &format!("{LABEL}{text}"), theme.note_style());
-    area_below(body, 1)
-}
-
-/// Draws the zone table, a line of request rates, a line of live replica counts and the node table.
-fn draw_single_pane(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) = draw_header_and_health(app, theme, area, false, [1, 3, 2], buf)
-    else {
-        return;
-    };
-    let body = draw_operations_line(app, cluster, theme, body, buf);
-
+/// Renders the zone table, a line of request rates, a line of live replica counts and the node table.
+fn render_single_pane(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let (app, cluster, theme) = (context.app, context.cluster, context.theme);
     // Reserve the two summary lines and the node table with its borders.
-    let body = zones::draw(app, cluster, theme, 4 + SPARSE_TABLE_MIN, body, buf);
-    let max_width = usize::from(body.width);
-    draw_text(
-        buf,
-        body,
-        body.x,
-        body.y,
-        &request_rates::format_summary_line(app, cluster, max_width),
-        Style::new(),
-    );
-    draw_text(
-        buf,
-        body,
-        body.x,
-        body.y + 1,
-        &ring_health::format_summary_line(cluster),
-        Style::new(),
-    );
-    let table = Rect { y: body.y + 2, height: body.height.saturating_sub(2), ..body };
+    let area = zones::render(context, 4 + SPARSE_TABLE_MIN, area, buf);
+    let [summary, table] = Layout::vertical([Length(2), Fill(1)]).areas(area);
+    let lines = [
+        request_rates::format_summary_line(app, cluster, area.width.into()),
+        ring_health::format_summary_line(cluster),
+    ];
+    let lines = lines.map(|text| Line::raw(clip_to_width(&text, area.width.into())));
+    Paragraph::new(Vec::from(lines)).render(summary, buf);
+
     let title = chrome::format_list_title(app, "Nodes", "problems first");
-    let bands = [PaneRow::single(title, table.height.saturating_sub(2))];
-    let inside = frame::draw(table, &bands, &format_key_hints(app, max_width, false), theme, buf);
-    nodes::render(app, cluster, &COLUMNS, theme, inside[0], buf);
-    dim_if_stale(app, body, buf);
+    nodes::render_table(context, &COLUMNS, pane::render(&title, theme, table, buf), buf);
 }

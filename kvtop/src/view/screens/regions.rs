@@ -1,23 +1,24 @@
 //! The regions screen, which shows the health of each region and the replication between each pair
 //! of regions.
 
-use crate::app::App;
 use crate::state::{Lag, Severity};
-use crate::view::canvas::Canvas;
+use crate::view::context::{RenderContext, SizeClass};
 use crate::view::number::{UNKNOWN, format_millis};
-use crate::view::text::{draw_text, truncate_to_width};
-use crate::view::theme::Theme;
+use crate::view::text::{clip_to_width, truncate_to_width};
 use crate::view::widgets::cells::{format_lag_cell, prepend_severity_symbol};
-use crate::view::widgets::chrome::{
-    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health,
-};
-use crate::view::widgets::frame::{self, PaneRow};
-use crate::view::widgets::table::{Cell, Column, RenderContext, RowTable};
+use crate::view::widgets::pane::{self, inset};
+use crate::view::widgets::status_text::{StatusText, TextLines};
+use crate::view::widgets::table::{Cell, Column, RankedTable};
 use crate::view::widgets::trends::{self, Trends};
 use crate::view::widgets::{ring_diagram, ring_health, zones};
 use proto::format::size;
 use proto::v1::{RegionLink, RegionView};
-use ratatui_core::layout::Rect;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::{Layout, Rect};
+use ratatui::style::Stylize;
+use ratatui::text::Span;
+use ratatui::widgets::{Row, Table, Widget};
 use std::ops::Range;
 
 /// The entries of [`LINK_COLUMNS`] that the matrix shows for each pair of regions.
@@ -99,87 +100,57 @@ fn format_requests_cell(region: &RegionView) -> Cell {
     }
 }
 
-pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let links = |context: &RenderContext<'_>, inside: Rect, buf: &mut Canvas<'_>| {
-        draw_links(app, context, theme, inside, buf);
-    };
-    match SizeClass::from_area(area) {
-        SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, build_tiny_lines),
-        SizeClass::Brief => chrome::draw_brief(app, theme, area, true, buf, links),
-        SizeClass::Pane => chrome::draw_single_pane(app, theme, area, "Regions", buf, links),
-        SizeClass::Full => draw_full(app, theme, area, buf),
+pub(crate) fn render(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let theme = context.theme;
+    match context.size {
+        SizeClass::Tiny => StatusText::tiny(build_tiny_lines(context), theme).render(area, buf),
+        SizeClass::Brief => render_links(context, area, buf),
+        SizeClass::Pane => render_links(context, pane::render("Regions", theme, area, buf), buf),
+        SizeClass::Full => render_full(context, area, buf),
     }
 }
 
-/// Draws the zones of the selected region.
-pub(crate) fn render_zones(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
+/// Renders the zones of the selected region.
+pub(crate) fn render_zones(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let (app, theme) = (context.app, context.theme);
     let rows = app.zones_of_selected_region();
-    let table = RowTable {
-        rows: &rows,
-        from: 0,
-        selected: Some(app.drill_down.zone_row),
-        noun: "zones",
-        columns: &zones::COLUMNS,
-    };
-    let paint = |context: &RenderContext<'_>, inside: Rect, buf: &mut Canvas<'_>| {
-        table.draw(context, theme, inside, buf)
-    };
-    match SizeClass::from_area(area) {
-        SizeClass::Tiny => chrome::draw_tiny(app, theme, area, buf, build_tiny_lines),
-        SizeClass::Brief => chrome::draw_brief(app, theme, area, true, buf, paint),
-        SizeClass::Pane | SizeClass::Full => chrome::draw_single_pane(
-            app,
-            theme,
-            area,
-            "Zones (Enter shows the nodes, Esc the regions)",
-            buf,
-            paint,
-        ),
+    let table = RankedTable::new(context, &zones::COLUMNS, &rows, "zones")
+        .select(Some(app.drill_down.zone_row));
+    match context.size {
+        SizeClass::Tiny => StatusText::tiny(build_tiny_lines(context), theme).render(area, buf),
+        SizeClass::Brief => table.render(area, buf),
+        SizeClass::Pane | SizeClass::Full => {
+            let title = "Zones (Enter shows the nodes, Esc the regions)";
+            table.render(pane::render(title, theme, area, buf), buf);
+        }
     }
 }
 
-fn draw_full(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let Some((cluster, body)) =
-        draw_header_and_health(app, theme, area, true, chrome::HEADLINE_ONLY, buf)
-    else {
-        return;
-    };
-    let (context, rows) = (RenderContext::new(app, cluster), &cluster.view.regions);
-    let mut inside = chrome::draw_outline(app, body, theme, buf);
+fn render_full(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let (theme, rows, inside) = (context.theme, &context.cluster.view.regions, pane::inner(area));
 
     // The ring and the charts use the space that the matrix does not need.
     let list_lines = (rows.len().max(1) as u16 + 1).min(inside.height / 2);
     let needed_lines = list_lines + 2 + (rows.len() * MATRIX_MEASURES.len()) as u16;
     let upper_lines = needed_lines.max(inside.height * 3 / 5);
-    if inside.height > upper_lines + trends::HEIGHT_MIN {
-        let (upper, charts) = frame::split_top(inside, upper_lines, theme, buf);
-        Trends::for_lag(app, cluster).draw(theme, charts, buf);
-        inside = upper;
-    }
+    let has_charts = inside.height > upper_lines + trends::HEIGHT_MIN;
+    let [mut tables, charts] =
+        pane::split_top(area, if has_charts { upper_lines } else { area.height });
     let matrix_width = (MATRIX_LABEL_WIDTH + rows.len().max(3) * MATRIX_CELL_WIDTH + 3) as u16;
-    let ring_lines = (inside.width.saturating_sub(matrix_width) / 2).min(inside.height);
+    let ring_lines =
+        (inside.width.saturating_sub(matrix_width) / 2).min(pane::inner(tables).height);
     if ring_lines >= ring_diagram::LINES_MIN {
-        let (ring, rest) =
-            frame::split_left(inside, ring_diagram::pane_width(ring_lines), theme, buf);
-        ring_health::draw_ring_pane(app, &context, theme, ring, buf);
-        inside = rest;
+        let [ring, rest] = pane::split_left(tables, ring_diagram::pane_width(ring_lines));
+        ring_health::render_ring_pane(context, ring, buf);
+        tables = rest;
     }
 
-    let panes = [
-        PaneRow::single("Regions (Enter shows the zones)", list_lines),
-        PaneRow::single("Replication between regions", 0),
-    ];
-    let inside = frame::split_rows(inside, &panes, theme, buf);
-    RowTable {
-        rows,
-        from: 0,
-        selected: Some(app.drill_down.region_row),
-        noun: "regions",
-        columns: &REGION_COLUMNS,
-    }
-    .draw(&context, theme, inside[0], buf);
-    draw_links(app, &context, theme, inside[1], buf);
-    dim_if_stale(app, body, buf);
+    let [list, links] = pane::split_top(tables, list_lines);
+    RankedTable::new(context, &REGION_COLUMNS, rows, "regions")
+        .select(Some(context.app.drill_down.region_row))
+        .render(pane::render("Regions (Enter shows the zones)", theme, list, buf), buf);
+    render_links(context, pane::render("Replication between regions", theme, links, buf), buf);
+    Trends::for_lag(context).render(charts, buf);
 }
 
 fn build_tiny_lines(context: &RenderContext<'_>) -> TextLines {
@@ -190,13 +161,7 @@ fn build_tiny_lines(context: &RenderContext<'_>) -> TextLines {
     context.cluster.view.regions.iter().map(line).collect()
 }
 
-fn draw_links(
-    app: &App,
-    context: &RenderContext<'_>,
-    theme: &Theme,
-    area: Rect,
-    buf: &mut Canvas<'_>,
-) {
+fn render_links(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
     let cluster = context.cluster;
     let mut rows = Vec::new();
     for from in &cluster.view.regions {
@@ -204,58 +169,52 @@ fn draw_links(
             from: from.name.clone(),
             is_reported: from.nodes_up > 0,
             link: link.clone(),
-            now_ms: cluster.connected_node_time(app.displayed_time()),
+            now_ms: context.now,
             bytes_per_second: cluster.link_rates.bytes_per_second(&from.name, &link.to),
         }));
     }
     if rows.is_empty() {
-        draw_text(buf, area, area.x + 1, area.y, "the cluster has only one region", theme.dim());
-        return;
+        return "the cluster has only one region".dim().render(inset(area), buf);
     }
     let regions = cluster.view.regions.len();
     let fits_matrix = usize::from(area.width) >= MATRIX_LABEL_WIDTH + regions * MATRIX_CELL_WIDTH
         && usize::from(area.height) > regions * MATRIX_MEASURES.len();
     if fits_matrix {
-        return draw_matrix(&rows, context, theme, area, buf);
+        let [_margin, matrix] = Layout::horizontal([Length(1), Fill(1)]).areas(area);
+        return build_matrix(&rows, context).render(matrix, buf);
     }
-    let from = (app.drill_down.region_row * (regions - 1)).min(rows.len() - 1);
-    RowTable { rows: &rows, from, selected: None, noun: "links", columns: &LINK_COLUMNS }
-        .draw(context, theme, area, buf);
+    let offset = context.app.drill_down.region_row * (regions - 1);
+    RankedTable::new(context, &LINK_COLUMNS, &rows, "links").offset(offset).render(area, buf);
 }
 
-/// Draws a block of rows for each sending region and a column for each receiving region.
-fn draw_matrix(
-    links: &[LinkRow],
-    context: &RenderContext<'_>,
-    theme: &Theme,
-    area: Rect,
-    buf: &mut Canvas<'_>,
-) {
-    let regions = &context.cluster.view.regions;
-    let column_x = |index: usize| area.x + (MATRIX_LABEL_WIDTH + index * MATRIX_CELL_WIDTH) as u16;
+/// Builds a table with a group of rows for each sending region and a column for each receiving region.
+fn build_matrix(links: &[LinkRow], context: &RenderContext<'_>) -> Table<'static> {
+    let (theme, regions) = (context.theme, &context.cluster.view.regions);
     let heading = |prefix: &str, region: &RegionView| {
-        truncate_to_width(&format!("{prefix} {}", region.name), MATRIX_CELL_WIDTH - 1)
+        let text = truncate_to_width(&format!("{prefix} {}", region.name), MATRIX_CELL_WIDTH - 1);
+        Span::styled(text, theme.bold())
     };
-    for (index, region) in regions.iter().enumerate() {
-        draw_text(buf, area, column_x(index), area.y, &heading("to", region), theme.bold());
-    }
-    for (from, top) in regions.iter().zip((area.y + 1..).step_by(MATRIX_MEASURES.len())) {
-        draw_text(buf, area, area.x + 1, top, &heading("from", from), theme.bold());
-        for (measure, y) in LINK_COLUMNS[MATRIX_MEASURES].iter().zip(top..) {
-            draw_text(
-                buf,
-                area,
-                area.x + 1 + MATRIX_CELL_WIDTH as u16,
-                y,
-                measure.title,
-                theme.dim(),
-            );
-            for (index, to) in regions.iter().enumerate() {
+
+    let mut rows = Vec::new();
+    for from in regions {
+        for (index, measure) in LINK_COLUMNS[MATRIX_MEASURES].iter().enumerate() {
+            let label = if index == 0 { heading("from", from) } else { Span::default() };
+            let cells = regions.iter().map(|to| {
                 let link = links.iter().find(|it| it.from == from.name && it.link.to == to.name);
                 let (text, severity) =
                     link.map_or(("-".into(), Severity::Ok), |it| (measure.cell)(it, context));
-                draw_text(buf, area, column_x(index), y, &text, theme.severity_style(severity));
-            }
+                Span::styled(
+                    clip_to_width(&text, MATRIX_CELL_WIDTH),
+                    theme.severity_style(severity),
+                )
+            });
+            rows.push(Row::new([label, measure.title.dim()].into_iter().chain(cells)));
         }
     }
+
+    let headings = regions.iter().map(|region| heading("to", region));
+    let header = Row::new([Span::default(), Span::default()].into_iter().chain(headings));
+    let mut widths = vec![MATRIX_CELL_WIDTH as u16; 2 + regions.len()];
+    widths[1] = (MATRIX_LABEL_WIDTH - MATRIX_CELL_WIDTH - 1) as u16;
+    Table::new(rows, widths).header(header).column_spacing(0)
 }

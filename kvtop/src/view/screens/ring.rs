@@ -1,21 +1,25 @@
 //! The ring screen. It shows each node's share, the replicas in token order, and one node's partitions.
 
-use super::holdings::{NAME_MAX, build_node_summary, draw_partitions};
-use super::share_table::draw_share_table;
+use super::holdings::{NAME_MAX, build_node_summary, render_partitions};
+use super::share_table::build_share_table;
 use crate::app::App;
 use crate::event::ClickTarget;
 use crate::state::{Node, Ring, Severity};
-use crate::view::canvas::Canvas;
-use crate::view::text::{area_below, draw_text, inset, truncate_to_width, width};
+use crate::view::context::{RenderContext, SizeClass};
+use crate::view::text::{truncate_to_width, width};
 use crate::view::theme::{Hue, MOVING, SPARKS, Theme, severity_symbol};
 use crate::view::widgets::cells::{format_deviation_cell, format_share};
-use crate::view::widgets::chrome::{
-    self, SizeClass, TextLines, dim_if_stale, draw_header_and_health, draw_lines,
-};
-use crate::view::widgets::table::{self, RenderContext};
-use crate::view::widgets::token_strip::{self, Mark};
-use crate::view::widgets::{frame, ring_diagram, ring_health};
-use ratatui_core::layout::Rect;
+use crate::view::widgets::pane::{self, inset};
+use crate::view::widgets::status_text::{StatusText, TextLines};
+use crate::view::widgets::table;
+use crate::view::widgets::token_strip::{Mark, TokenAxis, TokenStrip};
+use crate::view::widgets::{chrome, ring_diagram, ring_health};
+use ratatui::buffer::Buffer;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::{Layout, Rect};
+use ratatui::style::Stylize;
+use ratatui::text::Span;
+use ratatui::widgets::Widget;
 
 /// The lines of the token order that do not belong to a node: the live replicas and the axis.
 const FIXED_STRIP_LINES: u16 = 2;
@@ -26,35 +30,26 @@ const LANES_MAX: u16 = 12;
 /// The smallest area in which the partitions are listed beside the ring instead of below it.
 const WIDE_MIN: (u16, u16) = (110, 26);
 
-/// Draws the ring view.
-pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let table = |context: &RenderContext<'_>, inside: Rect, buf: &mut Canvas<'_>| {
-        draw_share_table(app, context, theme, inside, buf)
-    };
-    match SizeClass::from_area(area) {
+pub(crate) fn render(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let (app, theme) = (context.app, context.theme);
+    match context.size {
         SizeClass::Tiny => {
-            chrome::draw_tiny(app, theme, area, buf, |context| build_tiny_lines(app, context))
+            StatusText::tiny(build_tiny_lines(app, context), theme).render(area, buf)
         }
-        SizeClass::Brief => chrome::draw_brief(app, theme, area, true, buf, table),
-        SizeClass::Pane => {
-            let title = chrome::format_list_title(app, "Shares", "most unbalanced first");
-            chrome::draw_single_pane(app, theme, area, &title, buf, table);
-        }
+        SizeClass::Brief => build_share_table(context).render(area, buf),
+        SizeClass::Pane => render_shares_pane(context, area, buf),
         SizeClass::Full => {
-            let Some((cluster, body)) =
-                draw_header_and_health(app, theme, area, true, chrome::HEADLINE_ONLY, buf)
-            else {
-                return;
-            };
-            let context = RenderContext::new(app, cluster);
-            let (text, level) =
-                format_placement_summary(app, &context, usize::from(inset(body).width));
-            draw_text(buf, body, body.x + 1, body.y, &text, theme.severity_style(level));
-            let inside = chrome::draw_outline(app, area_below(body, 1), theme, buf);
-            draw_panes(app, &context, theme, inside, buf);
-            dim_if_stale(app, body, buf);
+            let [summary, panes] = Layout::vertical([Length(1), Fill(1)]).areas(area);
+            let line = format_placement_summary(app, context, inset(summary).width.into());
+            StatusText::new(vec![line], theme).render(inset(summary), buf);
+            render_panes(context, panes, buf);
         }
     }
+}
+
+fn render_shares_pane(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let title = chrome::format_list_title(context.app, "Shares", "most unbalanced first");
+    build_share_table(context).render(pane::render(&title, context.theme, area, buf), buf);
 }
 
 fn build_tiny_lines(app: &App, context: &RenderContext<'_>) -> TextLines {
@@ -65,13 +60,8 @@ fn build_tiny_lines(app: &App, context: &RenderContext<'_>) -> TextLines {
     app.visible_nodes().into_iter().map(line).collect()
 }
 
-fn draw_panes(
-    app: &App,
-    context: &RenderContext<'_>,
-    theme: &Theme,
-    inside: Rect,
-    buf: &mut Canvas<'_>,
-) {
+fn render_panes(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let (app, inside) = (context.app, pane::inner(area));
     let is_wide = inside.width >= WIDE_MIN.0 && inside.height >= WIDE_MIN.1;
     let nodes = app.visible_nodes().len().clamp(1, usize::from(LANES_MAX)) as u16;
     let lanes = nodes
@@ -84,39 +74,32 @@ fn draw_panes(
         (inside.height - strip_lines).saturating_sub(5).min(inside.width / 6).max(6)
     };
 
-    let (upper, lower) = frame::split_top(inside, upper_lines, theme, buf);
-    let (ring, mut shares) = frame::split_left(
-        upper,
-        ring_diagram::pane_width(upper_lines.min(inside.width / 5)),
-        theme,
-        buf,
-    );
-    let (strips, mut partitions) = frame::split_top(lower, strip_lines, theme, buf);
+    let [upper, lower] = pane::split_top(area, upper_lines);
+    let ring_width = ring_diagram::pane_width(upper_lines.min(inside.width / 5));
+    let [ring, mut shares] = pane::split_left(upper, ring_width);
+    let [strips, mut partitions] = pane::split_top(lower, strip_lines);
     if is_wide {
-        let table_lines = table::preferred_height(app).max(2).min(shares.height * 3 / 5);
-        (shares, partitions) = frame::split_top(shares, table_lines, theme, buf);
+        let table_lines = table::preferred_height(app).max(2).min(upper_lines * 3 / 5);
+        [shares, partitions] = pane::split_top(shares, table_lines);
     }
 
-    ring_health::draw_ring_pane(app, context, theme, ring, buf);
-    frame::draw_title(
-        shares,
-        &chrome::format_list_title(app, "Shares", "most unbalanced first"),
-        theme,
-        buf,
-    );
-    draw_share_table(app, context, theme, shares, buf);
-
     let focused = app.focused_node();
-    let Some(((keyspace, ring), node)) = app.displayed_ring(focused).zip(focused) else {
-        for (pane, title) in [(strips, "Token order"), (partitions, "Partitions")] {
-            frame::draw_title(pane, title, theme, buf);
-            draw_text(buf, pane, pane.x + 1, pane.y, "? waiting for the layout", theme.dim());
-        }
-        return;
-    };
-    let placement = Placement { keyspace, ring, node };
-    draw_token_order(app, placement, context, theme, strips, buf);
-    draw_partition_pane(placement, context, theme, partitions, buf);
+    let placement = app.displayed_ring(focused).zip(focused);
+    let placement = placement.map(|((keyspace, ring), node)| Placement { keyspace, ring, node });
+    ring_health::render_ring_pane(context, ring, buf);
+    render_shares_pane(context, shares, buf);
+    // The upper pane must be rendered first.
+    if is_wide {
+        render_partition_pane(placement, context, partitions, buf);
+    }
+    render_token_order_pane(placement, context, strips, buf);
+    if !is_wide {
+        render_partition_pane(placement, context, partitions, buf);
+    }
+}
+
+fn render_waiting_pane(title: &str, theme: &Theme, area: Rect, buf: &mut Buffer) {
+    "? waiting for the layout".dim().render(inset(pane::render(title, theme, area, buf)), buf);
 }
 
 /// The keyspace and the node whose replicas are shown.
@@ -127,52 +110,53 @@ struct Placement<'a> {
     node: &'a Node,
 }
 
-/// Draws the live replicas, and a line for each node that fits, starting at the selected one if necessary.
-fn draw_token_order(
-    app: &App,
-    Placement { keyspace, ring, .. }: Placement<'_>,
+/// Renders the live replicas, and a line for each node that fits, starting at the selected one if necessary.
+fn render_token_order_pane(
+    placement: Option<Placement<'_>>,
     context: &RenderContext<'_>,
-    theme: &Theme,
-    pane: Rect,
-    buf: &mut Canvas<'_>,
+    area: Rect,
+    buf: &mut Buffer,
 ) {
-    frame::draw_title(pane, &format!("Replicas of {keyspace} in token order"), theme, buf);
-    let lanes = usize::from(pane.height.saturating_sub(FIXED_STRIP_LINES));
+    let (app, theme) = (context.app, context.theme);
+    let Some(Placement { keyspace, ring, .. }) = placement else {
+        return render_waiting_pane("Token order", theme, area, buf);
+    };
+    let area =
+        inset(pane::render(&format!("Replicas of {keyspace} in token order"), theme, area, buf));
+    let lanes = usize::from(area.height.saturating_sub(FIXED_STRIP_LINES));
     let first = app.selected_row().map_or(0, |row| (row + 1).saturating_sub(lanes));
     let nodes = Vec::from_iter(app.visible_nodes().into_iter().skip(first).take(lanes));
 
-    let pane = inset(pane);
     let names = nodes.iter().map(|node| width(&node.view.name).min(NAME_MAX));
-    let label_width = (names.max().unwrap_or(0).max(width("live")) as u16 + 1).min(pane.width);
-    let mut strip = Rect { x: pane.x + label_width, width: pane.width - label_width, ..pane };
-    for node in nodes {
+    let label_width = names.max().unwrap_or(0).max(width("live")) as u16 + 1;
+    let columns = Layout::horizontal([Length(label_width), Fill(1)]);
+    let [lanes, rest] = Layout::vertical([Length(nodes.len() as u16), Fill(1)]).areas(area);
+    for (node, line) in nodes.into_iter().zip(lanes.rows()) {
+        let [label, lane] = columns.areas(line);
         let style = theme.text(Hue::for_name(&node.view.name)).patch(theme.bold());
-        draw_text(buf, pane, pane.x, strip.y, &truncate_to_width(&node.view.name, NAME_MAX), style);
-        draw_lane(node, ring, theme, strip, buf);
-        buf.add_click_region(
-            Rect { y: strip.y, height: 1, ..pane },
-            ClickTarget::Node(node.uid.clone()),
-        );
-        strip = area_below(strip, 1);
+        Span::styled(truncate_to_width(&node.view.name, NAME_MAX), style).render(label, buf);
+        build_lane(node, ring, theme).render(lane, buf);
+        context.add_click_region(line, ClickTarget::Node(node.uid.clone()));
     }
 
     // The connected node counts live replicas only for the placement of the default keyspace.
-    let mut marks = Vec::new();
+    let [label, strip] = columns.areas(rest);
     if ring.keyspace == "default" {
-        draw_text(buf, pane, pane.x, strip.y, "live", theme.dim());
-        marks = token_strip::draw_live_replicas(context.cluster, theme, strip, buf);
-        strip = area_below(strip, 1);
+        "live".dim().render(label, buf);
+        TokenStrip::live_replicas(context.cluster, theme).render(strip, buf);
+    } else {
+        TokenAxis::default().render(strip, buf);
     }
-    token_strip::draw_axis(&marks, theme, strip, buf);
 }
 
-/// Draws a node's replicas. The height of a cell is the fraction of its partitions that the node holds.
-fn draw_lane(node: &Node, ring: &Ring, theme: &Theme, line: Rect, buf: &mut Canvas<'_>) {
+/// Returns the strip of a node's replicas. The height of a cell is the fraction of its partitions that the node holds.
+fn build_lane<'a>(node: &Node, ring: &'a Ring, theme: &'a Theme) -> TokenStrip<'a> {
     let slot = ring.find_slot(&node.uid);
-    let holds =
-        |partition: &usize| slot.is_some_and(|slot| ring.replica_slots(*partition).contains(&slot));
+    let holds = move |partition: &usize| {
+        slot.is_some_and(|slot| ring.replica_slots(*partition).contains(&slot))
+    };
     let style = theme.text(Hue::for_name(&node.view.name));
-    token_strip::draw(ring.partition_count(), line, buf, |partitions| {
+    TokenStrip::new(ring.partition_count(), move |partitions| {
         // The two highest bars would touch the line above.
         let level = (partitions.clone().filter(holds).count() * (SPARKS.len() - 2))
             .div_ceil(partitions.len());
@@ -182,32 +166,27 @@ fn draw_lane(node: &Node, ring: &Ring, theme: &Theme, line: Rect, buf: &mut Canv
                 Mark { glyph: '·', style: theme.border(), severity: Severity::Ok, meaning: "" }
             }
         }
-    });
+    })
 }
 
-fn draw_partition_pane(
-    Placement { keyspace, ring, node }: Placement<'_>,
+fn render_partition_pane(
+    placement: Option<Placement<'_>>,
     context: &RenderContext<'_>,
-    theme: &Theme,
-    pane: Rect,
-    buf: &mut Canvas<'_>,
+    area: Rect,
+    buf: &mut Buffer,
 ) {
+    let Some(Placement { keyspace, ring, node }) = placement else {
+        return render_waiting_pane("Partitions", context.theme, area, buf);
+    };
     let title = format!("Partitions on {}, fewest live replicas first", node.view.name);
-    frame::draw_title(pane, &title, theme, buf);
+    let inside = pane::render(&title, context.theme, area, buf);
 
     // The list has priority over the summary.
-    let mut summary = build_node_summary(node, ring, context, usize::from(pane.width));
-    summary.truncate(usize::from(pane.height.saturating_sub(5)));
-    draw_lines(&summary, theme, pane, buf);
-    draw_partitions(
-        node,
-        keyspace,
-        ring,
-        context,
-        theme,
-        area_below(pane, summary.len() as u16),
-        buf,
-    );
+    let mut lines = build_node_summary(node, ring, context, inside.width.into());
+    lines.truncate(inside.height.saturating_sub(5).into());
+    let [summary, list] = Layout::vertical([Length(lines.len() as u16), Fill(1)]).areas(inside);
+    StatusText::new(lines, context.theme).render(inset(summary), buf);
+    render_partitions(node, keyspace, ring, context, list, buf);
 }
 
 /// Formats a one-line summary of the replica placement. Parts that do not fit are omitted.

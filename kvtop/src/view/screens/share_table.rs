@@ -1,15 +1,12 @@
 //! The table that shows each node's share of the data. It normally shows the deviation from the
 //! node's fair share. While an operation is running, it shows the planned change instead.
 
-use crate::app::App;
 use crate::state::{Node, Severity};
-use crate::view::canvas::Canvas;
-use crate::view::theme::Theme;
+use crate::view::context::RenderContext;
 use crate::view::widgets::cells::format_share;
 use crate::view::widgets::columns;
-use crate::view::widgets::table::{self, Cell, Column, RenderContext};
+use crate::view::widgets::table::{Cell, Column, NodeTable};
 use proto::v1::MoveNode;
-use ratatui_core::layout::Rect;
 
 const COLUMNS: [Column; 9] = [
     columns::NAME,
@@ -38,16 +35,10 @@ const CHANGE_COLUMNS: [Column; 8] = [
     columns::ZONE.ranked(4),
 ];
 
-/// Draws the table of each node's share of the data.
-pub(crate) fn draw_share_table(
-    app: &App,
-    context: &RenderContext<'_>,
-    theme: &Theme,
-    area: Rect,
-    buf: &mut Canvas<'_>,
-) {
+/// Returns the table of each node's share of the data.
+pub(crate) fn build_share_table<'a>(context: &'a RenderContext<'a>) -> NodeTable<'a> {
     let columns = if is_rebalancing(context) { &CHANGE_COLUMNS[..] } else { &COLUMNS[..] };
-    table::render(app, context.cluster, columns, theme, area, buf);
+    NodeTable { context, columns }
 }
 
 /// Returns whether a running operation is changing any node's share of the data.

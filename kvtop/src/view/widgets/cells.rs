@@ -1,7 +1,7 @@
 //! Table cell formatters for a node's state, share of the data and replication lag.
 
-use super::table::RenderContext;
 use crate::state::{Lag, Millis, Node, Severity};
+use crate::view::context::RenderContext;
 use crate::view::number::{UNKNOWN, count, format_deviation, format_millis, format_share_value};
 use crate::view::theme::{MOVING, severity_symbol};
 use proto::v1::{Membership, NodeState};

@@ -5,8 +5,9 @@ use super::cells::{
     format_safe_to_stop_cell, format_share, format_state_cell, prepend_severity_symbol,
 };
 use super::meter::Meter;
-use super::table::{Cell, Column, RenderContext};
+use super::table::{Cell, Column};
 use crate::state::{Load, Node, Severity};
+use crate::view::context::RenderContext;
 use crate::view::number::{UNKNOWN, bytes, count, format_millis, format_usage, latency, rate};
 use crate::view::text::truncate_to_width;
 use crate::view::theme::Hue;

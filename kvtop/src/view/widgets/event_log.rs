@@ -1,62 +1,58 @@
 //! The widget that lists cluster events, newest first.
 
-use super::frame;
-use crate::state::{Cluster, LogEntry};
-use crate::view::canvas::Canvas;
+use super::pane::{self, inset};
+use crate::state::LogEntry;
+use crate::view::context::RenderContext;
 use crate::view::number::clock;
-use crate::view::text::{draw_text, truncate_to_width, width};
+use crate::view::text::{truncate_to_width, width};
 use crate::view::theme::{Theme, severity_symbol};
-use ratatui_core::layout::Rect;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
+use ratatui::style::Stylize;
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{Paragraph, Widget};
 
 /// Maximum number of reporting nodes to list by name. If more nodes reported an event, only their
 /// count is shown.
 const NAMES_MAX: usize = 4;
 
-/// Draws a titled pane with as many log entries as fit, newest first.
-pub(crate) fn render(cluster: &Cluster, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    frame::draw_title(area, "Events", theme, buf);
-    if cluster.log.newest_first().next().is_none() {
-        draw_text(buf, area, area.x + 1, area.y, "no events", theme.dim());
-    }
-    for (y, entry) in (area.y..area.bottom()).zip(cluster.log.newest_first()) {
-        draw_entry(entry, &clock(entry.at_ms), theme, Rect { y, height: 1, ..area }, buf);
-    }
+/// Renders a pane with as many log entries as fit, newest first.
+pub(crate) fn render_pane(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let inside = inset(pane::render("Events", context.theme, area, buf));
+    let entries = context.cluster.log.newest_first().take(inside.height.into());
+    let lines =
+        entries.map(|entry| format_entry(entry, clock(entry.at_ms), context.theme, inside.width));
+    to_paragraph(lines.collect()).render(inside, buf);
 }
 
-/// Draws one log entry, prefixed with its `time`. Appends the names of the reporting nodes if they fit,
+/// Returns a paragraph of formatted entries, or a placeholder if there are none.
+pub(crate) fn to_paragraph(lines: Vec<Line<'_>>) -> Paragraph<'_> {
+    if lines.is_empty() { Paragraph::new("no events".dim()) } else { Paragraph::new(lines) }
+}
+
+/// Formats one log entry, prefixed with its `time`. Appends the names of the reporting nodes if they fit,
 /// because many events describe something that happened on the reporting node itself.
-pub(crate) fn draw_entry(
+pub(crate) fn format_entry(
     entry: &LogEntry,
-    time: &str,
+    time: String,
     theme: &Theme,
-    area: Rect,
-    buf: &mut Canvas<'_>,
-) {
-    let x = draw_text(buf, area, area.x + 1, area.y, time, theme.dim()) + 2;
-    draw_text(
-        buf,
-        area,
-        x,
-        area.y,
-        severity_symbol(entry.severity),
-        theme.status_style(entry.severity),
-    );
-    let (x, text) = (x + 2, &entry.text);
-    let max_width = usize::from(area.right().saturating_sub(x + 1));
-    let end = draw_text(
-        buf,
-        area,
-        x,
-        area.y,
-        &truncate_to_width(text, max_width),
+    max_width: u16,
+) -> Line<'static> {
+    let symbol = format!("  {} ", severity_symbol(entry.severity));
+    let mut line = time.dim() + Span::styled(symbol, theme.status_style(entry.severity));
+    let available = usize::from(max_width).saturating_sub(line.width());
+    line.push_span(Span::styled(
+        truncate_to_width(&entry.text, available),
         theme.severity_style(entry.severity),
-    );
+    ));
+
     let seen_by = match entry.seen_by.as_slice() {
         [] => String::new(),
-        few if few.len() <= NAMES_MAX => format!("({})", few.join(" ")),
-        many => format!("({} nodes)", many.len()),
+        few if few.len() <= NAMES_MAX => format!("  ({})", few.join(" ")),
+        many => format!("  ({} nodes)", many.len()),
     };
-    if width(text) + width(&seen_by) + 2 <= max_width {
-        draw_text(buf, area, end + 2, area.y, &seen_by, theme.dim());
+    if width(&entry.text) + width(&seen_by) <= available {
+        line.push_span(seen_by.dim());
     }
+    line
 }

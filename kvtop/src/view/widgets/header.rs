@@ -4,13 +4,16 @@
 use crate::app::{App, ConnectionState, Permissions};
 use crate::event::ReplayEnd;
 use crate::state::{Cluster, Severity};
-use crate::view::canvas::Canvas;
 use crate::view::number::{clock, format_millis};
-use crate::view::text::{draw_text, width};
+use crate::view::text::width;
 use crate::view::theme::{Hue, Theme, severity_symbol};
 use proto::v1::NodeState;
-use ratatui_core::layout::Rect;
-use ratatui_core::style::Style;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::{Layout, Rect};
+use ratatui::style::Style;
+use ratatui::text::{Line, Span};
+use ratatui::widgets::Widget;
 
 /// A segment of the header line. If the line is too long, the segments with the highest `rank` are
 /// dropped first.
@@ -20,22 +23,26 @@ struct Segment {
     style: Style,
 }
 
-/// Draws the header into the first line of `area`.
-pub(crate) fn render(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-    let (mut left, mut right) = (
-        build_left_segments(app, theme),
-        build_right_segments(app, theme, usize::from(area.width)),
-    );
-    let max_width = usize::from(area.width).saturating_sub(1);
-    while total_width(&left, &right) > max_width && drop_lowest_priority(&mut left, &mut right) {}
-    if theme.has_shades() {
-        buf.set_style(Rect { height: 1, ..area }, theme.bar());
-    }
-    let right_x = area.right().saturating_sub(segments_width(&right) as u16 + 1).max(area.x);
-    for (segments, mut x) in [(&left, area.x), (&right, right_x)] {
-        for segment in segments {
-            x = draw_text(buf, area, x, area.y, &segment.text, segment.style) + 2;
+/// The header line, which drops its least important segments if it is too narrow.
+pub(super) struct Header<'a> {
+    pub(super) app: &'a App,
+    pub(super) theme: &'a Theme,
+}
+
+impl Widget for Header<'_> {
+    fn render(self, area: Rect, buf: &mut Buffer) {
+        let Self { app, theme } = self;
+        let mut left = build_left_segments(app, theme);
+        let mut right = build_right_segments(app, theme, area.width.into());
+        let [text, _margin] = Layout::horizontal([Fill(1), Length(1)]).areas(area);
+        while total_width(&left, &right) > usize::from(text.width)
+            && drop_lowest_priority(&mut left, &mut right)
+        {}
+        if theme.has_shades() {
+            buf.set_style(area, theme.bar());
         }
+        join_segments(&left).render(text, buf);
+        join_segments(&right).right_aligned().render(text, buf);
     }
 }
 
@@ -173,14 +180,16 @@ fn select_longest_fitting<const N: usize>(
     (fits.unwrap_or(shortest), highlighted)
 }
 
-fn segments_width(segments: &[Segment]) -> usize {
-    let gaps = 2 * segments.len().saturating_sub(1);
-    segments.iter().map(|segment| width(&segment.text)).sum::<usize>() + gaps
+fn join_segments(segments: &[Segment]) -> Line<'_> {
+    let spans = segments
+        .iter()
+        .flat_map(|segment| [Span::raw("  "), Span::styled(&segment.text, segment.style)]);
+    spans.skip(1).collect()
 }
 
 fn total_width(left: &[Segment], right: &[Segment]) -> usize {
     let gap = if left.is_empty() || right.is_empty() { 0 } else { 2 };
-    segments_width(left) + gap + segments_width(right)
+    join_segments(left).width() + gap + join_segments(right).width()
 }
 
 /// Shortens the header by removing the lowest-priority segments from `left` and `right`. Returns

@@ -4,24 +4,15 @@
 use crate::app::{App, ConnectionState};
 use crate::state::{Cluster, Node, Severity};
 use crate::view::NO_CLUSTER_ADVICE;
-use crate::view::canvas::Canvas;
 use crate::view::number::{UNKNOWN, format_millis, format_millis_short};
-use crate::view::text::{draw_text, width, wrap};
+use crate::view::text::{width, wrap};
 use crate::view::theme::{Hue, Theme, severity_symbol};
 use proto::v1::NodeState;
-use ratatui_core::layout::Rect;
-use ratatui_core::style::Style;
+use ratatui::style::Style;
+use ratatui::text::{Line, Span};
 
 const IMPACT: &str = "impact";
 const WHY: &str = "why";
-
-/// A line of the summary: a label, followed by text.
-pub(crate) struct StyledLine {
-    label: String,
-    label_style: Style,
-    text: String,
-    style: Style,
-}
 
 /// Builds the lines of the health summary, wrapped to `max_width` columns. `lines` gives the
 /// maximum line count for each of its three parts: the headline, the impact and the suggested next
@@ -31,7 +22,7 @@ pub(crate) fn build_lines(
     theme: &Theme,
     max_width: usize,
     [headline_lines, impact_lines, next_lines]: [usize; 3],
-) -> Vec<StyledLine> {
+) -> Vec<Line<'static>> {
     let mut health = build_health_text(app);
     let badge = format!(" {} {} ", severity_symbol(health.severity), health_name(health.severity));
     let badge_style = match health.severity {
@@ -54,12 +45,12 @@ pub(crate) fn build_lines(
         for (index, text) in
             wrap(text, max_width.saturating_sub(indent), most).into_iter().enumerate()
         {
-            let (label, label_style) = if index == 0 {
-                (label.to_owned(), label_style)
-            } else {
-                (" ".repeat(width(label)), Style::new())
-            };
-            out.push(StyledLine { label, label_style, text, style });
+            let label = Span::styled(
+                if index == 0 { label.to_owned() } else { String::new() },
+                label_style,
+            );
+            let gap = Span::raw(" ".repeat(indent - label.width()));
+            out.push(label + gap + Span::styled(text, style));
         }
     };
     let label = |name: &str| match max_width {
@@ -70,15 +61,6 @@ pub(crate) fn build_lines(
     add(&label(health.label), theme.dim(), &health.impact, Style::new(), impact_lines);
     add(&label("next"), theme.dim(), &health.next, Style::new(), next_lines);
     out
-}
-
-/// Draws `lines` from the top of `area` and returns the number of lines drawn.
-pub(crate) fn draw(lines: &[StyledLine], area: Rect, buf: &mut Canvas<'_>) -> u16 {
-    for (line, y) in lines.iter().zip(area.y..area.bottom()) {
-        let end = draw_text(buf, area, area.x, y, &line.label, line.label_style);
-        draw_text(buf, area, end + u16::from(!line.label.is_empty()), y, &line.text, line.style);
-    }
-    area.height.min(lines.len() as u16)
 }
 
 struct HealthText {

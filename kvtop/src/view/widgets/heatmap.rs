@@ -2,63 +2,81 @@
 //! patterns that percentiles hide, such as a bimodal distribution.
 
 use super::chart::TimeAxis;
-use crate::state::{Cluster, Slices, Window};
-use crate::view::canvas::Canvas;
+use super::pane::inset;
+use crate::state::{Slices, Window};
+use crate::view::context::RenderContext;
 use crate::view::number::latency;
-use crate::view::text::{draw_text, width};
-use crate::view::theme::{Hue, Theme};
+use crate::view::theme::Hue;
 use proto::histogram::lower_bound;
-use ratatui_core::layout::Rect;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::{Layout, Rect};
+use ratatui::style::Stylize;
+use ratatui::text::Span;
+use ratatui::widgets::Widget;
 
 /// Width of the latency axis labels.
 const AXIS_WIDTH: u16 = 7;
 
-/// The shading characters, each with the minimum fraction of requests that it represents.
-const SHADES: [(f64, &str); 4] = [(0.5, "█"), (0.2, "▓"), (0.05, "▒"), (0.0, "░")];
+/// The heatmap of get latency, or of put latency if `of_puts` is set.
+pub(crate) struct Heatmap<'a> {
+    pub(crate) context: &'a RenderContext<'a>,
+    pub(crate) of_puts: bool,
+}
 
-/// Draws the heatmap of get latency, or of put latency if `puts` is set.
-pub(crate) fn render(
-    cluster: &Cluster,
-    axis: TimeAxis,
-    puts: bool,
-    theme: &Theme,
-    area: Rect,
-    buf: &mut Canvas<'_>,
-) {
-    let columns = area.width.saturating_sub(AXIS_WIDTH + 1);
-    let area = Rect { height: area.height.saturating_sub(1), ..area };
-    axis.draw(theme, Rect { x: area.x + AXIS_WIDTH, width: columns, ..area }, buf);
-    let Window { end, span } = axis.window;
-    let slices = Slices { end, span, columns: usize::from(columns) };
-    let counted = cluster.history.histograms(slices, puts);
-    let seen = |bucket: &usize| counted.iter().any(|column| column[*bucket] > 0);
-    let buckets = 0..counted.first().map_or(0, |column| column.len());
-    let (Some(first), Some(last)) = (buckets.clone().find(seen), buckets.rev().find(seen)) else {
-        draw_text(buf, area, area.x + 1, area.y, "no requests in this period", theme.dim());
-        return;
-    };
-    let rows = usize::from(area.height).max(1);
-    // Each row covers whole buckets. Any unused rows are above the slowest requests.
-    let each = (last + 1 - first).div_ceil(rows);
-    for (row, y) in (area.y..area.bottom()).rev().enumerate() {
-        let from = first + row * each;
-        if from > last {
-            break;
+impl Widget for Heatmap<'_> {
+    fn render(self, area: Rect, buf: &mut Buffer) {
+        let Self { context, of_puts } = self;
+        let [area, _time_axis] = Layout::vertical([Fill(1), Length(1)]).areas(area);
+        let plot = Rect {
+            x: area.x + AXIS_WIDTH,
+            width: area.width.saturating_sub(AXIS_WIDTH + 1),
+            ..area
+        };
+        if plot.is_empty() {
+            return;
         }
-        let label = latency(lower_bound(from));
-        let gap = usize::from(AXIS_WIDTH).saturating_sub(width(&label) + 1);
-        draw_text(buf, area, area.x + gap as u16, y, &label, theme.dim());
-        for (column, counts) in (0..).zip(&counted) {
-            let all: u64 = counts.iter().fold(0, |sum, count| sum.saturating_add(*count));
-            let within = counts.iter().skip(from).take(each);
-            let here = within.fold(0_u64, |sum, count| sum.saturating_add(*count));
-            if here > 0 {
-                let part = here as f64 / all as f64;
-                let shade = SHADES.iter().find(|(least, _)| part >= *least);
-                let sign = shade.map_or("░", |(_, sign)| sign);
-                let style = theme.text(if puts { Hue::Violet } else { Hue::Blue });
-                draw_text(buf, area, area.x + AXIS_WIDTH + column, y, sign, style);
-            }
+        let axis = TimeAxis::new(context);
+        axis.render_below(context, plot, buf);
+
+        let Window { end, span } = axis.window;
+        let slices = Slices { end, span, columns: plot.width.into() };
+        let histograms = context.cluster.history.histograms(slices, of_puts);
+        let is_used = |bucket: &usize| histograms.iter().any(|counts| counts[*bucket] > 0);
+        let buckets = 0..histograms.first().map_or(0, |counts| counts.len());
+        let (Some(first), Some(last)) =
+            (buckets.clone().find(is_used), buckets.rev().find(is_used))
+        else {
+            return "no requests in this period".dim().render(inset(area), buf);
+        };
+
+        // Each row covers whole buckets. Any unused rows are above the slowest requests.
+        let buckets_per_row = (last + 1 - first).div_ceil(area.height.into());
+        let style = context.theme.text(if of_puts { Hue::Violet } else { Hue::Blue });
+        for (from, row) in (first..=last).step_by(buckets_per_row).zip(area.rows().rev()) {
+            let label = format!("{:>1$} ", latency(lower_bound(from)), usize::from(AXIS_WIDTH - 1));
+            let shades = histograms.iter().map(|counts| {
+                select_shade(
+                    sum(counts.iter().skip(from).take(buckets_per_row)),
+                    sum(counts.iter()),
+                )
+            });
+            (label.dim() + Span::styled(String::from_iter(shades), style)).render(row, buf);
         }
+    }
+}
+
+fn sum<'a>(counts: impl Iterator<Item = &'a u64>) -> u64 {
+    counts.copied().fold(0, u64::saturating_add)
+}
+
+/// Returns the character that shows which fraction of `total` requests a cell represents.
+fn select_shade(requests: u64, total: u64) -> char {
+    match requests as f64 / total as f64 {
+        _ if requests == 0 => ' ',
+        0.5.. => '█',
+        0.2.. => '▓',
+        0.05.. => '▒',
+        _ => '░',
     }
 }

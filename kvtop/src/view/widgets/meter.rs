@@ -1,8 +1,7 @@
 //! A horizontal bar that shows a fraction.
 
-use crate::view::canvas::Canvas;
 use crate::view::theme::{Hue, Theme};
-use ratatui_core::layout::Rect;
+use ratatui::widgets::LineGauge;
 
 /// The value and the color of a bar.
 #[derive(Clone, Copy, Debug)]
@@ -13,20 +12,18 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
-    /// Draws the bar into the first line of `area`. A value above zero fills at least one cell.
-    pub(crate) fn draw(self, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) {
-        if area.is_empty() {
-            return;
-        }
-        let filled = (self.ratio * f64::from(area.width)).round() as u16;
+    /// Returns a gauge for a bar of `columns` cells. Its area must also cover the label, which is empty
+    /// by default, and the space that follows the label.
+    pub(crate) fn to_gauge(self, columns: u16, theme: &Theme) -> LineGauge<'static> {
+        // `LineGauge` rounds down, but a value above zero must fill at least one cell.
+        let filled = (self.ratio * f64::from(columns)).round() as u16;
         let filled = filled.max(u16::from(self.ratio > 0.0));
-        for column in 0..area.width {
-            let (glyph, style) = if column < filled {
-                ('■', theme.text(self.hue))
-            } else {
-                ('·', theme.border())
-            };
-            buf.set_cell(area.x + column, area.y, glyph, style);
-        }
+        LineGauge::default()
+            .ratio(((f64::from(filled) + 0.5) / f64::from(columns)).min(1.0))
+            .label("")
+            .filled_symbol("■")
+            .filled_style(theme.text(self.hue))
+            .unfilled_symbol("·")
+            .unfilled_style(theme.border())
     }
 }

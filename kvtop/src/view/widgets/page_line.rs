@@ -1,16 +1,13 @@
 //! The bottom line of every view of a sparse cluster, which states what the view's numbers cover.
 
 use crate::app::{App, Permissions, Screen};
-use crate::view::canvas::Canvas;
-use crate::view::text::{draw_text, width};
+use crate::view::text::width;
 use crate::view::theme::Theme;
-use ratatui_core::layout::Rect;
+use ratatui::text::Span;
 
-/// Draws the line if the cluster is sparse, and returns the area above it.
-pub(crate) fn draw(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) -> Rect {
-    let Some(cluster) = app.cluster().filter(|it| it.view.sparse && area.height > 1) else {
-        return area;
-    };
+/// Returns the line, or `None` if the cluster is not sparse.
+pub(crate) fn build(app: &App, theme: &Theme, max_width: u16) -> Option<Span<'static>> {
+    let cluster = app.cluster().filter(|it| it.view.sparse)?;
     let can_page = app.permissions != Permissions::None && app.screen != Screen::Node;
     // An earlier sample may belong to another page than the chosen one.
     let is_chosen = can_page && app.paused_since().is_none();
@@ -19,10 +16,8 @@ pub(crate) fn draw(app: &App, theme: &Theme, area: Rect, buf: &mut Canvas<'_>) -
     let (shown, all) = (cluster.nodes.len(), cluster.node_count());
     let scope = format!("{page}: rates and totals cover {shown} of {all} nodes");
     let forms = [format!("{scope}{keys}"), scope, format!("{page}: {shown}/{all} nodes")];
-    let fitting = forms.iter().find(|form| width(form) <= usize::from(area.width));
-    let text = fitting.map_or("page only", String::as_str);
-    draw_text(buf, area, area.x, area.bottom() - 1, text, theme.note_style());
-    Rect { height: area.height - 1, ..area }
+    let fitting = forms.into_iter().find(|form| width(form) <= usize::from(max_width));
+    Some(Span::styled(fitting.unwrap_or_else(|| "page only".into()), theme.note_style()))
 }
 
 fn describe_page(app: &App) -> String {

@@ -1,6 +1,6 @@
 //! Formats a cluster change plan for display in the admin dialog.
 
-use super::chrome::TextLines;
+use super::status_text::TextLines;
 use crate::state::Severity;
 use crate::view::theme::severity_symbol;
 use proto::plan::{facts, losses, node_row, nodes_by_change, zone_rows};

@@ -1,13 +1,15 @@
-//! Draws the ring with one labeled arc per node or group. An arc's area is proportional to its share.
+//! The ring, with one labeled arc per node or group. An arc's area is proportional to its share.
 
-use crate::app::App;
 use crate::event::ClickTarget;
-use crate::state::{Arc, ArcSubject, Cluster, Grouping, RingShares, Severity};
-use crate::view::canvas::Canvas;
-use crate::view::text::{draw_text, truncate_to_width, width};
+use crate::state::{Arc, ArcSubject, Grouping, RingShares, Severity};
+use crate::view::context::RenderContext;
+use crate::view::text::{clip_to_width, truncate_to_width, width};
 use crate::view::theme::{Hue, MOVING, Palette, Theme, severity_symbol};
-use ratatui_core::layout::Rect;
-use ratatui_core::style::{Color, Style};
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
+use ratatui::style::{Color, Style};
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{Clear, Widget};
 use std::f64::consts::TAU;
 
 /// The height below which a ring cannot label a dozen nodes.
@@ -36,10 +38,12 @@ const TEXTURES: [char; 4] = ['█', '▒', '▓', '░'];
 
 /// A ring that is centered in a pane. Lengths are in columns, and a line is two columns high.
 pub(crate) struct RingDiagram<'a> {
-    theme: &'a Theme,
+    context: &'a RenderContext<'a>,
+    /// The bounding box of the ring.
     area: Rect,
     shares: RingShares,
     segments: Vec<Segment>,
+    center: Vec<Span<'a>>,
 }
 
 /// The position and the color of an arc. Angles are fractions of a turn, clockwise from the top.
@@ -69,27 +73,48 @@ pub(crate) fn pane_width(lines: u16) -> u16 {
     2 * lines + 2
 }
 
+/// Returns the bounding box of the largest circle that fits in `area` with a margin on each side.
+fn fit_circle(area: Rect) -> Rect {
+    let lines = area.height.min(area.width.saturating_sub(2) / 2);
+    Rect {
+        x: area.x + (area.width - 2 * lines) / 2,
+        y: area.y + (area.height - lines) / 2,
+        width: 2 * lines,
+        height: lines,
+    }
+}
+
+impl Widget for RingDiagram<'_> {
+    fn render(mut self, area: Rect, buf: &mut Buffer) {
+        self.area = fit_circle(area);
+        if self.area.is_empty() {
+            return;
+        }
+        for row in 0..self.area.height {
+            self.render_row(row, buf);
+        }
+        self.render_labels(buf);
+        self.render_center(buf);
+    }
+}
+
 impl<'a> RingDiagram<'a> {
-    /// Lays out the largest ring that fits in `pane`.
-    pub(crate) fn fit(app: &App, cluster: &Cluster, theme: &'a Theme, pane: Rect) -> Self {
-        let lines = pane.height.min(pane.width.saturating_sub(2) / 2);
-        let area = Rect {
-            x: pane.x + (pane.width - 2 * lines) / 2,
-            y: pane.y + (pane.height - lines) / 2,
-            width: 2 * lines,
-            height: lines,
-        };
-        let circumference = TAU * f64::from(lines) * (1.0 + HOLE) / 2.0;
+    /// Creates a ring with as many arcs as it can label in `area`. Its hole shows those lines of `center`
+    /// that fit.
+    pub(crate) fn new(context: &'a RenderContext<'a>, center: Vec<Span<'a>>, area: Rect) -> Self {
+        let (app, area) = (context.app, fit_circle(area));
+        let circumference = TAU * f64::from(area.height) * (1.0 + HOLE) / 2.0;
         let arcs_max = ((circumference / LABEL_SPACING) as usize).clamp(1, ARCS_MAX);
-        let shares = cluster.ring_shares(&app.paging.query, arcs_max, app.displayed_time());
+        let shares = context.cluster.ring_shares(&app.paging.query, arcs_max, context.local_now);
         let selected = app.selected.clone().map(ArcSubject::Node);
-        let segments = lay_out_segments(&shares.arcs, selected, theme);
-        Self { theme, area, shares, segments }
+        let segments = lay_out_segments(&shares.arcs, selected, context.theme);
+        Self { context, area, shares, segments, center }
     }
 
     /// Returns the title of the pane, which says what the arcs stand for.
-    pub(crate) fn format_title(&self, app: &App) -> String {
-        let location = app.paging.query.location_name().map(|name| format!(" in {name}"));
+    pub(crate) fn format_title(&self) -> String {
+        let location =
+            self.context.app.paging.query.location_name().map(|name| format!(" in {name}"));
         let grouping = match self.shares.grouping {
             Grouping::Nodes if self.area.width < 30 || location.is_some() => "",
             Grouping::Nodes => " ownership",
@@ -104,19 +129,7 @@ impl<'a> RingDiagram<'a> {
         self.shares.grouping != Grouping::Nodes
     }
 
-    /// Draws the ring, with those lines of `center` that fit in its hole.
-    pub(crate) fn draw(&self, center: &[(String, Style)], buf: &mut Canvas<'_>) {
-        if self.area.is_empty() {
-            return;
-        }
-        for row in 0..self.area.height {
-            self.draw_row(row, buf);
-        }
-        self.draw_labels(buf);
-        self.draw_center(center, buf);
-    }
-
-    fn draw_row(&self, row: u16, buf: &mut Canvas<'_>) {
+    fn render_row(&self, row: u16, buf: &mut Buffer) {
         let y = self.area.y + row;
         let mut clickable: Vec<(Rect, usize)> = Vec::new();
         for column in 0..self.area.width {
@@ -128,7 +141,7 @@ impl<'a> RingDiagram<'a> {
                 self.block_cell(column, row)
             };
             let Some((index, glyph, style)) = cell else { continue };
-            buf.set_cell(x, y, glyph, style);
+            buf[(x, y)].set_char(glyph).set_style(style);
             match clickable.last_mut() {
                 Some((run, arc)) if *arc == index && run.right() == x => run.width += 1,
                 _ => clickable.push((Rect::new(x, y, 1, 1), index)),
@@ -140,7 +153,7 @@ impl<'a> RingDiagram<'a> {
                 ArcSubject::Location { region, zone } => ClickTarget::Group { region, zone },
                 ArcSubject::Range => continue,
             };
-            buf.add_click_region(run, target);
+            self.context.add_click_region(run, target);
         }
     }
 
@@ -150,7 +163,7 @@ impl<'a> RingDiagram<'a> {
 
     /// Returns whether the arcs differ in their fill instead of in the colors of block characters.
     fn is_textured(&self) -> bool {
-        self.theme.palette == Palette::Mono || self.theme.ascii
+        self.context.theme.palette == Palette::Mono || self.context.theme.ascii
     }
 
     /// A large ring keeps half a line away from the borders of its pane.
@@ -186,16 +199,16 @@ impl<'a> RingDiagram<'a> {
         let (index, fill) = self.locate(f64::from(column) + 0.5, f64::from(row) * 2.0 + 1.0)?;
         let hue = self.segments[index].hue;
         Some(match fill {
-            Fill::Solid => (index, select_texture(hue), self.theme.text(hue)),
-            Fill::Dotted => (index, '»', self.theme.text(hue)),
-            Fill::Hatched(severity) => (index, '╱', self.theme.severity_style(severity)),
+            Fill::Solid => (index, select_texture(hue), self.context.theme.text(hue)),
+            Fill::Dotted => (index, '»', self.context.theme.text(hue)),
+            Fill::Hatched(severity) => (index, '╱', self.context.theme.severity_style(severity)),
         })
     }
 
     /// Combines four samples into a block character. A cell has only two colors, so a third one is lost.
     fn block_cell(&self, column: u16, row: u16) -> Option<(usize, char, Style)> {
         // A terminal with only 16 colors may lack the quadrant characters, but has half blocks.
-        let offsets = if self.theme.has_shades() { [0.25, 0.75] } else { [0.5, 0.5] };
+        let offsets = if self.context.theme.has_shades() { [0.25, 0.75] } else { [0.5, 0.5] };
         let samples: [Option<(usize, Color)>; 4] = std::array::from_fn(|quadrant| {
             let half_row = 2 * row + quadrant as u16 / 2;
             let (index, fill) =
@@ -229,19 +242,19 @@ impl<'a> RingDiagram<'a> {
                 (Hue::for_severity(severity, segment.hue), (column + half_row) % 4 < 2)
             }
         };
-        match (is_gap, self.theme.has_shades()) {
-            (false, _) => self.theme.color(hue, segment.strength),
-            (true, true) => self.theme.color(hue, PATTERN_STRENGTH),
+        match (is_gap, self.context.theme.has_shades()) {
+            (false, _) => self.context.theme.color(hue, segment.strength),
+            (true, true) => self.context.theme.color(hue, PATTERN_STRENGTH),
             (true, false) => Color::Black,
         }
     }
 
     /// Labels each arc, unless the label would cover another one. Problems are labeled first.
-    fn draw_labels(&self, buf: &mut Canvas<'_>) {
+    fn render_labels(&self, buf: &mut Buffer) {
         let radius = f64::from(self.area.height);
         let names = shorten_names(&self.shares.arcs, ((radius * (1.0 - HOLE)) as usize + 1).max(5));
         let mut order = Vec::from_iter(0..self.segments.len());
-        proto::sort::by_key(&mut order, |index| self.shares.arcs[*index].severity == Severity::Ok);
+        order.sort_by_key(|index| self.shares.arcs[*index].severity == Severity::Ok);
 
         let mut taken: Vec<Rect> = Vec::new();
         for index in order {
@@ -260,14 +273,14 @@ impl<'a> RingDiagram<'a> {
                 continue;
             }
 
-            let mut style = self.theme.badge(hue);
+            let mut style = self.context.theme.badge(hue);
             if self.is_textured() {
-                style = self.theme.text(hue).patch(self.theme.bold());
-            } else if self.theme.has_shades() {
-                style = style.bg(self.theme.color(hue, segment.strength));
+                style = self.context.theme.text(hue).patch(self.context.theme.bold());
+            } else if self.context.theme.has_shades() {
+                style = style.bg(self.context.theme.color(hue, segment.strength));
             }
-            buf.reset_area(place);
-            draw_text(buf, place, place.x, place.y, &label, style);
+            Clear.render(place, buf);
+            Span::styled(clip_to_width(&label, place.width.into()), style).render(place, buf);
             taken.push(place);
         }
     }
@@ -282,14 +295,13 @@ impl<'a> RingDiagram<'a> {
         Rect::new(self.area.x + column, self.area.y + row, columns, 1).intersection(self.area)
     }
 
-    fn draw_center(&self, lines: &[(String, Style)], buf: &mut Canvas<'_>) {
+    fn render_center(&self, buf: &mut Buffer) {
         let diameter = 2.0 * self.radius() * HOLE;
-        let fitting = lines.iter().filter(|(text, _)| width(text) as f64 <= diameter * 0.9);
+        let fitting = self.center.iter().filter(|text| text.width() as f64 <= diameter * 0.9);
         let lines = Vec::from_iter(fitting.take((diameter * 0.3) as usize));
-        let top = self.area.y + (self.area.height - lines.len() as u16) / 2;
-        for (y, (text, style)) in (top..).zip(lines) {
-            let x = self.area.x + (self.area.width - width(text) as u16) / 2;
-            draw_text(buf, self.area, x, y, text, *style);
+        let top = (usize::from(self.area.height) - lines.len()) / 2;
+        for (text, row) in lines.into_iter().zip(self.area.rows().skip(top)) {
+            Line::from(text.clone()).centered().render(row, buf);
         }
     }
 }

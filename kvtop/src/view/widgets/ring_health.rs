@@ -1,48 +1,47 @@
 //! The pane that shows the ring, and summaries of how many live replicas its partitions have.
 
 use super::cells::format_share;
+use super::pane;
 use super::ring_diagram::RingDiagram;
-use super::table::RenderContext;
-use super::{frame, token_strip};
 use crate::app::App;
 use crate::state::{Cluster, Node, Severity};
-use crate::view::canvas::Canvas;
-use crate::view::text::{area_below, inset, width};
+use crate::view::context::RenderContext;
+use crate::view::text::width;
 use crate::view::theme::{Hue, MOVING, Theme, severity_symbol};
 use proto::v1::Membership;
-use ratatui_core::layout::Rect;
-use ratatui_core::style::Style;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
+use ratatui::style::Style;
+use ratatui::text::Span;
+use ratatui::widgets::Widget;
 
-/// Draws the ring with its title. The hole describes the selected node, or else the live replicas.
-pub(crate) fn draw_ring_pane(
-    app: &App,
-    context: &RenderContext<'_>,
-    theme: &Theme,
-    pane: Rect,
-    buf: &mut Canvas<'_>,
-) {
-    let diagram = RingDiagram::fit(app, context.cluster, theme, pane);
-    let title = diagram.format_title(app);
+/// Renders the pane with the ring. The hole describes the selected node, or else the live replicas.
+pub(crate) fn render_ring_pane(context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+    let (app, theme, inside) = (context.app, context.theme, pane::inner(area));
+    let center = match app.selected_node() {
+        Some(node) => describe_node(node, context, theme),
+        None => {
+            describe_partitions(context.cluster, inside.width >= 34 && inside.height >= 17, theme)
+        }
+    };
+    let center = center.into_iter().map(|(text, style)| Span::styled(text, style));
+    let diagram = RingDiagram::new(context, center.collect(), inside);
+
+    let title = diagram.format_title();
     let mut notes = vec![describe_largest_share(app, context)];
     notes.extend(diagram.is_grouped().then(|| "o opens".to_owned()));
     notes.retain(|note| !note.is_empty());
-    while width(&title) + width(&notes.join(", ")) + 6 > usize::from(pane.width)
+    while width(&title) + width(&notes.join(", ")) + 6 > usize::from(inside.width)
         && notes.pop().is_some()
     {}
-    frame::draw_title_and_badge(pane, &title, (&notes.join(", "), theme.note_style()), theme, buf);
-
-    let center = match app.selected_node() {
-        Some(node) => describe_node(node, context, theme),
-        None => describe_partitions(context.cluster, pane.width.min(2 * pane.height) >= 34, theme),
-    };
-    diagram.draw(&center, buf);
-}
-
-/// Draws the pane with the live replicas in token order, which needs two lines.
-pub(crate) fn draw_strip_pane(cluster: &Cluster, theme: &Theme, pane: Rect, buf: &mut Canvas<'_>) {
-    frame::draw_title(pane, "Live replicas in token order", theme, buf);
-    let marks = token_strip::draw_live_replicas(cluster, theme, inset(pane), buf);
-    token_strip::draw_axis(&marks, theme, area_below(inset(pane), 1), buf);
+    pane::render_with_badge(
+        &title,
+        Span::styled(notes.join(", "), theme.note_style()),
+        theme,
+        area,
+        buf,
+    );
+    diagram.render(inside, buf);
 }
 
 /// Names the node that owns the most, unless several do.

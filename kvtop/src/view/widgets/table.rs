@@ -1,15 +1,21 @@
-//! A table widget that drops its least important columns first if the terminal is too narrow.
+//! Tables that drop their least important columns first if the terminal is too narrow. This module
+//! chooses the columns and the visible rows, and ratatui's `Table` renders them.
 
 use super::meter::Meter;
 use crate::app::App;
 use crate::event::ClickTarget;
-use crate::state::{Cluster, Millis, Node, Severity, SortColumn};
-use crate::view::canvas::Canvas;
+use crate::state::{Node, Severity, SortColumn};
+use crate::view::context::RenderContext;
 use crate::view::number::UNKNOWN;
-use crate::view::text::{draw_text, width};
+use crate::view::text::{clip_to_width, width};
 use crate::view::theme::{Hue, Theme};
 use proto::v1::NodeState;
-use ratatui_core::layout::Rect;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
+use ratatui::style::Stylize;
+use ratatui::text::{Line, Span};
+use ratatui::widgets::{HighlightSpacing, Row, Table, TableState, Widget};
+use std::ops::Range;
 
 /// The width of a table below which its columns are only one space apart.
 const NARROW_WIDTH: usize = 60;
@@ -24,34 +30,10 @@ const METER_WIDTH_MAX: usize = 17;
 /// The text of a cell, and the severity that determines its color.
 pub(crate) type Cell = (String, Severity);
 
-type CellFormatter<Row> = fn(&Row, &RenderContext<'_>) -> Cell;
-type MeterReader<Row> = fn(&Row, &RenderContext<'_>) -> Option<Meter>;
+type CellFormatter<T> = fn(&T, &RenderContext<'_>) -> Cell;
+type MeterReader<T> = fn(&T, &RenderContext<'_>) -> Option<Meter>;
 
-/// The shared state that is passed to every table cell renderer along with its row.
-pub(crate) struct RenderContext<'a> {
-    /// The point in time being displayed, according to the connected node's clock.
-    pub(crate) now: Millis,
-    /// The point in time being displayed, according to the local clock.
-    pub(crate) local_now: Millis,
-    pub(crate) cluster: &'a Cluster,
-    /// The sort column, and whether the order is reversed.
-    sort: Option<(SortColumn, bool)>,
-    /// The largest current share of any node, which fills a share meter.
-    pub(crate) largest_share: f64,
-}
-
-impl<'a> RenderContext<'a> {
-    pub(crate) fn new(app: &App, cluster: &'a Cluster) -> Self {
-        let displayed = app.displayed_time();
-        let sort = app.sort.map(|sort| (sort, app.reversed));
-        let shares = cluster.nodes.iter().map(|node| cluster.current_share(node, displayed));
-        let largest_share = shares.fold(0.0, f64::max);
-        let now = cluster.connected_node_time(displayed);
-        Self { now, local_now: displayed, cluster, sort, largest_share }
-    }
-}
-
-pub(crate) struct Column<Row = Node> {
+pub(crate) struct Column<T = Node> {
     pub(crate) title: &'static str,
     /// The column's drop priority. If the table is too wide, columns with the highest rank are
     /// dropped first. Columns with rank 0 are never dropped.
@@ -60,31 +42,31 @@ pub(crate) struct Column<Row = Node> {
     /// change. If it is 0, the column is hidden while all its cells are empty.
     pub(crate) min_width: usize,
     align_right: bool,
-    pub(crate) cell: CellFormatter<Row>,
-    decoration: Decoration<Row>,
+    pub(crate) cell: CellFormatter<T>,
+    decoration: Decoration<T>,
 }
 
 /// What a column shows in addition to its text.
-enum Decoration<Row> {
+enum Decoration<T> {
     None,
     /// The text is green if it is healthy.
     Status,
     /// A block in the color of the named node precedes the text.
-    Swatch(fn(&Row) -> &str),
+    Swatch(fn(&T) -> &str),
     /// A meter precedes the text, if the table has space left. A required one has priority over columns.
     Meter {
-        read: MeterReader<Row>,
+        read: MeterReader<T>,
         is_required: bool,
     },
 }
 
-impl<Row> Column<Row> {
+impl<T> Column<T> {
     /// Creates a left-aligned column.
     pub(crate) const fn left(
         title: &'static str,
         rank: u8,
         min_width: usize,
-        cell: CellFormatter<Row>,
+        cell: CellFormatter<T>,
     ) -> Self {
         Self { title, rank, min_width, align_right: false, cell, decoration: Decoration::None }
     }
@@ -94,7 +76,7 @@ impl<Row> Column<Row> {
         title: &'static str,
         rank: u8,
         min_width: usize,
-        cell: CellFormatter<Row>,
+        cell: CellFormatter<T>,
     ) -> Self {
         Self { align_right: true, ..Self::left(title, rank, min_width, cell) }
     }
@@ -107,30 +89,30 @@ impl<Row> Column<Row> {
         Self { decoration: Decoration::Status, ..self }
     }
 
-    pub(crate) const fn with_swatch(self, name: fn(&Row) -> &str) -> Self {
+    pub(crate) const fn with_swatch(self, name: fn(&T) -> &str) -> Self {
         Self { decoration: Decoration::Swatch(name), ..self }
     }
 
-    pub(crate) const fn with_meter(self, read: MeterReader<Row>) -> Self {
+    pub(crate) const fn with_meter(self, read: MeterReader<T>) -> Self {
         Self { decoration: Decoration::Meter { read, is_required: false }, ..self }
     }
 
-    pub(crate) const fn with_required_meter(self, read: MeterReader<Row>) -> Self {
+    pub(crate) const fn with_required_meter(self, read: MeterReader<T>) -> Self {
         Self { decoration: Decoration::Meter { read, is_required: true }, ..self }
     }
 }
 
 /// A column that fits, with the cells of the visible rows.
-struct FittedColumn<Row: 'static> {
-    column: &'static Column<Row>,
+struct FittedColumn<T: 'static> {
+    column: &'static Column<T>,
     cells: Vec<Cell>,
     /// The widths of the decoration and of the text.
     decoration_width: usize,
     text_width: usize,
 }
 
-impl<Row> FittedColumn<Row> {
-    fn measure(column: &'static Column<Row>, rows: &[&Row], context: &RenderContext<'_>) -> Self {
+impl<T> FittedColumn<T> {
+    fn measure(column: &'static Column<T>, rows: &[&T], context: &RenderContext<'_>) -> Self {
         let cells = Vec::from_iter(rows.iter().map(|row| (column.cell)(row, context)));
         let widest = cells.iter().map(|(text, _)| width(text)).max().unwrap_or(0);
         let decoration_width = match column.decoration {
@@ -150,6 +132,65 @@ impl<Row> FittedColumn<Row> {
     fn width(&self) -> usize {
         self.decoration_width + self.text_width
     }
+
+    fn is_title_right_aligned(&self) -> bool {
+        self.column.align_right && self.decoration_width == 0
+    }
+
+    /// Returns the title for a column of `max_width` cells, which is narrower than [`Self::width`] if even
+    /// the essential columns do not fit.
+    fn format_title(&self, max_width: u16) -> Line<'static> {
+        let title = Line::from(clip_to_width(self.column.title, max_width.into()).dim());
+        if self.is_title_right_aligned() { title.right_aligned() } else { title }
+    }
+
+    /// Returns the cell of the visible row at `index`, without its meter.
+    fn format_cell(&self, index: usize, row: &T, max_width: u16, theme: &Theme) -> Line<'static> {
+        let (text, severity) = &self.cells[index];
+        // Unknown values are dimmed, so that known ones stand out.
+        let is_unknown = *severity == Severity::Unknown || text == UNKNOWN;
+        let style = if is_unknown { theme.dim() } else { theme.severity_style(*severity) };
+        let text =
+            clip_to_width(text, usize::from(max_width).saturating_sub(self.decoration_width));
+        let line = match self.column.decoration {
+            Decoration::None | Decoration::Meter { .. } => Span::styled(text, style).into(),
+            Decoration::Status => Span::styled(text, theme.status_style(*severity)).into(),
+            Decoration::Swatch(name) => {
+                Span::styled("█ ", theme.text(Hue::for_name(name(row))))
+                    + Span::styled(text, style.patch(theme.bold()))
+            }
+        };
+        if self.column.align_right { line.right_aligned() } else { line }
+    }
+
+    /// Renders the meters into the column's `area`. A cell of a `Table` can hold only text.
+    fn render_meters(
+        &self,
+        rows: &[&T],
+        context: &RenderContext<'_>,
+        area: Rect,
+        buf: &mut Buffer,
+    ) {
+        let Decoration::Meter { read, .. } = self.column.decoration else { return };
+        let columns = (self.decoration_width as u16).saturating_sub(1).min(area.width);
+        for (row, line) in rows.iter().zip(area.rows().skip(1)) {
+            let gauge = read(row, context).map(|meter| meter.to_gauge(columns, context.theme));
+            gauge.render(Rect { x: line.x - 1, width: columns + 1, ..line }, buf);
+        }
+    }
+
+    /// Makes the title in the column's `area` clickable, and marks it if it is the sort column.
+    fn render_sort_control(&self, context: &RenderContext<'_>, area: Rect, buf: &mut Buffer) {
+        let Some(sort) = SortColumn::from_header(self.column.title) else { return };
+        context.add_click_region(Rect { height: 1, ..area }, ClickTarget::Sort(sort));
+        if context.app.sort == Some(sort) {
+            // The marker is in the gap before the title, so that the column does not widen.
+            let padding = area.width - self.format_title(area.width).width() as u16;
+            let x = area.x - 1 + if self.is_title_right_aligned() { padding } else { 0 };
+            let marker = if context.app.reversed { "↑" } else { "↓" };
+            Span::styled(marker, context.theme.bold()).render(Rect::new(x, area.y, 1, 1), buf);
+        }
+    }
 }
 
 /// Returns the height needed for the header and one row per node.
@@ -157,138 +198,169 @@ pub(crate) fn preferred_height(app: &App) -> u16 {
     u16::try_from(app.visible_nodes().len()).unwrap_or(u16::MAX - 2) + 1
 }
 
-/// Draws the nodes into `area` in display order.
-pub(crate) fn render(
-    app: &App,
-    cluster: &Cluster,
-    columns: &'static [Column],
-    theme: &Theme,
-    area: Rect,
-    buf: &mut Canvas<'_>,
-) {
-    if area.is_empty() {
-        return;
-    }
-    let context = RenderContext::new(app, cluster);
-    let nodes = app.visible_nodes();
-    let selected = app.selected_row();
-    let displayed = VisibleRows::new(nodes.len(), usize::from(area.height) - 1, selected);
-    let visible = &nodes[displayed.from..displayed.from + displayed.rows];
-    let selected_index = selected.and_then(|row| row.checked_sub(displayed.from));
-    draw_header_and_rows(visible, selected_index, columns, &context, theme, area, buf);
-    for (y, node) in (area.y + 1..).zip(visible) {
-        buf.add_click_region(Rect { y, height: 1, ..area }, ClickTarget::Node(node.uid.clone()));
-    }
-    if nodes.is_empty() && !app.filter.is_empty() {
-        let text = format!("no nodes match \"{}\"", app.filter.text());
-        draw_text(buf, area, area.x + 1, area.y + 1, &text, theme.dim());
-    }
-    if displayed.hidden > 0 {
-        let text = format_hidden_nodes_summary(&nodes, &displayed);
-        draw_text(buf, area, area.x + 1, area.y + 1 + displayed.rows as u16, &text, theme.dim());
+/// The table of the nodes, in display order.
+pub(crate) struct NodeTable<'a> {
+    pub(crate) context: &'a RenderContext<'a>,
+    pub(crate) columns: &'static [Column],
+}
+
+impl Widget for NodeTable<'_> {
+    fn render(self, area: Rect, buf: &mut Buffer) {
+        let Self { context, columns } = self;
+        let app = context.app;
+        let table = RankedTable::new(context, columns, app.visible_nodes(), "nodes")
+            .select(app.selected_row());
+        let (nodes, visible) = (&table.rows, table.render_rows(area, buf));
+        for (node, line) in nodes[visible.clone()].iter().zip(area.rows().skip(1)) {
+            context.add_click_region(line, ClickTarget::Node(node.uid.clone()));
+        }
+
+        let hidden = nodes[..visible.start].iter().chain(&nodes[visible.end..]);
+        let not_up = hidden.filter(|node| node.state() != NodeState::Up).count();
+        let note = match nodes.len() - visible.len() {
+            0 if nodes.is_empty() && !app.filter.is_empty() => {
+                format!("no nodes match \"{}\"", app.filter.text())
+            }
+            0 => return,
+            hidden if not_up == 0 => format!("… {hidden} more, all up"),
+            hidden => format!("… {hidden} more, {not_up} not up"),
+        };
+        render_note(&note, visible.len(), area, buf);
     }
 }
 
-/// A scrollable table of arbitrary rows. `from` is the index of the first visible row.
-pub(crate) struct RowTable<'a, Row: 'static> {
-    pub(crate) rows: &'a [Row],
-    pub(crate) from: usize,
-    /// The selected row, which is always kept visible.
-    pub(crate) selected: Option<usize>,
-    /// The plural noun used for the rows in the overflow message, such as `pairs` in "3 more
-    /// pairs".
-    pub(crate) noun: &'static str,
-    pub(crate) columns: &'static [Column<Row>],
+/// A scrollable table of arbitrary rows. If some do not fit, its last line counts them.
+pub(crate) struct RankedTable<'a, T: 'static> {
+    context: &'a RenderContext<'a>,
+    columns: &'static [Column<T>],
+    rows: Vec<&'a T>,
+    noun: &'static str,
+    offset: usize,
+    selected: Option<usize>,
 }
 
-impl<Row> RowTable<'_, Row> {
-    /// Draws as many rows as fit. If any rows are hidden, adds a line that shows how many.
-    pub(crate) fn draw(
-        &self,
-        context: &RenderContext<'_>,
-        theme: &Theme,
-        area: Rect,
-        buf: &mut Canvas<'_>,
-    ) {
-        let available = usize::from(area.height).saturating_sub(1);
-        let fits = self.rows.len() <= available;
-        let taken = if fits { self.rows.len() } else { available.saturating_sub(1) };
-        let from = self.selected.map_or(self.from, |row| (row + 1).saturating_sub(taken));
-        let from = from.min(self.rows.len() - taken);
-        let selected_index = self.selected.and_then(|row| row.checked_sub(from));
-        let visible: Vec<&Row> = self.rows[from..from + taken].iter().collect();
-        draw_header_and_rows(&visible, selected_index, self.columns, context, theme, area, buf);
-        if !fits && available > 0 {
-            let above = if from > 0 { format!(", {from} above") } else { String::new() };
-            let text = format!("… {} more {}{above}", self.rows.len() - taken, self.noun);
-            draw_text(buf, area, area.x + 1, area.bottom() - 1, &text, theme.dim());
+impl<'a, T> RankedTable<'a, T> {
+    /// Creates a table. `noun` names the rows in the overflow message, such as "3 more pairs".
+    pub(crate) fn new(
+        context: &'a RenderContext<'a>,
+        columns: &'static [Column<T>],
+        rows: impl IntoIterator<Item = &'a T>,
+        noun: &'static str,
+    ) -> Self {
+        Self { context, columns, rows: rows.into_iter().collect(), noun, offset: 0, selected: None }
+    }
+
+    /// Sets the index of the first visible row.
+    pub(crate) fn offset(self, offset: usize) -> Self {
+        Self { offset, ..self }
+    }
+
+    /// Highlights a row, and scrolls so that it is visible.
+    pub(crate) fn select(self, selected: Option<usize>) -> Self {
+        Self { selected, ..self }
+    }
+
+    fn find_visible_rows(&self, height: u16) -> Range<usize> {
+        let available = usize::from(height).saturating_sub(1);
+        let count = if self.rows.len() <= available {
+            self.rows.len()
+        } else {
+            available.saturating_sub(1)
+        };
+        let first = self.selected.map_or(self.offset, |row| (row + 1).saturating_sub(count));
+        let first = first.min(self.rows.len() - count);
+        first..first + count
+    }
+
+    /// Renders the header and the visible rows, and returns the indexes of those rows. Only they are
+    /// formatted, because a table can have thousands.
+    fn render_rows(&self, area: Rect, buf: &mut Buffer) -> Range<usize> {
+        let (context, theme) = (self.context, self.context.theme);
+        let visible = self.find_visible_rows(area.height);
+        let rows = &self.rows[visible.clone()];
+        let selected =
+            self.selected.filter(|row| visible.contains(row)).map(|row| row - visible.start);
+        let (columns, gap) = fit_columns(self.columns, rows, context, area.width.into());
+        let columns = place_columns(columns, gap as u16, area);
+
+        let header = Row::new(columns.iter().map(|(column, area)| column.format_title(area.width)));
+        let body = rows.iter().enumerate().map(|(index, row)| {
+            Row::new(
+                columns
+                    .iter()
+                    .map(|(column, area)| column.format_cell(index, row, area.width, theme)),
+            )
+        });
+        let table = Table::new(body, columns.iter().map(|(_, area)| area.width))
+            .header(header)
+            .column_spacing(gap as u16)
+            .highlight_symbol(Span::styled(">", theme.bold()))
+            .highlight_spacing(HighlightSpacing::Always);
+        ratatui::widgets::StatefulWidget::render(
+            table,
+            area,
+            buf,
+            &mut TableState::new().with_selected(selected),
+        );
+
+        for (column, area) in &columns {
+            column.render_meters(rows, context, *area, buf);
+            column.render_sort_control(context, *area, buf);
+        }
+        if let Some(line) = selected.and_then(|index| area.rows().nth(1 + index)) {
+            theme.highlight(line, buf);
+        }
+        visible
+    }
+}
+
+impl<T> Widget for RankedTable<'_, T> {
+    fn render(self, area: Rect, buf: &mut Buffer) {
+        let visible = self.render_rows(area, buf);
+        if let hidden @ 1.. = self.rows.len() - visible.len() {
+            let above = if visible.start > 0 {
+                format!(", {} above", visible.start)
+            } else {
+                String::new()
+            };
+            render_note(&format!("… {hidden} more {}{above}", self.noun), visible.len(), area, buf);
         }
     }
 }
 
-/// Draws the header and the rows, and highlights the row at index `selected_index`.
-fn draw_header_and_rows<Row>(
-    rows: &[&Row],
-    selected_index: Option<usize>,
-    columns: &'static [Column<Row>],
-    context: &RenderContext<'_>,
-    theme: &Theme,
+/// Renders `note` below the header and the rows of the table in `area`.
+fn render_note(note: &str, rows: usize, area: Rect, buf: &mut Buffer) {
+    if let Some(line) = area.rows().nth(1 + rows) {
+        clip_to_width(&format!(" {note}"), line.width.into()).dim().render(line, buf);
+    }
+}
+
+/// Pairs each column with its part of `area`, which starts after the selection marker. The columns at the
+/// right edge are clipped, because `Table` would otherwise narrow all of them.
+fn place_columns<T>(
+    columns: Vec<FittedColumn<T>>,
+    gap: u16,
     area: Rect,
-    buf: &mut Canvas<'_>,
-) {
-    let (columns, gap) = fit_columns(columns, rows, context, usize::from(area.width));
+) -> Vec<(FittedColumn<T>, Rect)> {
     let mut x = area.x + 1;
-    for fitted in &columns {
-        let column_area = Rect { x, width: fitted.width() as u16, ..area };
-        draw_header(fitted, context, theme, column_area, area, buf);
-        draw_cells(fitted, rows, context, theme, column_area.intersection(area), buf);
-        x = x.saturating_add((fitted.width() + gap) as u16);
-    }
-
-    if let Some(index) = selected_index.filter(|index| *index < rows.len()) {
-        let line = Rect { y: area.y + 1 + index as u16, height: 1, ..area }.intersection(area);
-        draw_text(buf, line, line.x, line.y, ">", theme.bold());
-        theme.highlight(line, buf);
-    }
-}
-
-/// The range of visible rows.
-struct VisibleRows {
-    from: usize,
-    rows: usize,
-    /// Number of nodes that do not fit in the table. The count is shown in a summary line.
-    hidden: usize,
-}
-
-impl VisibleRows {
-    fn new(nodes: usize, rows: usize, selected: Option<usize>) -> Self {
-        if nodes <= rows {
-            return Self { from: 0, rows: nodes, hidden: 0 };
-        }
-        let rows = rows.saturating_sub(1);
-        let from = selected.map_or(0, |row| (row + 1).saturating_sub(rows)).min(nodes - rows);
-        Self { from, rows, hidden: nodes - rows }
-    }
-}
-
-fn format_hidden_nodes_summary(nodes: &[&Node], displayed: &VisibleRows) -> String {
-    let hidden = nodes[..displayed.from].iter().chain(&nodes[displayed.from + displayed.rows..]);
-    let up = hidden.filter(|node| node.state() == NodeState::Up).count();
-    match displayed.hidden - up {
-        0 => format!("… {} more, all up", displayed.hidden),
-        not_up => format!("… {} more, {not_up} not up", displayed.hidden),
-    }
+    let placed = columns.into_iter().map(|column| {
+        let width = (column.width() as u16).min(area.right().saturating_sub(x));
+        let column_area = Rect { x, width, ..area };
+        x = column_area.right().saturating_add(gap);
+        (column, column_area)
+    });
+    placed.filter(|(_, area)| !area.is_empty()).collect()
 }
 
 /// Returns the columns that fit, and the number of spaces between them.
-fn fit_columns<Row>(
-    columns: &'static [Column<Row>],
-    rows: &[&Row],
+fn fit_columns<T>(
+    columns: &'static [Column<T>],
+    rows: &[&T],
     context: &RenderContext<'_>,
     available: usize,
-) -> (Vec<FittedColumn<Row>>, usize) {
+) -> (Vec<FittedColumn<T>>, usize) {
     let gap = if available < NARROW_WIDTH { 1 } else { 2 };
-    let total = |columns: &[FittedColumn<Row>]| {
+    let total = |columns: &[FittedColumn<T>]| {
         columns.iter().map(|fitted| fitted.width() + gap).sum::<usize>() + 1
             - gap.min(columns.len())
     };
@@ -315,8 +387,8 @@ fn fit_columns<Row>(
 }
 
 /// Distributes `spare` columns among the meters, and returns how many remain.
-fn widen_meters<Row>(columns: &mut [FittedColumn<Row>], mut spare: usize) -> usize {
-    let has_meter = |fitted: &&mut FittedColumn<Row>| {
+fn widen_meters<T>(columns: &mut [FittedColumn<T>], mut spare: usize) -> usize {
+    let has_meter = |fitted: &&mut FittedColumn<T>| {
         matches!(fitted.column.decoration, Decoration::Meter { .. })
     };
     let mut meters = Vec::from_iter(columns.iter_mut().filter(has_meter));
@@ -339,79 +411,4 @@ fn widen_meters<Row>(columns: &mut [FittedColumn<Row>], mut spare: usize) -> usi
         spare -= added;
     }
     spare
-}
-
-/// Draws the title of a column in `column_area`, clipped to the table's `area`.
-fn draw_header<Row>(
-    fitted: &FittedColumn<Row>,
-    context: &RenderContext<'_>,
-    theme: &Theme,
-    column_area: Rect,
-    area: Rect,
-    buf: &mut Canvas<'_>,
-) {
-    let title = fitted.column.title;
-    let is_right = fitted.column.align_right && fitted.decoration_width == 0;
-    let x = if is_right {
-        column_area.right().saturating_sub(width(title) as u16)
-    } else {
-        column_area.x
-    };
-    draw_text(buf, area, x, area.y, title, theme.dim());
-
-    let Some(sort) = SortColumn::from_header(title) else { return };
-    buf.add_click_region(
-        Rect { height: 1, ..column_area }.intersection(area),
-        ClickTarget::Sort(sort),
-    );
-    // The sort marker is in the gap before the title, so that the column does not widen.
-    if let Some((_, reversed)) = context.sort.filter(|(by, _)| *by == sort) {
-        let mark = if reversed { "↑" } else { "↓" };
-        draw_text(buf, area, x.saturating_sub(1), area.y, mark, theme.bold());
-    }
-}
-
-fn draw_cells<Row>(
-    fitted: &FittedColumn<Row>,
-    rows: &[&Row],
-    context: &RenderContext<'_>,
-    theme: &Theme,
-    column_area: Rect,
-    buf: &mut Canvas<'_>,
-) {
-    let text_x = column_area.x + fitted.decoration_width as u16;
-    for ((row, (text, level)), y) in
-        rows.iter().zip(&fitted.cells).zip(column_area.y + 1..column_area.bottom())
-    {
-        // Unknown values are dimmed, so that known ones stand out.
-        let is_unknown = *level == Severity::Unknown || text == UNKNOWN;
-        let mut style = if is_unknown { theme.dim() } else { theme.severity_style(*level) };
-        match fitted.column.decoration {
-            Decoration::None => {}
-            Decoration::Status => style = theme.status_style(*level),
-            Decoration::Swatch(name) => {
-                draw_text(
-                    buf,
-                    column_area,
-                    column_area.x,
-                    y,
-                    "█",
-                    theme.text(Hue::for_name(name(row))),
-                );
-                style = style.patch(theme.bold());
-            }
-            Decoration::Meter { read, .. } => {
-                let columns = (fitted.decoration_width as u16).saturating_sub(1);
-                let bar = Rect::new(column_area.x, y, columns, 1).intersection(column_area);
-                read(row, context).into_iter().for_each(|meter| meter.draw(theme, bar, buf));
-            }
-        }
-        let text = pad_to_width(text, fitted.text_width, fitted.column.align_right);
-        draw_text(buf, column_area, text_x, y, &text, style);
-    }
-}
-
-fn pad_to_width(text: &str, available: usize, right: bool) -> String {
-    let gap = " ".repeat(available.saturating_sub(width(text)));
-    if right { gap + text } else { text.to_owned() + &gap }
 }

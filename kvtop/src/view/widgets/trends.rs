@@ -1,16 +1,19 @@
 //! A grid of charts of recent metrics. It shows as many charts as fit in its pane.
 
 use super::cells::count_hints;
-use super::chart::{Chart, TimeAxis, slice_window};
-use super::frame;
+use super::chart::{TimeAxis, TimeChart, slice_window};
+use super::pane;
 use super::request_rates::find_latency_quantile;
 use super::scale::Unit;
 use crate::app::App;
 use crate::state::{Cluster, Gauges, Load, Node, NodeMetric, NodeSeries, Rates, Severity, Slices};
-use crate::view::canvas::Canvas;
+use crate::view::context::RenderContext;
 use crate::view::number::UNKNOWN;
-use crate::view::theme::{Hue, Theme, severity_symbol};
-use ratatui_core::layout::Rect;
+use crate::view::theme::{Hue, severity_symbol};
+use ratatui::buffer::Buffer;
+use ratatui::layout::{Direction, Rect};
+use ratatui::text::Span;
+use ratatui::widgets::Widget;
 
 /// The height of the smallest useful chart: three lines and the time axis.
 pub(crate) const HEIGHT_MIN: u16 = 4;
@@ -21,8 +24,7 @@ const ROW_HEIGHT: u16 = 7;
 
 /// A set of charts that cover the same time window, ordered from most to least important.
 pub(crate) struct Trends<'a> {
-    cluster: &'a Cluster,
-    axis: TimeAxis,
+    context: &'a RenderContext<'a>,
     all: Vec<Trend<'a>>,
 }
 
@@ -47,12 +49,9 @@ enum DataSource<'a> {
 }
 
 impl<'a> Trends<'a> {
-    fn new(app: &App, cluster: &'a Cluster, all: Vec<Trend<'a>>) -> Self {
-        Self { cluster, axis: TimeAxis::new(app, cluster), all }
-    }
-
     /// Returns the charts for the overview. One of them depends on the cluster's state.
-    pub(crate) fn for_overview(app: &App, cluster: &'a Cluster, pane: Rect) -> Self {
+    pub(crate) fn for_overview(context: &'a RenderContext<'a>, area: Rect) -> Self {
+        let (app, cluster) = (context.app, context.cluster);
         let mut concerns = Vec::new();
         concerns.extend(Some(failures(cluster)).filter(|trend| trend.severity > Severity::Ok));
         concerns.extend(is_missing_writes(cluster).then(|| pending_hints(cluster)));
@@ -60,7 +59,7 @@ impl<'a> Trends<'a> {
         concerns.extend([busiest_cpu(cluster), slowest_disk(cluster)]);
         let focus = concerns.remove(0);
 
-        let (columns, rows) = count_columns_and_rows(pane);
+        let (columns, rows) = count_columns_and_rows(area);
         let mut all = match columns * rows {
             ..=2 => vec![requests(cluster), focus],
             3 => vec![gets(cluster), puts(cluster), focus],
@@ -69,31 +68,35 @@ impl<'a> Trends<'a> {
         all.push(p99(app, cluster, false));
         all.extend(concerns);
         all.truncate(6);
-        Self::new(app, cluster, all)
+        Self { context, all }
     }
 
     /// Returns the charts of the requests to all keyspaces.
-    pub(crate) fn for_requests(app: &App, cluster: &'a Cluster) -> Self {
+    pub(crate) fn for_requests(context: &'a RenderContext<'a>) -> Self {
+        let cluster = context.cluster;
         let siblings =
             Trend::rate(cluster, "Gets with siblings", |rates| rates.siblings, Hue::Teal);
-        Self::new(app, cluster, vec![gets(cluster), puts(cluster), failures(cluster), siblings])
+        Self { context, all: vec![gets(cluster), puts(cluster), failures(cluster), siblings] }
     }
 
     /// Returns the charts for the lag view.
-    pub(crate) fn for_lag(app: &App, cluster: &'a Cluster) -> Self {
-        Self::new(app, cluster, vec![worst_lag(cluster), pending_hints(cluster)])
+    pub(crate) fn for_lag(context: &'a RenderContext<'a>) -> Self {
+        let cluster = context.cluster;
+        Self { context, all: vec![worst_lag(cluster), pending_hints(cluster)] }
     }
 
     /// Returns the charts that show the progress of an operation and its effect on clients.
-    pub(crate) fn for_moves(app: &App, cluster: &'a Cluster) -> Self {
+    pub(crate) fn for_moves(context: &'a RenderContext<'a>) -> Self {
+        let (app, cluster) = (context.app, context.cluster);
         let mut all =
             Vec::from_iter(Some(transfer(cluster)).filter(|trend| trend.current.is_some()));
         all.extend([p99(app, cluster, true), requests(cluster)]);
-        Self::new(app, cluster, all)
+        Self { context, all }
     }
 
     /// Returns the charts for one node.
-    pub(crate) fn for_node(app: &App, cluster: &'a Cluster, node: &Node) -> Self {
+    pub(crate) fn for_node(context: &'a RenderContext<'a>, node: &Node) -> Self {
+        let cluster = context.cluster;
         let trend = |title: &str, metric, unit, hue, current| {
             let source = DataSource::Node(cluster.series(node), metric);
             Trend::new(format!("{} {title}", node.view.name), source, unit, hue, current)
@@ -144,34 +147,11 @@ impl<'a> Trends<'a> {
             }),
             trend("hints held", NodeMetric::Hints, Unit::Count, Hue::Blue, hints),
         ];
-        Self::new(app, cluster, all)
+        Self { context, all }
     }
 
-    /// Divides `pane`, which must not have a title, into a grid and draws a chart in each part.
-    pub(crate) fn draw(&self, theme: &Theme, pane: Rect, buf: &mut Canvas<'_>) {
-        if pane.is_empty() {
-            return;
-        }
-        let (columns_max, rows_max) = count_columns_and_rows(pane);
-        let count = self.all.len() as u16;
-        let rows = rows_max.min(count.div_ceil(columns_max));
-        let columns = columns_max.min(count.div_ceil(rows));
-
-        let mut rest = pane;
-        for (index, trends) in (0..rows).zip(self.all.chunks(usize::from(columns))) {
-            let remaining = rows - index;
-            let (row, below) =
-                frame::split_top(rest, (rest.height + 1 - remaining) / remaining, theme, buf);
-            for (trend, pane) in
-                trends.iter().zip(frame::split_columns(row, trends.len() as u16, theme, buf))
-            {
-                self.draw_trend(trend, theme, pane, buf);
-            }
-            rest = below;
-        }
-    }
-
-    fn draw_trend(&self, trend: &Trend<'_>, theme: &Theme, pane: Rect, buf: &mut Canvas<'_>) {
+    fn render_trend(&self, trend: &Trend<'_>, area: Rect, buf: &mut Buffer) {
+        let (context, theme) = (self.context, self.context.theme);
         let hue = Hue::for_severity(trend.severity, trend.hue);
         let mut badge = trend
             .current
@@ -179,16 +159,40 @@ impl<'a> Trends<'a> {
         if trend.severity > Severity::Unknown {
             badge = format!("{} {badge}", severity_symbol(trend.severity));
         }
-        frame::draw_title_and_badge(pane, &trend.title, (&badge, theme.text(hue)), theme, buf);
+        let badge = Span::styled(badge, theme.text(hue));
+        let inside = pane::render_with_badge(&trend.title, badge, theme, area, buf);
 
-        let values = trend.source.read(self.cluster, slice_window(self.axis.window, pane));
-        Chart { values, current: trend.current, unit: trend.unit, hue }
-            .draw(self.axis, theme, pane, buf);
+        let axis = TimeAxis::new(context);
+        let values = trend.source.read(context.cluster, slice_window(axis.window, inside));
+        TimeChart { context, axis, values, current: trend.current, unit: trend.unit, hue }
+            .render(inside, buf);
     }
 }
 
-fn count_columns_and_rows(pane: Rect) -> (u16, u16) {
-    (((pane.width + 1) / COLUMN_WIDTH).clamp(2, 4), ((pane.height + 1) / ROW_HEIGHT).clamp(1, 3))
+/// Divides its area into a grid of panes, and renders a chart in each.
+impl Widget for Trends<'_> {
+    fn render(self, area: Rect, buf: &mut Buffer) {
+        if area.is_empty() {
+            return;
+        }
+        let (columns_max, rows_max) = count_columns_and_rows(area);
+        let count = self.all.len() as u16;
+        let rows = rows_max.min(count.div_ceil(columns_max));
+        let columns = columns_max.min(count.div_ceil(rows));
+
+        let rows = pane::split_evenly(area, Direction::Vertical, rows);
+        for (row, trends) in rows.iter().zip(self.all.chunks(columns.into())) {
+            let panes = pane::split_evenly(*row, Direction::Horizontal, trends.len() as u16);
+            for (trend, area) in trends.iter().zip(panes.iter()) {
+                self.render_trend(trend, *area, buf);
+            }
+        }
+    }
+}
+
+fn count_columns_and_rows(area: Rect) -> (u16, u16) {
+    let (width, height) = (area.width.saturating_sub(1), area.height.saturating_sub(1));
+    ((width / COLUMN_WIDTH).clamp(2, 4), (height / ROW_HEIGHT).clamp(1, 3))
 }
 
 impl<'a> Trend<'a> {

@@ -1,15 +1,16 @@
 //! The table that summarizes a sparse cluster by region and zone.
 
 use super::cells::prepend_severity_symbol;
-use super::table::{Cell, Column, RenderContext, RowTable};
-use crate::app::App;
-use crate::state::{Cluster, Severity};
-use crate::view::canvas::Canvas;
+use super::table::{Cell, Column, RankedTable};
+use crate::state::Severity;
+use crate::view::context::RenderContext;
 use crate::view::number::format_percentage;
-use crate::view::text::{area_below, truncate_to_width};
-use crate::view::theme::Theme;
+use crate::view::text::truncate_to_width;
 use proto::v1::ZoneView;
-use ratatui_core::layout::Rect;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::{Layout, Rect};
+use ratatui::widgets::Widget;
 
 /// The height of the header, the cluster's row, one other row and the line that counts the omitted rows.
 const HEIGHT_MIN: u16 = 4;
@@ -52,16 +53,15 @@ fn is_healthy(row: &ZoneView) -> bool {
     row.nodes_up >= row.nodes && row.nodes_disk_full == 0 && row.nodes_lost_data == 0
 }
 
-/// Draws the table if the cluster is sparse, and returns the remaining area. The table uses at most
+/// Renders the table if the cluster is sparse, and returns the remaining area. The table uses at most
 /// 40% of `body`, and shrinks or disappears to leave `reserved` lines.
-pub(crate) fn draw(
-    app: &App,
-    cluster: &Cluster,
-    theme: &Theme,
+pub(crate) fn render(
+    context: &RenderContext<'_>,
     reserved: u16,
     body: Rect,
-    buf: &mut Canvas<'_>,
+    buf: &mut Buffer,
 ) -> Rect {
+    let (app, cluster) = (context.app, context.cluster);
     let height_max = (body.height.saturating_mul(2) / 5).min(body.height.saturating_sub(reserved));
     if !cluster.view.sparse || height_max < HEIGHT_MIN {
         return body;
@@ -77,11 +77,11 @@ pub(crate) fn draw(
 
     // Keep the rows in navigation order while a region or zone is selected.
     if rows.len() >= usize::from(height_max) && app.paging.query.is_narrowed_to(&rows[0]) {
-        proto::sort::by_key(&mut rows, is_healthy);
+        rows.sort_by_key(is_healthy);
     }
     let height = (rows.len() + 1).min(usize::from(height_max)) as u16;
     let selected = rows.iter().position(|row| app.paging.query.is_narrowed_to(row));
-    let table = RowTable { rows: &rows, from: 0, selected, noun: "rows", columns: &COLUMNS };
-    table.draw(&RenderContext::new(app, cluster), theme, Rect { height, ..body }, buf);
-    area_below(body, height)
+    let [table, rest] = Layout::vertical([Length(height), Fill(1)]).areas(body);
+    RankedTable::new(context, &COLUMNS, &rows, "rows").select(selected).render(table, buf);
+    rest
 }
