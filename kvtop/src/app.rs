@@ -64,6 +64,10 @@ pub enum Effect {
     Stop,
     /// Look up tab completions for the last of the given kvctl arguments.
     Complete(Vec<String>),
+    /// Clear the terminal and draw the whole screen again.
+    Redraw,
+    /// Return the terminal to the shell and stop the process.
+    Suspend,
     Quit,
 }
 
@@ -496,13 +500,15 @@ impl App {
     }
 
     fn handle_action(&mut self, action: Action) -> Effect {
-        if let Some(dialog) = self.dialog.take() {
-            return self.handle_dialog_key(dialog, action);
-        }
-        if let Some(output) = self.shell.output.take() {
-            return self.handle_output_key(output, action);
-        }
         match action {
+            Action::Redraw => return Effect::Redraw,
+            Action::Suspend => return Effect::Suspend,
+            _ if let Some(dialog) = self.dialog.take() => {
+                return self.handle_dialog_key(dialog, action);
+            }
+            _ if let Some(output) = self.shell.output.take() => {
+                return self.handle_output_key(output, action);
+            }
             Action::Quit => return Effect::Quit,
             Action::Help => self.help = if self.help.is_some() { None } else { Some(0) },
             Action::Escape if self.help.is_some() => self.help = None,

@@ -42,6 +42,8 @@ pub enum Action {
     Left,
     Right,
     ToggleMouse,
+    Redraw,
+    Suspend,
     Help,
     Quit,
     Page(PageAction),
@@ -116,8 +118,8 @@ pub struct Binding {
     codes: &'static [KeyCode],
 }
 
-/// The table of key bindings. Ctrl-C is handled separately and also maps to [`Action::Quit`].
-pub const BINDINGS: [Binding; 38] = [
+/// The table of key bindings. [`action_for_key`] handles the combinations with Ctrl separately.
+pub const BINDINGS: [Binding; 40] = [
     Binding {
         action: Action::Down,
         keys: "↓ j",
@@ -371,6 +373,20 @@ pub const BINDINGS: [Binding; 38] = [
         codes: &[KeyCode::Char('m')],
     },
     Binding {
+        action: Action::Redraw,
+        keys: "Ctrl-L",
+        description: "redraw the screen",
+        hint: "",
+        codes: &[],
+    },
+    Binding {
+        action: Action::Suspend,
+        keys: "Ctrl-Z",
+        description: "suspend kvtop; the shell command fg resumes it",
+        hint: "",
+        codes: &[],
+    },
+    Binding {
         action: Action::Help,
         keys: "?",
         description: "show or close this help",
@@ -438,7 +454,12 @@ pub fn action_for_key(key: KeyEvent) -> Option<Action> {
         return None;
     }
     if key.modifiers.contains(KeyModifiers::CONTROL) {
-        return (key.code == KeyCode::Char('c')).then_some(Action::Quit);
+        return match key.code {
+            KeyCode::Char('c') => Some(Action::Quit),
+            KeyCode::Char('l') => Some(Action::Redraw),
+            KeyCode::Char('z') => Some(Action::Suspend),
+            _ => None,
+        };
     }
     let mut bindings = BINDINGS.iter().chain(&PAGE_BINDINGS);
     bindings.find(|binding| binding.codes.contains(&key.code)).map(|binding| binding.action)
@@ -479,9 +500,10 @@ mod tests {
     }
 
     #[test]
-    fn control_c_quits_and_other_control_keys_do_nothing() {
+    fn control_keys_do_not_trigger_the_actions_of_plain_keys() {
         let control = |c| KeyEvent::new(KeyCode::Char(c), KeyModifiers::CONTROL);
         assert_eq!(action_for_key(control('c')), Some(Action::Quit));
+        assert_eq!(action_for_key(control('z')), Some(Action::Suspend));
         assert_eq!(action_for_key(control('j')), None);
     }
 }

@@ -132,6 +132,7 @@ async fn run_event_loop(
     runner: &mut CommandRunner,
 ) -> Result<u8> {
     let mut signals = Signals::new()?;
+    let mut resumed = signal(SignalKind::from_raw(rustix::process::Signal::CONT.as_raw()))?;
     let permissions = args.permissions(&options);
     let (endpoints, mut source) = (options.endpoints.clone(), EventSource::open(&args, options)?);
     let mut screen = TerminalSession::enter().context("failed to initialize the terminal")?;
@@ -148,6 +149,8 @@ async fn run_event_loop(
         let event = tokio::select! {
             biased;
             code = signals.next() => return Ok(code),
+            // The shell resets the terminal while the process is stopped.
+            _ = resumed.recv() => Some(Event::Key(Action::Redraw)),
             key = keys.next() => match key {
                 Some(key) => translate_input(&key.context("failed to read terminal input")?, app.is_typing(), &click_map),
                 None => return Ok(0),
@@ -167,6 +170,8 @@ async fn run_event_loop(
             Effect::Run(number, words) => runner.run(number, words, app.kvctl_endpoints()),
             Effect::Stop => runner.stop(),
             Effect::Complete(words) => runner.request_completions(words, app.kvctl_endpoints()),
+            Effect::Redraw => screen.invalidate(),
+            Effect::Suspend => screen.suspend().context("failed to suspend kvtop")?,
             Effect::None => {}
         }
         source.request_details(&app);

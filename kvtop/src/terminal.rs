@@ -2,7 +2,7 @@
 
 use crossterm::clipboard::CopyToClipboard;
 use crossterm::cursor::{Hide, Show};
-use crossterm::style::Print;
+use crossterm::style::{Print, ResetColor};
 use crossterm::terminal::{
     BeginSynchronizedUpdate, EndSynchronizedUpdate, EnterAlternateScreen, LeaveAlternateScreen,
     disable_raw_mode, enable_raw_mode,
@@ -12,6 +12,8 @@ use ratatui::backend::CrosstermBackend;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 use ratatui::{Terminal, TerminalOptions, Viewport};
+use rustix::process::{Signal, getpgrp, kill_current_process_group};
+use rustix::termios::tcgetpgrp;
 use std::io::{self, Stdout, Write, stdout};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -28,6 +30,9 @@ static ACTIVE: AtomicBool = AtomicBool::new(false);
 pub struct TerminalSession {
     terminal: Terminal<CrosstermBackend<Stdout>>,
     area: Rect,
+    captures_mouse: bool,
+    /// Whether another program may have changed the terminal's modes or contents since the last frame.
+    is_invalid: bool,
 }
 
 impl TerminalSession {
@@ -41,36 +46,62 @@ impl TerminalSession {
             restore_terminal();
             earlier(panic);
         }));
-        ACTIVE.store(true, Ordering::SeqCst);
         let area = screen_area();
         let options = TerminalOptions { viewport: Viewport::Fixed(area) };
-        let taken = enable_raw_mode()
-            .and_then(|()| execute!(stdout(), EnterAlternateScreen, Hide, Print(MOUSE_ON)))
-            .and_then(|()| Terminal::with_options(CrosstermBackend::new(stdout()), options));
-        match taken {
-            Ok(terminal) => Ok(Self { terminal, area }),
-            Err(error) => {
-                restore_terminal();
-                Err(error)
-            }
-        }
+        let terminal = Terminal::with_options(CrosstermBackend::new(stdout()), options)?;
+        let mut session = Self { terminal, area, captures_mouse: true, is_invalid: false };
+        session.set_modes()?;
+        Ok(session)
     }
 
-    /// Draws a frame as a single synchronized terminal update.
-    pub fn draw<T>(&mut self, paint: impl FnOnce(Rect, &mut Buffer) -> T) -> io::Result<T> {
+    fn set_modes(&mut self) -> io::Result<()> {
+        ACTIVE.store(true, Ordering::SeqCst);
+        // crossterm does not enable raw mode again if it believes that the mode is still on.
+        disable_raw_mode()?;
+        enable_raw_mode()?;
+        execute!(stdout(), EnterAlternateScreen, Hide, ResetColor)?;
+        self.set_mouse_capture(self.captures_mouse)
+    }
+
+    /// Makes the next frame set the terminal's modes again and redraw every cell.
+    pub fn invalidate(&mut self) {
+        self.is_invalid = true;
+    }
+
+    /// Restores the terminal and stops the job, which Ctrl-Z does not do by itself in raw mode. Returns
+    /// when the job continues, or immediately if no shell controls it.
+    pub fn suspend(&mut self) -> io::Result<()> {
+        restore_terminal();
+        self.invalidate();
+        Ok(kill_current_process_group(Signal::TSTP)?)
+    }
+
+    /// Draws a frame as a single synchronized terminal update. Draws nothing if the job was continued in
+    /// the background, where the shell owns the terminal.
+    pub fn draw<T: Default>(
+        &mut self,
+        paint: impl FnOnce(Rect, &mut Buffer) -> T,
+    ) -> io::Result<T> {
+        let mut painted = T::default();
+        if self.is_invalid {
+            if tcgetpgrp(stdout()).is_ok_and(|foreground| foreground != getpgrp()) {
+                return Ok(painted);
+            }
+            self.set_modes()?;
+        }
         queue!(stdout(), BeginSynchronizedUpdate)?;
         let area = screen_area();
-        if area != self.area {
+        if area != self.area || self.is_invalid {
+            // Unlike `Terminal::clear`, this clears the screen without waiting for a cursor report.
             self.terminal.resize(area)?;
-            self.area = area;
+            (self.area, self.is_invalid) = (area, false);
         }
-        let mut painted = None;
-        self.terminal.draw(|frame| painted = Some(paint(frame.area(), frame.buffer_mut())))?;
+        self.terminal.draw(|frame| painted = paint(frame.area(), frame.buffer_mut()))?;
         execute!(stdout(), EndSynchronizedUpdate)?;
-        painted.ok_or_else(|| io::Error::other("failed to render the frame"))
+        Ok(painted)
     }
 
-    /// Copies text to the clipboard through the terminal.
+    /// Copies text to the clipboard through the terminal, which also works in a remote session.
     pub fn copy_to_clipboard(&mut self, text: &str) -> io::Result<()> {
         execute!(stdout(), CopyToClipboard::to_clipboard_from(text))
     }
@@ -78,6 +109,7 @@ impl TerminalSession {
     /// Enables or disables mouse reporting. Disabling it lets the user select text with the
     /// terminal's native selection.
     pub fn set_mouse_capture(&mut self, on: bool) -> io::Result<()> {
+        self.captures_mouse = on;
         execute!(stdout(), Print(if on { MOUSE_ON } else { MOUSE_OFF }))
     }
 }

@@ -19,24 +19,44 @@ struct Terminal {
 impl Terminal {
     /// Starts kvtop with a clean environment, so that `args` is its only configuration.
     fn start(dir: &Path, args: &str) -> Self {
-        let terminal = Self { socket: dir.join("tmux"), dir: dir.to_owned() };
         let (at, program) = (dir.display(), binary_path("kvtop"));
         let line = format!(
             "stty -a >{at}/before; {} {args}; echo ended $?; stty -a >{at}/after; exec sleep 60",
             program.display()
         );
-        terminal.run_tmux(&[
-            "-f",
-            "/dev/null",
-            "new-session",
-            "-d",
-            "-x",
-            "120",
-            "-y",
-            "40",
-            &line,
-        ]);
+        Self::run_command(dir, &line)
+    }
+
+    /// Starts an interactive shell, which provides job control, and runs kvtop in it.
+    fn start_in_shell(dir: &Path, args: &str) -> Self {
+        let terminal = Self::run_command(dir, "PS1='ready> ' exec sh -i");
+        terminal.wait_for_text(&["ready>"]);
+        terminal.type_text(&format!(
+            "stty -a >{}/before; {} {args}\n",
+            dir.display(),
+            binary_path("kvtop").display()
+        ));
         terminal
+    }
+
+    fn run_command(dir: &Path, line: &str) -> Self {
+        let terminal = Self { socket: dir.join("tmux"), dir: dir.to_owned() };
+        terminal.run_tmux(&["-f", "/dev/null", "new-session", "-d", "-x", "120", "-y", "40", line]);
+        terminal
+    }
+
+    /// Returns the value of a tmux format, such as `#{pane_pid}`.
+    fn query(&self, format: &str) -> String {
+        self.run_tmux(&["display-message", "-p", format]).trim().to_owned()
+    }
+
+    /// Waits until the alternate screen, mouse reporting and the hidden cursor are all on or all off.
+    fn wait_for_dashboard_modes(&self, are_on: bool) {
+        let expected = if are_on { "1 1 0" } else { "0 0 1" };
+        eventually(&format!("the terminal modes {expected}"), || {
+            (self.query("#{alternate_on} #{mouse_button_flag} #{cursor_flag}") == expected)
+                .then_some(())
+        });
     }
 
     fn run_tmux(&self, args: &[&str]) -> String {
@@ -231,8 +251,7 @@ fn terminal_is_restored_on_sigterm_during_a_command() {
     terminal.type_text(":status --watch=1s -o jsonl");
     terminal.press_keys(&["Enter"]);
     terminal.wait_for_text(&["running", "kvctl.status"]);
-    let shell = terminal.run_tmux(&["display-message", "-p", "#{pane_pid}"]);
-    let kvtop = list_child_pids(shell.trim()).pop().expect("kvtop is running");
+    let kvtop = list_child_pids(&terminal.query("#{pane_pid}")).pop().expect("kvtop is running");
     let kvctl = list_child_pids(&kvtop).pop().expect("kvctl is running");
     kill_process(Pid::from_raw(kvtop.parse().unwrap()).unwrap(), Signal::TERM).unwrap();
     terminal.wait_for_text(&["ended 143"]);
@@ -240,6 +259,69 @@ fn terminal_is_restored_on_sigterm_during_a_command() {
     // A zombie process has an empty command line.
     let line = std::fs::read(format!("/proc/{kvctl}/cmdline")).unwrap_or_default();
     assert!(line.is_empty(), "kvctl must exit with kvtop: {}", to_string_lossy(&line));
+}
+
+#[test(needs(TMUX))]
+fn control_l_redraws_a_screen_that_another_program_overwrote() {
+    let cluster = Cluster::start(1);
+    let terminal =
+        Terminal::start(cluster.dir(), &format!("--endpoint {}", cluster.nodes[0].address));
+    terminal.wait_for_text(&["the only node is up"]);
+    // The output pane does not change, so kvtop has no other reason to write to the terminal.
+    terminal.type_text(":nodes list -o name");
+    terminal.press_keys(&["Enter"]);
+    terminal.wait_for_text(&["exit 0", "Esc close"]);
+    std::fs::write(terminal.query("#{pane_tty}"), "\x1b[2J\x1b[20;20Hbroadcast").unwrap();
+    terminal.wait_for_text(&["broadcast"]);
+
+    terminal.press_keys(&["C-l"]);
+
+    terminal.wait_for_text(&["exit 0", "Esc close"]);
+    assert!(!terminal.capture_screen().contains("broadcast"));
+}
+
+#[test(needs(TMUX))]
+fn control_z_returns_the_terminal_to_the_shell_and_fg_takes_it_back() {
+    let cluster = Cluster::start(1);
+    let terminal = Terminal::start_in_shell(
+        cluster.dir(),
+        &format!("--endpoint {}", cluster.nodes[0].address),
+    );
+    terminal.wait_for_text(&["the only node is up"]);
+
+    terminal.press_keys(&["C-z"]);
+    terminal.wait_for_text(&["Stopped"]);
+    terminal.wait_for_dashboard_modes(false);
+    terminal.type_text(&format!("stty -a >{}/after\n", cluster.dir().display()));
+    terminal.assert_settings_restored();
+
+    terminal.type_text("fg\n");
+    terminal.wait_for_text(&["1 Overview", "the only node is up"]);
+    terminal.wait_for_dashboard_modes(true);
+    // Without raw mode, kvtop would not receive a key until the end of the line.
+    terminal.type_text("q");
+    terminal.wait_for_dashboard_modes(false);
+}
+
+#[test(needs(TMUX))]
+fn screen_is_redrawn_after_sigstop_and_fg() {
+    let cluster = Cluster::start(1);
+    let terminal = Terminal::start_in_shell(
+        cluster.dir(),
+        &format!("--endpoint {}", cluster.nodes[0].address),
+    );
+    terminal.wait_for_text(&["the only node is up"]);
+    let kvtop = list_child_pids(&terminal.query("#{pane_pid}")).pop().expect("kvtop is running");
+    kill_process(Pid::from_raw(kvtop.parse().unwrap()).unwrap(), Signal::STOP).unwrap();
+    terminal.wait_for_text(&["ready>"]);
+
+    terminal.type_text("stty sane; printf '\\033[2J'; echo cleared $?\n");
+    terminal.wait_for_text(&["cleared 0"]);
+    terminal.type_text("fg\n");
+
+    terminal.wait_for_text(&["1 Overview", "the only node is up"]);
+    terminal.type_text("q");
+    terminal.wait_for_dashboard_modes(false);
 }
 
 /// Returns the PIDs of all child processes of process `pid`, including those spawned by any of its
