@@ -104,8 +104,8 @@ pub enum FeedEvent {
     /// A report of whether each node can be stopped safely. It is fetched only while a view needs
     /// it.
     Safety(Box<SafetyReply>),
-    /// The event logs of all nodes, which are fetched only while a view needs them. The reply is
-    /// empty if the connected node does not support the events RPC.
+    /// The event logs of all nodes, which are fetched only while a view needs them. The reply can be
+    /// empty in a recording of an old release.
     Events(Box<EventsReply>),
     /// The availability of a keyspace under its current and alternative quorum settings. It is
     /// fetched only while a view needs it.

@@ -36,6 +36,10 @@ const EVENTS_MAX: usize = 16;
 /// Timeout for connecting to a node and, separately, for receiving its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The lowest protocol level that kvtop monitors. An older cluster lacks RPCs and fields that the views
+/// need. Recordings are not checked.
+const PROTOCOL_LEVEL_MIN: u32 = 12;
+
 const RECONNECT: Backoff = Backoff::from_millis(250, 5_000);
 
 /// Minimum idle timeout of the sample stream. The effective timeout is this value or three sampling
@@ -369,6 +373,13 @@ async fn connect_to_node(
     };
     let response = timeout(RESPONSE_TIMEOUT, fetch_first_sample(&client, page)).await;
     match response {
+        // A node that has not joined a cluster has no meaningful level yet.
+        Ok(Ok(view)) if !view.id.is_empty() && view.protocol_level < PROTOCOL_LEVEL_MIN => {
+            Err(failed(format!(
+                "belongs to a cluster below protocol level {PROTOCOL_LEVEL_MIN}, which this kvtop does not support; \
+                 upgrade every node to kvd 0.11.0 or later and remove --protocol-level-max, or use the kvtop of the cluster's release"
+            )))
+        }
         Ok(Ok(view)) => Ok(NodeConnection { endpoint, client, view }),
         Ok(Err(status))
             if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) =>

@@ -12,7 +12,7 @@ use proto::v1::{
 };
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// Timeout for admin requests. The timeout is long because planning is slow in large clusters, and
 /// because the nodes must agree on a change before the server responds.
@@ -134,13 +134,10 @@ async fn call_with_timeout<R: Rpc>(client: &Client, request: R) -> Result<R::Rep
 /// cluster's state after the failure, used if the error does not include one.
 fn build_failure_response(status: &Status, state: Option<&str>) -> AdminResponse {
     let Some(error) = detail(status) else {
-        let message = match status.code() {
-            Code::Unimplemented => {
-                "the connected node runs a kvd version that does not support this request"
-                    .to_owned()
-            }
-            _ if status.message().is_empty() => root_cause(status),
-            _ => status.message().to_owned(),
+        let message = if status.message().is_empty() {
+            root_cause(status)
+        } else {
+            status.message().to_owned()
         };
         let state = state.map(|state| format!("state  {state}"));
         return AdminResponse::Failed([Some(message), state].into_iter().flatten().collect());

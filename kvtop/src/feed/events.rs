@@ -5,7 +5,6 @@ use proto::v1::{EventsReply, EventsRequest};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::Code;
 
 /// Timeout for a single request. The timeout must be long enough for the connected node to query
 /// all of its peers, even if one is unresponsive.
@@ -30,33 +29,19 @@ pub(super) struct EventPoller {
     /// to respond.
     fetched_until: BTreeMap<String, u64>,
     latest: u64,
-    /// Whether the connected node runs a kvd version that does not support the events RPC.
-    is_unsupported: bool,
 }
 
 impl EventPoller {
     pub(super) fn new(StartTime(first): StartTime) -> Self {
-        Self { first, fetched_until: BTreeMap::new(), latest: 0, is_unsupported: false }
+        Self { first, fetched_until: BTreeMap::new(), latest: 0 }
     }
 
-    /// Fetches new events. If the node does not support the RPC, returns an empty reply once and
-    /// sends no further requests.
+    /// Fetches new events. Returns `None` if the request fails.
     pub(super) async fn poll(&mut self, client: &Client) -> Option<EventsReply> {
-        if self.is_unsupported {
-            return None;
-        }
         let request = EventsRequest { node: String::new(), since_ms: self.next_request_start() };
-        match timeout(RESPONSE_TIMEOUT, client.call(request, None)).await.ok()? {
-            Ok(reply) => {
-                self.record_reply(&reply);
-                Some(reply)
-            }
-            Err(status) if status.code() == Code::Unimplemented => {
-                self.is_unsupported = true;
-                Some(EventsReply::default())
-            }
-            Err(_) => None,
-        }
+        let reply = timeout(RESPONSE_TIMEOUT, client.call(request, None)).await.ok()?.ok()?;
+        self.record_reply(&reply);
+        Some(reply)
     }
 
     fn next_request_start(&self) -> u64 {

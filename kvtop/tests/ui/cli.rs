@@ -115,6 +115,17 @@ fn unreachable_cluster_promptly_causes_exit_code_6_and_no_output() {
 }
 
 #[test]
+fn cluster_below_protocol_level_12_is_rejected_with_advice() {
+    let (fakes, scene) = cluster(&[]);
+    scene.send_modify(|scene| Arc::make_mut(scene).is_old = true);
+
+    let (code, out, err) = run_kvtop(&["--once", "--endpoint", &fakes[0].address]);
+
+    assert_eq!((code, out.as_str()), (Some(6), ""), "{err}");
+    assert!(err.contains("below protocol level 12") && err.contains("upgrade every node"), "{err}");
+}
+
+#[test]
 fn copied_command_is_sent_to_the_terminal() {
     let (fakes, _scene) = cluster(&[]);
     let session = PtySession::start(&fakes[0].address, &[]).wait_for_text("prod-eu");

@@ -155,24 +155,19 @@ async fn details_are_polled_only_while_their_view_is_open() {
 }
 
 #[tokio::test]
-async fn log_shows_events_of_all_nodes_if_events_rpc_is_supported() {
-    for is_old in [false, true] {
-        let (fakes, scene) = cluster(&[]);
-        scene.send_modify(|scene| Arc::make_mut(scene).is_old = is_old);
-        let mut session = HeadlessDashboard::start(&fakes[0].address, 250);
-        session.run_until("a sample", |app| app.samples > 0).await;
-        session.app.update(Event::Key(Action::Log), unix_time_millis());
-        session.feed.set_details(session.app.required_details());
-        let log = |app: &App| app.cluster().expect("a sample has arrived").log.clone();
-        session.run_until("the events of all nodes", |app| log(app).coverage().is_some()).await;
-        let responded = log(&session.app).coverage().map(|has_details| has_details.responded);
-        assert_eq!(responded, Some(if is_old { 0 } else { 3 }));
-        let all = log(&session.app);
-        let of_others = all.newest_first().any(|entry| entry.text == "disk of n3 is filling up");
-        assert_eq!(of_others, !is_old);
-        let seen_by_all = all.newest_first().any(|entry| entry.seen_by == ["n1", "n2", "n3"]);
-        assert_eq!(seen_by_all, !is_old);
-    }
+async fn log_shows_events_of_all_nodes() {
+    let (fakes, _scene) = cluster(&[]);
+    let mut session = HeadlessDashboard::start(&fakes[0].address, 250);
+    session.run_until("a sample", |app| app.samples > 0).await;
+    session.app.update(Event::Key(Action::Log), unix_time_millis());
+    session.feed.set_details(session.app.required_details());
+    let log = |app: &App| app.cluster().expect("a sample has arrived").log.clone();
+    session.run_until("the events of all nodes", |app| log(app).coverage().is_some()).await;
+
+    let log = log(&session.app);
+    assert_eq!(log.coverage().map(|coverage| coverage.responded), Some(3));
+    assert!(log.newest_first().any(|entry| entry.text == "disk of n3 is filling up"));
+    assert!(log.newest_first().any(|entry| entry.seen_by == ["n1", "n2", "n3"]));
 }
 
 #[tokio::test]
