@@ -116,8 +116,11 @@ impl Config {
                  certificates indefinitely",
             );
         }
-        if self.protocol_level() < Level::UNANNOUNCED {
-            return Err("protocol_level_max must be 2 or more");
+        if self.protocol_level() < Level::OLDEST {
+            return Err(
+                "protocol_level_max must be 12 or more; to upgrade a cluster that is pinned at a lower \
+                 level, stop every node and remove the setting",
+            );
         }
         Ok(())
     }

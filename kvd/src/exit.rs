@@ -2,6 +2,7 @@
 //! after a configuration error, because the node would fail again until an operator intervenes.
 
 use crate::config::ConfigError;
+use crate::migration::MigrationRefused;
 use kvd_net::access::AccessError;
 use kvd_net::errors::Failure;
 use kvd_storage::OpenError;
@@ -31,6 +32,7 @@ pub(crate) fn classify(error: &anyhow::Error) -> u8 {
     let is_configuration = |cause: &(dyn std::error::Error + 'static)| {
         cause.is::<ConfigError>()
             || cause.is::<DuplicateNode>()
+            || cause.is::<MigrationRefused>()
             || cause.is::<TlsError>()
             || cause.is::<AccessError>()
             || matches!(cause.downcast_ref(), Some(DirectoryError::NotDataDirectory(..)))

@@ -13,6 +13,7 @@ mod dev;
 mod exit;
 mod fork;
 pub mod health;
+mod migration;
 mod quarantine;
 mod salvage;
 mod server;

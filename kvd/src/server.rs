@@ -7,6 +7,7 @@ use crate::api::{
 use crate::config::{Config, ConfigError};
 use crate::exit::{DamageFound, DuplicateNode};
 use crate::health::HealthPublisher;
+use crate::migration::{self, PendingMigration};
 use crate::quarantine::QuarantineFiles;
 use anyhow::{Context, anyhow};
 use kvd_cluster::link::{self, inbound};
@@ -106,6 +107,23 @@ type PortHandler = Either<<MemoryLayer as Layer<HttpHandler>>::Service, HttpHand
 
 type HttpHandler = <HttpLayer as Layer<Routes>>::Service;
 
+/// The signals that a node handles.
+struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+    hangup: Signal,
+}
+
+impl Signals {
+    fn install() -> io::Result<Self> {
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            hangup: signal(SignalKind::hangup())?,
+        })
+    }
+}
+
 /// Listens with the largest backlog that the system allows. With the default of 128, most clients in a
 /// burst of connections would wait a second for a retransmission.
 ///
@@ -157,6 +175,24 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         })?),
         None => None,
     };
+    let outgoing = select_source_address(listener.local_addr()?.ip(), &own_address);
+    let security = Security::new(
+        tls,
+        access,
+        config.access.clone(),
+        &config.data_dir,
+        config.limits().age,
+        outgoing,
+    );
+    let mut signals = None;
+    if let Some(migration) = PendingMigration::find(&config)? {
+        let Signals { terminate, interrupt, .. } = signals.insert(Signals::install()?);
+        let ready = migration.wait(&config, &security, &listener, metrics_listener.as_ref());
+        tokio::select! {
+            outcome = ready => outcome?,
+            _ = wait_for_shutdown_request(terminate, interrupt, &config) => return Ok(()),
+        }
+    }
     let open_disk = || {
         let disk = RealDisk::new(&config.data_dir.join(STORE_DIR))?;
         Ok(Arc::new(disk.with_preallocation(config.preallocation())) as _)
@@ -166,18 +202,8 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     // Install the signal handlers before the node announces itself or serves a request. The default
     // action would terminate the process without draining, and the node would restart with a new
     // incarnation.
-    let terminate = signal(SignalKind::terminate())?;
-    let interrupt = signal(SignalKind::interrupt())?;
-    let hangup = signal(SignalKind::hangup())?;
-    let outgoing = select_source_address(listener.local_addr()?.ip(), &own_address);
-    let security = Security::new(
-        tls,
-        access,
-        config.access.clone(),
-        directory.path(),
-        config.limits().age,
-        outgoing,
-    );
+    let Signals { mut terminate, mut interrupt, hangup } =
+        signals.map_or_else(Signals::install, Ok)?;
     let node = restore_node(&config, directory, store, own_address, security)?;
     warn_if_open_file_limit_is_low(&node, config.limits());
     if config.developer_mode == Some(true) {
@@ -213,7 +239,7 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
 
     systemd::notify_ready();
 
-    let shutdown = wait_for_shutdown_request(terminate, interrupt, &config);
+    let shutdown = wait_for_shutdown_request(&mut terminate, &mut interrupt, &config);
     let outcome = services.serve_until(shutdown).await;
     drop(client_threads);
     blocking::spawn(spans::finish).await?;
@@ -277,11 +303,12 @@ pub(crate) fn open_store(
 /// Creates the node and loads its persisted cluster state.
 pub(crate) fn restore_node(
     config: &Config,
-    directory: DataDirectory,
+    mut directory: DataDirectory,
     store: Store,
     address: String,
     security: Security,
 ) -> anyhow::Result<Arc<Node>> {
+    let has_raised_level = migration::raise_level(&mut directory, &store)?;
     let (incarnation, start) = (directory.incarnation(), directory.start().count);
     let node = Node::new(
         directory,
@@ -311,6 +338,10 @@ pub(crate) fn restore_node(
     confirm_loss_is_recoverable(&node, config)?;
     if node.cluster().is_ok() {
         position::pin(&node);
+        if has_raised_level {
+            let level = node.features.active_level();
+            node.events.add(Level::Ok, format!("migrated to protocol level {level}"));
+        }
     }
     addresses::restore_last_known(&node);
     levels::load_announcements(&node);
@@ -742,7 +773,7 @@ async fn serve_metrics(server: Server<impl Handler>, accepted: AcceptedConnectio
 async fn serve_links(daemon: Arc<Daemon>, mut callers: mpsc::Receiver<InboundLink<Stream>>) {
     while let Some(caller) = callers.recv().await {
         let node = Arc::clone(&daemon.node);
-        daemon.node.spawn(inbound::serve_native(node, Arc::clone(&daemon), caller));
+        daemon.node.spawn(inbound::serve(node, Arc::clone(&daemon), caller));
     }
 }
 
@@ -775,8 +806,8 @@ async fn wait_for_storage_failure(store: &Store) -> String {
 /// Waits for a shutdown request and returns its cause. SIGTERM and SIGINT always request a
 /// shutdown. If `stop_with_stdin` is set, EOF on standard input also does.
 async fn wait_for_shutdown_request(
-    mut terminate: Signal,
-    mut interrupt: Signal,
+    terminate: &mut Signal,
+    interrupt: &mut Signal,
     config: &Config,
 ) -> &'static str {
     let stdin_ended = async {

@@ -234,10 +234,9 @@ impl Node {
     }
 }
 
-/// Returns whether `log` contains the message that a node logs when it starts listening. The
-/// wording of earlier releases is also recognized.
+/// Returns whether `log` contains the message that a node logs when it starts listening.
 pub fn has_listening_message(log: &str) -> bool {
-    log.contains(" listening ") || log.contains(" listens ")
+    log.contains(" listening ")
 }
 
 impl Drop for Node {
@@ -389,23 +388,6 @@ impl Cluster {
     /// Waits until the node at index `position` reports exactly the nodes in `up` as up.
     pub fn wait_until_up(&self, position: usize, up: &[&str]) {
         TestCluster::wait_until_up(self, position, up);
-    }
-
-    /// Asserts that no peer connection has fallen back from the native peer protocol to gRPC. Nodes
-    /// of the same release never need to fall back. Other tests would not detect an accidental
-    /// fallback, because it affects only log output and CPU usage.
-    ///
-    /// # Panics
-    ///
-    /// Panics if any peer connection uses gRPC.
-    pub fn assert_no_grpc_links(&self) {
-        for node in &self.nodes {
-            let log = node.log();
-            // Earlier releases log the second wording.
-            for warning in ["peer runs an older kvd version", "an older kvd is there"] {
-                assert!(!log.contains(warning), "{log}");
-            }
-        }
     }
 
     /// Reads the replica of `key` that the node named `node_name` stores in the `default` keyspace.

@@ -252,7 +252,7 @@ pub fn python_interpreter() -> String {
     read_nonempty_env_var("KVD_PYTHON").unwrap_or_else(|| "python3".to_owned())
 }
 
-/// Returns the path of an earlier release's `kvd`, from `KVD_OLD`.
+/// Returns the path of the previous release's `kvd`, from `KVD_OLD`.
 ///
 /// # Panics
 /// If the test has not declared [`OLD_RELEASE`].

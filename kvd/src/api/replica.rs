@@ -1,20 +1,13 @@
-//! The replica gRPC service, through which other nodes identify this node and open links to it.
+//! The replica gRPC service, through which other nodes identify this node and invite it to a cluster.
 
-use super::caller::get_session;
 use super::daemon::Daemon;
 use super::reply::respond;
-use futures_util::Stream;
-use kvd_cluster::link::inbound;
-use kvd_cluster::link::messages::{LinkReceiver, LinkSender};
 use kvd_cluster::membership::{claims, forming};
 use kvd_cluster::node::wire::kvd_version;
 use proto::v1::replica_server::Replica;
-use proto::v1::{AdoptReply, AdoptRequest, IdentifyReply, IdentifyRequest, LinkReply, LinkRequest};
-use std::pin::Pin;
+use proto::v1::{AdoptReply, AdoptRequest, IdentifyReply, IdentifyRequest};
 use std::sync::Arc;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 /// Implementation of the `kvd.v1.Replica` gRPC service.
 pub struct ReplicaService {
@@ -53,24 +46,5 @@ impl Replica for ReplicaService {
                 .await
                 .map(|()| AdoptReply {}),
         )
-    }
-
-    type LinkStream = Pin<Box<dyn Stream<Item = Result<LinkReply, Status>> + Send>>;
-
-    async fn link(
-        &self,
-        calls: Request<Streaming<LinkRequest>>,
-    ) -> Result<Response<Self::LinkStream>, Status> {
-        let node = Arc::clone(&self.daemon.node);
-        node.cluster().map_err(|blank| proto::error::status(&blank))?;
-        if let Some(session) = get_session(calls.extensions()) {
-            session.mark_as_link();
-        }
-        let (replies, stream) = mpsc::channel(4);
-        let (this, daemon) = (Arc::clone(&node), Arc::clone(&self.daemon));
-        let (calls, replies) =
-            (LinkReceiver::Grpc(Box::new(calls.into_inner())), LinkSender::Grpc(replies));
-        node.spawn(inbound::serve(this, daemon, calls, replies));
-        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 }

@@ -138,11 +138,16 @@ settings! {
     /// resurrect deleted data.
     #[arg(env = "KVD_GC_AFTER", value_name = "TIME")]
     gc_after: Interval = "10m";
-    /// Highest protocol level that this node announces to the cluster. The minimum is 2. Set this
+    /// Highest protocol level that this node announces to the cluster. The minimum is 12. Set this
     /// during an upgrade to prevent the cluster from activating a higher level, so that you can
     /// still roll back. By default, there is no limit.
     #[arg(env = "KVD_PROTOCOL_LEVEL_MAX", value_name = "LEVEL")]
     protocol_level_max: u32;
+    /// Migrate the data of a cluster below protocol level 12 without checking the other members. Use
+    /// this only if most of them are lost or have new addresses, and none still runs an older release.
+    /// A migration cannot be undone.
+    #[arg(env = "KVD_FORCE_MIGRATION", num_args = 0..=1, default_missing_value = "true")]
+    force_migration: bool;
     /// Certificate chain of this node (PEM). Setting this enables TLS for client and peer
     /// connections. The certificate must include the name node.kvd.internal. To generate test
     /// certificates, run `kvd certs dev`.

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use foca::Codec;
 use kvd_cluster::membership::documents;
-use kvd_cluster::membership::mark_encoding::{MarkEncoding, decode_partition_set};
+use kvd_cluster::membership::mark_encoding::decode_partition_set;
 use kvd_coordinator::value;
 use kvd_core::id::{ClusterId, Incarnation, KeyspaceId, RequestId};
 use kvd_core::key::Key;
@@ -89,7 +89,7 @@ fn mutated_layout_histories_never_cause_a_panic() {
     let child = LAYOUT.with_changes(&[Change::Set(heavier)], Vec::new(), None).unwrap();
     let history = History::new(Layout::clone(&LAYOUT)).with_child(child).unwrap();
     let stored = |id| history.layouts().iter().find(|layout| layout.id() == id).cloned();
-    fuzz_decoder("history", &documents::encode(&history, MarkEncoding::Sparse), |bytes| {
+    fuzz_decoder("history", &documents::encode(&history), |bytes| {
         documents::decode(bytes, stored).is_ok()
     });
 }
@@ -202,7 +202,7 @@ fn exercise_object(object: Object) {
             condition: change::Condition::None,
             operation: change::Operation::Increment { delta: 7, ends_ms: None },
         };
-        let proposer = Proposer { keeps_history: true, ..Default::default() };
+        let proposer = Proposer { ..Default::default() };
         let mut batch = Batch::new(proposer, &register);
         batch.apply(&retry, &mut None, |_| 1);
         batch.finish();
@@ -260,8 +260,7 @@ fn decodes_as_context(bytes: &[u8]) -> bool {
         attempt_tag: None,
         value_type: Default::default(),
     };
-    let intent =
-        WriteIntent { context: Some(seen), uses_metadata: true, ..WriteIntent::new(None, record) };
+    let intent = WriteIntent { context: Some(seen), ..WriteIntent::new(None, record) };
     let clock = &mut HybridClock::resume(Counter::default());
     let minter =
         DotSource { incarnation: Incarnation(8), clock, now_ms: 20, fresh_actor: Actor(99) };

@@ -149,7 +149,7 @@ fn object_v4_matches_golden_file() {
         operation: increment,
     };
     let ballot = Ballot { time: 9, tag: 5 };
-    let proposer = Proposer { ballot, keeps_history: true, ..Default::default() };
+    let proposer = Proposer { ballot, ..Default::default() };
     let (outcome, added) = apply_change(&add, proposer, &Register::default());
     let stored = Object::decode(assert_matches_golden_file(
         "object-v4.bin",
@@ -176,8 +176,7 @@ fn object_v4_with_ttl_origin_matches_golden_file() {
         };
         let proposer = Proposer {
             ballot: Ballot { time: Counter::at_ms(time).0, tag: 5 },
-            keeps_history: true,
-            keeps_ttl_origin: true,
+            now_ms: time,
             ..Default::default()
         };
         apply_change(&add, proposer, current).1.register
@@ -202,8 +201,7 @@ fn session_table_matches_golden_file() {
         condition: change::Condition::None,
         operation: change::Operation::Increment { delta: 7, ends_ms: None },
     };
-    let proposer =
-        Proposer { ballot: Ballot { time: 9, tag: 5 }, keeps_history: true, ..Default::default() };
+    let proposer = Proposer { ballot: Ballot { time: 9, tag: 5 }, ..Default::default() };
     let (_, added) = apply_change(&add, proposer, &Register::default());
     assert_matches_golden_file("object-v4-sessions.bin", &added.register.object().encode());
 }
@@ -278,19 +276,17 @@ fn sample_counter() -> Object {
             action,
             context: Some(context),
             record,
-            uses_metadata: true,
             skew_repair: None,
             read: None,
             can_read_quorum: false,
             is_retry: false,
             is_duplicate: false,
-            uses_holes: false,
             marks_initial_value: false,
         };
         let (incarnation, fresh_actor) = (Incarnation(step.into()), Actor(step));
         let minter = DotSource { incarnation, clock: &mut clock, now_ms: 1 + step, fresh_actor };
         let done = match action {
-            WriteAction::Add(by) => additions.coordinate(Some(object), &intent, by, |_| 0, minter),
+            WriteAction::Add(by) => additions.coordinate(Some(object), &intent, by, minter),
             _ => Object::coordinate(Some(object), &intent, minter),
         };
         object = done.unwrap().object.with_local_actor(None);
@@ -313,14 +309,12 @@ fn object_v5_matches_golden_file() {
 
 #[test]
 fn object_v5_with_a_retry_record_matches_golden_file() {
-    let first = WriteIntent::new(Some(Clock::new()), make_record(sample_plain_value(), 3, 1));
-    let mut retry = WriteIntent { is_retry: true, ..first };
-    retry.record.attempt_tag = 6.try_into().ok().map(AttemptTag::Legacy);
-    let clock = &mut HybridClock::resume(Counter::default());
-    let source = DotSource { incarnation: Incarnation(8), clock, now_ms: 9, fresh_actor: Actor(5) };
-    let object = Object::coordinate(None, &retry, source).unwrap().object.with_local_actor(None);
-    let sample = assert_matches_golden_file("object-v5-retry.bin", &object.encode());
-    assert_eq!(Object::decode(sample), Ok(object));
+    let sample = Bytes::from_static(include_bytes!("../formats/object-v5-retry.bin"));
+    let object = Object::decode(sample).unwrap();
+    assert_matches_golden_file("object-v5-retry.bin", &object.encode());
+    let tag = 6.try_into().ok().map(AttemptTag::Legacy);
+    let record = Record { attempt_tag: tag, ..make_record(sample_plain_value(), 3, 1) };
+    assert!(object.siblings().values().eq([&record]) && !object.metadata().is_empty());
 }
 
 #[test]
@@ -336,7 +330,6 @@ fn receipts_holes_and_context_v3_match_golden_files() {
         let put = WriteIntent {
             read: Some(read.into()),
             is_retry: sequence == 20,
-            uses_holes: true,
             marks_initial_value: false,
             ..put
         };

@@ -59,7 +59,6 @@ fn tls_cluster_serves_requests_and_lists_its_certificates() {
     let cluster = Cluster::start_tls_with(3, |_| {});
     for via in 0..3 {
         cluster.wait_until_up(via, &["n1", "n2", "n3"]);
-        cluster.assert_no_grpc_links();
     }
     run_ok(cluster.kvctl(&["put", "k", "v"]));
     assert_eq!(run_ok(cluster.kvctl_via(2, &["get", "k"])), b"v");

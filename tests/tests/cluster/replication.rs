@@ -346,7 +346,6 @@ fn sigterm_causes_a_graceful_shutdown() {
     cluster.nodes.iter_mut().for_each(|node| node.start());
     cluster.wait_until_up(2, &["n1", "n2", "n3"]);
     assert_eq!(run_ok(cluster.kvctl(&["get", "k"])), b"v");
-    cluster.assert_no_grpc_links();
 }
 
 #[test(quick)]

@@ -50,7 +50,6 @@ fn sparse_cluster_with_tls_serves_clients_and_recovers_moved_and_wiped_nodes() {
     wipe_and_recover(&mut cluster, US);
     assert_values(&cluster, "new");
     check_redis(&cluster, 3);
-    cluster.assert_no_grpc_links();
 }
 
 fn run_kvctl(cluster: &Cluster, command: &str) {

@@ -1,8 +1,7 @@
 //! Tests for upgrades and mixed-version clusters.
 //!
-//! `KVD_OLD` is the path of a released `kvd` binary, which `.ci/release` builds. `KVD_OLD_LEVEL` is
-//! that release's protocol level and defaults to 2. If these variables are unset, the tests
-//! simulate an older build with `--protocol-level-max`.
+//! `KVD_OLD` is the path of the previous release's `kvd`, which `.ci/release` builds. The other tests
+//! simulate that release with `--protocol-level-max`.
 
 use prost::Message;
 use prost_types::field_descriptor_proto::{Label, Type};
@@ -19,25 +18,9 @@ use tests::process::{
     Cluster, Kvctl, Node, binary_path, has_listening_message, run, run_ok, to_string_lossy,
 };
 use tests::redis::{RedisClient, enable_redis};
-use tests::requirements::{Requirement, UnmetRequirement, old_release_path};
+use tests::requirements::old_release_path;
 use tests::topology::{assert_exit_code, parse_json_output};
 use tests::{check, eventually};
-
-/// Requires that the old release supports protocol level 2 or higher. Protocol level 1 supports
-/// neither counters nor TTLs.
-const LEVEL_2: Requirement = Requirement {
-    name: "a release with counters",
-    probe: || {
-        (old_release_protocol_level() >= 2)
-            .then_some(())
-            .ok_or_else(|| UnmetRequirement::new("KVD_OLD_LEVEL is 1"))
-    },
-};
-
-/// Returns the protocol level of the release that `KVD_OLD` points to.
-fn old_release_protocol_level() -> u64 {
-    std::env::var("KVD_OLD_LEVEL").map_or(2, |level| level.parse().unwrap())
-}
 
 /// A three-node cluster in which each node runs either the old or the new release.
 struct MixedCluster {
@@ -113,13 +96,6 @@ fn spawn_kvd(kvd: &Path, node: &Node) -> Child {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap()
 }
 
-/// Returns whether `log` reports an unsupported data directory format. Accepts the wording of both
-/// old and new releases.
-fn log_reports_unsupported_format(log: &str, format: u32) -> bool {
-    log.contains(&format!("has format version {format}"))
-        || log.contains(&format!("has format {format}"))
-}
-
 fn wait_until_listening(node: &Node) {
     let listens =
         || has_listening_message(&node.log()) && TcpStream::connect(&node.address).is_ok();
@@ -152,11 +128,6 @@ fn rolling_upgrade_does_not_fail_requests() {
         }
         check::assert_consistent(&history, mixed.dir.path());
 
-        if old_release_protocol_level() == NEWEST_LEVEL {
-            // Without a new level, the upgrade can be rolled back at any time.
-            mixed.restart(2, &old);
-            continue;
-        }
         // Once the new level is active, the old release refuses to open the data directory.
         let activated = || mixed.nodes[2].log().contains("activated protocol level").then_some(());
         eventually("the new protocol level to be active", activated);
@@ -189,45 +160,11 @@ fn mixed_version_cluster_can_be_initialized_through_any_node() {
     }
 }
 
-#[test(needs(OLD_RELEASE, LEVEL_2))]
-fn batch_deletes_are_applied_or_rejected_in_a_mixed_version_cluster() {
-    let (old, new) = (old_release_path(), binary_path("kvd"));
-    let mixed = MixedCluster::start([&old, &new, &new], 0);
-    // With one replica per key, the new nodes must forward some deletes to the old node.
-    run_ok(mixed.kvctl(&["keyspaces", "create", "one", "--n", "1", "--group-by", "/"]));
-    run_ok(mixed.kvctl(&["check", "--require", "no-ops", "--wait"]));
-    let kvctl = |via: usize, args: &[&str]| {
-        let args = [&["-k", "one"], args].concat();
-        to_string_lossy(&run_ok(Kvctl::new(mixed.dir.path(), &mixed.nodes[via].address, &args)))
-    };
-    let send_batch = |via: usize, fields: &str| {
-        let documents =
-            Vec::from_iter((0..60).map(|set| format!(r#"{{"key":"s{set}/m",{fields}}}"#)));
-        let (address, body) = (&mixed.nodes[via].address, documents.concat());
-        let response =
-            send_request(address, "POST", "/v1/kv/one?timeout=30s", &[], body.as_bytes());
-        assert_eq!(response.header("kvd-failed"), "", "{}", to_string_lossy(&response.body));
-        response.status
-    };
-    let count_keys = || kvctl(1, &["ls", "-o", "name"]).lines().count();
-
-    assert_eq!(send_batch(1, r#""value":"v""#), 200);
-    let expected = if old_release_protocol_level() > 2 { (200, 0) } else { (400, 60) };
-    assert_eq!((send_batch(0, r#""delete":true"#), count_keys()), expected);
-    assert_eq!(send_batch(1, r#""value":"v""#), 200);
-    assert_eq!((send_batch(1, r#""delete":true"#), count_keys()), (200, 0));
-    for via in [0, 1] {
-        assert_eq!(send_batch(via, r#""value":"v""#), 200);
-        kvctl(via, &["srem", "s0", "m"]);
-        assert_eq!(count_keys(), 59);
-        kvctl(via, &["delete", "--prefix", "s", "--yes"]);
-        assert_eq!(count_keys(), 0);
-    }
-}
-
 // === protocol levels ===
 
 const NEWEST_LEVEL: u64 = proto::build::PROTOCOL_LEVEL as u64;
+
+const PREVIOUS_LEVEL: u64 = NEWEST_LEVEL - 1;
 
 /// The format of a data directory in which the newest protocol level is active.
 const NEWEST_FORMAT: u32 = proto::build::PROTOCOL_LEVEL + 2;
@@ -236,8 +173,8 @@ const NEWEST_FORMAT: u32 = proto::build::PROTOCOL_LEVEL + 2;
 #[derive(Clone, Copy)]
 enum Build<'a> {
     Current,
-    /// The current build, capped at a lower protocol level.
-    Capped(u64),
+    /// The current build, capped at the previous protocol level.
+    Capped,
     Released(&'a Path),
 }
 
@@ -245,17 +182,9 @@ impl Build<'_> {
     fn install(self, node: &mut Node) {
         (node.program, node.env) = match self {
             Self::Current => (None, Vec::new()),
-            Self::Capped(level) => (None, vec![("KVD_PROTOCOL_LEVEL_MAX", level.to_string())]),
+            Self::Capped => (None, vec![("KVD_PROTOCOL_LEVEL_MAX", PREVIOUS_LEVEL.to_string())]),
             Self::Released(kvd) => (Some(kvd.to_owned()), Vec::new()),
         };
-    }
-
-    fn level(self) -> u64 {
-        match self {
-            Self::Current => NEWEST_LEVEL,
-            Self::Capped(level) => level,
-            Self::Released(_) => old_release_protocol_level(),
-        }
     }
 
     fn restart(self, node: &mut Node) {
@@ -310,16 +239,15 @@ fn assert_kvctl_refused(kvctl: Kvctl, reason: &str) {
 }
 
 /// Upgrades a cluster from `older` to the current build, and tests rolling back both before and
-/// after the new protocol level is activated. `older` must support level 2 or higher.
+/// after the new protocol level is activated.
 fn check_upgrade_with_rollbacks(older: Build<'_>) {
     let mut cluster = Cluster::start_with(3, |node| older.install(node));
-    let (all, old) = (["n1", "n2", "n3"], older.level());
+    let (all, old) = (["n1", "n2", "n3"], PREVIOUS_LEVEL);
     Build::Current.restart(&mut cluster.nodes[0]);
     Build::Current.restart(&mut cluster.nodes[2]);
     wait_for_member_levels(&cluster, 0, &[NEWEST_LEVEL, old, NEWEST_LEVEL]);
     (0..3).for_each(|via| cluster.wait_until_up(via, &all));
 
-    // A mixed cluster serves everything that level 2 does.
     run_ok(cluster.kvctl(&["keyspaces", "create", "counts", "--mode", "linearizable"]));
     run_ok(cluster.kvctl(&["put", "session", "v", "--ttl", "1h"]));
     (0..3).for_each(|via| drop(run_ok(cluster.kvctl_via(via, &["incr", "n", "-k", "counts"]))));
@@ -329,9 +257,6 @@ fn check_upgrade_with_rollbacks(older: Build<'_>) {
     wait_for_member_levels(&cluster, 2, &[old, old, NEWEST_LEVEL]);
     cluster.wait_until_up(0, &all);
     assert_eq!(to_string_lossy(&run_ok(cluster.kvctl_via(0, &["get", "n", "-k", "counts"]))), "3");
-    if old == NEWEST_LEVEL {
-        return; // there is no level to activate
-    }
     assert!(cluster.nodes[0].stop().success());
     Build::Current.restart(&mut cluster.nodes[1]);
     for via in [1, 2] {
@@ -377,8 +302,8 @@ fn check_upgrade_with_rollbacks(older: Build<'_>) {
     assert!(!cluster.nodes[2].try_start());
     let log = cluster.nodes[2].log();
     let has_reason = match older {
-        Build::Released(_) => log_reports_unsupported_format(&log, NEWEST_FORMAT),
-        Build::Current | Build::Capped(_) => log.contains("an active level cannot be lowered"),
+        Build::Released(_) => log.contains(&format!("has format version {NEWEST_FORMAT}")),
+        Build::Current | Build::Capped => log.contains("an active level cannot be lowered"),
     };
     assert!(has_reason, "{log}");
     cluster.nodes[..2].iter_mut().for_each(Node::kill);
@@ -394,50 +319,12 @@ fn check_upgrade_with_rollbacks(older: Build<'_>) {
 
 #[test]
 fn protocol_level_activates_once_every_member_supports_it() {
-    check_upgrade_with_rollbacks(Build::Capped(2));
-}
-
-#[test]
-fn cluster_upgrades_from_protocol_level_3() {
-    check_upgrade_with_rollbacks(Build::Capped(3));
+    check_upgrade_with_rollbacks(Build::Capped);
 }
 
 #[test(needs(OLD_RELEASE))]
 fn old_release_is_supported_until_the_next_protocol_level_is_active() {
-    let old = old_release_path();
-    if old_release_protocol_level() >= 2 {
-        return check_upgrade_with_rollbacks(Build::Released(&old));
-    }
-    // Level 1 cannot decode what level 2 added.
-    let mut cluster = Cluster::start_with(3, |node| Build::Released(&old).install(node));
-    Build::Capped(2).restart(&mut cluster.nodes[0]);
-    wait_for_member_levels(&cluster, 0, &[2, 1, 1]);
-    eventually("level 1", || (fetch_active_protocol_level(&cluster, 0) == Some(1)).then_some(()));
-    let create = ["keyspaces", "create", "newest", "--conflicts", "newest"];
-    let gated = [&create[..], &["put", "session", "v", "--ttl", "1h"], &["incr", "n"]];
-    for args in gated {
-        assert_kvctl_refused(cluster.kvctl_via(0, args), "not supported by n2, n3");
-    }
-
-    // Rolling back to level 1 requires an empty data directory.
-    let newer = cluster.dir().join("newer");
-    let n1 = &mut cluster.nodes[0];
-    assert!(n1.stop().success());
-    Build::Released(&old).install(n1);
-    assert!(!n1.try_start() && log_reports_unsupported_format(&n1.log(), 4), "{}", n1.log());
-    fs::rename(&n1.data_dir, newer).unwrap();
-    n1.start();
-    let n1 = format!("n1={}", n1.address);
-    cluster.wait_until_up(1, &["n2", "n3"]);
-    let replace = ["nodes", "replace", "n1", "--dead", "--with", &n1, "--force=data-loss", "--yes"];
-    run_ok(cluster.kvctl_via(1, &replace));
-    run_ok(cluster.kvctl(&["put", "back", "again", "--w", "3"]));
-
-    Build::Capped(2).restart(&mut cluster.nodes[0]);
-    cluster.nodes[1..].iter_mut().for_each(|node| Build::Current.restart(node));
-    eventually("level 2", || (fetch_active_protocol_level(&cluster, 0) == Some(2)).then_some(()));
-    cluster.wait_until_up(0, &["n1", "n2", "n3"]);
-    gated.into_iter().for_each(|args| drop(run_ok(cluster.kvctl_via(0, args))));
+    check_upgrade_with_rollbacks(Build::Released(&old_release_path()));
 }
 
 #[test]
@@ -463,9 +350,9 @@ fn new_clusters_and_joining_nodes_start_at_the_newest_level() {
 #[test]
 fn removing_the_last_old_member_activates_the_new_protocol_level() {
     let mut cluster = Cluster::start_blank(3);
-    let n4 = Build::Capped(2).start_blank(&mut cluster, "n4");
+    let n4 = Build::Capped.start_blank(&mut cluster, "n4");
     let mut cluster = cluster.init();
-    assert_eq!(fetch_active_protocol_level(&cluster, 0), Some(2), "{n4} is capped at level 2");
+    assert_eq!(fetch_active_protocol_level(&cluster, 0), Some(PREVIOUS_LEVEL), "{n4} is capped");
     cluster.nodes[3].kill();
     cluster.wait_until_up(0, &["n1", "n2", "n3"]);
     run_ok(cluster.kvctl(&["nodes", "remove", "n4", "--dead", "--force=data-loss", "--yes"]));
@@ -490,7 +377,6 @@ fn every_program_reports_its_protocol_level() {
 /// that all of them keep working at every stage of a rolling upgrade.
 fn check_data_types_survive_upgrade(older: Build<'_>) {
     let mut cluster = Cluster::start_with(3, |node| older.install(node));
-    let is_below_level_4 = older.level() < 4;
     let request = |cluster: &Cluster, via: usize, method, path: &str, headers: &[(&str, &str)]| {
         let body: &[u8] = if method == "PUT" { b"v" } else { b"" };
         let path = format!("/v1/kv/{path}");
@@ -503,7 +389,7 @@ fn check_data_types_survive_upgrade(older: Build<'_>) {
         );
         answer
     };
-    // Reading all replicas makes the sums exact, also for builds whose add does not read.
+    // Reading all replicas makes the sums exact.
     let add = |cluster: &Cluster, via, key: &str, by: &str| {
         run(cluster.kvctl_via(via, &["get", key, "--r", "3"]));
         to_string_lossy(&run_ok(cluster.kvctl_via(via, &["incr", key, "--by", by])))
@@ -518,15 +404,6 @@ fn check_data_types_survive_upgrade(older: Build<'_>) {
             });
         }
     };
-    // The shards of an old counter look like concurrent puts until they are converted.
-    let convert = |cluster: &Cluster, key| {
-        for args in [&["get", key][..], &["incr", key], &["resolve", key, "--pick", "newest"]] {
-            let rejected = run(cluster.kvctl(args));
-            assert_exit_code(&rejected, 4);
-            assert!(to_string_lossy(&rejected.stderr).contains("--sum-integers"), "{rejected:?}");
-        }
-        run_ok(cluster.kvctl(&["resolve", key, "--sum-integers"]));
-    };
     run_ok(cluster.kvctl(&["keyspaces", "create", "counts", "--mode=linearizable", "--ttl=1h"]));
     run_ok(cluster.kvctl(&["keyspaces", "create", "newest", "--conflicts", "newest"]));
     (0..3).for_each(|via| _ = ["busy", "idle"].map(|key| add(&cluster, via, key, "10")));
@@ -535,7 +412,7 @@ fn check_data_types_survive_upgrade(older: Build<'_>) {
         request(&cluster, 0, "PUT", path, &[("kvd-ttl", "1h")]);
         request(&cluster, 1, "PATCH", path, &[("kvd-ttl", "2h")]);
     }
-    // Below level 4, a context grows with every chained put. One key is kept for each stage.
+    // One key is kept for each stage.
     let contexts = [0, 1, 2, 3].map(|stage| {
         let path = format!("default/chain{stage}");
         let put = |context: String, _| {
@@ -544,8 +421,6 @@ fn check_data_types_survive_upgrade(older: Build<'_>) {
         };
         let first = request(&cluster, 0, "PUT", &path, &[]).header("kvd-context").to_owned();
         let context = (0..200).fold(first, put);
-        let has_grown = is_below_level_4 && matches!(older, Build::Released(_));
-        assert!(!has_grown || context.len() > 4000, "{}", context.len());
         (path, context)
     });
 
@@ -555,21 +430,8 @@ fn check_data_types_survive_upgrade(older: Build<'_>) {
             Build::Current.restart(&mut cluster.nodes[via]);
             (0..3).for_each(|via| cluster.wait_until_up(via, &["n1", "n2", "n3"]));
         }
-        let with_ttl = [("kvd-ttl", "1h")];
         if stage == 3 {
             (0..3).for_each(|via| wait_for_newest_protocol_level(&cluster, via));
-            if is_below_level_4 {
-                convert(&cluster, "busy");
-            }
-        } else if stage > 0 && is_below_level_4 {
-            for keyspace in ["default", "counts"] {
-                let incr = ["incr", "gated", "--ttl", "1h", "-k", keyspace];
-                assert_kvctl_refused(cluster.kvctl_via(2, &incr), "requires protocol level 4");
-                let path = format!("/v1/kv/{keyspace}/gated?add=1");
-                let refused =
-                    send_request(&cluster.nodes[0].address, "POST", &path, &with_ttl, b"");
-                assert_eq!(refused.json()["code"], "UPGRADE_REQUIRED");
-            }
         }
         for via in 0..3 {
             add(&cluster, via, "busy", "1");
@@ -589,12 +451,9 @@ fn check_data_types_survive_upgrade(older: Build<'_>) {
         // A put that failed to replace the old value would leave siblings, and the get would fail.
         let put = request(&cluster, via, "PUT", path, &[("kvd-context", context)]);
         request(&cluster, via, "GET", &format!("{path}?r=3"), &[]);
-        assert!(stage < 3 || put.header("kvd-context").len() < 512, "{put:?}");
+        assert!(put.header("kvd-context").len() < 512, "{put:?}");
     }
 
-    if is_below_level_4 {
-        convert(&cluster, "idle");
-    }
     converges(&cluster, "idle", 30);
     assert_eq!(
         ["idle", "busy"].map(|key| to_string_lossy(&run_ok(cluster.kvctl(&["get", key])))),
@@ -608,11 +467,11 @@ fn check_data_types_survive_upgrade(older: Build<'_>) {
 }
 
 #[test]
-fn counters_touches_and_contexts_survive_the_activation_of_level_4() {
-    check_data_types_survive_upgrade(Build::Capped(3));
+fn counters_touches_and_contexts_survive_the_activation_of_a_level() {
+    check_data_types_survive_upgrade(Build::Capped);
 }
 
-#[test(needs(OLD_RELEASE, LEVEL_2))]
+#[test(needs(OLD_RELEASE))]
 fn counters_touches_and_contexts_from_old_release_survive_an_upgrade() {
     check_data_types_survive_upgrade(Build::Released(&old_release_path()));
 }

@@ -101,8 +101,7 @@ impl Forwarder {
             request.clone().into_call(cluster, forwarder.next_attempt(precedence), timeout)
         });
         let body = call::Body::CoordinateMany(CoordinateManyCall { writes: calls.collect() });
-        // A replica of an earlier release may reject the whole call. The writes are then retried
-        // individually.
+        // If the replica rejects the whole call, the writes are retried individually.
         let (outcomes, error) = match call_replica(cluster, replica, body, bytes, timeout).await {
             Ok(answer::Body::CoordinateMany(many)) if many.outcomes.len() == writes.len() => {
                 (many.outcomes, unexpected_response_error())

@@ -27,7 +27,7 @@ use kvd_core::quorum::route;
 use kvd_core::quorum::sizes::Quorum;
 use kvd_core::quorum::value_source::{OutlineResponse, ValueSources};
 use kvd_core::small_map::SmallMap;
-use kvd_core::version::object::{ContextScope, Object, Record, ReplicaRead};
+use kvd_core::version::object::{ContextScope, Object, ReplicaRead};
 use kvd_net::errors::{self, Failure, UnmetQuorum};
 use kvd_net::listener::read_memory::{self, ReadLease};
 use kvd_runtime::{backoff, clock};
@@ -195,25 +195,6 @@ pub(super) async fn read_before_write(
     let read = ReplicaRead { merged: get.read.merged().clone(), coverage };
     get.finish_in_background();
     Ok(read)
-}
-
-/// Returns a key's live records in their stored form, and a context that covers all its versions.
-pub(super) async fn read_live_records(
-    node: &Arc<Node>,
-    request: &GetRequest,
-    started: Instant,
-) -> Result<(Vec<Record>, Bytes), Failure> {
-    let (get, is_met) = read_replicas(node, request, started).await?;
-    if !is_met {
-        return Err(get.quorum_error());
-    }
-    let live = get.read.merged().live_values(clock::now_ms()).into_iter();
-    let result = (
-        live.map(|(_, record)| record.clone()).collect(),
-        get.build_context(ContextScope::Everything),
-    );
-    get.finish_in_background();
-    Ok(result)
 }
 
 /// Reads a key from its replicas and returns the merged object in its stored form, including

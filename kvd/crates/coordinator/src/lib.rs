@@ -5,7 +5,6 @@ pub mod batch;
 mod fallback_limit;
 mod forward;
 pub mod get;
-mod legacy;
 mod local;
 mod preread;
 pub mod put;

@@ -3,11 +3,10 @@
 use super::register::{Interpreter, WriteOrigin};
 use super::stages::write;
 use super::write::{Arrival, ClientWrite, Origin};
-use super::{legacy, register, ttl};
+use super::{register, ttl};
 use bytes::Bytes;
 use kvd_cluster::node::call_flow::forwarded_flow;
 use kvd_cluster::node::{Node, clock_monitor};
-use kvd_core::membership::feature::Feature;
 use kvd_net::errors::Failure;
 use kvd_net::listener::window::WriteWindow;
 use kvd_runtime::task::boxed;
@@ -96,15 +95,13 @@ pub async fn touch(
     started: Instant,
 ) -> Result<WriteReply, Failure> {
     let keyspace = node.cluster()?.keyspace(&request.keyspace)?.clone();
-    let is_linearizable = keyspace.is_linearizable();
-    if !is_linearizable && let Err(failure) = ttl::require_touch_ttl(&keyspace, request.ttl_ms) {
+    if !keyspace.is_linearizable()
+        && let Err(failure) = ttl::require_touch_ttl(&keyspace, request.ttl_ms)
+    {
         return record_result(node, Err(failure), started);
     }
-    let result = if is_linearizable || node.has_feature(Feature::ObjectMetadata) {
-        write(node, ClientWrite::Touch(request), Arrival::from_client(window, started)).await
-    } else {
-        Box::pin(legacy::touch_by_rewriting(node, request, window, started)).await
-    };
+    let arrival = Arrival::from_client(window, started);
+    let result = write(node, ClientWrite::Touch(request), arrival).await;
     record_result(node, result, started)
 }
 

@@ -1,7 +1,6 @@
 //! Validates the TTL of a write against the limits of its keyspace.
 
 use kvd_cluster::node::Node;
-use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::Keyspace;
 use kvd_core::version::object::{SkewRepair, WriteAction};
 use kvd_net::errors::{self, Failure};
@@ -53,8 +52,6 @@ pub(super) fn permit_skew_repair(
     keyspace: &Keyspace,
     action: WriteAction,
 ) -> Option<SkewRepair> {
-    (action != WriteAction::Write
-        && node.has_feature(Feature::SkewRepair)
-        && node.clock.is_verified())
-    .then_some(SkewRepair { ttl_max_ms: keyspace.ttl_max_ms })
+    (action != WriteAction::Write && node.clock.is_verified())
+        .then_some(SkewRepair { ttl_max_ms: keyspace.ttl_max_ms })
 }

@@ -29,12 +29,8 @@ pub struct Database {
     pub multi_key_scripts: bool,
     /// Whether pipelined commands for different keys of a linearizable keyspace may overlap.
     pub concurrent_keys: bool,
-    /// Whether every node supports hashes, sets and sorted sets.
-    pub supports_collections: bool,
     /// The generation of the keyspace, which a truncation increments.
     pub generation: u32,
-    /// Whether programs run at the key's preferred proposer, instead of competing with it.
-    pub forwards_programs: bool,
 }
 
 /// The state of a key.
@@ -220,15 +216,6 @@ pub trait Backend: Send + Sync {
         key: &Bytes,
         ttl_ms: u64,
     ) -> impl Future<Output = Result<bool, Error>> + Send;
-
-    /// Increments a counter in a linearizable keyspace, and returns the sum. Returns `None` if the
-    /// value is not an integer or the sum would overflow.
-    fn add(
-        &self,
-        database: &Database,
-        key: &Bytes,
-        by: i64,
-    ) -> impl Future<Output = Result<Option<i64>, Error>> + Send;
 
     /// Lists up to `limit` keys that start with `prefix`. The position `after` is a token and a
     /// key. With an empty key, the page includes all keys that have the token.

@@ -106,13 +106,6 @@ impl Error {
         Self::invalid("value is not a valid float")
     }
 
-    pub(crate) fn collections_unavailable() -> Self {
-        Self::unsupported(
-            "hashes, sets and sorted sets require protocol level 10; finish upgrading the cluster"
-                .into(),
-        )
-    }
-
     pub(crate) fn syntax() -> Self {
         Self::invalid("syntax error")
     }

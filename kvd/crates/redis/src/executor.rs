@@ -7,7 +7,6 @@
 use crate::backend::{Backend, Condition, Database, EncodedProgram, Entry};
 use crate::error::{Error, ErrorKind};
 use crate::memory::ReplyMemory;
-use crate::number::add_integer;
 use crate::operation::{ExpireFlags, Operation, SetCondition};
 use crate::program::{self, Committed, Evaluation, Program, ProgramReply, Step, Watched};
 use crate::reply::{Reply, check_reply_size};
@@ -79,9 +78,6 @@ impl<B: Backend> Executor<'_, B> {
                     && deadline.at_ms(now_ms) > now_ms =>
             {
                 Ok(backend.touch(database, key, deadline.at_ms(now_ms) - now_ms).await?.into())
-            }
-            Operation::Increment(by) if !database.forwards_programs => {
-                Box::pin(self.increment(key, *by)).await
             }
             _ => Box::pin(self.run_step(Some(key), Step::Operation(operation.clone()))).await,
         }
@@ -241,7 +237,7 @@ impl<B: Backend> Executor<'_, B> {
         steps: &'a [Step],
         watched: Option<Watched>,
     ) -> Program<'a> {
-        let Database { default_ttl_ms, value_bytes_max, supports_collections, .. } = self.database;
+        let Database { default_ttl_ms, value_bytes_max, .. } = self.database;
         let may_write = self.backend.check_permission(&self.database, true).is_ok();
         Program {
             steps: steps.into(),
@@ -249,7 +245,7 @@ impl<B: Backend> Executor<'_, B> {
             may_write,
             default_ttl_ms,
             value_bytes_max,
-            supports_collections,
+            supports_collections: true,
         }
     }
 
@@ -269,19 +265,6 @@ impl<B: Backend> Executor<'_, B> {
             needs_version: program.watched.is_some(),
         };
         program::decode_reply(&self.backend.run_program(&self.database, key, encoded).await?)
-    }
-
-    /// Increments a counter while programs cannot be forwarded. The store's increment accepts numbers
-    /// such as `007` that Redis rejects, so the value is checked first.
-    async fn increment(&self, key: &Bytes, by: i64) -> Result<Reply, Error> {
-        for _ in 0..ATTEMPTS_MAX {
-            let entry = self.backend.read(&self.database, key, true).await?;
-            add_integer(entry.value.as_deref(), by)?;
-            if let Some(sum) = self.backend.add(&self.database, key, by).await? {
-                return Ok(Reply::Integer(sum));
-            }
-        }
-        Err(contention_error())
     }
 }
 

@@ -13,9 +13,6 @@ pub(crate) fn check_operation(
     operation: &Operation,
 ) -> Result<(), Error> {
     let is_conditional = match operation {
-        Operation::Collection(_) if !database.supports_collections => {
-            return Err(Error::collections_unavailable());
-        }
         _ if database.is_linearizable => false,
         Operation::Append(_)
         | Operation::SetRange { .. }

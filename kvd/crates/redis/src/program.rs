@@ -36,7 +36,7 @@ pub(crate) enum Step {
     Commit(Commit),
 }
 
-/// The effect of a script with several keys on one of them. It requires protocol level 11.
+/// The effect of a script with several keys on one of them.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Commit {
     /// The write, or `None` if the key is only validated.
@@ -106,6 +106,7 @@ pub(crate) struct Program<'a> {
     pub(crate) may_write: bool,
     pub(crate) default_ttl_ms: u64,
     pub(crate) value_bytes_max: usize,
+    /// Always true. The field is part of the encoding at protocol level 12.
     pub(crate) supports_collections: bool,
 }
 
@@ -146,26 +147,15 @@ impl Server {
         let run = async {
             let (program, rest) = postcard::take_from_bytes(body)
                 .map_err(|error| Error::invalid(format!("malformed program: {error}")))?;
-            let Program {
-                steps,
-                watched,
-                may_write,
-                default_ttl_ms,
-                value_bytes_max,
-                supports_collections,
-            } = program;
+            let Program { steps, watched, may_write, default_ttl_ms, value_bytes_max, .. } =
+                program;
             let ignores_expiry =
                 matches!(&steps[..], [Step::Commit(commit)] if commit.expiry == Expiry::Ignored);
             let has_expired = |it: &Watched| ignores_expiry && it.version == entry.expired_version;
             if watched.is_some_and(|it| it != Watched::new(&entry) && !has_expired(&it)) {
                 return Ok(None);
             }
-            let database = Database {
-                default_ttl_ms,
-                value_bytes_max,
-                supports_collections,
-                ..Database::default()
-            };
+            let database = Database { default_ttl_ms, value_bytes_max, ..Database::default() };
             let Evaluation { slot, replies, rejection } =
                 self.evaluate(&database, &entry, &steps, THREAD_WAIT_MAX).await?;
             let has_written =

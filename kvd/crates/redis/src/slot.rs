@@ -23,7 +23,6 @@ pub(crate) struct Slot {
     now_ms: u64,
     default_ttl_ms: u64,
     value_bytes_max: usize,
-    supports_collections: bool,
     /// Whether an operation has searched the encoded collection.
     was_searched: bool,
     change: Change,
@@ -71,7 +70,6 @@ impl Slot {
             now_ms,
             default_ttl_ms: database.default_ttl_ms,
             value_bytes_max: database.value_bytes_max,
-            supports_collections: database.supports_collections,
             was_searched: false,
             change: Change::None,
         }
@@ -145,9 +143,6 @@ impl Slot {
 
     /// Applies all of `edits` to a collection, or none. Removing the last element deletes the key.
     pub(crate) fn edit(&mut self, value_type: ValueType, edits: Edits) -> Result<(), Error> {
-        if !self.supports_collections {
-            return Err(Error::collections_unavailable());
-        }
         let mut collection = self.collection(value_type)?;
         let existed = self.value.take().is_some(); // drops a reference, which avoids a copy
         let result = Arc::make_mut(&mut collection).apply(edits, self.value_bytes_max);

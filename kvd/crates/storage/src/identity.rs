@@ -56,8 +56,14 @@ pub const FORMAT: u32 = format_for_level(Level::NEWEST);
 /// The format version of a data directory in which no protocol level has been activated.
 const BASE_FORMAT: u32 = 4;
 
+/// The protocol level of a data directory in the base format.
+pub(crate) const BASE_LEVEL: Level = Level(2);
+
+/// The protocol level from which sorted runs are stored in separate files.
+pub(crate) const RUN_FILES_LEVEL: Level = Level(11);
+
 const fn format_for_level(level: Level) -> u32 {
-    BASE_FORMAT + level.0.saturating_sub(Level::UNANNOUNCED.0)
+    BASE_FORMAT + level.0.saturating_sub(BASE_LEVEL.0)
 }
 
 const LOCK_FILE: &str = "LOCK";
@@ -497,7 +503,7 @@ impl DataDirectory {
 
     /// Returns the cluster's active protocol level.
     pub fn protocol_level(&self) -> Level {
-        Level(Level::UNANNOUNCED.0 + self.identity.format - BASE_FORMAT)
+        Level(BASE_LEVEL.0 + self.identity.format - BASE_FORMAT)
     }
 
     /// Persists the cluster's active protocol level. After this call, builds that do not support

@@ -40,6 +40,7 @@ pub mod disk;
 mod engine;
 mod error;
 pub mod identity;
+pub mod legacy;
 pub mod memtable;
 #[cfg(test)]
 mod mutation;

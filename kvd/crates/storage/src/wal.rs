@@ -21,7 +21,7 @@ mod writer;
 pub(crate) use format::segment_file_name;
 pub use format::{
     CommitGroup, Entry, Namespace, SEGMENT_BYTES, encoded_entry_size, is_segment_file,
-    segment_of_position,
+    list_segments, segment_of_position,
 };
 pub use replay::{Corruption, LogState, ReplayReport, read_entries};
 pub use spares::{SparePool, remove_spares};

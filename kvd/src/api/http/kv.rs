@@ -15,7 +15,6 @@ use http_body_util::{BodyExt, Full};
 use kvd_cluster::node::Node;
 use kvd_coordinator::register::merge_contexts;
 use kvd_core::key::Key;
-use kvd_core::membership::feature::Feature;
 use kvd_core::version::vector::Clock;
 use kvd_net::access::Permission;
 use kvd_net::errors::{self, Failure, format_key};
@@ -468,11 +467,7 @@ pub(super) fn translate_empty_context(
         let cluster = node.cluster().ok()?;
         let keyspace = cluster.keyspace(keyspace).ok()?;
         let key = Key::new(keyspace.id(), key.clone()).ok()?;
-        let differs = match keyspace.is_linearizable() {
-            // Older releases return the empty context for the retry of an unconditional write.
-            true => node.has_feature(Feature::RequestHistory),
-            false => is_delete,
-        };
+        let differs = keyspace.is_linearizable() || is_delete;
         differs.then(|| cluster.sealer.seal(&key, &Clock::new()).into())
     };
     sealed().unwrap_or_default()

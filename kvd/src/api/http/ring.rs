@@ -34,7 +34,7 @@ pub(super) fn handle_ring_request(
         ));
     }
     let cluster = node.cluster()?;
-    let (cluster_id, level) = (hex(&cluster.id.to_bytes()), node.features.usable_level().0);
+    let (cluster_id, level) = (hex(&cluster.id.to_bytes()), node.features.active_level().0);
     let tag = format!("\"{cluster_id}-{}-{level}\"", hex(&cluster.layout.id().to_bytes()));
     let mut response = Response::new(Body::empty());
     if has_entity_tag(request.headers(), &tag) {

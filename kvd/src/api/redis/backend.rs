@@ -13,7 +13,6 @@ use kvd_coordinator::batch::KEYS_MAX;
 use kvd_coordinator::register::ScriptLease;
 use kvd_coordinator::ttl::resolve_ttl_ms;
 use kvd_core::key::{Key, compute_token, extract_group_prefix};
-use kvd_core::membership::feature::Feature;
 use kvd_net::access::token::PresentedToken;
 use kvd_net::access::{Credentials, Permission};
 use kvd_net::errors::{self, Failure};
@@ -27,9 +26,9 @@ use kvd_redis::{
 };
 use proto::v1::script_call::Action;
 use proto::v1::{
-    AddRequest, BatchWrite, DeleteRequest, ErrorCode, ErrorDetail, GetManyRequest, GetReply,
-    GetRequest, OnlyIf, ProgramCall, PutRequest, RedisRejection, ScanRequest, ScriptCall, Sibling,
-    SlowRequest, TouchRequest, WriteManyRequest, batch_write, get_outcome, put_outcome,
+    BatchWrite, DeleteRequest, ErrorCode, ErrorDetail, GetManyRequest, GetReply, GetRequest,
+    OnlyIf, ProgramCall, PutRequest, RedisRejection, ScanRequest, ScriptCall, Sibling, SlowRequest,
+    TouchRequest, WriteManyRequest, batch_write, get_outcome, put_outcome,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -178,9 +177,7 @@ impl Backend for NodeBackend {
             scripts: options.scripts,
             multi_key_scripts: options.multi_key_scripts,
             concurrent_keys: options.concurrent_keys,
-            supports_collections: self.daemon.node.has_feature(Feature::Collections),
             generation: keyspace.generation,
-            forwards_programs: self.daemon.node.has_feature(Feature::Sessions),
         }))
     }
 
@@ -387,19 +384,6 @@ impl Backend for NodeBackend {
             {
                 Ok(false)
             }
-            Err(failure) => Err(to_write_error(&failure)),
-        }
-    }
-
-    async fn add(&self, database: &Database, key: &Bytes, by: i64) -> Result<Option<i64>, Error> {
-        let (keyspace, key) = (database.keyspace.clone(), key.clone());
-        let request = AddRequest { keyspace, key, by, ..Default::default() };
-        match Retry::write(&self.daemon.node, database)
-            .run(|| traced::handle_add(&self.daemon, self.extensions.clone(), request.clone()))
-            .await
-        {
-            Ok(reply) => Ok(Some(reply.number)),
-            Err(failure) if is_rejected_with(&failure, ErrorCode::NotANumber) => Ok(None),
             Err(failure) => Err(to_write_error(&failure)),
         }
     }

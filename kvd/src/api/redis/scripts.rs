@@ -5,7 +5,6 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kvd_cluster::node::{Node, script_locks, survey};
-use kvd_core::membership::feature::Feature;
 use kvd_net::errors::Failure;
 use kvd_redis::Server;
 use kvd_runtime::clock;
@@ -24,7 +23,7 @@ const DIGEST_LENGTH: usize = 40;
 
 /// Sends `request` to the holders of a script. Returns as soon as one of them responds with the source.
 pub(super) async fn call_holders(node: &Node, digest: &str, request: ScriptCall) -> Option<Bytes> {
-    if digest.len() != DIGEST_LENGTH || !node.has_feature(Feature::SharedScripts) {
+    if digest.len() != DIGEST_LENGTH {
         return None;
     }
     let (position, cluster) =
@@ -50,12 +49,10 @@ pub(super) async fn call_holders(node: &Node, digest: &str, request: ScriptCall)
 }
 
 pub(super) async fn flush_peers(node: &Arc<Node>, kept_keyspaces: Vec<String>) {
-    if node.has_feature(Feature::SharedScripts) {
-        let action = Some(Action::Flush(true));
-        let body = call::Body::Script(ScriptCall { action, kept_keyspaces, ..Default::default() });
-        // A script that survives on an unreachable node is harmless, because its digest identifies it.
-        let _ = survey::call_members(node, "", body, || (), |_| Some(())).await;
-    }
+    let action = Some(Action::Flush(true));
+    let body = call::Body::Script(ScriptCall { action, kept_keyspaces, ..Default::default() });
+    // A script that survives on an unreachable node is harmless, because its digest identifies it.
+    let _ = survey::call_members(node, "", body, || (), |_| Some(())).await;
 }
 
 pub(in crate::api) async fn handle_script_call(

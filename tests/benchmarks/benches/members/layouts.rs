@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use kvd_cluster::membership::documents::{self, DecodedHistory};
-use kvd_cluster::membership::mark_encoding::MarkEncoding;
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Member};
@@ -10,9 +9,6 @@ use parking_lot::Mutex;
 use proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-/// The encoding that the daemon uses at the newest protocol level.
-pub(crate) const ENCODING: MarkEncoding = MarkEncoding::Sparse;
 
 /// Converts an ID to a protobuf field.
 pub(crate) fn id_field(id: [u8; 16]) -> Bytes {
@@ -29,7 +25,7 @@ pub(crate) struct Snapshot {
 impl Snapshot {
     fn new(history: History) -> Arc<Self> {
         let is_sparse = history.head().members().len() > history.head().full_mesh_max();
-        let digest = documents::compute_digest(&history, ENCODING, is_sparse);
+        let digest = documents::compute_digest(&history, is_sparse);
         Arc::new(Self { digest, without_layouts: encode_without_layouts(&history), history })
     }
 }
@@ -163,7 +159,7 @@ pub(crate) fn layout_ids(history: &History) -> BTreeSet<LayoutId> {
 }
 
 fn encode_without_layouts(history: &History) -> v1::History {
-    documents::to_wire(history, &layout_ids(history), ENCODING)
+    documents::to_wire(history, &layout_ids(history))
 }
 
 fn decode(wire: &v1::History, local: &History) -> DecodedHistory {

@@ -1,11 +1,12 @@
 //! The scripted peers' side of the links to and from the daemon.
 
 use crate::script::{QueuedCall, Script};
-use kvd_cluster::link::messages::{LinkReceiver, LinkSender, split_stream};
+use kvd_cluster::link::messages::{FrameReader, FrameWriter, split_stream};
 use kvd_core::id::Uid;
 use prost::Message;
 use proto::v1::{Answer, Call, LinkReply, LinkRequest, answer, call};
 use std::collections::HashMap;
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -20,8 +21,9 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// An open link, which is included in the script's link and traffic counters.
 pub(crate) struct Link<In, Out> {
     script: Arc<Script>,
-    receiver: LinkReceiver<In>,
-    sender: LinkSender<Out>,
+    receiver: FrameReader,
+    sender: FrameWriter,
+    messages: PhantomData<fn(Out) -> In>,
 }
 
 impl<In: Message + Default + 'static, Out: Message> Link<In, Out> {
@@ -32,13 +34,12 @@ impl<In: Message + Default + 'static, Out: Message> Link<In, Out> {
         writer.send_greeting().await.ok()?;
         reader.read_greeting().await.ok()?.then(|| {
             script.links.fetch_add(1, Relaxed);
-            let (receiver, sender) = (LinkReceiver::Native(reader), LinkSender::Native(writer));
-            Self { script, receiver, sender }
+            Self { script, receiver: reader, sender: writer, messages: PhantomData }
         })
     }
 
     async fn receive(&mut self) -> Result<In, String> {
-        let message = self.receiver.next().await.map_err(|status| status.to_string())?;
+        let message = self.receiver.receive::<In>().await.map_err(|status| status.to_string())?;
         let message = message.ok_or("the daemon closed the link")?;
         self.script.traffic.fetch_add(message.encoded_len() as u64, Relaxed);
         Ok(message)

@@ -1,7 +1,7 @@
 //! Starts the scripted peers, and makes the calls that they initiate.
 
 use crate::addresses::Addresses;
-use crate::layouts::{ENCODING, id_field, layout_ids};
+use crate::layouts::{id_field, layout_ids};
 use crate::links::{self, CALL_TIMEOUT, Link};
 use crate::script::{CLUSTER_ID, Script, is_sparse, list_neighbors};
 use bytes::Bytes;
@@ -81,7 +81,7 @@ impl Peers {
             cluster_id: Bytes::from_static(CLUSTER_ID),
             cluster_name: CLUSTER_NAME.into(),
             secret: random_bytes(16).into(),
-            history: Some(documents::to_wire(&snapshot.history, &BTreeSet::new(), ENCODING)),
+            history: Some(documents::to_wire(&snapshot.history, &BTreeSet::new())),
             expected_uid: id_field(self.script.daemon.to_bytes()),
             active_level: Level::NEWEST.0,
         };

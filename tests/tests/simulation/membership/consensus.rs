@@ -6,7 +6,7 @@ use proto::v1::change::Change as Kind;
 use proto::v1::{ConfigureKeyspace, ErrorCode, Keyspace, Mode, Outcome};
 use std::time::Duration;
 use tests::rng::choose_test_seed;
-use tests::topology::{extract_error_code, make_remove_change, make_weight_change};
+use tests::topology::{extract_error_code, make_remove_change};
 use tests::{eventually, time};
 
 fn race(regions: &[&str], round_trip: Duration) {
@@ -139,29 +139,6 @@ fn both_sides_of_a_forced_recovery_keep_their_data_and_report_the_conflict() {
     assert_eq!(simulation.running_nodes().len(), 5);
     assert!(simulation.node(4).cluster().unwrap().keyspace("majority").is_err());
     assert!(keys.iter().all(|key| simulation.count_copies(&simulation.stored_key("", key)) >= 3));
-}
-
-#[test]
-fn upgraded_cluster_starts_the_chain_and_keeps_a_change_that_raced_it() {
-    let mut simulation = Simulation::start(5, choose_test_seed(), &["--protocol-level-max", "9"]);
-    simulation.flags.truncate(simulation.flags.len() - 2);
-    for index in (0..5).rev() {
-        if index == 0 {
-            time::sleep(Duration::from_secs(5)); // the announcements spread
-            simulation.split(&[4]);
-        }
-        simulation.crash(index);
-        simulation.restart(index);
-    }
-    let history = || simulation.node(0).cluster().unwrap().history.clone();
-    eventually("the marker", || history().head().is_ordered().then_some(()));
-    let old_style =
-        simulation.apply_via(4, vec![make_weight_change("n2", 2)], &["minority"]).unwrap();
-    time::sleep(Duration::from_secs(30));
-    assert!(!old_style.provisional && !history().is_ordered());
-    simulation.network.heal();
-    eventually("the chain to start", || history().is_ordered().then_some(()));
-    assert_eq!(history().head().member_named("n2").unwrap().weight, 2);
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 use crate::simulation::{Simulation, make_keyspace, parse_regions};
 use kvd_core::key::Key;
-use kvd_core::membership::feature::Feature;
 use kvd_core::paxos::{AcceptorRequest, Ballot};
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
@@ -20,16 +19,8 @@ const KEYSPACE: &str = "data";
 fn start(nodes: usize, keyspace: Keyspace) -> Simulation {
     let simulation = Simulation::start(nodes, choose_test_seed(), &[]);
     simulation.create_keyspace(0, keyspace);
-    wait_until_truncation_is_enabled(&simulation);
-    simulation
-}
-
-fn wait_until_truncation_is_enabled(simulation: &Simulation) {
     simulation.wait_until_settled();
-    let (nodes, feature) = (simulation.running_nodes(), Feature::Truncation);
-    eventually("the protocol level", || {
-        nodes.iter().all(|it| it.has_feature(feature)).then_some(())
-    });
+    simulation
 }
 
 fn truncation() -> Change {
@@ -250,7 +241,7 @@ fn truncation_waits_for_a_cut_off_region_and_discards_its_writes() {
         ..Default::default()
     };
     simulation.create_keyspace(0, keyspace);
-    wait_until_truncation_is_enabled(&simulation);
+    simulation.wait_until_settled();
     simulation.isolate(&[3, 4]);
     let op = eventually("the majority to apply the plan", || {
         simulation.apply(vec![truncation()], &["data-loss"]).ok()

@@ -29,8 +29,8 @@ struct Setup {
 }
 
 impl Setup {
-    fn start_unlimited(flags: &[&str]) -> Self {
-        let flags = [&["--gc-after", "5s", "--repair-every", "10s"], flags].concat();
+    fn start_unlimited() -> Self {
+        let flags = ["--gc-after", "5s", "--repair-every", "10s"];
         let simulation = Simulation::start(NODES, choose_test_seed(), &flags);
         let conflicts = Conflicts::Newest.into();
         simulation
@@ -51,15 +51,7 @@ impl Setup {
     }
 
     fn start() -> Self {
-        let setup = Self::start_unlimited(&[]);
-        setup.limit_fallbacks();
-        setup
-    }
-
-    /// Starts a cluster in which a layout stays unknown while the nodes that have it are down. From
-    /// protocol level 10, the voters would recover it within seconds.
-    fn start_without_consensus() -> Self {
-        let setup = Self::start_unlimited(&["--protocol-level-max", "9"]);
+        let setup = Self::start_unlimited();
         setup.limit_fallbacks();
         setup
     }
@@ -244,7 +236,7 @@ fn rule_3_leaving_fallback_passes_its_hint_only_to_replicas() {
 
 #[test]
 fn rule_4_hint_from_before_the_limit_cannot_resurrect_a_value() {
-    let setup = Setup::start_unlimited(&[]);
+    let setup = Setup::start_unlimited();
     setup.control_hints(HintAction::Pause);
     assert!(setup.put_in_isolation(setup.outsider), "without a limit, any node accepts the write");
     setup.limit_fallbacks();
@@ -277,7 +269,13 @@ fn read_with_unknown_layout_and_crash(setup: &mut Setup, readers: &[usize]) {
 }
 
 fn assert_collection_waits_for(setup: &mut Setup, reader: usize) {
-    setup.restart(&Vec::from_iter((0..NODES).filter(|node| *node != reader)));
+    (0..NODES).filter(|node| *node != reader).for_each(|node| setup.simulation.restart(node));
+    // The voters would recover the layout within seconds, unless their proposals are blocked.
+    let nodes = setup.simulation.running_nodes();
+    let _locks = Vec::from_iter(
+        nodes.iter().map(|it| setup.simulation.block_on(it.layouts.proposing.lock())),
+    );
+    setup.simulation.wait_until_connected();
     setup.delete();
     setup.assert_tombstone_is_kept();
     setup.restart(&[reader]);
@@ -286,7 +284,7 @@ fn assert_collection_waits_for(setup: &mut Setup, reader: usize) {
 
 #[test]
 fn rule_5_reader_with_an_unknown_layout_blocks_collection_across_restarts() {
-    let mut setup = Setup::start_without_consensus();
+    let mut setup = Setup::start();
     let outsider = setup.outsider;
     read_with_unknown_layout_and_crash(&mut setup, &[outsider]);
     assert_collection_waits_for(&mut setup, outsider);
@@ -294,7 +292,7 @@ fn rule_5_reader_with_an_unknown_layout_blocks_collection_across_restarts() {
 
 #[test]
 fn rule_5_second_reader_blocks_collection_after_the_first_has_lost_the_layout() {
-    let mut setup = Setup::start_without_consensus();
+    let mut setup = Setup::start();
     let (first, holders) = (setup.outsider, setup.simulation.preference_list(KEYSPACE, &setup.key));
     let second = (1..NODES).find(|node| *node != first && !holders.contains(node)).unwrap();
     let old_storage = setup.simulation.machines[first].storage.snapshot();

@@ -192,14 +192,6 @@ fn repeated_put_fails_in_a_global_keyspace_without_a_read_quorum() {
 }
 
 #[test]
-fn repeated_put_fails_without_a_read_quorum_during_an_upgrade() {
-    let simulation = Simulation::start(5, choose_test_seed(), &["--protocol-level-max", "9"]);
-    simulation.wait_until_level_is_active();
-    simulation.create_keyspaces([make_keyspace(KEYSPACE, Mode::Strict)]);
-    check_failure_without_a_read_quorum(&simulation);
-}
-
-#[test]
 fn strict_quorum_deduplicates_a_put_while_its_key_is_rebalanced() {
     let mut simulation = start(&[""; 3], make_keyspace(KEYSPACE, Mode::Strict));
     let pause = OpsRequest { action: OpsAction::Pause.into(), ..Default::default() };

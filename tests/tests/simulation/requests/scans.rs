@@ -2,12 +2,11 @@
 
 use crate::simulation::{Simulation, ip_of};
 use bytes::Bytes;
-use kvd_core::membership::feature::Feature;
 use proto::token::Token;
 use proto::v1::{PutRequest, ScanRequest};
 use std::time::Duration;
 use tests::rng::choose_test_seed;
-use tests::{eventually, time};
+use tests::time;
 
 const NODES: usize = 12;
 const ROUND_TRIP: Duration = Duration::from_millis(20);
@@ -31,9 +30,6 @@ fn scan_pages(simulation: &Simulation, mut request: ScanRequest) -> Vec<Vec<Byte
 fn scan_prefetches_small_partitions() {
     let mut simulation = Simulation::start(NODES, choose_test_seed(), &[]);
     simulation.wait_until_settled();
-    eventually("the protocol level to be activated", || {
-        simulation.running_nodes()[0].has_feature(Feature::LargeClusters).then_some(())
-    });
     let mut keys: Vec<Bytes> = (0..400).map(|number| format!("key{number}").into()).collect();
     keys.sort_by_key(|key| Token::of(key));
     let mut kv = simulation.client(0).kv();

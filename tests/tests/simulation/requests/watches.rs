@@ -2,7 +2,6 @@
 
 use crate::simulation::{Simulation, make_keyspace, parse_regions};
 use bytes::Bytes;
-use kvd_core::membership::feature::Feature;
 use proto::rpc::Rpc;
 use proto::v1::change::Change as ChangeKind;
 use proto::v1::{
@@ -137,11 +136,6 @@ fn mirrors_follow_crashes_rebalancing_expiry_and_truncation() {
     ];
     keyspaces.iter().for_each(|it| simulation.create_keyspace(0, it.clone()));
     simulation.wait_until_settled();
-    let nodes = simulation.running_nodes();
-    eventually("the protocol level", || {
-        nodes.iter().all(|it| it.has_feature(Feature::Truncation)).then_some(())
-    });
-    drop(nodes);
     let names = keyspaces.map(|it| it.name);
     // The first three nodes of the preference list are the replicas. n1 applies the plans.
     let order = simulation.preference_list("strict", WATCHED_KEY);

@@ -5,7 +5,7 @@
 //! link for background work. Only the request link is used to decide whether the peer is
 //! responsive.
 
-use super::messages::{self, FrameError, LinkReceiver, LinkSender};
+use super::messages::{self, FrameError, FrameReader, FrameWriter};
 use crate::membership::{claims, forming, levels, witness};
 use crate::node::lane::{BATCH_CALLS_MAX, CallReceiver, Lane, PendingCalls, PendingSummary};
 use crate::node::peer::Peer;
@@ -20,20 +20,15 @@ use kvd_net::errors::Failure;
 use kvd_runtime::sync::Mutex;
 use kvd_runtime::{backoff, clock};
 use prost::Message;
-use proto::PEER_MESSAGE_BYTES_MAX;
 use proto::client::root_cause;
 use proto::dial::Dial;
-use proto::v1::replica_client::ReplicaClient;
 use proto::v1::{Answer, Call, ErrorCause, ErrorCode, LinkReply, LinkRequest, Stamp, answer, call};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 use tokio::time::Instant;
-use tokio_stream::StreamExt;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use tonic::transport::Endpoint;
 
 /// Size, in bytes, at which a batch of calls is considered full and is sent. Limiting the batch
 /// size bounds the number of calls that one large value can delay.
@@ -86,8 +81,8 @@ const HEARTBEAT_ID: u64 = 0;
 
 /// An established connection to a peer.
 pub(super) struct Connection {
-    requests: LinkSender<LinkRequest>,
-    replies: LinkReceiver<LinkReply>,
+    requests: FrameWriter,
+    replies: FrameReader,
     /// The estimate of the peer's uptime that is inherited from a replaced connection.
     peer_clock: PeerClock,
 }
@@ -242,11 +237,7 @@ impl Link {
     /// Waits for the responses to in-flight calls on a connection that has been replaced. Keeps the
     /// `requests` stream open while waiting, because the peer would treat a closed stream as a
     /// disconnect.
-    async fn drain(
-        self,
-        mut requests: LinkSender<LinkRequest>,
-        mut replies: LinkReceiver<LinkReply>,
-    ) {
+    async fn drain(self, mut requests: FrameWriter, mut replies: FrameReader) {
         let answered = async {
             requests.flush_partial_message().await;
             let mut ticker = tokio::time::interval(CHECK_INTERVAL);
@@ -264,9 +255,9 @@ impl Link {
         drop(requests);
     }
 
-    async fn run_read_loop(&self, replies: &mut LinkReceiver<LinkReply>) -> String {
+    async fn run_read_loop(&self, replies: &mut FrameReader) -> String {
         loop {
-            match replies.next().await {
+            match replies.receive::<LinkReply>().await {
                 Ok(Some(reply)) => {
                     let stamp = reply.stamp.unwrap_or_default();
                     match validate_peer_stamp(&self.node, &self.peer, &stamp) {
@@ -411,11 +402,7 @@ impl Link {
     }
 
     /// Sends queued calls and heartbeats. Returns when a send fails.
-    async fn run_write_loop(
-        &self,
-        requests: &mut LinkSender<LinkRequest>,
-        call_queue: &mut CallReceiver,
-    ) {
+    async fn run_write_loop(&self, requests: &mut FrameWriter, call_queue: &mut CallReceiver) {
         loop {
             let mut batch = Vec::new();
             // Calls wait for the first response, which authenticates the peer and provides the clock
@@ -461,7 +448,7 @@ impl Link {
         }
     }
 
-    async fn send(&self, requests: &mut LinkSender<LinkRequest>, calls: Vec<Call>) -> bool {
+    async fn send(&self, requests: &mut FrameWriter, calls: Vec<Call>) -> bool {
         let Ok(cluster) = self.node.cluster() else { return false };
         let mut stamp = self.node.build_stamp(&cluster, self.peer.uid);
         let claim = {
@@ -506,7 +493,7 @@ impl Link {
     fn park_monitor_if_idle(&self, unanswered: PendingSummary) -> Option<Instant> {
         let mut activity = self.activity.lock();
         let due = match self.lane {
-            Lane::Requests => self.node.next_heartbeat_after(&self.peer, activity.last_heartbeat?),
+            Lane::Requests => self.node.next_heartbeat_after(activity.last_heartbeat?),
             Lane::Bulk if activity.last_timed_out > Some(activity.last_received) => return None,
             Lane::Bulk => activity.last_sent + BULK_KEEPALIVE_INTERVAL,
         };
@@ -537,7 +524,7 @@ impl Link {
             self.peer.mark_silent(suspect_after);
             self.node.liveness.link_changed.notify_one();
         }
-        let is_due = |last| self.node.next_heartbeat_after(&self.peer, last) <= clock::now();
+        let is_due = |last| self.node.next_heartbeat_after(last) <= clock::now();
         let should_probe = silent > probe_after
             && unanswered.oldest.is_some_and(|since| since.elapsed() > probe_after);
         if activity.last_heartbeat.is_none_or(is_due)
@@ -695,18 +682,13 @@ async fn connect_to(node: &Node, peer: &Peer, address: &str) -> Result<Connectio
     let (dial, timeout) =
         (node.security.dial_options(&peer.address), node.process.scale_timeout(timeout));
     let connecting = async {
-        match connect_native(&dial, address, timeout).await? {
+        match open_link(&dial, address, timeout).await? {
             Some(connection) => Ok(connection),
-            // The peer is an older version that supports only gRPC links, or it requires TLS and
-            // will report that over gRPC.
-            None => {
-                let connection = connect_grpc(&dial, address, timeout).await?;
-                tracing::info!(
-                    address,
-                    "peer runs an older kvd version; falling back to the slower gRPC link"
-                );
-                Ok(connection)
-            }
+            // A peer that requires TLS reports that only over gRPC.
+            None => Err(match Box::pin(forming::identify_at(&dial, address)).await {
+                Ok(peer) => format!("runs kvd {}, which must be upgraded", peer.version).into(),
+                Err(reason) => normalize_error(&reason).into(),
+            }),
         }
     };
     match tokio::time::timeout(timeout * 2, connecting).await {
@@ -715,9 +697,8 @@ async fn connect_to(node: &Node, peer: &Peer, address: &str) -> Result<Connectio
     }
 }
 
-/// Connects to a peer using kvd's native framing protocol instead of gRPC. Returns `None` if the
-/// peer does not support the native protocol.
-async fn connect_native(
+/// Opens a link. Returns `None` if the peer responds in another protocol.
+async fn open_link(
     dial: &Dial,
     address: &str,
     timeout: Duration,
@@ -732,42 +713,17 @@ async fn connect_native(
         reader.read_greeting().await
     };
     match tokio::time::timeout(timeout, greeted).await {
-        Ok(Ok(true)) => {
-            let (requests, replies) = (LinkSender::Native(writer), LinkReceiver::Native(reader));
-            Ok(Some(Connection { requests, replies, peer_clock: PeerClock::default() }))
-        }
+        Ok(Ok(true)) => Ok(Some(Connection {
+            requests: writer,
+            replies: reader,
+            peer_clock: PeerClock::default(),
+        })),
         Ok(Ok(false)) => Ok(None),
         Ok(Err(FrameError::Refused(reason))) => {
             Err(connect_error_from_status(&proto::error::status(&reason)))
         }
         Ok(Err(FrameError::Lost(error))) => Err(normalize_error(&proto::tls::words(&error)).into()),
         Err(_) => Err(format!("did not respond within {} ms", timeout.as_millis()).into()),
-    }
-}
-
-async fn connect_grpc(
-    dial: &Dial,
-    address: &str,
-    timeout: Duration,
-) -> Result<Connection, ConnectError> {
-    let windows = |endpoint: Endpoint| {
-        endpoint
-            .initial_stream_window_size(4 * 1024 * 1024)
-            .initial_connection_window_size(8 * 1024 * 1024)
-    };
-    let channel = dial.channel(address, timeout, windows).await;
-    let channel = channel.map_err(|error| normalize_error(&error.why))?;
-    let (requests, outgoing) = mpsc::channel(4);
-    let mut client = ReplicaClient::new(channel)
-        .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
-    match client.link(ReceiverStream::new(outgoing).map_while(Result::ok)).await {
-        Ok(replies) => {
-            let replies = LinkReceiver::Grpc(Box::new(replies.into_inner()));
-            let (requests, peer_clock) = (LinkSender::Grpc(requests), PeerClock::default());
-            Ok(Connection { requests, replies, peer_clock })
-        }
-        Err(status) => Err(connect_error_from_status(&status)),
     }
 }
 

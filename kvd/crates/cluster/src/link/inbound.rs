@@ -1,7 +1,7 @@
 //! The inbound side of a peer connection. It receives the peer's calls, passes them to a
 //! [`CallHandler`], and sends the responses, batching those that are ready at the same time.
 
-use super::messages::{self, LinkReceiver, LinkSender};
+use super::messages::{self, FrameReader, FrameWriter};
 use crate::membership::{claims, levels, unknown_layouts, witness};
 use crate::node::lane::SCHEDULED_MAX;
 use crate::node::wire::{is_same_start, start_from_wire};
@@ -73,9 +73,8 @@ pub trait CallHandler: Send + Sync + 'static {
     ) -> impl Future<Output = ()> + Send;
 }
 
-/// Performs the handshake on an inbound peer link that uses the native framing protocol instead of
-/// gRPC, then serves the link.
-pub async fn serve_native(
+/// Performs the handshake on an inbound peer link, then serves the link.
+pub async fn serve(
     node: Arc<Node>,
     handler: Arc<impl CallHandler>,
     InboundLink { stream, initial_bytes, session }: InboundLink<Stream>,
@@ -89,21 +88,21 @@ pub async fn serve_native(
         false => Err(errors::node_certificate_required(&session.describe())),
     };
     if let Err(rejection) = may_link {
-        return LinkSender::<LinkReply>::Native(writer).reject(&rejection).await;
+        return writer.reject(&rejection).await;
     }
     session.mark_as_link();
     if writer.send_greeting().await.is_ok() {
-        serve(node, handler, LinkReceiver::Native(reader), LinkSender::Native(writer)).await;
+        serve_calls(node, handler, reader, writer).await;
     }
 }
 
 /// Serves one peer link until the peer disconnects or is rejected as a non-member. The request link
 /// and the bulk link have separate limits, so load on one never blocks the other.
-pub async fn serve(
+async fn serve_calls(
     node: Arc<Node>,
     handler: Arc<impl CallHandler>,
-    calls: LinkReceiver<LinkRequest>,
-    mut replies: LinkSender<LinkReply>,
+    calls: FrameReader,
+    mut replies: FrameWriter,
 ) {
     let mut calls = IncomingMessages::new(calls);
     let Some(first) = calls.next().await.map(Box::new) else { return };
@@ -154,12 +153,12 @@ pub async fn serve(
 
 /// The stream of messages from a peer, with an idle timeout.
 struct IncomingMessages {
-    messages: LinkReceiver<LinkRequest>,
+    messages: FrameReader,
     idle_timer: Interval,
 }
 
 impl IncomingMessages {
-    fn new(messages: LinkReceiver<LinkRequest>) -> Self {
+    fn new(messages: FrameReader) -> Self {
         let mut idle_timer = tokio::time::interval(SILENT_AFTER);
         // The stream is not read while calls are being handled, so missed ticks must not count as
         // silence.
@@ -169,14 +168,11 @@ impl IncomingMessages {
 
     /// Returns the next message, or `None` if the peer has disconnected or timed out.
     async fn next(&mut self) -> Option<LinkRequest> {
-        if let LinkReceiver::Grpc(_) = self.messages {
-            return self.messages.next().await.ok()?; // HTTP/2 keepalives detect a dead peer
-        }
         let mut ticks = 0;
         while ticks < 2 {
             tokio::select! {
                 biased;
-                message = self.messages.next() => return message.ok()?,
+                message = self.messages.receive() => return message.ok()?,
                 _ = self.idle_timer.tick() => ticks += 1,
             }
         }
@@ -192,7 +188,7 @@ fn find_collection_horizon_ms(message: &LinkRequest) -> Option<u64> {
     })
 }
 
-async fn reject_peer(rejection: Failure, replies: &mut LinkSender<LinkReply>) {
+async fn reject_peer(rejection: Failure, replies: &mut FrameWriter) {
     tracing::warn!(why = rejection.why, "rejected peer connection: peer validation failed");
     let _ = tokio::time::timeout(SILENT_AFTER, replies.reject(&rejection)).await; // the peer may have disconnected
 }
@@ -211,7 +207,7 @@ async fn send_responses(
     node: &Node,
     from: Uid,
     mut waiting: mpsc::Receiver<QueuedResponse>,
-    replies: &mut LinkSender<LinkReply>,
+    replies: &mut FrameWriter,
 ) {
     let mut ready = FairQueue::default();
     loop {

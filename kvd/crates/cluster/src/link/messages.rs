@@ -1,7 +1,7 @@
 //! Message framing for peer links.
 //!
-//! The native protocol sends length-prefixed messages over a dedicated connection. Links to older
-//! nodes that lack the native protocol carry the same messages over gRPC, at a higher CPU cost.
+//! A link carries length-prefixed messages over a dedicated connection, which costs less CPU time than
+//! gRPC.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kvd_net::errors::{self, Failure};
@@ -12,8 +12,7 @@ use proto::dial::Stream;
 use proto::v1::ErrorDetail;
 use std::io;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
-use tokio::sync::mpsc;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 /// Size of a frame header: one byte for the frame type and four for the length.
 const HEADER_BYTES: usize = 5;
@@ -31,69 +30,6 @@ const READ_BYTES_MAX: usize = 16 * 1024;
 
 /// Maximum size, in bytes, of a write buffer that is kept for reuse. Larger buffers are freed.
 const RETAINED_BUFFER_BYTES: usize = 64 * 1024;
-
-/// The receiving half of a link.
-pub enum LinkReceiver<M> {
-    /// Messages arrive on a gRPC stream.
-    Grpc(Box<Streaming<M>>),
-    /// Messages arrive in the native framing.
-    Native(FrameReader),
-}
-
-/// The sending half of a link.
-pub enum LinkSender<M> {
-    /// Messages are sent on a gRPC stream.
-    Grpc(mpsc::Sender<Result<M, Status>>),
-    /// Messages are sent in the native framing.
-    Native(FrameWriter),
-}
-
-impl<M: Message + Default + 'static> LinkReceiver<M> {
-    /// Returns the next message, or `None` if the peer closed the link. This method is cancellation
-    /// safe.
-    pub async fn next(&mut self) -> Result<Option<M>, Status> {
-        let reader = match self {
-            Self::Grpc(messages) => return messages.message().await,
-            Self::Native(reader) => reader,
-        };
-        match reader.next().await {
-            Ok(None) => Ok(None),
-            Ok(Some(message)) => {
-                M::decode(message).map(Some).map_err(|error| Status::internal(error.to_string()))
-            }
-            Err(FrameError::Refused(reason)) => Err(proto::error::status(&reason)),
-            Err(FrameError::Lost(error)) => Err(Status::from_error(Box::new(error))),
-        }
-    }
-}
-
-impl<M: Message> LinkSender<M> {
-    /// Sends a message. Returns `false` if the connection has failed.
-    pub async fn send(&mut self, message: M) -> bool {
-        match self {
-            // Boxed so that the futures of native links stay small.
-            Self::Grpc(messages) => Box::pin(messages.send(Ok(message))).await.is_ok(),
-            Self::Native(writer) => writer.send(MESSAGE, &message).await.is_ok(),
-        }
-    }
-
-    /// Rejects the link by sending `reason` to the peer as an error.
-    pub async fn reject(&mut self, reason: &Failure) {
-        match self {
-            Self::Grpc(messages) => {
-                drop(Box::pin(messages.send(Err(proto::error::status(reason)))).await)
-            }
-            Self::Native(writer) => drop(writer.send(REFUSAL, &**reason).await),
-        }
-    }
-
-    /// Flushes the remainder of a partially written message after its send was cancelled.
-    pub async fn flush_partial_message(&mut self) {
-        if let Self::Native(writer) = self {
-            let _ = writer.flush().await; // the reading side will detect any error
-        }
-    }
-}
 
 /// An error that occurred while reading from a link.
 #[derive(Debug)]
@@ -137,7 +73,7 @@ pub fn split_stream(stream: Box<dyn Stream>, received: &[u8]) -> (FrameReader, F
 }
 
 impl FrameReader {
-    /// Reads the native protocol's handshake message. Returns `false` if the peer uses a different
+    /// Reads the handshake message. Returns `false` if the peer uses a different
     /// protocol.
     ///
     /// An HTTP/2 response starts with the same byte as the handshake message but is longer, so this
@@ -156,6 +92,19 @@ impl FrameReader {
             if !self.fill_buffer(LINK_GREETING.len()).await? {
                 return Err(io::Error::from(io::ErrorKind::ConnectionReset).into());
             }
+        }
+    }
+
+    /// Returns the next message, or `None` if the peer closed the link. This method is cancellation
+    /// safe.
+    pub async fn receive<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
+        match self.next().await {
+            Ok(None) => Ok(None),
+            Ok(Some(message)) => {
+                M::decode(message).map(Some).map_err(|error| Status::internal(error.to_string()))
+            }
+            Err(FrameError::Refused(reason)) => Err(proto::error::status(&reason)),
+            Err(FrameError::Lost(error)) => Err(Status::from_error(Box::new(error))),
         }
     }
 
@@ -220,13 +169,28 @@ fn decode_rejection(message: Bytes) -> Failure {
 }
 
 impl FrameWriter {
-    /// Sends the native protocol's handshake message.
+    /// Sends the handshake message.
     pub async fn send_greeting(&mut self) -> io::Result<()> {
         self.buffer.put_slice(LINK_GREETING);
         self.flush().await
     }
 
-    async fn send(&mut self, kind: u8, message: &impl Message) -> io::Result<()> {
+    /// Sends a message. Returns `false` if the connection has failed.
+    pub async fn send(&mut self, message: impl Message) -> bool {
+        self.send_frame(MESSAGE, &message).await.is_ok()
+    }
+
+    /// Rejects the link by sending `reason` to the peer as an error.
+    pub async fn reject(&mut self, reason: &Failure) {
+        drop(self.send_frame(REFUSAL, &**reason).await);
+    }
+
+    /// Flushes the remainder of a partially written message after its send was cancelled.
+    pub async fn flush_partial_message(&mut self) {
+        let _ = self.flush().await; // the reading side will detect any error
+    }
+
+    async fn send_frame(&mut self, kind: u8, message: &impl Message) -> io::Result<()> {
         let length = message.encoded_len();
         if length > PEER_MESSAGE_BYTES_MAX {
             return Err(io::Error::new(
@@ -275,19 +239,18 @@ mod tests {
             (1..).zip(&lengths).map(|(id, length)| make_reply(id, *length)).collect();
         let send = async {
             writer.send_greeting().await.unwrap();
-            let mut sending = LinkSender::Native(writer);
             for message in sent.clone() {
-                assert!(sending.send(message).await);
+                assert!(writer.send(message).await);
             }
-            sending.reject(&errors::sender_not_a_member("enough")).await;
+            writer.reject(&errors::sender_not_a_member("enough")).await;
         };
         let receive = async {
             assert!(reader.read_greeting().await.unwrap());
-            let (mut receiving, mut received) =
-                (LinkReceiver::<LinkReply>::Native(reader), Vec::new());
+            let mut received = Vec::new();
             loop {
                 // Cancel the read repeatedly to test cancellation safety.
-                let next = tokio::time::timeout(Duration::ZERO, receiving.next()).await;
+                let next =
+                    tokio::time::timeout(Duration::ZERO, reader.receive::<LinkReply>()).await;
                 match next {
                     Ok(Ok(message)) => received.push(message.unwrap()),
                     Ok(Err(reason)) => return (received, proto::error::detail(&reason).unwrap()),
@@ -327,9 +290,8 @@ mod tests {
             block_on(async {
                 let (near, far) = duplex(16);
                 drop(near);
-                let (reader, _writer) = split_stream(Box::new(far), &bytes);
-                let mut receiving = LinkReceiver::<LinkReply>::Native(reader);
-                while let Ok(Some(_)) = receiving.next().await {}
+                let (mut reader, _writer) = split_stream(Box::new(far), &bytes);
+                while let Ok(Some(_)) = reader.receive::<LinkReply>().await {}
             });
         }
     }

@@ -1,11 +1,10 @@
 //! Commits cluster changes: builds the child of the newest layout, has it decided and announces it.
 
 use super::consensus::{self, Electorate, RoundOutcome};
-use super::{exchange, legacy};
+use super::exchange;
 use crate::node::{Cluster, Node, presence};
 use bytes::Bytes;
 use kvd_core::id::{LayoutId, Uid};
-use kvd_core::membership::feature::Feature;
 use kvd_core::paxos::Ballot;
 use kvd_core::placement::history::{ACTIVE_LAYOUTS_MAX, History, HistoryError};
 use kvd_core::placement::layout::{Change, Layout};
@@ -69,14 +68,10 @@ pub async fn commit_layout(
     wait_for_layout_slot(node).await?;
     let build_child = |history: &History| {
         let child = node.offload(|| build_child(history))?;
-        let checked = legacy::check_layout_limit(node, history, &child)
-            .and_then(|()| history.check_layout_limit(&child));
+        let checked = history.check_layout_limit(&child);
         checked.map(|()| child).map_err(|error| too_many_layouts_failure(node, &error))
     };
-    let id = match legacy::try_commit(node, &build_child).await? {
-        Some(id) => id,
-        None => Box::pin(decide(node, options, &build_child)).await?,
-    };
+    let id = Box::pin(decide(node, options, &build_child)).await?;
     exchange::push_to_peers(node).await;
     Ok(id)
 }
@@ -161,7 +156,7 @@ fn no_majority_failure(cluster: &Cluster, responses: usize) -> Failure {
     )
 }
 
-/// Commits the first ordered layout once a cluster has been upgraded. See [`History::is_ordered`].
+/// Commits the first ordered layout of a cluster that was created below protocol level 10. See [`History::is_ordered`].
 #[boxed]
 pub async fn start_chain(node: Arc<Node>) {
     let build_marker = |history: &History| match history.head().is_ordered() {
@@ -174,9 +169,7 @@ pub async fn start_chain(node: Arc<Node>) {
     while !node.cluster().is_ok_and(|it| it.layout.is_ordered()) {
         let members = node.cluster().map_or(1, |it| it.layout.members().len() as u32);
         tokio::time::sleep(clock::jitter(CHAIN_START_INTERVAL * members.max(2))).await;
-        if node.has_feature(Feature::OrderedLayouts)
-            && let Err(error) = commit_layout(&node, CommitOptions::default(), &build_marker).await
-        {
+        if let Err(error) = commit_layout(&node, CommitOptions::default(), &build_marker).await {
             tracing::debug!(
                 why = Failure::from(error).why,
                 "did not commit the first ordered layout"
@@ -189,10 +182,7 @@ pub async fn start_chain(node: Arc<Node>) {
 async fn wait_for_layout_slot(node: &Node) -> Result<(), Failure> {
     let until = clock::now() + LAYOUT_SLOT_TIMEOUT;
     let may_settle_soon = |cluster: &Cluster| {
-        let active = match node.has_feature(Feature::LongHistory) {
-            true => cluster.history.placement_layout_count(),
-            false => cluster.history.layouts().len(),
-        };
+        let active = cluster.history.placement_layout_count();
         active >= ACTIVE_LAYOUTS_MAX && find_awaited_peer(node, cluster).is_none()
     };
     while may_settle_soon(&*node.cluster()?) && clock::now() < until {

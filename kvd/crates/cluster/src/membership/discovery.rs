@@ -11,7 +11,6 @@ use crate::node::{Cluster, Node, Sighting};
 use futures_util::future::join_all;
 use kvd_core::id::Uid;
 use kvd_core::membership::claim::Occupant;
-use kvd_core::membership::feature::Feature;
 use kvd_core::membership::liveness::State;
 use kvd_core::placement::history::History;
 use kvd_runtime::clock;
@@ -31,9 +30,7 @@ pub(super) async fn run(node: Arc<Node>) {
     loop {
         tokio::time::sleep((node.process.uptime() / 10).clamp(INTERVAL_MIN, INTERVAL_MAX)).await;
         let Ok(cluster) = node.cluster() else { continue };
-        if !node.has_feature(Feature::OrderedLayouts)
-            || cluster.neighbor_peers().all(|it| it.is_usable())
-        {
+        if cluster.neighbor_peers().all(|it| it.is_usable()) {
             continue;
         }
         let is_isolated = !cluster.neighbor_peers().any(|it| it.is_connected());

@@ -1,7 +1,7 @@
 //! Encodes the layout history for storage and for transmission to peers. A layout is sent only if
 //! the peer does not already have it, and is delta-encoded against a parent layout where possible.
 
-use super::mark_encoding::{MarkEncoding, decode_partition_set};
+use super::mark_encoding::{decode_partition_set, encode_partition_set};
 use crate::node::wire;
 use bytes::Bytes;
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
@@ -19,12 +19,8 @@ use std::sync::Arc;
 
 /// Encodes the layout history for a peer, omitting the contents of the layouts in `known`, which
 /// the peer already has.
-pub fn to_wire(
-    history: &History,
-    known: &BTreeSet<LayoutId>,
-    encoding: MarkEncoding,
-) -> v1::History {
-    let mut result = to_wire_ids_only(history, encoding);
+pub fn to_wire(history: &History, known: &BTreeSet<LayoutId>) -> v1::History {
+    let mut result = to_wire_ids_only(history);
     for (at, layout) in history.layouts().iter().enumerate() {
         if !known.contains(&layout.id()) {
             match history.encode_layout_delta(at) {
@@ -40,11 +36,11 @@ pub fn to_wire(
 }
 
 /// Encodes the history with layout IDs only, omitting the layouts themselves.
-fn to_wire_ids_only(history: &History, encoding: MarkEncoding) -> v1::History {
+fn to_wire_ids_only(history: &History) -> v1::History {
     let former = |(uid, set): (&Uid, &PartitionSet)| v1::FormerHolder {
         uid: uid.to_bytes().to_vec().into(),
         bits: set.bits(),
-        partitions: encoding.encode(set, set.bits()),
+        partitions: encode_partition_set(set, set.bits()),
     };
     let settled = |(id, settled): (&LayoutId, &SettledLayout)| v1::Settled {
         layout_id: id.to_bytes().to_vec().into(),
@@ -73,21 +69,20 @@ fn to_wire_ids_only(history: &History, encoding: MarkEncoding) -> v1::History {
             }
         })),
         provisional: history.undecided().changes.iter().map(provisional_to_wire).collect(),
-        ..encode_progress(history.marks(), reports, history.control(), encoding)
+        ..encode_progress(history.marks(), reports, history.control())
     }
 }
 
 /// Encodes a progress delta as a history without layouts.
 pub fn progress_to_wire(delta: &ProgressDelta) -> v1::History {
     let reports = [&delta.acknowledged, &delta.handed_off];
-    encode_progress(&delta.marks, reports, delta.control, MarkEncoding::Sparse)
+    encode_progress(&delta.marks, reports, delta.control)
 }
 
 fn encode_progress(
     marks: &TransitionMarks,
     [acknowledged, handed_off]: [&BTreeMap<Uid, LayoutId>; 2],
     control: RebalanceControl,
-    encoding: MarkEncoding,
 ) -> v1::History {
     let mark =
         |((layout, keyspace, uid), mark): (&(LayoutId, KeyspaceId, Uid), &TransitionMark)| {
@@ -97,8 +92,8 @@ fn encode_progress(
                 layout_id: layout.to_bytes().to_vec().into(),
                 keyspace: keyspace.0,
                 bits,
-                synced: encoding.encode(&mark.synced, bits),
-                closed: encoding.encode(&mark.closed, bits),
+                synced: encode_partition_set(&mark.synced, bits),
+                closed: encode_partition_set(&mark.closed, bits),
             }
         };
     let left = |(uid, layout): (&Uid, &LayoutId)| v1::Left {
@@ -318,19 +313,18 @@ fn decode_uid(bytes: &[u8]) -> Result<Uid, String> {
 }
 
 /// Encodes the layout history for storage, with layouts referenced by ID only.
-pub fn encode(history: &History, encoding: MarkEncoding) -> Vec<u8> {
-    to_wire_ids_only(history, encoding).encode_to_vec()
+pub fn encode(history: &History) -> Vec<u8> {
+    to_wire_ids_only(history).encode_to_vec()
 }
 
 /// Returns the digest with which nodes compare their histories. A full mesh hashes the whole encoded
-/// history, as earlier releases do. That would take too long while a sparse cluster rebalances.
-pub fn compute_digest(history: &History, encoding: MarkEncoding, is_sparse: bool) -> u64 {
+/// history. That would take too long while a sparse cluster rebalances.
+pub fn compute_digest(history: &History, is_sparse: bool) -> u64 {
     if is_sparse && !history.is_settled() {
-        return compute_digest(&history.without_progress(), encoding, false)
-            ^ history.progress_digest();
+        return compute_digest(&history.without_progress(), false) ^ history.progress_digest();
     }
-    let mut wire = to_wire_ids_only(history, encoding);
-    // Older releases drop this field, so their digests would never match.
+    let mut wire = to_wire_ids_only(history);
+    // The digest of protocol level 12 does not cover this field.
     wire.backups.iter_mut().for_each(|backup| backup.by.clear());
     let digest: [u8; 32] = Sha256::digest(wire.encode_to_vec()).into();
     u64::from_be_bytes(*digest.first_chunk().expect("a SHA-256 digest has at least 8 bytes"))
@@ -379,7 +373,7 @@ mod tests {
     #[test]
     fn missing_layout_is_sent_as_delta_and_known_layout_is_omitted() {
         let (before, after) = make_histories_before_and_after_change();
-        let wire = to_wire(&after, &collect_layout_ids(&before), MarkEncoding::Sparse);
+        let wire = to_wire(&after, &collect_layout_ids(&before));
         assert_eq!((wire.layouts.len(), wire.deltas.len()), (0, 1));
         assert!(wire.deltas[0].delta.len() < after.head().encode().len() / 4);
         let DecodedHistory::Complete(decoded) =
@@ -388,20 +382,20 @@ mod tests {
             panic!()
         };
         assert_eq!(decoded, after);
-        let again = to_wire(&after, &collect_layout_ids(&after), MarkEncoding::Sparse);
+        let again = to_wire(&after, &collect_layout_ids(&after));
         assert!(again.layouts.is_empty() && again.deltas.is_empty());
     }
 
     #[test]
     fn new_peer_receives_full_history_and_missing_layouts_are_reported() {
         let (before, after) = make_histories_before_and_after_change();
-        let whole = to_wire(&after, &BTreeSet::new(), MarkEncoding::Sparse);
+        let whole = to_wire(&after, &BTreeSet::new());
         assert_eq!((whole.layouts.len(), whole.deltas.len()), (1, 1));
         let DecodedHistory::Complete(decoded) = from_wire(&whole, |_| None).unwrap() else {
             panic!()
         };
         assert_eq!(decoded, after);
-        let wire = to_wire(&after, &collect_layout_ids(&before), MarkEncoding::Sparse);
+        let wire = to_wire(&after, &collect_layout_ids(&before));
         let DecodedHistory::Missing(missing) = from_wire(&wire, |_| None).unwrap() else {
             panic!()
         };
@@ -411,7 +405,7 @@ mod tests {
     #[test]
     fn stored_history_refers_to_layouts_by_id() {
         let (_, after) = make_histories_before_and_after_change();
-        let bytes = encode(&after, MarkEncoding::Sparse);
+        let bytes = encode(&after);
         assert!(bytes.len() < 100);
         assert_eq!(decode(&bytes, |id| find_layout(&after, id)).unwrap(), after);
         let error = decode(&bytes, |_| None).unwrap_err();

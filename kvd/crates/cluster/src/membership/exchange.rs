@@ -5,7 +5,6 @@
 //! different digests exchange and merge their histories. [`super::propagation`] schedules those
 //! exchanges.
 
-use super::mark_encoding::MarkEncoding;
 use super::{documents, layout_rpc, snapshot};
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
@@ -46,13 +45,23 @@ fn layout_entry_name(id: LayoutId) -> String {
 /// Restores the node's persisted cluster state at startup. Does nothing if the node has never
 /// joined a cluster.
 pub fn restore_cluster_state(node: &Arc<Node>) -> Result<(), String> {
-    let fact = |name| node.store.node_metadata(name).map_err(|error: StoreError| error.to_string());
-    let Some(cluster) = fact(FACT_CLUSTER)? else { return Ok(()) };
+    let read = |name: &str| node.store.node_metadata(name).map_err(|it: StoreError| it.to_string());
+    if let Some((id, secret, history)) = decode_cluster_state(read)? {
+        snapshot::install(node, id, secret, history);
+    }
+    Ok(())
+}
+
+/// Decodes the cluster's ID, secret and history from the node metadata entries that `fact` returns.
+pub fn decode_cluster_state(
+    fact: impl Fn(&str) -> Result<Option<Vec<u8>>, String>,
+) -> Result<Option<(ClusterId, [u8; 16], History)>, String> {
+    let Some(cluster) = fact(FACT_CLUSTER)? else { return Ok(None) };
     let corrupt = |error: String| format!("the stored layout history is corrupt: {error}");
     let history = match (fact(FACT_HISTORY)?, fact(FACT_LAYOUT)?) {
         (Some(history), _) => {
             let stored = |id| {
-                let bytes = node.store.node_metadata(&layout_entry_name(id)).ok().flatten()?;
+                let bytes = fact(&layout_entry_name(id)).ok().flatten()?;
                 Layout::decode(&bytes).ok().map(Arc::new)
             };
             documents::decode(&history, stored).map_err(corrupt)?
@@ -60,28 +69,13 @@ pub fn restore_cluster_state(node: &Arc<Node>) -> Result<(), String> {
         (None, Some(layout)) => {
             History::new(Layout::decode(&layout).map_err(|error| corrupt(error.to_string()))?)
         }
-        (None, None) => return Ok(()),
+        (None, None) => return Ok(None),
     };
     let (id, secret) =
         cluster.split_at_checked(16).ok_or("the stored cluster identity is corrupt")?;
     let id = ClusterId::from_slice(id).ok_or("the stored cluster identity is corrupt")?;
     let secret = secret.try_into().map_err(|_| "the stored cluster identity is corrupt")?;
-    snapshot::install(node, id, secret, history);
-    Ok(())
-}
-
-/// Recomputes the history digest after a protocol level was activated. The digest depends on the
-/// encoding, and nodes whose digests differ keep exchanging their histories.
-pub(super) async fn refresh_digest(node: &Node) {
-    let _changing = node.layouts.changing.lock().await;
-    let Ok(cluster) = node.cluster() else { return };
-    let is_sparse = snapshot::is_sparse(node, &cluster.decided);
-    let digest =
-        documents::compute_digest(&cluster.decided, MarkEncoding::for_node(node), is_sparse);
-    if digest != cluster.digest || is_sparse != cluster.is_sparse {
-        let history = History::clone(&cluster.decided);
-        snapshot::install(node, cluster.id, cluster.secret, history);
-    }
+    Ok(Some((id, secret, history)))
 }
 
 /// Writes the cluster identity and layouts to disk, then makes them the node's in-memory cluster
@@ -130,7 +124,7 @@ pub(super) async fn persist_and_install(
 }
 
 async fn persist_history(node: &Node, history: &History) -> Result<(), Failure> {
-    let encoded = node.offload(|| documents::encode(history, MarkEncoding::for_node(node)));
+    let encoded = node.offload(|| documents::encode(history));
     put_metadata(node, FACT_HISTORY, encoded).await?;
     node.layouts.has_unsaved_progress.store(false, Ordering::Relaxed);
     Ok(())

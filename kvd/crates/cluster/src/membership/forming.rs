@@ -3,22 +3,22 @@
 
 use super::documents::{self, DecodedHistory};
 use super::exchange::{merge_history_locked, persist_and_install};
-use super::mark_encoding::MarkEncoding;
 use super::{levels, split};
 use crate::node::features::require_compatible_level;
 use crate::node::peer::Peer;
-use crate::node::wire::{keyspace_from_wire, quota_from_wire};
+use crate::node::wire::keyspace_from_wire;
 use crate::node::{Cluster, Node};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvd_core::health::rereplication::OUT_AFTER_DEFAULT_MS;
 use kvd_core::id::{ClusterId, Uid};
 use kvd_core::membership::feature;
 use kvd_core::placement::history::{History, HistoryError};
-use kvd_core::placement::layout::{DEFAULT_N, MEMBERS_UNGATED_MAX, REPLICAS_MAX, RegionId};
-use kvd_core::placement::layout::{Keyspace, Layout, Member, NOrigin, Quota};
+use kvd_core::placement::layout::{DEFAULT_N, REPLICAS_MAX, RegionId};
+use kvd_core::placement::layout::{Keyspace, Layout, Member, NOrigin};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
+use proto::dial::Dial;
 use proto::v1::replica_client::ReplicaClient;
 use proto::v1::{
     AdoptRequest, ErrorCode, IdentifyReply, IdentifyRequest, InitClusterRequest, Level, NewMember,
@@ -54,32 +54,20 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
     let members = identify_candidates(node, &request.members).await;
     let members = members.map_err(|failure| suggest_replacement(node, failure))?;
     let level = members.iter().map(|it| it.level).fold(node.features.supported, Ord::min);
-    let require = |feature: feature::Feature| {
-        members.iter().try_for_each(|it| {
-            require_compatible_level(|| it.member.name.clone(), it.level, feature.level())
-        })
-    };
-    if request.members.iter().any(|member| !member.region.is_empty()) {
-        if let Some(unplaced) = request.members.iter().find(|member| member.region.is_empty()) {
-            let what = format!("{} has no region", unplaced.name);
-            return Err(errors::invalid_argument(
-                &what,
-                "give either every node a region, or none",
-            ));
-        }
-        require(feature::Feature::Regions)?;
+    for Candidate { member, level, .. } in &members {
+        require_compatible_level(|| member.name.clone(), *level, feature::Level::OLDEST)?;
+    }
+    if request.members.iter().any(|member| !member.region.is_empty())
+        && let Some(unplaced) = request.members.iter().find(|member| member.region.is_empty())
+    {
+        let what = format!("{} has no region", unplaced.name);
+        return Err(errors::invalid_argument(&what, "give either every node a region, or none"));
     }
     if request.members.iter().any(|member| !member.zone.is_empty())
         && let Some(unplaced) = request.members.iter().find(|member| member.zone.is_empty())
     {
         let what = format!("{} has no zone", unplaced.name);
         return Err(errors::invalid_argument(&what, "give either every node a zone, or none"));
-    }
-    if members.len() > MEMBERS_UNGATED_MAX {
-        require(feature::Feature::LargeClusters)?;
-    }
-    if request.default_keyspace.as_ref().map(quota_from_wire).is_some_and(Quota::is_limited) {
-        require(feature::Feature::Quotas)?;
     }
     let members: Vec<Member> = members.into_iter().map(|it| it.member).collect();
     if !members.iter().any(|member| member.uid == node.uid) {
@@ -97,13 +85,7 @@ pub async fn init_cluster(node: &Arc<Node>, request: InitClusterRequest) -> Resu
         default.n_origin = NOrigin::default();
     }
     let layout = Layout::genesis(&request.name, members, default)
-        .and_then(|it| {
-            if level >= feature::Feature::OrderedLayouts.level() {
-                it.into_ordered()?.with_out_after(OUT_AFTER_DEFAULT_MS)
-            } else {
-                Ok(it)
-            }
-        })
+        .and_then(|layout| layout.into_ordered()?.with_out_after(OUT_AFTER_DEFAULT_MS))
         .map_err(|e| errors::layout_rejected(&e))?;
     let id = ClusterId(clock::random_u128());
     let secret = clock::random_u128().to_be_bytes();
@@ -250,7 +232,7 @@ pub async fn identify_candidates(
         let (name, address) = (member.name.clone(), member.address.clone());
         let region = RegionId::new(&member.region);
         let member = Member { uid, name, address, region, zone, weight: member.weight.max(1) };
-        let level = feature::Level::from_wire(identity.protocol_level);
+        let level = feature::Level(identity.protocol_level);
         Ok(Candidate { member, disk, level })
     });
     stream::iter(Vec::from_iter(requests)).buffered(IDENTIFY_CALLS_MAX).try_collect().await
@@ -299,14 +281,22 @@ async fn connect_replica_client(
     address: &str,
 ) -> Result<ReplicaClient<Channel>, String> {
     let dial = node.security.dial_options(address);
-    let address = node.resolver.substitute_if_failing(address);
-    let channel = dial.channel(&address, INVITE_TIMEOUT, |it| it.timeout(INVITE_TIMEOUT)).await;
+    dial_replica_client(&dial, &node.resolver.substitute_if_failing(address)).await
+}
+
+async fn dial_replica_client(dial: &Dial, address: &str) -> Result<ReplicaClient<Channel>, String> {
+    let channel = dial.channel(address, INVITE_TIMEOUT, |it| it.timeout(INVITE_TIMEOUT)).await;
     let channel = channel.map_err(|refused| refused.why)?;
     Ok(ReplicaClient::new(channel))
 }
 
 pub(super) async fn request_identity(node: &Node, address: &str) -> Result<IdentifyReply, String> {
     identify(&mut connect_replica_client(node, address).await?).await
+}
+
+/// Requests the identity of the node at `address`. Every release supports this call.
+pub async fn identify_at(dial: &Dial, address: &str) -> Result<IdentifyReply, String> {
+    identify(&mut dial_replica_client(dial, address).await?).await
 }
 
 async fn identify(client: &mut ReplicaClient<Channel>) -> Result<IdentifyReply, String> {
@@ -331,8 +321,7 @@ pub(crate) fn spawn_introduction(node: &Arc<Node>, uid: Uid, address: String) {
             identity.uid[..] == uid.to_bytes()
                 && this.cluster().is_ok_and(|ours| identity.cluster_id[..] == ours.id.to_bytes())
         };
-        if this.has_feature(feature::Feature::OrderedLayouts)
-            && request_identity(&this, &address).await.is_ok_and(is_member)
+        if request_identity(&this, &address).await.is_ok_and(is_member)
             && let Err(why) = send_snapshot(&this, uid, &address).await
         {
             tracing::debug!(why, address, "failed to send the layout history");
@@ -352,9 +341,7 @@ fn build_invitation(
         cluster_id: id.to_bytes().to_vec().into(),
         cluster_name: history.head().cluster_name().to_owned(),
         secret: secret.to_vec().into(),
-        history: Some(node.offload(|| {
-            documents::to_wire(history, &BTreeSet::new(), MarkEncoding::for_node(node))
-        })),
+        history: Some(node.offload(|| documents::to_wire(history, &BTreeSet::new()))),
         expected_uid: invitee.to_bytes().to_vec().into(),
         active_level: node.features.active_level().0,
         sender_uid: node.uid.to_bytes().to_vec().into(),
@@ -434,7 +421,7 @@ pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Resul
     let _changing = node.layouts.changing.lock().await;
     if let Ok(cluster) = node.cluster() {
         if (cluster.id, cluster.secret) == (id, secret) {
-            levels::adopt_level(node, feature::Level::from_wire(request.active_level)).await?;
+            levels::adopt_level(node, feature::Level(request.active_level)).await?;
             if node.offload(|| cluster.decided.merge(&history)) == Err(HistoryError::Diverged) {
                 let sender = Uid::from_slice(&request.sender_uid);
                 return split::rejoin_or_report(node, &cluster, sender, &history).await;
@@ -445,7 +432,7 @@ pub async fn accept_invitation(node: &Arc<Node>, request: AdoptRequest) -> Resul
             "this node already belongs to another cluster",
         ));
     }
-    levels::initialize_active_level(node, feature::Level::from_wire(request.active_level)).await?;
+    levels::initialize_active_level(node, feature::Level(request.active_level)).await?;
     persist_and_install(node, id, secret, history).await?;
     node.events.add(Level::Ok, format!("joined cluster {}, id {id}", request.cluster_name));
     Ok(())

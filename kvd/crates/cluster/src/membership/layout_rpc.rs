@@ -4,19 +4,17 @@
 //! learn that an old replica set is closed before learning that its replacement is readable.
 //!
 //! To save bandwidth, the request is delta-compressed against the previous response from the same
-//! peer, and the response is delta-compressed against the request. Histories exchanged with a peer
-//! that runs an older release are not compressed. In a sparse cluster, histories that have the same
-//! layouts are instead sent as progress deltas, from which the receiver rebuilds the whole history.
+//! peer, and the response is delta-compressed against the request. In a sparse cluster, histories
+//! that have the same layouts are instead sent as progress deltas, from which the receiver rebuilds the
+//! whole history.
 
 use super::documents::{self, DecodedHistory};
-use super::mark_encoding::MarkEncoding;
 use crate::node::delta_bases::{DeltaBase, ExchangeRole, ProgressBase};
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use bytes::Bytes;
 use kvd_core::delta;
 use kvd_core::id::{LayoutId, Uid};
-use kvd_core::membership::feature::Feature;
 use kvd_core::placement::history::{History, ProgressDelta};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::blocking;
@@ -116,8 +114,7 @@ async fn call_with_history(
     known: &BTreeSet<LayoutId>,
     until: Instant,
 ) -> Result<LayoutAnswer, String> {
-    let ours =
-        node.offload(|| documents::to_wire(&cluster.decided, known, MarkEncoding::for_node(node)));
+    let ours = node.offload(|| documents::to_wire(&cluster.decided, known));
     match call_with_delta(node, peer, &ours, until).await? {
         Some(answer) => Ok(answer),
         None => {
@@ -128,14 +125,14 @@ async fn call_with_history(
 }
 
 /// Sends `history` as a delta, and returns the response with its history decompressed. Returns
-/// `None` if the peer does not support deltas.
+/// `None` if the history must be sent whole.
 async fn call_with_delta(
     node: &Node,
     peer: &Peer,
     history: &v1::History,
     until: Instant,
 ) -> Result<Option<LayoutAnswer>, String> {
-    if !node.may_send_compact_messages(peer) || history.encoded_len() > delta::DECODED_BYTES_MAX {
+    if history.encoded_len() > delta::DECODED_BYTES_MAX {
         return Ok(None);
     }
     let (encoded, bases) = (history.encode_to_vec(), &node.layouts.delta_bases);
@@ -244,7 +241,7 @@ fn build_response(
         let history = Some(documents::progress_to_wire(&delta));
         return LayoutAnswer { history, is_progress: true, ..answer };
     }
-    let ours = documents::to_wire(&cluster.decided, known, MarkEncoding::for_node(node));
+    let ours = documents::to_wire(&cluster.decided, known);
     match dictionary.filter(|_| ours.encoded_len() <= delta::DECODED_BYTES_MAX) {
         Some(base) => {
             let encoded = ours.encode_to_vec();
@@ -272,13 +269,12 @@ async fn decode_history(
     received: v1::History,
 ) -> Result<DecodedHistory, String> {
     let local = Arc::clone(&cluster.decided);
-    let has_same_rules = cluster.is_sparse || node.has_feature(Feature::LargeClusters);
     let has_layouts = !received.layouts.is_empty() || !received.deltas.is_empty();
     let cache = if has_layouts { Some(node.layouts.decoded.lock().await) } else { None };
     let recent = Vec::from_iter(cache.as_deref().into_iter().flatten().filter_map(Weak::upgrade));
     let decode = move || {
         // With the same layouts, the sender has already normalized the marks as this node would.
-        if has_same_rules && documents::has_same_layouts(&received, &local) {
+        if documents::has_same_layouts(&received, &local) {
             let progress = decode_progress(&received, &local)?;
             return Ok(DecodedHistory::Complete(local.without_progress().with_progress(&progress)));
         }

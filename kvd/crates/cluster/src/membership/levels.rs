@@ -7,8 +7,7 @@
 //! differs from its own. Announcements therefore also reach members that have no direct link to the
 //! announcing node.
 
-use super::exchange;
-use crate::node::features::require_compatible_level;
+use crate::node::features::{outdated_cluster_error, require_compatible_level};
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node, presence};
 use kvd_core::id::Uid;
@@ -49,12 +48,8 @@ pub fn load_announcements(node: &Node) {
 #[boxed]
 pub async fn run(node: Arc<Node>) {
     let mut layouts = node.layouts.subscribe();
-    let (mut digest_level, mut members) = (None, Arc::default());
+    let mut members = Arc::default();
     loop {
-        let level = Some(node.features.active_level());
-        if std::mem::replace(&mut digest_level, level) != level {
-            exchange::refresh_digest(&node).await;
-        }
         let is_pending = match node.cluster() {
             Ok(cluster) => {
                 members = Arc::clone(&cluster.peers);
@@ -185,7 +180,7 @@ pub fn handle_announcement_exchange(node: &Node, theirs: &v1::Announcements) -> 
 pub fn on_heartbeat(node: &Node, peer: &Peer, start: u64, beat: &Beat) {
     let announcement = Announcement {
         start,
-        level: Level::from_heartbeat(beat.protocol_level, beat.now_ms > 0),
+        level: Level(beat.protocol_level),
         version: truncate_build_string(&beat.version),
         commit: truncate_build_string(&beat.commit),
     };
@@ -207,7 +202,7 @@ pub async fn check_message_levels(
     stamp: &Stamp,
 ) -> Result<(), Failure> {
     let ours = node.features.active_level();
-    let level = Level::from_wire(stamp.protocol_level);
+    let level = Level(stamp.protocol_level);
     if let Err(refused) = require_compatible_level(|| node.name_of(from), level, ours) {
         // The peer's heartbeats are rejected too, so this is the only way for operators to learn
         // its level.
@@ -216,7 +211,7 @@ pub async fn check_message_levels(
         record_announcement(node, from, Announcement { start, level, version, commit });
         return Err(refused);
     }
-    adopt_level(node, Level::from_wire(stamp.active_level)).await
+    adopt_level(node, Level(stamp.active_level)).await
 }
 
 /// Activates a peer's active level if it is higher than this node's.
@@ -233,6 +228,9 @@ pub(super) async fn adopt_level(node: &Arc<Node>, theirs: Level) -> Result<(), F
 /// An earlier, interrupted attempt to join may have persisted a higher level. Lowering the level is
 /// safe because the node holds no data yet.
 pub(super) async fn initialize_active_level(node: &Arc<Node>, level: Level) -> Result<(), Failure> {
+    if level < Level::OLDEST {
+        return Err(outdated_cluster_error(level));
+    }
     require_compatible_level(|| node.name(), node.features.supported, level)?;
     persist_active_level(node, move |_| level).await.map(drop)
 }
@@ -264,8 +262,6 @@ async fn persist_active_level(
             failure
         })?;
         node.features.set_active(level);
-        node.store.set_protocol_level(level);
-        node.features.init_typed_counters_timestamp(&node.store);
         node.features.changed.notify_one();
         Ok(true)
     });
@@ -319,7 +315,7 @@ fn to_wire(member: Uid, announcement: &Announcement) -> v1::Announcement {
 fn from_wire(announcement: &v1::Announcement) -> Announcement {
     Announcement {
         start: announcement.start,
-        level: Level::from_wire(announcement.protocol_level),
+        level: Level(announcement.protocol_level),
         version: truncate_build_string(&announcement.version),
         commit: truncate_build_string(&announcement.commit),
     }

@@ -4,48 +4,28 @@
 //! varints, each of which counts the partitions skipped before the next member. A list is used only
 //! if it is shorter than the bitmap, so the length identifies the format.
 
-use crate::node::Node;
 use bytes::Bytes;
-use kvd_core::membership::feature::Feature;
 use kvd_core::placement::history::PartitionSet;
 use prost::encoding::{decode_varint, encode_varint};
 
-/// The formats that an encoder may use for partition sets.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum MarkEncoding {
-    /// Bitmaps only, which every release can decode.
-    Dense,
-    /// A list or a bitmap, whichever is shorter.
-    Sparse,
-}
-
-impl MarkEncoding {
-    /// Returns the encoding that the cluster's active protocol level allows.
-    pub fn for_node(node: &Node) -> Self {
-        if node.has_feature(Feature::SparseMarks) { Self::Sparse } else { Self::Dense }
+/// Encodes `set` for a ring with 2^`bits` partitions. `bits` must be at least `set.bits()`.
+pub(super) fn encode_partition_set(set: &PartitionSet, bits: u32) -> Bytes {
+    if set.is_empty() {
+        return Bytes::new();
     }
-
-    /// Encodes `set` for a ring with 2^`bits` partitions. `bits` must be at least `set.bits()`.
-    pub(super) fn encode(self, set: &PartitionSet, bits: u32) -> Bytes {
-        if set.is_empty() {
-            return Bytes::new();
-        }
-        let refined = (set.bits() != bits).then(|| set.refined(bits));
-        let (set, bitmap_len) = (refined.as_ref().unwrap_or(set), 1 << (bits - 3));
-        if self == Self::Sparse {
-            let (mut list, mut next) = (Vec::new(), 0);
-            for partition in set.iter() {
-                encode_varint(u64::from(partition - next), &mut list);
-                next = partition + 1;
-            }
-            if list.len() < bitmap_len {
-                return list.into();
-            }
-        }
-        let mut bitmap = vec![0_u8; bitmap_len];
-        set.iter().for_each(|partition| bitmap[partition as usize / 8] |= 1 << (partition % 8));
-        bitmap.into()
+    let refined = (set.bits() != bits).then(|| set.refined(bits));
+    let (set, bitmap_len) = (refined.as_ref().unwrap_or(set), 1 << (bits - 3));
+    let (mut list, mut next) = (Vec::new(), 0);
+    for partition in set.iter() {
+        encode_varint(u64::from(partition - next), &mut list);
+        next = partition + 1;
     }
+    if list.len() < bitmap_len {
+        return list.into();
+    }
+    let mut bitmap = vec![0_u8; bitmap_len];
+    set.iter().for_each(|partition| bitmap[partition as usize / 8] |= 1 << (partition % 8));
+    bitmap.into()
 }
 
 /// Decodes a set in either format. Returns `None` if `bytes` does not encode a set of partitions of
@@ -83,21 +63,19 @@ mod tests {
     #[test]
     fn formats_are_stable() {
         let set = make_set(5, [1, 2, 31]);
-        assert_eq!(MarkEncoding::Dense.encode(&set, 5), [0b110, 0, 0, 0x80][..]);
-        assert_eq!(MarkEncoding::Sparse.encode(&set, 5), [1, 0, 28][..]);
+        assert_eq!(decode_partition_set(5, &[0b110, 0, 0, 0x80]).as_ref(), Some(&set));
+        assert_eq!(encode_partition_set(&set, 5), [1, 0, 28][..]);
         let as_long_as_a_bitmap = make_set(5, 0..4);
-        assert_eq!(MarkEncoding::Sparse.encode(&as_long_as_a_bitmap, 5), [0b1111, 0, 0, 0][..]);
+        assert_eq!(encode_partition_set(&as_long_as_a_bitmap, 5), [0b1111, 0, 0, 0][..]);
     }
 
     #[test]
-    fn sets_of_every_density_survive_both_encodings() {
+    fn sets_of_every_density_survive_encoding() {
         for bits in [3, 8, 13, 17] {
             for step in [1, 2, 7, 8, 9, 127, 128, 129, 5_000] {
                 let set = make_set(bits, (bits % 4..1 << bits).step_by(step));
-                for encoding in [MarkEncoding::Dense, MarkEncoding::Sparse] {
-                    let decoded = decode_partition_set(bits + 1, &encoding.encode(&set, bits + 1));
-                    assert_eq!(decoded, Some(set.refined(bits + 1)), "{bits} {step} {encoding:?}");
-                }
+                let decoded = decode_partition_set(bits + 1, &encode_partition_set(&set, bits + 1));
+                assert_eq!(decoded, Some(set.refined(bits + 1)), "{bits} {step}");
             }
         }
     }
@@ -105,8 +83,7 @@ mod tests {
     #[test]
     fn sparse_size_does_not_grow_with_the_ring() {
         let set = make_set(18, (0..1 << 18).step_by(3_300)); // one of 10,000 nodes
-        assert_eq!(MarkEncoding::Dense.encode(&set, 18).len(), 32_768);
-        assert!(MarkEncoding::Sparse.encode(&set, 18).len() <= 2 * set.iter().count());
+        assert!(encode_partition_set(&set, 18).len() <= 2 * set.iter().count());
     }
 
     #[test]

@@ -6,7 +6,6 @@
 //! | `exchange` | Exchanging and merging layouts |
 //! | `commit` | Committing a cluster change |
 //! | `consensus` | Deciding the next layout |
-//! | `legacy` | Cluster changes below protocol level 10 |
 //! | `layout_rpc` | The RPC that exchanges layout histories |
 //! | `propagation` | Scheduling layout exchanges |
 //! | `documents` | The wire and storage encoding of the layout history |
@@ -39,7 +38,6 @@ pub mod exchange;
 pub mod fork;
 pub mod forming;
 mod layout_rpc;
-pub mod legacy;
 pub mod levels;
 pub mod mark_encoding;
 pub mod monitor;

@@ -9,7 +9,6 @@ use super::probe::probe_address;
 use super::{discovery, exchange};
 use crate::node::{Cluster, Node};
 use kvd_core::membership::claim::Occupant;
-use kvd_core::membership::feature::Feature;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Layout};
 use kvd_net::errors::{self, Failure};
@@ -72,12 +71,7 @@ async fn announce(node: &Arc<Node>, from: &str) -> Result<(), Failure> {
         return Err(errors::duplicate_node(&name, from));
     }
     let moved = |history: &History| history.clone().with_address(node.uid, to.clone());
-    if node.has_feature(Feature::OrderedLayouts) {
-        exchange::update_history(node, |history| Ok(Some(moved(history)))).await?;
-    } else {
-        commit::commit_layout(node, CommitOptions::default(), &|it| build_layout(node, &moved(it)))
-            .await?;
-    }
+    exchange::update_history(node, |history| Ok(Some(moved(history)))).await?;
     node.events.add(Level::Ok, format!("{name} moved from {from} to {to}"));
     Ok(())
 }

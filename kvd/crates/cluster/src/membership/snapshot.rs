@@ -1,12 +1,10 @@
 //! Builds and installs the in-memory snapshot of the cluster.
 
-use super::mark_encoding::MarkEncoding;
 use super::{documents, witness};
 use crate::node::peer::Peer;
 use crate::node::{Cluster, Node};
 use kvd_core::id::{ClusterId, Uid};
 use kvd_core::key::Key;
-use kvd_core::membership::feature::Feature;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Member, RegionId};
 use kvd_core::version::context::ContextSealer;
@@ -19,19 +17,13 @@ use std::time::Duration;
 /// How long the node that added a member keeps trying to invite it. Its neighbors never give up.
 const INVITE_WITHIN: Duration = Duration::from_secs(20);
 
-/// Returns whether the nodes of a cluster with this history keep links only to their neighbors.
-pub(super) fn is_sparse(node: &Node, history: &History) -> bool {
-    let layout = history.head();
-    layout.members().len() > layout.full_mesh_max() && node.has_feature(Feature::LargeClusters)
-}
-
 /// Replaces the node's snapshot of the cluster. Existing peer connections are kept for members whose
 /// address has not changed.
 pub(super) fn install(node: &Node, id: ClusterId, secret: [u8; 16], history: History) {
     let (before, decided) = (node.layouts.cluster(), Arc::new(history));
     let history = decided.effective(before.as_ref().map(|it| &*it.history));
-    let is_sparse = is_sparse(node, &history);
-    let digest = documents::compute_digest(&decided, MarkEncoding::for_node(node), is_sparse);
+    let is_sparse = history.head().members().len() > history.head().full_mesh_max();
+    let digest = documents::compute_digest(&decided, is_sparse);
     let sightings = node.layouts.sightings.load_full();
     // The store must enforce a layout before this node can report that it complies with it.
     node.store.set_key_filter(build_key_filter(node.uid, &history));

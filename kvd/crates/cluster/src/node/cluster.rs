@@ -291,7 +291,7 @@ pub struct Layouts {
     pub exchange_bytes: AtomicCounter,
     pub(crate) voter: tokio::sync::Mutex<Voter>,
     /// A lock that keeps this node's proposals from competing with each other.
-    pub(crate) proposing: tokio::sync::Mutex<()>,
+    pub proposing: tokio::sync::Mutex<()>,
     pub(crate) sightings: ArcSwap<BTreeMap<Uid, Sighting>>,
     /// The reason why this node's last attempt at an automatic change for each member failed.
     pub automatic_refusals: ArcSwap<BTreeMap<Uid, String>>,

@@ -2,10 +2,10 @@
 //! cluster's active level. `membership::levels` keeps the state up to date.
 
 use super::cluster::Cluster;
+use super::legacy;
 use kvd_core::id::Uid;
 use kvd_core::membership::feature::{Announcement, Announcements, Feature, Level};
 use kvd_net::errors::Failure;
-use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, MutexGuard};
 use kvd_storage::Store;
 use proto::v1::{ErrorCode, ErrorDetail, Outcome};
@@ -14,8 +14,6 @@ use tokio::sync::Notify;
 
 /// The maximum number of nodes listed in an error message.
 const NAMED_MAX: usize = 16;
-
-const FACT_TYPED_COUNTERS: &str = "typed_counters_since";
 
 /// The protocol level state that determines which features a node may use.
 pub struct Features {
@@ -26,26 +24,22 @@ pub struct Features {
     /// of the announcements differs from this node's.
     pub changed: Notify,
     active_level: AtomicU32,
-    /// The highest protocol level that all members support. Cached from `known` so that requests
-    /// and heartbeats can read it without taking a lock.
-    lowest: AtomicU32,
     digest: AtomicU64,
     known: Mutex<Announcements>,
-    typed_counters_since_ms: AtomicU64,
+    typed_counters_since_ms: u64,
 }
 
 impl Features {
     /// Creates the protocol level state. `supported` is the highest level that this node supports,
     /// and `active` is the level persisted in its data directory.
-    pub fn new(supported: Level, active: Level) -> Self {
+    pub fn new(supported: Level, active: Level, store: &Store) -> Self {
         Self {
             supported,
             changed: Notify::new(),
             active_level: AtomicU32::new(active.0),
-            lowest: AtomicU32::new(Level::UNANNOUNCED.0),
             digest: AtomicU64::new(0),
             known: Mutex::default(),
-            typed_counters_since_ms: AtomicU64::new(u64::MAX),
+            typed_counters_since_ms: legacy::load_typed_counters_since_ms(store),
         }
     }
 
@@ -59,33 +53,10 @@ impl Features {
         self.active_level.store(level.0, Ordering::Release);
     }
 
-    /// Returns the time at which typed counters were enabled on this node, in Unix milliseconds, or
-    /// `u64::MAX` if they are not enabled. An integer value written before that time may be part of
-    /// a counter.
+    /// Returns the time at which typed counters were enabled on this node, in Unix milliseconds. An
+    /// integer value written before that time may be part of a counter.
     pub fn typed_counters_since_ms(&self) -> u64 {
-        self.typed_counters_since_ms.load(Ordering::Relaxed)
-    }
-
-    /// Loads the persisted time at which typed counters were enabled on this node. If the active
-    /// protocol level enables typed counters and no time has been persisted yet, persists the
-    /// current time.
-    pub fn init_typed_counters_timestamp(&self, store: &Store) {
-        if self.active_level() < Feature::ObjectMetadata.level() {
-            return;
-        }
-        let stored = store.node_metadata(FACT_TYPED_COUNTERS).ok().flatten();
-        let since_ms = stored.and_then(|bytes| bytes.try_into().ok()).unwrap_or_else(|| {
-            let now = clock::now_ms().to_be_bytes();
-            // If this write is lost, the next start records a later time, which is safe.
-            drop(store.put_node_metadata(FACT_TYPED_COUNTERS, now.to_vec()));
-            now
-        });
-        self.typed_counters_since_ms.store(u64::from_be_bytes(since_ms), Ordering::Relaxed);
-    }
-
-    /// Returns the highest protocol level whose features this node may currently use.
-    pub fn usable_level(&self) -> Level {
-        self.active_level().usable_level(Level(self.lowest.load(Ordering::Relaxed)))
+        self.typed_counters_since_ms
     }
 
     /// Returns a digest of all protocol level announcements that this node knows of.
@@ -125,13 +96,12 @@ impl Features {
         self.lock().current(peer, last_start).cloned()
     }
 
-    /// Removes the announcements of former members and recomputes the cached digest and minimum
-    /// level. Returns the highest protocol level that all members support, and the UIDs of the
+    /// Removes the announcements of former members and recomputes the cached digest.
+    /// Returns the highest protocol level that all members support, and the UIDs of the
     /// removed members.
     pub fn refresh(&self, cluster: &Cluster, me: Uid) -> (Level, Vec<Uid>) {
         let lowest = self.peer_levels(cluster).map(|(_, level)| level);
         let lowest = lowest.fold(self.supported, Level::min);
-        self.lowest.store(lowest.0, Ordering::Relaxed);
         let mut known = self.lock();
         let former = known.retain(|uid| uid == me || cluster.peers.contains_key(&uid));
         self.digest.store(known.digest(), Ordering::Relaxed);
@@ -166,7 +136,7 @@ impl Features {
 
     fn peer_levels(&self, cluster: &Cluster) -> impl Iterator<Item = (Uid, Level)> {
         cluster.peers.keys().map(move |uid| {
-            (*uid, self.announcement(cluster, *uid).map_or(Level::UNANNOUNCED, |it| it.level))
+            (*uid, self.announcement(cluster, *uid).map_or(Level::OLDEST, |it| it.level))
         })
     }
 
@@ -191,6 +161,18 @@ pub fn require_compatible_level(
         format!("the cluster uses protocol level {active}, which {name} does not support"),
         "upgrade that node, or raise its --protocol-level-max",
     ))
+}
+
+/// Returns the error for an invitation from a cluster whose active level is below [`Level::OLDEST`].
+pub fn outdated_cluster_error(active: Level) -> Failure {
+    upgrade_required_error(
+        "this node cannot join the cluster".into(),
+        format!(
+            "the cluster uses protocol level {active}, and this node requires {}",
+            Level::OLDEST
+        ),
+        "upgrade the cluster first, or run the cluster's release on this node",
+    )
 }
 
 fn upgrade_required_error(message: String, reason: String, advice: &str) -> Failure {

@@ -6,7 +6,6 @@
 
 use super::peer::Peer;
 use super::{Node, wire};
-use kvd_core::membership::feature::Feature;
 use kvd_core::membership::overlay;
 use kvd_runtime::clock;
 use proto::v1::{Beat, NodeStats};
@@ -21,7 +20,7 @@ impl Node {
 
     /// Builds the next periodic heartbeat for `peer`.
     pub fn build_heartbeat_for(&self, peer: &Peer) -> Beat {
-        if self.is_cluster_small() || !self.may_send_compact_messages(peer) {
+        if self.is_cluster_small() {
             return self.build_heartbeat();
         }
         Beat { brief: true, ..self.heartbeat_with(self.status.collect_brief(peer.uid)) }
@@ -29,16 +28,8 @@ impl Node {
 
     /// Returns when the periodic heartbeat that follows one sent at `last` is due. All links use the
     /// same schedule, so that an idle node wakes up once per interval instead of once per peer.
-    pub fn next_heartbeat_after(&self, peer: &Peer, last: Instant) -> Instant {
-        clock::next_tick(last, self.heartbeat_interval_for(peer))
-    }
-
-    /// Returns the interval between the periodic heartbeats to `peer`.
-    pub fn heartbeat_interval_for(&self, peer: &Peer) -> Duration {
-        match self.may_send_compact_messages(peer) {
-            true => self.heartbeat_interval(),
-            false => self.heartbeat_interval().min(overlay::LARGE_CLUSTER_HEARTBEAT_MIN),
-        }
+    pub fn next_heartbeat_after(&self, last: Instant) -> Instant {
+        clock::next_tick(last, self.heartbeat_interval())
     }
 
     /// Returns the interval between periodic heartbeats for the current cluster size.
@@ -49,12 +40,6 @@ impl Node {
     /// Returns whether the cluster is [small](super::Cluster::is_small).
     pub fn is_cluster_small(&self) -> bool {
         self.layouts.cluster().is_none_or(|cluster| cluster.is_small())
-    }
-
-    /// Returns whether `peer` accepts brief heartbeats and delta-compressed layout histories. The
-    /// protocol level implies this, which matters for a peer that sends this node no heartbeats.
-    pub fn may_send_compact_messages(&self, peer: &Peer) -> bool {
-        self.has_feature(Feature::LargeClusters) || peer.accepts_compact_messages()
     }
 
     fn heartbeat_with(&self, mut stats: NodeStats) -> Beat {

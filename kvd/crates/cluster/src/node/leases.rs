@@ -248,13 +248,7 @@ mod tests {
             condition,
             operation: what,
         };
-        let proposer = Proposer {
-            ballot: Ballot { time, tag: 1 },
-            keeps_history: true,
-            keeps_ttl_origin: true,
-            expired,
-            ..Proposer::default()
-        };
+        let proposer = Proposer { ballot: Ballot { time, tag: 1 }, expired, ..Proposer::default() };
         let mut batch = Batch::new(proposer, register);
         batch.apply(&change, &mut None, |_| 0);
         batch.finish().register

@@ -18,6 +18,7 @@ mod invitations;
 pub mod lane;
 mod latency;
 mod leases;
+mod legacy;
 pub mod liveness;
 mod loss;
 pub mod lost_keys;
@@ -170,8 +171,7 @@ impl Node {
         protocol_level: Level,
         lease_bytes_max: usize,
     ) -> Arc<Self> {
-        let features = Features::new(protocol_level, directory.protocol_level());
-        features.init_typed_counters_timestamp(&store);
+        let features = Features::new(protocol_level, directory.protocol_level(), &store);
         Arc::new(Self {
             uid: directory.uid(),
             address,
@@ -258,10 +258,9 @@ impl Node {
 
     /// Returns whether `feature` is enabled. The check is cheap enough for the request path.
     ///
-    /// A feature that requires a protocol level above [`Level::UNANNOUNCED`] is never disabled
-    /// again once enabled, even after a restart.
+    /// A feature is never disabled again once enabled, even after a restart.
     pub fn has_feature(&self, feature: Feature) -> bool {
-        feature.level() <= self.features.usable_level()
+        feature.level() <= self.features.active_level()
     }
 
     /// Returns an error unless `feature` may be used. The error lists the nodes that must be

@@ -151,13 +151,12 @@ impl ProposalQueues {
         Ok(false)
     }
 
-    /// Returns `unfinished` to the queue, and takes the oldest request together with up to `count_max - 1`
+    /// Returns `unfinished` to the queue, and takes the oldest request together with all
     /// others that need the same quorum.
     pub(crate) fn take_batch(
         &self,
         key: &Key,
         unfinished: Vec<QueuedProposal>,
-        count_max: usize,
     ) -> Vec<QueuedProposal> {
         let mut keys = self.lock();
         let Some(KeyQueue { waiting, .. }) = keys.get_mut(key) else { return Vec::new() };
@@ -168,10 +167,10 @@ impl ProposalQueues {
         waiting.retain(|it| !it.responder.is_closed());
         let required = waiting.first().map(|it| it.proposal.required);
         let is_compatible = |it: &QueuedProposal| Some(it.proposal.required) == required;
-        if waiting.len() <= count_max && waiting.iter().all(is_compatible) {
+        if waiting.iter().all(is_compatible) {
             return std::mem::take(waiting);
         }
-        waiting.extract_if(.., |it| is_compatible(it)).take(count_max).collect()
+        waiting.extract_if(.., |it| is_compatible(it)).collect()
     }
 
     /// Marks the key as idle, unless a request is waiting. Returns whether the key is idle.

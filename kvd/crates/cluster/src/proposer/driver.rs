@@ -7,7 +7,6 @@ use crate::node::Node;
 use crate::node::decisions::LastDecision;
 use crate::node::proposals::{Decision, QueuedProposal, QuorumRequirement};
 use kvd_core::key::Key;
-use kvd_core::membership::feature::Feature;
 use kvd_core::paxos::change::Attempt;
 use kvd_core::paxos::{Ballot, LostRegister};
 use kvd_net::errors;
@@ -77,10 +76,8 @@ impl Driver {
     /// Takes the requests for the next round, and returns whether there are any. No request joins later,
     /// because a read must not rely on promises that were given before it arrived.
     fn take_requests(&mut self) -> bool {
-        // Without sessions, the request history cannot hold the results of a whole batch.
-        let count_max = if self.node.has_feature(Feature::Sessions) { usize::MAX } else { 1 };
         let unfinished = std::mem::take(&mut self.requests);
-        self.requests = self.node.paxos.proposals.take_batch(&self.key, unfinished, count_max);
+        self.requests = self.node.paxos.proposals.take_batch(&self.key, unfinished);
         !self.requests.is_empty()
     }
 

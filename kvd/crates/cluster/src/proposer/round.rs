@@ -148,9 +148,6 @@ impl RoundAttempt {
         let proposer = Proposer {
             ballot: self.ballot,
             now_ms: confirmed_ms.unwrap_or_else(clock::now_ms),
-            keeps_history: node.has_feature(Feature::RequestHistory),
-            keeps_ttl_origin: node.has_feature(Feature::CounterTtl),
-            keeps_times: node.has_feature(Feature::SkewRepair),
             lease_age_ms: node.paxos.leases.age_ms(&self.current),
             expired: node.paxos.leases.find_expired(&self.current, &node.clock),
             collected: self.collected,

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_cluster::proposer::QuorumRequirement;
 use kvd_core::key::Key;
-use kvd_core::membership::feature::Feature;
 use kvd_core::paxos::change::{Attempt, Change, Condition, Operation, ProgramOutput, encode_ttl};
 use kvd_core::paxos::{ANY_VERSION, UNWRITTEN};
 use kvd_core::placement::layout::Keyspace;
@@ -22,7 +21,6 @@ use tokio::time::Instant;
 
 /// Converts a client's write into the change to apply to the key's register.
 pub(super) async fn build_change(
-    node: &Node,
     cluster: &Cluster,
     keyspace: &Keyspace,
     write: &ClientWrite,
@@ -61,32 +59,19 @@ pub(super) async fn build_change(
         ClientWrite::Put(put) => {
             let ends_ms = ends_ms()?;
             let value = value::encode_for_storage(keyspace.compression, put.value.clone(), until);
-            let value_type = validate_type(node, put)?;
+            let value_type = validate_type(put)?;
             let record = Record { value_type, ..record(Some(value.await?), ends_ms) };
-            if put.keep_ttl {
-                node.require_feature(Feature::KeepTtl)?;
-                Operation::Update(record)
-            } else {
-                Operation::Write(record)
-            }
+            if put.keep_ttl { Operation::Update(record) } else { Operation::Write(record) }
         }
         ClientWrite::Delete(_) => Operation::Write(record(None, None)),
-        ClientWrite::Add(add) => {
-            if add.ttl_ms.is_some() {
-                node.require_feature(Feature::CounterTtl)?;
-            }
-            Operation::Increment { delta: add.by, ends_ms: ends_ms()? }
-        }
+        ClientWrite::Add(add) => Operation::Increment { delta: add.by, ends_ms: ends_ms()? },
         ClientWrite::Program(_) => Operation::Program(ProgramOutput::default()),
         ClientWrite::Touch(touch) => return Err(errors::touch_unsupported(&touch.keyspace)),
     };
     let condition = match OnlyIf::try_from(fields.only_if) {
         Ok(OnlyIf::Unspecified) if fields.context.is_empty() => Condition::None,
         Ok(OnlyIf::Absent) => Condition::Absent,
-        Ok(OnlyIf::Present) => {
-            node.require_feature(Feature::RequestHistory)?;
-            Condition::Present
-        }
+        Ok(OnlyIf::Present) => Condition::Present,
         Ok(OnlyIf::Unspecified | OnlyIf::Unchanged) => {
             let seen = cluster.sealer.open(key, fields.context);
             let seen = seen.map_err(|error| errors::invalid_context(&error))?;
@@ -104,12 +89,11 @@ pub(super) async fn build_change(
 }
 
 /// Returns the type of a put's value, after checking that Redis commands will be able to decode it.
-fn validate_type(node: &Node, put: &PutRequest) -> Result<ValueType, Failure> {
+fn validate_type(put: &PutRequest) -> Result<ValueType, Failure> {
     let value_type = ValueType::from_number(put.value_type).ok_or_else(|| {
         errors::invalid_argument("unknown value type", "the request may come from a newer client")
     })?;
     if value_type.is_collection() {
-        node.require_feature(Feature::Collections)?;
         Collection::decode(value_type, &put.value).map_err(|reason| {
             errors::invalid_argument(
                 &format!("the value is not a valid {}", value_type.name()),
@@ -122,9 +106,8 @@ fn validate_type(node: &Node, put: &PutRequest) -> Result<ValueType, Failure> {
 
 /// Returns the causal context that a client must send when it retries this write.
 ///
-/// For an unconditional write, returns a wildcard context that matches any version, if the cluster
-/// supports request history. An empty context is unsuitable, because the HTTP API interprets it as
-/// a precondition that the key does not exist.
+/// For an unconditional write, returns a wildcard context that matches any version. An empty context is
+/// unsuitable, because the HTTP API interprets it as a precondition that the key does not exist.
 pub(super) fn build_retry_context(node: &Node, write: &ClientWrite) -> Bytes {
     let WriteFields { action, keyspace, key, only_if, context, .. } = write.fields();
     let any_version = || {
@@ -133,10 +116,7 @@ pub(super) fn build_retry_context(node: &Node, write: &ClientWrite) -> Bytes {
         Some(cluster.sealer.seal(&key, &Clock::from_dots([ANY_VERSION])).into())
     };
     let is_unconditional = action == WriteAction::Write && only_if == 0 && context.is_empty();
-    match is_unconditional && node.has_feature(Feature::RequestHistory) {
-        true => any_version().unwrap_or_default(),
-        false => context.clone(),
-    }
+    if is_unconditional { any_version().unwrap_or_default() } else { context.clone() }
 }
 
 /// Returns the quorum requirement for the requested R or W. Values below a majority are raised to a

@@ -26,7 +26,6 @@ use kvd_cluster::replica::selection::compute_hedge_delay;
 use kvd_cluster::replica::{ReplicaTarget, read_copy};
 use kvd_core::id::{RequestId, Uid};
 use kvd_core::key::Key;
-use kvd_core::membership::feature::Feature;
 use kvd_core::paxos::change::{Attempt, Change, Outcome};
 use kvd_core::paxos::{Ballot, Lease, Register};
 use kvd_core::placement::preference::{self, ReplicaSets};
@@ -85,8 +84,9 @@ pub(crate) async fn write(
 ) -> Result<WriteReply, Failure> {
     // A session deduplicates retries. If the write has none yet, this node lends it one of its own.
     let fields = request.fields();
-    let session = find_session(node, &fields, &origin)?;
-    let lease = (session.is_none() && node.has_feature(Feature::Sessions))
+    let session = find_session(&fields, &origin);
+    let lease = session
+        .is_none()
         .then(|| node.paxos.sessions.lease(fields.key, clock::now_ms(), clock::random_u64));
     let leased = lease.as_ref().map(SessionLease::id);
     let session = session.or(leased.map(RequestId));
@@ -112,16 +112,9 @@ pub(crate) async fn write(
 }
 
 /// Returns the session that the client or the forwarding node has chosen, if any.
-fn find_session(
-    node: &Node,
-    fields: &WriteFields<'_>,
-    origin: &WriteOrigin,
-) -> Result<Option<RequestId>, Failure> {
+fn find_session(fields: &WriteFields<'_>, origin: &WriteOrigin) -> Option<RequestId> {
     let of_client = RequestId::from_slice(fields.request_id).filter(|id| is_session_request(id.0));
-    if of_client.is_some() {
-        node.require_feature(Feature::Sessions)?;
-    }
-    Ok(of_client.or(origin.forwarded.and_then(|attempt| attempt.session)))
+    of_client.or(origin.forwarded.and_then(|attempt| attempt.session))
 }
 
 /// Validates a write and offers it to the preferred proposers. If none of them returns a result,
@@ -147,7 +140,7 @@ async fn forward_or_propose(
     }
     let required = change::resolve_quorum_requirement(keyspace, "W", fields.w)?;
 
-    let mut change = change::build_change(node, &cluster, keyspace, write, &key, until).await?;
+    let mut change = change::build_change(&cluster, keyspace, write, &key, until).await?;
     let request = RegisterRequest { node, cluster: &cluster, key: &key, required, started, until };
     let replica_sets = request.replica_sets()?;
     // A delete is always admitted, so that locks can be released and space reclaimed.
@@ -155,14 +148,7 @@ async fn forward_or_propose(
         request.check_disk_space(&replica_sets, fields.verb)?;
     }
 
-    let proposers_max = if forwarded.is_some() {
-        0
-    } else if session.is_some() {
-        REMOTE_PROPOSERS_MAX
-    } else {
-        // Older releases neither run programs nor recognize a forwarded failover.
-        usize::from(interpreter.is_none())
-    };
+    let proposers_max = if forwarded.is_some() { 0 } else { REMOTE_PROPOSERS_MAX };
     let mut forwarder = Forwarder::new(ForwardPolicy::Linearizable);
     if let Some(result) =
         request.forward(&mut forwarder, &replica_sets, write, session, proposers_max).await
@@ -568,7 +554,7 @@ impl RegisterRequest<'_> {
 fn is_expiry_pending(node: &Node, register: &Register) -> bool {
     match register.deadline() {
         Some(_) => node.paxos.leases.find_expired(register, &node.clock).is_some(),
-        // Older releases do not report the age of a lease.
+        // A lease that an older release stored has no deadline yet.
         None => register.lease().is_some_and(|lease| lease.may_have_expired(clock::now_ms())),
     }
 }

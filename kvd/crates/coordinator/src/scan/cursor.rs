@@ -2,8 +2,6 @@
 //! keyspace's generation, so that a listing cannot mix keys from before and after a truncation.
 
 use bytes::Bytes;
-use kvd_cluster::node::Node;
-use kvd_core::membership::feature::Feature;
 use kvd_core::quorum::scan::ScanPosition;
 use kvd_net::errors::{self, Failure};
 use proto::token::Token;
@@ -12,13 +10,8 @@ use std::cmp::Ordering;
 /// Arbitrary bytes that end a trailer, and distinguish it from the end of a key.
 const TRAILER_MAGIC: &[u8] = b"\xff\x9c\x1e\xd7\x42\xa8\x05\xf3";
 
-pub(super) fn encode(node: &Node, (token, key): ScanPosition, generation: u32) -> Bytes {
-    let mut cursor = [&token.to_bytes()[..], &key].concat();
-    if node.has_feature(Feature::CursorGenerations) {
-        cursor.extend(generation.to_be_bytes());
-        cursor.extend(TRAILER_MAGIC);
-    }
-    cursor.into()
+pub(super) fn encode((token, key): ScanPosition, generation: u32) -> Bytes {
+    [&token.to_bytes()[..], &key, &generation.to_be_bytes(), TRAILER_MAGIC].concat().into()
 }
 
 /// Parses a cursor for a keyspace that is now at `generation`. An empty cursor has no position.

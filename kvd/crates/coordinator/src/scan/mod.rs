@@ -16,7 +16,6 @@ use super::value;
 use bytes::Bytes;
 use kvd_cluster::node::{Cluster, Locality, Node, compute_deadline};
 use kvd_core::key::{Key, extract_group_prefix};
-use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::Keyspace;
 use kvd_core::quorum::prefetch::PrefetchWindow;
 use kvd_core::quorum::scan::{Order, Range, ScanPosition};
@@ -129,11 +128,7 @@ async fn scan_page(
             (KeySelection::Prefix(request.prefix), cursor.unwrap_or((first, Bytes::new())), last)
         }
     };
-    // Older replicas ignore the size limit of a prefetch.
-    let window = match node.has_feature(Feature::LargeClusters) {
-        true => PrefetchWindow::new(cluster.layout.members().len()),
-        false => PrefetchWindow::DISABLED,
-    };
+    let window = PrefetchWindow::new(cluster.layout.members().len());
     let mut scanner = Scanner {
         scans: Arc::clone(scans),
         cluster,

@@ -140,7 +140,7 @@ impl PageBuilder {
         };
         let items = keys.into_iter().filter_map(item).collect::<Result<_, _>>()?;
         let (items, cut) = self.truncate_to_fit(items);
-        let cursor = |position| cursor::encode(node, position, keyspace.generation);
+        let cursor = |position| cursor::encode(position, keyspace.generation);
         let mut missing = cluster.names_of(responses.missing.keys());
         missing.sort(); // UID order is random, so sort by name
         Ok(ScanReply {

@@ -84,14 +84,4 @@ impl Precedence {
     pub(crate) fn above(rank: Rank) -> Self {
         Self { rank: Rank::now(clock::now_ms(), Some(rank)).0, is_above: true, ..Self::default() }
     }
-
-    /// Returns a precedence immediately above `rank`, so that the write supersedes the value with
-    /// that rank but not any later write.
-    pub(crate) fn just_above(rank: Option<Rank>) -> Self {
-        Self {
-            rank: rank.map_or(0, |rank| rank.0.saturating_add(1)),
-            is_above: true,
-            ..Self::default()
-        }
-    }
 }

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use kvd_cluster::node::{Cluster, Locality, Node};
 use kvd_core::id::RequestId;
 use kvd_core::key::Key;
-use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::Keyspace;
 use kvd_core::version::object::{AttemptTag, ForwardingId, Rank, RankRange, WriteAction};
 use kvd_net::errors::{self, Failure};
@@ -99,14 +98,9 @@ impl WriteFields<'_> {
     /// the client's retries.
     pub(super) fn identify_attempt(
         &self,
-        node: &Node,
         request: RequestId,
         forward: ForwardAttempt,
     ) -> AttemptIdentity {
-        if !node.has_feature(Feature::ReceiptsAndHoles) {
-            let id = forward.id.filter(|_| node.has_feature(Feature::RetryRecords));
-            return AttemptIdentity { tag: id.map(AttemptTag::Legacy), is_retry: forward.is_retry };
-        }
         let Some(&WriteAttempt { writer, sequence, is_retry, number, .. }) = self.attempt else {
             let tag = forward.id.map(|id| {
                 let writer = (request.0 >> 64) as u64 ^ u64::from(id.get());
@@ -173,21 +167,6 @@ impl ClientWrite {
                 Write::Put(PutRequest { timeout_ms, ttl_ms, ..put })
             }
             Self::Delete(delete) => Write::Delete(DeleteRequest { timeout_ms, ..delete }),
-            // Earlier releases accept a forwarded `Add` only for a linearizable keyspace.
-            Self::Add(add) if !keyspace.is_some_and(|it| it.is_linearizable()) => {
-                Write::Put(PutRequest {
-                    keyspace: add.keyspace,
-                    key: add.key,
-                    adds: Some(add.by),
-                    timeout_ms,
-                    request_id: add.request_id,
-                    retry: add.retry,
-                    ttl_ms: add.ttl_ms,
-                    consistency: add.consistency,
-                    region: add.region,
-                    ..PutRequest::default()
-                })
-            }
             Self::Add(add) => Write::Add(AddRequest { timeout_ms, ..add }),
             Self::Touch(touch) => Write::Touch(TouchRequest { timeout_ms, ..touch }),
             Self::Program(program) => Write::Program(ProgramCall { timeout_ms, ..program }),

@@ -112,12 +112,11 @@ impl ClientWrite {
             _ => fields.ttl_ms,
         };
         let ttl = value.map_or(Ok(None), |_| resolve_ttl_ms(&keyspace, requested_ttl))?;
-        require_features(node, &fields, ttl)?;
 
         // A duplicate tombstone is harmless, and a last-write-wins object has only one sibling.
         let is_sibling = action == WriteAction::Write && value.is_some() && !is_lww;
         let AttemptIdentity { tag, is_retry } =
-            fields.identify_attempt(node, request, precedence.attempt);
+            fields.identify_attempt(request, precedence.attempt);
         let record = Record {
             value: value.cloned().map(Value::Plain),
             request,
@@ -135,14 +134,12 @@ impl ClientWrite {
             action,
             context: (!blind_delete).then_some(seen),
             record,
-            uses_metadata: node.has_feature(Feature::ObjectMetadata),
             skew_repair: crate::ttl::permit_skew_repair(node, &keyspace, action),
             read: None,
             can_read_quorum: true,
             is_retry,
             is_duplicate: precedence.attempt.is_retry,
             marks_initial_value: node.has_feature(Feature::InitialValues),
-            uses_holes: node.has_feature(Feature::ReceiptsAndHoles),
         };
 
         Ok(ValidatedWrite {
@@ -212,24 +209,6 @@ fn require_majority_for_touch(
         ));
     }
     Ok(keyspace.w.max(keyspace.quorum_n() / 2 + 1))
-}
-
-/// Fails if the write needs a feature that the cluster's protocol level lacks.
-fn require_features(
-    node: &Node,
-    fields: &WriteFields<'_>,
-    ttl_ms: Option<u64>,
-) -> Result<(), Failure> {
-    if ttl_ms.is_some() {
-        node.require_feature(Feature::Expiry)?;
-    }
-    if let WriteAction::Add(_) = fields.action {
-        node.require_feature(Feature::Counters)?;
-        if fields.ttl_ms.is_some() {
-            node.require_feature(Feature::CounterTtl)?;
-        }
-    }
-    Ok(())
 }
 
 fn resolve_mode(strict: Option<bool>, keyspace: &Keyspace) -> Mode {

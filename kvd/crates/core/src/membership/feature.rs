@@ -1,9 +1,8 @@
 //! Feature gates. Tracks the protocol level that each member supports and the level that the
 //! cluster may use.
 //!
-//! Every member announces the highest level it supports. Once all members support a level above
-//! [`Level::UNANNOUNCED`], any node may activate that level. Activation is permanent, and every
-//! message between nodes carries the active level.
+//! Every member announces the highest level it supports. Once all members support a level, any node may
+//! activate it. Activation is permanent, and every message between nodes carries the active level.
 //!
 //! Safety does not depend on the announcements being current. When a message carries a higher
 //! active level, the receiver persists that level before processing the message. Nodes also reject
@@ -21,41 +20,17 @@ use std::fmt;
 pub struct Level(pub u32);
 
 impl Level {
-    /// The protocol level of the first release. That release does not announce a level, and its
-    /// heartbeats do not include the wall clock time.
-    pub const FIRST: Self = Self(1);
-
-    /// The protocol level of the last release that predates level announcements. A member is
-    /// assumed to be at this level until it reports otherwise. This level does not require
-    /// activation.
-    pub const UNANNOUNCED: Self = Self(2);
+    /// The lowest protocol level at which this build runs, which is that of the previous release. The
+    /// data of a cluster at a lower level must be [migrated](super::migration) first.
+    pub const OLDEST: Self = Self(proto_base::PROTOCOL_LEVEL_MIN);
 
     /// The highest protocol level that this build supports.
     pub const NEWEST: Self = Self(proto_base::PROTOCOL_LEVEL);
 
-    /// Decodes a protocol level from a message field. A value of 0 means that the sender is too old
-    /// to set the field.
-    pub fn from_wire(level: u32) -> Self {
-        if level == 0 { Self::UNANNOUNCED } else { Self(level) }
-    }
-
-    /// Determines the protocol level of a heartbeat's sender. The two oldest protocol levels are
-    /// not announced, so they are distinguished by `has_clock`, which indicates whether the
-    /// heartbeat includes the wall clock time.
-    pub fn from_heartbeat(level: u32, has_clock: bool) -> Self {
-        if level == 0 && !has_clock { Self::FIRST } else { Self::from_wire(level) }
-    }
-
-    /// Returns the highest protocol level whose features may be used. `self` is the cluster's
-    /// active level, and `lowest` is the level supported by the least capable member.
-    pub fn usable_level(self, lowest: Self) -> Self {
-        if self > Self::UNANNOUNCED { self } else { self.min(lowest) }
-    }
-
     /// Returns whether a node that supports level `supported` may participate in a cluster whose
     /// active level is `self`.
     pub fn admits(self, supported: Self) -> bool {
-        self <= supported.max(Self::UNANNOUNCED)
+        self <= supported
     }
 }
 
@@ -68,69 +43,10 @@ impl fmt::Display for Level {
 /// A feature that can be used only if every member supports it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Feature {
-    /// Keyspaces that use last-write-wins, linearizability, a TTL or key groups.
-    KeyspaceOptions,
-    /// Values with a TTL.
-    Expiry,
-    /// Counter increments in keyspaces that are not linearizable.
-    Counters,
-    /// Request history in linearizable registers. It uses an object encoding that nodes at lower
-    /// protocol levels cannot decode.
-    RequestHistory,
-    /// Mergeable object metadata, which is used for typed counters, touch (TTL update) requests and
-    /// actor retirement.
-    ObjectMetadata,
-    /// Counters with a TTL. The increment that creates a counter may set its TTL, and later
-    /// increments do not extend it.
-    CounterTtl,
-    /// Retry records in object metadata, which identify the abandoned attempts of a put.
-    RetryRecords,
-    /// Receipts for the attempts of a put, and holes for discarded values, in object metadata.
-    ReceiptsAndHoles,
     /// The marking of a counter's initial value in object metadata.
     InitialValues,
     /// The marking of a lease whose start time a majority of the clocks confirmed.
     ConfirmedLeases,
-    /// Keyspace creations beyond the ordinary limit on active layouts.
-    LongHistory,
-    /// Transition progress encoded as lists of partitions instead of bitmaps.
-    SparseMarks,
-    /// Named regions, and relayed writes between them.
-    Regions,
-    /// Keyspace truncation, which requires every replica to reject requests for a dropped keyspace.
-    Truncation,
-    /// Redis database mappings, which use a layout encoding that older nodes cannot decode.
-    RedisDatabases,
-    /// Linearizable puts that keep the expiry time of the current value.
-    KeepTtl,
-    /// Cluster settings, sparse connections between nodes, and more than 4,096 members.
-    LargeClusters,
-    /// The keyspace generation in scan cursors, which older nodes would read as part of the key.
-    CursorGenerations,
-    /// Write times in registers that are independent of ballots, and rewinding of counter windows.
-    SkewRepair,
-    /// Layouts that are decided by consensus, and automatic re-replication, which depends on them.
-    OrderedLayouts,
-    /// Session tables in registers, batched Paxos rounds, and forwarded read-modify-write programs.
-    Sessions,
-    /// Rate limits and size limits of keyspaces.
-    Quotas,
-    /// Backup times in the layout history.
-    BackupRecords,
-    /// Hashes, sets and sorted sets.
-    Collections,
-    /// The `concurrent_keys` option of a Redis database.
-    ConcurrentKeys,
-    /// The exchange of Redis scripts between nodes.
-    SharedScripts,
-    /// Sorted runs in separate files, which older releases would ignore.
-    RunFiles,
-    /// The former replicas of linearizable keyspaces in the layout history.
-    FormerReplicas,
-    /// The `multi_key_scripts` option of a Redis database, with its locks and conditional commits.
-    MultiKeyScripts,
-    /// Listing the keys that are lost on every replica, and replacing them in a Paxos round.
-    LostKeys,
     /// The origin of a low replication factor, which uses a layout encoding that older nodes cannot
     /// decode.
     NOrigins,
@@ -144,66 +60,22 @@ impl Feature {
     /// Returns the lowest protocol level that supports the feature.
     pub const fn level(self) -> Level {
         match self {
-            Self::KeyspaceOptions | Self::Expiry | Self::Counters => Level(2),
-            Self::RequestHistory => Level(3),
-            Self::ObjectMetadata | Self::CounterTtl => Level(4),
-            Self::RetryRecords | Self::LongHistory | Self::SparseMarks => Level(5),
-            Self::Regions => Level(6),
-            Self::ReceiptsAndHoles | Self::Quotas | Self::BackupRecords => Level(10),
-            Self::Sessions | Self::Collections => Level(10),
-            Self::ConcurrentKeys | Self::SharedScripts => Level(10),
-            Self::RunFiles | Self::FormerReplicas | Self::MultiKeyScripts => Level(11),
-            Self::LostKeys => Level(12),
             Self::InitialValues
             | Self::ConfirmedLeases
             | Self::NOrigins
             | Self::SafeHintDrops
             | Self::DamagedKeys => Level(13),
-            Self::Truncation => Level(7),
-            Self::RedisDatabases | Self::KeepTtl => Level(8),
-            Self::LargeClusters => Level(9),
-            Self::CursorGenerations | Self::SkewRepair | Self::OrderedLayouts => Level(10),
         }
     }
 
     /// Returns the feature's name for use in error messages.
     pub const fn description(self) -> &'static str {
         match self {
-            Self::KeyspaceOptions => {
-                "a keyspace that is last-write-wins or linearizable, or has a TTL or key groups"
-            }
-            Self::Expiry => "a value with a TTL",
-            Self::Counters => "an increment",
             Self::InitialValues => "detecting concurrent initial values of a counter",
             Self::ConfirmedLeases => "expiring linearizable values by the wall clock",
-            Self::RequestHistory => "the request history of linearizable keys",
-            Self::ObjectMetadata => "object metadata for counters and touches",
-            Self::CounterTtl => "an increment with a TTL",
-            Self::RetryRecords => "the deduplication of abandoned attempts",
-            Self::ReceiptsAndHoles => "the tracking of retried puts and discarded values",
-            Self::LongHistory => "creating more keyspaces while earlier operations are pending",
-            Self::OrderedLayouts => "automatic re-replication",
-            Self::Sessions => "a session request ID",
-            Self::Quotas => "a rate limit or size limit",
-            Self::BackupRecords => "recording a backup",
-            Self::Collections => "a hash, set or sorted set",
-            Self::ConcurrentKeys => "the --concurrent-keys option",
-            Self::MultiKeyScripts => "the --multi-key-scripts option",
-            Self::LostKeys => "listing or replacing lost keys",
             Self::NOrigins => "recording the origin of a replication factor",
             Self::SafeHintDrops => "dropping hints without --force=data-loss",
             Self::DamagedKeys => "listing damaged keys",
-            Self::SharedScripts => "sharing scripts between nodes",
-            Self::RunFiles => "storing sorted runs in files",
-            Self::FormerReplicas => "tracking former replicas",
-            Self::Regions => "a named region",
-            Self::Truncation => "truncating a keyspace",
-            Self::RedisDatabases => "mapping a Redis database",
-            Self::KeepTtl => "a put that keeps the TTL",
-            Self::LargeClusters => "changing a cluster setting or exceeding 4,096 nodes",
-            Self::CursorGenerations => "detecting a truncation during a listing",
-            Self::SkewRepair => "correcting expiry times after clock skew",
-            Self::SparseMarks => "the sparse encoding of rebalancing progress",
         }
     }
 }
@@ -325,22 +197,6 @@ mod tests {
     #[test]
     fn this_build_supports_its_newest_feature() {
         assert_eq!(Feature::NOrigins.level(), Level::NEWEST);
-    }
-
-    #[test]
-    fn releases_without_announcements_are_distinguished_by_heartbeats() {
-        assert_eq!(Level::from_heartbeat(0, false), Level::FIRST);
-        assert_eq!(Level::from_heartbeat(0, true), Level::UNANNOUNCED);
-        assert_eq!(Level::from_heartbeat(3, false), Level(3));
-    }
-
-    #[test]
-    fn level_becomes_permanently_usable_after_activation() {
-        assert_eq!(Level(2).usable_level(Level(1)), Level(1));
-        assert_eq!(Level(2).usable_level(Level(3)), Level(2));
-        assert_eq!(Level(3).usable_level(Level(1)), Level(3));
-        assert!(Level(2).admits(Level(1)) && Level(3).admits(Level(4)));
-        assert!(!Level(3).admits(Level(2)));
     }
 
     #[test]

@@ -17,6 +17,7 @@
 //! | [`rejoin`] | Readiness of a restarted node |
 //! | [`reservation`] | The exclusive right to stop a node |
 //! | [`feature`] | Protocol levels and feature gates |
+//! | [`migration`] | When a node may migrate the data of an older release |
 
 pub mod claim;
 pub mod clock_vote;
@@ -24,6 +25,7 @@ pub mod directory;
 pub mod feature;
 pub mod gossip;
 pub mod liveness;
+pub mod migration;
 pub mod monitoring;
 pub mod overlay;
 pub mod peer_clock;

@@ -42,9 +42,8 @@ pub fn is_near_root(me: Uid, mut reachable: impl Iterator<Item = Uid>) -> bool {
 /// Interval between heartbeats in a small cluster.
 pub const SMALL_CLUSTER_HEARTBEAT: Duration = Duration::from_secs(1);
 
-/// The minimum interval between heartbeats in a large cluster. It is also the longest interval that
-/// earlier releases tolerate.
-pub const LARGE_CLUSTER_HEARTBEAT_MIN: Duration = Duration::from_secs(2);
+/// The minimum interval between heartbeats in a large cluster.
+const LARGE_CLUSTER_HEARTBEAT_MIN: Duration = Duration::from_secs(2);
 
 /// The maximum interval between heartbeats. It must be shorter than the idle timeout of a link.
 const LARGE_CLUSTER_HEARTBEAT_MAX: Duration = Duration::from_secs(10);

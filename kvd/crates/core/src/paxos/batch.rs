@@ -23,13 +23,6 @@ pub struct Proposer {
     pub ballot: Ballot,
     /// The current wall clock time, in Unix milliseconds.
     pub now_ms: u64,
-    /// Whether every member can decode a request history.
-    pub keeps_history: bool,
-    /// Whether every member can decode the TTL origin (the version that started a value's TTL) in a
-    /// request history. If `false`, an increment restarts the counter's TTL.
-    pub keeps_ttl_origin: bool,
-    /// Whether every member can decode the times in a request history.
-    pub keeps_times: bool,
     /// A lower bound on the age of the key's lease.
     pub lease_age_ms: u64,
     /// The version that started this key's lease. Set only if the lease has expired according to
@@ -48,9 +41,8 @@ pub struct Proposer {
 impl Proposer {
     /// Records the time of the write that follows `current`, and the lease that the write keeps.
     fn record_times(&self, history: &mut History, current: &Register, kept: Option<Lease>) {
-        let unless_implied = |time_ms, version: Dot| {
-            (self.keeps_times && time_ms != version.counter.ms()).then_some(time_ms)
-        };
+        let unless_implied =
+            |time_ms, version: Dot| (time_ms != version.counter.ms()).then_some(time_ms);
         history.written_ms =
             unless_implied(self.now_ms, current.next_version(self.ballot, self.now_ms));
         history.is_ttl_start_confirmed =
@@ -110,9 +102,7 @@ pub struct Batch {
 
 impl Batch {
     /// Starts from the newest accepted state of a register.
-    pub fn new(mut proposer: Proposer, current: &Register) -> Self {
-        // An existing history proves that the feature is active, even if this node does not know yet.
-        proposer.keeps_history |= current.has_history();
+    pub fn new(proposer: Proposer, current: &Register) -> Self {
         Self {
             proposer,
             register: current.clone(),
@@ -192,7 +182,7 @@ impl Batch {
             Operation::Program(_) => sent.is_some() || change.attempt > Attempt::First,
             _ => true,
         };
-        if is_recorded && self.proposer.keeps_history {
+        if is_recorded {
             self.record(change, entry, reply.clone());
         }
         self.to_outcome(change, entry, reply)
@@ -229,8 +219,8 @@ impl Batch {
 
     /// Returns the state to propose.
     pub fn finish(mut self) -> BatchResult {
-        let Proposer { ballot, now_ms, is_clock_verified, keeps_history, .. } = self.proposer;
-        let register = if self.effect == Effect::None || !keeps_history {
+        let Proposer { ballot, now_ms, is_clock_verified, .. } = self.proposer;
+        let register = if self.effect == Effect::None {
             self.register.with_ballot(ballot)
         } else {
             if let Some(sessions) = &mut self.history.sessions {
@@ -248,21 +238,14 @@ impl Batch {
         {
             record.request = Register::build_expiry_id(version);
         }
-        let keeps_lease = change.keeps_lease()
-            && self.expired_lease().is_none()
-            && (self.proposer.keeps_ttl_origin || self.history.ttl_origin.is_some());
+        let keeps_lease = change.keeps_lease() && self.expired_lease().is_none();
         let kept = self.register.lease().filter(|_| keeps_lease);
         self.proposer.record_times(&mut self.history, &self.register, kept);
         if kept.is_none() {
             self.proposer.lease_age_ms = 0;
         }
-        let Proposer { ballot, now_ms, keeps_history, .. } = self.proposer;
-        self.register = self.register.after_write(
-            record,
-            keeps_history.then_some(&self.history),
-            ballot,
-            now_ms,
-        );
+        let Proposer { ballot, now_ms, .. } = self.proposer;
+        self.register = self.register.after_write(record, &self.history, ballot, now_ms);
         self.effect = Effect::Value;
         self.is_lost = false;
     }

@@ -1,8 +1,8 @@
 //! The client table, which records the last request of each client that recently wrote to a
 //! register.
 //!
-//! Registers use the table for deduplication until every member can decode a request history. From
-//! then on the table is read-only, and it is dropped the first time the history evicts a write.
+//! Only registers that were written at protocol level 2 have such a table. It is read-only, and is
+//! dropped the first time the history evicts a write.
 //!
 //! A request ID is interpreted as a client ID (8 bytes) followed by a sequence number (8 bytes).
 //! The table is stored in the object's version vector: the actor holds the entry's age (6 bits) and
@@ -18,7 +18,6 @@ use crate::version::vector::Actor;
 pub(super) const CLIENTS_MAX: usize = 64;
 
 const AGE_BITS: u32 = CLIENTS_MAX.ilog2();
-const HASH_BITS: u32 = u64::BITS - AGE_BITS;
 
 /// A register's table of each client's last request, ordered from the most recent write to the
 /// oldest.
@@ -42,12 +41,15 @@ pub(super) fn is_full(clients: &ClientTable) -> bool {
     clients.len() >= CLIENTS_MAX
 }
 
-/// Returns the client table after `request` has been applied.
+/// Returns the client table that protocol level 2 stored after applying `request`.
+#[cfg(test)]
 pub(super) fn record_request(clients: &ClientTable, request: RequestId) -> ClientTable {
     let (client, number) = split_request_id(request);
     let others = iter_entries(clients).filter(|(other, _)| *other != client);
     let by_age = (0..CLIENTS_MAX as u64).zip([(client, number)].into_iter().chain(others));
-    by_age.map(|(age, (client, last))| (Actor(age << HASH_BITS | client), last)).collect()
+    by_age
+        .map(|(age, (client, last))| (Actor(age << (u64::BITS - AGE_BITS) | client), last))
+        .collect()
 }
 
 fn iter_entries(clients: &ClientTable) -> impl Iterator<Item = (u64, Counter)> {

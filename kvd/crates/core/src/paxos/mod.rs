@@ -377,22 +377,11 @@ impl Register {
         Self::from_parts(self.clients().clone(), history, version, record, ballot)
     }
 
-    /// Returns the register's state after writing `record`, with only the header of `history`. If
-    /// `history` is `None`, the request is recorded in the client table instead.
-    fn after_write(
-        &self,
-        record: Record,
-        history: Option<&History>,
-        ballot: Ballot,
-        now_ms: u64,
-    ) -> Self {
-        let (clients, history) = match history {
-            None => (legacy::record_request(self.clients(), record.request), Bytes::new()),
-            Some(history) if history.has_evicted_writes() => {
-                (ClientTable::new(), history.encode_header().into())
-            }
-            Some(history) => (self.clients().clone(), history.encode_header().into()),
-        };
+    /// Returns the register's state after writing `record`, with only the header of `history`.
+    fn after_write(&self, record: Record, history: &History, ballot: Ballot, now_ms: u64) -> Self {
+        let clients =
+            if history.has_evicted_writes() { ClientTable::new() } else { self.clients().clone() };
+        let history = history.encode_header().into();
         Self::from_parts(clients, history, self.next_version(ballot, now_ms), record, ballot)
     }
 

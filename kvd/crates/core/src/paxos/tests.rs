@@ -124,7 +124,7 @@ fn append_client_number(current: &Register, client: usize, ballot: Ballot) -> Re
     // Like an increment, the append keeps the lease that the first write started.
     let mut history = History::default();
     history.ttl_origin = current.lease().map(|lease| lease.origin);
-    current.after_write(record, Some(&history), ballot, 0)
+    current.after_write(record, &history, ballot, 0)
 }
 
 impl Simulation {
@@ -502,7 +502,9 @@ fn learned_state_is_not_replaced_by_an_older_proposal() {
         attempt_tag: None,
         value_type: Default::default(),
     };
-    let made = |time| Register::default().after_write(record.clone(), None, ballot(time), 0);
+    let made = |time| {
+        Register::default().after_write(record.clone(), &History::default(), ballot(time), 0)
+    };
     let mut register =
         Register::default().handle_request(AcceptorRequest::Promise(ballot(3)), 0).unwrap();
     assert!(

@@ -25,14 +25,11 @@ pub struct PrefetchWindow {
 }
 
 impl PrefetchWindow {
-    /// A window that always contains one partition.
-    pub const DISABLED: Self = Self { size_max: 1, previous: 0, partitions: 0, bytes: 0 };
-
     /// Creates the window for a cluster of the given size. It never exceeds one partition per
     /// member, so that each member serves only a few reads at a time.
     pub fn new(members: usize) -> Self {
         let size_max = if members < MEMBERS_MIN { 1 } else { members.min(PARTITIONS_MAX) };
-        Self { size_max, ..Self::DISABLED }
+        Self { size_max, previous: 0, partitions: 0, bytes: 0 }
     }
 
     /// Records how many partitions a window read in full, and the size of their responses.

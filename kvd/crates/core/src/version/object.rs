@@ -43,8 +43,8 @@ pub use skew::SkewRepair;
 pub use view::VisibleValue;
 pub(crate) use view::parse_integer;
 pub use write::{
-    AppliedWrite, DotSource, EXPIRED_KEPT, EXPIRED_MAX, ReadCoverage, ReplicaRead, WriteAction,
-    WriteIntent, WriteRejection,
+    AppliedWrite, DotSource, EXPIRED_KEPT, ReadCoverage, ReplicaRead, WriteAction, WriteIntent,
+    WriteRejection,
 };
 
 use crate::id::{Incarnation, RequestId};

@@ -61,7 +61,7 @@ const BUGS: [(Bug, usize, u64); 7] = [
 /// The injected bugs for linearizable keyspaces, each with the index of a cluster configuration and
 /// a seed that are known to expose it.
 const REGISTER_BUGS: [(Bug, usize, u64); 2] =
-    [(Bug::WriteOnlyNew, 0, 38), (Bug::VotesAfterDataLoss, 0, 5899)];
+    [(Bug::WriteOnlyNew, 0, 11_287), (Bug::VotesAfterDataLoss, 0, 5899)];
 
 fn read_env_u64(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())

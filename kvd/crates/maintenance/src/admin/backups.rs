@@ -3,7 +3,6 @@
 use crate::change::ops::collect_operation_notes;
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::{Cluster, Node, clock_monitor};
-use kvd_core::membership::feature::Feature;
 use kvd_core::placement::history::ReportedBackup;
 use kvd_core::placement::layout::Keyspace;
 use kvd_net::errors::{self, Failure};
@@ -39,7 +38,6 @@ impl BackupRecorder {
         request: RecordBackupRequest,
         by: &str,
     ) -> Result<RecordBackupReply, Failure> {
-        node.require_feature(Feature::BackupRecords)?;
         clock_monitor::wait_until_checked(node).await;
         if !node.clock.is_verified() {
             return Err(errors::backup_time_unverified());

@@ -6,7 +6,6 @@ use super::page::{Selection, select_nodes};
 use super::{suspects, view};
 use futures_util::stream::{self, StreamExt};
 use kvd_cluster::link;
-use kvd_cluster::node::lane::CallError;
 use kvd_cluster::node::peer::Peer;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::Uid;
@@ -167,10 +166,5 @@ async fn poll_peer(peer: &Peer, until: Instant) -> Option<String> {
     if until <= clock::now() {
         return Some("was not polled because the request ran out of time".into());
     }
-    match peer.poll_stats(until).await {
-        // An older release rejects this call. The rejection proves that the node is alive, and its
-        // last heartbeat is at most a second old.
-        Ok(()) | Err(CallError::Refused(_)) => None,
-        Err(error) => Some(error.describe()),
-    }
+    peer.poll_stats(until).await.err().map(|error| error.describe())
 }

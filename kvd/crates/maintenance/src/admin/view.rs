@@ -148,7 +148,7 @@ fn build_view(node: &Node, cluster: &Cluster, events_since: u64, detail: Detail)
         ops,
         partition_bits: layout.partition_bits(),
         asked: false,
-        protocol_level: node.features.usable_level().0,
+        protocol_level: node.features.active_level().0,
     }
 }
 

@@ -6,7 +6,6 @@ use kvd_core::health::availability::NodeStates;
 use kvd_core::health::summary::format_names;
 use kvd_core::health::sweep::compute_keyspace_margins;
 use kvd_core::id::Uid;
-use kvd_core::membership::feature::Feature;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Keyspace, Layout, Mode};
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,10 +42,7 @@ pub(super) fn build_availability_warnings(
             format!("no majority is reachable, and this plan does not remove {names}. First restart any nodes that can be restarted, because they may have newer cluster changes. Then include all lost nodes in the plan")
         }));
     }
-    if node.has_feature(Feature::OrderedLayouts)
-        && intent.dead.is_empty()
-        && !cluster.is_majority_reachable()
-    {
+    if intent.dead.is_empty() && !cluster.is_majority_reachable() {
         warnings.push("no majority is reachable, so this change can only be provisional. Addresses, default TTLs, compression and maximum value sizes take effect on the reachable nodes, as do new keyspaces, modes, R and W unless the keyspace is linearizable; everything else waits for a majority".into());
         warnings.extend(build_overlap_warnings(cluster, child));
     } else if !down.is_empty() {

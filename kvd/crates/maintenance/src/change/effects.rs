@@ -15,8 +15,7 @@ use kvd_core::health::plan_risk::{PlanRisks, ProposedChange};
 use kvd_core::health::safety::min_live_copies;
 use kvd_core::health::summary::format_names;
 use kvd_core::id::Uid;
-use kvd_core::membership::feature::Feature;
-use kvd_core::placement::layout::{Layout, MEMBERS_UNGATED_MAX};
+use kvd_core::placement::layout::Layout;
 use kvd_net::errors::Failure;
 use proto::v1::{self, Plan, PlanNode};
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,9 +47,6 @@ pub(super) fn build_plan(
     child: &Layout,
 ) -> Result<Plan, Failure> {
     let (node, layout, history) = (&planner.node, &cluster.layout, &cluster.history);
-    if child.members().len() > MEMBERS_UNGATED_MAX {
-        node.require_feature(Feature::LargeClusters)?;
-    }
 
     // Reject a change that the remaining disks or zones cannot support.
     let moved = DataMovement::between(history, child, sizes);

@@ -10,7 +10,6 @@ use kvd_cluster::membership::forming::{self, Candidate};
 use kvd_cluster::node::wire::{keyspace_to_wire, region_to_wire};
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::{LayoutId, Uid};
-use kvd_core::membership::feature::Feature;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Layout, Member, RegionId, RemovedNode, Table, TableKey};
 use kvd_net::errors::{self, Failure};
@@ -193,19 +192,17 @@ async fn resolve_change(
             keyspaces::resolve_replication(node, cluster, requested, intent)?
         }
         change::Change::ConfigureKeyspace(requested) => {
-            keyspaces::resolve_value_settings(node, cluster, requested, intent)?
+            keyspaces::resolve_value_settings(cluster, requested, intent)?
         }
         change::Change::MapRedisDatabase(requested) => {
-            if let Some(mapping) =
-                redis::resolve_mapping(node, cluster, requested, &intent.changes)?
-            {
+            if let Some(mapping) = redis::resolve_mapping(cluster, requested, &intent.changes)? {
                 intent.lines.push(mapping.line);
                 intent.undo.push(change_to_wire(mapping.undo));
                 intent.changes.push(mapping.change);
             }
         }
         change::Change::TruncateKeyspace(name) => {
-            keyspaces::resolve_truncation(node, cluster, name, intent)?
+            keyspaces::resolve_truncation(cluster, name, intent)?
         }
         change::Change::DropKeyspace(name) => {
             let keyspace = cluster.keyspace(name)?;
@@ -220,17 +217,16 @@ async fn resolve_change(
             intent.changes.push(Change::DropKeyspace(keyspace.id()));
         }
         change::Change::RenameRegion(requested) => {
-            regions::resolve_rename(node, layout, requested, intent)?
+            regions::resolve_rename(layout, requested, intent)?
         }
         change::Change::SetCluster(requested) => {
-            node.require_feature(Feature::LargeClusters)?;
             if requested.out_after_ms() > 0 {
-                settings::require_ordered_layouts(node, cluster)?;
+                settings::require_ordered_layouts(cluster)?;
             }
             settings::resolve_settings(layout, requested, intent)?
         }
         change::Change::Hold(requested) => {
-            settings::require_ordered_layouts(node, cluster)?;
+            settings::require_ordered_layouts(cluster)?;
             settings::resolve_hold(layout, requested, intent)?
         }
         change::Change::Rebalance(_) => intent.changes.push(Change::Rebalance),
@@ -276,7 +272,7 @@ async fn resolve_joining_node(
         errors::internal_error("the new node did not respond to the identify request")
     });
     let Candidate { mut member, disk, level } = found?;
-    member.region = regions::resolve_node_region(node, &cluster.layout, &index.regions, requested)?;
+    member.region = regions::resolve_node_region(&cluster.layout, &index.regions, requested)?;
     if requested.zone.is_empty() {
         member.zone = index.zones.choose(&member)?;
     }

@@ -24,7 +24,6 @@ pub(super) fn resolve_definition(
     layout: &Layout,
 ) -> Result<Keyspace, Failure> {
     let mut keyspace = keyspace_from_wire(requested, Some(layout))?;
-    require_keyspace_features(node, &keyspace)?;
     let origin = keyspace.n_origin;
     record_n_origin(node, &mut keyspace, origin);
     Ok(keyspace)
@@ -34,19 +33,6 @@ pub(super) fn resolve_definition(
 fn record_n_origin(node: &Node, keyspace: &mut Keyspace, origin: NOrigin) {
     let is_supported = node.has_feature(Feature::NOrigins);
     keyspace.set_n_origin(if is_supported { origin } else { NOrigin::Unconfirmed });
-}
-
-/// Checks that every member supports the options that `keyspace` uses. A member that lacks support
-/// for an option could not decode the new layout.
-fn require_keyspace_features(node: &Node, keyspace: &Keyspace) -> Result<(), Failure> {
-    if keyspace.quota.is_limited() {
-        node.require_feature(Feature::Quotas)?;
-    }
-    let has_options = keyspace.conflicts != ConflictPolicy::Siblings
-        || keyspace.ttl_ms > 0
-        || keyspace.ttl_max_ms > 0
-        || keyspace.group_by.is_some();
-    if has_options { node.require_feature(Feature::KeyspaceOptions) } else { Ok(()) }
 }
 
 /// Resolves a change to a keyspace's replicas, quorums or mode.
@@ -195,7 +181,6 @@ fn add_replication_change(
 
 /// Resolves a change to a keyspace's default TTL, compression or limits.
 pub(super) fn resolve_value_settings(
-    node: &Node,
     cluster: &Cluster,
     requested: &ConfigureKeyspace,
     intent: &mut ResolvedChanges,
@@ -212,7 +197,6 @@ pub(super) fn resolve_value_settings(
         ..before.clone()
     };
     after.validate().map_err(|error| errors::layout_rejected(&error))?;
-    require_keyspace_features(node, &after)?;
     if after == before {
         return Ok(());
     }
@@ -247,7 +231,6 @@ pub(super) fn list_value_settings(requested: &ConfigureKeyspace) -> [(bool, &'st
 
 /// Resolves the truncation of a keyspace. A truncation has no undo step.
 pub(super) fn resolve_truncation(
-    node: &Node,
     cluster: &Cluster,
     name: &str,
     intent: &mut ResolvedChanges,
@@ -257,7 +240,6 @@ pub(super) fn resolve_truncation(
         return Err(errors::invalid_argument("invalid truncation", "the keyspace name is empty"));
     }
     let keyspace = cluster.keyspace(name)?;
-    node.require_feature(Feature::Truncation)?;
     if keyspace.is_linearizable() && cluster.history.transitions().is_rebalancing(keyspace.id()) {
         let reason = format!(
             "cannot truncate linearizable keyspace {name} while it is being rebalanced, because a lock could have two holders"

@@ -10,7 +10,6 @@ use super::keyspaces::{describe_creation, resolve_definition};
 use super::resolved::change_to_wire;
 use super::{Planner, intent, ops, provisional, staleness};
 use kvd_cluster::membership::commit::{self, CommitError, CommitOptions};
-use kvd_cluster::membership::legacy;
 use kvd_cluster::node::Node;
 use kvd_core::placement::history::History;
 use kvd_core::placement::layout::{Change, Keyspace, Layout, LayoutError};
@@ -123,11 +122,6 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
     let node = &planner.node;
     let is_forced = request.force.iter().any(|it| it == FORCE_MINORITY)
         || (!request.changes.is_empty() && request.changes.iter().all(is_address_change));
-    let is_truncation =
-        |it: &v1::Change| matches!(it.change, Some(change::Change::TruncateKeyspace(_)));
-    if request.changes.iter().any(is_truncation) && !is_forced {
-        legacy::exchange_layouts_with_majority(node).await?;
-    }
     let draft = create_draft(planner, request.changes).await?;
     let Draft { cluster, intent, plan, .. } = &draft;
     if plan.digest != request.digest {
@@ -137,9 +131,6 @@ async fn apply_new_plan(planner: &Planner, request: ApplyPlanRequest) -> Result<
         )));
     }
     draft.check_forces(&request.force)?;
-    if !is_forced {
-        legacy::require_majority_on_current_layout(node, cluster).await?;
-    }
     let cancelled = match intent.cancels.as_str() {
         "" => Op::default(),
         name => ops::find_operation(&planner.rebalancer, name).await?.unwrap_or_default(),
@@ -236,7 +227,6 @@ pub async fn create_keyspace(
     requested: proto::v1::Keyspace,
 ) -> Result<Keyspace, Failure> {
     let keyspace = resolve_definition(node, requested, &node.cluster()?.layout)?;
-    legacy::require_majority_up(node).await?;
     provisional::check_none_pending(&*node.cluster()?)?;
     let note = encode_keyspace_creation_note(&keyspace, &node.cluster()?.layout);
     let build_child = |history: &History| {

@@ -1,7 +1,6 @@
 //! Validates and describes the changes to the mapping of Redis databases.
 
-use kvd_cluster::node::{Cluster, Node};
-use kvd_core::membership::feature::Feature;
+use kvd_cluster::node::Cluster;
 use kvd_core::placement::layout::{Change, Keyspace, Layout, RedisOptions};
 use kvd_net::errors::{self, Failure};
 use proto::v1::{RedisDatabase, change};
@@ -25,12 +24,10 @@ pub(crate) fn list_databases(layout: &Layout) -> Vec<RedisDatabase> {
 /// Resolves a new, changed or removed mapping. Returns `None` if it equals the mapping after the
 /// `planned` changes. The layout checks that the keyspace is suitable.
 pub(super) fn resolve_mapping(
-    node: &Node,
     cluster: &Cluster,
     requested: &RedisDatabase,
     planned: &[Change],
 ) -> Result<Option<MappingChange>, Failure> {
-    node.require_feature(Feature::RedisDatabases)?;
     let RedisDatabase {
         number,
         ref keyspace,
@@ -40,12 +37,6 @@ pub(super) fn resolve_mapping(
         concurrent_keys,
         multi_key_scripts,
     } = *requested;
-    if concurrent_keys {
-        node.require_feature(Feature::ConcurrentKeys)?;
-    }
-    if multi_key_scripts {
-        node.require_feature(Feature::MultiKeyScripts)?;
-    }
     let invalid = |reason| errors::invalid_argument("invalid Redis database", reason);
     let number = u8::try_from(number)
         .map_err(|_| invalid(format!("the number must be at most {}, got {number}", u8::MAX)))?;

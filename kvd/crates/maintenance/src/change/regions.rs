@@ -6,7 +6,6 @@ use kvd_cluster::node::wire::{
 };
 use kvd_cluster::node::{Cluster, Node, survey};
 use kvd_core::id::Uid;
-use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::{Change, Keyspace, Layout, RegionId};
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
@@ -17,12 +16,11 @@ use std::sync::Arc;
 /// Returns the region of a joining node. It may be omitted if the cluster has only one.
 /// `regions` lists the regions of `layout`.
 pub(super) fn resolve_node_region(
-    node: &Node,
     layout: &Layout,
     regions: &[&RegionId],
     requested: &NewMember,
 ) -> Result<RegionId, Failure> {
-    let region = match (&requested.region[..], regions) {
+    Ok(match (&requested.region[..], regions) {
         ("", [only]) => (*only).clone(),
         ("", _) => {
             let reason =
@@ -30,20 +28,14 @@ pub(super) fn resolve_node_region(
             return Err(errors::plan_rejected(reason, "choose a region with --region"));
         }
         (name, _) => layout.region_id(name),
-    };
-    if !region.is_default() {
-        node.require_feature(Feature::Regions)?;
-    }
-    Ok(region)
+    })
 }
 
 pub(super) fn resolve_rename(
-    node: &Node,
     layout: &Layout,
     RenameRegion { region, name }: &RenameRegion,
     intent: &mut ResolvedChanges,
 ) -> Result<(), Failure> {
-    node.require_feature(Feature::Regions)?;
     let id = layout.region_id(region);
     if !layout.regions().contains_key(&id) {
         return Err(errors::region_not_found(region, layout));

@@ -1,9 +1,8 @@
 //! Validates and describes the changes to the cluster settings.
 
 use super::resolved::{ResolvedChanges, change_to_wire};
-use kvd_cluster::node::{Cluster, Node};
+use kvd_cluster::node::Cluster;
 use kvd_core::health::rereplication::{HOLD_MS_MAX, OUT_AFTER_MS};
-use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::{
     Change, Layout, LayoutError, OutageChange, validate_fallbacks_max, validate_full_mesh_max,
 };
@@ -64,8 +63,7 @@ pub(super) fn resolve_settings(
 }
 
 /// Checks that operations can complete while a member is down.
-pub(super) fn require_ordered_layouts(node: &Node, cluster: &Cluster) -> Result<(), Failure> {
-    node.require_feature(Feature::OrderedLayouts)?;
+pub(super) fn require_ordered_layouts(cluster: &Cluster) -> Result<(), Failure> {
     let reason =
         "automatic re-replication is unavailable until every node has confirmed protocol level 10";
     let advice = "start or remove the nodes that are down, wait for running operations, and retry\nkvctl status";

@@ -27,7 +27,6 @@ use bytes::Bytes;
 use kvd_cluster::membership::exchange;
 use kvd_cluster::node::{Cluster, Node, presence};
 use kvd_core::id::{KeyspaceId, LayoutId, Uid};
-use kvd_core::membership::feature::Feature;
 use kvd_core::membership::overlay;
 use kvd_core::placement::history::{Exemptions, History, SyncTask};
 use kvd_net::errors::{self, Failure};
@@ -242,8 +241,8 @@ pub async fn run_cleanup_loop(rebalancer: Arc<Rebalancer>) {
     loop {
         clock::sleep_until_tick(SWEEP_PAUSE).await;
         let Ok(cluster) = node.cluster() else { continue };
-        if track_former_replicas(node, &cluster.decided).is_some() {
-            let track = |history: &History| Ok(track_former_replicas(node, history));
+        if cluster.decided.with_former_replicas_tracked().is_some() {
+            let track = |history: &History| Ok(history.with_former_replicas_tracked());
             let _ = exchange::update_history(node, track).await; // the next iteration retries
         }
         let is_open = !cluster.history.is_settled();
@@ -361,14 +360,10 @@ async fn try_settle(rebalancer: &Rebalancer) -> Result<bool, Failure> {
             ready.get_or_insert((id, clock::now())).1.elapsed() > HANDOFF_TIMEOUT;
     }
     let settle = |history: &History| {
-        let mut next = track_former_replicas(node, history).unwrap_or_else(|| history.clone());
+        let mut next = history.with_former_replicas_tracked().unwrap_or_else(|| history.clone());
         Ok(next.settle(clock::now_ms(), &exemptions).then_some(next))
     };
     exchange::update_history(node, settle).await.map(|is_settled| !is_settled)
-}
-
-fn track_former_replicas(node: &Node, history: &History) -> Option<History> {
-    node.has_feature(Feature::FormerReplicas).then(|| history.with_former_replicas_tracked())?
 }
 
 // === Fetching partitions ===

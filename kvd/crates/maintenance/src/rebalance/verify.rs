@@ -8,7 +8,7 @@ use super::Rebalancer;
 use super::synchronize::SyncRequirement;
 use futures_util::future::join_all;
 use kvd_cluster::node::Cluster;
-use kvd_cluster::node::lane::{CallError, Lane};
+use kvd_cluster::node::lane::Lane;
 use kvd_cluster::node::peer::Peer;
 use kvd_core::id::Uid;
 use kvd_core::placement::history::PartitionSet;
@@ -17,7 +17,7 @@ use kvd_core::repair::merkle::Span;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::clock;
 use kvd_runtime::task::boxed;
-use proto::v1::{ErrorCode, ProveAnswer, ProveCall, TreeSpan, answer, call};
+use proto::v1::{ProveAnswer, ProveCall, TreeSpan, answer, call};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -146,10 +146,6 @@ async fn request_verification(
                 left.collect::<Option<_>>().ok_or("sent invalid Merkle tree spans")?
             }
             Ok(_) => return Err("sent an unexpected response type".into()),
-            // An older release cannot verify on request, so rely on its Merkle hashes.
-            Err(CallError::Refused(error)) if error.code() == ErrorCode::ArgumentInvalid => {
-                Vec::new()
-            }
             Err(error) => return Err(error.describe()),
         };
         if left == requested {

@@ -194,7 +194,6 @@ pub async fn handle_request(
     node: &Arc<Node>,
     request: ListLostKeysRequest,
 ) -> Result<ListLostKeysReply, Failure> {
-    node.require_feature(Feature::LostKeys)?;
     if request.include_damaged {
         node.require_feature(Feature::DamagedKeys)?;
     }

@@ -378,14 +378,9 @@ impl Pass<'_> {
     async fn query_state(&mut self, cluster: &Cluster, uid: Uid) -> Option<ReplicaState> {
         let peer = cluster.peers.get(&uid)?;
         let answer = peer.call(call::Body::Stats(StatsCall {}), 0, clock::now() + CALL_TIMEOUT);
-        let stats = match answer.await {
-            Ok(answer::Body::Stats(beat)) => {
-                self.clocks_ahead_ms.insert(uid, beat.now_ms.saturating_sub(clock::now_ms()));
-                beat.stats?
-            }
-            // The first release reports its statistics only in heartbeats.
-            _ => peer.stats().filter(|_| peer.is_connected())?.0,
-        };
+        let Ok(answer::Body::Stats(beat)) = answer.await else { return None };
+        self.clocks_ahead_ms.insert(uid, beat.now_ms.saturating_sub(clock::now_ms()));
+        let stats = beat.stats?;
         let horizon_ms = stats
             .collection_horizon_ms
             .unwrap_or_else(|| self.screener.horizon.latest_possible_ms());

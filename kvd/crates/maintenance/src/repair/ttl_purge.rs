@@ -9,7 +9,6 @@ use kvd_cluster::node::wire::key_from_peer;
 use kvd_cluster::node::{Cluster, Node};
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::key::Key;
-use kvd_core::membership::feature::Feature;
 use kvd_core::placement::layout::Keyspace;
 use kvd_core::placement::preference;
 use kvd_core::repair::merkle::Digest;
@@ -90,7 +89,7 @@ pub async fn run_ttl_purge(node: Arc<Node>, tree: Arc<MerkleTree>) {
         let rules = cluster.layout.keyspaces().iter().filter_map(|(id, keyspace)| {
             Some((
                 *id,
-                PurgeRule::for_keyspace(keyspace, &node, &cluster, now_ms, all_members_can_report)?,
+                PurgeRule::for_keyspace(keyspace, &cluster, now_ms, all_members_can_report)?,
             ))
         });
         let rules: BTreeMap<KeyspaceId, PurgeRule> = rules.collect();
@@ -147,7 +146,6 @@ impl PurgeRule {
     /// Returns the purge rule for a keyspace, or `None` if nothing can be removed from it now.
     fn for_keyspace(
         keyspace: &Keyspace,
-        node: &Node,
         cluster: &Cluster,
         now_ms: u64,
         all_members_can_report: bool,
@@ -157,8 +155,7 @@ impl PurgeRule {
         if ttl_max_ms == 0 || !is_clock_in_sync_with_majority(cluster, margin) {
             return None;
         }
-        let needs_reports =
-            node.has_feature(Feature::ObjectMetadata) && !keyspace.is_linearizable();
+        let needs_reports = !keyspace.is_linearizable();
         let through_ms = match needs_reports {
             false => reap::removal_cutoff_ms(ttl_max_ms, now_ms)?,
             // While data moves, a majority of one replica set need not overlap a majority of the other.

@@ -114,6 +114,17 @@ pub fn node_drained(name: &str) -> Failure {
     mark_not_applied(draining)
 }
 
+/// Returns the error for a node that waits for the other members before it migrates its data.
+pub fn node_waiting_to_migrate() -> Failure {
+    let mut waiting = new_failure(
+        ErrorCode::Draining,
+        "this node is waiting to migrate the data of an older release",
+        "a majority of the members must run the new release first",
+    );
+    waiting.advice = "start the new release on the other nodes; this node's log lists them".into();
+    mark_not_applied(waiting)
+}
+
 /// Returns the reason why a node with a hung disk is not ready.
 pub fn disk_hung() -> Failure {
     let why = "a disk operation has not completed, and the other nodes treat this node as down";

@@ -102,11 +102,6 @@ pub fn write_rejected(rejection: &WriteRejection) -> Failure {
             ErrorCode::ConditionFailed,
             "get the key again and use its new context, or send the write without a context",
         ),
-        WriteRejection::TooManyExpired => (
-            ErrorCode::TooManySiblings,
-            "put the key without a context to replace all its values, or wait until all replicas \
-             are available",
-        ),
         WriteRejection::TooManyRetries => (
             ErrorCode::TooManySiblings,
             "get the key and send a new write if necessary; run `kvctl gc status` to find the \

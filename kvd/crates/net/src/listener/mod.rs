@@ -71,8 +71,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 
 /// The preamble that both sides send at the start of a peer link. It cannot be mistaken for the
-/// start of an HTTP or TLS connection. Older nodes that support only gRPC links reply with HTTP
-/// instead, which is how the connecting node recognizes them.
+/// start of an HTTP or TLS connection.
 pub const LINK_GREETING: &[u8] = b"\0kvd link 1\n";
 
 /// Time limit for a TLS handshake.

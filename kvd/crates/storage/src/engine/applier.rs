@@ -19,7 +19,6 @@ use crate::scan_chunk::ScanDetail;
 use crate::wal::Namespace;
 use bytes::Bytes;
 use kvd_core::id::Uid;
-use kvd_core::key::Key;
 use kvd_core::version::hlc::HybridClock;
 use kvd_core::version::object::{
     AppliedWrite, DotSource, Object, RecentIncrements, WriteAction, WriteIntent,
@@ -39,7 +38,6 @@ pub(super) struct Applier {
 /// A [`ClientWrite`] whose local record has been looked up.
 #[derive(Clone, Copy)]
 struct Coordination<'a> {
-    key: &'a Key,
     intent: &'a WriteIntent,
     fresh_actor: Actor,
     now_ms: u64,
@@ -171,7 +169,7 @@ impl Applier {
         let without_values =
             |pointer_record: &PointerRecord| pointer_record.base_for_write(&intent);
         let local = load_object(store, &stored_key, entry.as_ref(), without_values)?;
-        let write = Coordination { key: &key, intent: &intent, fresh_actor, now_ms };
+        let write = Coordination { intent: &intent, fresh_actor, now_ms };
         let done = self.create_version(store, write, local)?;
 
         let record = LogRecord::encode(&stored_key, &done.object);
@@ -197,7 +195,7 @@ impl Applier {
         let hint_key = hint_totals::encode_hint_key(primary, &record::build_stored_key(key));
         let hint = self.batch.latest_record(store, Namespace::Hints, &hint_key)?;
         let local = hint.and_then(|bytes| record::decode(&hint_key, bytes).ok());
-        let write = Coordination { key, intent, fresh_actor: *fresh_actor, now_ms };
+        let write = Coordination { intent, fresh_actor: *fresh_actor, now_ms };
         let done = self.create_version(store, write, local)?;
 
         let local_actor = done.object.local_actor();
@@ -213,14 +211,11 @@ impl Applier {
         write: Coordination<'_>,
         local: Option<Object>,
     ) -> Result<AppliedWrite, StoreError> {
-        let Coordination { key, intent, fresh_actor, now_ms } = write;
+        let Coordination { intent, fresh_actor, now_ms } = write;
         let incarnation = *store.rules.incarnation.read();
         let dot_source = DotSource { incarnation, clock: &mut self.clock, now_ms, fresh_actor };
-        let checksum = |number: &[u8]| record::compute_value_checksum(key.bytes(), Some(number));
         let done = match intent.action {
-            WriteAction::Add(by) => {
-                self.increments.coordinate(local, intent, by, checksum, dot_source)?
-            }
+            WriteAction::Add(by) => self.increments.coordinate(local, intent, by, dot_source)?,
             WriteAction::Write | WriteAction::Touch => {
                 Object::coordinate(local, intent, dot_source)?
             }

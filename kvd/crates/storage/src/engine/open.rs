@@ -18,7 +18,7 @@ use super::writer::Writer;
 use super::{checkpoint, hint_totals, value_log_gc};
 use crate::damage::DamageLog;
 use crate::disk::Disk;
-use crate::identity::{DataDirectory, DirectoryError};
+use crate::identity::{DataDirectory, DirectoryError, RUN_FILES_LEVEL};
 use crate::memtable::{Memtable, Memtables};
 use crate::record;
 use crate::reserve::{self, Reserve};
@@ -28,7 +28,6 @@ use crate::wal::{self, Entry, Log, LogState, SparePool};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use kvd_core::id::Uid;
-use kvd_core::membership::feature::Feature;
 use kvd_core::version::hlc::{Counter, HybridClock};
 use kvd_runtime::clock;
 use kvd_runtime::sync::{Mutex, RwLock};
@@ -318,7 +317,7 @@ impl Store {
                     ..CheckpointState::default()
                 }),
                 first_active_segment: AtomicU64::new(log.active_segment()),
-                may_use_run_files: (directory.protocol_level() >= Feature::RunFiles.level()).into(),
+                may_use_run_files: (directory.protocol_level() >= RUN_FILES_LEVEL).into(),
                 ..Checkpoints::default()
             },
             reclamation: Default::default(),

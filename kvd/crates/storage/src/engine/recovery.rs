@@ -2,11 +2,11 @@
 
 use crate::damage::{DamageLog, REBUILDS_MAX};
 use crate::disk::Disk;
-use crate::identity::{DataDirectory, DirectoryError, STORE_DIR};
+use crate::identity::{BASE_LEVEL, DataDirectory, DirectoryError, RUN_FILES_LEVEL, STORE_DIR};
 use crate::shards::rebuild::{self, Loss};
 use crate::shards::{SHARDS, ShardError, ShardFiles, shard_file_name};
 use kvd_core::id::Uid;
-use kvd_core::membership::feature::{Feature, Level};
+use kvd_core::membership::feature::Level;
 use std::io;
 use std::sync::Arc;
 
@@ -101,7 +101,6 @@ pub fn read_owner(disk: Arc<dyn Disk>) -> Option<(Uid, Level)> {
     let owners =
         (0..SHARDS).filter_map(|index| rebuild::read_owner(&*disk, &damage, index).ok()?);
     let (uids, manifests): (Vec<Uid>, Vec<bool>) = owners.unzip();
-    let level =
-        if manifests.contains(&true) { Feature::RunFiles.level() } else { Level::UNANNOUNCED };
+    let level = if manifests.contains(&true) { RUN_FILES_LEVEL } else { BASE_LEVEL };
     uids.first().filter(|first| uids.iter().all(|uid| uid == *first)).map(|uid| (*uid, level))
 }

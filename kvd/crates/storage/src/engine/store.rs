@@ -14,6 +14,7 @@ use super::unreadable::RepairTicket;
 use crate::activity::{DiskActivity, Operation};
 use crate::disk::DiskSpace;
 use crate::error::StoreError;
+use crate::identity::RUN_FILES_LEVEL;
 use crate::scan_chunk::ScanDetail;
 use crate::shards::CacheLookups;
 use crate::wal::Namespace;
@@ -22,7 +23,7 @@ use bytes::Bytes;
 use kvd_core::admission::SMALL_BYTES_MAX;
 use kvd_core::id::{Incarnation, Uid};
 use kvd_core::key::Key;
-use kvd_core::membership::feature::{Feature, Level};
+use kvd_core::membership::feature::Level;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::{Object, Outline, Rank, WriteIntent};
 use kvd_core::version::vector::{Actor, Dot};
@@ -284,10 +285,7 @@ impl Store {
     /// Lets the store use the file formats of a protocol level. The level must already have been
     /// persisted, so that older releases refuse the data directory.
     pub fn set_protocol_level(&self, level: Level) {
-        self.inner
-            .checkpoints
-            .may_use_run_files
-            .store(level >= Feature::RunFiles.level(), Ordering::Relaxed);
+        self.inner.checkpoints.may_use_run_files.store(level >= RUN_FILES_LEVEL, Ordering::Relaxed);
     }
 
     /// Loads the records of `keys` into the caches with concurrent disk reads, if reads are slow.

@@ -225,7 +225,7 @@ fn an_active_protocol_level_changes_only_the_format_version() {
     let file = dir.path().join(IDENTITY_FILE);
     fs::write(&file, include_str!("../../../../tests/formats/identity-v4.toml")).unwrap();
     let mut directory = DataDirectory::open(dir.path()).unwrap();
-    assert_eq!(directory.protocol_level(), Level::UNANNOUNCED);
+    assert_eq!(directory.protocol_level(), BASE_LEVEL);
     directory.set_protocol_level(Level(3)).unwrap();
     drop(directory);
     let v5 = include_str!("../../../../tests/formats/identity-v5.toml");

@@ -86,6 +86,27 @@ pub fn read_owner(
     Ok(uid.map(|uid| (uid, listing.is_some())))
 }
 
+/// Returns the node metadata entries in the database, and the last WAL segment that they include. Returns
+/// `None` if they are damaged. A missing shard has no entries.
+pub fn read_node_metadata(
+    disk: &dyn Disk,
+    damage: &Arc<DamageLog>,
+) -> io::Result<Option<(BTreeMap<String, Bytes>, u64)>> {
+    let (name, damage) = (shard_file_name(0), DamageReporter { log: Arc::clone(damage), shard: 0 });
+    if !disk.list()?.contains(&name) {
+        return Ok(Some(Default::default()));
+    }
+    let inventory = Inventory::read(&PageReader::new(&*disk.open(&name)?, &name, &damage))?;
+    Ok(inventory.meta.map(|meta| {
+        let applied = meta.get(META_APPLIED.as_bytes()).and_then(|bytes| bytes[..].try_into().ok());
+        let prefix = super::node_metadata_key("");
+        let entries = meta.into_iter().filter_map(|(key, value)| {
+            Some((str::from_utf8(&key).ok()?.strip_prefix(&prefix)?.to_owned(), value))
+        });
+        (entries.collect(), applied.map_or(0, u64::from_be_bytes))
+    }))
+}
+
 /// Writes the readable contents of a shard to a temporary file. The shard itself is unchanged until
 /// [`install`] is called.
 pub fn build(files: &ShardFiles, index: usize) -> Result<Loss, ShardError> {

@@ -219,6 +219,14 @@ pub fn is_segment_file(name: &str) -> bool {
     name.starts_with("log-")
 }
 
+/// Returns the numbers of the log segments among `files`, in ascending order.
+pub fn list_segments(files: &[String]) -> Vec<u64> {
+    let mut numbers: Vec<u64> =
+        files.iter().filter_map(|name| name.strip_prefix("log-")?.parse().ok()).collect();
+    numbers.sort_unstable();
+    numbers
+}
+
 pub(crate) fn segment_file_name(number: u64) -> String {
     format!("log-{number:020}")
 }

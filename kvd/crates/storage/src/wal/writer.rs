@@ -55,9 +55,7 @@ impl Log {
     ) -> io::Result<(Self, ReplayReport)> {
         let files = disk.list()?;
         let spares = Arc::new(SparePool::open(Arc::clone(&disk), segment_bytes, &files)?);
-        let mut numbers: Vec<u64> =
-            files.iter().filter_map(|name| name.strip_prefix("log-")?.parse().ok()).collect();
-        numbers.sort_unstable();
+        let numbers = super::list_segments(&files);
         let last = numbers.last().copied().unwrap_or(0).max(applied);
         let (old, live): (Vec<u64>, Vec<u64>) = numbers.into_iter().partition(|n| *n <= applied);
         let (replayed, before) =

@@ -121,11 +121,7 @@ pub(crate) fn make_touch_intent(expiry_ms: u64) -> WriteIntent {
         attempt_tag: None,
         value_type: Default::default(),
     };
-    WriteIntent {
-        action: WriteAction::Touch,
-        uses_metadata: true,
-        ..WriteIntent::new(None, record)
-    }
+    WriteIntent { action: WriteAction::Touch, ..WriteIntent::new(None, record) }
 }
 
 /// Applies a TTL update (touch) to the object `copy` and returns the updated object. Returns `None`

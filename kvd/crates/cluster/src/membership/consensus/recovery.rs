@@ -3,7 +3,6 @@
 use super::round::{Electorate, PHASE_DURATION_MAX, RoundOutcome, learn, run_round};
 use super::voter;
 use crate::node::Node;
-use kvd_core::membership::feature::Feature;
 use kvd_core::paxos::Ballot;
 use kvd_core::paxos::layouts::{Proposal, VoteRequest};
 use kvd_net::errors::Failure;
@@ -24,8 +23,7 @@ pub async fn run_recovery(node: Arc<Node>) {
     let mut seen = Ballot::default();
     loop {
         clock::sleep_until_tick(CHECK_INTERVAL).await;
-        if node.has_feature(Feature::OrderedLayouts)
-            && node.cluster().is_ok()
+        if node.cluster().is_ok()
             && let Err(failure) = Box::pin(recover(&node, &mut seen)).await
         {
             tracing::warn!(why = failure.why, "failed to resolve a pending cluster change");

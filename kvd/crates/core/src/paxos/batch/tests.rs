@@ -1,4 +1,4 @@
-//! Tests for request deduplication, with and without a request history, and for counter leases.
+//! Tests for request deduplication and for counter leases.
 
 use super::super::history::{REFUSALS_MAX, WRITES_MAX};
 use super::*;
@@ -22,9 +22,24 @@ struct TestRegister {
 }
 
 impl TestRegister {
-    fn new(keeps_history: bool) -> Self {
-        let proposer = Proposer { keeps_history, ..Proposer::default() };
-        Self { register: Register::default(), proposer, sent: None }
+    fn new() -> Self {
+        Self { register: Register::default(), proposer: Proposer::default(), sent: None }
+    }
+
+    /// Returns the register that protocol level 2 stored after `changes`, which has a client table
+    /// instead of a request history.
+    fn from_level_2(changes: &[Change]) -> Self {
+        let (mut key, mut clients) = (Self::new(), legacy::ClientTable::new());
+        for change in changes {
+            key.apply(change);
+            clients = legacy::record_request(&clients, change.request);
+        }
+        let (version, ballot) = (key.register.version().unwrap(), key.proposer.ballot);
+        let record = key.register.value().unwrap().clone();
+        Self {
+            register: Register::from_parts(clients, Bytes::new(), version, record, ballot),
+            ..key
+        }
     }
 
     fn apply(&mut self, change: &Change) -> Outcome {
@@ -94,26 +109,24 @@ fn make_retry(change: &Change) -> Change {
 
 #[test]
 fn busy_client_does_not_evict_requests_of_other_clients() {
-    for keeps_history in [false, true] {
-        let mut key = TestRegister::new(keeps_history);
-        let first = make_write(make_request_id(1, 1), Some("0"), Condition::None);
-        key.apply(&first);
-        (1..=1000).for_each(|sequence| {
-            _ = key.apply(&make_increment(make_request_id(2 + sequence % 7, sequence)))
-        });
-        assert_eq!(key.apply(&make_retry(&first)), Outcome::Written(SUPERSEDED));
-        assert_eq!(key.apply(&make_increment(make_request_id(2, 7))), Outcome::Fenced);
-        assert_eq!(
-            key.apply_increment(&make_retry(&make_increment(make_request_id(2, 1001)))),
-            Ok(1001)
-        );
-    }
+    let mut key = TestRegister::new();
+    let first = make_write(make_request_id(1, 1), Some("0"), Condition::None);
+    key.apply(&first);
+    (1..=1000).for_each(|sequence| {
+        _ = key.apply(&make_increment(make_request_id(2 + sequence % 7, sequence)))
+    });
+    assert_eq!(key.apply(&make_retry(&first)), Outcome::Written(SUPERSEDED));
+    assert_eq!(key.apply(&make_increment(make_request_id(2, 7))), Outcome::Fenced);
+    assert_eq!(
+        key.apply_increment(&make_retry(&make_increment(make_request_id(2, 1001)))),
+        Ok(1001)
+    );
 }
 
 #[test]
 fn history_keeps_most_recent_random_request_ids() {
     let random = |n: u128| RequestId(n.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645));
-    let mut key = TestRegister::new(true);
+    let mut key = TestRegister::new();
     (1..=1000).for_each(|n| _ = key.apply(&make_increment(random(n))));
     for n in 1..=1000 {
         let is_recorded = n > 1000 - WRITES_MAX as u128;
@@ -124,27 +137,25 @@ fn history_keeps_most_recent_random_request_ids() {
 
 #[test]
 fn superseded_retry_returns_context_that_fails_preconditions() {
-    for keeps_history in [false, true] {
-        let mut key = TestRegister::new(keeps_history);
-        let first = make_write(make_request_id(0, 1), Some("a"), Condition::None);
-        let outcome = key.apply(&first);
-        assert_eq!(key.apply(&make_retry(&first)), outcome);
-        key.apply(&make_write(make_request_id(2, 1), Some("b"), Condition::None));
-        assert_eq!(key.apply(&make_retry(&first)), Outcome::Written(SUPERSEDED));
-        let stale = make_write(
-            make_request_id(3, 1),
-            Some("c"),
-            Condition::Unchanged(Clock::from_dots([SUPERSEDED])),
-        );
-        assert_eq!(key.apply(&stale), Outcome::ConditionFailed);
-        assert_eq!(TestRegister::new(keeps_history).apply(&stale), Outcome::ConditionFailed);
-    }
+    let mut key = TestRegister::new();
+    let first = make_write(make_request_id(0, 1), Some("a"), Condition::None);
+    let outcome = key.apply(&first);
+    assert_eq!(key.apply(&make_retry(&first)), outcome);
+    key.apply(&make_write(make_request_id(2, 1), Some("b"), Condition::None));
+    assert_eq!(key.apply(&make_retry(&first)), Outcome::Written(SUPERSEDED));
+    let stale = make_write(
+        make_request_id(3, 1),
+        Some("c"),
+        Condition::Unchanged(Clock::from_dots([SUPERSEDED])),
+    );
+    assert_eq!(key.apply(&stale), Outcome::ConditionFailed);
+    assert_eq!(TestRegister::new().apply(&stale), Outcome::ConditionFailed);
 }
 
 #[test]
 fn uuid_v7_ids_from_one_millisecond_are_distinct_requests() {
     let uuid = |random: u64| make_request_id(0x0190_0000_0000_7abc, 1 << 63 | random);
-    let mut key = TestRegister::new(true);
+    let mut key = TestRegister::new();
     assert_eq!(
         (
             key.apply_increment(&make_increment(uuid(9))),
@@ -152,19 +163,11 @@ fn uuid_v7_ids_from_one_millisecond_are_distinct_requests() {
         ),
         (Ok(1), Ok(2))
     );
-    let mut key = TestRegister::new(false);
-    assert_eq!(
-        (
-            key.apply_increment(&make_increment(uuid(9))),
-            key.apply_increment(&make_increment(uuid(3)))
-        ),
-        (Ok(1), Err(Outcome::Fenced))
-    );
 }
 
 #[test]
 fn rejection_of_retry_is_not_evicted_by_other_requests() {
-    let mut key = TestRegister::new(true);
+    let mut key = TestRegister::new();
     let holder = make_write(make_request_id(1, 1), Some("holder"), Condition::Absent);
     let contender = make_write(make_request_id(2, 1), Some("contender"), Condition::Absent);
     let held = key.apply(&holder);
@@ -187,7 +190,7 @@ fn rejection_of_retry_is_not_evicted_by_other_requests() {
 
 #[test]
 fn a_recorded_no_op_does_not_change_the_version() {
-    let mut key = TestRegister::new(true);
+    let mut key = TestRegister::new();
     let unwritten = Condition::Unchanged(key.register.context());
     let delete = make_write(make_request_id(1, 1), None, Condition::None);
     assert_eq!(key.apply(&delete), Outcome::Read);
@@ -201,7 +204,7 @@ fn a_recorded_no_op_does_not_change_the_version() {
 
 #[test]
 fn retry_has_unknown_outcome_if_history_may_have_been_collected() {
-    let mut key = TestRegister::new(true);
+    let mut key = TestRegister::new();
     (key.proposer.now_ms, key.proposer.collected) = (RETRY_WINDOW_MS, Counter::at_ms(5).0);
     assert_eq!(
         key.apply_increment(&make_retry(&make_increment(make_request_id(1, 1)))),
@@ -213,16 +216,10 @@ fn retry_has_unknown_outcome_if_history_may_have_been_collected() {
 }
 
 #[test]
-fn retry_after_protocol_upgrade_is_not_applied_twice() {
-    let mut key = TestRegister::new(false);
-    assert_eq!(
-        (
-            key.apply_increment(&make_increment(make_request_id(1, 1))),
-            key.apply_increment(&make_increment(make_request_id(2, 1)))
-        ),
-        (Ok(1), Ok(2))
-    );
-    key.proposer.keeps_history = true;
+fn retry_after_a_migration_is_not_applied_twice() {
+    let earlier = [1, 2].map(|client| make_increment(make_request_id(client, 1)));
+    let mut key = TestRegister::from_level_2(&earlier);
+    assert_eq!(key.apply(&make_increment(make_request_id(1, 0))), Outcome::Fenced);
     assert_eq!(key.apply_increment(&make_retry(&make_increment(make_request_id(2, 1)))), Ok(2));
     assert_eq!(key.apply_increment(&make_increment(make_request_id(3, 1))), Ok(3));
     assert_eq!(
@@ -230,33 +227,22 @@ fn retry_after_protocol_upgrade_is_not_applied_twice() {
         Err(Outcome::Evicted),
         "the client table should not record the sum"
     );
-    key.proposer.keeps_history = false; // a node that has not yet learned of the activation
-    assert_eq!(
-        (
-            key.apply_increment(&make_increment(make_request_id(4, 1))),
-            key.apply_increment(&make_increment(make_request_id(3, 1)))
-        ),
-        (Ok(4), Ok(3))
-    );
 }
 
 #[test]
 fn reproposal_has_unknown_outcome_only_if_first_proposal_may_be_evicted() {
-    for keeps_history in [false, true] {
-        let mut before = TestRegister::new(keeps_history);
-        (1..100).for_each(|client| _ = before.apply(&make_increment(make_request_id(client, 0))));
-        // Cover both cases: the first round was decided, and it was not.
-        for first in [100, 101] {
-            for others in 0..2 * WRITES_MAX as u64 {
-                let mut key = before.clone();
-                (first..101 + others)
-                    .for_each(|client| _ = key.apply(&make_increment(make_request_id(client, 0))));
-                key.sent = Some(PriorProposal { after: before.register.last_request() });
-                match key.apply(&make_increment(make_request_id(100, 0))) {
-                    Outcome::Evicted if first == 100 && !keeps_history => assert!(others > 0),
-                    Outcome::Evicted => assert!(others >= WRITES_MAX as u64),
-                    _ => assert_eq!(read_integer_value(&key.register), Some(100 + others as i64)),
-                }
+    let mut before = TestRegister::new();
+    (1..100).for_each(|client| _ = before.apply(&make_increment(make_request_id(client, 0))));
+    // Cover both cases: the first round was decided, and it was not.
+    for first in [100, 101] {
+        for others in 0..2 * WRITES_MAX as u64 {
+            let mut key = before.clone();
+            (first..101 + others)
+                .for_each(|client| _ = key.apply(&make_increment(make_request_id(client, 0))));
+            key.sent = Some(PriorProposal { after: before.register.last_request() });
+            match key.apply(&make_increment(make_request_id(100, 0))) {
+                Outcome::Evicted => assert!(others >= WRITES_MAX as u64),
+                _ => assert_eq!(read_integer_value(&key.register), Some(100 + others as i64)),
             }
         }
     }
@@ -295,17 +281,14 @@ fn make_expiry(request: RequestId, origin: Dot) -> Change {
 }
 
 #[test]
-fn increment_restarts_ttl_only_below_protocol_level_4() {
-    let mut key = TestRegister::new(true);
+fn increment_does_not_restart_the_ttl() {
+    let mut key = TestRegister::new();
     let expiry_after_add = |key: &mut TestRegister, now_ms| {
         key.proposer.now_ms = now_ms;
         key.apply(&make_increment_with_ttl(make_request_id(1, now_ms), 1000));
         key.register.lease().unwrap().expires_at_ms()
     };
-    assert_eq!([10, 20].map(|now_ms| expiry_after_add(&mut key, now_ms)), [1010, 1020]);
-    assert!(key.register.object().history()[0] <= 1, "level 3 cannot decode other flags");
-    key.proposer.keeps_ttl_origin = true;
-    assert_eq!([30, 40].map(|now_ms| expiry_after_add(&mut key, now_ms)), [1020, 1020]);
+    assert_eq!([10, 20].map(|now_ms| expiry_after_add(&mut key, now_ms)), [1010, 1010]);
 }
 
 /// Checks a random sequence of operations against a reference model that numbers the leases. Expiry
@@ -315,8 +298,7 @@ fn increment_restarts_ttl_only_below_protocol_level_4() {
 fn lease_survives_increments_and_stale_expiry_is_ignored() {
     let step = (0..9_u8, 0..3_usize, 1..5_u64, 0..1_000_000_u64);
     proptest!(|(steps in prop::collection::vec(step, 1..60))| {
-        let mut key = TestRegister::new(true);
-        key.proposer.keeps_ttl_origin = true;
+        let mut key = TestRegister::new();
         let (mut leases, mut adds) = (Vec::<Lease>::new(), Vec::new());
         // The model holds the counter's value and the index of its lease.
         let mut model: Option<(i64, Option<usize>)> = None;
@@ -381,14 +363,9 @@ fn lease_survives_increments_and_stale_expiry_is_ignored() {
 fn only_a_confirmed_lease_becomes_overdue_and_a_slow_clock_cannot_move_it() {
     const START_MS: u64 = 9_000_000;
     for is_confirmed in [true, false] {
-        let mut key = TestRegister::new(true);
-        key.proposer = Proposer {
-            now_ms: START_MS,
-            keeps_ttl_origin: true,
-            keeps_times: true,
-            confirms_lease_start: is_confirmed,
-            ..key.proposer
-        };
+        let mut key = TestRegister::new();
+        key.proposer =
+            Proposer { now_ms: START_MS, confirms_lease_start: is_confirmed, ..key.proposer };
         key.apply(&make_put_with_ttl(make_request_id(1, 1), 8000));
         (key.proposer.now_ms, key.proposer.confirms_lease_start) = (1000, false);
         key.apply_increment(&make_increment(make_request_id(1, 2))).unwrap();
@@ -410,7 +387,7 @@ fn make_failover(change: &Change) -> Change {
 
 #[test]
 fn each_write_in_a_batch_has_its_own_result_and_revision() {
-    let mut key = TestRegister::new(true);
+    let mut key = TestRegister::new();
     let changes = Vec::from_iter((1..=200).map(|session| in_session(session, 1)));
     let describe = |outcomes: Vec<Outcome>| {
         Vec::from_iter(outcomes.into_iter().map(|it| match it {
@@ -427,7 +404,7 @@ fn each_write_in_a_batch_has_its_own_result_and_revision() {
 
 #[test]
 fn recent_retry_is_resolved_after_any_number_of_writers() {
-    let mut key = TestRegister::new(true);
+    let mut key = TestRegister::new();
     let writers = 10 * SESSIONS_MAX as u64;
     let changes = Vec::from_iter((1..=writers).map(|it| in_session(it, it)));
     changes.chunks(500).for_each(|chunk| _ = key.apply_all(chunk));
@@ -444,7 +421,7 @@ fn recent_retry_is_resolved_after_any_number_of_writers() {
 
 #[test]
 fn opaque_id_limits_client_retries_but_not_failovers() {
-    let mut key = TestRegister::new(true);
+    let mut key = TestRegister::new();
     let opaque = |number| Change { request: make_request_id(number, 0), ..in_session(1, number) };
     let limit = (WRITES_MAX + EVICTED_CLIENTS_MAX) as u64;
     key.apply_all(&Vec::from_iter((1..=limit).map(opaque)));
@@ -461,7 +438,7 @@ fn session_request_takes_effect_at_most_once_with_any_clocks() {
     let attempt = (0..200_u64, 1..4_u64, any::<bool>());
     let round = (prop::collection::vec(attempt, 0..60), 0..5 * RETRY_WINDOW_MS);
     proptest!(|(rounds in prop::collection::vec(round, 1..20))| {
-        let mut key = TestRegister::new(true);
+        let mut key = TestRegister::new();
         let (mut firsts, mut sums) = (BTreeSet::new(), BTreeMap::new());
         for (attempts, now_ms) in rounds {
             (key.proposer.now_ms, key.proposer.is_clock_verified) = (now_ms, true);
@@ -482,7 +459,7 @@ fn session_request_takes_effect_at_most_once_with_any_clocks() {
 #[test]
 fn repeated_program_returns_its_first_reply_or_none() {
     for length in [REPLY_BYTES_MAX, REPLY_BYTES_MAX + 1] {
-        let (mut key, reply) = (TestRegister::new(true), Bytes::from(vec![1; length]));
+        let (mut key, reply) = (TestRegister::new(), Bytes::from(vec![1; length]));
         let program = |value, reply| {
             let change = in_session(1, 1);
             let Operation::Write(record) =
@@ -509,7 +486,7 @@ fn repeated_program_returns_its_first_reply_or_none() {
 
 #[test]
 fn client_with_a_clock_that_is_ahead_does_not_block_other_sessions() {
-    let mut key = TestRegister::new(true);
+    let mut key = TestRegister::new();
     (key.proposer.now_ms, key.proposer.is_clock_verified) = (5000, true);
     let outcomes =
         key.apply_all(&Vec::from_iter((0..2000).map(|it| make_retry(&in_session(it, 86_400_000)))));

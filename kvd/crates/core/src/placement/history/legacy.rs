@@ -1,7 +1,6 @@
 //! The partial order of layouts: which layouts precede which, and which must be merged.
 //!
-//! Only releases before protocol level 10 create concurrent layouts. Once rolling upgrades from them
-//! are no longer supported, sorting by epoch replaces this module.
+//! Only the histories that were stored below protocol level 10 can have concurrent layouts.
 
 use super::{BitSet, SettledLayout};
 use crate::id::LayoutId;

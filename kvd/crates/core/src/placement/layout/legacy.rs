@@ -1,5 +1,4 @@
-//! Merges concurrent layouts, which only clusters below protocol level 10 create. This module is
-//! needed for as long as rolling upgrades from those levels are supported.
+//! Merges concurrent layouts, which the nodes of a cluster from below protocol level 10 may have stored.
 
 use super::keyspace::DroppedKeyspace;
 use super::settings::Settings;

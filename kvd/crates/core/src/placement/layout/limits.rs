@@ -35,9 +35,6 @@ pub const REGIONS_MAX: usize = 32;
 /// Maximum number of cluster members. At this limit, the encoded members fit in 16 MiB.
 pub const MEMBERS_MAX: usize = 32_768;
 
-/// Maximum number of cluster members that nodes below protocol level 9 can decode.
-pub const MEMBERS_UNGATED_MAX: usize = 4096;
-
 /// The largest cluster that is a full mesh, unless the operator chooses another size.
 pub const FULL_MESH_DEFAULT: u16 = 128;
 

@@ -161,7 +161,7 @@ fn partition_count_grows_with_the_cluster() {
     assert_eq!([1_000, 10_000, 65_535].map(grown), [15, 18, 18]);
     assert_eq!(required_partition_bits(3, 3, 12), 12, "the partition count should never decrease");
     // The cap must not change the tables of a cluster that may contain nodes of earlier releases.
-    let ungated = crate::placement::layout::MEMBERS_UNGATED_MAX as u64;
+    let ungated = 4096;
     assert!(super::REPLICAS_PER_NODE_MIN * ungated <= 1 << BITS_MAX);
     assert_eq!(required_partition_bits(65_535, 1, 8), BITS_MAX);
     assert_eq!(required_partition_bits(65_535, 1, 31), 31);

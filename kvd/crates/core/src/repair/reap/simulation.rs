@@ -153,12 +153,7 @@ impl Cluster {
             value_type: Default::default(),
         };
         let read = Some(Box::new(ReplicaRead { merged, coverage: ReadCoverage::Partial }));
-        WriteIntent {
-            action,
-            uses_metadata: true,
-            read,
-            ..WriteIntent::new(Some(Clock::new()), record)
-        }
+        WriteIntent { action, read, ..WriteIntent::new(Some(Clock::new()), record) }
     }
 
     fn make_dot_source(&mut self) -> DotSource<'_> {
@@ -373,13 +368,8 @@ fn counter_with_reset_requires_cluster_confirmation_for_removal() {
     let add = |cluster: &mut Cluster| {
         let intent = cluster.make_intent(WriteAction::Add(1), TTL_MAX_MS, Object::default());
         let local = Some(cluster.copies[0].clone());
-        let done = RecentIncrements::default().coordinate(
-            local,
-            &intent,
-            1,
-            |_| 0,
-            cluster.make_dot_source(),
-        );
+        let done =
+            RecentIncrements::default().coordinate(local, &intent, 1, cluster.make_dot_source());
         cluster.copies[0] = done.unwrap().object;
         intent.record.expires_at_ms
     };

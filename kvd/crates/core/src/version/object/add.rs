@@ -3,21 +3,16 @@
 //! An increment adopts the integer that a put has stored as the counter's initial value. It fails if
 //! there are several, because concurrent puts are alternatives and their sum has no meaning.
 //!
-//! Until the cluster supports object metadata, a counter is stored as one numeric sibling per
-//! actor, and its value is the sum of the siblings. Such siblings cannot be distinguished from
-//! concurrent puts, so a client must later replace them with their sum.
+//! A counter from below protocol level 4 consists of one numeric sibling per actor. Such siblings
+//! cannot be distinguished from concurrent puts, so a client must replace them with their sum.
 
 use super::counter::ExpiryWindow;
 use super::metadata::{NO_EXPIRY, Touch};
 use super::retire::FOLD_VERSION;
-use super::{
-    AppliedWrite, DotSource, LocalActor, Object, Record, WriteIntent, WriteRejection, parse_integer,
-};
-use crate::id::{Incarnation, RequestId};
-use crate::value::Value;
+use super::{AppliedWrite, DotSource, Object, WriteIntent, WriteRejection, parse_integer};
+use crate::id::RequestId;
 use crate::version::hlc::Counter;
-use crate::version::vector::{Actor, Clock, Dot};
-use bytes::Bytes;
+use crate::version::vector::{Actor, Dot};
 use std::collections::{BTreeMap, VecDeque};
 
 /// The maximum number of counter increments that a node tracks for deduplication, across all keys.
@@ -51,14 +46,12 @@ pub struct RecentIncrements {
 
 impl RecentIncrements {
     /// Applies an increment to the coordinator's stored object, `local`, unless the object already
-    /// includes the increment. The `checksum` callback is used only if the result is stored as a
-    /// numeric sibling.
+    /// includes the increment.
     pub fn coordinate(
         &mut self,
         local: Option<Object>,
         intent: &WriteIntent,
         delta: i64,
-        checksum: impl FnOnce(&[u8]) -> u32,
         dot_source: DotSource<'_>,
     ) -> Result<AppliedWrite, WriteRejection> {
         let mut object = intent.base_object(local);
@@ -70,17 +63,12 @@ impl RecentIncrements {
             object.rewind_counter(dot_source.now_ms);
         }
         let sum = object.sum_as_i128(dot_source.now_ms)?.saturating_add(delta.into());
-        let is_typed = intent.uses_metadata || object.metadata.has_counter();
         let initial_values = object.count_initial_values(dot_source.now_ms);
-        if is_typed && initial_values > 1 {
+        if initial_values > 1 {
             return Err(WriteRejection::ConflictingIntegers(initial_values));
         }
         i64::try_from(sum).map_err(|_| WriteRejection::NotANumber)?;
-        let done = if is_typed {
-            object.add_to_shard(intent, delta, dot_source)?
-        } else {
-            object.add_to_sibling(&intent.record, delta, checksum, dot_source)?
-        };
+        let done = object.add_to_shard(intent, delta, dot_source)?;
         self.record_increments_from(&done.object);
         Ok(done)
     }
@@ -212,41 +200,6 @@ impl Object {
         }
     }
 
-    fn add_to_sibling(
-        self,
-        template: &Record,
-        delta: i64,
-        checksum: impl FnOnce(&[u8]) -> u32,
-        dot_source: DotSource<'_>,
-    ) -> Result<AppliedWrite, WriteRejection> {
-        let (context, number, request) =
-            match self.find_own_sibling(dot_source.incarnation, dot_source.now_ms) {
-                Some((dot, number)) => {
-                    let number = number.checked_add(delta).ok_or(WriteRejection::NotANumber)?;
-                    (
-                        Clock::from_dots([dot]),
-                        number,
-                        derive_sibling_request_id(dot.actor, template.request),
-                    )
-                }
-                None => (Clock::new(), delta, template.request),
-            };
-        let text = Bytes::from(number.to_string());
-        let (checksum, value) = (checksum(&text), Some(Value::Plain(text)));
-        let record = Record { value, request, checksum, ..template.clone() };
-        Self::coordinate(Some(self), &WriteIntent::new(Some(context), record), dot_source)
-    }
-
-    /// Returns the dot and value of the last numeric sibling that this replica wrote in the given
-    /// incarnation.
-    fn find_own_sibling(&self, incarnation: Incarnation, now_ms: u64) -> Option<(Dot, i64)> {
-        let LocalActor { actor, .. } =
-            self.local_actor().filter(|mine| mine.incarnation == incarnation)?;
-        let own = self.live_siblings(now_ms).filter(|(dot, _)| dot.actor == actor);
-        let (dot, record) = own.last()?;
-        Some((dot, parse_integer(record)?))
-    }
-
     /// Returns the key's numeric value: the sum of its counter and all live siblings, or 0 if there
     /// are none. Fails if a sibling or the sum is not a 64-bit integer.
     ///
@@ -274,15 +227,31 @@ impl Object {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::id::Incarnation;
+    use crate::value::Value;
     use crate::version::hlc::HybridClock;
+    use crate::version::object::Record;
+    use crate::version::vector::Clock;
     use proptest::prelude::*;
+
+    fn make_put(value: Option<&'static str>, request: u128) -> WriteIntent {
+        let record = Record {
+            value: value.map(|text| Value::Plain(text.into())),
+            request: RequestId(request),
+            checksum: 0,
+            rank: None,
+            expires_at_ms: None,
+            attempt_tag: None,
+            value_type: Default::default(),
+        };
+        WriteIntent::new(Some(Clock::new()), record)
+    }
 
     struct Replica {
         copy: Object,
         clock: HybridClock,
         incarnation: Incarnation,
         increments: RecentIncrements,
-        uses_metadata: bool,
         marks_initial_value: bool,
     }
 
@@ -293,39 +262,27 @@ mod tests {
                 clock: HybridClock::resume(Counter::at_ms(number as u64)),
                 incarnation: Incarnation(number),
                 increments: RecentIncrements::default(),
-                uses_metadata: false,
                 marks_initial_value: false,
             }
         }
 
         /// Applies an increment and returns the counter's new value on this replica.
         fn add(&mut self, delta: i64, request: u128) -> Result<i64, WriteRejection> {
-            let request = RequestId(request);
-            let template = Record {
-                value: None,
-                request,
-                checksum: 0,
-                rank: None,
-                expires_at_ms: None,
-                attempt_tag: None,
-                value_type: Default::default(),
-            };
-            let Self { uses_metadata, marks_initial_value, .. } = *self;
-            let template = WriteIntent {
-                uses_metadata,
-                marks_initial_value,
-                ..WriteIntent::new(None, template)
-            };
-            let fresh_actor = Actor(self.incarnation.0 as u64);
-            let incarnation = self.incarnation;
-            let dot_source =
-                DotSource { incarnation, clock: &mut self.clock, now_ms: 1, fresh_actor };
+            let marks_initial_value = self.marks_initial_value;
+            let intent = WriteIntent { marks_initial_value, ..make_put(None, request) };
+            let (incarnation, fresh_actor) = (self.incarnation, Actor(self.incarnation.0 as u64));
+            let source = DotSource { incarnation, clock: &mut self.clock, now_ms: 1, fresh_actor };
             let copy = Some(self.copy.clone());
-            self.copy = self
-                .increments
-                .coordinate(copy, &template, delta, crc32fast::hash, dot_source)?
-                .object;
+            self.copy = self.increments.coordinate(copy, &intent, delta, source)?.object;
             self.copy.sum(1)
+        }
+
+        fn put(&mut self, value: &'static str, request: u128) {
+            let (incarnation, fresh_actor) = (self.incarnation, Actor(self.incarnation.0 as u64));
+            let source = DotSource { incarnation, clock: &mut self.clock, now_ms: 1, fresh_actor };
+            let intent = make_put(Some(value), request);
+            self.copy =
+                Object::coordinate(Some(self.copy.clone()), &intent, source).unwrap().object;
         }
 
         fn merge_from(&mut self, theirs: &Object) {
@@ -335,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_siblings_from_different_replicas_are_both_counted() {
+    fn equal_shards_from_different_replicas_are_both_counted() {
         let [mut one, mut other] = [1, 2].map(Replica::new);
         assert_eq!((one.add(100, 1), other.add(100, 2)), (Ok(100), Ok(100)));
         assert_eq!((one.add(1, 3), other.add(1, 3)), (Ok(101), Ok(101)));
@@ -352,8 +309,8 @@ mod tests {
         let mut merged = Object::default();
         for number in [1, 2] {
             let mut replica = Replica::new(number);
-            replica.add(100, number).unwrap(); // without metadata, this stores a plain sibling
-            (replica.uses_metadata, replica.marks_initial_value) = (true, marks_initial_value);
+            replica.put("100", number);
+            replica.marks_initial_value = marks_initial_value;
             assert_eq!(replica.add(-1, 10 + number), Ok(99));
             merged.merge(&replica.copy);
         }
@@ -375,8 +332,8 @@ mod tests {
     #[test]
     fn retirement_does_not_hide_a_conflict() {
         let mut first = Replica::new(1);
-        first.add(100, 1).unwrap();
-        (first.uses_metadata, first.marks_initial_value) = (true, true);
+        first.put("100", 1);
+        first.marks_initial_value = true;
         for request in 10..30 {
             first.incarnation.0 += 10;
             first.add(1, request).unwrap();
@@ -386,7 +343,7 @@ mod tests {
         assert_eq!(first.copy.sum(1), Ok(120));
 
         let mut second = Replica::new(2);
-        second.add(100, 2).unwrap();
+        second.put("100", 2);
         first.merge_from(&second.copy);
         assert_eq!(first.add(1, 30), Err(WriteRejection::ConflictingIntegers(2)));
     }

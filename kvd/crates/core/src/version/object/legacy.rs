@@ -1,11 +1,11 @@
-//! Retry records, which take the place of [receipts](super::receipts) below protocol level 10.
+//! Retry records, which objects from below protocol level 10 have instead of [receipts](super::receipts).
 //!
 //! A forwarded put that is retried on another coordinator can be stored twice, under different dots.
 //! The client receives a context that covers only the retry, so its next write would leave the
-//! abandoned attempt in place. The coordinator of a retry therefore records the retry in the object's
+//! abandoned attempt in place. The coordinator of a retry therefore recorded the retry in the object's
 //! metadata. Once the retry has been superseded, every replica drops the other attempts.
 
-use super::{AttemptTag, ForwardingId, Metadata, Object, Record, WriteIntent};
+use super::{AttemptTag, ForwardingId, Metadata, Object, Record};
 use crate::id::RequestId;
 use crate::version::vector::Dot;
 use std::collections::BTreeSet;
@@ -51,16 +51,6 @@ pub(super) fn add_retries(retries: &mut BTreeSet<Retry>, more: impl IntoIterator
 }
 
 impl Object {
-    /// If `intent` is a retry, records that its value is stored as the sibling `dot`.
-    pub(super) fn record_retry(&mut self, dot: Dot, intent: &WriteIntent) {
-        if let (true, Some(AttemptTag::Legacy(forwarding_id))) =
-            (intent.is_retry, intent.record.attempt_tag)
-        {
-            let retry = Retry { dot, request: intent.record.request, forwarding_id };
-            add_retries(&mut self.metadata.fields_mut().retries, [retry]);
-        }
-    }
-
     /// Removes the other attempts of every superseded retry. The clock still covers them, so merging
     /// this object also removes them from the other replicas.
     pub(super) fn drop_abandoned_attempts(&mut self) {
@@ -111,7 +101,8 @@ mod tests {
     use crate::value::Value;
     use crate::version::hlc::{Counter, HybridClock};
     use crate::version::object::{
-        DotSource, Outline, ReadCoverage, RecentIncrements, ReplicaRead, WriteRejection,
+        DotSource, Outline, ReadCoverage, RecentIncrements, ReplicaRead, WriteIntent,
+        WriteRejection,
     };
     use crate::version::vector::{Actor, Clock};
 
@@ -134,12 +125,23 @@ mod tests {
         WriteIntent { is_retry: true, ..first.clone() }
     }
 
-    /// Applies a write to `base` under a new actor.
+    /// Applies a write to `base` under a new actor, and records a retry as older releases did. No other
+    /// replica has any data.
     fn apply(base: &Object, intent: &WriteIntent, actor: u64, now_ms: u64) -> Object {
         let clock = &mut HybridClock::resume(Counter::default());
         let source =
             DotSource { incarnation: Incarnation(0), clock, now_ms, fresh_actor: Actor(actor) };
-        let applied = Object::coordinate(Some(base.clone()), intent, source).unwrap();
+        let mut intent = intent.clone();
+        let read = ReplicaRead { merged: Object::default(), coverage: ReadCoverage::All };
+        intent.read.get_or_insert(Box::new(read));
+        let mut applied = Object::coordinate(Some(base.clone()), &intent, source).unwrap();
+        if let (true, Some(AttemptTag::Legacy(forwarding_id))) =
+            (intent.is_retry, intent.record.attempt_tag)
+        {
+            let retry = Retry { dot: applied.dot, request: intent.record.request, forwarding_id };
+            add_retries(&mut applied.object.metadata.fields_mut().retries, [retry]);
+            applied.object.drop_abandoned_attempts();
+        }
         applied.object.with_local_actor(None)
     }
 
@@ -205,7 +207,7 @@ mod tests {
         assert_eq!(values(&merged(&[&deleted, &apply(&stale, &retry, 3, 1200)])), [b"v"]);
 
         for context in [deleted.clock(), &Clock::new()] {
-            let again = WriteIntent { uses_metadata: true, ..intent(context, Some("v"), 1) };
+            let again = intent(context, Some("v"), 1);
             let clock = &mut HybridClock::resume(Counter::default());
             let source = DotSource {
                 incarnation: Incarnation(0),
@@ -228,7 +230,7 @@ mod tests {
         let put = intent(&Clock::new(), Some("v"), 1);
         let first = apply(&Object::default(), &put, 1, 1000);
         let repeat = |reads: &[(&Object, ReadCoverage)], can_read_quorum| {
-            let mut again = WriteIntent { uses_metadata: true, can_read_quorum, ..put.clone() };
+            let mut again = WriteIntent { can_read_quorum, ..put.clone() };
             again.record.attempt_tag = None;
             for (merged, coverage) in reads {
                 again.add_read(ReplicaRead { merged: (*merged).clone(), coverage: *coverage });
@@ -258,11 +260,10 @@ mod tests {
         let failed_read = ReplicaRead { merged: empty.clone(), coverage: ReadCoverage::Partial };
         for seen in [&first, &retried] {
             let deleted = apply(seen, &intent(seen.clock(), None, 2), 3, 1100);
-            for uses_metadata in [false, true] {
-                let read = uses_metadata.then(|| Box::new(failed_read.clone()));
+            for read in [None, Some(Box::new(failed_read.clone()))] {
                 let mut again = intent(deleted.clock(), Some("v"), 1);
                 again.record.attempt_tag = ForwardingId::new(2).map(AttemptTag::Legacy);
-                let again = WriteIntent { uses_metadata, read, ..again };
+                let again = WriteIntent { read, ..again };
                 assert_eq!(values(&merged(&[&deleted, &apply(&first, &again, 4, 1200)])), [b"v"]);
             }
         }
@@ -270,7 +271,7 @@ mod tests {
 
     /// Increments the counter in `base` by 1 under a new actor.
     fn increment(base: &Object, actor: u64) -> Object {
-        let add = WriteIntent { uses_metadata: true, ..intent(&Clock::new(), None, actor.into()) };
+        let add = intent(&Clock::new(), None, actor.into());
         let clock = &mut HybridClock::resume(Counter::default());
         let source = DotSource {
             incarnation: Incarnation(0),
@@ -279,7 +280,7 @@ mod tests {
             fresh_actor: Actor(actor),
         };
         let mut increments = RecentIncrements::default();
-        increments.coordinate(Some(base.clone()), &add, 1, |_| 0, source).unwrap().object
+        increments.coordinate(Some(base.clone()), &add, 1, source).unwrap().object
     }
 
     #[test]

@@ -91,15 +91,13 @@ mod tests {
         };
         let intent = WriteIntent {
             action: WriteAction::Add(1),
-            uses_metadata: true,
             skew_repair: Some(SkewRepair { ttl_max_ms: 0 }),
             ..WriteIntent::new(None, record)
         };
         let clock = &mut HybridClock::resume(Counter(0));
         let source =
             DotSource { incarnation: Incarnation(1), clock, now_ms, fresh_actor: Actor(now_ms) };
-        let done =
-            RecentIncrements::default().coordinate(Some(object.clone()), &intent, 1, |_| 0, source);
+        let done = RecentIncrements::default().coordinate(Some(object.clone()), &intent, 1, source);
         Object::decode(done.unwrap().object.encode().into()).unwrap()
     }
 

@@ -16,11 +16,6 @@ use std::collections::BTreeSet;
 /// limit, the newest expired values are replaced with holes.
 pub const EXPIRED_KEPT: usize = 16;
 
-/// The number of expired values at which a key rejects puts below protocol level 10, where a write
-/// cannot discard them without superseding them. The limit applies to puts with a context if at
-/// most N - W replicas respond.
-pub const EXPIRED_MAX: usize = 1024;
-
 /// A client write (put, delete, increment or touch) for the coordinator to apply.
 #[derive(Clone, Debug)]
 pub struct WriteIntent {
@@ -32,8 +27,6 @@ pub struct WriteIntent {
     /// The value or tombstone to write. Increments and touches use only the record's request ID and
     /// expiry time.
     pub record: Record,
-    /// Whether every member of the cluster supports object metadata.
-    pub uses_metadata: bool,
     /// Set if the write may correct the effects of a clock that was ahead.
     pub skew_repair: Option<SkewRepair>,
     /// The result of reading the key's replicas before this write, if the coordinator performed
@@ -46,8 +39,6 @@ pub struct WriteIntent {
     pub is_retry: bool,
     /// Whether the same attempt was already forwarded to a coordinator that may have applied it.
     pub is_duplicate: bool,
-    /// Whether every member of the cluster supports holes for discarded values.
-    pub uses_holes: bool,
     /// Whether every member of the cluster supports the marking of a counter's initial value.
     pub marks_initial_value: bool,
 }
@@ -88,7 +79,7 @@ pub enum ReadCoverage {
 }
 
 impl WriteIntent {
-    /// Creates a put or delete for a cluster that does not use object metadata.
+    /// Creates a put or delete.
     pub fn new(context: Option<Clock>, record: Record) -> Self {
         let context = context.map(CausalContext::from);
         let action = WriteAction::Write;
@@ -96,13 +87,11 @@ impl WriteIntent {
             action,
             context,
             record,
-            uses_metadata: false,
             skew_repair: None,
             read: None,
             can_read_quorum: false,
             is_retry: false,
             is_duplicate: false,
-            uses_holes: false,
             marks_initial_value: false,
         }
     }
@@ -235,12 +224,6 @@ pub enum WriteRejection {
          client has seen"
     )]
     StaleContext,
-    /// The key has reached the maximum number of expired values.
-    #[error(
-        "too many expired values: the key has reached the limit of {EXPIRED_MAX}, and they \
-         cannot be removed while its other replicas are unreachable"
-    )]
-    TooManyExpired,
     /// The key cannot store the receipt of another retried put.
     #[error(
         "too many retried puts: the key has reached the limit of {RETRIED_MAX}, and their \
@@ -285,14 +268,13 @@ impl Object {
             // This replica may have missed a delete of the earlier attempt. Acknowledging that
             // attempt would then lose a new write that reuses its request ID.
             let is_ranked = intent.record.rank.is_some();
-            if !is_ranked && intent.uses_metadata && intent.read.is_none() {
+            if !is_ranked && intent.read.is_none() {
                 return Err(WriteRejection::NeedsRead);
             }
             let is_partial = intent.has_partial_read();
             let tag = object.siblings.get(&dot).and_then(|it| it.attempt_tag);
             let is_same_write = tag.is_some() && tag == intent.record.attempt_tag;
             if is_ranked || is_same_write || !(is_partial || object.lacks_versions_in(intent)) {
-                object.record_retry(dot, intent);
                 return Ok(AppliedWrite { object, dot, ceiling: None });
             }
             // A delete that the read missed would not cover a new dot. However, a new dot restarts
@@ -323,11 +305,10 @@ impl Object {
         // the write were then rejected.
         let (dot, ceiling) = object.next_dot(dot_source, seen);
         object.siblings.insert(dot, intent.record.clone());
-        if intent.uses_holes && intent.record.expires_at_ms.is_some() {
+        if intent.record.expires_at_ms.is_some() {
             object.bridge_to(dot, now_ms);
         }
         object.clock.advance(dot);
-        object.record_retry(dot, intent);
         object.drop_abandoned_attempts();
         object.prune_metadata();
         Ok(AppliedWrite { object, dot, ceiling })
@@ -391,30 +372,16 @@ impl Object {
         // Keep the oldest values, because a replica that has long been unreachable can have touched
         // only those.
         expired.sort_by_key(|dot| dot.counter);
-        let coverage = intent.read.as_ref().map(|read| read.coverage);
-        if coverage == Some(ReadCoverage::All) {
-            self.set_holes(Vec::new());
-        } else if coverage.is_some() && intent.uses_holes {
-            self.discard_expired(&std::mem::take(&mut expired), now_ms);
-        }
-        let kept = match coverage {
-            _ if !intent.uses_metadata || expired.is_empty() => 0,
-            None => return Err(WriteRejection::NeedsRead),
-            Some(ReadCoverage::All) => 0,
-            Some(ReadCoverage::Quorum) => EXPIRED_KEPT,
-            Some(ReadCoverage::Partial) => expired.len(),
-        };
-        if kept >= EXPIRED_MAX
-            && intent.action == WriteAction::Write
-            && intent.record.value.is_some()
-        {
-            return Err(WriteRejection::TooManyExpired);
+        match intent.read.as_ref().map(|read| read.coverage) {
+            None if !expired.is_empty() => return Err(WriteRejection::NeedsRead),
+            None => {}
+            Some(ReadCoverage::All) => self.set_holes(Vec::new()),
+            Some(_) => self.discard_expired(&std::mem::take(&mut expired), now_ms),
         }
         // Removing a retry would also drop its other attempts, which a touch may have extended.
-        let removable = &expired[kept.min(expired.len())..];
-        let removed = removable.iter().copied();
+        let removed = expired.iter().copied();
         let removed: BTreeSet<Dot> =
-            removed.filter(|dot| !self.has_other_attempt(*dot, removable)).collect();
+            removed.filter(|dot| !self.has_other_attempt(*dot, &expired)).collect();
         self.siblings.retain(|dot, record| record.value.is_some() && !removed.contains(dot));
         self.prune_metadata();
         Ok(())
@@ -434,7 +401,7 @@ impl Object {
             return Err(WriteRejection::TooManySiblings(siblings));
         }
         // The expired values that remain have their own limit.
-        let expired = if intent.uses_holes { self.expired_siblings(now_ms) } else { Vec::new() };
+        let expired = self.expired_siblings(now_ms);
         let expired = expired.iter().filter_map(|dot| self.siblings.get(dot)?.value.as_ref());
         let expired_bytes: usize = expired.map(|value| SIBLING_BYTES + value.length()).sum();
         match self.uncompressed_len() - expired_bytes + SIBLING_BYTES + value.length() {

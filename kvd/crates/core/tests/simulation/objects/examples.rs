@@ -5,8 +5,8 @@ use super::node::{
     measure_context_text_length,
 };
 use kvd_core::version::object::{
-    CausalContext, ContextScope, EXPIRED_KEPT, EXPIRED_MAX, Object, RETIREMENT_THRESHOLD, Rank,
-    ReadCoverage, WriteAction, WriteIntent, WriteRejection,
+    CausalContext, ContextScope, Object, RETIREMENT_THRESHOLD, Rank, WriteAction, WriteIntent,
+    WriteRejection,
 };
 
 fn make_two_nodes() -> [Node; 2] {
@@ -74,9 +74,8 @@ fn plain_value_converted_to_a_counter_keeps_its_expiry_and_is_counted_once() {
 #[test]
 fn numeric_siblings_conflict_until_a_client_replaces_them() {
     let [mut a, mut b] = make_two_nodes();
-    let legacy = |by| WriteIntent { uses_metadata: false, ..make_increment(by, None) };
-    a.apply(&legacy(10), 1);
-    b.apply(&legacy(20), 1);
+    a.apply(&make_put(&CausalContext::default(), "10", None), 1);
+    b.apply(&make_put(&CausalContext::default(), "20", None), 1);
     sync_nodes(&mut a, &mut b);
     assert_eq!((collect_visible_values(&a.copy, 2).len(), a.copy.metadata().is_empty()), (2, true));
     let rejection = a.try_apply(&make_increment(1, None), 2).unwrap_err();
@@ -206,28 +205,6 @@ fn touch_is_superseded_by_a_put_a_delete_or_a_later_touch() {
         sync_nodes(&mut a, &mut b);
         assert_eq!(collect_visible_values(&a.copy, 7), []);
     }
-}
-
-#[test]
-fn removal_of_expired_values_depends_on_read_coverage_below_level_10() {
-    let [mut node, _] = make_two_nodes();
-    let blind = |now_ms, coverage| {
-        let mut intent = make_put(&CausalContext::default(), "v", Some(now_ms + 1));
-        intent.read.as_mut().unwrap().coverage = coverage;
-        WriteIntent { uses_holes: false, ..intent }
-    };
-    let last = EXPIRED_MAX as u64 + 1;
-    for now_ms in 1..last {
-        node.apply(&blind(now_ms, ReadCoverage::Partial), now_ms);
-    }
-    let unread = WriteIntent { read: None, ..blind(last, ReadCoverage::All) };
-    assert_eq!(node.try_apply(&unread, last), Err(WriteRejection::NeedsRead));
-    let refused = node.try_apply(&blind(last, ReadCoverage::Partial), last);
-    assert_eq!(refused, Err(WriteRejection::TooManyExpired));
-    node.apply(&blind(last, ReadCoverage::Quorum), last);
-    assert_eq!(node.copy.siblings().len(), EXPIRED_KEPT + 1);
-    node.apply(&blind(last + 1, ReadCoverage::All), last + 1);
-    assert_eq!(node.copy.siblings().len(), 1);
 }
 
 #[test]

@@ -53,9 +53,7 @@ impl Node {
         let dot_source = DotSource { incarnation, clock: &mut self.clock, now_ms, fresh_actor };
         let local = Some(self.copy.clone());
         match intent.action {
-            WriteAction::Add(by) => {
-                self.increments.coordinate(local, intent, by, |_| 0, dot_source)
-            }
+            WriteAction::Add(by) => self.increments.coordinate(local, intent, by, dot_source),
             _ => Object::coordinate(local, intent, dot_source),
         }
     }
@@ -108,13 +106,11 @@ fn make_intent(
         action,
         context,
         record,
-        uses_metadata: true,
         skew_repair: None,
         read: Some(Box::new(read)),
         can_read_quorum: false,
         is_retry: false,
         is_duplicate: false,
-        uses_holes: true,
         marks_initial_value: true,
     }
 }

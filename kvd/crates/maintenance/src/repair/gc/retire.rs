@@ -4,7 +4,6 @@
 use super::{BATCH_MAX, CollectionPass, Participants, QUERY_TIMEOUT, TombstoneCandidate};
 use kvd_cluster::replica::write_to_replicas;
 use kvd_core::key::Key;
-use kvd_core::membership::feature::Feature;
 use kvd_core::repair::merkle::Digest;
 use kvd_core::version::object::Object;
 use kvd_runtime::clock;
@@ -33,9 +32,6 @@ impl CollectionPass<'_> {
     /// Advances actor retirement for every candidate key for which this node coordinates garbage
     /// collection.
     pub(super) async fn retire_actors(&mut self) -> Result<(), String> {
-        if !self.node.has_feature(Feature::ObjectMetadata) {
-            return Ok(());
-        }
         self.check_all_members_available()?;
         let candidates = self.node.store.take_retirement_candidates();
         self.grace_tracker.retain(&candidates);

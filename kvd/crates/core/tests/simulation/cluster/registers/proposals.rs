@@ -281,9 +281,8 @@ impl Sim {
         let ProposalPhase::Decide(attempt) = &mut proposal.work else { return };
         let needs_all = matches!(proposal.task, ProposalPurpose::Sync(_));
         let (current, is_decided) = attempt.round.newest_accepted();
-        // Odd keys stay at the protocol level without request histories. No tombstone is collected.
-        let keeps_history = proposal.key % 2 == 0;
-        let proposer = Proposer { ballot: attempt.ballot, keeps_history, ..Proposer::default() };
+        // No tombstone is collected.
+        let proposer = Proposer { ballot: attempt.ballot, ..Proposer::default() };
         let mut batch = Batch::new(proposer, &current);
         let done = batch.apply(&proposal.change, &mut proposal.sent, |_| 0);
         let BatchResult { register: next, effect } = batch.finish();

@@ -1,0 +1,244 @@
+//! Checks the other members before a node migrates data from below protocol level 12, and answers their
+//! checks in the meantime. The decision logic is in [`kvd_core::membership::migration`].
+//!
+//! The migration itself rewrites no record. Opening the store converts its files, and
+//! [`raise_level`] then persists the level.
+
+use crate::config::Config;
+use anyhow::{Context, anyhow};
+use futures_util::future::{Either, join_all, ready};
+use http::{Request, Response};
+use kvd_cluster::membership::{exchange, forming};
+use kvd_cluster::node::Security;
+use kvd_core::health::summary::format_names;
+use kvd_core::id::{ClusterId, Uid};
+use kvd_core::membership::feature::Level;
+use kvd_core::membership::migration::{MigrationCheck, MigrationDecision};
+use kvd_core::placement::history::History;
+use kvd_net::errors;
+use kvd_net::listener::browser::BrowserPolicy;
+use kvd_net::listener::protocol::Protocol;
+use kvd_net::listener::serve::Server;
+use kvd_net::listener::session::Session;
+use kvd_net::listener::{AcceptedConnections, ConnectionSource, Listener, MemberLookup};
+use kvd_net::tls::Tls;
+use kvd_runtime::systemd;
+use kvd_storage::disk::RealDisk;
+use kvd_storage::identity::{DataDirectory, DirectoryError, STORE_DIR};
+use kvd_storage::{Store, legacy};
+use proto::v1::replica_server::{Replica, ReplicaServer};
+use proto::v1::{AdoptReply, AdoptRequest, IdentifyReply, IdentifyRequest};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use tonic::body::Body;
+use tower::{ServiceExt, service_fn};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The reason why a node has not migrated its data.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MigrationRefused {
+    #[error(
+        "cannot migrate this node from protocol level {0}, because these members run an older release or \
+         are pinned below level {oldest}: {1}; nothing was changed, so the previous release can still \
+         start here; either stop every node and then start this release on all of them, or make a \
+         rolling upgrade to kvd 0.11.0 first",
+        oldest = Level::OLDEST
+    )]
+    OutdatedMembers(Level, String),
+    #[error(
+        "cannot migrate this node from protocol level {0}, because its list of members is unreadable; \
+         nothing was changed; once no member runs a release before 0.11.0, add --force-migration"
+    )]
+    UnknownMembers(Level),
+}
+
+/// A member whose data must be migrated.
+pub(crate) struct PendingMigration {
+    directory: DataDirectory,
+    cluster_id: ClusterId,
+    history: History,
+}
+
+impl PendingMigration {
+    /// Returns `None` if the node may open its store without checking the other members.
+    pub(crate) fn find(config: &Config) -> anyhow::Result<Option<Self>> {
+        let directory = DataDirectory::open(&config.data_dir)?;
+        let level = directory.protocol_level();
+        if level >= Level::OLDEST || directory.is_new() || config.force_migration == Some(true) {
+            return Ok(None);
+        }
+        let store_dir = config.data_dir.join(STORE_DIR);
+        let entries = RealDisk::new(&store_dir)
+            .and_then(|disk| legacy::read_node_metadata(Arc::new(disk)))
+            .with_context(|| format!("cannot read the store files in {}", store_dir.display()))?
+            .ok_or(MigrationRefused::UnknownMembers(level))?;
+        let stored =
+            exchange::decode_cluster_state(|name| Ok(entries.get(name).map(|it| it.to_vec())))
+                .map_err(|reason| anyhow!(reason))?;
+        Ok(stored.map(|(cluster_id, _, history)| Self { directory, cluster_id, history }))
+    }
+
+    /// Returns once the node may migrate. Until then, it answers only health probes and peers' checks.
+    pub(crate) async fn wait(
+        self,
+        config: &Config,
+        security: &Security,
+        listener: &TcpListener,
+        metrics_listener: Option<&TcpListener>,
+    ) -> anyhow::Result<()> {
+        let identity = IdentifyReply {
+            uid: self.directory.uid().to_bytes().to_vec().into(),
+            cluster_id: self.cluster_id.to_bytes().to_vec().into(),
+            version: proto::build::VERSION.into(),
+            protocol_level: config.protocol_level().0,
+            ..IdentifyReply::default()
+        };
+        let mut servers = vec![serve(config, listener, security.tls.clone(), Some(identity))?];
+        servers.extend(metrics_listener.map(|port| serve(config, port, None, None)).transpose()?);
+        tokio::select! {
+            outcome = self.check_members(security) => Ok(outcome?),
+            _ = join_all(servers) => Err(anyhow!("stopped listening while waiting to migrate")),
+        }
+    }
+
+    async fn check_members(&self, security: &Security) -> Result<(), MigrationRefused> {
+        let (history, level) = (&self.history, self.directory.protocol_level());
+        let check = MigrationCheck::new(history, self.directory.uid());
+        let peers =
+            Vec::from_iter(history.iter_members().filter(|it| check.peers().contains(&it.uid)));
+        let list_names = |uids: &[Uid]| {
+            let members = peers.iter().filter(|member| uids.contains(&member.uid));
+            let mut names = Vec::from_iter(members.map(|member| member.name.clone()));
+            names.sort();
+            format_names(&names, "", "").unwrap_or_default()
+        };
+        let mut reported = None;
+        loop {
+            let requests = peers.iter().map(|member| async {
+                let address = history.address_of(member);
+                let reply =
+                    forming::identify_at(&security.dial_options(address), address).await.ok()?;
+                (reply.uid[..] == member.uid.to_bytes())
+                    .then_some((member.uid, Level(reply.protocol_level)))
+            });
+            let supported = BTreeMap::from_iter(join_all(requests).await.into_iter().flatten());
+            match check.decide(&supported) {
+                MigrationDecision::Proceed => return Ok(()),
+                MigrationDecision::Refuse(outdated) => {
+                    return Err(MigrationRefused::OutdatedMembers(level, list_names(&outdated)));
+                }
+                MigrationDecision::Wait(absent) if reported.as_ref() != Some(&absent) => {
+                    tracing::warn!(
+                        unreachable = list_names(&absent),
+                        "waiting to migrate from protocol level {level} until a majority of the members \
+                         runs this release; if they are lost or have new addresses, restart with \
+                         --force-migration"
+                    );
+                    // An operator who starts the nodes one at a time must be able to continue.
+                    systemd::notify_ready();
+                    reported = Some(absent);
+                }
+                MigrationDecision::Wait(_) => {}
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
+/// Raises the protocol level of a new or migrated node to the lowest one at which this build runs.
+/// Returns whether the level has changed.
+pub(crate) fn raise_level(
+    directory: &mut DataDirectory,
+    store: &Store,
+) -> Result<bool, DirectoryError> {
+    let is_lower = directory.protocol_level() < Level::OLDEST;
+    if is_lower {
+        directory.set_protocol_level(Level::OLDEST)?;
+        store.set_protocol_level(Level::OLDEST);
+    }
+    Ok(is_lower)
+}
+
+/// Serves a port until the future is dropped. Later connections stay in the socket's backlog.
+fn serve(
+    config: &Config,
+    listener: &TcpListener,
+    tls: Option<Arc<Tls>>,
+    identity: Option<IdentifyReply>,
+) -> io::Result<impl Future<Output = ()>> {
+    let socket = TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())?;
+    let browsers = Arc::new(BrowserPolicy {
+        origins: config.allowed_origins.clone().unwrap_or_default(),
+        hosts: config.allowed_hosts.clone().unwrap_or_default(),
+        advertised: config.advertise.clone().map(|address| address.0).unwrap_or_default(),
+        is_tls: tls.is_some(),
+    });
+    let replica = identity.map(|identity| ReplicaServer::new(WaitingReplica(identity)));
+    let handler = service_fn(move |request: Request<Body>| {
+        let protocol = Protocol::from_request(&request);
+        let is_peer = request.extensions().get::<Arc<Session>>().is_some_and(|it| it.may_be_node());
+        match &replica {
+            Some(replica) if is_peer && protocol.is_from_peer(&request) => {
+                Either::Left(replica.clone().oneshot(request))
+            }
+            _ if request.uri().path() == "/healthz" => {
+                Either::Right(ready(Ok(Response::new(Body::new("ok\n".to_owned())))))
+            }
+            _ => Either::Right(ready(Ok(
+                protocol.error_response(&errors::node_waiting_to_migrate())
+            ))),
+        }
+    });
+    let server = Server {
+        handler,
+        browsers,
+        active_level: Arc::new(|| Level::OLDEST.0),
+        avoid_percent: Arc::new(|| 0),
+        connection_age: config.limits().age,
+        stop: Default::default(),
+    };
+    let acceptor = Listener::new(tls, config.limits(), Arc::new(NoMembers), Arc::default());
+    let AcceptedConnections { nodes, clients, .. } =
+        acceptor.start(ConnectionSource::Socket(socket), Handle::current());
+    Ok(async move {
+        let _closes_connections = server.stop.clone().drop_guard();
+        server.run(ReceiverStream::new(nodes).merge(ReceiverStream::new(clients))).await;
+    })
+}
+
+struct NoMembers;
+
+impl MemberLookup for NoMembers {
+    fn is_member(&self, _: IpAddr) -> bool {
+        false
+    }
+}
+
+struct WaitingReplica(IdentifyReply);
+
+#[tonic::async_trait]
+impl Replica for WaitingReplica {
+    async fn identify(
+        &self,
+        _: tonic::Request<IdentifyRequest>,
+    ) -> Result<tonic::Response<IdentifyReply>, Status> {
+        Ok(tonic::Response::new(self.0.clone()))
+    }
+
+    async fn adopt(
+        &self,
+        _: tonic::Request<AdoptRequest>,
+    ) -> Result<tonic::Response<AdoptReply>, Status> {
+        Err(proto::error::status(&errors::node_waiting_to_migrate()))
+    }
+}
