@@ -16,6 +16,7 @@ use crate::change::AdminRequest;
 use crate::event::{Event, FeedEvent};
 use crate::state::{DetailQuery, HISTORY_SPAN, Millis, PageQuery};
 use proto::bearer::TokenSource;
+use proto::build::PROTOCOL_LEVEL_MIN;
 use proto::client::{Client, race_connections};
 use proto::dial::Dial;
 use proto::format::hex;
@@ -35,10 +36,6 @@ const EVENTS_MAX: usize = 16;
 
 /// Timeout for connecting to a node and, separately, for receiving its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The lowest protocol level that kvtop monitors. An older cluster lacks RPCs and fields that the views
-/// need. Recordings are not checked.
-const PROTOCOL_LEVEL_MIN: u32 = 12;
 
 const RECONNECT: Backoff = Backoff::from_millis(250, 5_000);
 
@@ -373,7 +370,7 @@ async fn connect_to_node(
     };
     let response = timeout(RESPONSE_TIMEOUT, fetch_first_sample(&client, page)).await;
     match response {
-        // A node that has not joined a cluster has no meaningful level yet.
+        // An older cluster lacks RPCs and fields that the views need. A blank node has no meaningful level.
         Ok(Ok(view)) if !view.id.is_empty() && view.protocol_level < PROTOCOL_LEVEL_MIN => {
             Err(failed(format!(
                 "belongs to a cluster below protocol level {PROTOCOL_LEVEL_MIN}, which this kvtop does not support; \

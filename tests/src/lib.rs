@@ -42,6 +42,7 @@ pub mod requirements;
 pub mod rng;
 pub mod runner;
 pub mod s3;
+pub mod samples;
 pub mod scenario;
 pub mod siege;
 pub mod snapshots;

@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::net::TcpStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use tests::http::send_request;
 use tests::load::{Load, LoadOptions, Summary};
@@ -19,6 +19,7 @@ use tests::process::{
 };
 use tests::redis::{RedisClient, enable_redis};
 use tests::requirements::old_release_path;
+use tests::samples::{decompress, decompress_dir, sample_path};
 use tests::topology::{assert_exit_code, parse_json_output};
 use tests::{check, eventually};
 
@@ -478,25 +479,6 @@ fn counters_touches_and_contexts_from_old_release_survive_an_upgrade() {
 
 // === stored data ===
 
-/// Decompresses a sample data directory.
-fn unpack_sample_data_dir(from: &Path, to: &Path) {
-    fs::create_dir(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let path = entry.unwrap().path();
-        let target = to.join(path.file_stem().unwrap());
-        match path.is_dir() {
-            true => unpack_sample_data_dir(&path, &target),
-            false => {
-                fs::write(target, zstd::decode_all(File::open(path).unwrap()).unwrap()).unwrap()
-            }
-        }
-    }
-}
-
-fn sample_path(name: &str) -> PathBuf {
-    tests::sources::workspace_root().join("kvd/tests/released").join(name)
-}
-
 #[test]
 fn every_kind_of_key_written_at_level_2_can_be_read_and_updated() {
     check_sample_keys(&start_on_sample("keyspaces"), &["flushed", "logged"]);
@@ -575,7 +557,7 @@ fn check_sample_files(sample: &str) -> Cluster {
     assert_eq!(run_ok(cluster.kvctl(&["incr", "flushed-counter"])), b"4\n");
 
     let unpacked = cluster.dir().join("session.kvtop");
-    fs::write(&unpacked, zstd::decode_all(File::open(recording).unwrap()).unwrap()).unwrap();
+    decompress(recording.as_ref(), &unpacked);
     let mut kvtop = Command::new(binary_path("kvtop"));
     let replay = kvtop.args(["--once", "--replay"]).arg(unpacked).output().unwrap();
     assert_exit_code(&replay, 0);
@@ -611,7 +593,7 @@ fn start_on_sample(name: &str) -> Cluster {
     let sample = sample_path(name);
     let cluster = Cluster::start_blank_with(1, |node| {
         enable_redis(node);
-        unpack_sample_data_dir(&sample, &node.data_dir);
+        decompress_dir(&sample, &node.data_dir);
     });
     wait_for_newest_protocol_level(&cluster, 0);
     cluster

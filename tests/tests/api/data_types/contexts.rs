@@ -4,11 +4,11 @@ use super::fixture::{
     CheckedResponse, EMPTY_CONTEXT_HEADER, KeyHandle, configure_node, create_keyspace,
     kill_replicas, now_ms, start_cluster, wait_until_ready,
 };
-use std::path::PathBuf;
 use tests::eventually;
 use tests::process::{Cluster, Node, run_ok, start_all};
+use tests::samples::{decompress_dir, sample_path};
 use tests::select_size;
-use tests::topology::{wait_until_all_up, wait_until_healed, wait_until_protocol_level_active};
+use tests::topology::{wait_until_all_up, wait_until_healed};
 
 /// The threshold for pruning a key's vector clock. If the clock has more entries than this, entries
 /// for old actors may be removed.
@@ -199,47 +199,24 @@ fn no_actor_is_retired_while_a_stale_replica_is_down() {
     deleted.get_from_all_replicas(2).expect_status(404);
 }
 
-/// Set `KVD_OLD` to the path of a `kvd` binary from an earlier release that supports counters. If
-/// `KVD_OLD` is unset, the test runs the current build at protocol level 2 instead.
+/// Commit `6581be9` wrote the sample. A fallback coordinated puts until it rejected them, which left the
+/// keys with a context of 87 kB and unwritable. It also acknowledged 140 increments.
 #[test]
-fn keys_whose_clocks_grew_before_an_upgrade_are_writable_afterwards() {
-    let old = std::env::var_os("KVD_OLD").filter(|path| !path.is_empty()).map(PathBuf::from);
-    let mut cluster = Cluster::start_with(2, |node| {
-        node.program.clone_from(&old);
-        node.env.push(("KVD_PROTOCOL_LEVEL_MAX", "2".into()));
-    });
-    let keys = ["put", "deleted", "counter"].map(|keyspace| {
-        create_keyspace(&cluster, keyspace, "--n 1");
-        KeyHandle::new(&cluster, keyspace, "k")
-    });
-    let [put, deleted, counter] = &keys;
-    let (replicas, fallbacks) = kill_replicas(&mut cluster, put);
-    // An older release eventually rejects these writes, which leaves the keys unwritable.
-    for key in [put, deleted] {
-        for _ in 0..select_size(200, 4200) {
-            key.send(fallbacks[0], "PUT", "", &[], b"old");
-        }
-    }
-    let adds = (0..140).filter(|_| counter.add(fallbacks[0], 1, &[]).status() == 200).count();
-    cluster.nodes[replicas[0]].start();
-    wait_until_healed(&cluster);
-    let old_read = put.get(0);
-
-    for node in &mut cluster.nodes {
-        assert!(node.stop().success());
-        (node.program, node.env) = (None, Vec::new());
+fn keys_whose_clocks_grew_in_an_old_release_are_writable() {
+    let cluster = wait_until_ready(Cluster::start_blank_with(1, |node| {
         configure_node(node);
-        node.start();
-    }
-    wait_until_all_up(&cluster);
-    wait_until_protocol_level_active(&cluster);
-    assert_eq!(put.get(0).expect_small_context().values(), old_read.values());
+        decompress_dir(&sample_path("large-clocks"), &node.data_dir);
+    }));
+    let keys =
+        ["put", "deleted", "counter"].map(|keyspace| KeyHandle::new(&cluster, keyspace, "k"));
+    let [put, deleted, counter] = &keys;
+    assert_eq!(put.get(0).expect_small_context().values(), ["old"]);
     put.put(0, "new", &[]).expect_small_context();
-    assert_eq!(put.get(1).values(), ["new"]);
+    assert_eq!(put.get(0).values(), ["new"]);
     deleted.delete(0, &[]).expect_small_context();
-    deleted.get(1).expect_status(404);
-    assert_eq!(counter.add(0, 1, &[]).expect_small_context().sum(), adds as i64 + 1);
-    assert_eq!(counter.get(1).sum(), adds as i64 + 1);
+    deleted.get(0).expect_status(404);
+    run_ok(cluster.kvctl(&["resolve", "-k", "counter", "k", "--sum-integers"]));
+    assert_eq!(counter.add(0, 1, &[]).expect_small_context().sum(), 141);
     for key in [put, counter] {
         wait_for_actor_retirement(&cluster, key);
     }

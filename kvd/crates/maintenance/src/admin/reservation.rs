@@ -13,8 +13,7 @@ use kvd_runtime::sync::Mutex;
 use kvd_runtime::task::boxed;
 use prost::Message;
 use proto::v1::{
-    ErrorCode, ReservationAction, ReserveRestartReply, ReserveRestartRequest, RestartReservation,
-    answer, call,
+    ReservationAction, ReserveRestartReply, ReserveRestartRequest, RestartReservation, answer, call,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,10 +80,6 @@ impl Reservations {
         for (name, response) in cluster.names_of(&live).into_iter().zip(responses) {
             match response {
                 Ok(response) => reply.rival = reply.rival.or(response.rival),
-                // The request is valid, so the peer does not know this type of call.
-                Err(CallError::Refused(error)) if error.code() == ErrorCode::ArgumentInvalid => {
-                    reply.unsupported.push(name);
-                }
                 Err(error) => reply.failures.push(format!("{name}: {}", error.describe())),
             }
         }
