@@ -175,11 +175,12 @@ class Scenario(Cluster):
         self.split(*sides.values())
         for weight, (name, side) in enumerate(sides.items(), 2):
             self.apply(side[0], ["minority"], create_keyspace=make_keyspace(name))
-            self.apply(side[0], ["minority"], set=admin.SetNode(node=side[0].name, weight=weight))
             wait_for("the layout", lambda it=side: it[0].view().layout == it[1].view().layout)
             self.keyspaces.append(name)
             self.write_round(name, side, [*SLOPPY, name])
             self.put(side[0], "default", "both-sides", name, replaces=False)
+            # This change is last, because 0.1.0 rejects many of this side's writes once copies move.
+            self.apply(side[0], ["minority"], set=admin.SetNode(node=side[0].name, weight=weight))
 
         def check():
             left, right = (set(side[0].read_history().layout_ids) for side in sides.values())
@@ -311,18 +312,23 @@ def level_2_stopped(it):
     it.stop_in_sync()
 
 
-def level_2_partition(it):
+def level_2_join(it):
     it.create(3, level=2)
-    it.check_integer_siblings()
     it.join_halfway()
+    it.leave_undecided_value(it.nodes)
+
+
+def level_2_partition(it):
+    it.create(4, level=2)
+    it.check_integer_siblings()
     it.diverge()
     it.leave_undecided_value(it.nodes[:2])
 
 
-def level_9_retries(it):
+def level_9_retries(it, pinned=False):
     it.create(4, level=2)
     it.check_integer_siblings()
-    it.upgrade(9)
+    it.upgrade(9, pinned=pinned)
     it.write_round("upgraded")
     it.write_during_outage(it.abandon_attempt())
     it.leave_undecided_value(it.running())
@@ -342,10 +348,11 @@ def level_11_vote(it):
 
 
 def level_12_marker(it):
-    nodes = it.create(4, level=9, pinned=True)
-    it.upgrade(12, down=nodes[3])
+    nodes = it.create(3, level=9, pinned=True)
+    it.join_halfway()
+    it.upgrade(12, down=nodes[2])
     it.wait_for_marker()
-    it.write_during_outage(nodes[3])
+    it.write_during_outage(nodes[2])
 
 
 def pinned_2_outage(it):
@@ -358,6 +365,15 @@ def pinned_2_outage(it):
 def pinned_9_partition(it):
     it.create(4, level=9, pinned=True)
     it.diverge()
+
+
+def pinned_9_retries(it):
+    level_9_retries(it, pinned=True)
+
+
+def pinned_11_vote(it):
+    it.create(3, level=11, pinned=True)
+    it.leave_pending_vote()
 
 
 def pinned_11_provisional(it):
@@ -404,6 +420,7 @@ def level_12(it):
 SCENARIOS = [
     *(level_1_join, level_1_partition, level_2_stopped, level_2_partition, level_9_retries),
     *(level_10_marker, level_11_vote, level_12_marker),
+    *(level_2_join, pinned_9_retries, pinned_11_vote),
     *(pinned_2_outage, pinned_9_partition, pinned_11_provisional, level_12),
 ]
 
