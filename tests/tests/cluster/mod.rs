@@ -10,6 +10,7 @@ mod expired_deletes;
 mod hinted_handoff;
 mod incarnation;
 mod large_cluster;
+mod migration;
 mod operations;
 mod partition_transfer;
 mod plan_figures;
