@@ -179,7 +179,7 @@ class Scenario(Cluster):
             self.keyspaces.append(name)
             self.write_round(name, side, [*SLOPPY, name])
             self.put(side[0], "default", "both-sides", name, replaces=False)
-            # This change is last, because 0.1.0 rejects many of this side's writes once copies move.
+            # This is last, because 0.1.0 rejects many of this side's writes once copies move.
             self.apply(side[0], ["minority"], set=admin.SetNode(node=side[0].name, weight=weight))
 
         def check():
