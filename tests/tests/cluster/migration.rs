@@ -249,7 +249,7 @@ fn forced_minority_migrates_and_removes_the_lost_majority() {
         run_ok(cluster.kvctl(&["nodes", "remove", "n2", "n3", "--dead", force, "--yes"]));
 
         // The keys of `single` have one replica, so most of them are lost.
-        sample.forget_keyspace("single");
+        sample.forget_keyspace(sample::SINGLE);
         sample.weights.retain(|name, _| name == "n1");
         check_recovery(&mut sample, &cluster);
     });

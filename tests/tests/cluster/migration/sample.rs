@@ -9,12 +9,16 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use tests::eventually;
 use tests::net::{Net, node_ip};
 use tests::process::{Cluster, Node, run_ok, to_string_lossy};
 use tests::sources::workspace_root;
 
 /// The only linearizable keyspace that the recorder writes to.
 const REGISTERS: &str = "registers";
+
+/// A sloppy keyspace with one replica, in which a hint is the only copy of its write.
+pub(super) const SINGLE: &str = "single";
 
 /// The protocol level from which a counter no longer consists of integer siblings.
 const TYPED_COUNTERS_LEVEL: u32 = 4;
@@ -162,6 +166,12 @@ impl Sample {
         let layout = tests::topology::fetch_layout_view(cluster, &clients[0]).unwrap();
         for (key, client) in self.keys.iter_mut().zip(clients.iter().cycle()) {
             let keyspace = layout.keyspaces.iter().find(|it| it.name == key.last.keyspace).unwrap();
+            if keyspace.name == SINGLE {
+                // A hinted write can be missing from the only replica while its partition moves.
+                eventually(&format!("{} to be {:?}", key.name(), key.values), || {
+                    (key.read(cluster, client, None) == key.values).then_some(())
+                });
+            }
             let mut found = key.read(cluster, client, Some(keyspace.n));
             if key.has_integer_siblings() {
                 found = vec![sum(&found).to_string()];
