@@ -244,7 +244,7 @@ fn forced_minority_migrates_and_removes_the_lost_majority() {
         cluster.nodes.truncate(1);
         cluster.nodes[0].env.push(("KVD_FORCE_MIGRATION", "true".into()));
         cluster.nodes[0].start();
-        assert!(cluster.nodes[0].log().contains(MIGRATED));
+        eventually("n1 to migrate", || cluster.nodes[0].log().contains(MIGRATED).then_some(()));
         let force = "--force=data-loss,minority,second-majority";
         run_ok(cluster.kvctl(&["nodes", "remove", "n2", "n3", "--dead", force, "--yes"]));
 
