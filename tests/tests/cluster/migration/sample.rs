@@ -7,12 +7,12 @@ use proto::client::Client;
 use proto::v1::{AddRequest, GetRequest, PutRequest};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::path::PathBuf;
 use tests::eventually;
 use tests::net::{Net, node_ip};
 use tests::process::{Cluster, Node, run_ok, to_string_lossy};
-use tests::sources::workspace_root;
+use tests::samples::{decompress_dir, sample_path};
 
 /// The only linearizable keyspace that the recorder writes to.
 const REGISTERS: &str = "registers";
@@ -121,7 +121,7 @@ pub(super) struct Sample {
 impl Sample {
     /// Loads the sample at `path`, which is relative to `kvd/tests/released`.
     pub(super) fn load(path: &str) -> Self {
-        let dir = workspace_root().join("kvd/tests/released").join(path);
+        let dir = sample_path(path);
         let read = |name| fs::read_to_string(dir.join(name)).unwrap();
         let mut keys: BTreeMap<_, Key> = BTreeMap::new();
         for line in read("writes.jsonl").lines() {
@@ -249,20 +249,4 @@ impl Sample {
             entry.last.apply(&mut entry.values);
         }
     }
-}
-
-fn decompress_dir(from: &Path, to: &Path) {
-    fs::create_dir(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let path = entry.unwrap().path();
-        let target = to.join(path.file_stem().unwrap());
-        match path.is_dir() {
-            true => decompress_dir(&path, &target),
-            false => decompress(&path, &target),
-        }
-    }
-}
-
-pub(super) fn decompress(from: &Path, to: &Path) {
-    zstd::stream::copy_decode(File::open(from).unwrap(), File::create(to).unwrap()).unwrap();
 }
