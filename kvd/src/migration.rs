@@ -8,7 +8,7 @@ use crate::config::Config;
 use anyhow::{Context, anyhow};
 use futures_util::future::{Either, join_all, ready};
 use http::{Request, Response};
-use kvd_cluster::membership::{exchange, forming};
+use kvd_cluster::membership::{exchange, forming, levels};
 use kvd_cluster::node::Security;
 use kvd_core::health::summary::format_names;
 use kvd_core::id::{ClusterId, Uid};
@@ -26,8 +26,9 @@ use kvd_runtime::systemd;
 use kvd_storage::disk::RealDisk;
 use kvd_storage::identity::{DataDirectory, DirectoryError, STORE_DIR};
 use kvd_storage::{Store, legacy};
+use prost::Message;
 use proto::v1::replica_server::{Replica, ReplicaServer};
-use proto::v1::{AdoptReply, AdoptRequest, IdentifyReply, IdentifyRequest};
+use proto::v1::{AdoptReply, AdoptRequest, Announcement, IdentifyReply, IdentifyRequest};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
@@ -44,14 +45,17 @@ use tower::{ServiceExt, service_fn};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The maximum number of connection errors in one log message.
+const FAILURES_SHOWN: usize = 5;
+
 /// The reason why a node has not migrated its data.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MigrationRefused {
     #[error(
-        "cannot migrate this node from protocol level {0}, because these members run an older release or \
-         are pinned below level {oldest}: {1}; nothing was changed, so the previous release can still \
-         start here; either stop every node and then start this release on all of them, or make a \
-         rolling upgrade to kvd 0.11.0 first",
+        "cannot migrate this node from protocol level {0}, because these members run a release before \
+         0.11.0 or are pinned below level {oldest}: {1}; nothing was changed, so you can restart this \
+         node with its old release; either stop every node and then start this release on all of them, \
+         or perform a rolling upgrade to kvd 0.11.0 first",
         oldest = Level::OLDEST
     )]
     OutdatedMembers(Level, String),
@@ -67,6 +71,11 @@ pub(crate) struct PendingMigration {
     directory: DataDirectory,
     cluster_id: ClusterId,
     history: History,
+    /// The members whose last announcement had a sufficient level. They need not respond, so that a
+    /// node that has only lost its identity file does not wait for them.
+    upgraded: BTreeMap<Uid, Level>,
+    /// Whether the operator has waived the majority.
+    is_forced: bool,
 }
 
 impl PendingMigration {
@@ -74,18 +83,26 @@ impl PendingMigration {
     pub(crate) fn find(config: &Config) -> anyhow::Result<Option<Self>> {
         let directory = DataDirectory::open(&config.data_dir)?;
         let level = directory.protocol_level();
-        if level >= Level::OLDEST || directory.is_new() || config.force_migration == Some(true) {
+        if level >= Level::OLDEST || directory.is_new() {
             return Ok(None);
         }
         let store_dir = config.data_dir.join(STORE_DIR);
         let entries = RealDisk::new(&store_dir)
             .and_then(|disk| legacy::read_node_metadata(Arc::new(disk)))
-            .with_context(|| format!("cannot read the store files in {}", store_dir.display()))?
-            .ok_or(MigrationRefused::UnknownMembers(level))?;
+            .with_context(|| format!("cannot read the store files in {}", store_dir.display()))?;
+        let is_forced = config.force_migration == Some(true);
+        let entries = entries.or_else(|| is_forced.then(BTreeMap::new));
+        let entries = entries.ok_or(MigrationRefused::UnknownMembers(level))?;
         let stored =
             exchange::decode_cluster_state(|name| Ok(entries.get(name).map(|it| it.to_vec())))
                 .map_err(|reason| anyhow!(reason))?;
-        Ok(stored.map(|(cluster_id, _, history)| Self { directory, cluster_id, history }))
+        let Some((cluster_id, _, history)) = stored else { return Ok(None) };
+        let announced = history.iter_members().filter_map(|member| {
+            let entry = entries.get(&levels::announcement_entry_name(member.uid))?;
+            Some((member.uid, Level(Announcement::decode(&entry[..]).ok()?.protocol_level)))
+        });
+        let upgraded = announced.filter(|(_, level)| *level >= Level::OLDEST).collect();
+        Ok(Some(Self { directory, cluster_id, history, upgraded, is_forced }))
     }
 
     /// Returns once the node may migrate. Until then, it answers only health probes and peers' checks.
@@ -126,23 +143,39 @@ impl PendingMigration {
         loop {
             let requests = peers.iter().map(|member| async {
                 let address = history.address_of(member);
-                let reply =
-                    forming::identify_at(&security.dial_options(address), address).await.ok()?;
-                (reply.uid[..] == member.uid.to_bytes())
-                    .then_some((member.uid, Level(reply.protocol_level)))
+                let reply = forming::identify_at(&security.dial_options(address), address).await;
+                match reply {
+                    Ok(reply) if reply.uid[..] == member.uid.to_bytes() => {
+                        Ok((member.uid, Level(reply.protocol_level)))
+                    }
+                    Ok(_) => Err(format!("{} at {address}: another node responded", member.name)),
+                    Err(reason) => Err(format!("{} at {address}: {reason}", member.name)),
+                }
             });
-            let supported = BTreeMap::from_iter(join_all(requests).await.into_iter().flatten());
+            let responses = join_all(requests).await;
+            let mut supported = self.upgraded.clone();
+            supported.extend(responses.iter().flatten().copied());
+            let failures = responses.iter().filter_map(|response| response.as_ref().err());
+            let why = Vec::from_iter(failures.take(FAILURES_SHOWN).map(String::as_str)).join("; ");
             match check.decide(&supported) {
                 MigrationDecision::Proceed => return Ok(()),
                 MigrationDecision::Refuse(outdated) => {
                     return Err(MigrationRefused::OutdatedMembers(level, list_names(&outdated)));
                 }
+                MigrationDecision::Wait(_) if self.is_forced => {
+                    tracing::warn!(
+                        why,
+                        "migrating without a majority because of --force-migration"
+                    );
+                    return Ok(());
+                }
                 MigrationDecision::Wait(absent) if reported.as_ref() != Some(&absent) => {
                     tracing::warn!(
                         unreachable = list_names(&absent),
+                        why,
                         "waiting to migrate from protocol level {level} until a majority of the members \
-                         runs this release; if they are lost or have new addresses, restart with \
-                         --force-migration"
+                         runs this release; if the unreachable members are permanently lost or have \
+                         new addresses, restart with --force-migration"
                     );
                     // An operator who starts the nodes one at a time must be able to continue.
                     systemd::notify_ready();

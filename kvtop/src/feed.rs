@@ -374,7 +374,7 @@ async fn connect_to_node(
         Ok(Ok(view)) if !view.id.is_empty() && view.protocol_level < PROTOCOL_LEVEL_MIN => {
             Err(failed(format!(
                 "belongs to a cluster below protocol level {PROTOCOL_LEVEL_MIN}, which this kvtop does not support; \
-                 upgrade every node to kvd 0.11.0 or later and remove --protocol-level-max, or use the kvtop of the cluster's release"
+                 upgrade every node to kvd 0.11.0 or later and remove any lower --protocol-level-max, or use the kvtop of the cluster's release"
             )))
         }
         Ok(Ok(view)) => Ok(NodeConnection { endpoint, client, view }),

@@ -143,9 +143,9 @@ settings! {
     /// still roll back. By default, there is no limit.
     #[arg(env = "KVD_PROTOCOL_LEVEL_MAX", value_name = "LEVEL")]
     protocol_level_max: u32;
-    /// Migrate the data of a cluster below protocol level 12 without checking the other members. Use
-    /// this only if most of them are lost or have new addresses, and none still runs an older release.
-    /// A migration cannot be undone.
+    /// Migrate the data of a cluster below protocol level 12 without waiting for a majority of the
+    /// members. Use this only if most of them are lost or have new addresses, and none still runs a
+    /// release before 0.11.0. A migration cannot be undone.
     #[arg(env = "KVD_FORCE_MIGRATION", num_args = 0..=1, default_missing_value = "true")]
     force_migration: bool;
     /// Certificate chain of this node (PEM). Setting this enables TLS for client and peer

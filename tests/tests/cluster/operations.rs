@@ -136,7 +136,7 @@ fn suggested_commands_run_without_modification() {
     follow(&init);
     refused("put k v -k logs", 3, 1);
     refused("put k v -k 'no name'", 3, 1);
-    refused("keyspaces create strict --mode strict --compression lz4", 2, 1);
+    refused("keyspaces create strict --n 3 --mode strict --compression lz4", 2, 1);
     assert!(to_string_lossy(&done("keyspaces show strict").stdout).contains(" 1  1  1  strict "));
     refused("keyspaces create strict --n 1", 4, 1);
 

@@ -105,7 +105,13 @@ fn restart_stops_at_a_failure_and_resumes_without_a_failed_request() {
 fn restart_of_all_nodes_is_partial_if_one_is_down() {
     let mut cluster = Cluster::start_blank(3).init_with(&["--n", "3", "--r", "1", "--w", "1"]);
     cluster.nodes[2].kill();
-    cluster.wait_until_up(0, &["n1", "n2"]);
+    // A node that is only suspect is not skipped.
+    for via in [0, 1] {
+        eventually("n3 to be down", || {
+            let shown = run(cluster.kvctl_via(via, &["nodes", "show", "n3", "-o", "json"]));
+            (parse_json_output(&shown.stdout)["data"]["state"] == "down").then_some(())
+        });
+    }
     let (output, restarted) = supervise(&mut cluster, &["--all"], REQUEST);
     assert_exit_code(&output, 12);
     assert!(restarted.contains("n1") && restarted.contains("n2"), "{restarted}");

@@ -205,6 +205,7 @@ fn no_actor_is_retired_while_a_stale_replica_is_down() {
 fn keys_whose_clocks_grew_in_an_old_release_are_writable() {
     let cluster = wait_until_ready(Cluster::start_blank_with(1, |node| {
         configure_node(node);
+        node.name = "n2".into();
         decompress_dir(&sample_path("large-clocks"), &node.data_dir);
     }));
     let keys =

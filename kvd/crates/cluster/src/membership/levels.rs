@@ -298,7 +298,8 @@ fn record_announcement(node: &Node, member: Uid, announcement: Announcement) {
     });
 }
 
-fn announcement_entry_name(member: Uid) -> String {
+/// Returns the name of the node metadata entry that holds a member's last announcement.
+pub fn announcement_entry_name(member: Uid) -> String {
     format!("announcement/{member}")
 }
 

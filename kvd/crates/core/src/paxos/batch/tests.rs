@@ -350,7 +350,13 @@ fn lease_survives_increments_and_stale_expiry_is_ignored() {
             let lease = model.and_then(|(_, lease)| lease);
             if lease == Some(leases.len()) {
                 let origin = key.register.version().unwrap();
-                leases.push(Lease { origin, ttl_ms, started_ms: origin.counter.ms(), is_start_confirmed: false });
+                leases.push(Lease { origin, ttl_ms, started_ms: now_ms, is_start_confirmed: false });
+            } else if let Some(at) = lease
+                && matches!(operation, 0..=3 | 7)
+                && is_in_future(leases[at].started_ms, now_ms)
+            {
+                // A write that keeps the lease corrects a start time that is ahead of the clock.
+                leases[at].started_ms = now_ms;
             }
             prop_assert_eq!(key.register.lease(), lease.map(|at| leases[at]));
             let stored = key.register.value().and_then(object::parse_integer);

@@ -141,8 +141,10 @@ fn retry_through_another_coordinator_returns_one_value() {
 fn retry_through_the_same_coordinator_reuses_its_dot() {
     let mut n1 = Replica::default();
     let first = n1.put(None, "v", 9);
-    assert_eq!(n1.put(None, "v", 9), first);
-    assert_eq!(n1.copy().siblings().len(), 1);
+    let mut retry = make_intent(Some(Clock::new()), Some("v"), 9);
+    retry.add_read(ReplicaRead { merged: Object::default(), coverage: ReadCoverage::All });
+    let retried = n1.write(&retry);
+    assert_eq!((retried.dot, retried.object.siblings().len()), (first, 1));
 }
 
 #[test]
