@@ -9,7 +9,7 @@
 //! hold the same for commits `e236d8dc` and `61de8400`. `tests/tests/cluster/upgrade.rs` reads these
 //! four samples.
 //!
-//! `recorder/README.md` describes `clusters`, and `tests/tests/api/data_types/contexts.rs`
+//! `recorder/README.md` describes `clusters` and `level-12`, and `tests/tests/api/data_types/contexts.rs`
 //! describes `large-clocks`.
 //!
 //! `embedded-runs` has the format of commit `e236d8dc` and unmerged sorted runs. The storage

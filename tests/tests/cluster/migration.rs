@@ -9,16 +9,19 @@ use sample::Sample;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 use tests::faults::Shim;
 use tests::http::send_request;
 use tests::net::with_private_network;
-use tests::process::{Cluster, Node, run_ok, start_all};
+use tests::process::{Cluster, Node, binary_path, run_ok, start_all, to_string_lossy};
+use tests::redis::{RedisClient, enable_redis};
 use tests::requirements::old_release_path;
+use tests::samples::decompress;
 use tests::topology::{
-    control_transfers, extract_error_code, fetch_layout_view, get_node_weight, make_weight_change,
-    request_plan, set_transfer_rate_limit, try_apply_plan, wait_until_healed, wait_until_op_done,
-    wait_until_settled,
+    assert_exit_code, control_transfers, extract_error_code, fetch_layout_view, get_node_weight,
+    make_weight_change, request_plan, set_transfer_rate_limit, try_apply_plan, wait_until_healed,
+    wait_until_op_done, wait_until_settled,
 };
 use tests::{assert_throughout, eventually};
 
@@ -51,6 +54,7 @@ test_samples!(
     level_2_stopped,
     level_9_retries,
     level_10_marker,
+    level_11_vote,
     level_12_marker,
     pinned_2_outage,
     pinned_9_partition,
@@ -296,4 +300,51 @@ fn rolling_upgrade_of_a_pinned_cluster_is_rejected_without_changes() {
             check_recovery(&mut sample, &cluster);
         });
     }
+}
+
+// === the one-node sample of level 12 ===
+
+#[test(needs(NETWORK))]
+fn keys_and_settings_written_at_level_12_are_preserved() {
+    with_private_network(|net| {
+        let mut sample = Sample::load("level-12");
+        let mut cluster = sample.unpack(net);
+        enable_redis(&mut cluster.nodes[0]);
+        cluster.nodes[0].start();
+        assert!(!cluster.nodes[0].log().contains(MIGRATED));
+        check_recovery(&mut sample, &cluster);
+        check_collections(&cluster);
+        let settings = to_string_lossy(&run_ok(cluster.kvctl(&["cluster", "settings"])));
+        assert!(settings.contains("45m"), "--out-after was lost: {settings}");
+    });
+}
+
+#[test(quick)]
+fn backup_dump_and_recording_written_at_level_12_can_be_read() {
+    let mut sample = Sample::load("level-12");
+    let cluster = Cluster::start_with(1, enable_redis);
+    let [backup, dump] =
+        ["backup", "dump.jsonl"].map(|name| sample.dir.join(name).display().to_string());
+    run_ok(cluster.kvctl(&["backup", "verify", &backup]));
+    run_ok(cluster.kvctl(&["backup", "restore", &backup, "--yes"]));
+    sample.assert_intact(&cluster);
+    check_collections(&cluster);
+
+    run_ok(cluster.kvctl(&["keyspaces", "truncate", "default", "--force=data-loss", "--yes"]));
+    run_ok(cluster.kvctl(&["load", &dump]));
+    sample.assert_intact(&cluster);
+
+    let recording = cluster.dir().join("session.kvtop");
+    decompress(&sample.dir.join("session.kvtop.zst"), &recording);
+    let mut kvtop = Command::new(binary_path("kvtop"));
+    let replay = kvtop.args(["--once", "--replay"]).arg(recording).output().unwrap();
+    assert_exit_code(&replay, 0);
+    assert!(to_string_lossy(&replay.stdout).contains("sample"), "{replay:?}");
+}
+
+fn check_collections(cluster: &Cluster) {
+    let mut redis = RedisClient::select(&cluster.nodes[0], 4);
+    redis.check("HINCRBY hash field 1", "8");
+    redis.check("SISMEMBER set member", "1");
+    redis.check("ZSCORE zset member", "1.5");
 }

@@ -392,7 +392,7 @@ def level_12(it):
         )
 
     kvctl("cluster set --out-after 45m --yes")
-    kvctl("keyspaces create collections --mode linearizable")
+    kvctl("keyspaces create collections --n 1 --mode linearizable")
     kvctl("redis map 4 collections --concurrent-keys --yes")
     with socket.create_connection((node.ip, 6379)) as redis, redis.makefile("rb") as replies:
         redis.sendall(

@@ -112,7 +112,7 @@ fn sum(values: &[String]) -> i64 {
 
 /// The expected state of a recorded cluster.
 pub(super) struct Sample {
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
     /// The members, and the weights that acknowledged changes gave them.
     pub(super) weights: BTreeMap<String, u32>,
     keys: Vec<Key>,
