@@ -181,9 +181,10 @@ fn render_controls(
 ) -> ClickMap {
     let (mut line, mut clicks) = (Line::default(), ClickMap::default());
     let mut add_button = |index: usize, text: &str, is_focused: bool| {
-        let button = match is_focused {
-            true => Span::styled(format!(">{text} "), theme.reversed()),
-            false => Span::raw(format!(" {text} ")),
+        let button = if is_focused {
+            Span::styled(format!(">{text} "), theme.reversed())
+        } else {
+            Span::raw(format!(" {text} "))
         };
         let button_area =
             Rect { x: area.x + line.width() as u16, width: button.width() as u16, ..area };

@@ -224,9 +224,10 @@ impl<'a> Runner<'a> {
                     };
                     let is_supported = is_level_confirmed(link.client())
                         || self.cluster.0.allows_any_level.load(Relaxed);
-                    let result = match is_supported {
-                        true => self.attempt(&link, start).await,
-                        false => Box::pin(self.attempt_with_level_check(&link, start)).await,
+                    let result = if is_supported {
+                        self.attempt(&link, start).await
+                    } else {
+                        Box::pin(self.attempt_with_level_check(&link, start)).await
                     };
                     match result {
                         Ok(reply) => return Ok(reply),
