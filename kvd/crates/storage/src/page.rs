@@ -25,6 +25,8 @@ pub(crate) const HEADER_AFTER_FLAGS: Range<usize> = FLAGS_OFFSET + 1..HEADER_BYT
 
 const MAGIC: &[u8; 9] = b"redb\x1a\x0a\xa9\x0d\x0a";
 const FLAGS_OFFSET: usize = MAGIC.len();
+/// The offset of two bytes that redb writes as zeros and never reads.
+const PADDING_OFFSET: usize = FLAGS_OFFSET + 1;
 const PRIMARY_SLOT_FLAG: u8 = 1;
 const TWO_PHASE_FLAG: u8 = 4;
 const GEOMETRY_OFFSET: usize = 12;
@@ -111,6 +113,24 @@ impl Commit {
     pub(crate) fn roots(self) -> impl Iterator<Item = PageRef> {
         self.tables.into_iter().chain(self.system)
     }
+}
+
+/// Stores the flags of a header, and their complement, in its padding. No checksum covers the flags,
+/// although one of their bits selects between the latest commit and the previous one.
+pub(crate) fn copy_flags(header: &mut [u8]) {
+    if let Some([flags, copy, complement]) = header.get_mut(FLAGS_OFFSET..PADDING_OFFSET + 2) {
+        (*copy, *complement) = (*flags, !*flags);
+    }
+}
+
+/// Restores the flags of a header from [their copy](copy_flags), and returns their offset if they
+/// differed. A header that an earlier release wrote has no copy.
+pub(crate) fn correct_flags(header: &mut [u8]) -> Option<usize> {
+    let (flags, [copy, complement]) = (*header.get(FLAGS_OFFSET)?, read(header, PADDING_OFFSET)?);
+    (copy == !complement && copy != flags).then(|| {
+        header[FLAGS_OFFSET] = copy;
+        FLAGS_OFFSET
+    })
 }
 
 /// Returns the root of the table that a catalog entry describes, or `None` if the table is empty.

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use tests::eventually;
 use tests::process::{Cluster, Node, run, run_ok, to_string_lossy};
+use tests::topology::{assert_all_present, put_all};
 
 /// Inverts the bits in `mask` in the last byte of `needle`, once in each page of the files that start
 /// with `prefix`.
@@ -99,6 +100,27 @@ fn only_replica_stops_until_the_loss_is_accepted() {
     eventually("the status to be OK", || {
         operator::fetch_settled_status(&cluster).filter(operator::is_ok)
     });
+}
+
+/// Returns a node that is the only replica of 200 keys, each of which has its own commit group.
+fn start_only_replica() -> Cluster {
+    let cluster = Cluster::start(1);
+    put_all(&cluster, &cluster.client(0), "default", 200, "v");
+    cluster
+}
+
+#[test]
+fn flipped_commit_slot_does_not_revert_the_only_replica() {
+    let mut cluster = start_only_replica();
+    operator::scrub(&mut cluster); // takes a checkpoint
+    cluster.nodes[0].kill();
+    let dir = cluster.nodes[0].data_dir.clone();
+    for path in list_files(&dir, "shard-").iter().map(|file| dir.join(file)) {
+        overwrite(&path, 9, &[fs::read(&path).unwrap()[9] ^ 1]);
+    }
+    cluster.nodes[0].start();
+    assert_all_present(&cluster, "default", 200, "v", 1);
+    assert_eq!(cluster.nodes[0].log().matches("corrected a flipped bit").count(), 4);
 }
 
 #[test]

@@ -4,9 +4,10 @@
 use super::page_checksums::PageChecksums;
 use crate::damage::{DamageReporter, FilePlace};
 use crate::disk::{DiskFile, describe_read_error, is_bad_block_error};
-use crate::page::PAGE_BYTES;
+use crate::page::{self, PAGE_BYTES};
 use crate::reserve::Reserve;
 use redb::{BackendError, StorageBackend};
+use std::borrow::Cow;
 use std::io;
 use std::sync::{Arc, OnceLock};
 
@@ -102,7 +103,11 @@ impl StorageBackend for RedbBackend {
         if let Some(checksums) = &self.checksums {
             checksums.record_write(offset, data);
         }
-        let write = || self.file.write_at(offset, data);
+        let mut data = Cow::Borrowed(data);
+        if offset == 0 {
+            page::copy_flags(data.to_mut());
+        }
+        let write = || self.file.write_at(offset, &data);
         self.record_error(
             self.reserve.as_ref().map_or_else(write, |reserve| reserve.retry_if_full(write)),
         )

@@ -72,9 +72,14 @@ impl<'a> PageReader<'a> {
         FilePlace { file: self.file, name: self.name, offset }
     }
 
-    /// Returns the file's header, or nothing if it is unreadable.
+    /// Returns the file's header, or nothing if it is unreadable. No commit may be in progress.
     pub(super) fn read_header(&self) -> io::Result<Vec<u8>> {
-        self.read_or_skip(0, page::HEADER_BYTES as u64)
+        let mut header = self.read_or_skip(0, page::HEADER_BYTES as u64)?;
+        if let Some(at) = page::correct_flags(&mut header) {
+            self.place(0).write_corrected_byte(at, header[at])?;
+            self.damage.log.count_corrected_bits(1);
+        }
+        Ok(header)
     }
 
     /// Returns the latest commit, or `None` if the header is damaged. No commit may be in progress.

@@ -140,6 +140,22 @@ fn flipped_bit_loses_at_most_the_value_that_contains_it() {
 }
 
 #[test]
+fn flipped_bit_in_the_header_flags_does_not_revert_a_shard() {
+    let original = make_node();
+    // Byte 9 has the flags, of which bit 0 selects the commit. The next two bytes have their copy.
+    for (at, bit) in [(9, 0), (9, 1), (9, 2), (9, 3), (10, 0), (11, 0)] {
+        let mut node = copy_node(&original);
+        for name in list_files(&node, "shard-") {
+            node.disk.flip_bit(&name, at, bit);
+        }
+        let (directory, store) = open_and_heal(&mut node).unwrap();
+        assert_eq!(count_unreadable_and_wrong(&node, &store), Ok((0, 0)), "bit {bit} of byte {at}");
+        assert!(!directory.has_lost_data());
+        assert_eq!(store.damage().corrected_bits(), if at == 9 { 4 } else { 0 });
+    }
+}
+
+#[test]
 fn rebuild_records_the_loss_and_keeps_the_readable_records() {
     let original = make_node();
     let mut losses = 0;
