@@ -365,7 +365,7 @@ pub(crate) fn restore_node(
     Ok(node)
 }
 
-/// Fails if a rebuild has lost keys that may have no other replica. They would appear to be absent.
+/// Fails if damage has cost keys that may have no other replica. They would appear to be absent.
 fn confirm_loss_is_recoverable(node: &Node, config: &Config) -> anyhow::Result<()> {
     let Some(reason) = node.store.damage().unconfirmed_loss() else { return Ok(()) };
     let obstacle = match node.cluster() {

@@ -52,6 +52,17 @@ pub(crate) fn locate_in_crc(syndrome: u32, length: usize) -> Option<(usize, u8)>
     None
 }
 
+/// Returns the four bytes whose XOR into a message changes its CRC-32 by `syndrome`, if `following`
+/// bytes come after them. Such bytes always exist, so they are no evidence by themselves.
+pub(crate) fn solve_crc(syndrome: u32, following: usize) -> [u8; 4] {
+    let mut remainder = syndrome;
+    for _ in 0..8 * (4 + following) {
+        let carry = remainder >> 31;
+        remainder = ((remainder ^ (carry * CRC_POLYNOMIAL)) << 1) | carry;
+    }
+    remainder.to_le_bytes()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,7 +8,7 @@
 //! | `rebuilds` | The recent rebuilds, whose number is limited. |
 //! | `new-loss` | The node has yet to record the time of a loss, which may have preceded this process. |
 //! | `known-keys-loss` | The node can list every key that its data loss has affected. Otherwise, any key may be missing. |
-//! | `damaged-ID-NAME` | The original of a file that could not be read completely. |
+//! | `damaged-ID-NAME` | The original, or a copy, of a file that could not be read completely. |
 //! | `damaged-unconfirmed` | It has not been established that the missing keys have other replicas. |
 //! | `damaged-unrecovered` | A recovery or a repair may not have restored every write. |
 
@@ -142,6 +142,19 @@ impl DamageLog {
     pub(crate) fn retain(&self, name: &str) -> io::Result<()> {
         self.disk
             .rename(name, &format!("{RETAINED_PREFIX}{:08x}-{name}", clock::random_u64() as u32))
+    }
+
+    /// Keeps a copy of a damaged file that stays in use. The copy's name depends on its contents, so a
+    /// node that finds the same damage at every start has only one.
+    pub(crate) fn retain_copy(&self, name: &str) -> io::Result<()> {
+        let original = self.disk.open(name)?;
+        let mut bytes = vec![0; original.len()? as usize];
+        original.read_at(0, &mut bytes)?;
+        let copy =
+            self.disk.open(&format!("{RETAINED_PREFIX}{:08x}-{name}", crc32fast::hash(&bytes)))?;
+        copy.write_at(0, &bytes)?;
+        copy.sync()?;
+        self.disk.sync_directory()
     }
 
     /// Returns whether any damaged file or report is retained.

@@ -23,6 +23,6 @@ pub use format::{
     CommitGroup, Entry, Namespace, SEGMENT_BYTES, encoded_entry_size, is_segment_file,
     list_segments, segment_of_position,
 };
-pub use replay::{Corruption, LogState, ReplayReport, read_entries};
+pub use replay::{Corruption, LogState, ReplayReport, ReplayedLog, read_entries, replay};
 pub use spares::{SparePool, remove_spares};
 pub use writer::Log;

@@ -4,10 +4,10 @@ use super::injury::list_files;
 use super::{Fixture, operator};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tests::eventually;
 use tests::process::{Cluster, Node, run, run_ok, to_string_lossy};
-use tests::topology::{assert_all_present, put_all};
+use tests::topology::{assert_all_present, format_test_key, get, put_all};
 
 /// Inverts the bits in `mask` in the last byte of `needle`, once in each page of the files that start
 /// with `prefix`.
@@ -121,6 +121,49 @@ fn flipped_commit_slot_does_not_revert_the_only_replica() {
     cluster.nodes[0].start();
     assert_all_present(&cluster, "default", 200, "v", 1);
     assert_eq!(cluster.nodes[0].log().matches("corrected a flipped bit").count(), 4);
+}
+
+/// Kills the node, and returns the path and the contents of its newest WAL segment.
+fn crash_and_read_wal(node: &mut Node) -> (PathBuf, Vec<u8>) {
+    node.kill();
+    let path = node.data_dir.join(list_files(&node.data_dir, "log-").pop().unwrap());
+    let bytes = fs::read(&path).unwrap();
+    (path, bytes)
+}
+
+#[test]
+fn only_replica_keeps_its_keys_if_a_wal_header_is_zeroed() {
+    let mut cluster = start_only_replica();
+    overwrite(&crash_and_read_wal(&mut cluster.nodes[0]).0, 0, &[0; 512]);
+    cluster.nodes[0].start();
+    assert_all_present(&cluster, "default", 200, "v", 1);
+    assert!(cluster.nodes[0].log().contains("reconstructed a damaged WAL segment header"));
+}
+
+#[test]
+fn only_replica_stops_and_keeps_its_wal_if_a_commit_group_is_misplaced() {
+    let mut cluster = start_only_replica();
+    let (path, bytes) = crash_and_read_wal(&mut cluster.nodes[0]);
+    let [from, to] = ["key-199", "key-15"]
+        .map(|key| memchr::memmem::find(&bytes, key.as_bytes()).unwrap() / 4096 * 4096);
+    overwrite(&path, to as u64, &bytes[from..][..4096]);
+    let damaged = fs::read(&path).unwrap();
+
+    for _ in 0..2 {
+        let error = expect_refusal(&mut cluster.nodes[0], 2);
+        assert!(error.contains("the WAL is corrupt") && error.contains("only replica"), "{error}");
+    }
+    operator::salvage(&cluster.nodes[0]);
+    cluster.nodes[0].start();
+    wait_for_warning(&cluster, "keys may be missing on n1");
+
+    let client = cluster.client(0);
+    let is_missing =
+        |key: &String| get(&cluster, &client, "default", key, None).unwrap().is_empty();
+    assert_eq!(Vec::from_iter((0..200).map(format_test_key).filter(is_missing)), ["key-15"]);
+    let dir = &cluster.nodes[0].data_dir;
+    let retained = list_files(dir, "damaged-").into_iter().map(|file| fs::read(dir.join(file)));
+    assert_eq!(retained.flatten().filter(|bytes| *bytes == damaged).count(), 1);
 }
 
 #[test]

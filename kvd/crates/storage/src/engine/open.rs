@@ -24,7 +24,7 @@ use crate::record;
 use crate::reserve::{self, Reserve};
 use crate::segments::{LiveBytes, Segments};
 use crate::shards::{self, DatabaseError, OpenMode, ShardError, ShardFiles, Shards};
-use crate::wal::{self, Entry, Log, LogState, SparePool};
+use crate::wal::{self, Corruption, Entry, Log, LogState, ReplayReport, SparePool};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use kvd_core::id::Uid;
@@ -136,7 +136,7 @@ impl Store {
     /// Opens the store on `disk`, creating its files if the store is new.
     ///
     /// Rebuilds damaged shards, verifies that the files belong to the node that owns `directory`,
-    /// writes a new boot ID, and replays the WAL.
+    /// replays the WAL, and writes a new boot ID.
     pub fn open(
         directory: &mut DataDirectory,
         disk: Arc<dyn Disk>,
@@ -201,34 +201,35 @@ impl Store {
         let uid = directory.uid().to_bytes();
         OpenError::check_owner(directory, &headers.uids)?;
         let log_state = if directory.has_booted() { LogState::Existing } else { LogState::New };
-        let boot_id =
-            directory.begin_boot(shards.damage(), headers.stop_mark, &headers.boot_ids)?;
-        shards.write_boot_id(uid, boot_id).map_err(database_error)?;
-        shards.remove_unlisted_runs(&*disk).map_err(database_error)?;
 
         let mut memtable = Memtable::default();
         let applied = headers.applied;
         let apply = |location, entry: Entry| {
             memtable.insert(entry.into_database_entry(location).into_detached());
         };
-        let log = Log::open(
-            Arc::clone(&disk),
-            Arc::clone(&reserve),
-            options.segment_bytes,
-            applied,
-            log_state,
-            apply,
-        );
-        let (mut log, replayed) = log.map_err(io_error)?;
+        let (log, replayed) = wal::replay(&*disk, options.segment_bytes, applied, log_state, apply)
+            .map_err(io_error)?;
+        shards.damage().count_corrected_bits(replayed.corrected_bits);
+        // This precedes the boot, because an interrupted boot makes the log count as new.
+        if let Some(corruption) = replayed.corruptions.first() {
+            let (damage, name) = (shards.damage(), &corruption.segment);
+            let reason = format!("the WAL is corrupt: {name} is damaged or missing");
+            damage.mark_new_loss().map_err(io_error)?;
+            directory.record_missing_keys(damage, &reason)?;
+            damage.require_confirmation(&reason).map_err(io_error)?;
+            let retain = || retain_segments(&*disk, damage, &replayed, options.segment_bytes);
+            reserve.retry_if_full(retain).map_err(io_error)?;
+        }
+
+        let boot_id =
+            directory.begin_boot(shards.damage(), headers.stop_mark, &headers.boot_ids)?;
+        shards.write_boot_id(uid, boot_id).map_err(database_error)?;
+        shards.remove_unlisted_runs(&*disk).map_err(database_error)?;
+        let mut log =
+            Log::open(Arc::clone(&disk), Arc::clone(&reserve), options.segment_bytes, log)
+                .map_err(io_error)?;
         directory.finish_boot(boot_id)?; // the log now exists
         directory.set_recovered_position(log.recovered_position());
-        shards.damage().count_corrected_bits(replayed.corrected_bits);
-        if let Some(corruption) = replayed.corruptions.first() {
-            // The loss must be durable before the segment is recycled.
-            let reason =
-                format!("the WAL is corrupt: {} is damaged or missing", corruption.segment);
-            directory.record_missing_keys(shards.damage(), &reason)?;
-        }
         if directory.has_lost_data() || shards.damage().has_retained_files().map_err(io_error)? {
             hint_totals::recount(&shards, &memtable).map_err(database_error)?;
         }
@@ -363,6 +364,25 @@ fn spawn_threads(
         spawn_thread("kvd-collector", value_log_gc::run_gc_thread(weak(), gc_requests)),
         spawn_thread("kvd-segments", maintain_spares(weak(), spares(), when_taken)),
     ]
+}
+
+/// Copies the corrupt segments before they are recycled, because their unreadable parts may contain
+/// the last copy of a record.
+fn retain_segments(
+    disk: &dyn Disk,
+    damage: &DamageLog,
+    replayed: &ReplayReport,
+    segment_bytes: u64,
+) -> io::Result<()> {
+    let mut uncopied = BTreeSet::from_iter(disk.list()?);
+    for Corruption { segment, offset } in &replayed.corruptions {
+        // A segment that was truncated between two groups has no unreadable part.
+        if uncopied.contains(segment) && (offset.is_some() || disk.len(segment)? >= segment_bytes) {
+            damage.retain_copy(segment)?;
+            uncopied.remove(segment);
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether the data replayed from the log is so large that it must be flushed before the

@@ -35,6 +35,8 @@ const SEGMENT_HEADER_BYTES: usize = 4 + 1 + 8 + 4 + 8 + 4;
 const SEGMENT_MAGIC: &[u8; 4] = b"KVDW";
 const GROUP_MAGIC: &[u8; 4] = b"GRUP";
 pub(super) const GROUP_HEADER_BYTES: usize = 4 + 8 + 4 + 4 + 4;
+/// The size of the fields between a group's magic and its checksum.
+const CHECKSUMMED_HEADER_BYTES: usize = 8 + 4 + 4;
 const ENTRY_HEADER_BYTES: usize = 1 + 2 + 4;
 /// The sentinel that a segment header stores if the number of commit groups in the previous segment
 /// is unknown. This is the case for the first segment created at startup if its predecessor was not
@@ -307,6 +309,22 @@ pub(super) fn correct_segment_header(segment: &mut [u8], number: u64) -> Option<
     let is_valid = |bytes: &[u8]| parse_segment_header(bytes, number).is_some();
     let header = segment.get_mut(..SEGMENT_HEADER_BYTES).filter(|header| !is_valid(header))?;
     bit_flip::correct(header, 0..SEGMENT_HEADER_BYTES, is_valid)
+}
+
+/// Derives a salt that is equivalent to the one in the lost header of segment `number`. It is solved
+/// from the checksum of the first commit group, and accepted only if it verifies another group.
+pub(super) fn recover_salt(segment: &Bytes, number: u64) -> Option<u64> {
+    let first = segment.get(BLOCK..)?;
+    let GroupHeader { index, length, checksum } = parse_group_header(first, number)?;
+    let body = first.get(GROUP_HEADER_BYTES..length)?;
+    let syndrome = compute_group_checksum(0, number, index, body) ^ checksum;
+    let following = CHECKSUMMED_HEADER_BYTES + body.len();
+    let salt = u32::from_be_bytes(bit_flip::solve_crc(syndrome, following)).into();
+
+    let is_other_group =
+        |at| parse_group(&segment.slice(at..), salt, number).is_some_and(|group| group.0 != index);
+    let mut later = (BLOCK + length.next_multiple_of(BLOCK)..segment.len()).step_by(BLOCK);
+    later.any(is_other_group).then_some(salt)
 }
 
 /// Locates a single flipped bit in the unreadable commit group at the start of `bytes`. Returns the

@@ -7,11 +7,16 @@
 //! If any group follows an unreadable one, the unreadable group must have been synced, so
 //! acknowledged data is corrupt. This holds even if only the header of the later group is readable.
 //! Data is also corrupt if replay finds fewer groups in a segment than the next segment's header
-//! records for it. Replay reports all of these cases as corruption.
+//! records for it, or a readable group that is out of sequence, because a misdirected write has then
+//! replaced another group. Replay reports all of these cases as corruption, and still applies every
+//! readable group in the order in which it was written.
+//!
+//! A damaged segment header is reconstructed from the groups that follow it.
 
 use super::format::{
-    BLOCK, Entry, GROUP_HEADER_BYTES, correct_segment_header, find_flipped_bit, parse_group,
-    parse_group_header, parse_segment_header, segment_file_name,
+    BLOCK, Entry, GROUP_HEADER_BYTES, UNKNOWN_GROUP_COUNT, correct_segment_header, encode_position,
+    encode_segment_header, find_flipped_bit, list_segments, parse_group, parse_group_header,
+    parse_segment_header, recover_salt, segment_file_name,
 };
 use crate::damage::FilePlace;
 use crate::disk::{Disk, DiskFile};
@@ -46,16 +51,50 @@ pub struct ReplayReport {
     pub groups: u64,
     /// The corrupt regions of the WAL in which acknowledged commit groups could not be read.
     pub corruptions: Vec<Corruption>,
-    /// The number of flipped bits that were corrected.
+    /// The number of flipped bits and segment headers that were corrected.
     pub corrected_bits: u64,
 }
 
-/// Replays the WAL segments listed in `live`. `applied` is the number of the last segment that has
-/// already been applied to the database. See [`super::Log::open`] for the other arguments.
+/// A log that has been replayed, and to which no segment has been added yet.
+#[derive(Debug)]
+pub struct ReplayedLog {
+    /// The numbers of the segments that had already been applied to the database.
+    pub(super) applied: Vec<u64>,
+    /// The numbers of the segments that were replayed.
+    pub(super) live: Vec<u64>,
+    /// The highest segment number that has been used.
+    pub(super) last: u64,
+    /// The number of commit groups in that segment.
+    pub(super) last_groups: u32,
+    /// The recovered WAL position. Unless data was lost, it is at least as high as every position that
+    /// [`super::Log::position`] returned before the restart.
+    pub position: u64,
+}
+
+/// Replays in order all segments whose number is greater than `applied`.
 ///
-/// Returns the replay report and, if any segment was replayed, the last one's `(segment number,
-/// commit group count)`.
-pub(super) fn replay_segments(
+/// `apply` is called for each entry, with the segment number and offset of the entry's value. The
+/// entries of a segment share one buffer.
+///
+/// The segments of an existing log must be numbered consecutively from `applied + 1`, and at least
+/// one must exist. Missing segments are reported as corruption.
+pub fn replay(
+    disk: &dyn Disk,
+    segment_bytes: u64,
+    applied: u64,
+    state: LogState,
+    apply: impl FnMut(LogLocation, Entry),
+) -> io::Result<(ReplayedLog, ReplayReport)> {
+    let numbers = list_segments(&disk.list()?);
+    let (old, live): (Vec<u64>, Vec<u64>) = numbers.into_iter().partition(|n| *n <= applied);
+    let (report, end) = replay_segments(disk, segment_bytes, applied, state, &live, apply)?;
+    let (last, last_groups) = end.unwrap_or((applied, UNKNOWN_GROUP_COUNT));
+    let position = encode_position(last, last_groups);
+    Ok((ReplayedLog { applied: old, live, last, last_groups, position }, report))
+}
+
+/// Replays the segments in `live`. Also returns the last one's number and commit group count.
+fn replay_segments(
     disk: &dyn Disk,
     segment_bytes: u64,
     applied: u64,
@@ -115,7 +154,17 @@ impl Segment {
         // group count, so a group that was only in the page cache could later be reported as lost.
         file.sync()?;
         file.evict_cached()?;
-        let segment = Self::load(number, &*file)?;
+        let mut segment = Self::load(number, &*file)?;
+        if let Some(header) = segment.reconstruct_header() {
+            file.write_at(0, &header)?;
+            file.sync()?;
+            tracing::warn!(
+                file = name,
+                "reconstructed a damaged WAL segment header; check the disk and the memory"
+            );
+            replayed.corrected_bits += 1;
+            segment = Self::load(number, &*file)?;
+        }
         let flips = segment.find_flipped_bits();
         if flips.is_empty() {
             return Ok(segment);
@@ -126,6 +175,16 @@ impl Segment {
             replayed.corrected_bits += 1;
         }
         Self::load(number, &*file)
+    }
+
+    /// Returns a replacement for a header that has more damage than one flipped bit.
+    fn reconstruct_header(&self) -> Option<Vec<u8>> {
+        let mut header = self.bytes.get(..BLOCK)?.to_vec();
+        if self.header().is_some() || correct_segment_header(&mut header, self.number).is_some() {
+            return None;
+        }
+        let salt = recover_salt(&self.bytes, self.number)?;
+        Some(encode_segment_header(self.number, UNKNOWN_GROUP_COUNT, salt))
     }
 
     /// Returns the offset and the original value of each byte in which a bit can be corrected.
@@ -190,50 +249,61 @@ impl Segment {
         replayed: &mut ReplayReport,
         apply: &mut impl FnMut(LogLocation, Entry),
     ) -> u32 {
-        let (mut at, mut expected, mut first_unreadable) = (BLOCK, 0, None);
+        let mut report = |offset: Option<usize>| {
+            let (segment, offset) = (segment_file_name(self.number), offset.map(|at| at as u64));
+            replayed.corruptions.push(Corruption { segment, offset });
+        };
         let Some((_, salt)) = self.header() else {
             // Without the header's salt, no group can be verified.
             if state == LogState::Existing || self.has_group_headers() {
-                let segment = segment_file_name(self.number);
-                replayed.corruptions.push(Corruption { segment, offset: Some(0) });
+                report(Some(0));
             }
             return 0;
         };
+        let read_group = |at: usize| parse_group(&self.bytes.slice(at..), salt, self.number);
+        let mut apply_group = |at: usize, entries: Vec<(usize, Entry)>| {
+            for (offset, entry) in entries {
+                apply(LogLocation { segment: self.number, offset: (at + offset) as u64 }, entry);
+            }
+            replayed.groups += 1;
+        };
+
+        // After a gap, groups are deferred, because a misplaced one may precede those that are older.
+        let (mut at, mut next_to_apply, mut deferred) = (BLOCK, 0, Vec::new());
+        let (mut expected, mut first_unreadable) = (0, None);
+        while at + GROUP_HEADER_BYTES <= self.bytes.len() {
+            let Some((index, entries, length)) = read_group(at) else {
+                first_unreadable.get_or_insert(at);
+                at += BLOCK;
+                continue;
+            };
+            if let Some(offset) = first_unreadable.take().or((index != expected).then_some(at)) {
+                report(Some(offset));
+            }
+            if index == next_to_apply {
+                apply_group(at, entries);
+                next_to_apply = index.saturating_add(1);
+            } else {
+                deferred.push((index, at));
+            }
+            expected = index.saturating_add(1);
+            at += length;
+        }
+        deferred.retain(|(index, _)| *index >= next_to_apply);
+        deferred.sort_unstable();
+        let count = deferred.last().map_or(next_to_apply, |(index, _)| index.saturating_add(1));
+        for (_, at) in deferred {
+            apply_group(at, read_group(at).map(|(_, entries, _)| entries).unwrap_or_default());
+        }
+
         if (self.bytes.len() as u64) < min_length {
             // The segment was zero-filled to its full length before use, so it has been truncated.
-            let segment = segment_file_name(self.number);
-            replayed.corruptions.push(Corruption { segment, offset: None });
+            let is_group =
+                |at: &usize| parse_group_header(&self.bytes[*at..], self.number).is_some();
+            report(first_unreadable.filter(is_group));
+        } else if first_unreadable.is_some_and(|offset| self.has_group_after(offset, expected)) {
+            report(first_unreadable);
         }
-        while at + GROUP_HEADER_BYTES <= self.bytes.len() {
-            match parse_group(&self.bytes.slice(at..), salt, self.number) {
-                Some((index, entries, length)) if index >= expected => {
-                    // A readable group after an unreadable one means corruption, not a torn tail. So
-                    // does a gap in the indexes, where a misdirected write has replaced a group.
-                    let gap = (index > expected).then_some(at as u64);
-                    if let Some(offset) = first_unreadable.take().or(gap) {
-                        let segment = segment_file_name(self.number);
-                        replayed.corruptions.push(Corruption { segment, offset: Some(offset) });
-                    }
-                    for (offset, entry) in entries {
-                        let offset = (at + offset) as u64;
-                        apply(LogLocation { segment: self.number, offset }, entry);
-                    }
-                    replayed.groups += 1;
-                    expected = index.saturating_add(1);
-                    at += length;
-                }
-                _ => {
-                    first_unreadable.get_or_insert(at as u64);
-                    at += BLOCK;
-                }
-            }
-        }
-        if let Some(offset) = first_unreadable
-            && self.has_group_after(offset as usize, expected)
-        {
-            let segment = segment_file_name(self.number);
-            replayed.corruptions.push(Corruption { segment, offset: Some(offset) });
-        }
-        expected
+        count
     }
 }

@@ -25,15 +25,10 @@ fn make_record_entry(key: &str, value: &[u8]) -> Entry {
 fn open_log(dir: &std::path::Path, applied: u64) -> (Log, ReplayReport, Vec<Entry>) {
     let mut entries = Vec::new();
     let disk = Arc::new(RealDisk::new(dir).unwrap());
-    let (log, replayed) = Log::open(
-        disk.clone(),
-        open_reserve(disk),
-        SEGMENT_BYTES,
-        applied,
-        LogState::Existing,
-        |_, entry| entries.push(entry),
-    )
-    .expect("failed to open the log");
+    let apply = |_, entry| entries.push(entry);
+    let (log, replayed) =
+        replay(&*disk, SEGMENT_BYTES, applied, LogState::Existing, apply).unwrap();
+    let log = Log::open(disk.clone(), open_reserve(disk), SEGMENT_BYTES, log).unwrap();
     (log, replayed, entries)
 }
 
@@ -88,16 +83,8 @@ fn append_and_replay_report_the_same_value_location() {
     drop(log);
     let file = std::fs::read(dir.path().join(segment_file_name(segment))).unwrap();
     assert!(file[written.offset as usize..].starts_with(b"the value"));
-    let (mut places, disk) = (Vec::new(), Arc::new(RealDisk::new(dir.path()).unwrap()));
-    Log::open(
-        disk.clone(),
-        open_reserve(disk),
-        SEGMENT_BYTES,
-        0,
-        LogState::Existing,
-        |place, _| places.push(place),
-    )
-    .unwrap();
+    let (mut places, disk) = (Vec::new(), RealDisk::new(dir.path()).unwrap());
+    replay(&disk, SEGMENT_BYTES, 0, LogState::Existing, |place, _| places.push(place)).unwrap();
     assert_eq!(places.last(), Some(&written));
 }
 
@@ -224,9 +211,9 @@ fn several_corrupt_groups_at_the_end_of_the_log_are_reported() {
 }
 
 #[test]
-fn group_that_is_written_over_another_group_is_reported() {
+fn misplaced_group_is_reported_and_costs_only_the_group_that_it_replaces() {
     // The first block holds the segment header, and each of the next four holds one group.
-    for (from, to) in [(4, 1), (4, 2), (4, 3), (3, 2), (1, 2), (2, 3)] {
+    for (from, to) in [(4, 1), (4, 2), (4, 3), (3, 2), (1, 2), (2, 3), (1, 4), (3, 4)] {
         let dir = tempfile::tempdir().unwrap();
         let (mut log, _, _) = open_log(dir.path(), 0);
         for key in ["a", "b", "c", "d"] {
@@ -239,9 +226,13 @@ fn group_that_is_written_over_another_group_is_reported() {
         bytes.copy_within(from * BLOCK..(from + 1) * BLOCK, to * BLOCK);
         std::fs::write(dir.path().join(&segment), bytes).unwrap();
 
-        let (_, replayed, _) = open_log(dir.path(), 0);
+        let (_, replayed, mut entries) = open_log(dir.path(), 0);
         let expected = Corruption { segment, offset: Some((to * BLOCK) as u64) };
         assert_eq!(replayed.corruptions.first(), Some(&expected), "block {from} over block {to}");
+        let mut intact = ["a", "b", "c", "d"].map(|key| make_record_entry(key, b"value")).to_vec();
+        intact.remove(to - 1);
+        entries.dedup();
+        assert_eq!(entries, intact, "block {from} over block {to}");
     }
 }
 
@@ -259,7 +250,28 @@ fn torn_group_whose_value_imitates_a_group_is_not_reported() {
 }
 
 #[test]
-fn corrupt_segment_header_is_reported() {
+fn lost_segment_header_is_reconstructed_from_two_groups() {
+    for first_length in [0, 1, 3 * BLOCK] {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut log, _, _) = open_log(dir.path(), 0);
+        let values = [vec![7; first_length], vec![8; 5]];
+        values.iter().for_each(|value| append_group(&mut log, &[("k", value)]));
+        drop(log);
+        let path = dir.path().join(segment_file_name(1));
+        let mut bytes = std::fs::read(&path).unwrap();
+        bytes[..512].fill(0);
+        std::fs::write(&path, bytes).unwrap();
+
+        for corrected_bits in [1, 0] {
+            let (_, replayed, entries) = open_log(dir.path(), 0);
+            assert_eq!(replayed, ReplayReport { groups: 2, corruptions: vec![], corrected_bits });
+            assert_eq!(entries, values.each_ref().map(|value| make_record_entry("k", value)));
+        }
+    }
+}
+
+#[test]
+fn corrupt_header_of_a_segment_with_one_group_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _, _) = open_log(dir.path(), 0);
     append_group(&mut log, &[("k", b"1")]);

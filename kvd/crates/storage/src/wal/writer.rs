@@ -1,10 +1,9 @@
 //! Appends commit groups to the write-ahead log and rotates its segments.
 
 use super::format::{
-    BLOCK, CommitGroup, Entry, UNKNOWN_GROUP_COUNT, encode_position, encode_segment_header,
-    segment_file_name,
+    BLOCK, CommitGroup, encode_position, encode_segment_header, segment_file_name,
 };
-use super::replay::{LogState, ReplayReport, replay_segments};
+use super::replay::ReplayedLog;
 use super::spares::SparePool;
 use crate::disk::{Disk, DiskFile};
 use crate::record::LogLocation;
@@ -37,43 +36,24 @@ pub struct Log {
 }
 
 impl Log {
-    /// Opens the WAL, replays in order all segments whose number is greater than `applied`, and
-    /// starts a new segment.
-    ///
-    /// `apply` is called for each entry, with the segment number and offset of the entry's value.
-    /// The entries of a segment share one buffer.
-    ///
-    /// The segments of an existing log must be numbered consecutively from `applied + 1`, and at
-    /// least one must exist. Missing segments are reported as corruption in the returned report.
+    /// Continues a replayed log in a new segment.
     pub fn open(
         disk: Arc<dyn Disk>,
         reserve: Arc<Reserve>,
         segment_bytes: u64,
-        applied: u64,
-        state: LogState,
-        apply: impl FnMut(LogLocation, Entry),
-    ) -> io::Result<(Self, ReplayReport)> {
-        let files = disk.list()?;
-        let spares = Arc::new(SparePool::open(Arc::clone(&disk), segment_bytes, &files)?);
-        let numbers = super::list_segments(&files);
-        let last = numbers.last().copied().unwrap_or(0).max(applied);
-        let (old, live): (Vec<u64>, Vec<u64>) = numbers.into_iter().partition(|n| *n <= applied);
-        let (replayed, before) =
-            replay_segments(&*disk, segment_bytes, applied, state, &live, apply)?;
-        // Everything up to and including segment `applied` is in the database.
-        let recovered = before.map_or(0, |(number, groups)| encode_position(number, groups));
-        let recovered = recovered.max(encode_position(applied, u32::MAX));
+        replayed: ReplayedLog,
+    ) -> io::Result<Self> {
+        let ReplayedLog { applied, live, last, last_groups, position: recovered } = replayed;
+        let spares = Arc::new(SparePool::open(Arc::clone(&disk), segment_bytes, &disk.list()?)?);
         let number = last + 1;
-        let groups_before =
-            before.filter(|(n, _)| *n == last).map_or(UNKNOWN_GROUP_COUNT, |(_, groups)| groups);
         let (file, salt, length) =
-            begin_segment(&*disk, &reserve, &spares, number, groups_before, segment_bytes)?;
-        let log = Self {
+            begin_segment(&*disk, &reserve, &spares, number, last_groups, segment_bytes)?;
+        Ok(Self {
             disk,
             reserve,
             spares,
             closed_segments: live,
-            applied: old,
+            applied,
             number,
             salt,
             file,
@@ -83,8 +63,7 @@ impl Log {
             appended: 0,
             recovered,
             spare_taken: None,
-        };
-        Ok((log, replayed))
+        })
     }
 
     /// Appends a commit group to the WAL and syncs it to disk. Returns the group's location.
@@ -108,8 +87,7 @@ impl Log {
         Ok(location)
     }
 
-    /// Returns the WAL position that was recovered at startup. Unless data was lost, it is greater
-    /// than or equal to every position that [`Log::position`] returned before the restart.
+    /// Returns the WAL position that was recovered at startup.
     pub fn recovered_position(&self) -> u64 {
         self.recovered
     }
