@@ -336,12 +336,10 @@ pub(crate) fn restore_node(
     warn_if_over_memory_limit(config);
     exchange::restore_cluster_state(&node).map_err(|why| anyhow!(why))?;
     confirm_loss_is_recoverable(&node, config)?;
-    if node.cluster().is_ok() {
-        position::pin(&node);
-        if has_raised_level {
-            let level = node.features.active_level();
-            node.events.add(Level::Ok, format!("migrated to protocol level {level}"));
-        }
+    position::pin(&node);
+    if has_raised_level && node.cluster().is_ok() {
+        let level = node.features.active_level();
+        node.events.add(Level::Ok, format!("migrated to protocol level {level}"));
     }
     addresses::restore_last_known(&node);
     levels::load_announcements(&node);

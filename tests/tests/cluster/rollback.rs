@@ -1,8 +1,9 @@
 //! Tests that nodes that are restored from old snapshots do not resurrect deleted keys.
 
 use std::fs;
+use std::process::Command;
 use tests::eventually;
-use tests::process::{Cluster, Node, run, run_ok, to_string_lossy};
+use tests::process::{Cluster, Node, binary_path, run, run_ok, to_string_lossy};
 use tests::snapshots::{collect_tombstones, copy_node, roll_back};
 use tests::topology::{assert_all_present, get, put_all, wait_until_all_up, wait_until_healed};
 
@@ -154,6 +155,20 @@ fn restarts_in_isolation_do_not_hide_a_rollback() {
     }
     cluster.nodes.iter_mut().for_each(Node::start);
     assert_eq!(read(&cluster, "default", "k"), [""; 0]);
+}
+
+#[test(long)]
+fn starts_that_end_after_opening_the_store_do_not_hide_a_rollback() {
+    let mut cluster = stop_with_n2_rolled_back();
+    // Like a start that is killed early, this command creates a WAL segment and runs no node.
+    for _ in 0..12 {
+        let mut salvage = Command::new(binary_path("kvd"));
+        salvage.args(["salvage", "--data-dir"]).arg(&cluster.nodes[1].data_dir);
+        assert!(salvage.output().unwrap().status.success());
+    }
+    cluster.nodes.iter_mut().for_each(Node::start);
+    assert_eq!(read(&cluster, "default", "k"), [""; 0]);
+    wait_until_recovered(&cluster.nodes[1]);
 }
 
 #[test(long)]

@@ -34,6 +34,7 @@ mod merkle;
 mod open;
 mod paxos;
 mod pending;
+mod position;
 mod publish;
 mod recovery;
 mod repair;

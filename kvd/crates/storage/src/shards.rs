@@ -75,6 +75,7 @@ const META_UID: &str = "uid";
 const META_SHARD: &str = "shard";
 const META_STOP_MARK: &str = "stop_mark";
 const META_BOOT_ID: &str = "life";
+const META_POSITION: &str = "reported_position";
 const META_APPLIED: &str = "log_applied";
 const META_MANIFEST: &str = "run_files";
 /// The value of [`META_APPLIED`] in a shard that has lost its metadata.
@@ -148,6 +149,9 @@ pub struct ShardHeaders {
     pub applied: u64,
     /// The boot ID stored in each database shard.
     pub boot_ids: Vec<Option<u128>>,
+    /// The boot ID of the last start and the WAL position that it reported, unless that start did not
+    /// store its position.
+    pub reported_position: Option<(u128, u64)>,
 }
 
 /// An error that prevents a shard file from being opened.
@@ -318,14 +322,28 @@ impl Shards {
                 .filter(|applied| *applied != APPLIED_UNKNOWN)
                 .min()
                 .unwrap_or(0);
-            Ok(ShardHeaders { uids, stop_mark, applied, boot_ids })
+            let shard = self.shard(0);
+            let stored: Option<[u8; 24]> =
+                read_fixed_bytes(&shard.begin_read()?.open_table(META)?, META_POSITION)?;
+            let reported_position = stored.zip(boot_ids[0]).and_then(|(stored, boot_id)| {
+                let position = stored.strip_prefix(&boot_id.to_be_bytes())?.try_into().ok()?;
+                Some((boot_id, u64::from_be_bytes(position)))
+            });
+            Ok(ShardHeaders { uids, stop_mark, applied, boot_ids, reported_position })
         })
     }
 
-    /// Writes the node UID and the new boot ID to every database shard, and removes the previous
-    /// clean-shutdown marker.
-    pub fn write_boot_id(&self, uid: [u8; 16], boot_id: u128) -> Result<(), DatabaseError> {
+    /// Writes the node UID, the new boot ID and the WAL position that this start reports to every
+    /// database shard, and removes the previous clean-shutdown marker.
+    pub fn write_boot_id(
+        &self,
+        uid: [u8; 16],
+        boot_id: u128,
+        position: u64,
+    ) -> Result<(), DatabaseError> {
+        let position = [&boot_id.to_be_bytes()[..], &position.to_be_bytes()].concat();
         self.update_meta(|meta| {
+            meta.insert(META_POSITION, &position[..])?;
             meta.insert(META_UID, &uid[..])?;
             meta.insert(META_BOOT_ID, &boot_id.to_be_bytes()[..])?;
             meta.remove(META_STOP_MARK)?;

@@ -100,6 +100,11 @@ pub fn offset_position(wal_position: u64, loss_count: u64) -> u64 {
     wal_position.saturating_add(loss_count.min(OFFSET_COUNT_MAX) << WAL_POSITION_BITS)
 }
 
+/// Returns the WAL position in the result of [`offset_position`].
+pub fn remove_offset(position: u64) -> u64 {
+    position & ((1 << WAL_POSITION_BITS) - 1)
+}
+
 /// Returns whether a node that announces a lower position than the recorded one may instead have
 /// admitted a loss, and recovered from it, during a start that the record has missed.
 pub fn is_ambiguous(recorded: Option<RecordedStart>, announced: StartAnnouncement) -> bool {

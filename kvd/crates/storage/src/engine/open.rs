@@ -15,7 +15,7 @@ use super::state::{
 };
 use super::store::Store;
 use super::writer::Writer;
-use super::{checkpoint, hint_totals, value_log_gc};
+use super::{checkpoint, hint_totals, position, value_log_gc};
 use crate::damage::DamageLog;
 use crate::disk::Disk;
 use crate::identity::{DataDirectory, DirectoryError, RUN_FILES_LEVEL};
@@ -123,6 +123,7 @@ impl OpenError {
 
 /// The components of a store after recovery, before its threads have started.
 struct RecoveredStore {
+    boot_id: u128,
     disk: Arc<dyn Disk>,
     reserve: Arc<Reserve>,
     shards: Shards,
@@ -221,15 +222,17 @@ impl Store {
             reserve.retry_if_full(retain).map_err(io_error)?;
         }
 
+        let position = position::choose(directory, &headers, (&shards, &memtable), log.position)
+            .map_err(database_error)?;
         let boot_id =
             directory.begin_boot(shards.damage(), headers.stop_mark, &headers.boot_ids)?;
-        shards.write_boot_id(uid, boot_id).map_err(database_error)?;
+        shards.write_boot_id(uid, boot_id, position).map_err(database_error)?;
         shards.remove_unlisted_runs(&*disk).map_err(database_error)?;
         let mut log =
             Log::open(Arc::clone(&disk), Arc::clone(&reserve), options.segment_bytes, log)
                 .map_err(io_error)?;
         directory.finish_boot(boot_id)?; // the log now exists
-        directory.set_recovered_position(log.recovered_position());
+        directory.set_recovered_position(position);
         if directory.has_lost_data() || shards.damage().has_retained_files().map_err(io_error)? {
             hint_totals::recount(&shards, &memtable).map_err(database_error)?;
         }
@@ -256,7 +259,7 @@ impl Store {
                  recovered from other replicas"
             );
         }
-        let recovered = RecoveredStore { disk, reserve, shards, segments, log, memtable };
+        let recovered = RecoveredStore { boot_id, disk, reserve, shards, segments, log, memtable };
         let store = Self::start(directory, recovered, options).map_err(database_error)?;
         store
             .inner
@@ -271,7 +274,8 @@ impl Store {
         recovered: RecoveredStore,
         options: &StoreOptions,
     ) -> Result<Self, DatabaseError> {
-        let RecoveredStore { disk, reserve, shards, segments, mut log, memtable } = recovered;
+        let RecoveredStore { boot_id, disk, reserve, shards, segments, mut log, memtable } =
+            recovered;
         let keys = shards.record_counts()?;
         let hints = hint_totals::load_totals(&shards, &memtable)?;
         let read_metadata = |name| match memtable.node_metadata(name) {
@@ -292,6 +296,7 @@ impl Store {
         let (queue, arrivals) = JobQueue::new();
 
         let inner = Arc::new(StoreInner {
+            boot_id,
             activity: disk.activity().unwrap_or_default(),
             disk,
             reserve,

@@ -86,6 +86,7 @@ pub struct StoreMetrics {
 
 /// The state shared by all handles and threads of a store.
 pub(super) struct StoreInner {
+    pub(super) boot_id: u128,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) activity: Arc<DiskActivity>,
     pub(super) reserve: Arc<Reserve>,

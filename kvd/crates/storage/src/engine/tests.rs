@@ -172,7 +172,8 @@ fn log_position_never_decreases() {
         let (directory, store) = open_store(dir.path());
         let recovered = directory.start().recovered;
         assert!(recovered >= last && store.log_position() == recovered);
-        last = recovered;
+        store.mark_position_checked().blocking_recv().unwrap().unwrap();
+        last = store.log_position();
         for write in 0..3 {
             put(&store, "k", "v", start * 10 + write + 1);
             assert!(store.log_position() > last);

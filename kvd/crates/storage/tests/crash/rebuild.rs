@@ -247,3 +247,27 @@ fn shard_that_keeps_getting_damaged_needs_an_operator() {
         node.disk = node.disk.restart();
     }
 }
+
+#[test]
+fn unchecked_position_survives_power_losses_during_startup() {
+    let mut node = make_node();
+    let reported = |node: &Node| node.open().unwrap().0.start().recovered;
+    let first = reported(&node);
+    for operations in (0..).step_by(by_tier(5, 1)) {
+        node.disk = node.disk.simulate_power_loss(&mut Rng::new(operations));
+        node.disk.crash_after(operations);
+        if let Ok((directory, _)) = node.open() {
+            assert_eq!(directory.start().recovered, first);
+            break;
+        }
+    }
+
+    node.disk = node.disk.restart();
+    let (directory, store) = node.open().unwrap();
+    wait_for_result(store.mark_position_checked()).unwrap().unwrap();
+    node.put_keys(&store, 1);
+    let position = store.log_position();
+    drop((store, directory));
+    node.disk = node.disk.restart();
+    assert!(position > first && reported(&node) >= position);
+}

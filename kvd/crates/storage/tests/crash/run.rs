@@ -84,6 +84,8 @@ struct CrashRun {
     crashes: u64,
     /// The highest log position that the node could have announced to its peers.
     announced_position: u64,
+    /// Whether a neighbor has checked the current start, after which the node announces later positions.
+    is_position_checked: bool,
     /// The history of the node's events in this test run. Failure messages include it.
     events: Vec<&'static str>,
 }
@@ -130,6 +132,7 @@ impl CrashRun {
             requests: 0,
             crashes: 0,
             announced_position: 0,
+            is_position_checked: false,
             events: Vec::new(),
             rng,
         }
@@ -141,6 +144,8 @@ impl CrashRun {
         self.disk.set_ignore_syncs(ignore_syncs); // only now, because the store needs durable files to open
         while self.crashes < CRASHES_PER_RUN {
             self.schedule_fault();
+            self.is_position_checked = !self.rng.one_in(4)
+                && wait_for_result(self.store().mark_position_checked())?.is_ok();
             for _ in 0..self.rng.below(25) + 1 {
                 if !self.run_random_step()? {
                     break;
@@ -176,7 +181,7 @@ impl CrashRun {
             true => self.disk.restart(),
             false => self.disk.simulate_power_loss(&mut self.rng),
         };
-        if let Some((_, store)) = &self.node {
+        if let Some((_, store)) = self.node.as_ref().filter(|_| self.is_position_checked) {
             self.announced_position = self.announced_position.max(store.log_position());
         }
         self.events.push(if killed { "killed" } else { "lost power" });
@@ -243,6 +248,7 @@ impl CrashRun {
                 self.announced_position
             ));
         }
+        (self.announced_position, self.is_position_checked) = (recovered, false);
         if clean && life != self.incarnation {
             return fail("the incarnation changed after a clean shutdown");
         }
