@@ -8,7 +8,7 @@ use std::fs;
 use std::process::Output;
 use tests::eventually;
 use tests::http::send_request;
-use tests::process::{Cluster, run, run_ok, start_all, to_string_lossy};
+use tests::process::{Cluster, Node, run, run_ok, start_all, to_string_lossy};
 use tests::redis::{RedisClient, create_database, enable_redis};
 use tests::topology::{assert_exit_code, wait_until_all_up, wait_until_protocol_level_active};
 
@@ -201,6 +201,43 @@ fn key_is_not_lost_while_a_replica_is_silent() {
     wait_until_all_up(&cluster);
     assert_eq!(succeed(&cluster, "get key"), value);
     assert_eq!(succeed(&cluster, "get -k locks key"), value);
+}
+
+#[test]
+fn key_is_not_lost_while_a_hint_may_hold_it() {
+    let mut cluster = start_cluster(4);
+    let located = succeed(&cluster, "locate key -o name");
+    let is_replica = |node: &Node| located.lines().take(3).any(|name| name == node.name);
+    cluster.nodes.sort_by_key(|node| !is_replica(node));
+
+    // The third replica misses the put, and the fallback stops before it can deliver its hint.
+    let value = make_large_value();
+    assert!(cluster.nodes[2].stop().success());
+    eventually("the put to reach the fallback", || {
+        kvctl(&cluster, &format!("put key {value} --w 3")).status.success().then_some(())
+    });
+    for position in [0, 1, 3] {
+        assert!(cluster.nodes[position].stop().success());
+    }
+    for node in &cluster.nodes[..2] {
+        assert!(corrupt_value(&node.data_dir.join("store"), 0) > 0);
+    }
+    start_all(&mut cluster.nodes[..3]);
+
+    let silent = format!("no response from {}", cluster.nodes[3].name);
+    eventually("the repair to wait for the fallback", || {
+        let error = to_string_lossy(&kvctl(&cluster, "get key --r 3 --timeout 2s").stderr);
+        assert!(!error.contains("is lost"), "{error}");
+        assert_exit_code(&kvctl(&cluster, "lost-keys"), 12);
+        error.contains(&silent).then_some(())
+    });
+
+    cluster.nodes[3].start();
+    eventually("the value to be restored", || {
+        let get = kvctl(&cluster, "get key --r 3");
+        assert!(!to_string_lossy(&get.stderr).contains("is lost"), "{get:?}");
+        (get.stdout == value.as_bytes()).then_some(())
+    });
 }
 
 #[test]

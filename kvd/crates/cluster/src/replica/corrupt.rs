@@ -2,17 +2,17 @@
 //! `kvd_core::repair::heal`.
 
 use super::{
-    ReplicaCopy, ReplicaTarget, build_read_call, check_disk_space, read_copy, read_remote,
-    send_read,
+    ReplicaCopy, ReplicaTarget, build_read_call, check_disk_space, read_copy, read_hints,
+    read_remote, send_read,
 };
 use crate::node::lane::{CallError, Lane};
 use crate::node::{Cluster, Node, compute_deadline};
 use crate::store_errors::store_error_to_failure;
-use futures_util::future::join_all;
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::future::{FutureExt, join_all};
+use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use kvd_core::id::{LayoutId, Uid};
 use kvd_core::key::Key;
-use kvd_core::repair::heal::{Rebuild, RebuildOutcome, RebuildSources};
+use kvd_core::repair::heal::{Rebuild, RebuildOutcome, RebuildSources, find_hint_holders};
 use kvd_core::version::object::Object;
 use kvd_net::errors::{self, Failure};
 use kvd_runtime::task::boxed;
@@ -33,6 +33,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Maximum number of keys that are repaired concurrently. The limit bounds memory use.
 const KEYS_MAX: usize = 16;
+
+/// Maximum number of nodes whose hints for one key are read concurrently.
+const HINT_READS_MAX: usize = 32;
 
 /// Batch size for background repair, in keys. Each batch has its own deadline.
 const BATCH_KEYS: usize = 64;
@@ -91,8 +94,16 @@ async fn try_repair(
     let sources = RebuildSources::for_key(node.uid, &cluster.history, key.keyspace(), key.token());
     let Some(sources) = sources else { return Ok(Some(Object::corrupt())) }; // the keyspace was dropped
     let RepairStart { copy, unreadable, unreadable_for, fingerprint, ticket } = start;
-    let mut rebuild = Rebuild::new(&sources, copy).expecting(unreadable, unreadable_for);
+    let begin =
+        || Rebuild::new(&sources, copy.clone()).expecting(unreadable.clone(), unreadable_for);
+    let mut rebuild = begin();
     fetch_copies(node, &cluster, key, &sources, &mut rebuild, lane, until).await;
+    if rebuild.needs_hints() && !was_lost {
+        // The hints are read first, because a hint is deleted once a replica has merged it.
+        rebuild = begin();
+        fetch_hints(node, &cluster, key, &mut rebuild, compute_repair_deadline(until)).await;
+        fetch_copies(node, &cluster, key, &sources, &mut rebuild, lane, until).await;
+    }
 
     // A key that was known to be lost has been reported already.
     let may_be_outdated = rebuild.may_be_outdated() && !was_lost;
@@ -167,6 +178,23 @@ async fn fetch_copies(
         if rebuild.is_done() {
             until = until.min(clock::now() + STRAGGLER_WAIT);
         }
+    }
+}
+
+/// Adds the hints for `key` on all nodes to `rebuild`.
+async fn fetch_hints(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    key: &Key,
+    rebuild: &mut Rebuild,
+    until: Instant,
+) {
+    let holders = find_hint_holders(&cluster.history, key.keyspace(), key.token());
+    let fetch = |uid| read_hints(node, cluster, uid, key, until).map(move |hints| (uid, hints));
+    let fetches = Vec::from_iter(holders.into_iter().map(fetch));
+    let mut fetches = stream::iter(fetches).buffer_unordered(HINT_READS_MAX);
+    while let Some((from, hints)) = fetches.next().await {
+        rebuild.add_hints(from, hints.ok().map(|hints| hints.object).as_ref());
     }
 }
 

@@ -16,6 +16,9 @@
 //! is then lost only if no intact copy contains it, which the node must report. If no data remains at
 //! all, the copy stays corrupt, and a get reports the corruption instead of "not found".
 //!
+//! A hint may be the last copy of a write. Before it accepts such an incomplete result, the node
+//! therefore repeats the rebuild with the hints of every node that [may have one](find_hint_holders).
+//!
 //! This replica may also have acknowledged a write that is still on its way to the others. Such a
 //! write is recent, so it is either in memory or in the value log, whose pointers name its version.
 //! A rebuild that lacks one of these [`UnreadableVersions`] waits for it to arrive.
@@ -121,15 +124,12 @@ impl RebuildSources {
         let mut counted = replica_sets.read;
         counted.retain(|uid| group.members.contains(uid));
         counted.retain(|uid| *uid != corrupt);
-        let is_gone = |uid: &Uid| {
-            history.head().member(*uid).is_none() && history.has_acknowledged_head(*uid)
-        };
         let extra_nodes: BTreeSet<Uid> = configs
             .iter()
             .flat_map(|config| &config.members)
             .copied()
             .filter(|uid| *uid != corrupt && !counted.contains(uid))
-            .filter(|uid| !history.is_lost(*uid) && !is_gone(uid))
+            .filter(|uid| !history.is_lost(*uid) && !has_left(history, *uid))
             .collect();
         let extra_nodes = extra_nodes.into_iter().collect();
         Some(Self {
@@ -142,6 +142,23 @@ impl RebuildSources {
     }
 }
 
+/// Returns the nodes that may store a hint for a key.
+pub fn find_hint_holders(history: &History, keyspace: KeyspaceId, token: Token) -> BTreeSet<Uid> {
+    if keyspace.is_linearizable() {
+        return BTreeSet::new();
+    }
+    let holders = history.holders().find_tombstone_holders(keyspace, token);
+    let mut holders =
+        holders.unwrap_or_else(|| history.iter_members().map(|member| member.uid).collect());
+    holders.retain(|uid| !has_left(history, *uid));
+    holders
+}
+
+/// Returns whether a node has been removed, and has handed off its data.
+fn has_left(history: &History, uid: Uid) -> bool {
+    history.head().member(uid).is_none() && history.has_acknowledged_head(uid)
+}
+
 /// The state machine that rebuilds a corrupt copy from the copies on other nodes.
 #[derive(Debug)]
 pub struct Rebuild {
@@ -152,6 +169,8 @@ pub struct Rebuild {
     /// Whether the local copy has been written since it became corrupt.
     has_local_writes: bool,
     pending: BTreeSet<Uid>,
+    /// The nodes that may have a hint for the key, and have not responded.
+    silent_hint_holders: BTreeSet<Uid>,
     merged: Object,
     unreadable: UnreadableVersions,
     unreadable_for: Duration,
@@ -181,6 +200,7 @@ impl Rebuild {
             replicas: sources.replicas.len() + sources.dead_replicas,
             has_local_writes: !remaining.clock().is_empty(),
             pending: silent,
+            silent_hint_holders: BTreeSet::new(),
             merged: remaining.with_partial(false),
             unreadable: UnreadableVersions::default(),
             unreadable_for: Duration::ZERO,
@@ -201,6 +221,19 @@ impl Rebuild {
             self.merged.merge(copy);
             self.complete_copies += usize::from(counts);
         }
+    }
+
+    /// Merges the hints that `from` stores for the key, or records that it has not responded.
+    pub fn add_hints(&mut self, from: Uid, hints: Option<&Object>) {
+        match hints {
+            Some(hints) => _ = self.merged.merge(hints),
+            None => _ = self.silent_hint_holders.insert(from),
+        }
+    }
+
+    /// Returns whether every node has responded, and the key still seems to be lost or outdated.
+    pub fn needs_hints(&self) -> bool {
+        self.is_done() && (self.has_no_data() || self.may_be_outdated())
     }
 
     /// Returns whether no further responses are needed.
@@ -229,10 +262,18 @@ impl Rebuild {
         if has_quorum && self.lacks_version() && self.unreadable_for < REPLICATION_WAIT {
             return RebuildOutcome::AwaitingReplication;
         }
-        if !has_quorum && self.merged.clock().is_empty() {
-            return RebuildOutcome::Unrecoverable;
+        if !self.has_no_data() {
+            RebuildOutcome::Complete(self.merged)
+        } else if self.silent_hint_holders.is_empty() {
+            RebuildOutcome::Unrecoverable
+        } else {
+            RebuildOutcome::Pending(self.silent_hint_holders)
         }
-        RebuildOutcome::Complete(self.merged)
+    }
+
+    /// Returns whether no copy has data, and too few are complete to show that the key is absent.
+    fn has_no_data(&self) -> bool {
+        self.complete_copies < self.needed && self.merged.clock().is_empty()
     }
 
     fn lacks_version(&self) -> bool {
