@@ -4,9 +4,12 @@ use crate::config::{
     CertsCommand, Cli, Command, Config, ConfigError, Flags, TokenCommand, inspect,
 };
 use crate::{certs, dev, exit, fork, salvage, server, token};
+use anyhow::bail;
 use kvd_runtime::threads::{peer_worker_count, set_parallelism, shut_down_runtime};
 use kvd_runtime::{lock_times, logging, preemption, stderr};
+use std::io;
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -62,29 +65,32 @@ fn run_node(flags: Flags) -> ExitCode {
     if let Some(threads) = config.threads {
         set_parallelism(threads.get() as usize);
     }
-    let outcome = block_on(server::run(config));
+    // Once a package upgrade has replaced the file, the operating system no longer reports this path.
+    let program = std::env::current_exe();
+    let outcome = block_on(async {
+        match server::run(config).await {
+            Err(error) if error.is::<exit::DamageFound>() => {
+                let failure = program.map_or_else(|error| error, restart);
+                bail!("{error}; failed to restart automatically: {failure}")
+            }
+            outcome => outcome,
+        }
+    });
     lock_times::write_report();
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) if error.is::<exit::DamageFound>() => restart(&error),
         Err(error) => report_error(&format!("{error:#}"), exit::classify(&error)),
     }
 }
 
 /// Replaces this process with a new run of the same command, so that recovery needs no supervisor. The
 /// store limits the number of rebuilds, and therefore of restarts.
-fn restart(cause: &anyhow::Error) -> ExitCode {
+fn restart(program: PathBuf) -> io::Error {
     tracing::warn!("restarting to rebuild a damaged database file");
     drop(stderr::FlushGuard);
     let mut arguments = std::env::args_os();
-    let error = match std::env::current_exe() {
-        Ok(program) => {
-            let name = arguments.next().unwrap_or_default();
-            std::process::Command::new(program).arg0(name).args(arguments).exec()
-        }
-        Err(error) => error,
-    };
-    report_error(&format!("{cause}; failed to restart automatically: {error}"), exit::FAILURE)
+    let name = arguments.next().unwrap_or_default();
+    std::process::Command::new(program).arg0(name).args(arguments).exec()
 }
 
 fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {

@@ -55,6 +55,16 @@ pub fn check_keyspace_ready(node: &Node, name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Returns the health service of a node that is alive, but has not opened its store.
+pub(crate) async fn build_startup_service() -> HealthServer<impl health_server::Health> {
+    let (reporter, service) = health_reporter();
+    reporter.set_service_status(admin_server::SERVICE_NAME, Serving).await;
+    for name in CLIENT_SERVICES {
+        reporter.set_service_status(name, NotServing).await;
+    }
+    service
+}
+
 /// A publisher that reports a node's readiness through the gRPC health service.
 pub struct HealthPublisher {
     node: Arc<Node>,

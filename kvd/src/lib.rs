@@ -18,4 +18,5 @@ mod quarantine;
 mod salvage;
 mod server;
 pub mod simulation;
+mod startup;
 mod token;

@@ -5,9 +5,9 @@
 //! [`raise_level`] then persists the level.
 
 use crate::config::Config;
+use crate::startup::StartupPorts;
 use anyhow::{Context, anyhow};
-use futures_util::future::{Either, join_all, ready};
-use http::{Request, Response};
+use futures_util::future::join_all;
 use kvd_cluster::membership::{exchange, forming, levels};
 use kvd_cluster::node::Security;
 use kvd_core::health::summary::format_names;
@@ -16,12 +16,6 @@ use kvd_core::membership::feature::Level;
 use kvd_core::membership::migration::{MigrationCheck, MigrationDecision};
 use kvd_core::placement::history::History;
 use kvd_net::errors;
-use kvd_net::listener::browser::BrowserPolicy;
-use kvd_net::listener::protocol::Protocol;
-use kvd_net::listener::serve::Server;
-use kvd_net::listener::session::Session;
-use kvd_net::listener::{AcceptedConnections, ConnectionSource, Listener, MemberLookup};
-use kvd_net::tls::Tls;
 use kvd_runtime::systemd;
 use kvd_storage::disk::RealDisk;
 use kvd_storage::identity::{DataDirectory, DirectoryError, STORE_DIR};
@@ -30,18 +24,10 @@ use prost::Message;
 use proto::v1::replica_server::{Replica, ReplicaServer};
 use proto::v1::{AdoptReply, AdoptRequest, Announcement, IdentifyReply, IdentifyRequest};
 use std::collections::BTreeMap;
-use std::io;
-use std::net::IpAddr;
-use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
-use tokio::runtime::Handle;
-use tokio_stream::StreamExt;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use tonic::body::Body;
-use tower::{ServiceExt, service_fn};
+use tonic::service::Routes;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -108,23 +94,20 @@ impl PendingMigration {
     /// Returns once the node may migrate. Until then, it answers only health probes and peers' checks.
     pub(crate) async fn wait(
         self,
-        config: &Config,
         security: &Security,
-        listener: &TcpListener,
-        metrics_listener: Option<&TcpListener>,
+        ports: &StartupPorts<'_>,
     ) -> anyhow::Result<()> {
         let identity = IdentifyReply {
             uid: self.directory.uid().to_bytes().to_vec().into(),
             cluster_id: self.cluster_id.to_bytes().to_vec().into(),
             version: proto::build::VERSION.into(),
-            protocol_level: config.protocol_level().0,
+            protocol_level: ports.config.protocol_level().0,
             ..IdentifyReply::default()
         };
-        let mut servers = vec![serve(config, listener, security.tls.clone(), Some(identity))?];
-        servers.extend(metrics_listener.map(|port| serve(config, port, None, None)).transpose()?);
+        let routes = Routes::new(ReplicaServer::new(WaitingReplica(identity)));
         tokio::select! {
             outcome = self.check_members(security) => Ok(outcome?),
-            _ = join_all(servers) => Err(anyhow!("stopped listening while waiting to migrate")),
+            Err(error) = ports.serve(errors::node_waiting_to_migrate, Some(routes)) => Err(error),
         }
     }
 
@@ -200,61 +183,6 @@ pub(crate) fn raise_level(
         store.set_protocol_level(Level::OLDEST);
     }
     Ok(is_lower)
-}
-
-/// Serves a port until the future is dropped. Later connections stay in the socket's backlog.
-fn serve(
-    config: &Config,
-    listener: &TcpListener,
-    tls: Option<Arc<Tls>>,
-    identity: Option<IdentifyReply>,
-) -> io::Result<impl Future<Output = ()>> {
-    let socket = TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())?;
-    let browsers = Arc::new(BrowserPolicy {
-        origins: config.allowed_origins.clone().unwrap_or_default(),
-        hosts: config.allowed_hosts.clone().unwrap_or_default(),
-        advertised: config.advertise.clone().map(|address| address.0).unwrap_or_default(),
-        is_tls: tls.is_some(),
-    });
-    let replica = identity.map(|identity| ReplicaServer::new(WaitingReplica(identity)));
-    let handler = service_fn(move |request: Request<Body>| {
-        let protocol = Protocol::from_request(&request);
-        let is_peer = request.extensions().get::<Arc<Session>>().is_some_and(|it| it.may_be_node());
-        match &replica {
-            Some(replica) if is_peer && protocol.is_from_peer(&request) => {
-                Either::Left(replica.clone().oneshot(request))
-            }
-            _ if request.uri().path() == "/healthz" => {
-                Either::Right(ready(Ok(Response::new(Body::new("ok\n".to_owned())))))
-            }
-            _ => Either::Right(ready(Ok(
-                protocol.error_response(&errors::node_waiting_to_migrate())
-            ))),
-        }
-    });
-    let server = Server {
-        handler,
-        browsers,
-        active_level: Arc::new(|| Level::OLDEST.0),
-        avoid_percent: Arc::new(|| 0),
-        connection_age: config.limits().age,
-        stop: Default::default(),
-    };
-    let acceptor = Listener::new(tls, config.limits(), Arc::new(NoMembers), Arc::default());
-    let AcceptedConnections { nodes, clients, .. } =
-        acceptor.start(ConnectionSource::Socket(socket), Handle::current());
-    Ok(async move {
-        let _closes_connections = server.stop.clone().drop_guard();
-        server.run(ReceiverStream::new(nodes).merge(ReceiverStream::new(clients))).await;
-    })
-}
-
-struct NoMembers;
-
-impl MemberLookup for NoMembers {
-    fn is_member(&self, _: IpAddr) -> bool {
-        false
-    }
 }
 
 struct WaitingReplica(IdentifyReply);

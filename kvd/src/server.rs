@@ -9,7 +9,9 @@ use crate::exit::{DamageFound, DuplicateNode};
 use crate::health::HealthPublisher;
 use crate::migration::{self, PendingMigration};
 use crate::quarantine::QuarantineFiles;
+use crate::startup::StartupPorts;
 use anyhow::{Context, anyhow};
+use futures_util::FutureExt;
 use kvd_cluster::link::{self, inbound};
 use kvd_cluster::membership::addresses::{self, MemberAddresses};
 use kvd_cluster::membership::detector::FailureDetector;
@@ -37,6 +39,7 @@ use kvd_maintenance::repair::scrub::ScrubConfig;
 use kvd_maintenance::repair::scrub::Scrubber;
 use kvd_maintenance::repair::{lease_expiry, lost_keys, partitions, ttl_purge};
 use kvd_net::access::audit::Caller;
+use kvd_net::errors;
 use kvd_net::listener::browser::BrowserPolicy;
 use kvd_net::listener::memory::{ClientMemory, MemoryLayer};
 use kvd_net::listener::request::Handler;
@@ -81,6 +84,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum time to wait for connections to close after draining.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time for which a starting node lets connections wait, before it rejects their requests.
+const SLOW_START: Duration = Duration::from_secs(2);
 
 /// Maximum size of a client request, in bytes. It is well above the value size limit, so that an
 /// oversized value gets a descriptive error instead of a transport error.
@@ -144,6 +150,9 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Runs a node until shutdown is requested.
 pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
+    // The default action of these signals would terminate the process without draining. A process that
+    // restarts itself for a rebuild can receive them at any time.
+    let Signals { mut terminate, mut interrupt, hangup } = Signals::install()?;
     // Load the TLS and access files first, so that errors in them are reported before anything is
     // opened.
     let (tls, access) = config.load_security_files()?;
@@ -184,26 +193,23 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
         config.limits().age,
         outgoing,
     );
-    let mut signals = None;
+    let ports = StartupPorts {
+        config: &config,
+        tls: security.tls.clone(),
+        main: &listener,
+        metrics: metrics_listener.as_ref(),
+    };
     if let Some(migration) = PendingMigration::find(&config)? {
-        let Signals { terminate, interrupt, .. } = signals.insert(Signals::install()?);
-        let ready = migration.wait(&config, &security, &listener, metrics_listener.as_ref());
         tokio::select! {
-            outcome = ready => outcome?,
-            _ = wait_for_shutdown_request(terminate, interrupt, &config) => return Ok(()),
+            outcome = migration.wait(&security, &ports) => outcome?,
+            _ = wait_for_shutdown_request(&mut terminate, &mut interrupt, &config) => return Ok(()),
         }
     }
-    let open_disk = || {
-        let disk = RealDisk::new(&config.data_dir.join(STORE_DIR))?;
-        Ok(Arc::new(disk.with_preallocation(config.preallocation())) as _)
+    let shutdown = wait_for_shutdown_request(&mut terminate, &mut interrupt, &config);
+    let Some((directory, store)) = open_store_in_background(&ports, shutdown).await? else {
+        return Ok(());
     };
-    let (directory, store) = open_store(&config, open_disk, SEGMENT_BYTES)?;
     panics::install_hook(shards::is_catching_redb_panics);
-    // Install the signal handlers before the node announces itself or serves a request. The default
-    // action would terminate the process without draining, and the node would restart with a new
-    // incarnation.
-    let Signals { mut terminate, mut interrupt, hangup } =
-        signals.map_or_else(Signals::install, Ok)?;
     let node = restore_node(&config, directory, store, own_address, security)?;
     warn_if_open_file_limit_is_low(&node, config.limits());
     if config.developer_mode == Some(true) {
@@ -243,8 +249,43 @@ pub(crate) async fn run(config: Config) -> anyhow::Result<()> {
     let outcome = services.serve_until(shutdown).await;
     drop(client_threads);
     blocking::spawn(spans::finish).await?;
-    outcome?;
-    close_store(&node).await
+    // A restart would discard a shutdown request that has arrived in the meantime.
+    let is_stopping = terminate.recv().now_or_never().or(interrupt.recv().now_or_never()).is_some();
+    match outcome {
+        Ok(()) => close_store(&node).await,
+        Err(error) if is_stopping && error.is::<DamageFound>() => Err(anyhow!("{error}")),
+        Err(error) => Err(error),
+    }
+}
+
+/// Opens the store. If that is slow, answers health probes in the meantime, and returns `None` as soon as
+/// `shutdown` completes. Abandoning the work is as safe as a crash, and the next start repeats it.
+async fn open_store_in_background(
+    ports: &StartupPorts<'_>,
+    shutdown: impl Future<Output = &'static str>,
+) -> anyhow::Result<Option<(DataDirectory, Store)>> {
+    let config = ports.config.clone();
+    let opening = blocking::spawn(move || {
+        let open_disk = || {
+            let disk = RealDisk::new(&config.data_dir.join(STORE_DIR))?;
+            Ok(Arc::new(disk.with_preallocation(config.preallocation())) as _)
+        };
+        open_store(&config, open_disk, SEGMENT_BYTES)
+    });
+    let waiting = async {
+        tokio::time::sleep(SLOW_START).await;
+        tokio::select! {
+            Err(error) = ports.serve(errors::node_starting, None) => Err(error),
+            why = shutdown => {
+                tracing::info!(why, "stopped before the store was open");
+                Ok(None)
+            }
+        }
+    };
+    tokio::select! {
+        opened = opening => opened?.map(Some),
+        outcome = waiting => outcome,
+    }
 }
 
 /// Runs a step of the shutdown, but abandons it if the disk stops responding.

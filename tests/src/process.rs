@@ -127,7 +127,8 @@ impl Node {
         self.wait_for_exit()
     }
 
-    fn spawn(&mut self) {
+    /// Starts the process without waiting for it.
+    pub fn spawn(&mut self) {
         assert!(
             self.child.is_none() || self.exit_status().is_some(),
             "{} is already running",

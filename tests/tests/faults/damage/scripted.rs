@@ -2,12 +2,17 @@
 
 use super::injury::list_files;
 use super::{Fixture, operator};
+use rustix::process::Signal;
 use std::fs::{self, File};
+use std::net::TcpStream;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use tests::eventually;
-use tests::process::{Cluster, Node, run, run_ok, to_string_lossy};
-use tests::topology::{assert_all_present, format_test_key, get, put_all};
+use tests::faults::{Delays, Shim};
+use tests::http::send_request;
+use tests::process::{Cluster, Node, binary_path, run, run_ok, to_string_lossy};
+use tests::topology::{assert_all_present, format_test_key, get, put_all, wait_until_all_up};
 
 /// Inverts the bits in `mask` in the last byte of `needle`, once in each page of the files that start
 /// with `prefix`.
@@ -164,6 +169,61 @@ fn only_replica_stops_and_keeps_its_wal_if_a_commit_group_is_misplaced() {
     let dir = &cluster.nodes[0].data_dir;
     let retained = list_files(dir, "damaged-").into_iter().map(|file| fs::read(dir.join(file)));
     assert_eq!(retained.flatten().filter(|bytes| *bytes == damaged).count(), 1);
+}
+
+#[test]
+fn node_restarts_for_a_rebuild_after_its_program_was_replaced() {
+    let mut cluster = start_filled_cluster(&["--mode", "strict", "--w", "3"]).0;
+    let program = cluster.dir().join("kvd");
+    let install = || {
+        // A child of another test could inherit a descriptor that this process writes to.
+        let mut install = Command::new("install");
+        assert!(install.arg(binary_path("kvd")).arg(&program).status().unwrap().success());
+    };
+    install();
+    let n3 = &mut cluster.nodes[2];
+    assert!(n3.stop().success());
+    n3.program = Some(program.clone());
+    n3.start();
+    install();
+
+    let shard = n3.data_dir.join("store/shard-2.redb");
+    eventually("n3 to find the damage", || {
+        if cluster.nodes[2].log().contains("storage stopped") {
+            return Some(());
+        }
+        overwrite(&shard, 0, &[0; 512]); // a commit can replace the header before a scrub reads it
+        run(cluster.kvctl(&["scrub", "start"]));
+        None
+    });
+    eventually("n3 to rebuild the shard", || {
+        assert_eq!(cluster.nodes[2].exit_status(), None, "{}", cluster.nodes[2].log());
+        cluster.nodes[2].log().contains("rebuilt a damaged database file").then_some(())
+    });
+    wait_until_all_up(&cluster);
+}
+
+#[test(needs(PRELOAD))]
+fn rebuilding_node_passes_liveness_probes_and_handles_signals() {
+    let mut cluster = start_filled_cluster(&["--mode", "strict", "--w", "3"]).0;
+    let (shim, n3) = (Shim::build(cluster.dir()), &mut cluster.nodes[2]);
+    assert!(n3.stop().success());
+    overwrite(&n3.data_dir.join("store/shard-2.redb"), 0, &[0; 512]);
+    n3.env = shim.adjustable_delays_env();
+    shim.set_delays(Delays { read_ms: 3_600_000, ..Delays::default() });
+    n3.spawn();
+
+    eventually("n3 to listen", || TcpStream::connect(&n3.address).ok());
+    let probe = |path| send_request(&n3.address, "GET", path, &[], b"").status;
+    assert_eq!(["/healthz", "/readyz", "/v1/kv/data/key-1"].map(probe), [200, 503, 503]);
+    n3.signal(Signal::HUP);
+    assert_eq!(probe("/healthz"), 200);
+    assert!(n3.stop().success());
+
+    n3.env.clear();
+    n3.start();
+    assert!(n3.log().contains("rebuilt a damaged database file"));
+    wait_until_all_up(&cluster);
 }
 
 #[test]

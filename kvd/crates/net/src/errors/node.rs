@@ -125,6 +125,14 @@ pub fn node_waiting_to_migrate() -> Failure {
     mark_not_applied(waiting)
 }
 
+/// Returns the error for a request to a node that is still opening its store.
+pub fn node_starting() -> Failure {
+    let why = "it is recovering, converting or rebuilding its data files";
+    let mut starting = new_failure(ErrorCode::Draining, "this node is still starting", why);
+    starting.advice = "use another node, or retry later; this node's log shows its progress".into();
+    mark_not_applied(starting)
+}
+
 /// Returns the reason why a node with a hung disk is not ready.
 pub fn disk_hung() -> Failure {
     let why = "a disk operation has not completed, and the other nodes treat this node as down";
