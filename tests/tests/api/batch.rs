@@ -2,17 +2,18 @@
 
 use bytes::Bytes;
 use proto::v1::{
-    ErrorCode, GetManyReply, GetManyRequest, GetReply, GetRequest, PutManyRequest, PutRequest,
-    WriteReply, get_outcome, put_outcome,
+    ErrorCode, GetManyReply, GetManyRequest, GetReply, GetRequest, Outcome, PutManyRequest,
+    PutOutcome, PutRequest, WriteReply, get_outcome, put_outcome,
 };
 use rustix::process::Signal;
 use tests::check;
 use tests::eventually;
+use tests::faults::{Delays, Shim};
 use tests::load::{Load, LoadOptions, Summary};
 use tests::process::{Cluster, run, run_ok, to_string_lossy};
 use tests::rng::choose_test_seed;
 use tests::scenario::wait_until_no_hints;
-use tests::topology::assert_exit_code;
+use tests::topology::{assert_exit_code, get};
 
 /// The request timeout. It is generous because test machines are busy and the nodes are built
 /// without optimisation.
@@ -93,6 +94,37 @@ fn each_key_in_a_batch_has_its_own_outcome() {
     assert_eq!(extract_values(read.next().unwrap()), ["v2"]);
     assert_eq!(read.next().unwrap(), GetReply::default());
     assert_eq!(read.next().unwrap().siblings[0].value.len(), 300_000);
+}
+
+/// Each put waits for at least one sync of 20 ms, so at most 51 of them can start within the timeout.
+#[test(needs(PRELOAD))]
+fn puts_of_one_key_do_not_start_after_the_deadline() {
+    let dir = tempfile::tempdir().unwrap();
+    let shim = Shim::build(dir.path());
+    let cluster = Cluster::start_with(1, |node| node.env = shim.adjustable_delays_env());
+    run_ok(cluster.kvctl(&["keyspaces", "create", "newest", "--conflicts", "newest"]));
+    shim.set_delays(Delays { sync_ms: 20, ..Delays::default() });
+
+    for keyspace in ["default", "newest"] {
+        let make_put = |index: usize| PutRequest {
+            keyspace: keyspace.into(),
+            replace: true,
+            ..make_put_request("k", index.to_string())
+        };
+        let request = PutManyRequest { puts: (0..1000).map(make_put).collect(), timeout_ms: 1000 };
+        let reply = cluster.block_on(cluster.client(0).kv().put_many(request)).unwrap();
+        let is_started = |put: &&PutOutcome| {
+            !matches!(&put.outcome, Some(put_outcome::Outcome::Failed(failure))
+                if failure.outcome() == Outcome::NotApplied && failure.code() == ErrorCode::Overloaded)
+        };
+        let started = reply.get_ref().outcomes.iter().filter(is_started).count();
+        assert!(started <= 51, "{started} puts were started in {keyspace}");
+
+        let values = get(&cluster, &cluster.client(0), keyspace, "k", None).unwrap();
+        let is_expected =
+            |value: &Vec<u8>| to_string_lossy(value).parse::<usize>().unwrap() < started;
+        assert!(values.iter().all(is_expected), "{values:?} after {started} puts");
+    }
 }
 
 #[test]

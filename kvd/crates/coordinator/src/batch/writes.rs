@@ -158,6 +158,7 @@ async fn read_contexts(node: &Arc<Node>, items: &mut [BatchItem]) {
     for item in items {
         let WriteFields { keyspace: name, locality, .. } = item.request.fields();
         if item.origin == Origin::Client
+            && item.check_deadline().is_ok()
             && item.request.replaces_current_values()
             && let Ok(keyspace) = cluster.keyspace(name)
             && keyspace.conflicts == ConflictPolicy::Siblings
@@ -212,6 +213,7 @@ fn choose_route(node: &Node, item: &BatchItem) -> Result<WriteRoute, Failure> {
     let precedence = item.precedence;
     // This covers the rank and the batched context read, whose result individual writes also use.
     precedence.window.check()?;
+    item.check_deadline()?;
     if node.cluster()?.keyspace(fields.keyspace)?.is_linearizable()
         || fields.value_len() > VALUE_BYTES_MAX
     {
@@ -378,6 +380,16 @@ impl BatchItem {
         matches!(self.request, ClientWrite::Delete(_))
     }
 
+    /// Fails if the batch has timed out while this write was waiting for earlier ones. A forwarded
+    /// write has a shorter limit, which its coordinator checks.
+    fn check_deadline(&self) -> Result<(), Failure> {
+        let deadline = compute_deadline(self.started, self.request.fields().timeout_ms);
+        if self.origin == Origin::Client && clock::now() >= deadline {
+            return Err(errors::batch_timed_out());
+        }
+        Ok(())
+    }
+
     /// Makes the write replace exactly the versions that its read-before-write found.
     fn pin_context(&mut self, context: Bytes) {
         match &mut self.request {
@@ -394,9 +406,10 @@ impl BatchItem {
 
         let result = 'result: {
             let result = match remaining {
-                RemainingWork::Write => {
-                    break 'result self.write_individually(node, self.precedence).await;
-                }
+                RemainingWork::Write => match self.check_deadline() {
+                    Ok(()) => break 'result self.write_individually(node, self.precedence).await,
+                    Err(failure) => Err(failure),
+                },
                 RemainingWork::Retry(forwarder) => {
                     let precedence = forwarder.next_attempt(self.precedence);
                     let result = self.write_individually(node, precedence).await;

@@ -210,6 +210,14 @@ pub fn forwarded_write_expired() -> Failure {
     with_cause(node_overloaded(reason), ErrorCause::ForwardedWriteExpired)
 }
 
+/// Returns the error for a write that had not started when its batch timed out.
+pub fn batch_timed_out() -> Failure {
+    let why = "the earlier writes in the batch used up its timeout";
+    let mut failure = new_failure(ErrorCode::Overloaded, "the write was not started", why);
+    failure.advice = "send the remaining writes in another batch, or raise the timeout".into();
+    mark_not_applied(failure)
+}
+
 /// Returns the error for a request that did not get the memory for a large value in time.
 pub fn read_memory_exhausted() -> Failure {
     let reason = "timed out waiting for the memory to read a large value (see --client-mib)";
