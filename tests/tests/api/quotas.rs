@@ -1,12 +1,17 @@
 //! Tests the rate limit and the size limit of a keyspace through every transport and tool.
 
+use proto::v1::OpState;
 use serde_json::{Value, json};
 use std::process::Command;
-use tests::eventually;
+use std::time::Duration;
 use tests::http::send_request;
-use tests::process::{Cluster, Kvctl, binary_path, run, run_ok, to_string_lossy};
+use tests::process::{Cluster, Kvctl, Node, binary_path, run, run_ok, to_string_lossy};
 use tests::redis::{RedisClient, create_database, enable_redis};
-use tests::topology::{assert_exit_code, parse_json_output, wait_until_protocol_level_active};
+use tests::topology::{
+    assert_exit_code, fetch_op_status, make_add_change, make_quorum_change, parse_json_output,
+    request_plan, try_apply_plan, wait_until_protocol_level_active,
+};
+use tests::{assert_throughout, eventually};
 
 fn kvctl(cluster: &Cluster, command: &str) -> Kvctl {
     cluster.kvctl(&Vec::from_iter(command.split(' ')))
@@ -142,6 +147,54 @@ fn size_limit_counts_the_bytes_of_rare_large_values() {
     run_ok(kvctl(&cluster, "delete a"));
     put(&cluster, "b", "1s");
     expect_bytes(&cluster, small + 2 * LARGE);
+}
+
+#[test(long)]
+fn copies_that_rebalancing_adds_or_drops_do_not_count_toward_the_size() {
+    let mut cluster = Cluster::start(3);
+    wait_until_protocol_level_active(&cluster);
+    run_ok(kvctl(&cluster, "keyspaces create sampled"));
+    run_ok(kvctl(&cluster, "keyspaces set default --size-max 1GiB --yes"));
+    let rows = cluster.dir().join("rows.csv");
+    std::fs::write(&rows, String::from_iter((0..=3000).map(|key| format!("k{key},v\n")))).unwrap();
+    let figure = |cluster: &Cluster, name: &str, field: &str| {
+        show(cluster, name)["usage"][field].as_str()?.parse::<u64>().ok()
+    };
+    for name in ["default", "sampled"] {
+        run_ok(kvctl(&cluster, &format!("load -k {name} {} --key k0", rows.display())));
+        eventually("all keys to be counted", || {
+            (figure(&cluster, name, "live_keys") == Some(3000)).then_some(())
+        });
+    }
+    let limit = figure(&cluster, "default", "live_bytes").unwrap() * 4 / 3;
+    run_ok(kvctl(&cluster, &format!("keyspaces set default --size-max {limit}B --yes")));
+
+    for name in ["n4", "n5", "n6"] {
+        cluster.nodes.push(Node::new(cluster.dir(), name));
+        cluster.nodes.last_mut().unwrap().start();
+    }
+    let client = cluster.client(0);
+    let additions = cluster.nodes[3..].iter().map(|node| make_add_change(node, "", 0)).collect();
+    for changes in [additions, vec![make_quorum_change("default", 2, 2, 2)]] {
+        let plan = request_plan(&cluster, &client, changes);
+        let op = try_apply_plan(&cluster, &client, &plan, &["data-loss"]).unwrap();
+        let assert_size_is_right = || {
+            run_ok(kvctl(&cluster, "put k1 v"));
+            for name in ["default", "sampled"] {
+                let keys = figure(&cluster, name, "live_keys");
+                assert!(keys.is_none_or(|keys| keys < 3450), "{name} has {keys:?} keys");
+            }
+        };
+        eventually("the operation to finish", || {
+            assert_size_is_right();
+            fetch_op_status(&cluster, &client, &op.id).filter(|op| op.state() == OpState::Done)
+        });
+        // The limit reacts to the nodes' reports within three seconds.
+        assert_throughout(Duration::from_secs(4), assert_size_is_right);
+    }
+    eventually("the count to be exact", || {
+        (figure(&cluster, "default", "live_keys") == Some(3000)).then_some(())
+    });
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use super::cluster::Cluster;
 use kvd_core::admission::quota::{RateLimiter, fair_share};
-use kvd_core::health::usage::{CountedUsage, Usage};
+use kvd_core::health::usage::{CountedUsage, LocalUsage, Usage, estimate_total_bytes};
 use kvd_core::id::{KeyspaceId, Uid};
 use kvd_core::placement::layout::Keyspace;
 use kvd_net::errors::{self, Failure};
@@ -104,36 +104,34 @@ impl Quotas {
                 .map(|(_, it)| it)
                 .filter(|it| it.total_bytes.is_some() && it.hops < HOPS_MAX);
             let nearest = estimates.min_by_key(|it| it.hops).unwrap_or_default();
-            let own_bytes = local.complete.get(id).map(|it| it.bytes);
-            let sizes = reports.map(|(uid, it)| (uid, it.live_bytes)).chain([(own, own_bytes)]);
-            let sizes = Vec::from_iter(sizes.filter_map(|(uid, bytes)| {
-                let usage = Usage { bytes: bytes?, ..Usage::default() };
-                let copies = copies_by_table
-                    .entry(keyspace.table())
-                    .or_insert_with_key(|it| layout.copies_by_slot(it));
-                Some((usage, copies[usize::from(layout.slot(uid)?)]))
-            }));
-            let usage = Usage::combine(&sizes, layout.partitions(), keyspace.n);
+            let own_usage = local.complete.get(id);
+            let own_bytes = own_usage.map(|own| own.usage.bytes);
+            let ring_fraction = own_usage.map_or(0.0, |own| own.ring_fraction);
+            let own_report =
+                QuotaReport { live_bytes: own_bytes, ring_fraction, ..Default::default() };
+            let sizes = reports.chain([(own, own_report)]).filter_map(|(uid, report)| {
+                let usage = Usage { bytes: report.live_bytes?, ..Usage::default() };
+                let mut ring_fraction = report.ring_fraction;
+                if ring_fraction == 0.0 {
+                    // 0.11.0 counts all of its records, and does not report the fraction.
+                    let copies = copies_by_table
+                        .entry(keyspace.table())
+                        .or_insert_with_key(|table| layout.copies_by_slot(table));
+                    let copies = copies[usize::from(layout.slot(uid)?)];
+                    ring_fraction = f64::from(copies) / f64::from(layout.partitions());
+                }
+                Some(LocalUsage { usage, ring_fraction })
+            });
+            let bytes = estimate_total_bytes(sizes);
             // In a sparse cluster, no neighbor may be a replica.
-            let total_bytes = usage.map(|it| it.bytes).or(nearest.total_bytes);
-            let hops = if usage.is_some() { 0 } else { nearest.hops + 1 };
+            let total_bytes = bytes.or(nearest.total_bytes);
+            let hops = if bytes.is_some() { 0 } else { nearest.hops + 1 };
             // Until a replica has finished counting, the limit applies to this node's partial count.
-            let lower_bound =
-                local.partial.get(id).zip(layout.slot(own)).and_then(|(usage, slot)| {
-                    let copies = layout.copies_by_slot(&keyspace.table())[usize::from(slot)];
-                    Some(
-                        Usage::combine(&[(*usage, copies)], layout.partitions(), keyspace.n)?.bytes,
-                    )
-                });
+            let lower_bound = estimate_total_bytes(local.partial.get(id).copied());
             self.update(keyspace, |state| {
                 let demand = state.limiter.adjust(share, state.created_at.elapsed());
-                state.report = QuotaReport {
-                    keyspace: id.0,
-                    demand,
-                    live_bytes: own_bytes,
-                    total_bytes,
-                    hops,
-                };
+                state.report =
+                    QuotaReport { keyspace: id.0, demand, total_bytes, hops, ..own_report };
                 state.live_bytes = total_bytes.or(lower_bound).unwrap_or(0);
             });
         }

@@ -56,13 +56,46 @@ impl Usage {
     }
 }
 
+/// One node's usage in some partitions of a keyspace.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct LocalUsage {
+    /// The live keys in those partitions.
+    pub usage: Usage,
+    /// The fraction of the ring that those partitions cover.
+    pub ring_fraction: f64,
+}
+
+impl LocalUsage {
+    /// Returns the usage of a node that replicates `copies` of the keyspace's `partitions`. It is exact
+    /// only if that many were measured.
+    pub fn scale_to(self, copies: u32, partitions: u32) -> Usage {
+        // Both fractions are exact, because their denominators are powers of two.
+        let ring_fraction = f64::from(copies) / f64::from(partitions);
+        if ring_fraction == self.ring_fraction {
+            self.usage
+        } else if copies == 0 {
+            Usage::default()
+        } else {
+            self.usage.extrapolate(self.ring_fraction / ring_fraction)
+        }
+    }
+}
+
+/// Returns the size of one copy of a keyspace, or `None` if no node has measured any partition.
+pub fn estimate_total_bytes(reports: impl IntoIterator<Item = LocalUsage>) -> Option<u64> {
+    let reports = reports.into_iter().filter(|report| report.ring_fraction > 0.0);
+    let parts = reports.map(|report| (report.usage.bytes as f64, report.ring_fraction));
+    let (bytes, fraction) = parts.reduce(|sum, part| (sum.0 + part.0, sum.1 + part.1))?;
+    Some((bytes / fraction).round() as u64)
+}
+
 /// One node's usage of the keyspaces whose records it counts.
 #[derive(Default, Debug)]
 pub struct CountedUsage {
     /// The keyspaces that have been counted completely.
-    pub complete: BTreeMap<KeyspaceId, Usage>,
+    pub complete: BTreeMap<KeyspaceId, LocalUsage>,
     /// The keyspaces that are still being counted, for which the usage is a lower bound.
-    pub partial: BTreeMap<KeyspaceId, Usage>,
+    pub partial: BTreeMap<KeyspaceId, LocalUsage>,
 }
 
 /// The size and expiry time of a record that is not a tombstone.
@@ -180,6 +213,16 @@ mod tests {
         let lagging = combine(&[(exact(9), 256), (exact(9), 256), (exact(6), 256)]);
         assert_eq!(lagging, estimate(8));
         assert_eq!(combine(&[(exact(5), 0)]), None);
+    }
+
+    #[test]
+    fn reports_are_weighted_by_the_partitions_that_they_cover() {
+        let half = LocalUsage { usage: exact(50), ring_fraction: 0.5 };
+        let quarter = LocalUsage { usage: exact(25), ring_fraction: 0.25 };
+        assert_eq!(estimate_total_bytes([half, quarter]), Some(1000));
+        assert_eq!(estimate_total_bytes([LocalUsage { ring_fraction: 0.0, ..half }]), None);
+        assert_eq!(half.scale_to(128, 256), exact(50));
+        assert_eq!(half.scale_to(192, 256), Usage { is_estimate: true, ..exact(75) });
     }
 
     #[test]

@@ -5,15 +5,15 @@
 
 use kvd_cluster::node::quotas::QuotaStatus;
 use kvd_cluster::node::{Cluster, Node, survey};
-use kvd_core::health::usage::{CountedUsage, Usage, fraction_through};
+use kvd_core::health::usage::{CountedUsage, LocalUsage, Usage, fraction_through};
 use kvd_core::id::{KeyspaceId, Uid};
+use kvd_core::placement::history::PartitionSet;
 use kvd_core::placement::layout::Keyspace;
 use kvd_net::errors::{self, Failure};
 use kvd_net::stats::requests::{NAMED_MAX, RequestKind};
 use kvd_runtime::sync::Mutex;
 use kvd_runtime::task::boxed;
 use kvd_runtime::{blocking, clock};
-use kvd_storage::StoreError;
 use proto::v1::{GetKeyspaceUsageRequest, KeyspaceUsage, KeyspaceUsageReply, answer, call};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -44,7 +44,8 @@ type RequestCounts = (Instant, BTreeMap<String, [u64; 2]>);
 
 struct SampleCache {
     expires_at: Instant,
-    usage: BTreeMap<KeyspaceId, Usage>,
+    /// The usage is `None` if it is unknown.
+    usage: BTreeMap<KeyspaceId, Option<LocalUsage>>,
 }
 
 /// Measures the usage of each keyspace on one node, and combines the reports of all nodes.
@@ -88,7 +89,9 @@ impl UsageTracker {
                 is_limited = keyspaces.values().any(|keyspace| keyspace.quota.is_limited());
                 let size_limited =
                     keyspaces.iter().filter(|(_, keyspace)| keyspace.quota.size_max_bytes > 0);
-                let size_limited = BTreeSet::from_iter(size_limited.map(|(id, _)| *id));
+                let size_limited = BTreeMap::from_iter(size_limited.filter_map(|(id, _)| {
+                    Some((*id, self.find_measured_partitions(&cluster, *id)?))
+                }));
                 let is_counting = !size_limited.is_empty();
                 let mut local = CountedUsage::default();
                 if std::mem::replace(&mut was_counting, is_counting) || is_counting {
@@ -104,12 +107,20 @@ impl UsageTracker {
         }
     }
 
+    /// Returns the partitions from which this node measures a keyspace, if there are any.
+    fn find_measured_partitions(&self, cluster: &Cluster, id: KeyspaceId) -> Option<PartitionSet> {
+        Some(cluster.history.stable_partitions_of(self.node.uid, id)).filter(|set| !set.is_empty())
+    }
+
     /// Continues to count the given keyspaces, and returns their usage.
-    async fn count(self: &Arc<Self>, keyspaces: BTreeSet<KeyspaceId>) -> CountedUsage {
-        let mut unfinished = VecDeque::from_iter(keyspaces.iter().copied());
+    async fn count(
+        self: &Arc<Self>,
+        keyspaces: BTreeMap<KeyspaceId, PartitionSet>,
+    ) -> CountedUsage {
+        let mut unfinished = VecDeque::from_iter(keyspaces.keys().copied());
         let this = Arc::clone(self);
         let counted = blocking::spawn(move || {
-            this.node.store.select_counted_keyspaces(&keyspaces);
+            this.node.store.select_counted_keyspaces(keyspaces);
             this.counted_usage()
         });
         let counted = counted.await.unwrap_or_default();
@@ -185,7 +196,7 @@ impl UsageTracker {
     }
 
     /// Returns the counted usage of each keyspace that has one, and the sampled usage of the others.
-    fn count_or_sample_all(&self, cluster: &Cluster) -> BTreeMap<KeyspaceId, Usage> {
+    fn count_or_sample_all(&self, cluster: &Cluster) -> BTreeMap<KeyspaceId, LocalUsage> {
         if !self.node.read_eligibility.is_eligible() {
             return BTreeMap::new();
         }
@@ -197,19 +208,18 @@ impl UsageTracker {
         if started >= *expires_at || !usage.keys().eq(sampled.clone().map(|(id, _)| id)) {
             let pages = (SAMPLED_PAGES / sampled.clone().count().max(4)).max(2);
             *usage = sampled
-                .filter_map(|(id, keyspace)| {
-                    Some((*id, self.sample(cluster, keyspace, pages).ok()?))
-                })
+                .map(|(id, keyspace)| (*id, self.sample(cluster, keyspace, pages)))
                 .collect();
             *expires_at = clock::now() + started.elapsed() * REUSE_FACTOR;
         }
-        all.extend(usage.iter());
+        all.extend(usage.iter().filter_map(|(id, usage)| Some((*id, (*usage)?))));
         all
     }
 
     /// Returns the usage of each keyspace on this node. The call may block on disk reads.
     pub fn measure(&self, cluster: &Cluster) -> Vec<KeyspaceUsage> {
-        let keyspaces = cluster.layout.keyspaces();
+        let layout = &cluster.layout;
+        let (keyspaces, slot) = (layout.keyspaces(), layout.slot(self.node.uid));
         let samples = self.count_or_sample_all(cluster);
         let (now, current) = count_requests(&self.node);
         let (then, earlier) = self.request_counts.lock()[0].clone();
@@ -223,33 +233,34 @@ impl UsageTracker {
                 is_tracked.then(|| count(&current).saturating_sub(count(&earlier)) as f64 / seconds)
             });
             let QuotaStatus { is_full, is_throttled, .. } = self.node.quotas.status(keyspace);
-            KeyspaceUsage {
-                is_full,
-                is_throttled,
-                ..usage_to_wire(keyspace, samples.get(&keyspace.id()).copied(), rates)
-            }
+            let table = &layout.tables()[&keyspace.table()];
+            let copies = slot.map_or(0, |slot| table.partitions_of(slot).count() as u32);
+            let measured = samples.get(&keyspace.id());
+            let usage = measured.map(|usage| usage.scale_to(copies, layout.partitions()));
+            let usage = usage.or((copies == 0).then(Usage::default));
+            KeyspaceUsage { is_full, is_throttled, ..usage_to_wire(keyspace, usage, rates) }
         };
         keyspaces.values().map(report).collect()
     }
 
-    fn sample(
-        &self,
-        cluster: &Cluster,
-        keyspace: &Keyspace,
-        pages: usize,
-    ) -> Result<Usage, StoreError> {
-        let (store, layout) = (&self.node.store, &cluster.layout);
-        let sample = store.sample_keyspace(keyspace.id(), pages, clock::now_ms())?;
-        let Some(through) = sample.through else { return Ok(sample.usage) };
-        // All keys in a group share one token, so they cannot be extrapolated from the token range.
-        if keyspace.group_by.is_some() {
-            let records = store.merkle_record_count(keyspace.id())?.max(sample.records).max(1);
-            return Ok(sample.usage.extrapolate(sample.records as f64 / records as f64));
-        }
-        let (table, slot) = (&layout.tables()[&keyspace.table()], layout.slot(self.node.uid));
-        let is_owned = |partition: &u32| slot.is_some_and(|it| table.row(*partition).contains(&it));
-        let owned: Vec<u32> = (0..layout.partitions()).filter(is_owned).collect();
-        Ok(sample.usage.extrapolate(fraction_through(&owned, layout.partition_bits(), through)))
+    fn sample(&self, cluster: &Cluster, keyspace: &Keyspace, pages: usize) -> Option<LocalUsage> {
+        let (store, id) = (&self.node.store, keyspace.id());
+        let partitions = self.find_measured_partitions(cluster, id)?;
+        let sample = store.sample_keyspace(id, &partitions, pages, clock::now_ms()).ok()?;
+        let usage = match sample.through {
+            None => sample.usage,
+            // All keys in a group share one token, so they cannot be extrapolated from the token range.
+            Some(_) if keyspace.group_by.is_some() => {
+                let records = store.merkle_record_count(id, &partitions).ok()?;
+                let records = records.max(sample.records).max(1);
+                sample.usage.extrapolate(sample.records as f64 / records as f64)
+            }
+            Some(through) => {
+                let owned = Vec::from_iter(partitions.iter());
+                sample.usage.extrapolate(fraction_through(&owned, partitions.bits(), through))
+            }
+        };
+        Some(LocalUsage { usage, ring_fraction: partitions.ring_fraction() })
     }
 }
 

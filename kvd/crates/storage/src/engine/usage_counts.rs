@@ -7,11 +7,12 @@ use crate::record;
 use crate::scan_chunk::ScanChunk;
 use crate::shards::DatabaseError;
 use bytes::Bytes;
-use kvd_core::health::usage::{CountedUsage, RecordSize, UsageTally};
+use kvd_core::health::usage::{CountedUsage, LocalUsage, RecordSize, UsageTally};
 use kvd_core::id::KeyspaceId;
+use kvd_core::placement::history::PartitionSet;
 use kvd_runtime::clock;
 use proto_base::token::Token;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// If the clock is set back by more than this, records that had expired are counted again.
 const CLOCK_SETBACK_MAX_MS: u64 = 10_000;
@@ -28,26 +29,30 @@ pub(super) struct UsageCounts {
 }
 
 struct Count {
+    /// The partitions whose records are counted.
+    partitions: PartitionSet,
     tally: UsageTally,
     /// The stored key at which the scan continues, or `None` if it has finished.
     next_key: Option<Vec<u8>>,
 }
 
 impl Count {
-    fn new() -> Self {
-        Self { tally: UsageTally::default(), next_key: Some(Token(0).to_bytes().to_vec()) }
+    fn new(partitions: PartitionSet) -> Self {
+        let next_key = skip_to_partitions(&partitions, Token(0).to_bytes().to_vec());
+        Self { partitions, tally: UsageTally::default(), next_key }
     }
 
     fn covers(&self, stored_key: &[u8]) -> bool {
         self.next_key.as_deref().is_none_or(|next_key| stored_key < next_key)
+            && self.partitions.contains_token(token_of(stored_key))
     }
 }
 
 impl UsageCounts {
-    pub(super) fn select(&mut self, selected: &BTreeSet<KeyspaceId>) {
-        self.keyspaces.retain(|keyspace, _| selected.contains(keyspace));
-        for keyspace in selected {
-            self.keyspaces.entry(*keyspace).or_insert_with(Count::new);
+    pub(super) fn select(&mut self, selected: BTreeMap<KeyspaceId, PartitionSet>) {
+        self.keyspaces.retain(|keyspace, count| selected.get(keyspace) == Some(&count.partitions));
+        for (keyspace, partitions) in selected {
+            self.keyspaces.entry(keyspace).or_insert_with(|| Count::new(partitions));
         }
     }
 
@@ -61,16 +66,21 @@ impl UsageCounts {
         let Some(start) = &count.next_key else { return Ok(false) };
 
         let (page, now_ms) = (scan(start)?, clock::now_ms());
-        for size in page.records.iter().filter_map(|(key, entry)| measure(key, entry)) {
+        let counted =
+            page.records.iter().filter(|(key, _)| count.partitions.contains_token(token_of(key)));
+        for size in counted.filter_map(|(key, entry)| measure(key, entry)) {
             count.tally.add(size, now_ms);
         }
-        count.next_key = page.next_start();
+        count.next_key =
+            page.next_start().and_then(|key| skip_to_partitions(&count.partitions, key));
         Ok(count.next_key.is_some())
     }
 
     pub(super) fn advance_to(&mut self, now_ms: u64) -> CountedUsage {
         if now_ms + CLOCK_SETBACK_MAX_MS < self.advanced_to_ms {
-            self.keyspaces.values_mut().for_each(|count| *count = Count::new());
+            self.keyspaces
+                .values_mut()
+                .for_each(|count| *count = Count::new(count.partitions.clone()));
         }
         self.advanced_to_ms = now_ms;
 
@@ -78,7 +88,9 @@ impl UsageCounts {
         for (keyspace, count) in &mut self.keyspaces {
             let group =
                 if count.next_key.is_none() { &mut counted.complete } else { &mut counted.partial };
-            group.insert(*keyspace, count.tally.advance_to(now_ms));
+            let (usage, ring_fraction) =
+                (count.tally.advance_to(now_ms), count.partitions.ring_fraction());
+            group.insert(*keyspace, LocalUsage { usage, ring_fraction });
         }
         counted
     }
@@ -103,6 +115,16 @@ impl UsageCounts {
         }
         Ok(())
     }
+}
+
+pub(super) fn token_of(stored_key: &[u8]) -> Token {
+    Token(stored_key.first_chunk().map_or(0, |token| u128::from_be_bytes(*token)))
+}
+
+/// Returns the first stored key in `partitions` that is not below `start`.
+pub(super) fn skip_to_partitions(partitions: &PartitionSet, start: Vec<u8>) -> Option<Vec<u8>> {
+    let next = partitions.next_token(token_of(&start))?;
+    Some(start.max(next.to_bytes().to_vec()))
 }
 
 /// Returns the size of a database entry, or `None` for a removal or a tombstone.

@@ -1,6 +1,6 @@
 //! The replica configurations (replica set, R and W) of one partition.
 
-use super::{BitSet, History, QuorumGroup};
+use super::{BitSet, History, PartitionSet, QuorumGroup};
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::layout::{Keyspace, Layout};
 use crate::placement::region::{RegionCounts, RegionId};
@@ -408,6 +408,19 @@ impl History {
         partitions.sort_unstable();
         partitions.dedup();
         partitions
+    }
+
+    /// Returns the partitions that `uid` replicates in every active layout that has the keyspace. During
+    /// a transition, its copy of any other partition is incomplete or about to be dropped.
+    pub fn stable_partitions_of(&self, uid: Uid, keyspace: KeyspaceId) -> PartitionSet {
+        let layouts = self.change_points(keyspace).iter().map(|at| &self.layouts[*at]);
+        let owned = layouts.filter_map(|layout| {
+            let table = &layout.tables()[&layout.keyspace_by_id(keyspace)?.table()];
+            let own = layout.slot(uid).into_iter().flat_map(|slot| table.partitions_of(slot));
+            PartitionSet::from_sorted(layout.partition_bits(), own)
+        });
+        let stable = owned.reduce(|stable, owned| stable.intersection(&owned));
+        stable.unwrap_or_default().refined(self.partition_bits())
     }
 }
 

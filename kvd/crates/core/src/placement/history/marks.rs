@@ -4,6 +4,7 @@
 use super::delta::find_changed_entries;
 use crate::id::{KeyspaceId, LayoutId, Uid};
 use crate::placement::hashing::splitmix64;
+use proto_base::token::Token;
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
@@ -47,6 +48,23 @@ impl PartitionSet {
     /// Returns whether the set contains no partitions.
     pub fn is_empty(&self) -> bool {
         self.partitions.is_empty()
+    }
+
+    /// Returns the fraction of the ring that the set covers.
+    pub fn ring_fraction(&self) -> f64 {
+        self.partitions.len() as f64 / f64::from(1_u32 << self.bits)
+    }
+
+    /// Returns whether one of the partitions contains `token`.
+    pub fn contains_token(&self, token: Token) -> bool {
+        !self.is_empty() && self.contains(self.bits, token.partition(self.bits))
+    }
+
+    /// Returns the lowest token in the set that is not below `token`.
+    pub fn next_token(&self, token: Token) -> Option<Token> {
+        let partition = self.partitions.first().map(|_| token.partition(self.bits))?;
+        let next = self.partitions.get(self.partitions.partition_point(|own| *own < partition))?;
+        Some(Token::range(*next, self.bits).0.max(token))
     }
 
     /// Returns whether the set covers the whole token range of `partition`. The partition number

@@ -2,6 +2,7 @@
 
 use super::{make_key, open_store, put};
 use kvd_core::id::KeyspaceId;
+use kvd_core::placement::history::PartitionSet;
 use kvd_runtime::clock;
 
 #[test]
@@ -22,13 +23,15 @@ fn count_matches_a_full_scan_if_records_change_while_they_are_counted() {
     (0..100).for_each(&mut write);
     store.inner.request_checkpoint().blocking_recv().unwrap().unwrap();
 
-    store.select_counted_keyspaces(&[keyspace].into());
+    let partitions = PartitionSet::from_sorted(3, [0, 1, 2, 3, 4, 6, 7]).unwrap();
+    store.select_counted_keyspaces([(keyspace, partitions.clone())].into());
     let mut keys = (0..).map(|step| step * 7 % 150);
     while store.count_next_records(keyspace).unwrap() {
         let counted = store.counted_usage(clock::now_ms());
-        let scanned = store.sample_keyspace(keyspace, usize::MAX, clock::now_ms()).unwrap();
+        let scanned =
+            store.sample_keyspace(keyspace, &partitions, usize::MAX, clock::now_ms()).unwrap();
         assert!(counted.complete.is_empty());
-        assert!((1..=scanned.usage.bytes).contains(&counted.partial[&keyspace].bytes));
+        assert!((1..=scanned.usage.bytes).contains(&counted.partial[&keyspace].usage.bytes));
         keys.by_ref().take(10).for_each(&mut write);
     }
     keys.take(20).for_each(&mut write);
@@ -36,7 +39,8 @@ fn count_matches_a_full_scan_if_records_change_while_they_are_counted() {
     let (_, digest) = store.horizon(&removed).unwrap().unwrap();
     store.drop_copies(vec![(removed, digest)]).blocking_recv().unwrap().unwrap();
 
-    let scanned = store.sample_keyspace(keyspace, usize::MAX, clock::now_ms()).unwrap();
+    let scanned =
+        store.sample_keyspace(keyspace, &partitions, usize::MAX, clock::now_ms()).unwrap();
     assert!(scanned.through.is_none() && scanned.usage.keys > 100);
-    assert_eq!(store.counted_usage(clock::now_ms()).complete[&keyspace], scanned.usage);
+    assert_eq!(store.counted_usage(clock::now_ms()).complete[&keyspace].usage, scanned.usage);
 }
