@@ -8,6 +8,7 @@ use kvd_runtime::{blocking, clock, threads};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 /// The time per byte that is deducted from an operation's latency, so that large operations do not
@@ -25,6 +26,10 @@ const BATCH_READS_MAX: usize = 32;
 
 /// The maximum number of read threads at each priority, on a node with up to eight cores.
 const READ_THREADS_MAX: usize = 64;
+
+/// The maximum number of requests that read from the disk concurrently, on a node with up to eight
+/// cores. Each of them blocks a thread.
+const READING_REQUESTS_MAX: usize = 32;
 
 thread_local! {
     /// The helpers of the batch that this thread is reading, until its first cache miss.
@@ -56,6 +61,7 @@ pub struct DiskActivity {
     has_slow_reads: AtomicBool,
     unfinished_reads: AtomicUsize,
     readers: Pool,
+    read_permits: Semaphore,
 }
 
 #[derive(Debug, Default)]
@@ -93,6 +99,7 @@ impl Default for DiskActivity {
                 threads_max: threads::scale_limit(READ_THREADS_MAX),
                 stack_bytes: DEFAULT_STACK_BYTES,
             }),
+            read_permits: Semaphore::new(threads::scale_limit(READING_REQUESTS_MAX)),
         }
     }
 }
@@ -127,6 +134,15 @@ impl DiskActivity {
     /// Returns whether a read is waiting for the disk, or has done so recently.
     pub fn may_read_slowly(&self) -> bool {
         self.unfinished_reads.load(Ordering::Relaxed) > 0 || self.has_slow_reads()
+    }
+
+    /// Waits until a request may read from the store, which bounds the threads that wait for the disk.
+    /// Drop the permit right after the read. No permit is needed while reads hit the cache.
+    pub async fn admit_read(&self) -> Option<SemaphorePermit<'_>> {
+        if !self.may_read_slowly() {
+            return None;
+        }
+        Box::pin(self.read_permits.acquire()).await.ok()
     }
 
     /// Returns the result of `read` for each item. After the first cache miss, the remaining reads

@@ -104,7 +104,7 @@ pub async fn read_slow_path(
     lane: Lane,
     until: Instant,
 ) -> Result<answer::Body, Failure> {
-    if node.store.disk_activity().has_slow_reads()
+    if let Some(_permit) = node.store.disk_activity().admit_read().await
         && let Some(outcome) = read_fast_path(node, &*node.cluster()?, &request)
     {
         return outcome;

@@ -118,8 +118,11 @@ pub async fn read_copy(
     if target.uid == node.uid {
         let was_eligible = node.read_eligibility.covers(key); // checked both before and after the read
         let object = loop {
-            match node.store.read_within(key, read_memory::object_bytes_max().unwrap_or(usize::MAX))
-            {
+            let permit = node.store.disk_activity().admit_read().await;
+            let bytes_max = read_memory::object_bytes_max().unwrap_or(usize::MAX);
+            let read = node.store.read_within(key, bytes_max);
+            drop(permit);
+            match read {
                 Ok(Bounded::Within(object)) => break object,
                 Ok(Bounded::Oversized(bytes)) => read_memory::cover_object(bytes).await,
                 Err(error) => return Err(CallError::Refused(store_error_to_failure(&error))),
