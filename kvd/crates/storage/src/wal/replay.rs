@@ -180,7 +180,12 @@ impl Segment {
     /// Returns a replacement for a header that has more damage than one flipped bit.
     fn reconstruct_header(&self) -> Option<Vec<u8>> {
         let mut header = self.bytes.get(..BLOCK)?.to_vec();
-        if self.header().is_some() || correct_segment_header(&mut header, self.number).is_some() {
+        // A group that was written over the header may be the only copy of its entries.
+        let has_group = parse_group_header(&header, self.number).is_some();
+        if has_group
+            || self.header().is_some()
+            || correct_segment_header(&mut header, self.number).is_some()
+        {
             return None;
         }
         let salt = recover_salt(&self.bytes, self.number)?;
@@ -253,13 +258,12 @@ impl Segment {
             let (segment, offset) = (segment_file_name(self.number), offset.map(|at| at as u64));
             replayed.corruptions.push(Corruption { segment, offset });
         };
-        let Some((_, salt)) = self.header() else {
-            // Without the header's salt, no group can be verified.
-            if state == LogState::Existing || self.has_group_headers() {
-                report(Some(0));
-            }
-            return 0;
-        };
+        let header = self.header();
+        if header.is_none() && (state == LogState::Existing || self.has_group_headers()) {
+            report(Some(0));
+        }
+        let salt = header.map(|(_, salt)| salt).or_else(|| recover_salt(&self.bytes, self.number));
+        let Some(salt) = salt else { return 0 }; // no group can be verified
         let read_group = |at: usize| parse_group(&self.bytes.slice(at..), salt, self.number);
         let mut apply_group = |at: usize, entries: Vec<(usize, Entry)>| {
             for (offset, entry) in entries {
@@ -269,7 +273,8 @@ impl Segment {
         };
 
         // After a gap, groups are deferred, because a misplaced one may precede those that are older.
-        let (mut at, mut next_to_apply, mut deferred) = (BLOCK, 0, Vec::new());
+        let (mut next_to_apply, mut deferred) = (0, Vec::new());
+        let mut at = if header.is_some() { BLOCK } else { 0 };
         let (mut expected, mut first_unreadable) = (0, None);
         while at + GROUP_HEADER_BYTES <= self.bytes.len() {
             let Some((index, entries, length)) = read_group(at) else {

@@ -250,6 +250,24 @@ fn torn_group_whose_value_imitates_a_group_is_not_reported() {
 }
 
 #[test]
+fn last_group_that_is_written_over_the_header_is_reported_and_replayed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut log, _, _) = open_log(dir.path(), 0);
+    let keys = ["a", "b", "c"];
+    keys.iter().for_each(|key| append_group(&mut log, &[(key, b"value")]));
+    drop(log);
+    let segment = segment_file_name(1);
+    let mut bytes = std::fs::read(dir.path().join(&segment)).unwrap();
+    bytes.copy_within(3 * BLOCK..4 * BLOCK, 0);
+    bytes[3 * BLOCK..4 * BLOCK].fill(0);
+    std::fs::write(dir.path().join(&segment), bytes).unwrap();
+
+    let (_, replayed, entries) = open_log(dir.path(), 0);
+    assert_eq!(replayed.corruptions.first(), Some(&Corruption { segment, offset: Some(0) }));
+    assert_eq!(entries, keys.map(|key| make_record_entry(key, b"value")));
+}
+
+#[test]
 fn lost_segment_header_is_reconstructed_from_two_groups() {
     for first_length in [0, 1, 3 * BLOCK] {
         let dir = tempfile::tempdir().unwrap();
