@@ -404,7 +404,7 @@ pub(crate) fn restore_node(
     Ok(node)
 }
 
-/// Fails if damage has cost keys that may have no other replica. They would appear to be absent.
+/// Fails if corruption has destroyed keys that may have no other replica. They would appear to be absent.
 fn confirm_loss_is_recoverable(node: &Node, config: &Config) -> anyhow::Result<()> {
     let Some(reason) = node.store.damage().unconfirmed_loss() else { return Ok(()) };
     let obstacle = match node.cluster() {
@@ -418,7 +418,7 @@ fn confirm_loss_is_recoverable(node: &Node, config: &Config) -> anyhow::Result<(
     };
     let path = config.data_dir.display();
     Err(OpenError::Damaged(format!(
-        "records in {path}/{STORE_DIR} are unreadable ({reason}), and {obstacle}; the damaged files are \
+        "records in {path}/{STORE_DIR} are unreadable ({reason}), and {obstacle}; any damaged files are \
          kept as {STORE_DIR}/damaged-*; restore the data directory from a snapshot, or to continue with \
          the readable records, run: kvd salvage --data-dir {path}"
     ))

@@ -53,7 +53,7 @@ pub(crate) fn locate_in_crc(syndrome: u32, length: usize) -> Option<(usize, u8)>
 }
 
 /// Returns the four bytes whose XOR into a message changes its CRC-32 by `syndrome`, if `following`
-/// bytes come after them. Such bytes always exist, so they are no evidence by themselves.
+/// bytes come after them. A solution always exists, so the caller must verify it independently.
 pub(crate) fn solve_crc(syndrome: u32, following: usize) -> [u8; 4] {
     let mut remainder = syndrome;
     for _ in 0..8 * (4 + following) {

@@ -66,8 +66,8 @@ pub struct LocalUsage {
 }
 
 impl LocalUsage {
-    /// Returns the usage of a node that replicates `copies` of the keyspace's `partitions`. It is exact
-    /// only if that many were measured.
+    /// Returns the usage of a node that replicates `copies` of the keyspace's `partitions`. It is an
+    /// estimate unless exactly `copies` partitions were measured.
     pub fn scale_to(self, copies: u32, partitions: u32) -> Usage {
         // Both fractions are exact, because their denominators are powers of two.
         let ring_fraction = f64::from(copies) / f64::from(partitions);
