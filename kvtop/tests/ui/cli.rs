@@ -405,7 +405,9 @@ fn selection_is_highlighted_without_color() {
     let (fakes, _scene) = cluster(&[2]);
     let session =
         PtySession::start(&fakes[0].address, &[("NO_COLOR", "1")]).wait_for_text("prod-eu");
-    let out = session.type_keys("j").wait_for_text("\x1b[7m\x1b[1m>").type_keys("q").expect_exit(0);
+    let out = session.type_keys("j").wait_for_text("m>").type_keys("q").expect_exit(0);
+    // The order of the attributes depends on whether the same frame has redrawn the clock.
+    assert!(out.contains("\x1b[7m\x1b[1m>") || out.contains("\x1b[1m\x1b[7m>"), "{out:?}");
     assert!(
         !out.contains("\x1b[m") && !out.contains("\x1b[;m"),
         "a full reset would erase the selection"
