@@ -4,7 +4,7 @@ use crate::node::decisions::LastDecision;
 use crate::node::lane::{CallError, Lane};
 use crate::node::peer::Peer;
 use crate::node::proposals::{Proposal, QueuedProposal, QuorumRequirement};
-use crate::node::{Cluster, KnownLayouts, Node};
+use crate::node::{Cluster, KnownLayouts, Node, clock_monitor};
 use crate::observed::Acknowledgement;
 use crate::replica::acceptor::{AcceptorCall, AcceptorResponse, Promises, call_acceptor};
 use crate::replica::selection::{compute_hedge_delay, mark_late, rank_node};
@@ -144,6 +144,8 @@ impl RoundAttempt {
             }
             (self.current, self.is_decided) = self.round.newest_accepted();
         }
+        // A read that another node forwarded may be this node's first request after a suspend.
+        clock_monitor::wait_until_checked(node).await;
         let confirmed_ms = node.clock.confirmed_now_ms();
         let proposer = Proposer {
             ballot: self.ballot,
